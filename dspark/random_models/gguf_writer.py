@@ -1,6 +1,6 @@
-"""The one writer of GGUFs, for `dspark bench random-model`, the checks and the tests.
+"""Writes GGUF files, for the random models of `dspark bench random-model`, of the self-checks and of the tests.
 
-It spells keys and bytes through the `gguf` library alone, so that dspark's own reader can be tested with its files.
+It uses only the `gguf` library and none of dspark's parsing, so that dspark's reader can be tested with its files.
 """
 
 import math
@@ -64,7 +64,7 @@ def announce(writer: gguf.GGUFWriter, name: str, kind: Format, shape: tuple[int,
 def byte_vocabulary(
     more: Mapping[TokenType, Sequence[str]], merges: Sequence[str], pre: str, bos: int | None, eos: int, chat: str = ""
 ) -> GgufTokenizer:
-    """Byte-level BPE: the 256 bytes, and then more tokens of each type."""
+    """Return a byte-level BPE vocabulary: the 256 bytes, and then the tokens in `more`, by type."""
     groups = [(TokenType.NORMAL, sorted(ByteLevel.alphabet())), *more.items()]
     tokens = [text for _, texts in groups for text in texts]
     types = [kind for kind, texts in groups for _ in texts]
@@ -72,7 +72,7 @@ def byte_vocabulary(
 
 
 def _add_vocabulary(writer: gguf.GGUFWriter, vocabulary: GgufTokenizer) -> None:
-    """The library leaves out an empty list or text."""
+    """Add the tokenizer's keys. The library leaves out any that is an empty list or text."""
     writer.add_tokenizer_model(vocabulary.model)
     writer.add_tokenizer_pre(vocabulary.pre)
     writer.add_token_list(vocabulary.tokens)

@@ -1,4 +1,6 @@
-"""A tiny network of each family, which has the same bytes on every machine. `dspark doctor` knows what they compute.
+"""Builds a tiny network of each model family, with the same pseudo-random weights on every machine.
+
+`dspark doctor` runs these networks, and compares their outputs with known results, to find faulty CPU kernels.
 
 The weights come from a hash of their names, and pass only through operations that IEEE 754 defines exactly. So they
 depend neither on NumPy's generators nor on any library's float functions. Nothing is written to disk.
@@ -86,7 +88,7 @@ _SCALE_BYTES: dict[int, tuple[tuple[int, ...], int]] = {
     NewerFormat.PQ2_0: ((1,), 0x2C),
     NewerFormat.PTQ1_0: ((27,), 0x2C),
 }
-"""The bytes of each quantised format's block that hold its scales' exponents, and a value that keeps those small."""
+"""The offsets of the scales' exponent bytes in a block of each quantised format, and a small value for them."""
 QUANTIZED_FORMATS = tuple(_SCALE_BYTES)
 _FLOAT_MATRICES = ("mlp.router", "conv1d", "in_proj_a", "in_proj_b", "mixer.inject")
 """The small matrices that files keep in floats."""

@@ -1,6 +1,10 @@
-"""The sizes of published models, as llama.cpp's converter writes them: what `random_gguf` fills with random weights.
+"""The tensor shapes and GGUF metadata of published models, which `random_gguf` fills with random weights.
 
-A further model is a function for one of its layers, and a line in `MODELS`.
+Such a file measures a large model's speed without its download. The names are those of llama.cpp's converter: `ssm` is
+Gated DeltaNet, `nextn` the MTP head, and `exps` and `shexp` the routed and shared experts. Qwen4 adds `hc` for the
+*mixers* of its hyper-connections, an `indexer` for sparse attention, and `ple` for its n-gram table.
+
+To add a model, write a function that gives the tensors of one layer, and add a line to `MODELS`.
 """
 
 import math
@@ -96,7 +100,7 @@ def _muse_glimmer_layer(sizes: Metadata, _number: int) -> Shapes:
 
 
 def _gemma4_layer(sizes: Metadata, number: int) -> Shapes:
-    """A layer without a window has larger heads, and takes its values from its keys."""
+    """Return a layer's tensors. A full-attention layer has larger heads, and uses its keys as values."""
     slides = sizes["attention.sliding_window_pattern"][number]
     heads = {
         "attention.head_count_kv": sizes["attention.head_count_kv"][number],

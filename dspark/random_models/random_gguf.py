@@ -45,15 +45,17 @@ _INTO_THE_STREAM = (".attn_output", ".ssm_out", ".ffn_down", ".ple_value")
 """The matrices whose outputs are added to the residual stream."""
 _IN_FLOATS = ("ffn_gate_inp", "ssm_conv1d", ".bias")
 """The tensors that stay in fp32, besides all vectors."""
-_IN_HALVES = {"indexer.q_proj": Format.BF16, "indexer.k_proj": Format.BF16, "ple_conv1d": Format.F16}
+_IN_16_BITS = {"indexer.q_proj": Format.BF16, "indexer.k_proj": Format.BF16, "ple_conv1d": Format.F16}
 """The matrices that keep the checkpoint's 16 bits, or whose rows are too short for any block."""
 _IN_SMALL_BLOCKS = {Format.Q4_K: Format.Q5_0, Format.Q6_K: Format.Q8_0}
 """The fallback formats for matrices whose row length is not a multiple of 256."""
 _BEFORE_THE_HEAD = ("output_norm.weight", "shared_head_norm.weight")
-_RARE = 0.25
+"""The final norms, whose outputs the LM head reads."""
+_RARE_TOKEN_SCALE = 0.25
 """The factor on the embedding and LM head rows of special and non-ASCII tokens. It keeps them out of greedy answers,
 because servers treat them differently."""
-_REPORT_EVERY = 1e9
+_REPORT_EVERY_BYTES = 1e9
+"""The bytes that are written between two progress messages."""
 
 
 def named(name: str, layers: int | None, ngram_rows: int | None = None) -> PublishedModelSizes:
@@ -102,7 +104,7 @@ def formats(model: PublishedModelSizes, mix: str) -> dict[str, Format]:
         for kind in (("attn_v", "attn_qkv"), (".ffn_down",), ("hc_ffn_down",)):
             found |= dict.fromkeys(_finer([name for name in matrices if _has(name, kind)]), Format.Q6_K)
     found |= {name: _IN_SMALL_BLOCKS.get(kind, kind) for name, kind in found.items() if shapes[name][-1] % 256}
-    found |= {name: kind for part, kind in _IN_HALVES.items() for name in matrices if part in name}
+    found |= {name: kind for part, kind in _IN_16_BITS.items() for name in matrices if part in name}
     if model.architecture == "gpt-oss":  # as it was trained
         found |= dict.fromkeys((name for name in matrices if "_exps" in name), Format.MXFP4)
     return found
@@ -158,7 +160,7 @@ def write(
                     for piece in random_tensor(blocks, name, kinds[name], shape, model, tokenizer):
                         out.write(piece.data)
                     done += sizes[name]
-                    if done // _REPORT_EVERY > (done - sizes[name]) // _REPORT_EVERY:
+                    if done // _REPORT_EVERY_BYTES > (done - sizes[name]) // _REPORT_EVERY_BYTES:
                         log(f"{done / 1e9:.1f} of {total / 1e9:.1f} GB")
     except OSError as error:
         raise UserError(f"--output {file}: {error.strerror}: name a file in a directory that can be written") from None
@@ -187,7 +189,9 @@ def random_tensor(
     sizes = np.full(math.prod(shape[:-1]), size, np.float32)
     if name in ("token_embd.weight", "output.weight"):
         texts = zip(tokenizer.tokens, tokenizer.token_types, strict=True)
-        sizes[[role != gguf.TokenType.NORMAL or not text.lstrip("\u0120").isascii() for text, role in texts]] *= _RARE
+        sizes[[role != gguf.TokenType.NORMAL or not text.lstrip("\u0120").isascii() for text, role in texts]] *= (
+            _RARE_TOKEN_SCALE
+        )
     return blocks.matrix(kind, sizes, shape[-1])
 
 

@@ -1,4 +1,8 @@
-"""A checkpoint with the tensors and sizes of the drafter of DeepSeek-V4-Flash or V4.1-Flash, and random weights."""
+"""Writes a checkpoint with the tensors and sizes of DeepSeek-V4's built-in drafter, and random weights.
+
+It lets `dspark doctor` and tests run the drafter without a download. The configs here are those of V4-Flash and
+V4.1-Flash, and small versions of both. The drafter has three layers (`STAGES`). *Codes* are FP8 or FP4 values.
+"""
 
 import json
 import math
@@ -52,7 +56,7 @@ SMALL = {
     **{"vocab_size": 1024, "dspark_noise_token_id": 1023, "num_attention_heads": 2, "o_groups": 2},
     **{"n_routed_experts": 16, "num_experts_per_tok": 2},
 }
-"""The smallest that the compiled kernels take."""
+"""The smallest sizes that dspark's CPU kernels support."""
 _TEXT_V41 = {
     **FLASH,
     **{"model_type": "deepseek_v41_text", "hidden_size": 5120, "num_hidden_layers": 40, "q_lora_rank": 1280},
@@ -63,7 +67,7 @@ _TEXT_V41 = {
 
 
 def v41(**changes: Any) -> dict[str, Any]:
-    """The config.json of V4.1-Flash, with other values for some fields of its `text_config`."""
+    """Return the config.json of V4.1-Flash, with `changes` to its `text_config`."""
     coding = {"quant_method": "fp8", "weight_block_size": [32, 32], "scale_fmt": "ue8m0", "expert_dtype": "fp4"}
     return {"model_type": "deepseek_v41", "quantization_config": coding, "text_config": _TEXT_V41 | changes}
 
@@ -71,10 +75,10 @@ def v41(**changes: Any) -> dict[str, Any]:
 FLASH_V41 = v41()
 SMALL_V41 = v41(**{name: size for name, size in SMALL.items() if size != FLASH[name]}, dspark_n_routed_experts=8)
 
-_POOL = 4_194_301
-"""Tensors are cut from so many random values, in a circle. It is a prime, so no two rows of a matrix are equal."""
-_SIZE_OF_CODES = {"FP8": 100.0, "FP4": 2.9}
-"""The root of the mean square of evenly drawn codes."""
+_POOL_LENGTH = 4_194_301
+"""The length of the cyclic pool of random values that tensors are cut from. It is prime, so no rows are equal."""
+_RMS_OF_CODES = {"FP8": 100.0, "FP4": 2.9}
+"""The root mean square of uniformly random codes, from which a matrix's scale is chosen."""
 
 
 def write(directory: Path, fields: Mapping[str, Any], log: Callable[[str], None]) -> None:
@@ -99,7 +103,7 @@ def write(directory: Path, fields: Mapping[str, Any], log: Callable[[str], None]
             safetensors_file.write(directory / file, shard)
             places |= dict.fromkeys(shard, file)
         (directory / INDEX).write_text(json.dumps({"weight_map": places}))
-        (directory / "tiktoken.model").write_text("IQ== 0\n")  # a worker only digests the vocabulary
+        (directory / "tiktoken.model").write_text("IQ== 0\n")  # the drafter only hashes the vocabulary
         (directory / "config.json").write_text(json.dumps(fields, indent=1))
     except BaseException as error:
         for written in directory.iterdir() if directory.is_dir() else ():
@@ -117,18 +121,18 @@ def size_in_file(name: str, entry: tensors.ExpectedV4Tensor) -> int:
 
 
 def _random_tensors(name: str, entry: tensors.ExpectedV4Tensor, random: np.random.Generator) -> dict[str, RawTensor]:
-    """A matrix keeps the size of what it multiplies, and a norm's weights are near 1."""
+    """Return a random tensor with any scales. A matrix preserves its input's magnitude, and a norm is near 1."""
     (dtype, shape), *scales = tensors.in_file(name, entry).values()
     size = 1 / math.sqrt(entry.shape[1]) if len(entry.shape) == 2 else 0.01
     pool = _codes(entry.format) if scales else _floats(entry.format, size, 1.0 if "norm" in name else 0.0)
-    start = random.integers(_POOL)
+    start = random.integers(_POOL_LENGTH)
     count = math.prod(shape)
     data = pool[start : start + count]
     if len(data) < count:
-        data = np.resize(pool[start : start + _POOL], count)
+        data = np.resize(pool[start : start + _POOL_LENGTH], count)
     found = {name: RawTensor(dtype, shape, data.view(np.uint8).reshape(shape[0], -1))}
     for kind, tiles in scales:
-        power = 127 + round(math.log2(size / _SIZE_OF_CODES[entry.format]))
+        power = 127 + round(math.log2(size / _RMS_OF_CODES[entry.format]))
         found[tensors.scale_of(name)] = RawTensor(kind, tiles, random.integers(power - 1, power + 1, tiles, np.uint8))
     return found
 
@@ -136,7 +140,7 @@ def _random_tensors(name: str, entry: tensors.ExpectedV4Tensor, random: np.rando
 @cache
 def _codes(kind: str) -> np.ndarray:
     """Return a pool of random codes, repeated three times so that an expert's matrix is a view and takes no memory."""
-    codes = np.random.default_rng(1).integers(0, 256, _POOL, np.uint8)
+    codes = np.random.default_rng(1).integers(0, 256, _POOL_LENGTH, np.uint8)
     if kind == "FP8":
         codes[codes & 127 == 127] = 0  # NaN
     return np.tile(codes, 3)
@@ -145,7 +149,7 @@ def _codes(kind: str) -> np.ndarray:
 @cache
 def _floats(kind: str, size: float, mean: float) -> np.ndarray:
     """Return a pool of random floats, repeated twice so that a slice can wrap around."""
-    values = np.random.default_rng(2).standard_normal(_POOL, np.float32) * size + mean
+    values = np.random.default_rng(2).standard_normal(_POOL_LENGTH, np.float32) * size + mean
     return np.tile(values if kind == "F32" else bf16_bits(values), 2)
 
 

@@ -1,4 +1,7 @@
-"""Tiny random GGUFs of architectures that only llama.cpp computes."""
+"""Writes tiny random GGUFs of architectures that only llama.cpp computes, for checks and tests of that engine.
+
+The architectures cover the ways in which llama.cpp rolls back rejected drafts.
+"""
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -18,7 +21,10 @@ WIDTH = 96
 LAYERS = 4
 WINDOW = 8
 ARCHITECTURES = ("gemma2", "lfm2", "mamba")
-"""A sliding window without taps; convolutions beside attention, with snapshots and taps; and a state alone."""
+"""A model with sliding windows, a hybrid whose state llama.cpp can roll back, and a purely recurrent model.
+
+Only the hybrid gives the hidden states that drafters read.
+"""
 CONTROL = ("<|im_start|>", "<|im_end|>")
 USER_DEFINED = ("<think>", "</think>")
 MERGES = ("t h", "th e", "Ġ the", "i n", "in k")

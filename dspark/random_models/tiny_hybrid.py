@@ -1,7 +1,8 @@
-"""A tiny random Qwen3.5 in the layout of the published checkpoints, written without torch.
+"""Writes a tiny random Qwen3.5 with an MTP head, in the layout of the published checkpoints, without torch.
 
-Its sizes let the compiled pass run it. Some of its states forget within a few tokens and some over hundreds, so a
-mistake in a state shows in the logits, early and late.
+It is a *hybrid*: three of four layers are Gated DeltaNet, with a recurrent state. Checks and tests use it to verify
+that rejected drafts are rolled back. Some states forget within a few tokens and some over hundreds, so a mistake in a
+state shows in the logits both early and late. Its sizes are multiples of 32, as dspark's CPU kernels need.
 """
 
 import json
@@ -65,7 +66,7 @@ Shapes = dict[str, tuple[int, ...]]
 
 
 def text_config(*, experts: bool = False, **changes: Any) -> dict[str, Any]:
-    """The `text_config` of its config.json."""
+    """Return the `text_config` of the model's config.json."""
     rope = {"rope_type": "default", "rope_theta": 1e4, "partial_rotary_factor": 0.25}
     config = {
         "model_type": "qwen3_5_moe_text" if experts else "qwen3_5_text",
@@ -201,7 +202,7 @@ def _in_bf16(values: np.ndarray) -> StoredTensor:
 
 
 def _write_tokenizer(directory: Path, vocab_size: int) -> None:
-    """256 bytes, the specials, the marks, and fillers."""
+    """Write a tokenizer with the 256 bytes, `SPECIALS`, `MARKERS`, and padding tokens up to `vocab_size`."""
     tokenizer = pair_tokenizer(sorted(pre_tokenizers.ByteLevel.alphabet()), [])
     tokenizer.add_special_tokens(list(SPECIALS))
     tokenizer.add_tokens(list(MARKERS))

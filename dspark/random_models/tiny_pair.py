@@ -1,8 +1,8 @@
-"""Tiny models made on the fly: a random Llama or Qwen3 target, a drafter that fits it, a byte tokenizer.
+"""Writes tiny random targets, and drafters that fit them, for `dspark prove` and for tests.
 
-Purpose: a real pair, small enough that its exact distributions can be computed, for ``dspark prove`` and for tests.
-
-The drafter is good on purpose and never perfect.
+The models are real networks, but so small that their exact distributions can be computed, and compared with what
+speculative decoding samples. Each drafter is built to be right often but not always, so that both acceptance and
+rejection occur. A *packable* model has the sizes that dspark's packed (CPU) engine needs.
 """
 
 import json
@@ -43,7 +43,7 @@ _PRINTABLE = 94
 
 
 def hf_config(architecture: str = "LlamaForCausalLM", **changes: object) -> dict[str, object]:
-    """config.json of a tiny target."""
+    """Return the config.json of a tiny target."""
     return {
         "architectures": [architecture],
         "model_type": architecture.removesuffix("ForCausalLM").lower(),
@@ -67,7 +67,7 @@ def hf_config(architecture: str = "LlamaForCausalLM", **changes: object) -> dict
 
 
 def target_weights(config: DecoderConfig, seed: int = 0, scale: float = 0.08) -> dict[str, Tensor]:
-    """Random weights with Hugging Face names; norms near one."""
+    """Return random weights under Hugging Face names. The norms' weights are near 1."""
     g = torch.Generator().manual_seed(seed)
 
     def matrix(rows: int, columns: int) -> Tensor:
@@ -103,7 +103,7 @@ def target_weights(config: DecoderConfig, seed: int = 0, scale: float = 0.08) ->
 
 
 def byte_tokenizer(vocab_size: int) -> Tokenizer:
-    """256 byte tokens, then the specials, then filler tokens up to `vocab_size`."""
+    """Return a tokenizer with the 256 bytes, `SPECIALS`, and padding tokens up to `vocab_size`."""
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
     vocabulary = {token: i for i, token in enumerate(alphabet)}
     tokenizer = Tokenizer(models.BPE(vocab=vocabulary, merges=[]))
@@ -115,7 +115,7 @@ def byte_tokenizer(vocab_size: int) -> Tokenizer:
 
 
 def write_target(directory: Path, seed: int = 0, scale: float = 0.08, **changes: object) -> Path:
-    """A target directory: config.json, model.safetensors, tokenizer.json, tokenizer_config.json."""
+    """Write a target's directory, with its config, weights and tokenizer."""
     raw = hf_config(**changes)  # type: ignore[arg-type]
     config = from_hf(raw)
     directory.mkdir(parents=True, exist_ok=True)
@@ -129,12 +129,12 @@ def write_target(directory: Path, seed: int = 0, scale: float = 0.08, **changes:
 
 
 def write_packable_target(directory: Path) -> Path:
-    """The target of the checks: its sizes let the compiled pass run it and its drafter, as it does users' models."""
+    """Write a target that the packed engine can run with its drafter, as it runs users' models."""
     return write_target(directory, scale=PACKABLE_SCALE, **PACKABLE_SIZES)
 
 
 def write_sibling(directory: Path, target: Path, seed: int = 1) -> Path:
-    """A draft model that is often right: the target with noise on every weight."""
+    """Write a draft model that is often right, because it is the target with noise on every weight."""
     shutil.copytree(target, directory)
     weights = load_file(target / "model.safetensors")
     noise = torch.Generator().manual_seed(seed)
@@ -144,7 +144,7 @@ def write_sibling(directory: Path, target: Path, seed: int = 1) -> Path:
 
 
 def write_stranger(directory: Path, target: Path, seed: int = 1) -> Path:
-    """A sibling with another tokenizer: its bytes have other ids, and some pairs of them are one token."""
+    """Write a sibling with another tokenizer: its bytes have other ids, and some pairs of bytes are one token."""
     write_sibling(directory, target, seed)
     weights = load_file(directory / "model.safetensors")
     letters = sorted(pre_tokenizers.ByteLevel.alphabet())
@@ -152,7 +152,7 @@ def write_stranger(directory: Path, target: Path, seed: int = 1) -> Path:
     head = weights["lm_head.weight"]
     firsts = range(LETTERS[0], LETTERS[0] + len(head) - len(letters) - len(SPECIALS))
     pairs = [(first, int((head[:_PRINTABLE] @ embedding[first]).argmax())) for first in firsts]
-    # A token is predicted as the first of the target's that it spells, and read as the last.
+    # A merged token has the LM head row of its first byte, and the embedding of its last byte.
     spelled = [*((byte, byte) for byte in reversed(range(len(letters)))), *pairs]
     spelled += [(special, special) for special in range(len(letters), len(letters) + len(SPECIALS))]
     weights["lm_head.weight"] = head[[first for first, _ in spelled]]
@@ -165,7 +165,7 @@ def write_stranger(directory: Path, target: Path, seed: int = 1) -> Path:
 
 
 def write_target_with_head(directory: Path, *, experts: bool = False, **changes: Any) -> Path:
-    """A Qwen3.5 whose MTP head is often right: the layers of both add little to the last token's embedding."""
+    """Write a Qwen3.5 whose MTP head is often right, since the layers of both add little to a token's embedding."""
     weights = load_file(tiny_hybrid.write(directory, experts=experts, **changes) / "model.safetensors")
     for name in weights:
         if any(part in name for part in ("o_proj", "out_proj", "down_proj", "mtp.fc")):
@@ -176,7 +176,7 @@ def write_target_with_head(directory: Path, *, experts: bool = False, **changes:
 
 
 def drafter_config(target: DecoderConfig, **changes: object) -> DrafterConfig:
-    """A drafter for a tiny target; the draft vocabulary misses every third token."""
+    """Return the config of a DSpark drafter for a tiny target. Its vocabulary lacks every third token."""
     values: dict[str, object] = {
         "hidden_size": target.hidden_size,
         "layers": 2,
@@ -202,13 +202,13 @@ def drafter_config(target: DecoderConfig, **changes: object) -> DrafterConfig:
 
 
 def draft_ids(config: DrafterConfig) -> Tensor:
-    """Target ids of the draft vocabulary: all but every third, cut to size."""
+    """Return the target's ids of the draft vocabulary, which are all but every third."""
     kept = [t for t in range(config.vocab_size) if t % 3 != 2]
     return torch.tensor(kept[: config.draft_vocab_size])
 
 
 def drafter_weights(config: DrafterConfig, seed: int = 1) -> dict[str, Tensor]:
-    """Random drafter weights with native names (without the shared embedding)."""
+    """Return random weights for a DSpark drafter, without the embedding that it shares with the target."""
     g = torch.Generator().manual_seed(seed)
     weights = {}
     for name, shape in drafter_shapes(config).items():
@@ -218,10 +218,10 @@ def drafter_weights(config: DrafterConfig, seed: int = 1) -> dict[str, Tensor]:
 
 
 def write_drafter(directory: Path, target: Path, seed: int = 1, **changes: object) -> Path:
-    """A drafter directory for a tiny target whose drafts are often, and not always, right.
+    """Write a DSpark drafter for a tiny target, whose drafts are often, and not always, right.
 
-    The Markov head is the target's own bigram table (hidden row of a lone token times the output embedding), the rest
-    is small noise: good where the target's next token depends on the last one most.
+    Its Markov head, a bigram bias, is the target's logits after each single token. The other weights are small noise.
+    So it is right where the target's next token depends mostly on the last one.
     """
     source = open_target(str(target))
     config = drafter_config(source.config, markov_rank=source.config.hidden_size, **changes)

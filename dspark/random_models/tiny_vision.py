@@ -1,4 +1,8 @@
-"""Tiny random models that take images: mmproj files that libmtmd runs, and targets for them."""
+"""Writes tiny random vision models for checks and tests: image encoders, and the targets that go with them.
+
+An encoder is an *mmproj* GGUF, which llama.cpp's libmtmd runs. It has the architecture of SmolVLM (Idefics3), which
+cuts an image into square *tiles*, or of Qwen3.5.
+"""
 
 from pathlib import Path
 from typing import Any

@@ -1,4 +1,7 @@
-"""The makers' defaults for sampling: a model's `generation_config.json`, or a GGUF's keys and Ollama's parameters."""
+"""Reads a model's default sampling parameters, for vLLM's option `--generation-config`.
+
+They come from its `generation_config.json`, or for a GGUF from its metadata and from any Ollama Modelfile.
+"""
 
 import re
 from collections.abc import Mapping
@@ -18,7 +21,7 @@ NOTHING: Final = "vllm"
 FILE: Final = "generation_config.json"
 
 EMBEDDED_SAMPLING: Final[Mapping[str, Any]] = {"temperature": 0.2, "top_p": 0.9, "max_new_tokens": 256}
-"""The sampling defaults of the embedded target, which is a GGUF and has no such file.
+"""The sampling defaults of the target `embedded`, the SmolLM2-135M that comes with dspark.
 
 A model of this size wanders off at temperature 1, and may then never end.
 """
@@ -41,10 +44,10 @@ _OLLAMA_REPEAT_LAST_N = 64
 
 
 def generation_config(choice: str, target: str, gguf: GgufContainer | None = None) -> Mapping[str, Any]:
-    """The recommendations that `--generation-config` names: `auto` (the target's own), `vllm` (none), or a folder.
+    """Return the defaults that `--generation-config` names: `auto` (the target's), `vllm` (none), or a folder.
 
-    `gguf` is the target's file if that is open already, which saves reading its large header again.
-    Empty where a target comes without. Raises UserError for a folder without the file, and for one that is no JSON.
+    They are empty if the target has none. `gguf` is the target's file if that is open already, which saves reading its
+    large header again. Raises UserError for a folder without the file, and for a file that is not JSON.
     """
     if choice == NOTHING:
         return {}

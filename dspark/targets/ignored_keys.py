@@ -1,5 +1,7 @@
 """Finds the sampling and tokenizer keys that a model's publisher has set, and that dspark ignores.
 
+The server reports them, since its output may then differ from what the publisher intended.
+
 An unknown key counts as ignored. A key with a neutral value does not, nor one that cannot change the output.
 """
 
@@ -28,7 +30,7 @@ _TOKENIZER = re.compile(
     r"tokenizer\.chat_templates?|tokenizer\.ggml\.(model|pre|tokens|token_type|scores|merges|suppress_tokens"
     r"|normalizer\.nfc"
     r"|add_(bos|eos)_token|eos_token_ids|(bos|eos|eot|eom|unknown|padding|seperator|mask|cls)_token_id"
-    # It removes the spaces before punctuation in a decoded text. No server does that to what a model has written.
+    # `clean_spaces` removes the spaces before punctuation when decoding, which no server does to its output.
     r"|clean_spaces)"
 )
 _FIM_KEYS = re.compile(r"tokenizer\.ggml\.(fim_\w+|prefix|suffix|middle)_token_id")

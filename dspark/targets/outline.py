@@ -1,7 +1,8 @@
-"""A target's outline is a model stub with only what drafting needs: three sizes, digests, embedding and output head.
+"""Opens a target's *outline*: a stub with only what a drafter needs, which is sizes, digests, embedding and LM head.
 
-Workers and the vLLM plugin never compute the target, so they take models that `families` does not know. For those that
-it knows, the identities are those of `source`.
+A *worker* (drafting process) and the vLLM plugin never compute the target. So they need not download all of it, and can
+take architectures that dspark's engines do not know. For the known architectures, an outline has the same `identity`
+digest as the whole model in `source.py`, which the server compares in its handshake with a worker.
 """
 
 import hashlib
@@ -60,7 +61,7 @@ class TargetOutline(Protocol):
     def config(self) -> DecoderConfig | TargetSizes: ...
 
     def tokenizer(self) -> ChatTokenizer | bytes:
-        """The tokenizer, or the digest of one that cannot be read."""
+        """Return the tokenizer, or its file's digest if it cannot be read."""
         ...
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]: ...
@@ -71,7 +72,7 @@ class TargetOutline(Protocol):
 class SourceOutline:
     """The outline of a target whose files are already open. Its tokenizer is read once, and may be an engine's.
 
-    `parts` is given if the source is the GGUF of a partial model. `awaited` is the pending download, if the source may
+    `parts` is given if a GGUF has only some of its tensors. `awaited` is the pending download, if the source may
     so far have only the headers.
     """
 
@@ -146,9 +147,9 @@ class DirectoryOutline:
         return hashlib.sha256(file.read_bytes()).digest()
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
-        """Embedding, head and last norm, under Llama's names."""
+        """Yield the embedding, the LM head and the final norm, under Llama's names."""
         for name, stored_name, located in self._locate(only or _TENSORS):
-            # A drafter may hand on a matrix of floats as it is, so an FP8 matrix must not depend on factors.
+            # A drafter may pass on only a matrix's values, so an FP8 matrix must come with its scale applied.
             yield name, quantized_tensors.read_all(located, with_factors=False)[stored_name]
 
     @cached_property
@@ -182,8 +183,9 @@ class DirectoryOutline:
         return weights_identity(self.files, self.digest_whole_files)
 
     def write(self, directory: Path) -> None:
-        """A small directory that stands for the target on a worker's machine, with the target's own drafter if it has
-        one. Raises ModelConfigError, OSError.
+        """Write a small directory that stands for the target on a worker's machine, with any built-in drafter.
+
+        Raises ModelConfigError or OSError.
         """
         if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
             raise ModelConfigError(f"{directory} exists already: name a new or empty directory")
@@ -243,7 +245,7 @@ def _size(raw: Mapping[str, Any], names: tuple[str, ...], file: Path) -> int:
 
 
 def tensor_filter(target: TargetOutline, names: Collection[str]) -> Callable[[str], bool]:
-    """Whether `stored` reads a tensor of the target's files for one of these names."""
+    """Return a test of whether a tensor of the target's files is needed for one of these `stored` names."""
     if isinstance(target, SourceOutline) and target.gguf is not None:
         return lambda tensor: tensor.startswith(_in_gguf(names))
     places = ModelFiles(path_of(target)).tensors()
@@ -252,7 +254,7 @@ def tensor_filter(target: TargetOutline, names: Collection[str]) -> Callable[[st
 
 
 def path_of(target: TargetOutline) -> Path:
-    """Its folder or its GGUF."""
+    """Return the target's folder or GGUF."""
     return target.files.directory if isinstance(target, DirectoryOutline) else cast(SourceOutline, target).path
 
 
@@ -314,7 +316,8 @@ def _in_parts(where: str, files: ModelFiles | None) -> TargetOutline | None:
             return None
         source = GgufSource(where, found[1])
         return SourceOutline(source, source.file.sizes(), found[0])
-    if not files.repository or has_drafter(read_json(files.first_of(CONFIGS))):  # that kind takes shards of its own
+    # DeepSeek-V4's drafter downloads whole shards itself.
+    if not files.repository or has_drafter(read_json(files.first_of(CONFIGS))):
         return None
     parts = partial_model.of_checkpoint(files.repository, files.directory, files.descriptions(), files.weights)
     return DirectoryOutline(files.repository, ModelFiles(parts.folder, parts=parts)) if parts else None

@@ -1,7 +1,12 @@
-"""Where a target comes from: the embedded model, a GGUF file or a Hugging Face directory, on disk or on the hub.
+"""Opens a model by its name: a GGUF or a Hugging Face directory, on disk or on the hub, or the built-in `embedded`.
 
-`open_target("embedded" | path)` returns a `TargetSource`: configuration, tokenizer, identities and weights, read
-lazily, so that a worker can read the embedding alone and `--help` reads nothing.
+`open_target` returns a `TargetSource`, through which engines read the config, the tokenizer and the weights
+(`dspark.models.files.target_source` describes the methods). Everything is read lazily, so that memory can be planned
+from the headers before the weights are downloaded. Files are read through `kept_files`, so that a running server keeps
+its model even if the files are moved or replaced.
+
+A *wrapper* is a multimodal model around the text model, and its *tower* is the vision encoder. A *hole* is a run of
+zeros that an incomplete download has left in the weights.
 """
 
 import os
@@ -96,7 +101,7 @@ class DirectorySource:
         return tokenizers.from_directory(self._folder, self._eos_ids())
 
     def _eos_ids(self) -> tuple[int, ...]:
-        """Chat models often end a turn with a token that only the second file names."""
+        """Return the end-of-sequence ids. Chat models often name their end of turn only in generation_config.json."""
         files = (self._folder / name for name in ("config.json", "generation_config.json"))
         with add_path_to_errors(self.path):
             stated = [read_json(file) for file in files if file.is_file()]
@@ -155,7 +160,7 @@ class DirectorySource:
         return file_cache.cached(f"{holes.CACHE_KIND} {has_plain_norms=}", files, search)
 
     def close(self) -> None:
-        """Nothing is kept."""
+        """Do nothing, because no file stays open."""
 
     def identity(self) -> str:
         """Return the digest of all shards, downloaded or not: a peer may have them, and both must agree."""
@@ -172,7 +177,7 @@ class DirectorySource:
 
 
 class LocatedTarget:
-    """What a name stands for. Of a model that is still on the hub, `source` has only the headers until `download`."""
+    """A model that has been found by its name. If it is on the hub, `source` has only headers until `download`."""
 
     def __init__(self, name: str, files: hub.LocatedModel, digest_whole_files: bool) -> None:
         self.name = name
@@ -255,9 +260,9 @@ def _remember_identity(source: TargetSource) -> None:
 
 
 def locate(where: str, digest_whole_files: bool = False) -> LocatedTarget:
-    """`embedded` (SmolLM2-135M-Instruct from its wheel), a GGUF, a model directory, or a name of `hub.locate`.
+    """Find `embedded` (SmolLM2-135M-Instruct from its wheel), a GGUF, a model directory, or a name on the hub.
 
-    No weights are downloaded, unless the hub gives no parts of files. Raises ModelConfigError that says what was looked
+    No weights are downloaded, unless the hub serves no byte ranges. Raises ModelConfigError that says what was looked
     for and where.
     """
     where = hub.canonical_name(where)
@@ -272,7 +277,7 @@ def servable(source: TargetSource) -> None:
 
 
 def open_target(where: str, digest_whole_files: bool = False) -> TargetSource:
-    """`locate` and download in one call, for those who choose no drafter and plan no memory."""
+    """Locate and download a model in one call, for callers that need not plan memory before the download."""
     located = locate(where, digest_whole_files)
     if not located.files.is_whole:
         with located.files.named():

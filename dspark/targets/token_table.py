@@ -1,4 +1,4 @@
-"""What drafting needs to know of a tokenizer, in a form that loads much faster than the tokenizer.
+"""A tokenizer's vocabulary in a form that loads much faster than the tokenizer, for comparing a drafter's with it.
 
 Building a tokenizer takes seconds for a large vocabulary, mostly for its merges. Comparing two vocabularies needs none
 of those. So the bytes of all tokens are cached on disk, under the digest of the files that they come from.
@@ -38,7 +38,7 @@ _PROBE = "Unbelievably, 1234567 Straßenbahnen zigzagged!\n\n    if self.qux_id:
 
 
 class TokenTable(msgspec.Struct, dict=True):
-    """A vocabulary. `digest` is its `tokenizer_hash`, and the fields without a description are `ChatTokenizer`'s."""
+    """A vocabulary. `digest` is its `tokenizer_hash`, and the undocumented fields are as in `ChatTokenizer`."""
 
     digest: bytes
     file_digest: bytes | None

@@ -124,7 +124,7 @@ def test_a_broken_run_leaves_nothing(tmp_path, monkeypatch, error, seen):
         assert [path.suffix for path in tmp_path.iterdir()] == [".part"]
         raise error
 
-    monkeypatch.setattr(random_gguf, "_REPORT_EVERY", 1)
+    monkeypatch.setattr(random_gguf, "_REPORT_EVERY_BYTES", 1)
     with pytest.raises(seen):
         random_gguf.write(tmp_path / "small.gguf", SMALL, "Q8_0", fail)
     assert not any(tmp_path.iterdir())
