@@ -208,7 +208,9 @@ static void attend_in_sequences(const encoder_pass *pass, const thread_context *
             const float *key = row_of(pass->projected, first_row + position) + args->hidden_size + column;
             /* The rows lie too far apart for the processor's own prefetcher. */
             for (int part = -1; part <= 1; part++)
-                prefetch((const char *)(key + 8 * pass->projected.stride + part * args->hidden_size), (int)head_bytes);
+                for (size_t offset = 0; offset < head_bytes; offset += CACHE_LINE_BYTES)
+                    __builtin_prefetch((const char *)(key + 8 * pass->projected.stride + part * args->hidden_size) +
+                                       offset);
             store_key(&scratch.kv, position, /*first_dim=*/0, key, head_dim);
             store_value(&scratch.kv, position, /*first_dim=*/0, key + args->hidden_size, head_dim);
         }
