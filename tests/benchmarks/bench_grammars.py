@@ -178,7 +178,8 @@ def main():
     parser.add_argument("--speculative-config", default=DEFAULT_SPECULATIVE)
     parser.add_argument("--seconds", type=float, default=15)
     options, server_options = parser.parse_known_args()
-    capacity = ComparedCapacity(max(STREAM_COUNTS), CONTEXT_TOKENS)
+    # The timed stream needs a slot beside its two endless neighbours.
+    capacity = ComparedCapacity(max(3, *STREAM_COUNTS), CONTEXT_TOKENS)
     served = (options.target, options.speculative_config, capacity, ["--enable-prefix-caching", *server_options])
     servers = [
         DsparkServer("this build", *served),

@@ -22,7 +22,7 @@ from dspark.targets.source import open_target
 from dspark.training.request_file import read_request_file
 from tests.benchmarks import bench_engines, wire
 from tests.dspark.app.router.routers import private_network
-from tests.e2e.embeddings.models import compute_bert, token_ids, write_bert
+from tests.e2e.embeddings.models import write_bert
 from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.system
@@ -69,7 +69,7 @@ def write_target(folder, **sizes):
 def test_every_script_has_a_smoke_test():
     scripts = {file.stem.removeprefix("bench_") for file in Path(__file__).parent.glob("bench_*.py")}
     tested = re.findall(r'run_(?:here|program)\(\s*"(\w+)"', Path(__file__).read_text("utf-8"))
-    assert scripts == set(tested)
+    assert scripts - {"embeddings_peer"} == set(tested)  # that script runs in the peers' own environment
 
 
 def test_draft_model_pass(run_here, packed_pair):
@@ -151,13 +151,18 @@ def test_long_chat(run_here, packed_pair):
     assert read_figures(output, "^long chat, only the last turn +# accepted")
 
 
-@pytest.mark.usefixtures("with_llama_cpp")
-def test_minilm(run_here, tmp_path):
-    ids = token_ids(" a", " b")
-    reference = (np.array([compute_bert(ids)]), len(ids))
-    constants = {"HARD_TEXTS": ["a b"], "PASSAGE_COUNT": 0, "compute_reference": lambda texts: reference}
-    output = run_here("minilm", "accuracy", write_bert(tmp_path / "bert.gguf"), "--threads=1", **constants)
-    assert read_figures(output, "^1 texts: the lowest cosine is #") == pytest.approx([1], abs=1e-3)
+def test_embeddings(run_here, tmp_path):
+    model = write_bert(tmp_path / "bert.gguf")
+    short_texts = {"pick_texts": lambda chooser, text_count, word_counts: ["a b"] * text_count}
+    output = run_here("embeddings", "speed", model, "--threads=1", "--rounds=1", "--scale=0", **short_texts)
+    assert read_figures(output, "^requests of about # tokens, 8 at a time")[0] > 0
+
+
+@pytest.mark.slow
+def test_page(run_here):
+    with private_network():
+        output = run_here("page", "--turns=20", STREAMED_TOKENS=20)
+    assert read_figures(output, "^20 turns of .* shown after # ms")[0] > 0
 
 
 def test_pipeline(packed_pair):

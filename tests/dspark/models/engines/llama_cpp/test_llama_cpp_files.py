@@ -134,7 +134,8 @@ class TestWithTheLibrary:
         program = (
             "import sys; from pathlib import Path; from dspark.models.engines.llama_cpp.library import *\n"
             "from dspark.models.engines.llama_cpp.setup import LlamaLoadSettings\n"
-            "context = Context(Model(Path(sys.argv[1]), LlamaLoadSettings()), 1, 32, max_tokens=32, max_outputs=1)\n"
+            "weights = LlamaWeights(Path(sys.argv[1]), LlamaLoadSettings())\n"
+            "context = LlamaContext(weights, 1, 32, max_tokens=32, max_outputs=1)\n"
             "context.set_taps([1]); context.run([TokenSpan(0, 0, [1])])"
         )
         command = [sys.executable, "-c", program, write_gguf(tmp_path / "model.gguf")]
