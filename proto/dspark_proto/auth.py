@@ -1,10 +1,11 @@
-"""The proofs of HELLO: either side shows that it holds the shared secret, and never sends it.
+"""The HMAC proofs with which a verifier and a drafter show in the handshake that they hold the same secret.
 
-A proof is HMAC-SHA256 under the secret of: the prover's role, what the link is bound to, both nonces, the HELLO, and
-for the drafter's proof the ACCEPT, each preceded by its length so that no two lists give the same bytes. Roles make a
-proof worthless as the other side's, nonces make it worthless another time. Invariants: comparison takes the same time
-wherever two proofs differ; the secret is in no message and no repr; nothing here draws a number. Spec: SPEC.md,
-section "Authentication" (RFC 2104). The caller provides secret and nonces.
+The verifier's HELLO has a nonce, and the drafter answers with a CHALLENGE that has another. The repeated HELLO then
+carries the verifier's proof, and the ACCEPT the drafter's proof (it is *sealed*). Spec: SPEC.md 6.1, RFC 2104.
+
+A proof is HMAC-SHA256 over the prover's role, the link's binding, both nonces, the HELLO, and for the drafter the
+ACCEPT. Each part is preceded by its length, so that no two lists give the same bytes. The role prevents reflection, and
+the nonces prevent replay. Proofs are compared in constant time, and the secret is in no message and no repr.
 """
 
 import hmac
@@ -25,12 +26,12 @@ DRAFTER_LABEL: Final = b"dspark2 drafter"
 
 @dataclass(frozen=True, slots=True)
 class Authentication:
-    """What a side proves itself with.
+    """Creates and checks one side's proofs. Raises :class:`LocalProtocolError` for arguments of the wrong size.
 
-    ``secret``: at least 16 bytes, the same on both sides. ``nonces()`` returns 32 bytes that nobody can foresee, new
-    ones each time (``secrets.token_bytes``). ``binding``: up to 96 bytes that both ends of one link know, such as the
-    transport's scheme; a proof made for another binding is wrong. ``current_secret()``, if given, replaces ``secret``
-    for each proof, so that a secret can be rotated. Raises :class:`LocalProtocolError` BAD_FIELD.
+    - ``secret`` has at least 16 bytes, and is the same on both sides.
+    - ``nonces()`` returns 32 new unpredictable bytes each time, as ``secrets.token_bytes`` does.
+    - ``binding`` has up to 96 bytes that both ends know, such as the transport's scheme. A proof is valid only for it.
+    - ``current_secret()``, if given, replaces ``secret`` for each proof, so that the secret can be rotated.
     """
 
     secret: bytes = field(repr=False)
@@ -45,24 +46,24 @@ class Authentication:
             raise LocalProtocolError(ErrorCode.BAD_FIELD, "authentication.binding", "has 96 bytes or fewer")
 
     def nonce(self) -> bytes:
-        """A new nonce. Raises :class:`LocalProtocolError` BAD_FIELD for a source that gives no 32 bytes."""
+        """Return a new nonce. Raises :class:`LocalProtocolError` if the source does not give 32 bytes."""
         nonce = self.nonces()
         if len(nonce) != AUTH_NONCE_BYTES:
             raise LocalProtocolError(ErrorCode.BAD_FIELD, "authentication.nonces", "must give 32 bytes")
         return nonce
 
     def proven(self, hello: Hello, drafter_nonce: bytes) -> Hello:
-        """``hello``, whose ``auth`` is the verifier's nonce alone, with the verifier's proof after it."""
+        """Return ``hello`` with the verifier's proof appended to the nonce in its ``auth``."""
         return replace(hello, auth=hello.auth + self._proof(VERIFIER_LABEL, hello, drafter_nonce))
 
     def verifier_is_genuine(self, hello: Hello, challenged: Hello, drafter_nonce: bytes) -> bool:
-        """Whether ``hello`` is ``challenged``, the HELLO that got ``drafter_nonce``, with the right proof after it."""
+        """Return whether ``hello`` repeats the ``challenged`` HELLO, and adds the right proof for ``drafter_nonce``."""
         repeats = replace(hello, auth=hello.auth[:AUTH_NONCE_BYTES]) == challenged
         proof = self._proof(VERIFIER_LABEL, challenged, drafter_nonce)
         return hmac.compare_digest(hello.auth[AUTH_NONCE_BYTES:], proof) and repeats
 
     def sealed(self, accept: Accept, hello: Hello, drafter_nonce: bytes) -> Accept:
-        """``accept``, whose ``auth`` is empty, with the drafter's proof. ``hello`` may have its proof or not."""
+        """Return ``accept`` with the drafter's proof in its empty ``auth``. Any proof in ``hello`` is ignored."""
         return replace(accept, auth=self._proof(DRAFTER_LABEL, hello, drafter_nonce, accept))
 
     def drafter_is_genuine(self, accept: Accept, hello: Hello, drafter_nonce: bytes) -> bool:

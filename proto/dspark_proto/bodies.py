@@ -1,6 +1,6 @@
-"""Body descriptors: what a frame's bodies hold, under the control checksum.
+"""Describes a frame's *bodies*, the raw arrays that follow its fields, such as hidden states or token ids.
 
-Spec: SPEC.md, section "Bodies".
+The fields (the frame's *control*) end with a descriptor for each body. Spec: SPEC.md 4.3.
 """
 
 from collections.abc import Sequence
@@ -19,7 +19,10 @@ TOKEN_BYTES: Final = DTYPE_BYTES[Dtype.INT32]
 
 @dataclass(frozen=True, slots=True)
 class BodyDescriptor(Record):
-    """What one body holds; it is under the control checksum, so a body is trusted through it."""
+    """A body's kind, shape and checksum. The control's own checksum protects it, so a body can be checked against it.
+
+    The body has ``rows`` rows of ``entries`` elements each.
+    """
 
     kind: BodyKind
     dtype: Dtype
@@ -42,17 +45,17 @@ class BodyDescriptor(Record):
 
     @property
     def shape(self) -> tuple[BodyKind, Dtype, int, int, int]:
-        """Everything but the checksum."""
+        """The fields that do not depend on the body's contents."""
         return self.kind, self.dtype, self.rows, self.entries, self.body_bytes
 
 
 def tokens_shape(rows: int) -> tuple[BodyKind, Dtype, int, int, int]:
-    """The shape of the TOKENS body of ``rows`` positions."""
+    """Return the shape of a body with the token ids of ``rows`` positions."""
     return BodyKind.TOKENS, Dtype.INT32, rows, 1, rows * TOKEN_BYTES
 
 
 def tokens_of(body: Buffer) -> tuple[int, ...]:
-    """The ids of a TOKENS body, unsigned as the digest takes them: a negative one is beyond every vocabulary."""
+    """Decode a TOKENS body. The ids are read as unsigned, so a negative id lies beyond every vocabulary."""
     return unpack(f"<{len(body) // TOKEN_BYTES}I", body)
 
 
@@ -73,5 +76,5 @@ def have_shapes(bodies: Sequence[BodyDescriptor], shapes: Sequence[tuple[BodyKin
 
 
 def describe(kind: BodyKind, dtype: Dtype, rows: int, entries: int, body: Buffer, checksum: Checksum) -> BodyDescriptor:
-    """Descriptor of a body of ``rows`` rows with ``entries`` elements each."""
+    """Return the descriptor of a body of ``rows`` rows with ``entries`` elements each."""
     return BodyDescriptor(kind, dtype, rows, entries, len(body), checksum, body_checksum(checksum, body))

@@ -1,7 +1,7 @@
-"""CRC32C and XXH3-64 as the protocol uses them.
+"""Computes the wire protocol's checksums, CRC32C and XXH3-64 (SPEC.md 4.4).
 
-Checksums find transport damage; they do not authenticate a peer. A body checksum is always 8 bytes, so that
-the size of a control block never depends on its value. Spec: SPEC.md, section "Checksums".
+They detect damage in transport, and do not authenticate a peer. The checksum of a *body*, a raw array in a frame,
+always has 8 bytes, so that the frame's size never depends on its value.
 """
 
 from collections.abc import Callable, Sequence
@@ -69,5 +69,5 @@ _PIECES_CHECKSUMS: Final[dict[Checksum, Callable[[Sequence[Buffer]], bytes]]] = 
 
 
 def pieces_checksum(kind: Checksum, pieces: Sequence[Buffer]) -> bytes:
-    """:func:`body_checksum` of bytes that lie in several places, a list or tuple."""
+    """Return the :func:`body_checksum` of the concatenated ``pieces``, without copying them."""
     return _PIECES_CHECKSUMS[kind](pieces)

@@ -1,7 +1,8 @@
-"""What the parts of one connection have in common: its state, its terms, its counters and its outbox.
+"""The state that the parts of one verifier's or drafter's connection share (SPEC.md 3 and 12).
 
-Invariants: the state moves only along its table in ``states``; every drop is counted under its error code's name.
-Spec: SPEC.md, sections "Life cycle" and "Errors".
+The *terms* are the limits that the handshake has negotiated, and an *epoch* is a random number that identifies a
+process. The life-cycle state moves only along its table in ``states``. Every dropped frame is counted under its error
+code.
 """
 
 from .errors import LocalProtocolError, RemoteProtocolError
@@ -15,7 +16,7 @@ from .states import State, Table
 
 
 class ConnectionState[S: State]:
-    """One side's view of a connection. ``table`` has the moves of ``state``; ``negotiated`` is set at ACCEPT."""
+    """One side's view of a connection. ``table`` has the transitions of ``state``, and ACCEPT sets ``negotiated``."""
 
     def __init__(self, parameters: HelloParameters, table: Table[S], state: S) -> None:
         self.parameters = parameters
@@ -28,7 +29,7 @@ class ConnectionState[S: State]:
         self._layouts_of: Negotiated | None = None
 
     def move(self, action: str) -> None:
-        """Apply ``action``; a missing table entry is the protocol error."""
+        """Make the transition ``action``. Raises :class:`LocalProtocolError` if the current state does not allow it."""
         following = self._table[self.state].get(action)
         if following is None:
             raise LocalProtocolError(ErrorCode.UNEXPECTED_MESSAGE, action, f"the connection is {self.state.value}")
@@ -39,11 +40,11 @@ class ConnectionState[S: State]:
         self.counters[code.counter] += 1
 
     def queue(self, message: Message, key: Key = NO_KEY) -> None:
-        """Put a frame that the caller did not ask for into the outbox."""
+        """Queue a frame that the connection sends on its own, such as a PONG or an ERROR."""
         self.outbox.append(encode_frame(message, key))
 
     def terms(self) -> Negotiated:
-        """What was negotiated. Raises :class:`LocalProtocolError` HELLO_REQUIRED before that."""
+        """Return the negotiated terms. Raises :class:`LocalProtocolError` before the handshake has ended."""
         if self.negotiated is None:
             raise LocalProtocolError(ErrorCode.HELLO_REQUIRED, "connection", "complete HELLO first")
         return self.negotiated
@@ -54,7 +55,7 @@ class ConnectionState[S: State]:
             raise RemoteProtocolError(ErrorCode.WRONG_EPOCH, "epoch")
 
     def layout(self, depth: int, support: SupportPolicy) -> ReplyLayout:
-        """Layout of a reply under the terms, computed once: making one costs as much as decoding a frame."""
+        """Return the byte layout of a reply. It is cached, because building it costs as much as decoding a frame."""
         terms = self.terms()
         if self._layouts_of is not terms:
             self._layouts = {}
@@ -65,7 +66,10 @@ class ConnectionState[S: State]:
         return layout
 
     def decode(self, prefix: Prefix, view: memoryview, absent_bytes: int = 0) -> Message:
-        """The control message; body checksums must be the negotiated kind. ``view`` may lack its last bytes."""
+        """Decode a frame's message, and require that its bodies use the negotiated kind of checksum.
+
+        ``view`` lacks the frame's last ``absent_bytes`` if the transport has received those into another buffer.
+        """
         message = decode_control(prefix, view, absent_bytes)
         terms = self.negotiated
         for body in descriptors_of(message) if prefix.body_count else ():

@@ -1,8 +1,11 @@
-"""What the connections tell their callers: frozen values, one class per kind of news.
+"""The events that a verifier's and a drafter's connection return to their callers, as frozen values.
 
-Memory: views in ``ContextArrived`` and in ``StepArrived`` items point into the received buffer and live as
-long as it does; views in ``ProposalReady`` point into leased staging and live until the lease is released.
-It holds no logic.
+A *session* is one request, and holds a *slot* on the drafter (the *worker*). A slot's *generation* rises whenever its
+state is discarded. In a *round*, the verifier asks for a *proposal* of ``depth`` drafts after the *anchor*, its last
+committed token. *Taps* are the target's hidden states. SPEC.md 1 defines the other terms.
+
+The views in ``ContextArrived`` and ``StepArrived`` point into the received frame, and live as long as it does. Those in
+``ProposalReady`` point into a reply buffer (*staging*), and live until its lease is released.
 """
 
 from dataclasses import dataclass, field
@@ -34,15 +37,16 @@ class Rejected:
 
 @dataclass(frozen=True, slots=True)
 class ProposalReady:
-    """A whole, structurally valid proposal in leased staging.
+    """A complete proposal whose form is valid. Call ``lease.release()`` when done with it.
 
-    ``tokens[i]``, ``entries[i]`` and ``confidences[i]`` belong to the draft for position
-    ``anchor_position + 1 + i``. ``ids`` is int32 [depth, support] and ``q`` float32 [depth, support], both
-    read-only little-endian bytes; with ``support`` 0 (dense rows) ``ids`` is empty and ``q`` [depth,
-    vocabulary size]. A confidence is the worker's guess, in units of 2^-24, that the draft is accepted if all
-    before it are; 2^24 also stands for "no opinion". ``draft_us`` is the worker's own time for the round. The
-    values are *not* checked beyond sizes, ranges of tokens, entries and confidences, and checksums. Call
-    ``lease.release()`` when done.
+    - ``tokens[i]``, ``entries[i]`` and ``confidences[i]`` belong to the draft at ``anchor_position + 1 + i``.
+    - ``ids`` (int32) and ``q`` (float32) are the draft distributions, as read-only little-endian [depth, support].
+      ``entries`` counts the used columns. At ``support`` 0, ``ids`` is empty and ``q`` is [depth, vocabulary size].
+    - A confidence is the worker's estimate, in units of 2^-24, that a draft is accepted if all before it are. 2^24 also
+      stands for "no opinion".
+    - ``draft_us`` is the worker's own time for the round.
+
+    Only sizes, ranges and checksums have been checked. Whether ``q`` is a distribution has *not*.
     """
 
     slot: int
@@ -63,10 +67,10 @@ class ProposalReady:
 
 @dataclass(frozen=True, slots=True)
 class StepFailed:
-    """The whole proposal of this round is discarded; run the round target-only.
+    """This round's proposal is discarded, so the caller must decode without drafts.
 
-    With ``needs_reset`` the slot's generation has been bumped (``generation`` is the dead one) and only
-    ``reset`` or ``close`` is allowed; without it the next STEP may follow at once.
+    With ``needs_reset``, ``generation`` has ended, and only ``reset`` or ``close`` is allowed. Otherwise the next STEP
+    may follow at once.
     """
 
     slot: int
@@ -79,7 +83,7 @@ class StepFailed:
 
 @dataclass(frozen=True, slots=True)
 class StepTimedOut:
-    """No valid reply in time. The generation was bumped before the staging can be leased again; ``reset``."""
+    """No valid reply came in time, so ``generation`` has ended. The caller must ``reset`` or ``close`` the slot."""
 
     slot: int
     session: int
@@ -162,10 +166,9 @@ VerifierEvent = (
 
 @dataclass(frozen=True, slots=True)
 class HelloReceived:
-    """A verifier asks; every earlier slot is dead. Answer with ``accept`` when ``code`` is None, else
-    ``reject``.
+    """A verifier has sent HELLO, which frees all its slots. Call ``accept`` if ``code`` is None, else ``reject``.
 
-    ``mismatch`` is set when ``code`` is INCOMPATIBLE, ``negotiated`` when the two sides can talk. ``hello`` is
+    ``mismatch`` is set if ``code`` is INCOMPATIBLE, and ``negotiated`` if the two sides are compatible. ``hello`` is
     the message itself, for a worker that tells its operator more than the first difference.
     """
 
@@ -177,11 +180,13 @@ class HelloReceived:
 
 @dataclass(frozen=True, slots=True)
 class SlotOpened:
-    """A session took a slot. ``seed`` is signed 64-bit; temperature is in millionths, 0 = greedy.
+    """A session has taken a slot. ``seed`` is signed 64-bit, and the temperature is in millionths, 0 for greedy.
 
-    ``lane`` says what the rows are for: in MATCH and GREEDY each has one entry, whatever ``support`` is.
-    ``start_digest`` is the prefix digest before ``context_start``. The two name a scope: what was computed for an equal
-    prefix may be used again only between contexts that agree in both.
+    ``lane`` is the acceptance rule. In MATCH and GREEDY each distribution has one entry, whatever ``support`` is.
+    ``choice`` is the index among a request's n completions.
+
+    ``start_digest`` is the hash of the tokens before ``context_start``. A cached prefix may be shared only between
+    contexts that agree in both.
     """
 
     slot: int
@@ -201,11 +206,11 @@ class SlotOpened:
 
 @dataclass(frozen=True, slots=True)
 class ContextArrived:
-    """Taps of ``rows`` positions from ``first_position``: raw rows of the negotiated tap dtype.
+    """The taps of ``rows`` positions from ``first_position`` on, as raw rows of the negotiated dtype.
 
-    ``token_ids`` is int32 [rows] as bytes, or None. On a connection without taps ``taps`` is empty. There, and with
-    the tap ``FINAL_NORM``, ``token_ids`` is there and below the vocabulary size. After use call
-    ``context_consumed(credit_rows)``, which is ``rows`` unless it ``is_bare``: that has token ids alone.
+    ``token_ids`` is int32 [rows] as bytes, or None. It is always present, and within the vocabulary, on a connection
+    without taps or with the tap ``FINAL_NORM``. If the context ``is_bare``, it has only token ids. After use, call
+    ``context_consumed(credit_rows)``, so that the verifier may send more.
     """
 
     slot: int
@@ -219,7 +224,7 @@ class ContextArrived:
 
     @property
     def credit_rows(self) -> int:
-        """The credit that it has taken."""
+        """The flow-control credit that this context has used."""
         return 0 if self.is_bare else self.rows
 
 
@@ -232,7 +237,7 @@ class StepArrived:
 
 @dataclass(frozen=True, slots=True)
 class SlotCommitted:
-    """What survived of ``round``, sent without a following STEP. ``token`` stands at ``position``."""
+    """The result of ``round``, reported without a new STEP: the accepted drafts, and then ``token`` at ``position``."""
 
     slot: int
     session: int
@@ -245,9 +250,9 @@ class SlotCommitted:
 
 @dataclass(frozen=True, slots=True)
 class SlotReset:
-    """Everything of the slot's older generation is dead; context restarts empty at ``context_start``.
+    """The slot's state is discarded, and its context restarts empty at ``context_start``.
 
-    ``start_digest``: as in :class:`SlotOpened`.
+    ``start_digest`` is as in :class:`SlotOpened`.
     """
 
     slot: int
@@ -260,7 +265,7 @@ class SlotReset:
 
 @dataclass(frozen=True, slots=True)
 class SlotCancelled:
-    """Stop work on the slot; its state is dead and it waits for a reset or close."""
+    """The worker must stop work on the slot and discard its state. The slot then waits for a reset or a close."""
 
     slot: int
     session: int

@@ -1,7 +1,8 @@
-"""The facts file: a peer's compatibility fields, and what it promises beyond the standard, as JSON.
+"""Reads and writes a *facts file*: a peer's model identities, and what it promises beyond the spec, as JSON.
 
-A drafter compares identities before it talks, so a verifier or the conformance harness has to offer the right ones; no
-value is guessed. People edit the file, so every refusal names the field and what to write there.
+A drafter refuses a handshake unless the identities (``Compatibility``) equal its own. So a third-party verifier or the
+conformance harness must be told them, and no value is guessed. People edit the file, so every error names the field and
+what to write there.
 """
 
 import json
@@ -32,14 +33,20 @@ _IDS: Final[dict[str, tuple[IntEnum, ...]]] = {
     "rng_abi": tuple(RngAbi),
     "precision": tuple(Precision),
 }
+"""The allowed values of the fields that hold an id from the protocol's registry."""
 
 
 @dataclass(frozen=True)
 class Facts:
-    """``deterministic``: equal keys and context give equal proposals in every slot. ``quiet_ms``: how long after a PONG
-    an unwanted frame may still come. ``deadline_ms``: how long the harness waits for an answer that is due. ``secret``:
-    what the testee asks proofs of, at least 16 bytes, or empty. ``binding``: what proofs are bound to (SPEC.md 6.1).
-    ``version_1``: a drafter speaks version 1 too. ``max_wait_ms``: a case that must stay silent for longer is skipped.
+    """What the conformance harness knows about a peer under test.
+
+    - ``deterministic``: the same seed and context give the same drafts in every slot.
+    - ``quiet_ms``: how long after a PONG a frame from background work may still come.
+    - ``deadline_ms``: how long the harness waits for an answer that is due.
+    - ``secret``: the shared secret, of at least 16 bytes, or empty.
+    - ``binding``: the text that authentication proofs are bound to (SPEC.md 6.1).
+    - ``version_1``: a drafter speaks wire version 1 too.
+    - ``max_wait_ms``: a case that must stay silent for longer is skipped.
     """
 
     compatibility: Compatibility
@@ -53,13 +60,13 @@ class Facts:
 
     @property
     def authentication(self) -> Authentication | None:
-        """What the harness proves itself with; None without a secret."""
+        """The harness's authentication, or None without a secret."""
         if not self.secret:
             return None
         return Authentication(self.secret, partial(token_bytes, AUTH_NONCE_BYTES), self.binding.encode())
 
     def parameters(self, epoch: int, **changes: Any) -> HelloParameters:
-        """The harness's side of HELLO."""
+        """Return the harness's handshake parameters. ``epoch`` is the random id of its process."""
         values: dict[str, Any] = {
             "max_slots": 4,
             "max_depth": 5,
@@ -74,7 +81,7 @@ class Facts:
 
 
 def facts_to_json(facts: Facts) -> str:
-    """The file that :func:`facts_from_file` reads."""
+    """Return the text of a facts file."""
     return json.dumps(asdict(facts), indent=2, default=bytes.hex)
 
 
@@ -164,7 +171,7 @@ def _need(holds: bool, wanted: str) -> None:
 
 
 def _from_hex(value: Any) -> bytes:
-    """Empty for what is not hex."""
+    """Decode hex, or return empty bytes if ``value`` is not hex."""
     try:
         return bytes.fromhex(value)
     except TypeError, ValueError:

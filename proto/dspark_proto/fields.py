@@ -1,9 +1,9 @@
-"""Field kinds of control records: the range checks that every message, sent or received, passes.
+"""The field types of the wire protocol's messages, with the range checks that every message passes.
 
-A record class lists its fields in ``LAYOUT``, in wire order. ``Record.__post_init__`` checks each, so an
-invalid record cannot exist; ``values`` and ``from_values`` are the two directions of the codec. Limits live
-in the layouts, hence they hold before anything is sized from a field. Spec: SPEC.md, section "Field kinds".
-It never touches bytes.
+A *record* is a message, or an element of a list in a message. It travels as a msgpack array, and its class lists the
+fields in that order in ``LAYOUT``. Each field is checked on construction, so an invalid record cannot exist, and no
+limit is exceeded when memory is sized from a field. ``values`` and ``from_values`` convert to and from the array. Spec:
+SPEC.md, section "Field kinds".
 """
 
 from collections.abc import Callable, Mapping
@@ -18,20 +18,20 @@ from .registry import ErrorCode
 
 
 class Field(Protocol):
-    """One position of a record."""
+    """The type and the range of one field of a record."""
 
     @property
     def name(self) -> str:
-        """Attribute of the record, also the last part of an error's ``where``."""
+        """The record's attribute, which error messages also name."""
 
     def problem(self, value: object) -> str:
-        """What is wrong with ``value``, as a remedy; empty when it is valid."""
+        """Return what ``value`` must be if it is invalid, and otherwise an empty string."""
 
     def encode(self, value: object) -> Value:
-        """The wire value."""
+        """Convert an attribute's value to its wire value."""
 
     def decode(self, value: Value) -> object:
-        """The attribute value; an undecodable value is returned as it is and then fails ``problem``."""
+        """Convert a wire value to the attribute's value. An invalid value is passed through, and fails ``problem``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class UInt:
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """A member of a registry enumeration; ``by_id`` spares the slow enumeration call on the round path."""
+    """A member of an enumeration. ``by_id`` avoids the slow call of the enumeration while drafting."""
 
     name: str
     members: type[IntEnum]
@@ -73,7 +73,7 @@ class Choice:
 
 
 def enum_field(name: str, members: type[IntEnum]) -> Choice:
-    """A member of ``members``."""
+    """Return a field that holds a member of ``members``."""
     return Choice(name, members, {int(member): member for member in members})
 
 

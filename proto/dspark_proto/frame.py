@@ -1,9 +1,8 @@
-"""Whole frames: prefix, canonical control, 64-byte aligned bodies.
+"""Encodes and decodes whole frames of the wire protocol, without any connection state (SPEC.md 4).
 
-A frame is prefix and control, zero-padded together to a multiple of 64 bytes, then each body, zero-padded to
-a multiple of 64 bytes; so every body starts aligned within the frame. Trust flows prefix -> control ->
-bodies: each part is checked before the next is sized. Encoding writes into one preallocated buffer; decoding
-returns views into the received one. Spec: SPEC.md, section "Framing". It knows no connection state.
+A frame is a 48-byte header (the *prefix*), the message's fields in canonical msgpack (the *control*), and raw arrays
+(the *bodies*). Prefix and control together, and each body, are zero-padded to a multiple of 64 bytes. Each part is
+checked before it is used to size the next. Encoding writes into one buffer, and decoding returns views.
 """
 
 from collections.abc import Sequence

@@ -1,9 +1,9 @@
-"""HELLO, ACCEPT, REJECT and CHALLENGE: who may talk to whom, and with which limits.
+"""The handshake messages between a verifier and a drafter: HELLO, ACCEPT, REJECT and CHALLENGE (SPEC.md 6).
 
-The compatibility fields travel as one opaque byte string with its SHA-256: a receiver compares hashes first
-and decodes the contents only to name the first field that differs. Capacities are negotiated by the minimum
-rule. Invariants: nothing is allocated before ACCEPT; no field is silently upgraded or downgraded; every
-deadline is positive and bounded. Spec: SPEC.md, section "HELLO, ACCEPT, REJECT".
+HELLO has the *compatibility* fields, which identify the models and must be equal on both sides. They travel as one byte
+string with its SHA-256. A drafter compares the hashes, and decodes the fields only to name the first difference. HELLO
+also has *capacities*, which are limits of which both sides take the minimum. An *epoch* is a random number that
+identifies a process. No field is silently upgraded or downgraded, and every deadline is bounded.
 """
 
 from dataclasses import dataclass
@@ -62,17 +62,20 @@ CAPACITIES: Final = (
     UInt("heartbeat_ms", *_DEADLINE),
     UInt("step_deadline_ms", *_DEADLINE),
 )
+"""The negotiated limits: slots, drafts per round, entries per distribution, rounds in flight, and so on."""
 
 
 @dataclass(frozen=True, slots=True)
 class Compatibility(Record):
-    """What must be equal on both sides for a q row to mean the same thing.
+    """What must be equal on both sides, so that they agree on the models and on the meaning of a draft.
 
-    ``token_map_hash`` and ``tokenizer_hash`` are SHA-256 digests; identities are short ASCII names that
-    include a content digest; ``tap_layers`` are 0-based target layer indices whose outputs are concatenated;
-    ``tap_width`` is the width of one tap in elements; ``lanes`` is a mask of ``1 << (lane - 1)``. A drafter
-    that reads token ids alone (version 2.1) has no tap layers, width 0 and dtype BF16. ``FINAL_NORM`` in place of an
-    index (version 2.2) names the hidden state that the target's head reads.
+    - ``token_map_hash`` (draft ids to target ids) and ``tokenizer_hash`` are SHA-256 digests.
+    - The identities are short ASCII names that include a digest of the weights.
+    - ``tap_layers`` are the 0-based target layers whose hidden states (*taps*) the drafter reads, each of ``tap_width``
+      elements. ``FINAL_NORM`` in place of a layer names the LM head's input (version 2.2).
+    - A drafter that reads only token ids (version 2.1) has no tap layers, width 0 and dtype BF16.
+    - ``lanes`` is the mask ``1 << (lane - 1)`` of the acceptance rules in use.
+    - The fields from ``semantic_id`` to ``precision`` name the sampling arithmetic, and have one value each so far.
     """
 
     vocab_size: int
@@ -132,7 +135,7 @@ class Compatibility(Record):
 
     @property
     def reads_tokens(self) -> bool:
-        """Whether the drafter gets every token of its context. Such a drafter may end its chain with fillers."""
+        """Whether the drafter gets every token of its context. Such a drafter may stop early, and pad its reply."""
         return self.reads_final_norm or not self.tap_layers
 
     @property
@@ -141,15 +144,15 @@ class Compatibility(Record):
         return len(self.tap_layers) * self.tap_width * DTYPE_BYTES[self.tap_dtype]
 
     def encoded(self) -> bytes:
-        """Canonical encoding; its SHA-256 is the compatibility hash."""
+        """Return the canonical encoding, whose SHA-256 is the compatibility hash."""
         return encode_canonical(self.values())
 
 
 @dataclass(frozen=True, slots=True)
 class Hello(Message):
-    """Verifier's offer. ``serial`` counts HELLOs of this process, so a late ACCEPT cannot be mistaken.
+    """The verifier's offer. ``serial`` counts its HELLOs, so that a late answer to an earlier HELLO is recognised.
 
-    ``auth`` is empty, or the verifier's nonce (32 bytes), followed by its proof (32 bytes) once it was challenged.
+    ``auth`` is empty, or the verifier's nonce (32 bytes), followed by its proof (32 bytes) after a CHALLENGE.
     """
 
     wire_versions: tuple[int, ...]

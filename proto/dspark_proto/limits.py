@@ -1,7 +1,11 @@
-"""Hard limits of the v2 protocol: checked before anything is decoded, sized or allocated.
+"""The hard limits of the wire protocol, which are checked before anything is decoded or allocated (SPEC.md 13).
 
-Invariant: a negotiated value may be smaller than its limit here, never larger. Values equal the ``[limits]``
-table of ``proto/registry.toml`` (a test compares them). Spec: SPEC.md, section "Limits".
+A negotiated value may be smaller than its limit, but never larger. A test holds the values equal to the ``[limits]``
+table of ``proto/registry.toml``.
+
+A frame is a *prefix* (header), a *control* (fields) and *bodies* (arrays). *Depth* is the number of drafts in a round,
+a *row* is one draft's distribution, and *support* is its number of entries. *Taps* are the target's hidden states,
+which CONTEXT messages carry with one row per position, within a flow-control *credit*.
 """
 
 from typing import Final
@@ -31,9 +35,9 @@ SLOTS_MAX: Final = 1024
 DEPTH_MAX: Final = 32
 SUPPORT_MAX: Final = 256
 CONFIDENCE_MAX: Final = 2**24
-"""Confidence "certain" in a row record, in units of 2^-24; also that of a worker that has no opinion."""
+"""The confidence of a draft that is certain to be accepted, in units of 2^-24. It also means "no opinion"."""
 ROW_CHUNK_BYTES: Final = 2**20
-"""Bytes of rows that one ROW holds at most, unless a single row is larger."""
+"""The most bytes of rows in one ROW message, unless a single row is larger."""
 IN_FLIGHT_MAX: Final = 1024
 IN_FLIGHT_MIN: Final = 2
 STEP_ITEMS_MAX: Final = 32
@@ -56,15 +60,16 @@ HANDSHAKE_DEADLINE_MS: Final = 10_000
 SILENT_HEARTBEATS: Final = 3
 """Heartbeat intervals that a PING may stay unanswered before the worker counts as silent."""
 SILENT_HEARTBEATS_WORKER: Final = 60
-"""Heartbeat intervals without any frame after which a worker frees a verifier's slots; longer, for a
-verifier's
-thread may be busy in a forward pass."""
+"""The heartbeat intervals without any frame after which a worker frees a verifier's slots.
+
+It is long, because a verifier's thread may be busy in a forward pass.
+"""
 
 SLOT_NONE: Final = U32_MAX
-"""Prefix slot of a frame that belongs to no single slot."""
+"""The slot number in the prefix of a frame that belongs to no single slot."""
 
 NO_COMMIT: Final = U8_MAX
-"""``accepted_count`` of a STEP item that carries no commit."""
+"""The ``accepted_count`` of a STEP item that does not report the previous round's result."""
 
 FINAL_NORM: Final = U16_MAX
 """The entry of ``tap_layers`` that names the tap after the target's final norm. Only version 2.2 has it."""

@@ -1,9 +1,12 @@
-"""The v2 messages: one frozen typed record per message, with its wire layout.
+"""The wire protocol's messages after the handshake, each a frozen record with its layout (SPEC.md 7 and 8).
 
-The key (slot, generation, round) of a message is in the frame's prefix and is not repeated here, except in
-STEP, whose items each carry their own. No drafted value is in any record of this module: tokens and entry
-counts travel in the RECORDS body and checksums as fixed-size byte strings, so a reply's length never depends
-on what was drafted. Spec: SPEC.md, section "Messages". HELLO and its kin are in ``hello``.
+A *session* is one request, and holds a *slot* on the drafter. A slot's *generation* rises whenever its state is
+discarded. In a *round*, a STEP asks for ``depth`` drafts after the *anchor*, the last committed token. ROW and
+COMPLETION answer it. *Taps* are the target's hidden states, a *digest* is a running hash of the committed tokens, and
+an *epoch* identifies a process.
+
+A message's *key* (slot, generation, round) is in the frame's header, the *prefix*. Only STEP items repeat it. Drafted
+values travel only in fixed-size *bodies*, so a reply's length never depends on what was drafted.
 """
 
 from dataclasses import dataclass, field
@@ -45,7 +48,7 @@ STATUS_OK: Final = 0
 
 
 class Message(Record):
-    """A record that fills a frame's control block."""
+    """A record that is the whole list of a frame's fields."""
 
     __slots__ = ()
 
@@ -57,8 +60,11 @@ _BODIES: Final = Records("bodies", BodyDescriptor, BODY_COUNT_MAX)
 
 @dataclass(frozen=True, slots=True)
 class Open(Message):
-    """Verifier takes a lease on a slot for a session. ``seed`` is the two's complement of a signed 64-bit
-    seed.
+    """Gives a slot to a session, with the settings for its drafts.
+
+    ``seed`` is the two's complement of a signed 64-bit seed. ``support`` is the number of entries per draft
+    distribution, ``lane`` the acceptance rule, and ``choice`` the index among a request's n completions. The
+    ``*_version`` fields name the verifier's logits processors, grammar and stop rules (SPEC.md 7.1).
     """
 
     session: int
@@ -92,7 +98,7 @@ class Open(Message):
 
 @dataclass(frozen=True, slots=True)
 class Context(Message):
-    """Target taps of positions ``first_position .. first_position + rows``, their token ids, or both."""
+    """Appends ``rows`` positions from ``first_position`` on to a slot's context: their taps, token ids, or both."""
 
     session: int
     first_position: int
@@ -111,14 +117,14 @@ class Context(Message):
 
 @dataclass(frozen=True, slots=True)
 class StepItem(Record):
-    """One request's part of a STEP.
+    """One request's part of a STEP, which brings the ``tap_rows`` positions from ``tap_first`` on.
 
-    ``taps`` holds the raw little-endian rows [tap_rows, tap layers * tap width] of positions ``tap_first ..
-    tap_first + tap_rows``; it travels as a body and takes no part in comparisons. On a connection without taps it is
-    empty and ``token_ids``, raw int32 [tap_rows] of the same positions, travels in its place. With the tap
-    ``FINAL_NORM`` both travel, and on any other connection ``token_ids`` does not. A commit of the slot's previous
-    replied round is ``accepted_count`` (``NO_COMMIT`` for none) and ``commit_token``, the correction or bonus that
-    follows the accepted drafts.
+    ``taps`` holds their raw little-endian rows [tap_rows, tap layers * tap width], and ``token_ids`` their raw int32
+    ids. Both travel as bodies, and are ignored in comparisons. A connection without taps sends only the ids, one with
+    the tap ``FINAL_NORM`` sends both, and any other sends only the taps.
+
+    ``accepted_count`` reports the previous round's accepted drafts, or is ``NO_COMMIT``. ``commit_token`` is the
+    correction or bonus token that follows them.
     """
 
     session: int
@@ -182,16 +188,16 @@ class Step(Message):
     LAYOUT: ClassVar[tuple[Field, ...]] = (Records("items", StepItem, STEP_ITEMS_MAX, 1), _BODIES)
 
     def check_relations(self) -> None:
-        """A slot has one item at most."""
+        """Require that no slot has two items."""
         if len(self.items) > 1 and len({item.slot for item in self.items}) < len(self.items):
             raise LocalProtocolError(ErrorCode.BAD_FIELD, f"{self.NAME}.items", "a slot has two items")
 
 
 @dataclass(frozen=True, slots=True)
 class Row(Message):
-    """Rows ``first_row .. first_row + row_count`` of a reply.
+    """Carries ``row_count`` rows of a reply from ``first_row`` on. A *row* is one draft and its distribution.
 
-    Bodies RECORDS, IDS, Q; dense rows (``support`` 0) have no IDS.
+    The bodies are RECORDS, IDS and Q, as `rows` describes. Dense rows (``support`` 0) have no IDS.
     """
 
     session: int
@@ -253,10 +259,9 @@ class Completion(Message):
 
 @dataclass(frozen=True, slots=True)
 class Commit(Message):
-    """What survived of the prefix's round, when no STEP follows that could carry it.
+    """Reports the result of the round in the frame's key, when no STEP follows that could carry it.
 
-    ``position`` is where ``token`` (correction or bonus) stands; ``prefix_digest`` covers all positions
-    before it.
+    ``token`` is the correction or bonus token at ``position``. ``prefix_digest`` covers all positions before it.
     """
 
     session: int
@@ -278,7 +283,7 @@ class Commit(Message):
 
 @dataclass(frozen=True, slots=True)
 class Reset(Message):
-    """The prefix's generation replaces the old one, whose every state is dead. Context restarts empty."""
+    """Discards the slot's state, and starts the generation in the frame's key with an empty context."""
 
     session: int
     cause: Cause

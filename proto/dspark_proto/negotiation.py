@@ -1,8 +1,11 @@
-"""Negotiation: what HELLO offers, whether two sides can talk, and the terms that both then keep.
+"""The rules of the handshake between a verifier and a drafter, as functions without I/O (SPEC.md 6).
 
-Invariants: the compatibility hash is compared before its contents are decoded; capacities follow the minimum
-rule, so nothing is upgraded or downgraded silently; a verifier accepts no version but the one that it asked
-for, no term above its offer and no size but its own. Spec: SPEC.md, section "HELLO, ACCEPT, REJECT". It sends nothing.
+The verifier's HELLO offers *compatibility* fields, which identify the models and must equal the drafter's, and
+*capacities*, of which both sides take the minimum. The result is the connection's *terms*. A verifier accepts only the
+version that it asked for, no term above its offer, and no size that differs from its own calculation.
+
+*Taps* are the target's hidden states. A *row* is one draft's distribution, *support* is its number of entries, and a
+*lane* is an acceptance rule.
 """
 
 from dataclasses import dataclass, fields, replace
@@ -30,17 +33,19 @@ from .rows import ReplyLayout
 _GREEDY: Final = 1 << (Lane.GREEDY - 1)
 
 DRAFTER_NEEDS_2_1: Final = "2.1 only: this drafter reads no taps; upgrade the verifier and name the same drafter there"
-"""The drafter's value in its REJECT BAD_VERSION. It holds the remedy, because a verifier of 2.0 cannot know it."""
+"""The drafter's text in a REJECT with BAD_VERSION. It has the remedy, which a verifier of 2.0 cannot know."""
 
 VERIFIER_NEEDS_2_1: Final = "2.1 only: this verifier sends no taps"
-"""The local value of a ``Rejected`` with BAD_VERSION, which a drafter of 2.0 leaves empty."""
+"""The verifier's own text for such a REJECT, since a drafter of 2.0 leaves that empty."""
 
 DRAFTER_NEEDS_2_2: Final = "2.2 only: this drafter is an MTP head; upgrade the verifier and name the same drafter there"
 VERIFIER_NEEDS_2_2: Final = "2.2 only: this verifier sends the tap behind the final norm"
-"""The same two for the tap ``FINAL_NORM``."""
+"""The same two texts for version 2.2, which has the tap ``FINAL_NORM``."""
 
 REMARK: Final = "; "
+"""The separator between a REJECT's ``verifier_value`` and a remark for the operator."""
 REMARK_AFTER: Final = 24
+"""The characters of that value that are kept before a remark."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,14 +59,13 @@ class Mismatch:
 
 @dataclass(frozen=True, slots=True)
 class HelloParameters:
-    """What one side brings to HELLO. ``epoch`` is a random u64 drawn at process start; times are in ms.
+    """One side's settings for the handshake. ``epoch`` is a random u64 that identifies its process.
 
-    ``dense_rows``: replies may have rows over the whole vocabulary, for which each reply needs memory (both
-    sides: ``max_depth * vocab_size * 4`` bytes, times ``max_in_flight`` here, times ``max_slots`` there).
-    ``versions``: those that this side speaks; a verifier asks for the first unless its caller names another. See
-    :func:`spoken_versions`.
-    ``authentication``: with it, no connection comes about with a peer that cannot prove the same secret.
-    ``bare_tokens``: a CONTEXT may have token ids alone. A drafter that offers it takes texts of any length.
+    - ``dense_rows`` allows rows over the whole vocabulary. Each reply then needs ``max_depth * vocab_size * 4`` bytes.
+      A verifier holds ``max_in_flight`` replies, and a drafter ``max_slots``.
+    - ``versions`` comes from :func:`spoken_versions`. A verifier asks for the first, unless its caller names another.
+    - ``authentication`` refuses any peer that cannot prove the same secret.
+    - ``bare_tokens`` allows a CONTEXT with only token ids. A drafter that offers it takes texts of any length.
     """
 
     compatibility: Compatibility
@@ -102,7 +106,7 @@ class HelloParameters:
 
 @dataclass(frozen=True, slots=True)
 class Negotiated:
-    """The limits of an accepted connection; ``peer_epoch`` is the other process's."""
+    """The terms of an accepted connection. ``peer_epoch`` identifies the other process."""
 
     max_slots: int
     max_depth: int
@@ -125,7 +129,7 @@ class Negotiated:
 
     @property
     def tokens_only(self) -> bool:
-        """Version 1: replies name tokens and nothing else."""
+        """Whether replies hold only the drafted tokens, without distributions, as in version 1."""
         return self.version is WireVersion.V1_0
 
     @property
@@ -140,7 +144,7 @@ class Negotiated:
 
     @property
     def step_items(self) -> int:
-        """How many items with rows fit into one STEP."""
+        """The most items with new context positions in one STEP."""
         return BODY_COUNT_MAX // 2 if self.reads_final_norm else STEP_ITEMS_MAX
 
     def takes(self, support: SupportPolicy) -> bool:
@@ -186,9 +190,7 @@ def compatibility_for(compatibility: Compatibility, version: WireVersion) -> Com
 def largest_reply(
     depth: int, support: int, dense_rows: bool, vocab_size: int, version: WireVersion = WireVersion.V2_0
 ) -> int:
-    """Bytes of the largest reply: ``depth`` rows of ``support`` entries, or dense ones where they are larger; in
-    version 1 ``depth`` records.
-    """
+    """Return the size of the largest reply with ``depth`` drafts, which is sparse, dense or of version 1."""
     if version is WireVersion.V1_0:
         return ReplyLayout(depth, 1, tokens_only=True).total_bytes
     sparse = ReplyLayout(depth, support).total_bytes
@@ -232,9 +234,9 @@ def _capacities(source: HelloParameters | Hello | Accept | Negotiated) -> dict[s
 
 
 def compatibility_of(hello: Hello) -> Compatibility:
-    """Decode the opaque contents of a HELLO whose hash differs from ours.
+    """Decode the compatibility fields of a HELLO.
 
-    Raises :class:`RemoteProtocolError` when the declared hash is not that of the contents.
+    Raises :class:`RemoteProtocolError` if they are invalid, or do not match their declared hash.
     """
     if sha256(hello.compat).digest() != hello.compat_hash:
         raise RemoteProtocolError(ErrorCode.BAD_FIELD, "HELLO.compat_hash")
@@ -270,7 +272,7 @@ def _shown(value: object) -> str:
 
 
 def with_remark(value: str, remark: str) -> str:
-    """A REJECT's ``verifier_value``. The verifier knows that value, so most of it can make room for the remark."""
+    """Append ``remark`` to a REJECT's ``verifier_value``. The verifier knows that value, so most of it may be cut."""
     printable = "".join(letter if " " <= letter <= "~" else "?" for letter in remark)
     return f"{value[:REMARK_AFTER]}{REMARK}{printable}"[:TEXT_BYTES_MAX] if remark else value
 

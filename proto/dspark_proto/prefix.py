@@ -1,10 +1,11 @@
-"""The fixed 48-byte prefix of every v2 frame.
+"""Encodes and checks the *prefix*, the fixed 48-byte header of every frame of the wire protocol (SPEC.md 4.1).
 
-Layout, little-endian: magic 4 | major 1 | minor 1 | type 1 | flags 1 | control length u32 | body count u16 |
-reserved u16 | body length u64 | generation u64 | slot u32 | round u32 | control crc32c u32 | prefix crc32c
-u32. Invariant: a prefix that ``read_prefix`` returns is undamaged and inside the hard limits, so a caller may
-drop a stale frame, or size a receive, from it alone, before any control byte is decoded. Spec: SPEC.md,
-section "Prefix". It never looks at control or bodies.
+Its layout is little-endian: magic 4 | major 1 | minor 1 | type 1 | flags 1 | control length u32 | body count u16 |
+reserved u16 | body length u64 | generation u64 | slot u32 | round u32 | control crc32c u32 | prefix crc32c u32.
+
+The *control* holds the message's fields, and the *bodies* its arrays. A prefix that ``read_prefix`` returns is
+undamaged and within the hard limits. So a caller may drop a stale frame, or size a buffer, before it decodes anything
+else.
 """
 
 from dataclasses import dataclass
@@ -34,7 +35,10 @@ _TYPES: Final[dict[int, MessageType]] = {int(kind): kind for kind in MessageType
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """(slot, generation, round) of a frame; the default belongs to no slot."""
+    """What a frame is about: a request's slot, that slot's generation, and a round of drafting.
+
+    The generation rises whenever the slot's state is discarded. The default key belongs to no slot.
+    """
 
     slot: int = SLOT_NONE
     generation: int = 0
@@ -108,7 +112,7 @@ def write_prefix(out: memoryview, prefix: Prefix) -> None:
 
 
 def rewrite_key(frame: memoryview, key: Keyed, control_bytes: int) -> None:
-    """Make ``frame``, whose prefix is right in all else, a frame of ``key`` with the control that it has now."""
+    """Update an encoded frame in place for a new ``key`` and a changed control, and recompute its two CRCs."""
     control_crc = crc32c(frame[PREFIX_BYTES : PREFIX_BYTES + control_bytes])
     _KEY.pack_into(frame, _KEY_OFFSET, key.generation, key.slot, key.round, control_crc)
     _CRC.pack_into(frame, _CRC_OFFSET, crc32c(frame[:_CRC_OFFSET]))
@@ -151,9 +155,9 @@ def read_prefix(view: memoryview) -> Prefix:
 
 
 def frame_bytes(view: memoryview, start: int, end: int) -> int:
-    """Length of the frame at ``start`` of ``view``, of which ``end - start`` bytes are there, from its prefix.
+    """Return the length of the frame that begins at ``start`` of ``view``, whose valid bytes stop at ``end``.
 
-    Raises :class:`RemoteProtocolError` as :func:`read_prefix` does, but not for an unknown type: a stream skips it.
+    Raises :class:`RemoteProtocolError` as :func:`read_prefix` does, except for an unknown type, which a stream skips.
     """
     try:
         return read_prefix(view[start:end]).frame_bytes

@@ -1,8 +1,7 @@
-"""The v2 registries as enumerations: message types, error codes, checksums, dtypes, lanes, policies.
+"""The wire protocol's numeric ids as enumerations: message types, error codes, checksums, dtypes and so on.
 
-Invariant: every value equals its entry in ``proto/registry.toml``, the single source (a test compares them in
-both directions). The toml is not read at run time, so an installed package does not need it.
-Spec: SPEC.md, section "Registries". It calls nothing.
+``proto/registry.toml`` is their source, and a test compares both. It is not read at run time, so an installed package
+does not need it. SPEC.md 12 explains each error code, and SPEC.md 1 the protocol's terms.
 """
 
 from enum import IntEnum
@@ -10,7 +9,7 @@ from typing import Final
 
 
 class MessageType(IntEnum):
-    """Byte 6 of the prefix."""
+    """The type of a frame, which is byte 6 of its header."""
 
     HELLO = 1
     ACCEPT = 2
@@ -42,7 +41,7 @@ class WireVersion(IntEnum):
 
     @property
     def major(self) -> int:
-        """What the compatibility fields show."""
+        """The major version, which both sides must share."""
         return self >> 8
 
     @property
@@ -57,7 +56,7 @@ def version_text(number: int) -> str:
 
 
 class Scope(IntEnum):
-    """What an error ends; everything outside the scope survives."""
+    """How much an error ends: a frame, a round of drafting, a slot's state, a request, or the connection."""
 
     FRAME = 1
     ROUND = 2
@@ -135,32 +134,32 @@ class ErrorCode(IntEnum):
 
 
 class Checksum(IntEnum):
-    """Body and reply checksums. Prefix and control are always CRC32C."""
+    """The checksum of a frame's arrays and of a whole reply. A frame's header and fields always use CRC32C."""
 
     CRC32C = 1
     XXH3_64 = 2
 
 
 class SemanticId(IntEnum):
-    """Meaning of a q row."""
+    """The encoding of a draft distribution q. In DYADIC24, its values are integer counts that add up to 2^24."""
 
     DYADIC24_STANDARD_V1 = 1
 
 
 class VerifierId(IntEnum):
-    """Acceptance rule family that the verifier applies."""
+    """The arithmetic of the verifier's acceptance test (SPEC.md 9)."""
 
     TARGET60_STANDARD_V1 = 1
 
 
 class RngAbi(IntEnum):
-    """Keyed random number ABI of the proposal draws."""
+    """The generator and the key layout of the random numbers with which drafts are sampled."""
 
     PHILOX4X32_10_DSPARK1 = 1
 
 
 class Precision(IntEnum):
-    """Arithmetic in which the drafter allocates integer counts."""
+    """The arithmetic with which the drafter rounds probabilities to integer counts."""
 
     FP64_LARGEST_REMAINDER = 1
 
@@ -173,7 +172,11 @@ class DraftLayout(IntEnum):
 
 
 class Lane(IntEnum):
-    """Acceptance rule of a request; fixed for a whole round."""
+    """A request's acceptance rule.
+
+    RATIO is rejection sampling, which accepts with probability min(1, p/q). MATCH needs no q, and accepts a draft x
+    with probability p(x). GREEDY accepts the target's argmax.
+    """
 
     RATIO = 1
     MATCH = 2
@@ -181,7 +184,7 @@ class Lane(IntEnum):
 
 
 class SupportPolicy(IntEnum):
-    """Entries per sparse row; the value is the number of entries. DENSE rows have a value for every token."""
+    """The number of entries in each draft distribution: the top K tokens, or with DENSE the whole vocabulary."""
 
     DENSE = 0
     K1 = 1
@@ -192,7 +195,7 @@ class SupportPolicy(IntEnum):
 
 
 class Representation(IntEnum):
-    """Layout of the q rows in a reply."""
+    """How a reply stores its draft distributions. TOKENS, of version 1, has none."""
 
     SPARSE = 1
     DENSE = 2
@@ -224,7 +227,11 @@ DTYPE_BYTES: Final[dict[Dtype, int]] = {Dtype.BYTES: 1, Dtype.BF16: 2, Dtype.FP3
 
 
 class BodyKind(IntEnum):
-    """What a body holds."""
+    """What an array in a frame holds.
+
+    TAPS are the target's hidden states, and TOKENS committed token ids. A reply has RECORDS with the drafts, and the
+    IDS and probabilities Q of their distributions.
+    """
 
     TAPS = 1
     TOKENS = 2

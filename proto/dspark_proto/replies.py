@@ -1,9 +1,10 @@
-"""Assembling a reply: ROW bodies into leased staging, then COMPLETION makes them a proposal.
+"""Assembles a drafter's reply on the verifier: copies its ROW frames into a buffer, and checks it at COMPLETION.
 
-Invariant: no row is visible to anyone before the whole reply has been validated. Body checksums are checked
-on the received bytes, and in place where a transport has received a body straight into the block; the reply
-checksum and the row crcs are checked on what is staged, so damage on the way into staging is found too.
-Spec: SPEC.md, sections "ROW" and "COMPLETION".
+A *row* is one draft with its distribution. Each round leases a *block* of preallocated memory (*staging*) for its rows.
+A large body can be *placed*, which means that the transport receives it directly into that block.
+
+No row is visible before the whole reply has been validated. Body checksums are checked on the received bytes. The reply
+checksum and the rows' CRCs are checked on the block, so damage during the copy is found too. Spec: SPEC.md 7.5 and 7.6.
 """
 
 from .bodies import BodyDescriptor, have_shapes
@@ -22,7 +23,7 @@ from .slots import VerifierSlot
 from .staging import Lease
 
 type Spans = tuple[tuple[int, int], ...]
-"""(offset, bytes) in the slot's block of each body of a ROW."""
+"""The offset and the size in the slot's block of each body of a ROW."""
 
 
 def stage_rows(slot: VerifierSlot, row: Row, view: memoryview) -> None:
@@ -36,7 +37,7 @@ def stage_rows(slot: VerifierSlot, row: Row, view: memoryview) -> None:
 
 
 def stage_placed_rows(slot: VerifierSlot, row: Row, head: memoryview, body: memoryview) -> None:
-    """:func:`stage_rows` where the last body is at its span of the slot's lease, and ``head`` ends before it."""
+    """Do what :func:`stage_rows` does, for a ROW whose last ``body`` is placed. ``head`` is the rest of the frame."""
     lease = _leased(slot)[1]
     _stage_bodies(row.bodies[:-1], head, lease.storage, expected_spans(slot, row)[:-1])
     check_body(row.bodies[-1], body)
@@ -44,10 +45,10 @@ def stage_placed_rows(slot: VerifierSlot, row: Row, head: memoryview, body: memo
 
 
 def memory_of_rows(slot: VerifierSlot, prefix: Prefix) -> memoryview | None:
-    """Where the last body belongs of the next rows that the slot waits for, as many as make a ROW with this prefix.
+    """Return the memory in which to place the last body of the ROW whose header is ``prefix``, or None.
 
-    None where no number of rows does, where the body would bring padding, and for rows so small that several numbers of
-    them have bodies of one size. So a ROW of that prefix which :func:`stage_placed_rows` accepts has these rows.
+    The number of rows is inferred from the frame's size. The result is None if no number fits, if the body has padding,
+    or if rows are so small that several numbers give the same size.
     """
     layout, lease = _leased(slot)
     if layout.row_bytes < ALIGNMENT_BYTES:
@@ -60,10 +61,10 @@ def memory_of_rows(slot: VerifierSlot, prefix: Prefix) -> memoryview | None:
 
 
 def expected_spans(slot: VerifierSlot, row: Row) -> Spans:
-    """Where the bodies of ``row`` belong, which must be the next that the slot waits for.
+    """Return where the bodies of ``row`` belong. They must be the next rows that the slot waits for.
 
     Raises :class:`RemoteProtocolError`: WRONG_SIZE for another layout, DUPLICATE for rows that are staged already,
-    ROWS_MISSING for a gap, BAD_DESCRIPTOR.
+    ROWS_MISSING for a gap, and BAD_DESCRIPTOR.
     """
     layout = _leased(slot)[0]
     if row.depth != layout.depth or row.support != layout.support or row.representation is not layout.representation:
@@ -78,9 +79,9 @@ def expected_spans(slot: VerifierSlot, row: Row) -> Spans:
 
 
 def _stage_bodies(bodies: tuple[BodyDescriptor, ...], view: memoryview, storage: memoryview, spans: Spans) -> None:
-    """Check the bodies, which end ``view``, and copy them to their spans.
+    """Check the bodies, which lie at the end of ``view``, and copy them to their spans.
 
-    It may have copied some of a ROW that then turns out to be damaged: nobody looks at rows that do not count yet.
+    A damaged ROW may be copied in part. That is harmless, since its rows are not counted as received.
     """
     begin = len(view) - sum([aligned(length) for _, length in spans])
     for (start, length), body in zip(spans, bodies, strict=True):
@@ -90,10 +91,10 @@ def _stage_bodies(bodies: tuple[BodyDescriptor, ...], view: memoryview, storage:
 
 
 def finish_reply(slot: VerifierSlot, completion: Completion, terms: Negotiated) -> ProposalReady:
-    """The proposal that ``completion`` closes; the lease is filled.
+    """Check the whole reply that ``completion`` ends, and return it as a proposal.
 
-    Raises :class:`RemoteProtocolError`: the worker's own status, COMPLETION_MISMATCH, ROWS_MISSING,
-    WRONG_SIZE, BAD_REPLY_CHECKSUM, BAD_ROW_CRC or BAD_ROW_RECORD.
+    Raises :class:`RemoteProtocolError`: COMPLETION_MISMATCH, ROWS_MISSING, WRONG_SIZE, BAD_REPLY_CHECKSUM, BAD_ROW_CRC
+    or BAD_ROW_RECORD.
     """
     layout, lease = _leased(slot)
     _check_completion(slot, completion, layout)
@@ -124,7 +125,7 @@ def finish_reply(slot: VerifierSlot, completion: Completion, terms: Negotiated) 
 
 
 def _leased(slot: VerifierSlot) -> tuple[ReplyLayout, Lease]:
-    """The lease that every AWAITING slot holds."""
+    """Return the layout and the lease of a slot that awaits a reply."""
     lease = slot.lease
     assert lease is not None
     assert lease.layout is not None

@@ -1,10 +1,9 @@
-"""The ROW frames of a slot's replies: encoded once, then filled again for every round.
+"""Keeps a drafter's encoded ROW frames, so that each round only refills them and allocates nothing (SPEC.md 7.5).
 
-Of a ROW nothing changes from round to round but its key, its rows and their checksums, all of fixed size. So the frames
-of a layout are encoded once, like every other frame, into the slot's storage; a reply then writes its rows where they
-travel, and the key, the checksums and the crcs that cover them over the old ones. Invariants: nothing is allocated for
-frames or rows after the first reply of a session; every byte is what ``encode_frame_into`` would have written. Spec:
-SPEC.md, section "ROW". The caller owns the storage.
+A ROW frame carries *rows*, which are drafts with their distributions: a record, token ids, and probabilities q. From
+round to round only its key (slot, generation, round), its rows and their checksums change, and all have a fixed size.
+So the frames of a layout are encoded once, into storage that the caller owns, and each reply overwrites those parts.
+Every byte is what ``encode_frame_into`` would have written.
 
 One ROW carries all positions of a sparse reply, because a small frame costs more than its data. Token ids travel in
 fields of fixed size and not in msgpack, because a size that depended on the drafts could bias the output.
@@ -27,9 +26,9 @@ from .rows import Columns, ReplyLayout, check_columns, write_records
 
 @dataclass(frozen=True, slots=True)
 class _RowFrame:
-    """One encoded ROW: views of its bodies without padding, and where its control has their checksums.
+    """One encoded ROW, with views of its bodies and the places of their checksums.
 
-    ``blank`` is all that comes before the bodies, ``padding`` the zeros after each.
+    ``blank`` is a copy of all that comes before the bodies, and ``padding`` holds the zeros after each body.
     """
 
     frame: memoryview
@@ -42,9 +41,9 @@ class _RowFrame:
 
 
 class ReplyFrames:
-    """The ROWs of replies of one layout to one session, in ``storage``; ``rest`` is what they leave of it.
+    """The ROW frames for one session's replies of one layout, in ``storage``. ``rest`` is the unused storage.
 
-    Frames of several layouts may share a storage: see ``restore``.
+    Frames of several layouts may share a storage, if ``restore`` is called after a switch.
     """
 
     def __init__(self, storage: memoryview, layout: ReplyLayout, session: int, epoch: int, checksum: Checksum) -> None:
@@ -80,16 +79,16 @@ class ReplyFrames:
         self.rest = self.rest[len(frame) :]
 
     def restore(self) -> None:
-        """The storage has held the frames of another layout: bring back what ``fill`` does not write."""
+        """Rewrite what ``fill`` does not write, after the storage has held the frames of another layout."""
         for one in self._rows:
             one.frame[: len(one.blank)] = one.blank
             for padding in one.padding:
                 padding[:] = ZEROS[: len(padding)]
 
     def fill(self, index: int, key: Keyed, ids: memoryview, q: memoryview, columns: Columns) -> memoryview:
-        """Frame ``index`` of a reply under ``key``, whose arrays ``checked_arrays`` gave.
+        """Fill and return frame ``index`` of a reply, from the arrays that ``checked_arrays`` has returned.
 
-        Raises :class:`LocalProtocolError` BAD_ROW_RECORD, whichever row has it: who got one frame gets all.
+        Raises :class:`LocalProtocolError` for an invalid record in any frame, so that no reply stops after its first.
         """
         one = self._rows[index]
         check_columns(self.layout, columns)
@@ -113,18 +112,18 @@ class ReplyFrames:
         write_records(one.bodies[0], ids_part, q_part, self.layout, columns)
 
     def checksum(self) -> bytes:
-        """The reply checksum: all records, then all ids, then all q."""
+        """Return the checksum of the whole reply: all records, then all ids, then all q."""
         return pieces_checksum(self._checksum, self._pieces)
 
 
 def blank_row(layout: ReplyLayout, session: int, epoch: int, checksum: Checksum, first_row: int, row_count: int) -> Row:
-    """The ROW of some rows, without the checksums of its bodies."""
+    """Return a ROW message for some rows, with zeros for the checksums of its bodies."""
     bodies = tuple(BodyDescriptor(*shape, checksum, NO_CHECKSUM) for shape in layout.shapes(row_count))
     return Row(session, epoch, first_row, row_count, layout.depth, layout.support, layout.representation, bodies)
 
 
 def checksum_places(end: int, bodies: tuple[BodyDescriptor, ...]) -> list[slice]:
-    """Where the descriptors, which end at ``end``, have their checksums: a descriptor's last bytes."""
+    """Return where each descriptor's checksum lies, which is in its last bytes. The descriptors stop at ``end``."""
     places = []
     for body in reversed(bodies):
         places.append(slice(end - BODY_CHECKSUM_BYTES, end))

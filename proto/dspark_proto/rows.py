@@ -1,13 +1,15 @@
-"""Layout of a reply's q rows, and the structural checks on them.
+"""Defines the byte layout of a drafter's reply, and checks its structure (SPEC.md 7.5).
 
-A reply of depth d is one contiguous block, all little-endian, padding entries zero. Sparse rows of support s:
-RECORDS [d, 16 B], then IDS int32 [d, s], then Q float32 [d, s] (q = count / 2^24). Dense rows (support 0) of
-vocabulary size v: RECORDS, then Q float32 [d, v], no ids. Version 1 has RECORDS alone: each row is one entry of
-count 2^24, the record's token. A record is token i32 | entries u32 | row crc32c u32 |
-confidence u32 (units of 2^-24); the crc covers the record without itself, then the row's ids, then its q.
-The block's size depends on depth, support and vocabulary only. Checked here: sizes, ranges of token, entries and
-confidence, crcs. Whether the values are a dyadic row (order, sum, support) is semantic and belongs to the sampler's
-package, on the views handed out. Spec: SPEC.md, section "ROW".
+A reply has ``depth`` *rows*, one per draft. It is one contiguous little-endian *block*:
+
+- RECORDS [depth, 16 B]: token i32 | used entries u32 | row crc32c u32 | confidence u32, in units of 2^-24. The CRC
+  covers the rest of the record, and the row's ids and q.
+- IDS int32 [depth, support]: the tokens of each draft distribution, padded with zeros.
+- Q float32 [depth, support]: their probabilities q, each an integer count over 2^24.
+
+Dense rows (support 0) have no IDS, and a Q for the whole vocabulary. Version 1 has only RECORDS, with q = 1 implied.
+The block's size never depends on what was drafted. Sizes, ranges and CRCs are checked here. The verifier's sampler
+checks that each row is a distribution.
 """
 
 from collections.abc import Iterable, Sequence
@@ -31,7 +33,7 @@ _ONE: Final = pack("<f", 1.0)
 _NO_OPINION: Final = (CONFIDENCE_MAX,)
 
 type Columns = tuple[Sequence[int], ...]
-"""Tokens, entries and confidences of some rows, in this order."""
+"""The tokens, the entry counts and the confidences of some rows, in this order."""
 
 type BodyShape = tuple[BodyKind, Dtype, int, int, int]
 """(kind, dtype, rows, entries, bytes) of a body, as its descriptor must show it."""
@@ -47,12 +49,11 @@ class RowRecords(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ReplyLayout:
-    """Byte layout of a reply of ``depth`` rows of ``support`` entries; with support 0, of ``vocab_size`` values.
+    """The byte layout of a reply with ``depth`` rows of ``support`` entries, or at support 0 of ``vocab_size``.
 
-    ``tokens_only``, with support 1: ids and values are implied and take no bytes. What follows from these is computed
-    once, for every frame of a reply asks for it: ``width`` (values in one row's q), bytes of one row's ids and of its
-    q, offsets of IDS and Q in the block, the block's size, and ``certain``, the confidences of a worker that has no
-    opinion. A connection keeps its layouts (``Peer``).
+    With ``tokens_only`` (version 1), the reply has only records. The other fields are derived once, since every frame
+    needs them. ``width`` is the number of values in a row's q, ``row_bytes`` their size, and ``certain`` the
+    confidences of a worker that has no opinion.
     """
 
     depth: int
@@ -89,11 +90,11 @@ class ReplyLayout:
 
     @property
     def rows_per_frame(self) -> int:
-        """Rows that one ROW carries: as many as fit its chunk, at least one."""
+        """The number of rows in one ROW frame: as many as fit into ``ROW_CHUNK_BYTES``, and at least one."""
         return max(1, ROW_CHUNK_BYTES // (RECORD_BYTES + self.ids_row_bytes + self.row_bytes))
 
     def spans(self, first_row: int, row_count: int) -> tuple[tuple[int, int], ...]:
-        """(offset, bytes) in the block of some rows, one for each body of a ROW."""
+        """Return the offset and the size in the block of each body of a ROW frame with these rows."""
         ids = self.ids_row_bytes
         q = self.row_bytes
         records = (first_row * RECORD_BYTES, row_count * RECORD_BYTES)
@@ -105,7 +106,7 @@ class ReplyLayout:
         return records, (self.ids_offset + first_row * ids, row_count * ids), q_span
 
     def shapes(self, row_count: int) -> tuple[BodyShape, ...]:
-        """What the descriptors of a ROW of ``row_count`` rows must show."""
+        """Return the shapes that the bodies of a ROW frame with ``row_count`` rows must have."""
         shapes = body_shapes(row_count, self.support, self.vocab_size)
         return shapes[:1] if self.tokens_only else shapes
 
@@ -133,9 +134,9 @@ def checked_arrays(
     q: Buffer,
     confidences: Sequence[int] | None,
 ) -> tuple[memoryview, memoryview, Columns]:
-    """What travels of the arrays of a reply, as bytes, and the three columns of its records; all of the right size.
+    """Check the sizes of a reply's arrays. Return the bytes of ids and q to send, and the records' columns.
 
-    Raises :class:`LocalProtocolError` WRONG_SIZE, or BAD_ROW_RECORD for arrays that are not what is implied.
+    Raises :class:`LocalProtocolError` WRONG_SIZE, or BAD_ROW_RECORD if a version 1 reply is not one-hot.
     """
     ids_view = byte_view(ids)
     q_view = byte_view(q)
@@ -165,7 +166,7 @@ def check_columns(layout: ReplyLayout, columns: Columns) -> None:
 
 
 def implied_entries(tokens: Sequence[int]) -> tuple[memoryview, memoryview]:
-    """The ids int32 [depth, 1] and q float32 [depth, 1] of rows that have no more than their token."""
+    """Return the ids int32 [depth, 1] and q float32 [depth, 1] of one-hot rows for these tokens."""
     depth = len(tokens)
     return memoryview(pack(f"<{depth}i", *tokens)), memoryview(_ONE * depth)
 
@@ -186,7 +187,7 @@ def _check_sizes(layout: ReplyLayout, ids_bytes: int, q_bytes: int, columns: tup
 
 
 def _in_range(layout: ReplyLayout, vocab_size: int, token: int, entries: int, confidence: int) -> bool:
-    """The ranges of a record; a dense row names as many entries as it has values."""
+    """Return whether a record's values are in range. A dense row must name all its values as entries."""
     least = 1 if layout.support else layout.width
     return 0 <= token < vocab_size and least <= entries <= layout.width and 0 <= confidence <= CONFIDENCE_MAX
 

@@ -1,9 +1,10 @@
-"""The slot ledger: which session, generation and round each slot is in, and the rules a STEP must meet.
+"""Tracks the state of a slot, and holds the rules that a verifier and a drafter both apply to it (SPEC.md 7, 11).
 
-Both sides keep the same ledger and apply the same checks; the verifier reports a broken rule as local misuse,
-the drafter as the peer's fault. Invariants: a slot's generation never decreases while the connection object
-lives, a round is used at most once per generation, and context rows are contiguous. Spec: SPEC.md, sections
-"STEP" and "Generations". It sends nothing.
+A *slot* holds one request (*session*) on the drafter. Its *generation* rises whenever its state is discarded, and never
+falls. In each *round*, a STEP item brings the target's hidden states (*taps*) up to the *anchor*, the last committed
+token, and may *commit* the previous round. A round's number is used once per generation, and the context has no gaps.
+
+The verifier reports a broken rule as its caller's mistake, and the drafter as the peer's fault.
 """
 
 from dataclasses import dataclass, field
@@ -27,6 +28,7 @@ _REFUSED_IN: dict[SlotState, ErrorCode] = {
     SlotState.AWAITING: ErrorCode.ROUND_UNRESOLVED,
     SlotState.DORMANT: ErrorCode.SLOT_NEEDS_RESET,
 }
+"""The error code for an action that a slot's state does not allow."""
 
 
 def require(condition: bool, code: ErrorCode, where: str, remedy: str = "") -> None:
@@ -37,11 +39,12 @@ def require(condition: bool, code: ErrorCode, where: str, remedy: str = "") -> N
 
 @dataclass(slots=True, eq=False)
 class Slot:
-    """One slot, as both sides know it. ``round`` is the last round used in this generation, -1 for none.
+    """One slot, as both sides know it.
 
-    ``item`` is the last STEP item; ``replied`` says that its round ended with a valid reply, ``committed``
-    that its outcome was reported. ``tap_checksum`` joins the checksums of its bodies. ``context_end`` is the first
-    position whose taps have not been sent.
+    - ``round`` is the last round of this generation, or -1, and ``item`` is its STEP item.
+    - ``replied`` says that this round ended with a valid reply, and ``committed`` that its result was reported.
+    - ``tap_checksum`` is the concatenated checksums of the item's bodies, by which a retry is recognised.
+    - ``context_end`` is the first position whose taps have not been sent.
     """
 
     index: int
@@ -60,7 +63,7 @@ class Slot:
     committed: bool = False
 
     def move(self, action: str, where: str) -> None:
-        """Apply ``action``; a missing table entry is the protocol error."""
+        """Make the transition ``action``. Raises :class:`LocalProtocolError` if the current state does not allow it."""
         following = SLOT[self.state].get(action)
         if following is None:
             raise LocalProtocolError(_REFUSED_IN[self.state], where, f"the slot is {self.state.value}")
@@ -73,7 +76,7 @@ class Slot:
 
     @property
     def reset_count(self) -> int:
-        """Generations since OPEN: the generation field of the random number key."""
+        """The number of generations since OPEN, which is part of the key of the drafts' random numbers."""
         return self.generation - self.opened_generation
 
     def next_generation(self) -> int:
@@ -82,7 +85,7 @@ class Slot:
         return self.generation + 1
 
     def begin(self, generation: int, context_start: int) -> None:
-        """Forget every state of older generations."""
+        """Start a generation with an empty context."""
         self.generation = generation
         self.context_start = self.context_end = context_start
         self.round = -1
@@ -91,7 +94,7 @@ class Slot:
         self.replied = self.committed = False
 
     def start_round(self, item: StepItem, tap_checksum: bytes) -> None:
-        """``item`` has passed :func:`check_step`: its round is now unresolved."""
+        """Start the round of ``item``, which has passed :func:`check_step`."""
         self.move("step", "STEP")
         self.round = item.round
         self.item = item
@@ -106,7 +109,10 @@ class Slot:
 
 @dataclass(slots=True, eq=False)
 class VerifierSlot(Slot):
-    """Spark side: the lease and deadline of the unresolved round. ``expired`` is the last timed-out key."""
+    """The verifier's slot, with the reply buffer (``lease``) and the deadline of the round in flight.
+
+    ``expired`` is the key of the last round that timed out.
+    """
 
     lease: Lease | None = None
     rows_received: int = 0
@@ -116,12 +122,12 @@ class VerifierSlot(Slot):
 
 @dataclass(slots=True, eq=False)
 class DrafterSlot(Slot):
-    """Worker side: what is known of the tokens, and the preallocated reply frames.
+    """The drafter's slot, with what it knows of the tokens, and its preallocated reply frames.
 
-    ``digest`` covers the positions before ``context_end`` (None when the tokens are unknown),
-    ``known_tokens`` are the committed tokens from there on, ``drafted`` the tokens of the last reply.
-    ``reply_storage`` holds the frames of the last reply; ``reply_rows`` has the ROW frames of each depth that was asked
-    for, to be filled again, and ``stored_rows`` those that are in the storage now.
+    - ``digest`` is the running hash of the tokens before ``context_end``, or None if those are unknown.
+    - ``known_tokens`` are the committed tokens from there on, and ``drafted`` the tokens of the last reply.
+    - ``reply_storage`` is the memory of ``reply_frames``, the last reply.
+    - ``reply_rows`` has reusable ROW frames for each depth. ``stored_rows`` are the frames now in the storage.
     """
 
     digest: bytes | None = EMPTY_DIGEST
@@ -134,7 +140,7 @@ class DrafterSlot(Slot):
 
 
 def check_session(slot: Slot, session: int, where: str) -> None:
-    """The message's session owns the slot."""
+    """Require that ``session`` owns the slot. ``where`` names the message in errors."""
     if slot.state is SlotState.FREE:
         raise LocalProtocolError(ErrorCode.SLOT_NOT_OPEN, f"{where}.slot", "open it first")
     if slot.session != session:
@@ -142,7 +148,7 @@ def check_session(slot: Slot, session: int, where: str) -> None:
 
 
 def check_owner(slot: Slot, session: int, generation: int, where: str) -> None:
-    """The message belongs to the slot's session and current generation."""
+    """Require that a message belongs to the slot's session and current generation."""
     if slot.state is SlotState.FREE or slot.session != session:
         check_session(slot, session, where)
     if slot.generation != generation:
@@ -152,7 +158,7 @@ def check_owner(slot: Slot, session: int, generation: int, where: str) -> None:
 
 
 def check_context(slot: Slot, first_position: int) -> None:
-    """CONTEXT rows continue the context, and no round is unresolved."""
+    """Require that a CONTEXT continues the context, and that no round is in flight."""
     require(slot.state is SlotState.READY, ErrorCode.ROUND_UNRESOLVED, "CONTEXT.slot", "wait for the reply")
     require(
         first_position == slot.context_end,
@@ -163,7 +169,7 @@ def check_context(slot: Slot, first_position: int) -> None:
 
 
 def check_step(slot: Slot, item: StepItem, terms: Negotiated) -> None:
-    """Everything a new STEP item must meet; its owner has been checked.
+    """Check a new STEP item that has passed :func:`check_owner`.
 
     Raises :class:`LocalProtocolError` with the code of the first broken rule.
     """
@@ -188,7 +194,7 @@ def check_step(slot: Slot, item: StepItem, terms: Negotiated) -> None:
 
 
 def check_commit(slot: Slot, accepted_count: int, token: int, following: StepItem | None) -> None:
-    """A commit reports the last replied round once, and agrees with the STEP that carries it."""
+    """Require that a commit reports the last answered round once, and agrees with the ``following`` STEP item."""
     where = "COMMIT" if following is None else "STEP"
     last = slot.item
     if last is None or not slot.replied or slot.committed:
@@ -205,14 +211,14 @@ def check_commit(slot: Slot, accepted_count: int, token: int, following: StepIte
 
 
 def check_taps(taps: Buffer, rows: int, terms: Negotiated, where: str) -> None:
-    """``taps`` holds exactly ``rows`` rows."""
+    """Require that ``taps`` holds exactly ``rows`` rows."""
     expected = rows * terms.tap_row_bytes
     if len(taps) != expected:
         raise LocalProtocolError(ErrorCode.WRONG_SIZE, f"{where}.taps", f"{rows} rows are {expected} bytes")
 
 
 def checked_tokens(token_ids: Buffer, rows: int, terms: Negotiated, where: str) -> tuple[int, ...]:
-    """The ids that a drafter needs of ``rows`` positions: exactly so many, each below the vocabulary size."""
+    """Decode ``token_ids``, and require exactly ``rows`` ids, each below the vocabulary size."""
     if len(token_ids) != rows * TOKEN_BYTES:
         raise LocalProtocolError(ErrorCode.WRONG_SIZE, f"{where}.token_ids", "this drafter needs int32 [rows] as bytes")
     tokens = tokens_of(token_ids)

@@ -1,9 +1,9 @@
-"""Preallocated reply staging, leased by (slot, generation, round).
+"""The verifier's *staging*: preallocated buffers into which it receives a drafter's replies (SPEC.md 11).
 
-Invariants: all memory is taken once, when the connection is accepted, in blocks of the negotiated maximum; a
-block is in exactly one state; it returns to FREE only when its last consumer has released it, or when a
-quarantine is lifted; a quarantined block is never leased. Nothing allocates block memory after construction.
-Spec: SPEC.md, section "Staging and leases".
+All *blocks* are allocated when the connection is accepted, at the size of the largest reply. Each round of drafting
+*leases* a block under its key (slot, generation, round). The block is free again when its last consumer has released
+it. If a round fails while a transport may still write into its block, that is *quarantined*, and not leased again until
+the transport has stopped.
 """
 
 from collections.abc import Callable
@@ -20,7 +20,7 @@ from .states import State
 
 
 class LeaseState(State):
-    """Life of a staging block."""
+    """The state of a staging block."""
 
     FREE = "free"
     LEASED = "leased"
@@ -38,7 +38,7 @@ LEASE: Final[dict[LeaseState, dict[str, LeaseState]]] = {
     LeaseState.FILLED: {"drain": LeaseState.FREE},
     LeaseState.QUARANTINED: {"lift": LeaseState.FREE},
 }
-"""state -> action -> next state; a missing key is a protocol error of the local caller."""
+"""The transitions, as state -> action -> next state. Any other action is the caller's mistake."""
 
 
 @dataclass(slots=True, eq=False)
@@ -65,7 +65,7 @@ class Lease:
         return self.storage[: self.layout.total_bytes]
 
     def fill(self) -> None:
-        """The reply is complete and valid; it has one consumer."""
+        """Mark the reply as complete and valid, with one consumer."""
         self._move("fill")
         self.consumers = 1
 
@@ -76,7 +76,7 @@ class Lease:
         self.consumers += 1
 
     def release(self) -> None:
-        """One consumer is done; the last one frees the block. Views of it must not be used afterwards."""
+        """Remove a consumer, and free the block after the last. Its views must not be used afterwards."""
         if self.state is LeaseState.FILLED and self.consumers > 1:
             self.consumers -= 1
             return
@@ -84,16 +84,16 @@ class Lease:
         self._clear()
 
     def abandon(self) -> None:
-        """The round is dead and nothing writes into the block any more."""
+        """Free the block of a failed round, into which nothing writes any more."""
         self._move("abandon")
         self._clear()
 
     def quarantine(self) -> None:
-        """The round is dead, but a transport may still write into the block."""
+        """Set aside the block of a failed round, because a transport may still write into it."""
         self._move("quarantine")
 
     def lift(self) -> None:
-        """The transport has confirmed that it will not write any more."""
+        """Free a quarantined block, once the transport has confirmed that it has stopped writing."""
         self._move("lift")
         self._clear()
 
@@ -126,11 +126,11 @@ class Staging:
         self.leases: Final = tuple(Lease(storage[start : start + block_bytes]) for start in starts)
 
     def count(self, state: LeaseState) -> int:
-        """Blocks in ``state``."""
+        """Count the blocks in ``state``."""
         return sum([lease.state is state for lease in self.leases])
 
     def has_free(self, wanted: int) -> bool:
-        """Whether so many blocks can be taken. It looks no further than it must, for the blocks are many."""
+        """Return whether ``wanted`` blocks are free. It stops early, because there are many blocks."""
         for lease in self.leases:
             if wanted <= 0:
                 break

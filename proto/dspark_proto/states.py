@@ -1,8 +1,8 @@
-"""State tables of both connections and of their slots; everything that moves a state is here.
+"""The state machines of a verifier's connection, a drafter's connection, and a slot, which holds one request.
 
-Each table maps state -> action -> next state. A missing key is the protocol error: for an action of the local
-caller a LocalProtocolError, for a received message a counted drop. Spec: SPEC.md, section "Life cycle" (its
-tables show the same rows).
+Each table maps state -> action -> next state. An action without an entry is a protocol error. It raises
+LocalProtocolError for the local caller, and a received message is counted and dropped. SPEC.md 3 shows the same tables,
+and says what each action stands for.
 """
 
 from collections.abc import Mapping
@@ -13,13 +13,13 @@ from .registry import MessageType
 
 
 class State(Enum):
-    """A state, the key of its table's row. Hashed as an object: an enumeration's own hash is a call of Python code."""
+    """The base of the states. They hash by identity, because an enumeration's own hash is slow Python code."""
 
     __hash__ = object.__hash__
 
 
 class VerifierState(State):
-    """Connection state, Spark side."""
+    """The state of a verifier's connection. DRAINING means that the drafter has announced its exit."""
 
     IDLE = "idle"
     HELLO_SENT = "hello_sent"
@@ -30,7 +30,7 @@ class VerifierState(State):
 
 
 class DrafterState(State):
-    """Connection state, worker side."""
+    """The state of a drafter's connection."""
 
     AWAITING_HELLO = "awaiting_hello"
     HELLO_RECEIVED = "hello_received"
@@ -41,7 +41,7 @@ class DrafterState(State):
 
 
 class SlotState(State):
-    """Slot state; READY means open with no unresolved round."""
+    """The state of a slot. READY is open and idle, AWAITING has a round in flight, and DORMANT needs a RESET."""
 
     FREE = "free"
     READY = "ready"
@@ -105,8 +105,11 @@ SLOT: Final[Table[SlotState]] = {
     },
     _S.DORMANT: {"reset": _S.READY, "cancel": _S.DORMANT, "close": _S.FREE},
 }
-"""Both sides keep this table per slot. "step" in AWAITING is the identical retry; "discard" and "fail" end a round
-whose reply was refused: after "discard" the slot goes on, after "fail" only RESET or CLOSE revive it."""
+"""The transitions of a slot, which both sides track.
+
+"step" in AWAITING is an identical retry. "discard" and "fail" end a round whose reply was refused. After "discard" the
+slot goes on, and after "fail" it needs a RESET or CLOSE.
+"""
 
 _T = MessageType
 VERIFIER_RECEIVES: Final[Mapping[MessageType, frozenset[VerifierState]]] = {
@@ -121,6 +124,7 @@ VERIFIER_RECEIVES: Final[Mapping[MessageType, frozenset[VerifierState]]] = {
     _T.ERROR: frozenset({_V.HELLO_SENT, _V.PROOF_SENT, _V.ACTIVE, _V.DRAINING}),
     _T.STATS: frozenset({_V.ACTIVE, _V.DRAINING}),
 }
+"""The states in which a verifier takes each type of message."""
 
 _OPEN_STATES: Final = frozenset({_D.ACTIVE, _D.DRAINING})
 DRAFTER_RECEIVES: Final[Mapping[MessageType, frozenset[DrafterState]]] = {
@@ -142,3 +146,4 @@ DRAFTER_RECEIVES: Final[Mapping[MessageType, frozenset[DrafterState]]] = {
         _OPEN_STATES,
     ),
 }
+"""The states in which a drafter takes each type of message."""

@@ -1,4 +1,4 @@
-"""The worker side of a connection, which takes context and STEPs and answers with replies: one module per part."""
+"""The drafter's side of a connection, which takes context and requests for drafts, and answers with replies."""
 
 from .connection import DrafterConnection
 

@@ -1,8 +1,11 @@
-"""The drafter's connection: the calls of its owner, and which part takes which message.
+"""The drafter's end of the wire protocol, without I/O: its *owner*, the worker, moves the frames (SPEC.md 3.2).
 
-Invariants: local misuse raises LocalProtocolError and changes nothing; no fault of the peer leaves ``receive``; a new
-HELLO ends every slot; PING, STATS and repeated STEPs are answered without the owner. Spec: SPEC.md, section
-"Connection, drafter side".
+``receive`` turns frames into events, and the owner answers those with ``accept``, ``reject``, ``reply`` or ``fail``.
+Each request holds a *slot*. A STEP *item* asks for drafts under a *key*: the slot, its generation, and the round. A key
+*dies* when the verifier resets or closes the slot. The package's docstring shows the whole exchange.
+
+The owner's misuse raises LocalProtocolError and changes nothing. No fault of the peer makes ``receive`` raise. A new
+HELLO frees every slot. PING, STATS and repeated STEPs are answered without the owner.
 """
 
 from collections.abc import Iterator, Sequence
@@ -62,11 +65,11 @@ _FOR_A_SLOT: Final = frozenset(
         MessageType.CLOSE,
     }
 )
-"""Messages whose prefix always names their slot; that of a STEP does so only when it has one item."""
+"""The messages whose header always names their slot. A STEP's header does so only if it has one item."""
 
 
 class DrafterConnection:
-    """One drafter worker's connection to one Spark group. ``load_permille`` is reported in every PONG.
+    """One worker's connection to one verifier. ``load_permille`` is reported in every PONG.
 
     ``counters`` maps the lower-case name of every error code to how often a frame, round or slot was dropped or refused
     for it. Not thread-safe: one thread owns a connection.
@@ -132,16 +135,18 @@ class DrafterConnection:
         draft_us: int = 0,
         confidences: Sequence[int] | None = None,
     ) -> list[memoryview]:
-        """The frames that answer ``item``: one ROW (several when the rows are large) and the COMPLETION.
+        """Return the frames that answer ``item``: one ROW, or several if they are large, and the COMPLETION.
 
-        ``tokens``, ``entries`` and ``confidences`` are [depth]; ``ids`` int32 and ``q`` float32 are raw
-        little-endian [depth, support] with zeros beyond ``entries``; ``draft_us`` is how long drafting took.
-        Dense rows: ``ids`` is empty, ``q`` [depth, vocabulary size], every ``entries`` the vocabulary size.
-        Version 1: rows of one entry, the token; they are checked to be that, and only the tokens travel.
-        ``confidences[i]`` is a guess in units of 2^-24 that draft i is accepted when all before it are; it
-        must have been made before ``tokens[i]`` was drawn. None: no opinion.
-        The frames stay valid until the slot's next round. An empty list means that the item's key died meanwhile
-        (counted): drop the work.
+        - ``tokens``, ``entries`` and ``confidences`` are [depth].
+        - ``ids`` (int32) and ``q`` (float32) are the draft distributions, as raw little-endian [depth, support] with
+          zeros beyond ``entries``.
+        - For dense rows, ``ids`` is empty, ``q`` is [depth, vocabulary size], and each of ``entries`` is that size.
+        - In version 1 the rows must be one-hot, and only the tokens travel.
+        - ``confidences[i]`` estimates, in units of 2^-24, that draft i is accepted if all before it are. It must have
+          been computed before ``tokens[i]`` was drawn. None means no opinion.
+        - ``draft_us`` is how long drafting took.
+
+        The frames stay valid until the slot's next round. The list is empty if the item's key has died.
         """
         return list(self.stream_reply(item, tokens, entries, ids, q, draft_us, confidences))
 
@@ -155,11 +160,11 @@ class DrafterConnection:
         draft_us: int = 0,
         confidences: Sequence[int] | None = None,
     ) -> Iterator[memoryview]:
-        """The frames of :meth:`reply` one by one, so that a large ROW can leave while the next one is filled.
+        """Yield the frames of :meth:`reply` one by one, so that a large ROW can leave while the next is filled.
 
-        Everything is checked here, before there is a frame; the arrays must stay as they are until the last one. A
-        reply of several ROWs is answered with its COMPLETION: before that a repeated STEP gets nothing, as before any
-        reply, and whoever stops may answer ``item`` again, or ``fail`` it. When its key dies, the frames end, counted.
+        Everything is checked before the first frame, and the arrays must not change until the last. The round counts as
+        answered only with its COMPLETION. Until then a repeated STEP gets nothing, and a caller that stops may answer
+        ``item`` again, or ``fail`` it. If its key dies, the frames end early.
         """
         return self._replies.stream(item, tokens, entries, ids, q, draft_us, confidences)
 
@@ -168,7 +173,7 @@ class DrafterConnection:
         return self._replies.fail(item, code)
 
     def context_consumed(self, rows: int) -> None:
-        """``rows`` context rows have been taken in: grants credit, announced by a PONG in the outbox."""
+        """Record that ``rows`` context positions were consumed, so that the verifier may send as many more."""
         if self._credit.consume(rows):
             self._pong(0)
 
@@ -179,7 +184,7 @@ class DrafterConnection:
         return encode_frame(message)
 
     def reset_count(self, slot: int) -> int:
-        """Generations since OPEN: the generation field of the random number key."""
+        """Return the number of generations since OPEN, which is part of the key of the drafts' random numbers."""
         return self._slots.get(slot).reset_count
 
     # What the transport brings and takes
@@ -260,7 +265,10 @@ class DrafterConnection:
         )
 
     def frames_to_send(self) -> list[memoryview]:
-        """Frames that the connection wants sent by itself; call after ``receive`` and ``expire``."""
+        """Remove and return the frames that the connection sends on its own.
+
+        Call it after ``receive`` and ``expire``.
+        """
         frames = self._shared.outbox
         self._shared.outbox = []
         return frames
@@ -268,7 +276,7 @@ class DrafterConnection:
     # Time
 
     def next_deadline_ns(self) -> int | None:
-        """When the verifier counts as vanished; None without a connection."""
+        """Return when a silent verifier times out, or None without a connection."""
         return self._liveness.next_deadline_ns()
 
     def expire(self, now_ns: int) -> list[DrafterEvent]:

@@ -1,7 +1,11 @@
-"""The drafter's context credit: it takes CONTEXT rows within a window, which moves on as the worker consumes them.
+"""The drafter's flow control for CONTEXT messages, and their validation (SPEC.md 7.2).
 
-Invariant: the rows of a CONTEXT that is refused here count as consumed, because the verifier has counted them as sent
-and its window would stay smaller for ever. Spec: SPEC.md, section "CONTEXT".
+A CONTEXT has one *row* per position: the target's hidden states (*taps*), its token id, or both. The verifier may send
+a *window* of rows beyond those that the worker has consumed. That total is its *credit*, which PONGs announce. A *bare*
+CONTEXT has only token ids, and needs no credit.
+
+The rows of a refused CONTEXT count as consumed. The verifier has counted them as sent, so its window would otherwise
+stay smaller for ever.
 """
 
 from typing import Final
@@ -29,11 +33,11 @@ from ..states import DrafterState
 _NO_TAPS: Final = memoryview(b"")
 
 _CREDIT_STEPS: Final = 4
-"""A credit update is sent when this fraction of the window has been consumed since the last one."""
+"""The number of credit updates per window of consumed rows."""
 
 
 class DrafterCredit:
-    """Rows of all slots since ACCEPT: those that have arrived, and those that the worker has taken in."""
+    """Counts the context rows of all slots since ACCEPT, as they are received and as the worker consumes them."""
 
     def __init__(self, shared: ConnectionState[DrafterState]) -> None:
         self._shared = shared
@@ -42,27 +46,27 @@ class DrafterCredit:
         self._announced = 0
 
     def start(self, terms: Negotiated) -> None:
-        """A new connection has one whole window, which its ACCEPT announces."""
+        """Reset the counts for a new connection, whose ACCEPT announces one whole window."""
         self.rows_received = self.rows_consumed = 0
         self._announced = terms.context_credit_rows
 
     def limit(self) -> int:
-        """How many rows the verifier may have sent in all."""
+        """Return the total number of rows that the verifier may have sent."""
         return self._shared.terms().context_credit_rows + self.rows_consumed
 
     def outstanding(self) -> int:
-        """Rows that have arrived and are not consumed yet."""
+        """Return the number of rows that have arrived and are not yet consumed."""
         return self.rows_received - self.rows_consumed
 
     def consume(self, rows: int) -> bool:
-        """Move the window by ``rows``; True when the verifier should be told."""
+        """Move the window by ``rows``, and return whether the verifier should be told."""
         arrived = 0 <= rows <= self.outstanding()
         require(arrived, ErrorCode.CREDIT_EXCEEDED, "context_consumed.rows", "at most the arrived rows")
         self.rows_consumed += rows
         return (self.limit() - self._announced) * _CREDIT_STEPS >= self._shared.terms().context_credit_rows
 
     def announce(self) -> int:
-        """The limit, for a PONG that leaves now."""
+        """Return the limit for a PONG, and record it as announced."""
         self._announced = self.limit()
         return self._announced
 

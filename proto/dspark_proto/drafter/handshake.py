@@ -1,7 +1,8 @@
-"""The drafter's handshake: it challenges and checks a HELLO, and writes ACCEPT or REJECT when its owner has decided.
+"""The drafter's side of the handshake: it checks a verifier's HELLO, and encodes ACCEPT or REJECT (SPEC.md 6).
 
-Invariant: with a secret, the drafter compares no field of a HELLO, and reveals none of its own, before the verifier
-has proven the secret. Spec: SPEC.md, sections "HELLO, ACCEPT, REJECT, CHALLENGE" and "Authentication".
+The worker that owns the connection decides which of the two is sent. The *terms* are the limits that ACCEPT fixes. With
+a shared secret, a HELLO first gets a CHALLENGE. Until the verifier has proven the secret, the drafter compares no field
+of the HELLO, and reveals none of its own.
 """
 
 from ..connection_state import ConnectionState
@@ -34,7 +35,7 @@ from ..states import DrafterState
 
 
 class DrafterHandshake:
-    """The latest HELLO, with the terms to offer or the reason to refuse it."""
+    """Holds the latest HELLO, with the terms to offer or the reason to refuse it."""
 
     def __init__(self, shared: ConnectionState[DrafterState]) -> None:
         self._shared = shared
@@ -71,7 +72,7 @@ class DrafterHandshake:
         return [HelloReceived(code, mismatch, None, message)]
 
     def accept(self) -> memoryview:
-        """The ACCEPT frame for the pending HELLO, whose terms hold from now on."""
+        """Return the ACCEPT frame for the pending HELLO. Its terms hold from now on."""
         hello = self._pending_hello()
         offer = self._offer
         if offer is None:
@@ -85,7 +86,7 @@ class DrafterHandshake:
         return encode_frame(message)
 
     def reject(self, code: ErrorCode | None = None, remark: str = "") -> memoryview:
-        """The REJECT frame for the pending HELLO; ``code`` replaces the reason that the comparison gave."""
+        """Return the REJECT frame for the pending HELLO. ``code`` replaces the reason that the comparison gave."""
         hello = self._pending_hello()
         reason = code or ErrorCode.INCOMPATIBLE
         field = ""
@@ -104,7 +105,10 @@ class DrafterHandshake:
         )
 
     def refuse_early(self, kind: MessageType, known: bool) -> None:
-        """A frame before HELLO, for instance from a verifier that has not noticed a restart: tell it once."""
+        """Count a frame that came before the handshake, and ask for a HELLO once.
+
+        Its sender may not have noticed a restart. ``known`` says whether a drafter ever takes this type of message.
+        """
         if not known:
             self._shared.count(ErrorCode.UNEXPECTED_MESSAGE)
             return
@@ -121,10 +125,10 @@ class DrafterHandshake:
         return hello
 
     def _authenticate(self, hello: Hello) -> bool:
-        """Whether ``hello`` may be looked at; False when it has been challenged instead.
+        """Return True if ``hello`` needs no more proof, and False if it has been answered with a CHALLENGE.
 
-        A challenge serves one proof, whatever comes of it. Raises :class:`RemoteProtocolError` AUTH_UNSUPPORTED,
-        AUTH_REQUIRED or AUTH_FAILED.
+        A challenge is valid for one attempt. Raises :class:`RemoteProtocolError` AUTH_UNSUPPORTED, AUTH_REQUIRED or
+        AUTH_FAILED.
         """
         challenge = self._challenge
         self._challenge = None

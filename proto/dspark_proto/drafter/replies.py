@@ -1,7 +1,8 @@
-"""The drafter's replies: the ROW and COMPLETION frames that answer a round.
+"""Encodes a drafter's replies: ROW frames with the drafts and their distributions, and a COMPLETION (SPEC.md 7.5).
 
-Invariants: a reply is written into its slot's own memory and stays there until the slot's next round, so a repeated
-STEP gets identical bytes; a dead round gets no frames. Spec: SPEC.md, sections "ROW" and "COMPLETION".
+A reply answers one STEP *item*, which is one request's *round* of drafting. It is written into the memory of that
+request's *slot*, and stays there until the next round, so a repeated STEP gets identical bytes. A round is *dead* once
+the verifier has reset, cancelled or closed its slot, and then gets no frames.
 """
 
 from collections.abc import Iterator, Sequence
@@ -55,11 +56,11 @@ class DrafterReplies:
             raise LocalProtocolError(ErrorCode.TOKEN_OUT_OF_RANGE, "reply.tokens", "use global token ids")
         if len(rows.frames) == 1:
             return iter(self._completed(slot, item, rows, tokens, rows.checksum(), draft_us))
-        self._completion(item, layout, NO_CHECKSUM, draft_us)  # raises before a ROW has left
+        self._completion(item, layout, NO_CHECKSUM, draft_us)  # only to validate its fields before the first ROW leaves
         return self._row_by_row(slot, item, rows, ids_view, q_view, columns, draft_us)
 
     def fail(self, item: StepItem, code: ErrorCode) -> list[memoryview]:
-        """A COMPLETION with ``code`` for its status, unless the round has died."""
+        """Return a COMPLETION with the status ``code``, or nothing if the round is dead."""
         slot = self._awaiting(item)
         if slot is None:
             return []
@@ -80,7 +81,7 @@ class DrafterReplies:
         return [frame]
 
     def _awaiting(self, item: StepItem) -> DrafterSlot | None:
-        """The slot whose unresolved round ``item`` is; None, counted, when the round died."""
+        """Return the slot that awaits the reply to ``item``. If the round is dead, count that and return None."""
         slot = self._table.slots[item.slot] if item.slot < len(self._table.slots) else None
         if slot is not None and slot.session == item.session and slot.generation == item.generation:
             if slot.state is SlotState.AWAITING and slot.round == item.round:
@@ -91,7 +92,7 @@ class DrafterReplies:
         return None
 
     def _stored_rows(self, slot: DrafterSlot, depth: int) -> ReplyFrames:
-        """The session's ROW frames of a depth, in place in the slot's storage."""
+        """Return the session's reusable ROW frames for ``depth`` drafts, and make the slot's storage hold them."""
         rows = slot.reply_rows.get(depth)
         if rows is None:
             layout = self._shared.layout(depth, slot.support)
@@ -113,9 +114,9 @@ class DrafterReplies:
         columns: Columns,
         draft_us: int,
     ) -> Iterator[memoryview]:
-        """The frames of a reply of several ROWs, the first of them filled.
+        """Yield the frames of a reply with several ROWs, of which the first is already filled.
 
-        The round is looked up before each frame: while the caller sent the last one, another may have taken the slot.
+        The round is looked up before each frame, since it may have died while the caller sent the previous frame.
         """
         for index in range(len(rows.frames)):
             if self._awaiting(item) is not slot:
@@ -133,7 +134,7 @@ class DrafterReplies:
         checksum: bytes,
         draft_us: int,
     ) -> tuple[memoryview, ...]:
-        """All frames of the slot's reply, whose ROWs are filled; its round is answered."""
+        """Mark the round as answered, and return its filled ROW frames with their COMPLETION."""
         rest = rows.rest
         completion = self._completion(item, rows.layout, checksum, draft_us)
         frame = rest[: encode_frame_into(rest, completion, item)]

@@ -1,7 +1,9 @@
-"""The drafter's rounds: STEP starts one, and COMMIT or the next STEP tells what survived of it.
+"""Validates a verifier's STEP and COMMIT messages on the drafter (SPEC.md 7.3, 7.4 and 7.7).
 
-Invariants: a key has one reply, since a repeated STEP gets the cached reply; a prefix digest is
-checked wherever the tokens are known. Spec: SPEC.md, sections "Prefix digest", "STEP" and "COMMIT".
+A STEP has one *item* per request. An item starts a *round* of drafting after the *anchor*, the last committed token,
+and brings the target's hidden states (*taps*) or the token ids up to there. COMMIT or the next STEP reports the
+accepted drafts. Both carry a *prefix digest*, a running hash of the committed tokens, which is checked wherever the
+drafter knows the tokens. A repeated STEP gets the cached reply, so that a round is never drafted twice.
 """
 
 from typing import Final
@@ -39,7 +41,7 @@ _NO_TAPS: Final = memoryview(b"")
 _NO_KEY: Final = (NO_KEY.slot, NO_KEY.generation, NO_KEY.round)
 
 type _Body = tuple[BodyDescriptor, memoryview]
-"""Unchecked, and with its padding."""
+"""A body's descriptor, and its bytes, which are not yet checked and include the padding."""
 
 
 class DrafterRounds:
@@ -56,15 +58,15 @@ class DrafterRounds:
         if (prefix.slot, prefix.generation, prefix.round) != key:
             raise RemoteProtocolError(ErrorCode.BAD_FIELD, "STEP.items")
         terms = self._shared.terms()
-        each = 2 if terms.reads_final_norm else 1
-        if len(message.bodies) != each * sum([item.tap_rows > 0 for item in message.items]):
+        bodies_per_item = 2 if terms.reads_final_norm else 1
+        if len(message.bodies) != bodies_per_item * sum([item.tap_rows > 0 for item in message.items]):
             raise RemoteProtocolError(ErrorCode.BAD_DESCRIPTOR, "STEP.bodies")
         descriptors = iter(message.bodies)
         start = len(view) - prefix.body_bytes
         arrived = []
         for item in message.items:
             bodies: list[_Body] = []
-            while item.tap_rows and len(bodies) < each:
+            while item.tap_rows and len(bodies) < bodies_per_item:
                 descriptor = next(descriptors)
                 end = start + aligned(descriptor.body_bytes)
                 bodies.append((descriptor, view[start:end]))
@@ -112,7 +114,10 @@ class DrafterRounds:
         ]
 
     def _take_item(self, item: StepItem, bodies: list[_Body], terms: Negotiated) -> StepItem | None:
-        """Start the item's round; None when it repeats the last one, whose reply is then sent again."""
+        """Start the item's round, and return the item with its bodies.
+
+        For a retry, resend the reply and return None.
+        """
         slot = self._table.get(item.slot)
         # The usual item passes these three tests, which saves the call that finds out what is wrong.
         if slot.state is not SlotState.READY or slot.session != item.session or slot.generation != item.generation:
@@ -134,12 +139,15 @@ class DrafterRounds:
         return taken
 
     def _follow(self, slot: DrafterSlot, item: StepItem, tokens: tuple[int, ...] | None) -> None:
-        """Check the item's prefix digest as far as the tokens are known, then adopt it. ``tokens``: of its body."""
+        """Check the item's prefix digest as far as the tokens are known, and adopt it.
+
+        ``tokens`` are its body's ids.
+        """
         known = slot.known_tokens
         if known and item.accepted_count != NO_COMMIT:
             known = (*known[:1], *slot.drafted[: item.accepted_count], item.commit_token)
         if tokens is not None:
-            # A drafter keeps what it computed for accepted drafts, so the body must not tell another story.
+            # A drafter keeps the KV entries of accepted drafts, so the body must agree with those drafts.
             if tokens[: len(known)] != known[: len(tokens)]:
                 raise RemoteProtocolError(ErrorCode.DIGEST_MISMATCH, "STEP.token_ids")
             known = tokens
@@ -150,13 +158,13 @@ class DrafterRounds:
 
     @staticmethod
     def _check_digest(slot: DrafterSlot, tokens: tuple[int, ...], digest: bytes, where: str) -> None:
-        """Where the tokens since ``slot.digest`` are known, ``digest`` must be their extension of it."""
+        """Require that ``digest`` is ``slot.digest`` extended by ``tokens``, unless the slot's digest is unknown."""
         if slot.digest is not None and prefix_digest(tokens, slot.digest) != digest:
             raise RemoteProtocolError(ErrorCode.DIGEST_MISMATCH, where)
 
 
 def _with_bodies(item: StepItem, bodies: list[_Body], terms: Negotiated) -> StepItem:
-    """The item with its taps, which come first, and its token ids, which come last."""
+    """Return the item with its checked taps, from the first body, and its token ids, from the last."""
     taps: Buffer = b""
     if terms.tap_row_bytes:
         if not _are_taps(bodies[0][0], item.tap_rows, terms):

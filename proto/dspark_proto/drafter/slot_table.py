@@ -1,8 +1,8 @@
-"""The drafter's slots: which session holds each, and how OPEN, RESET, CANCEL and CLOSE move its generation.
+"""The drafter's table of slots, which handles OPEN, RESET, CANCEL and CLOSE (SPEC.md 7.1, 7.8 and 11).
 
-Invariants: a stale frame is dropped from its prefix alone; when a slot needed a frame that cannot be used, the verifier
-gets an ERROR and the slot is dormant until RESET or CLOSE. Spec: SPEC.md, sections "OPEN", "RESET, CANCEL, CLOSE" and
-"Generations and leases".
+A *slot* holds one request (*session*). Each of those messages starts a new *generation* of the slot, which discards its
+state. A frame of an older generation is dropped on its header (*prefix*) alone. If a frame that a slot needs is
+invalid, the verifier gets an ERROR, and the slot is *dormant* until RESET or CLOSE.
 """
 
 from collections.abc import Iterator
@@ -41,7 +41,7 @@ from ..states import SLOT, DrafterState, SlotState
 _SIGN: Final = 1 << 63
 
 _FRAME_ROOM_BYTES: Final = 512
-"""Room for prefix and control of a ROW or a COMPLETION, and for the padding of the bodies."""
+"""The bytes for a frame's header, its fields, and the padding of its bodies."""
 
 _SILENT: Final = frozenset(
     {
@@ -53,7 +53,7 @@ _SILENT: Final = frozenset(
         ErrorCode.DUPLICATE,
     }
 )
-"""Dropped and counted without an ERROR: the sender has moved on, or has been told already."""
+"""The errors that are counted without an ERROR, because the sender has moved on or has been told already."""
 
 _NEW_GENERATION: Final = frozenset({MessageType.OPEN, MessageType.RESET, MessageType.CANCEL, MessageType.CLOSE})
 """Messages whose prefix carries a generation above the slot's; the others carry the current one."""
@@ -86,19 +86,19 @@ class DrafterSlotTable:
         )
 
     def retire(self) -> list[DrafterEvent]:
-        """Close every slot: cached replies, keys and generations of the old connection are dead."""
+        """Close every slot at the end of a connection, and return the events for those that were open."""
         live = [slot for slot in self.slots if slot.state is not SlotState.FREE]
         self.slots = ()
         return [SlotClosed(slot.index, slot.session, None) for slot in live]
 
     def get(self, index: int) -> DrafterSlot:
-        """The slot that the verifier names. Raises :class:`RemoteProtocolError` beyond the negotiated number."""
+        """Return the slot that the verifier names. Raises :class:`RemoteProtocolError` beyond the negotiated number."""
         if index >= len(self.slots):
             raise RemoteProtocolError(ErrorCode.SLOT_OUT_OF_RANGE, "prefix.slot")
         return self.slots[index]
 
     def admit(self, prefix: Prefix) -> DrafterSlot:
-        """The slot of a frame that names one, with the generation rule applied, from the prefix alone."""
+        """Return the slot that a frame's prefix names, and require that its generation is not stale."""
         slot = self.get(prefix.slot)
         if prefix.type in _NEW_GENERATION:
             require(prefix.generation <= GENERATION_MAX, ErrorCode.GENERATION_EXHAUSTED, "prefix.generation")
@@ -112,7 +112,7 @@ class DrafterSlotTable:
         return slot
 
     def refuse(self, error: ProtocolError, key: Key) -> None:
-        """Count a refusal; unless the sender has moved on, tell it, and fail the slot that lost something."""
+        """Count a refused frame. Unless the error is silent, send an ERROR, and fail the slot that needed the frame."""
         self._shared.count(error.code)
         if error.code in _SILENT or key.slot == SLOT_NONE:
             return
@@ -139,8 +139,8 @@ class DrafterSlotTable:
         slot.opened_generation = prefix.generation
         slot.support = message.support
         slot.lane = message.lane
-        slot.reply_rows, slot.stored_rows = {}, None  # they carry the session, and rows of its support
-        seed = (message.seed ^ _SIGN) - _SIGN
+        slot.reply_rows, slot.stored_rows = {}, None  # the frames hold the old session and row size
+        seed = (message.seed ^ _SIGN) - _SIGN  # as a signed 64-bit integer
         return [
             SlotOpened(
                 slot.index,
@@ -160,7 +160,7 @@ class DrafterSlotTable:
         ]
 
     def on_reset(self, slot: DrafterSlot, prefix: Prefix, message: Reset) -> list[DrafterEvent]:
-        """The session starts again with an empty context."""
+        """Restart the session with an empty context."""
         check_session(slot, message.session, "RESET")
         slot.move("reset", "RESET")
         _begin(slot, prefix.generation, message.context_start, message.start_digest)
@@ -168,14 +168,14 @@ class DrafterSlotTable:
         return [SlotReset(slot.index, slot.session, slot.generation, message.cause, *start)]
 
     def on_cancel(self, slot: DrafterSlot, prefix: Prefix, message: Cancel) -> list[DrafterEvent]:
-        """The session keeps the slot, which is dormant until RESET or CLOSE."""
+        """Make the slot dormant until RESET or CLOSE. The session keeps it."""
         check_session(slot, message.session, "CANCEL")
         slot.move("cancel", "CANCEL")
         _begin(slot, prefix.generation, 0, b"")
         return [SlotCancelled(slot.index, slot.session, slot.generation, message.cause)]
 
     def on_close(self, slot: DrafterSlot, prefix: Prefix, message: Close) -> list[DrafterEvent]:
-        """The slot is free again."""
+        """Free the slot."""
         check_session(slot, message.session, "CLOSE")
         slot.move("close", "CLOSE")
         _begin(slot, prefix.generation, 0, b"")

@@ -1,4 +1,4 @@
-"""The Spark side of a connection, which asks for proposals and never trusts the answers: one module per part."""
+"""The verifier's side of a connection, which asks a drafter for drafts and never trusts the answers."""
 
 from .connection import VerifierConnection
 from .credit import ContextSend

@@ -1,7 +1,11 @@
-"""The verifier's connection: the calls of its owner, and which part takes which message.
+"""The verifier's end of the wire protocol, without I/O: its *owner*, the engine, moves the frames (SPEC.md 3.1).
 
-Invariants: local misuse raises LocalProtocolError and changes nothing; no fault of the peer leaves ``receive``; every
-drop is counted by cause. Spec: SPEC.md, section "Connection, verifier side".
+Each method returns a frame for the owner to send, and ``receive`` turns the drafter's frames into events. A request
+(*session*) holds a *slot* on the drafter, whose *generation* rises whenever its state is discarded. *Taps* are the
+target's hidden states. Each round's reply lands in a leased block of preallocated memory, the *staging*. The package's
+docstring shows the whole exchange.
+
+The owner's misuse raises LocalProtocolError and changes nothing. No fault of the peer makes ``receive`` raise.
 """
 
 from collections.abc import Callable, Sequence
@@ -63,15 +67,15 @@ from .slot_table import VerifierSlotTable
 
 
 class VerifierConnection:
-    """One Spark group's connection to one drafter worker.
+    """One verifier's connection to one draft worker. Not thread-safe: one thread owns a connection.
 
-    ``allocate(bytes)`` provides staging memory once per accepted connection. A transport writes into leased staging
-    where :meth:`place` lets it: then the block of a round that dies meanwhile stays quarantined until the transport is
-    heard of again. ``direct_receive`` says that it writes without asking, at any time: then every dead round's block is
-    quarantined until :meth:`cancel_confirmed`.
+    ``allocate(bytes)`` provides the staging, once per accepted connection. A transport may write directly into it after
+    asking :meth:`place`. If that round fails meanwhile, its block is not reused (it is *quarantined*) until the
+    transport's next call. ``direct_receive`` says that the transport writes at any time without asking. Every failed
+    round's block is then quarantined until :meth:`cancel_confirmed`.
 
     ``counters`` maps the lower-case name of every error code to how often a frame, round or slot was dropped or refused
-    for it. Not thread-safe: one thread owns a connection.
+    for it.
     """
 
     def __init__(
@@ -123,13 +127,13 @@ class VerifierConnection:
     def hello(
         self, now_ns: int, version: WireVersion | None = None, compatibility: Compatibility | None = None
     ) -> memoryview:
-        """Ask for a connection; also after LOST. Every slot is free afterwards, without further events.
+        """Return a HELLO, which starts or restarts the handshake. It frees every slot, without events.
 
-        ``version``: one of the parameters' versions, the first by default. Nothing is tried by itself: after
-        ``Rejected`` with BAD_VERSION it is the caller who may name another. With a secret, the connection answers
-        the worker's CHALLENGE by itself (see ``frames_to_send``).
+        ``version`` defaults to the first of the parameters' versions. There is no automatic fallback: after
+        ``Rejected`` with BAD_VERSION, the caller may name another. With a secret, the connection answers the worker's
+        CHALLENGE on its own (see ``frames_to_send``).
 
-        ``compatibility``: offered in place of the parameters' own. Such a HELLO always ends in ``Rejected``.
+        ``compatibility`` offers other model identities than the parameters'. Such a HELLO always ends in ``Rejected``.
         """
         frame = self._handshake.start(now_ns, version, compatibility)
         self._slots.retire(ErrorCode.HELLO_REQUIRED)
@@ -152,11 +156,12 @@ class VerifierConnection:
         grammar_version: int = 0,
         stop_version: int = 0,
     ) -> memoryview:
-        """Lease ``slot`` to ``session`` with a new generation (see :meth:`generation`).
+        """Return an OPEN, which gives ``slot`` to ``session`` in a new generation.
 
-        ``seed`` is a signed 64-bit integer. ``context_start`` is the first position whose taps will be sent
-        and ``start_digest`` the prefix digest before it. From 2.1 on any 8 bytes may stand before position 0: they name
-        the scope within which the drafter may use an equal prefix again, and the digests start from them.
+        ``seed`` is a signed 64-bit integer. ``support`` is the number of entries per draft distribution, and ``lane``
+        the acceptance rule. ``context_start`` is the first position whose taps will be sent, and ``start_digest`` the
+        hash of the tokens before it. From 2.1 on, any 8 bytes may stand before position 0, as a salt for the drafter's
+        prefix cache.
         """
         terms = self._handshake.require_complete()
         require(self.state is not VerifierState.DRAINING, ErrorCode.DRAINING, "OPEN", "use another worker")
@@ -188,12 +193,12 @@ class VerifierConnection:
     def context(
         self, slot: int, first_position: int, rows: int, taps: Buffer, token_ids: Buffer | None = None
     ) -> ContextSend:
-        """Send target taps of committed positions, chunked, as far as the worker's credit allows.
+        """Return CONTEXT frames for committed positions, as many as the worker's flow-control credit allows.
 
-        ``taps`` is raw [rows, tap layers * tap width] of the negotiated dtype, ``token_ids`` raw int32
-        [rows]. Without taps ``taps`` is empty; then, and with the tap ``FINAL_NORM``, ``token_ids`` is needed. Offer
-        the remaining rows again after a ``CreditGranted`` event. Where ``bare_tokens`` is agreed, ``taps`` may be empty
-        in any case, and such rows take no credit.
+        ``taps`` is raw [rows, tap layers * tap width] of the negotiated dtype, or empty for a drafter without taps.
+        ``token_ids`` is raw int32 [rows], and is required without taps and with the tap ``FINAL_NORM``. Offer the
+        remaining rows again after a ``CreditGranted`` event. If ``bare_tokens`` was negotiated, ``taps`` may always be
+        empty, and such rows need no credit.
         """
         self._handshake.require_complete()
         return self._credit.send(self._slots.get(slot), first_position, rows, taps, token_ids)
@@ -208,9 +213,9 @@ class VerifierConnection:
         return self._rounds.step(items, now_ns, out, self._handshake.require_complete())
 
     def commit(self, slot: int, accepted_count: int, token: int, prefix_digest: bytes) -> memoryview:
-        """Report what survived of the last round when no STEP follows soon; at most once per round.
+        """Return a COMMIT with the last round's result, for when no STEP follows soon. Call it at most once per round.
 
-        ``token`` is the correction or bonus; ``prefix_digest`` covers every position before it.
+        ``token`` is the correction or bonus token, and ``prefix_digest`` is the hash of all tokens before it.
         """
         self._handshake.require_complete()
         return self._rounds.commit(self._slots.held(slot, "COMMIT"), accepted_count, token, prefix_digest)
@@ -249,7 +254,7 @@ class VerifierConnection:
         return self._slots.get(slot).generation
 
     def reset_count(self, slot: int) -> int:
-        """Generations since OPEN: the generation field of the random number key."""
+        """Return the number of generations since OPEN, which is part of the key of the drafts' random numbers."""
         return self._slots.get(slot).reset_count
 
     def context_end(self, slot: int) -> int:
@@ -263,9 +268,9 @@ class VerifierConnection:
     # What the transport brings and takes
 
     def receive(self, frame: Buffer | PlacedFrame, now_ns: int) -> list[VerifierEvent]:
-        """Take one whole received frame. Never raises for what the peer sent.
+        """Process one received frame, and return its events. Never raises for what the peer sent.
 
-        A placed frame must lie where :meth:`place` said; without that it is a frame that lacks a body.
+        A ``PlacedFrame`` must have its last body where :meth:`place` said. Otherwise it counts as lacking that body.
         """
         written = None
         if self._leases.write is not None or isinstance(frame, PlacedFrame):
@@ -319,20 +324,22 @@ class VerifierConnection:
         raise RemoteProtocolError(ErrorCode.UNEXPECTED_MESSAGE, message.NAME)
 
     def place(self, view: memoryview) -> memoryview | None:
-        """Where the last body of the frame under way, whose prefix ``view`` is, shall be received.
+        """Return the staging into which a transport may receive the last body of the frame whose header is ``view``.
 
-        That is memory of the block that its round has leased, as long as that body; it is asked for by a transport that
-        keeps to ``placement``. None, and nothing is counted, unless the frame can be the ROW that its slot waits for,
-        as far as its key and size tell: then it is to be received whole, as any other.
+        The result is None unless the frame's key and size fit the ROW that its slot waits for. The transport then
+        receives the frame as usual. ``placement`` has the rules for such a transport.
         """
         return self._rounds.place(view)
 
     def cancel_confirmed(self, key: Key) -> None:
-        """The direct transport will not write for ``key`` any more: its staging may be leased again."""
+        """Free the quarantined block of ``key``, once a ``direct_receive`` transport has stopped writing to it."""
         self._leases.pool().lift_quarantine(key)
 
     def frames_to_send(self) -> list[memoryview]:
-        """Frames that the connection wants sent by itself; call after ``receive`` and ``expire``."""
+        """Remove and return the frames that the connection sends on its own.
+
+        Call it after ``receive`` and ``expire``.
+        """
         frames = self._shared.outbox
         self._shared.outbox = []
         return frames

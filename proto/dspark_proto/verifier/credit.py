@@ -1,7 +1,8 @@
-"""The verifier's context credit: how many rows of context it may send, and the CONTEXT frames that spend it.
+"""The verifier's flow control for CONTEXT messages, and their encoding (SPEC.md 7.2).
 
-Invariants: both figures count rows of all slots since ACCEPT, and the limit only grows, so a PONG that is lost, late or
-repeated does no harm. Spec: SPEC.md, section "CONTEXT".
+A CONTEXT has one *row* per position: the target's hidden states (*taps*), its token id, or both. *Credit* is the total
+number of rows that the verifier may have sent since ACCEPT, over all slots. The drafter raises it in PONGs. It only
+grows, so a PONG that is lost, late or repeated does no harm. *Bare* rows have only token ids, and need no credit.
 """
 
 from dataclasses import dataclass
@@ -43,14 +44,14 @@ from ..states import VerifierState
 
 @dataclass(frozen=True, slots=True)
 class ContextSend:
-    """Frames of one ``context`` call, and how many of the offered rows they carry (bounded by credit)."""
+    """The frames of one ``context`` call, and how many of the offered rows the credit has allowed."""
 
     frames: tuple[memoryview, ...]
     rows: int
 
 
 class VerifierCredit:
-    """``rows_sent`` never passes ``limit``, which the drafter raises in its PONGs."""
+    """Keeps ``rows_sent`` within ``limit``, which the drafter raises in its PONGs."""
 
     def __init__(self, shared: ConnectionState[VerifierState]) -> None:
         self._shared = shared
@@ -58,7 +59,7 @@ class VerifierCredit:
         self.rows_sent = 0
 
     def start(self, terms: Negotiated) -> None:
-        """A new connection has one whole window."""
+        """Reset the counts for a new connection, which begins with the negotiated credit."""
         self.limit = terms.context_credit_rows
         self.rows_sent = 0
 
@@ -73,7 +74,7 @@ class VerifierCredit:
     def send(
         self, slot: VerifierSlot, first_position: int, rows: int, taps: Buffer, token_ids: Buffer | None
     ) -> ContextSend:
-        """CONTEXT frames for as many of ``rows`` as the credit covers; bare tokens need none."""
+        """Return CONTEXT frames for as many of ``rows`` as the credit covers."""
         terms = self._shared.terms()
         check_session(slot, slot.session, "CONTEXT")
         check_owner(slot, slot.session, slot.generation, "CONTEXT")

@@ -1,7 +1,8 @@
-"""The verifier's handshake: it sends HELLO, answers a CHALLENGE, and checks ACCEPT and REJECT.
+"""The verifier's side of the handshake: it sends HELLO, and checks the drafter's ACCEPT or REJECT (SPEC.md 6).
 
-Invariants: only an answer to the latest HELLO counts; with a secret, an ACCEPT counts only with a proof over this
-HELLO's nonce. Spec: SPEC.md, sections "HELLO, ACCEPT, REJECT, CHALLENGE" and "Authentication".
+Only an answer to the latest HELLO counts, which it recognises by the *epoch* (the process's random id) and the serial
+number. The *terms* are the limits that ACCEPT fixes. With a shared secret, it answers the drafter's CHALLENGE, and
+accepts only an ACCEPT with a proof over this HELLO's nonce.
 """
 
 from dataclasses import replace
@@ -34,11 +35,11 @@ GREETING: Final = (VerifierState.HELLO_SENT, VerifierState.PROOF_SENT)
 """States in which the handshake is under way."""
 
 CONNECTED: Final = (VerifierState.ACTIVE, VerifierState.DRAINING)
-"""States in which its terms hold."""
+"""The states in which the negotiated terms hold."""
 
 
 class VerifierHandshake:
-    """The latest HELLO, and until when the drafter may answer it."""
+    """Holds the latest HELLO, and the deadline for its answer."""
 
     def __init__(self, shared: ConnectionState[VerifierState]) -> None:
         self._shared = shared
@@ -49,7 +50,7 @@ class VerifierHandshake:
         self.deadline_ns = 0
 
     def start(self, now_ns: int, version: WireVersion | None, compatibility: Compatibility | None = None) -> memoryview:
-        """The frame of a new HELLO; answers to earlier ones are stale from now on."""
+        """Return the frame of a new HELLO. Answers to earlier HELLOs are stale from now on."""
         own = self._shared.parameters
         parameters = own if compatibility is None else replace(own, compatibility=compatibility)
         version = version or parameters.versions[0]
@@ -65,7 +66,7 @@ class VerifierHandshake:
         return encode_frame(self.hello)
 
     def require_complete(self) -> Negotiated:
-        """The terms. Raises :class:`LocalProtocolError` HELLO_REQUIRED unless they hold now."""
+        """Return the terms. Raises :class:`LocalProtocolError` HELLO_REQUIRED without an accepted connection."""
         terms = self._shared.negotiated
         if terms is None or self._shared.state not in CONNECTED:
             raise LocalProtocolError(ErrorCode.HELLO_REQUIRED, "connection", "complete HELLO first")
@@ -98,7 +99,7 @@ class VerifierHandshake:
         return Accepted(terms)
 
     def on_reject(self, message: Reject) -> list[VerifierEvent]:
-        """The drafter refuses: the connection is idle again."""
+        """Handle a REJECT, which makes the connection idle again."""
         self._check_hello_echo(message.verifier_epoch, message.serial)
         self._shared.move("reject")
         ours = message.verifier_value

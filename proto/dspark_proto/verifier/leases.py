@@ -1,7 +1,7 @@
-"""The verifier's staging memory, and whether a transport may still be writing into it.
+"""Keeps the verifier's reply buffers safe from a transport that receives directly into them (SPEC.md 11).
 
-Invariant: the block of a dead round is not leased again while a transport can write into it. Spec: SPEC.md, section
-"Staging and leases".
+Each round of drafting *leases* a block of preallocated memory, the *staging*. If the round fails while a transport may
+still write into its block, that is *quarantined*: it is not leased again until the write has ended.
 """
 
 from collections.abc import Callable
@@ -16,7 +16,7 @@ from ..staging import Lease, LeaseState, Staging
 
 
 class ReceiveLeases:
-    """``write`` is the write that a transport has announced; with ``direct_receive`` it writes unannounced."""
+    """Owns the staging. ``write`` is a transport's announced write. With ``direct_receive``, none is announced."""
 
     def __init__(self, allocate: Callable[[int], Buffer], direct_receive: bool) -> None:
         self._allocate = allocate
@@ -25,7 +25,7 @@ class ReceiveLeases:
         self.write: Write | None = None
 
     def start(self, terms: Negotiated) -> None:
-        """Take all staging of the connection, once; blocks that are still consumed outlive a reconnect."""
+        """Allocate the staging, unless the old staging has the same sizes. Blocks in use outlive a reconnect."""
         wanted = (terms.max_in_flight, terms.reply_bytes)
         kept = self.staging
         if kept is None or (len(kept.leases), len(kept.leases[0].storage)) != wanted:
@@ -37,7 +37,7 @@ class ReceiveLeases:
         return self.staging
 
     def drop(self, slot: VerifierSlot) -> None:
-        """Give up the block of the slot's dead round: it is free, or quarantined if a transport may write into it."""
+        """Free the block of the slot's failed round, or quarantine it if a transport may write into it."""
         lease = slot.lease
         slot.lease = None
         if lease is None or lease.state is not LeaseState.LEASED:
@@ -48,7 +48,7 @@ class ReceiveLeases:
             lease.abandon()
 
     def begin_write(self, prefix: memoryview, lease: Lease, memory: memoryview) -> None:
-        """A transport starts to write the last body of the frame with ``prefix`` to ``memory``, a part of ``lease``."""
+        """Record that a transport writes the last body of the frame with the header ``prefix`` into ``memory``."""
         self.write = Write(bytes(prefix), lease.key, lease, memory)
 
     def end_write(self) -> Write | None:
@@ -60,7 +60,7 @@ class ReceiveLeases:
         return write
 
     def written(self, frame: Buffer | PlacedFrame) -> tuple[Write | None, Buffer]:
-        """End the announced write. Returns it if it made ``frame``, and the bytes of ``frame`` outside staging."""
+        """End the announced write. Return it if it belongs to ``frame``, and the frame's bytes outside the staging."""
         write = self.end_write()
         if not isinstance(frame, PlacedFrame):
             return None, frame

@@ -1,7 +1,7 @@
-"""The verifier's heartbeat: when to send a PING, and when the drafter counts as silent.
+"""The verifier's heartbeat: when to send a PING, and when the drafter times out (SPEC.md, "Timers").
 
-Invariant: silence is counted from the first PING without an answer, so a stall of the verifier's own thread, which
-sends no PING, never ends a connection. Any frame is an answer. Spec: SPEC.md, sections "Timers" and "PING, PONG".
+Silence is counted from the first unanswered PING. So a stall of the verifier's own thread, which sends no PING, never
+ends a connection. Any frame counts as an answer.
 """
 
 from ..connection_state import ConnectionState
@@ -17,7 +17,7 @@ from ..states import VerifierState
 
 
 class VerifierLiveness:
-    """``heard_ns`` is when the last frame came, ``unanswered_ns`` when the first PING since then left."""
+    """Tracks when the last frame came (``heard_ns``), and when the first PING after it left (``unanswered_ns``)."""
 
     def __init__(self, shared: ConnectionState[VerifierState]) -> None:
         self._shared = shared
@@ -27,16 +27,16 @@ class VerifierLiveness:
         self.ping_nonce = 0
 
     def start(self, now_ns: int) -> None:
-        """The first PING is due one heartbeat from now."""
+        """Schedule the first PING for one heartbeat interval from now."""
         self._last_ping_ns = now_ns
 
     def heard(self, now_ns: int) -> None:
-        """Count silence anew from now."""
+        """Record that a frame has come."""
         self.heard_ns = now_ns
         self.unanswered_ns = None
 
     def next_deadline_ns(self) -> int:
-        """When the next PING is due, or the drafter counts as silent if that is sooner."""
+        """Return when the next PING is due, or when the drafter times out if that is sooner."""
         return min(self._last_ping_ns + self._heartbeat_ns(), self.silence_ends_ns())
 
     def beat(self, now_ns: int) -> None:

@@ -1,8 +1,8 @@
-"""The verifier's slots: which session holds each, and how a generation begins and ends.
+"""The verifier's table of the slots that its requests (*sessions*) hold on a drafter (SPEC.md 7.1, 7.8 and 11).
 
-Invariant: when a round dies, its slot's generation is raised before its staging is given up, so no reply of that round
-is written to memory that another round has leased. Spec: SPEC.md, sections "OPEN", "RESET, CANCEL, CLOSE" and
-"Generations and leases".
+A slot's *generation* rises whenever its state is discarded, which makes older frames stale. When a slot fails, its
+generation is raised before its reply buffer (*staging*) is released. So a late reply is never written into memory that
+another round has leased.
 """
 
 from collections.abc import Iterator
