@@ -1,6 +1,7 @@
-"""Reports a worker's current load, for the status line of its terminal or of its parent process.
+"""Reports a draft worker's current load, for the status line of its terminal or of its parent process.
 
-A thread reads the worker's counters once a second, so a round pays nothing for it.
+A *verifier* is a server that gets drafts from the worker, and a *lease* is one of its requests there. A thread reads
+the worker's counters once a second, so drafting pays nothing for it.
 """
 
 import os

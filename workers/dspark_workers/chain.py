@@ -1,16 +1,18 @@
 """Samples a round's draft tokens one after the other, each from the distribution that is sent to the verifier.
 
-The drafter returns the next logits for all requests of a batch at once. A draw uses only integer counts and the
-proposal domain of the request's key, so whoever has the row and the key can repeat it. Every acceptance mode except
-`ratio` needs only token ids. There the worker sends a one-entry row of the drafted token, which is valid whatever
-distribution the token came from.
+A *chain* is one request's last committed token (the *anchor*) and the drafts after it. A *row* is a draft's
+distribution, in integer *counts* that add up to 2^24. Its random number follows from the request's `Keys`, so whoever
+has the row and the keys can repeat the draw. Only rejection sampling (the `ratio` mode) needs the rows. The other modes
+get a one-hot row of the drafted token, which is valid whatever distribution the token came from.
 
-A position's confidence, and whether the chain ends before it, are fixed before its draw, because the verifier may stop
-a round based on a confidence (`dspark.sampling.stopping_rules`).
+A draft's *confidence* is the estimated probability that it is accepted. It is fixed before the draw, as is whether the
+chain ends there, because the verifier may stop a round based on it (`dspark.sampling.stopping_rules`).
 
 In `ratio` mode a late reply is not verified, so the reply's latency must not depend on its draws. All forward passes of
 a round are therefore fixed before its first draw. Until then a chain takes the tokens that the drafter is sure of
 without drawing, and may end early, as in any mode. The other modes are exact at any timing.
+
+A worker may *work ahead*: it prepares the next round for guessed results of the current one (`dspark_workers.ahead`).
 """
 
 from collections.abc import Mapping, Sequence
@@ -68,11 +70,12 @@ class ProposalBuilder:
     """A proposal under construction. It continues `chain`, whose last token is at `anchor_position`.
 
     `drawn` counts the drafts without padding, and `max_drafts` bounds it. `survival` is the probability that all of
-    them are accepted. `error` is what ended the draft, such as a NaN confidence or logits that give no distribution.
-    `answer` is set if remembered answers of the request's scope are mixed in.
+    them are accepted, and the chain ends once that is below the drafter's `stop_below`. `error` is what ended the
+    draft, such as a NaN confidence or logits that give no distribution. `answer` is set if n-gram matches from earlier
+    answers (`--remember-answers`) are mixed in.
 
-    While the worker works ahead, `history` records all drafts. After a hit, the proposal begins with the `prepared`
-    drafts, or is drawn from the `prepared_outputs`, whose keys are values of `chain.tokens`.
+    While the worker works ahead, `history` records all drafts. After a right guess, the proposal begins with the
+    `prepared` drafts, or is drawn from the `prepared_outputs`, whose keys are values of `chain.tokens`.
     """
 
     chain: DraftChain

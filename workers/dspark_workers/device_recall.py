@@ -1,11 +1,12 @@
 """Mixes n-gram matches from earlier answers (`--remember-answers`) into draft logits on a GPU.
 
-The lookup runs on the host, which sees no sampled token until the round is over. So before the round it follows each
-request's likeliest continuation (its "path"), and uploads a table of candidate tokens for each position on it. The GPU
-applies the tables for as long as the sampled tokens stay on the path.
+The lookup runs on the host, which sees no sampled token until the round of drafting is over. So before the round it
+follows each request's likeliest continuation (its *path*), and uploads a table of candidate tokens for each position on
+it. The GPU applies the tables for as long as the sampled tokens stay on the path.
 
 The rule is that of `native/answers.c`: a candidate's probability p becomes p * (1 + boost) + mass. A candidate outside
-the draft vocabulary is left out.
+the draft vocabulary is left out. A draft's *confidence* is the estimated probability that it is accepted. A *forced*
+token is one that the drafter has named itself, without logits, and is not changed.
 """
 
 from collections.abc import Sequence

@@ -1,6 +1,7 @@
-"""A worker's /health, /ready, /metrics and /version, served by threads beside the drafting loop.
+"""Serves a draft worker's /health, /ready, /metrics and /version, from threads beside the drafting loop.
 
-They read the worker's counters when somebody asks, so a round pays nothing for them.
+They read the worker's counters on request, so drafting pays nothing for them. A *verifier* is a server that gets drafts
+from the worker, a *step* is one of its requests for drafts, and an *epoch* is a process's random id.
 """
 
 import json
@@ -43,6 +44,7 @@ _COUNTERS = {
     "unsent_messages": "Messages that did not reach their verifier",
 }
 _USUAL_REFUSALS = ("auth_failed", "auth_required", "auth_unsupported", "bad_version", "curve", "incompatible", "tls")
+"""The causes of refusal whose counters are exported from the start, at 0."""
 
 
 class WorkerHealth:

@@ -1,4 +1,9 @@
-"""Background work between STEPs, in short slices: first the prefill of prompts, then working ahead."""
+"""Runs a draft worker's background work in short slices, between the verifier's requests for drafts (STEPs).
+
+Prefilling prompts comes first. Then the worker *works ahead*: while the target verifies a round, it prepares the next
+round for the likely results, which are its *guesses* (see `dspark_workers.ahead`). A *lease* is one request on the
+worker, and a *miss* is a result that was not guessed.
+"""
 
 import math
 import socket
@@ -33,6 +38,7 @@ client.
 REPLY_LEAVES_NS = 1_000_000
 """The pause between a reply and working ahead. The threads that send the reply would otherwise wait for a core."""
 MIN_VERIFICATION_FOR_PAUSE_NS = 20 * REPLY_LEAVES_NS
+"""The shortest verification that is worth that pause."""
 
 
 class IdleWork:
@@ -53,7 +59,7 @@ class IdleWork:
         self._ahead = ahead if sampler else "off"
         self._times = VerificationTimes()
         self._cut_rates = CutRates()
-        self._guessing: list[WorkerLease] = []  # they take turns
+        self._guessing: list[WorkerLease] = []  # the leases that work ahead, in turns
         self._due_ns = 0
 
     def on_context(self, now_ns: int) -> None:
@@ -82,7 +88,8 @@ class IdleWork:
             self._times.record_reply(self.clock_ns())
             if self._times.last_verification_ns >= MIN_VERIFICATION_FOR_PAUSE_NS:
                 self._due_ns = time.monotonic_ns() + REPLY_LEAVES_NS
-        self.pending |= draft.chain.remember or not draft.drawn  # without drafts its context may lag behind
+        # A request without drafts may still have a prompt to prefill.
+        self.pending |= draft.chain.remember or not draft.drawn
 
     def on_step(self, lease: WorkerLease, item: StepItem, draft: ProposalBuilder) -> None:
         """Give a step's `draft` what has been prepared for it. The step's tokens must not be in the context yet."""

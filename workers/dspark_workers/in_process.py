@@ -1,8 +1,9 @@
-"""Workers inside the verifier's process: for a drafter that shares the target's memory, and for a single answer.
+"""Draft workers that run inside the verifier's process, in place of a child process or another machine.
 
-Such a worker exchanges the same frames as any other, so the verifier checks its drafts in the same way. It has no
-thread, and runs a step when the verifier polls for a reply. It therefore never competes with the target, whose device
-and threads it uses.
+That suits a drafter that shares the target's memory, and a run for a single answer, which then saves starting a
+process. Such a worker exchanges the same frames as any other, so the verifier checks its drafts in the same way. It has
+no thread, and runs a step when the verifier polls for a reply. It therefore never competes with the target, whose
+device and threads it uses.
 """
 
 import weakref
@@ -25,7 +26,7 @@ LocateRequest = Callable[[int], tuple[int, int] | None]
 
 
 class InProcessWorker:
-    """The verifier's `LocalDrafter`. It lives as long as the target, so `stop` frees nothing."""
+    """The base of both workers, which implements the verifier's `LocalDrafter`. It lives as long as the target."""
 
     endpoints = (IN_PROCESS,)
     is_ready = True

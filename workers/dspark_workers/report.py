@@ -1,4 +1,8 @@
-"""What a worker tells its operator: counters, and log lines about its verifiers."""
+"""Counts a draft worker's work, and logs the verifiers (the servers that it drafts for) as they come and go.
+
+A verifier connects with a HELLO, and then asks for drafts with *steps*. A *lease* is one of its requests on the worker.
+A *probe* is a connection of `dspark check`, which is logged only at debug level.
+"""
 
 import logging
 from collections import Counter
@@ -26,6 +30,7 @@ logger = logging.getLogger(__name__)
 logger.addHandler(logging.NullHandler())
 
 MAX_TARGET_NAMES = 64
+"""The most names of refused verifiers' targets that are remembered for the log."""
 
 
 @dataclass(slots=True)
@@ -53,7 +58,7 @@ class WorkerCounters:
     refusals: Counter[str] = field(default_factory=Counter)
 
     def stepped(self, lease: WorkerLease, item: StepItem) -> None:
-        """Count what a step says of the round before it."""
+        """Count the new tokens and the accepted drafts that a step reports for the previous round."""
         if first_draft := lease.drafted[0]:
             self.answer_tokens += max(0, item.anchor_position + 1 - first_draft)
             if item.accepted_count != NO_COMMIT:
@@ -70,9 +75,9 @@ class VerifierLog:
     def __init__(self, counters: WorkerCounters) -> None:
         self.names = ModelNames()
         self.origin: Callable[[PeerFrame], str] = lambda arrival: "local"
-        self.routine_level = logging.INFO  # of verifiers that join, and of the drain at the end
+        self.routine_level = logging.INFO  # the level for verifiers that join, and for the drain at the end
         self._counters = counters
-        self._targets: dict[str, str] = {}  # what refused verifiers call their targets, by identity
+        self._targets: dict[str, str] = {}  # the names of refused verifiers' targets, by their identities
         self._latest: dict[str, VerifierPeer] = {}  # the connection of each host that was accepted last
 
     def follow(self, server: ServerTransport) -> None:
@@ -100,11 +105,12 @@ class VerifierLog:
         peer_target = ""
         name = ""
         peer.is_probe |= (found.field, found.peer) == ("vocab_size", str(PROBE_VOCABULARY))
-        # These two come after authentication: a stranger learns no name.
+        # Both refusals come only after authentication, so a stranger learns no model's name.
         if hello is not None and code in (ErrorCode.INCOMPATIBLE, ErrorCode.BAD_VERSION) and self.names.target:
-            with suppress(RemoteProtocolError):  # the fields of a version that is not ours
+            with suppress(RemoteProtocolError):  # a HELLO of an unknown version may not decode
                 offered = compatibility_of(hello)
-                peer.is_probe |= offered.vocab_size == PROBE_VOCABULARY  # also where its version is refused first
+                # A probe's version may be refused before its vocabulary.
+                peer.is_probe |= offered.vocab_size == PROBE_VOCABULARY
                 reject_remark = remark(peer.connection.parameters.compatibility, offered, self.names)
                 peer_target = offered.target_identity
                 name = introduced(offered)
@@ -136,7 +142,8 @@ class VerifierLog:
             _log_event(
                 logging.WARNING, peer, "lost", "silent", f"has fallen silent; {len(peer.leases)} slots are free again"
             )
-        else:  # if the verifier has restarted, this is a minute late and would read as if the new one had gone
+        # If the verifier has restarted, this line is a minute late, and would read as if the new process had gone.
+        else:
             is_back = not is_latest and peer.host in self._latest
             _log_event(logging.DEBUG if is_back else logging.INFO, peer, "lost", "silent", "has left")
 

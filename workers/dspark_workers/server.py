@@ -1,7 +1,10 @@
-"""The worker process: loads the drafter, listens, and runs steps until it is told to stop.
+"""The draft worker's process (`dspark worker`): loads the drafter, listens for verifiers, and runs the drafting loop.
 
-SIGTERM drains (verifiers are told, running steps are answered) and ends; a second one ends at once. The loop sleeps in
-the socket, so an idle worker costs nothing.
+A *verifier* is a server that runs the target model, and a *lease* is one of its requests here. A drafter's *kind* is
+the module that loads it, and its *spec* is what its config says. The target's *outline* is its config without weights.
+
+SIGTERM *drains* the worker: verifiers are told, and running steps are answered. A second SIGTERM ends it at once. The
+loop sleeps in the socket, so an idle worker costs nothing.
 """
 
 import logging
@@ -61,9 +64,14 @@ IDLE_POLL_MS = 200
 DRAIN_MS = 3000
 """How long verifiers have to finish rounds and move their leases."""
 FAREWELL_MS = 250
-"""How long a worker without leases stays: closing drops a DRAIN that is not read yet, and it would count as lost."""
+"""How long a worker without leases lingers.
+
+Closing would drop an unread DRAIN, and the exit would look like a crash.
+"""
 MAX_SUPPORT = 256
+"""The most entries in a sparse draft distribution."""
 STEP_TOKENS = 256
+"""The KV cache tokens that each slot gets beyond the plan, for the step by which a verifier may be ahead."""
 PORT_MAX = 65535
 
 AtExit = Callable[[Callable[[], None]], object]
@@ -75,13 +83,19 @@ NO_SHORTLIST = (
 
 @dataclass(frozen=True, slots=True)
 class WorkerSettings:
-    """The settings of a worker process.
+    """The settings of a worker process, which are mostly the options of `dspark worker`.
 
-    `slots` is the number of concurrent requests. `max_context` bounds the positions in a slot, and `AUTO` derives that
-    from drafter and memory. `copy` enables prompt lookup. `security` protects the link: an address that other machines
-    can reach needs a secret, CURVE keys or TLS certificates. `allow_v1` also serves verifiers of wire version 1, which
-    draft greedily and take tokens without distributions. `group` holds the ranks of a sharded drafter. An
-    `answers_folder` implies `remember_answers`.
+    - `slots` is the number of concurrent requests, and `max_context` bounds the positions in a slot. `AUTO` derives
+      that from the drafter and the memory.
+    - `security` protects the link. An address that other machines can reach needs a secret, CURVE keys or TLS files.
+    - `parent_pid` is set if `dspark serve` or `dspark join` has started this worker.
+    - `copy` enables prompt lookup, and `work_ahead` drafting during the verification.
+    - `stop_below` ends a chain of drafts once it is less likely than this to be accepted in full.
+    - `draft_shortlist` limits the LM head to this many token ids, and `draft_reach` is the draft context window.
+    - `draft_turns` is what a draft model's chat template writes around turns, which a joined worker is told.
+    - `remember_answers` drafts from earlier answers too. An `answers_folder` implies it.
+    - `allow_v1` also serves verifiers of wire version 1, which take greedy drafts without distributions.
+    - `group` holds the ranks of a sharded drafter.
     """
 
     endpoint: str
@@ -204,7 +218,7 @@ def plan_drafter(
 
 
 def follow(settings: WorkerSettings) -> None:
-    """Be a peer of a sharded worker until its leader stops. Raises GroupBrokenError."""
+    """Run a further rank of a sharded worker until its first rank stops. Raises GroupBrokenError."""
     assert settings.group is not None
     with settings.group.following():  # the leader may be stopped while this rank loads
         target, kind, spec, loading = find_drafter(settings)
@@ -231,7 +245,7 @@ def build(settings: WorkerSettings, at_exit: AtExit = lambda close: None) -> Wor
     spec.download()
     if isinstance(spec, ModelSpec):
         loading = _choose_savings(settings, target, spec, loading)
-    if settings.parent_pid is None:  # `serve` has said it
+    if settings.parent_pid is None:  # otherwise the parent has logged this
         read = str(context)
         if context.tokens == spec.draft_window:
             read = f"the draft context window is {spec.draft_window:,} tokens (--draft-reach)"
@@ -282,7 +296,7 @@ def _worker(
         max_in_flight=max(IN_FLIGHT_MIN, settings.slots),
         dense_rows=True,
         bare_tokens=True,
-        # The verifier's deadline counts: a bound of ours would shorten it without anybody asking.
+        # Offer the longest deadline, so that the verifier's applies. The handshake takes the minimum of both.
         step_deadline_ms=DEADLINE_MS_MAX,
         versions=spoken_versions(compatibility, drafter=True, allow_v1=settings.allow_v1),
         authentication=None if settings.endpoint == IN_PROCESS else _authentication(settings),
@@ -328,8 +342,8 @@ def _pin_secret(security: Security) -> Security:
 def serve(settings: WorkerSettings, on_ready: Callable[[str], None]) -> None:
     """Run until SIGTERM or SIGINT. Raises DeviceFailedError."""
     settings = replace(settings, security=_pin_secret(settings.security))
-    # What is wrong with the address shows before the model loads. The port closes again: an open one says that the
-    # worker answers.
+    # Test the address before the model loads, so that a mistake shows early. The port is closed again, because an open
+    # port tells others that the worker is ready.
     _listen(settings).close()
 
     def exit_if_restartable(error: HungError) -> None:

@@ -1,13 +1,12 @@
 """Tracks the context in each of the drafter's slots, and the sliding window of it that the drafter reads.
 
-State is keyed by slot, never by batch row, and is cleared by `open`. The protocol's ledger guarantees that a slot's
-generation matches before anything here is called.
+A *slot* holds one request. *Taps* are the target's hidden states, one row per position. The *opening* is a text's first
+few positions, which stay in every window like attention sinks. A *digest* is a hash of the tokens before a context.
+
+State is keyed by slot, never by batch row, and is cleared by `open`. The protocol has already dropped stale frames.
 
 A window is stored from KV entry 0 on, wherever it begins, since rotary attention sees only relative positions. When the
 window moves, its KV entries are therefore recomputed from taps that are kept here.
-
-Taps are the target's hidden states. The "opening" is a text's first few positions, which stay in every window like
-attention sinks.
 """
 
 from collections.abc import Sequence

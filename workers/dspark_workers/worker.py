@@ -1,13 +1,17 @@
 """The draft worker: turns the wire protocol's events into drafts.
 
-`Worker` owns the drafter's state and one `DrafterConnection` per verifier. It is driven by `server.serve` over sockets,
-or by a test with frames in memory. Each iteration takes all frames that have arrived, extends the contexts, drafts the
-pending steps of all verifiers as one batch, and replies. All verifiers share one set of `DraftSlots`. Outgoing frames
-wait in the outbox until the iteration ends, or until they are so large that `drafting` pauses.
+`Worker` owns the drafter's state and one `DrafterConnection` per *verifier*, which is a server that runs the target. A
+verifier asks for drafts with a *step*, and gets a *proposal*: the drafts with their distributions. A *lease* is one of
+its requests here, and holds a *state slot* of the drafter's KV cache. All verifiers share those slots.
 
-Invariants: every step is answered, with a proposal or a failure. A request that fails or finds no state slot affects no
-other. A verifier that is gone leaves no state. No frame and no failing request ends the worker: it refuses and counts
-what it cannot do. A draining worker finishes open requests and accepts no new requests.
+`server.serve` drives the worker over sockets, and tests drive it in memory. Each iteration takes all frames that have
+arrived, extends the contexts, drafts the pending steps of all verifiers as one batch, and replies. Outgoing frames wait
+in the outbox until the iteration ends, or until they are so large that `drafting` pauses.
+
+- Every step is answered, with a proposal or a failure.
+- A request that fails or finds no state slot affects no other request, and no frame can end the worker.
+- A verifier that is gone leaves no state.
+- A draining worker finishes open requests, and accepts no new requests.
 """
 
 import time
@@ -73,7 +77,8 @@ class Worker:
     ) -> None:
         """Set up a worker whose drafter has memory for `slots` contexts of `length` positions.
 
-        `window` and `pool` are passed to `DraftSlots`. `answers` stores the answers that the worker has drafted for.
+        `window` is the drafter's sliding context window, and `pool` bounds the positions of all contexts together.
+        `ahead` says when to draft during a verification. `answers` stores earlier answers, to draft from them too.
         """
         self._vocab = parameters.compatibility.vocab_size
         self._recall = AnswerRecall(answers, self._vocab) if answers else None

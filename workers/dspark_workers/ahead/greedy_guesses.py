@@ -1,9 +1,12 @@
-"""Drafts greedily for the likeliest outcomes of a round, while the target is still verifying it.
+"""Drafts the next round greedily for the likeliest outcomes, while the target still verifies the current round.
 
-An outcome is the accepted prefix of the drafts, followed by the verifier's own token.
+An *outcome* is the accepted prefix of the drafts, followed by the verifier's own token, and a *guess* is an outcome
+that is being prepared for. A chain's *survival* is the probability that all its drafts are accepted. Drafting normally
+stops once that is below `stop_below`. A pass is valued by the forward passes that it is expected to save later.
 
 Nothing here reads a random number of the next round. Each prepared draft is sent as a distribution with all its mass on
-that token. So a reply is exact in every acceptance mode, however far the work has got when the STEP arrives.
+that token. So a reply is exact under every acceptance rule, however far the work has got when the verifier's next
+request (STEP) arrives.
 """
 
 from collections import defaultdict

@@ -1,4 +1,12 @@
-"""What both ways of working ahead share: the outcomes of a round, and the value of preparing a draft for each."""
+"""Lists the likely outcomes of a round of verification, and values the drafts that could be prepared for each.
+
+This is the base of *working ahead*: while the target verifies the drafts that were sent, the drafter prepares the next
+round, until the verifier asks for it with a STEP. An *outcome* is the *anchor* (the last committed token), the accepted
+drafts, and the verifier's own token. A *guess* is an outcome that is being prepared for.
+
+A chain's *survival* is the probability that all its drafts are accepted. Drafting normally stops once that is below
+`stop_below`. The verifier may also *cut* a chain, which means that it verifies only the first drafts.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
@@ -11,9 +19,9 @@ from dspark_workers.ahead.verifier_stats import CutRates
 from dspark_workers.chain import ChainSampler, DraftedToken, ProposalBuilder
 
 MIN_SAVED_PASSES = 0.025
-"""The value that the best draft of a pass must have. Further passes would take energy, and gain less than 1 %."""
+"""The least value of a pass's best draft, in saved passes. Further passes would take energy, and gain less than 1 %."""
 FIRST_PASS_VALUE = 0.25
-"""The passes that the pass over the sent chain is assumed to save. It prepares nothing, but all guesses need it."""
+"""The assumed value of the pass over the sent drafts. It prepares nothing itself, but all guesses need it."""
 WORTHLESS_SURVIVAL_SHARE = 0.25
 """The share of `stop_below` at which a further draft is no longer worth the verifier's time, even if it is free."""
 

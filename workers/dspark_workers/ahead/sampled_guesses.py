@@ -1,10 +1,11 @@
-"""Draws the next round's drafts in advance, for a request in the `ratio` acceptance mode.
+"""Samples the next round's drafts in advance, while the target still verifies, for a request under rejection sampling.
 
-Drawn drafts are accepted more often than the likeliest tokens. But they use the next round's random numbers, and
-neither that round's depth nor its time may depend on those. Otherwise some drafts would be verified more often than
-others.
+A *guess* is a possible result of the current verification. It is a *hit* if the verifier's next request (STEP) brings
+that result, and otherwise a *miss*.
 
-Invariants:
+Sampled drafts are accepted more often than the likeliest tokens. But they use the next round's random numbers (its
+*keys*), and neither that round's depth nor its time may depend on those. Otherwise some drafts would be verified more
+often than others, which would bias the output. So:
 
 - The plan is complete before the first draw. It says which guesses advance in which pass, and so how deep each gets.
 - The passes of the plan take the same work whatever is drawn: one new token for each of their guesses.
@@ -30,7 +31,8 @@ MAX_PLANNED_PASSES = 16
 def can_draw_ahead(drafter: HostDrafter, sent: ProposalBuilder) -> bool:
     """Return whether `SampledGuesses` can prepare the round after `sent`.
 
-    Some verifiers number a round by its anchor's position. The keys of a wrong guess could then be a later round's.
+    The drafter must run token trees, in passes whose time does not depend on their tokens (`even_passes`). Some
+    verifiers number a round by its position. The keys of a wrong guess could then be a later round's.
     """
     is_numbered_by_position = sent.keys.round == sent.anchor_position
     has_fixed_work = drafter.even_passes and tree_drafter_of(drafter) is not None
@@ -67,7 +69,7 @@ class SampledGuesses(Guesses):
             return
         if self._needs_full_depth and guessed.chain.depth < draft.chain.depth:
             return
-        # The other guesses stay in these passes. Another layout of the tree would round this one's logits otherwise.
+        # The other guesses stay in these passes, because another shape of the tree would round the logits differently.
         while any(outcome in batch for batch in self._batches):
             self._draw_batch()
         draft.error = guessed.error
@@ -79,7 +81,8 @@ class SampledGuesses(Guesses):
         """Spend each pass on the guesses whose next drafts are worth most, if every draft has the usual confidence."""
         self._is_planned = True
         bonus = self._predict_bonus_token()
-        if bonus is None:  # without the sent chain in the KV cache, a guess could build on tokens that another drew
+        # Without the sent drafts in the KV cache, a guess could build on tokens that another guess drew.
+        if bonus is None:
             return
         if self._needs_full_depth and passes < self.sent.chain.depth:
             return

@@ -1,4 +1,8 @@
-"""Learns from STEPs how long a verification takes and how many drafts it covers, which the wire does not say."""
+"""Estimates how long the verifier takes per round, and how many drafts it verifies. The protocol tells neither.
+
+A draft worker needs both to *work ahead*, which means to run drafter *passes* for the next round during a verification.
+A verification lasts from the worker's reply to the verifier's next request for drafts, its STEP.
+"""
 
 from collections import deque
 from collections.abc import Iterable, Sequence
@@ -13,6 +17,7 @@ DEFAULT_PASSES = 4
 NEGLIGIBLE_WAIT_NS = 500_000
 """A STEP may always wait this long for a pass, which is less than the jitter of most links."""
 PRIOR_CUT_RATE = 0.05
+"""The assumed probability that the verifier stops verifying at a given depth, before any observation."""
 PRIOR_WEIGHT = 2.0
 """The number of observations that `PRIOR_CUT_RATE` counts as."""
 DECAY_PER_ROUND = 0.99
