@@ -42,8 +42,10 @@ class Role(StrEnum):
 JOINING: Final = (Role.HOST, Role.GUEST)
 
 Script = Callable[[Any], None]
-"""Drives the handle of the case's role (`DrafterUnderTest`, `VerifierUnderTest`, `CodecUnderTest` or
-`JoinerUnderTest`); raises `Unmet`."""
+"""A case's test, which raises `Unmet` if the testee fails it.
+
+It gets the handle of the case's role: `DrafterUnderTest`, `VerifierUnderTest`, `CodecUnderTest` or `JoinerUnderTest`.
+"""
 
 
 @dataclass(frozen=True)
