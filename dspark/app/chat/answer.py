@@ -1,4 +1,9 @@
-"""An answer as it is collected from a stream's events, with its line of statistics and the verdict of `/compare`."""
+"""Collects one answer of the terminal chat from the server's stream, with its speed and its accepted draft tokens.
+
+Besides OpenAI's fields, a dspark server sends `speculation` (counts of draft tokens), `dspark.from_draft` (which tokens
+were accepted drafts) and `dspark_chat` (facts for this client). The command `/compare` answers a question without and
+with speculation, and prints the `verdict`.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -20,18 +25,20 @@ class AnswerPiece(NamedTuple):
 
 @dataclass(slots=True)
 class ChatAnswer:
-    """One answer and its statistics, summed over its requests."""
+    """One answer and its statistics. An answer that overflows the context takes several requests, which are summed."""
 
     text: str = ""
     tokens: int = 0
     timing: AnswerTiming = field(default_factory=AnswerTiming)
     reasoning: str = ""
     is_cut: bool = False
+    """Whether the answer has ended at a token limit."""
     is_stopped: bool = False
+    """Whether the user has pressed Ctrl-C."""
     context_tokens: int = 0
     """The tokens of the last request's prompt and completion together."""
     facts: Mapping[str, Any] = field(default_factory=dict)
-    """The last request's `dspark_chat`."""
+    """The last request's `dspark_chat`, such as `is_context_full` and `is_base_model`."""
     verified_drafts: int = 0
     accepted_drafts: int = 0
     verified_lookup_drafts: int = 0
@@ -48,7 +55,7 @@ class ChatAnswer:
             if reason := choice.get("finish_reason"):
                 self.is_cut = reason == "length"
             flags = (choice.get("dspark") or {}).get("from_draft") or [False]
-            # Text of one step cannot be cut at token borders inside a character: the step's majority colours it.
+            # A token may end inside a character, so a chunk's text gets one colour: that of most of its tokens.
             is_drafted = sum(flags) * 2 >= len(flags)
             if reasoning := choice["delta"].get("reasoning"):
                 self.reasoning += reasoning
@@ -63,7 +70,7 @@ class ChatAnswer:
         self.context_tokens = usage.get("total_tokens", 0)
         self.verified_drafts += speculation.get("verified", 0)
         self.accepted_drafts += speculation.get("accepted", 0)
-        if lookup := speculation.get("from_copies"):  # another make of server does not say
+        if lookup := speculation.get("from_copies"):  # drafts by prompt lookup; other servers omit this
             self.verified_lookup_drafts += lookup["verified"]
             self.accepted_lookup_drafts += lookup["accepted"]
 

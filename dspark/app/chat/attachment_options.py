@@ -1,4 +1,7 @@
-"""Reads the paths that follow `--file` and `--image` on a command line, where a shell has expanded a pattern.
+"""Lets `--file` and `--image` take several paths, as when a shell has expanded `--image *.png`.
+
+In `dspark run --file a.py b.py what is wrong`, the question is also given as bare words. So this module must tell the
+paths from the words of the question.
 
 Invariant: an argument that is a file's path is attached, is the model, or is refused. It never becomes a word of the
 question.
@@ -16,12 +19,13 @@ from dspark.errors import UserError
 _OPTIONS = ("--file", "--image")
 _QUOTING_ADVICE = "If it is a word of the question, put the whole question in quotes."
 _FILE_NAME = re.compile(r"\S*(\w\.[A-Za-z]\w*|[\w*.~][/\\][\w*.]\S*|[*?\]]\.\w+)|\.\w\S*")
+"""A word that looks like a file's name: it has an extension, a slash or a wildcard, or begins with a dot."""
 
 
 def repeat_for_following_paths(words: Sequence[str]) -> list[str]:
     """Return the command line with `--file` or `--image` repeated for each path that directly follows its value."""
     result: list[str] = []
-    option = ""  # the one of which the previous word was a value
+    option = ""  # the option whose value the previous word was
     previous = ""
     for index, word in enumerate(words):
         if previous in _OPTIONS:

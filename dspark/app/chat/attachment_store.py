@@ -1,4 +1,4 @@
-"""Stores the attachments of saved conversations once each, in files that are named by their SHA-256.
+"""Stores the images and text files of saved chats once each, in files that are named by their SHA-256.
 
 Invariants:
 

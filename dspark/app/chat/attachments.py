@@ -1,4 +1,7 @@
-"""Reads the images and text files that the user attaches to a question."""
+"""Reads the images and text files that the user attaches to a question in the terminal chat.
+
+A saved conversation records only each attachment's digest, and `attachment_store` keeps the content.
+"""
 
 import base64
 import os

@@ -1,4 +1,8 @@
-"""What `dspark chat` asks of an endpoint: plain HTTP and server-sent events, over the standard library."""
+"""The HTTP client of `dspark chat` and `dspark run`. It uses only the standard library, which imports quickly.
+
+A model's *card* is its entry in /v1/models. A *server of several models* (`dspark serve --all-models`) loads each model
+on demand, and so gives each card a `status`.
+"""
 
 import http.client
 import json
@@ -27,7 +31,7 @@ class ChatError(RuntimeError):
 
 
 class _Response(http.client.HTTPResponse):
-    """A long prompt keeps the server silent, and Ctrl-C must end that wait too."""
+    """A response whose reads Ctrl-C can interrupt on Windows too, since a long prefill keeps the server silent."""
 
     def __init__(self, connected: socket.socket, *arguments: Any, **options: Any) -> None:
         super().__init__(connected, *arguments, **options)
@@ -36,7 +40,7 @@ class _Response(http.client.HTTPResponse):
 
 @dataclass(frozen=True, slots=True)
 class ChatClient:
-    """Every way in which a request can fail is a ChatError."""
+    """A client of the server at `url`. Every way in which a request can fail raises ChatError."""
 
     url: str
     api_key: str | None = field(default=None, repr=False)
@@ -95,12 +99,12 @@ class ChatClient:
         return f"?model={quote(self.chosen_model, errors='replace')}" if self.chosen_model else ""
 
     def engine(self) -> dict[str, Any]:
-        """Return what the server says of its engine and its workers."""
+        """Return the server's facts from /ready, including the state of its draft workers."""
         with self._response("GET", f"/ready{self._model_query}") as response:
             return dict(json.loads(response.read())["engine"])
 
     def stream(self, fields: Mapping[str, object]) -> Generator[dict[str, Any]]:
-        """Events of one chat completion; closing the iterator closes the connection. Fields of None are not sent."""
+        """Yield one chat completion's events. Closing the iterator cancels it. Fields that are None are not sent."""
         body = {
             "model": self.model(),
             "stream": True,

@@ -1,4 +1,9 @@
-"""A conversation with a running endpoint: it asks questions, shows the answers, and keeps the turns."""
+"""The state of a terminal chat with a running server: it asks questions, shows the answers, and keeps the turns.
+
+A *turn* is a question with its answer. `/save` writes the conversation to a file, and `--resume` or `/resume` continues
+it. That file also records the model, so that no other model takes over unnoticed. A model's *card* is its entry in
+/v1/models, and has a `status` only on a server of several models.
+"""
 
 import secrets
 import shlex
@@ -21,13 +26,14 @@ from dspark.app.chat.screen import without_echo
 
 @dataclass(frozen=True, slots=True)
 class ChatOptions:
-    """What the command line asked for; None leaves a parameter to the server."""
+    """The options of `dspark run` or `dspark chat`. None leaves a parameter to the server."""
 
     url: str
     temperature: float | None
     max_tokens: int | None
     system: str | None
     prompt: str | None
+    """The only question, or None for an interactive chat."""
     api_key: str | None = field(default=None, repr=False)
     compare: bool = False
     encoding: str | None = None
@@ -40,6 +46,7 @@ class ChatOptions:
     files: Sequence[attachments.TextFile] = ()
     """The text files of the first question."""
     think: bool | None = None
+    """Whether the model reasons before it answers."""
     model: str | None = None
     """The name to send, which chooses among a server's models."""
     target: str | None = None
@@ -53,7 +60,7 @@ class TerminalChat:
     """The turns so far and the endpoint that they go to. `console` shows the answers, and `notes` everything else.
 
     `attached_images` and `attached_files` go with the next question. `saved_chat` is None until the user saves.
-    `model` is the one that answers. A saved conversation keeps its own model until the user names another.
+    `model` is the model that answers. A saved conversation keeps its own model until the user names another.
     """
 
     def __init__(self, options: ChatOptions, console: Console, notes: Console) -> None:
@@ -83,7 +90,7 @@ class TerminalChat:
             card = self.client.model_card()
         self.model = models.identify(self.client, card, self.options.target)
         self._has_several_models = "status" in card
-        # A server of several models reorders its list. Any other may restart with another model, and is then followed.
+        # A server of several models reorders its list. Any other server is asked for whichever model it has.
         if self._has_several_models or resumed:
             self.client = replace(self.client, chosen_model=self.model.name)
         if resumed:
@@ -134,7 +141,7 @@ class TerminalChat:
         if card["id"] != self.model.name:
             target = None if self._has_several_models else self.options.target
             self.model = models.identify(self.client, card, target)
-            self.history = self.history.with_all_turns_sent()  # its context and its tokenizer are others
+            self.history = self.history.with_all_turns_sent()  # the new model may fit more turns
 
     def ask(self, text: str) -> None:
         """Add one turn. Raises ChatError, and then the conversation stays as it was."""
@@ -221,7 +228,7 @@ class TerminalChat:
                 )
 
     def warn_of_workers(self) -> None:
-        """Say if a worker does not draft. No answer shows that, since its text is the same."""
+        """Say if one of the server's draft workers is down or idle. The answers would not show that."""
         with suppress(ChatError):  # a proxy may pass on /v1 alone
             self.display.report_workers(self.client.engine())
 
@@ -232,7 +239,7 @@ class TerminalChat:
         return answer.is_cut and answer.tokens != self.options.max_tokens
 
     def _follow_restarted_server(self) -> None:
-        """Notice if a server of one model has another than at the last answer. Raises ChatError."""
+        """Notice if a single-model server has restarted with another model since the last answer. Raises ChatError."""
         if self.client.chosen_model or self.options.target or not self.last_answer.text:
             return
         cards = self.client.list_cards()
@@ -304,7 +311,7 @@ class TerminalChat:
     def _build_exchange(
         self, history: ChatHistory, question: UserQuestion, *, may_continue: bool = True
     ) -> ChatExchange:
-        """A single question drops no turns, because a script would never notice."""
+        """Prepare a request. A one-shot question drops no old turns to fit, because a script would never notice."""
         may_drop = self.options.prompt is None
         return ChatExchange(
             self.client, history, question, self.options.max_tokens, may_drop, may_drop and may_continue

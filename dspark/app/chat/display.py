@@ -1,4 +1,8 @@
-"""Shows a conversation. Answers go to standard output. Reasoning, statistics, notes and errors go to standard error."""
+"""Prints the terminal chat. Answers go to standard output, and reasoning, statistics and errors to standard error.
+
+The server's *workers* are the processes that run its drafter. Their failure changes only the speed, so it is reported
+here. When the context is full, the oldest turns are *dropped*: they are no longer sent.
+"""
 
 import sys
 from collections.abc import Iterable, Mapping
@@ -47,7 +51,7 @@ class ChatDisplay:
             self.note(f"When it was saved, the context held the last {len(history.sent_turns)} of these turns.")
 
     def show_model_note(self, text: str | None) -> None:
-        """Tell a person, but no script, something about the model, unless that has been said."""
+        """Show a note about the model once, and only on a terminal."""
         if text and text not in self._shown_model_notes and sys.stderr.isatty():
             self._shown_model_notes.add(text)
             self.note(text)

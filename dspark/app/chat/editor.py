@@ -1,4 +1,7 @@
-"""The line editor of `dspark chat`, in which a pasted block is one question."""
+"""The line editor of `dspark chat`, on prompt_toolkit. A pasted block of several lines is one question.
+
+So Enter first inserts a line feed, and sends the question only if no more text follows within `PASTE_GAP_S`.
+"""
 
 import asyncio
 import sys
@@ -31,7 +34,7 @@ def read_question(line_editor: PromptSession[str]) -> str:
 def editor() -> PromptSession[str]:
     """Return a line editor whose history is kept in memory only. Ctrl-C clears a half-typed line."""
     keys = KeyBindings()
-    waiting: list[asyncio.Task[None]] = []
+    pending_sends: list[asyncio.Task[None]] = []
 
     async def send(buffer: Buffer, question: Document, with_line_end: str) -> None:
         await asyncio.sleep(PASTE_GAP_S)
@@ -44,9 +47,9 @@ def editor() -> PromptSession[str]:
         buffer = event.current_buffer
         question = event.current_buffer.document
         buffer.insert_text("\n")
-        if waiting:
-            waiting.pop().cancel()
-        waiting.append(event.app.create_background_task(send(buffer, question, buffer.text)))
+        if pending_sends:
+            pending_sends.pop().cancel()
+        pending_sends.append(event.app.create_background_task(send(buffer, question, buffer.text)))
 
     @keys.add("c-c", filter=~is_searching)
     def clear_or_interrupt(event: KeyPressEvent) -> None:

@@ -1,7 +1,8 @@
-"""Gets the answer to one question, in several requests if the context is full.
+"""Gets the terminal chat's answer to one question, in several requests if the context is full.
 
-Turns are dropped only once the server has refused the prompt or has run out of context, so the client needs no
-tokenizer. A refusal is cheap, because it comes before any forward pass. The chat page follows the same rules.
+To make room, the oldest turns are *dropped*: they are no longer sent. That happens only once the server has refused the
+prompt or has run out of context, so the client needs no tokenizer. A refusal is cheap, because it comes before any
+forward pass. The server's web chat follows the same rules.
 """
 
 import time
@@ -51,7 +52,7 @@ class ChatExchange:
             self._restore_turns_if_context_grew(self.client.max_context())
         dropped_before = self.history.dropped_turns
         yield from self._request_until_complete(fields)
-        # The card of a model that was not loaded has only an estimate of the context length.
+        # Prefer the answer's context length: /v1/models only estimates it for a model that is not loaded yet.
         if max_context := self.answer.facts.get("max_model_len"):
             if self.history.dropped_turns > dropped_before:
                 self.history = replace(self.history, max_context=max_context)
@@ -113,5 +114,5 @@ class ChatExchange:
             return False
         if self.answer.facts:
             return bool(self.answer.facts["is_context_full"])
-        max_context = self.client.max_context()  # another make of server sends no facts
+        max_context = self.client.max_context()  # only dspark's servers send `facts`
         return max_context is not None and self.answer.context_tokens >= max_context

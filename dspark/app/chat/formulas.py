@@ -1,7 +1,10 @@
-"""Keeps LaTeX verbatim in Markdown, whose escapes, emphasis, lists and tables would otherwise consume parts of it.
+"""Keeps LaTeX verbatim when the chat renders Markdown, whose escapes, emphasis, lists and tables would damage it.
 
 A formula counts from its opening delimiter on, so that it is also right while it streams. It gets no style of its own,
 so text that is mistaken for a formula loses no character. It ends before a backtick, which leaves code to Markdown.
+
+These are rules for markdown-it. With `silent`, the parser only asks whether a rule matches. `bMarks`, `eMarks`,
+`tShift` and `sCount` are its arrays of each line's start, end, leading white space and indentation.
 """
 
 import re
@@ -22,6 +25,7 @@ _FORMULA = re.compile(
     """,
     re.VERBOSE,
 )
+"""A formula: its opener, its body, and the matching closer, unless a backtick or the text's end comes first."""
 _SIGN_OF_LATEX = re.compile(r"\\[^$*_]|[_^][{*]")
 _SIGN_OF_PROSE = re.compile(r"(?<!\{)\*\*|(?<!\\)\\[(\[]")
 """Bold text, or the start of another formula."""

@@ -1,7 +1,8 @@
-"""Lays out Markdown as lines for a terminal, and keeps the colour of accepted drafts.
+"""Lays out a streaming answer's Markdown as lines for a terminal, with accepted draft tokens in green.
 
-The text may be unfinished, so a layout also says which of its lines no further text can change. The page does the same
-in `dspark_spark/ui/markdown.mjs`, with the same parser.
+The text may be unfinished, so a layout also says which of its lines no further text can change. The web chat does the
+same in `dspark_spark/ui/markdown.mjs`, also with markdown-it. The *draft flags* have one byte for each character of the
+text, which is 1 if the character came from an accepted draft token.
 """
 
 import re
@@ -30,8 +31,11 @@ _ALIGNED: dict[object, JustifyMethod] = {"text-align:right": "right", "text-alig
 _MAX_NESTING = 12
 """Quotes and lists below this level stay as they were written. At its own limit the parser would drop them."""
 _LONGEST_MARKUP = 200
+"""The most characters of markup that may lie between two parsed pieces of text."""
 _NARROWEST_COLUMN = 8
+"""The least width of a table's column, or of indented text, in characters."""
 _RUNS = re.compile(b"\0+|\1+")
+"""A run of equal draft flags."""
 
 
 def with_draft_style(style: str, is_drafted: bool) -> str:
@@ -40,7 +44,7 @@ def with_draft_style(style: str, is_drafted: bool) -> str:
 
 
 class _Parser(MarkdownIt):
-    """Hides nothing: HTML, pictures and definitions of links stay text, and so does every address."""
+    """A parser that hides nothing: HTML, images and link definitions stay text, and so does every URL."""
 
     def __init__(self) -> None:
         super().__init__("js-default")
@@ -73,9 +77,10 @@ class _Source:
         self.drafted = drafted
         self.lines = text.split("\n")
         self.starts = [0, *accumulate(len(line) + 1 for line in self.lines)]
-        self.at = self.end = 0
+        self.at = self.end = 0  # the cursor's offset, and the end of the current block
 
     def enter(self, first: int, end: int) -> None:
+        """Move to the block that spans the lines from `first` up to `end`."""
         self.at = max(self.at, self.starts[first])
         self.end = self.starts[end]
 
@@ -94,6 +99,7 @@ class _Source:
         return self.drafted[self.at : self.at + 1] or b"\0"
 
     def styled(self, piece: str, style: str = "") -> Text:
+        """Move past `piece`, and return it with `style` and the colour of drafts."""
         text = Text()
         for run in _RUNS.finditer(self.take(piece)):
             characters = piece[run.start() : run.end()]
@@ -101,10 +107,11 @@ class _Source:
         return text
 
     def inline(self, block: Token, base: str = "") -> Text:
+        """Return a block's text with its emphasis, code and links styled, on top of the style `base`."""
         text = Text()
         link = block
         depths = dict.fromkeys(_STYLES, 0)
-        # The parser drops these, but small models write code without fences.
+        # The parser drops indentation, but small models write code without fences.
         indents = dict(enumerate(re.findall(r"^[ \t]*", block.content, re.MULTILINE), block.map[0] if block.map else 0))
         for token in block.children or ():
             if token.nesting:
@@ -135,7 +142,7 @@ class _Source:
         return text
 
     def surplus(self) -> Text:
-        """The cells of a row beyond those of the table's head, which the parser drops."""
+        """Return a table row's cells beyond the header's columns, which the parser drops."""
         cells = self.text[self.at : self.end].partition("|")[2].strip("| \t\n")
         return self.styled(f" | {cells}") if cells else Text()
 
@@ -146,7 +153,7 @@ class MarkdownLayout:
     Attributes:
         lines: the result. Lines of code may be wider than `width`, so that they can be copied whole.
         final_lines: the number of lines that no further text can change.
-        done: the numbers of characters and of lines after which the rest can be laid out alone.
+        done: the numbers of characters and of lines in the finished blocks. The rest can be laid out without them.
     """
 
     def __init__(self, text: str, drafted: bytes, console: Console, width: int) -> None:

@@ -1,8 +1,11 @@
-"""Ties a conversation to its model, so that no other model takes over a resumed one unasked.
+"""Identifies the model of a saved chat, so that no other model takes over a resumed conversation unasked.
 
 A server's name for a model may mean nothing, or another model, once that server has ended. So a conversation also
 keeps the name that `model_names.resolve` gives the model, wherever this machine can show that it means the same files.
 Failing that, it keeps the digest of their path, which a server of several models puts into each card.
+
+That resolved name is the model's *target*, such as ORG/NAME:TAG or an absolute path. A *card* is an entry of
+/v1/models. Only a server of several models (`dspark serve --all-models`) gives its cards a `status`.
 """
 
 import glob
@@ -72,7 +75,7 @@ def identify(client: ChatClient, card: Card, typed_target: str | None = None) ->
         return ChatModel(name, path_digest=digest if _is_on_this_machine(client) else None)
     if typed_target:
         return ChatModel(name, typed_target)
-    if name == DEFAULT_TARGET:  # with a target, a later `run` would load it without the default model's settings
+    if name == DEFAULT_TARGET:  # naming it would make a later `dspark run` skip the default model's settings
         return ChatModel(name)
     server = _find_server_record(client)
     return ChatModel(name, server.target if server and not server.has_several_models else None)

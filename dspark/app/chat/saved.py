@@ -1,4 +1,6 @@
-"""Saves, lists and loads conversations, as one JSON file each on the user's machine.
+"""Saves, lists and loads the terminal chat's conversations, as one JSON file each in the user's data folder.
+
+A file records only the digests of attached images and text files. `AttachmentStore`, "the store", keeps their content.
 
 Invariants:
 
@@ -202,13 +204,13 @@ def _hash_file(path: Path) -> bytes:
 
 
 def _write(path: Path, record: ChatFileRecord, verified_attachments: Set[str]) -> SavedChat:
-    """Store the attachments, and only then replace the file, which in format 1 may have their only copy."""
+    """Store the attachments, and only then replace the file, which in the old format holds their only copy."""
     store = AttachmentStore(folder())
     contents = {digest: content for _, digest, content in record.history.list_attachments() if content}
     for digest, content in contents.items():
         store.keep(digest, content, is_verified=digest in verified_attachments)
     encoded = saved_format.encode(record)
-    write_private(Path(os.path.realpath(path)), encoded)  # a link, as to a synchronised folder, stays one
+    write_private(Path(os.path.realpath(path)), encoded)  # write through a symlink instead of replacing it
     return SavedChat(path, record, hashlib.sha256(encoded).digest(), set(contents))
 
 

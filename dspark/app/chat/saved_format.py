@@ -15,14 +15,15 @@ from dspark.app.chat.history import ChatHistory
 from dspark.errors import UserError
 
 FORMAT_VERSION = 2
-"""Raise this with any change to `ChatFileRecord`, or of the classes in it, and keep reading the earlier ones."""
+"""Raise this with any change to `ChatFileRecord` or to the classes in it, and keep reading the earlier formats."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChatFileRecord:
-    """The content of a file. `model` is the server's name of the model, and `target` the one that `run` takes.
+    """The content of a file. `model` is the server's name of the model, and `target` its name for `dspark run`.
 
-    Without a target, `path_digest` may have the digest by which a server on this machine has identified the files.
+    Without a target, `path_digest` may identify the model by a digest of its path, which a local server has sent.
+    `think` says whether reasoning is switched on.
     """
 
     model: str

@@ -1,4 +1,8 @@
-"""Shows reasoning or an answer while it streams: as Markdown on a terminal, and as raw text anywhere else."""
+"""Shows reasoning or an answer while it streams: as Markdown on a terminal, and as raw text anywhere else.
+
+Later text can change how earlier Markdown looks, so the last lines are erased and drawn again until they are *final*.
+Text that came from accepted draft tokens (`is_drafted`) is green.
+"""
 
 import sys
 import time
@@ -32,21 +36,21 @@ class PlainScreen:
     def __init__(self, console: Console, is_reasoning: bool) -> None:
         self._console = console
         self._is_reasoning = is_reasoning
-        self._last = ""
+        self._last_piece = ""
 
     def add(self, piece: str, is_drafted: bool) -> None:
         style = "dim" if self._is_reasoning else with_draft_style("", is_drafted)
         # A segment is written as it is, while rich would expand the tabs of a text.
         self._console.print(Segments([Segment(escape(piece), Style.parse(style))]), end="", crop=False)
-        self._last = piece
+        self._last_piece = piece
 
     def close(self) -> None:
-        if not (self._is_reasoning and self._last.endswith("\n")):
+        if not (self._is_reasoning and self._last_piece.endswith("\n")):
             self._console.print()
 
 
 class RenderedScreen:
-    """Prints final lines once, and draws the others again below them.
+    """Renders Markdown. It prints final lines once, and draws the others again below them.
 
     The cursor cannot reach what has scrolled away, so of the lines that may change only one screenful is shown.
     """
@@ -54,19 +58,19 @@ class RenderedScreen:
     def __init__(self, console: Console, is_reasoning: bool) -> None:
         self._console = console
         self._style = Style(dim=is_reasoning or None)
-        self._pieces: list[tuple[str, bytes]] = []  # since the start of the open block, with the flags of drafts
-        self._printed = 0  # the final lines of that text
+        self._pieces: list[tuple[str, bytes]] = []  # the unfinished block's text, with a draft flag per character
+        self._printed_count = 0  # the number of that text's lines that are final and printed
         self._width = 0
-        self._rows: list[Line] = []  # what stands below those
-        self._due = 0.0
+        self._rows: list[Line] = []  # the rows below those lines, which may still be redrawn
+        self._next_draw_s = 0.0
 
     def add(self, piece: str, is_drafted: bool) -> None:
         piece = escape(piece)
         self._pieces.append((piece, bytes([is_drafted]) * len(piece)))
-        if time.monotonic() >= self._due:
+        if time.monotonic() >= self._next_draw_s:
             began = time.process_time()
             self._draw(is_last=False)
-            self._due = time.monotonic() + _REDRAW_PAUSE_FACTOR * (time.process_time() - began)
+            self._next_draw_s = time.monotonic() + _REDRAW_PAUSE_FACTOR * (time.process_time() - began)
 
     def close(self) -> None:
         self._draw(is_last=True)
@@ -76,21 +80,21 @@ class RenderedScreen:
         drafted = b"".join(flags for _, flags in self._pieces)
         width, height = self._console.size
         width = max(width - 1, 1)  # terminals differ in what they do at the last column
-        if not self._printed:  # a new width would move the lines that are counted
+        if not self._printed_count:  # a new width would move the lines that are counted
             self._width = width
         layout = MarkdownLayout(text, drafted, self._console, self._width)
-        final_lines = max(len(layout.lines) if is_last else layout.final_lines, self._printed)
+        final_lines = max(len(layout.lines) if is_last else layout.final_lines, self._printed_count)
         max_rows = max(height - 2, 1)
         rows = [row for line in layout.lines[final_lines:][-max_rows:] for row in _rows_of(line, width)][-max_rows:]
-        changes = self._changes(layout.lines[self._printed : final_lines] + rows)
+        changes = self._changes(layout.lines[self._printed_count : final_lines] + rows)
         characters, lines = layout.done
         self._console.print(changes, end="", crop=False)
         self._pieces = [(text[characters:], drafted[characters:])]
-        self._printed = final_lines - lines
+        self._printed_count = final_lines - lines
         self._rows = rows
 
     def _changes(self, lines: list[Line]) -> Segments:
-        """What turns the rows on the screen into these lines."""
+        """Return the output that turns the rows on the screen into these lines."""
         same = 0
         while same < min(len(lines), len(self._rows)) and lines[same] == self._rows[same]:
             same += 1

@@ -1,4 +1,4 @@
-"""Runs a conversation from start to exit status: for one question, for piped lines, or at a terminal."""
+"""The main loop of `dspark run` and `dspark chat`: for one question, for piped lines, or at a terminal."""
 
 import os
 import sys
@@ -19,6 +19,7 @@ from dspark.process.output.styled_console import StyledConsole
 
 EXIT_FAILED = 1
 EXIT_CUT_OFF = 3
+"""The exit status if the server's limit cuts the answer off, or a resumed conversation does not fit the context."""
 EXIT_INTERRUPTED = 130
 
 
@@ -105,7 +106,7 @@ def _chat_at_terminal(conversation: TerminalChat) -> int:
 
 
 def _show_demonstration_note(conversation: TerminalChat) -> None:
-    """Say if the server calls its loaded model a demonstration. Any other model's note comes with its first answer."""
+    """Say if the server runs dspark's tiny default model. Any other model's note comes with its first answer."""
     if sys.stderr.isatty():
         conversation.display.show_model_note(conversation.client.chat_hints().get("note"))
 

@@ -1,7 +1,9 @@
-"""Keeps a vertical bar in its table's cell if it belongs to code or a formula.
+"""Keeps a `|` inside its cell of a Markdown table if it belongs to code or a formula, as in `P(A|B)`.
 
-The parser splits a row at every bar before any inline rule sees it. So these bars are masked while it finds the blocks.
-The page has the same rules in `dspark_spark/ui/table_bars.mjs`.
+markdown-it splits a row at every bar before any inline rule sees it. So these bars are masked while it finds the
+blocks. A bar that does separate two cells is a *border*.
+
+The web chat has the same rules in `dspark_spark/ui/table_bars.mjs`.
 """
 
 import re
@@ -56,7 +58,7 @@ def _mask_row(row: str, column_count: int) -> str:
     row = _mask_spans(row, formulas.find_formulas(row), column_count, is_latex=True)
     if _count_cells(row) <= column_count:
         return row
-    # If the borders have spaces on both sides, the bar in a plain `P(A|B)` is none.
+    # If the borders have spaces on both sides, the bar in a plain `P(A|B)` is no border.
     start = len(row) - len(row.lstrip("> \t")) + 1
     end = len(row.rstrip()) - 1
     masked = row[:start] + _BAR_BESIDE_TEXT.sub(_MASK, row)[start:end] + row[end:]

@@ -1,7 +1,7 @@
-"""Divides the time of an answer into the wait for its first token and the decoding of the others.
+"""Divides the time of a chat's answer into the time to its first token and the decoding of the others.
 
-The wait has the model's loading, the queue and the prefill. The tokens of a stream's first event were computed during
-the wait, so they do not count as decoded, however many they are. The page has the same rules in `ui/timing.mjs`.
+That wait covers the model's load, the queue and the prefill. The tokens of a stream's first event were computed during
+the wait, so they do not count as decoded, however many they are. The web chat does the same in `timing.mjs`.
 """
 
 from collections.abc import Mapping
@@ -44,7 +44,7 @@ class AnswerStopwatch:
 
     def _end_stream(self, event: Mapping[str, Any], now_s: float) -> None:
         if self._first_event_tokens:
-            # Each clock can fall short: ours behind a proxy that buffers, and the server's if the stream has moved.
+            # Each clock can fall short: ours behind a proxy that buffers, and the server's after a failover.
             server_decode_s = (event.get("timings") or {}).get("predicted_ms", 0) / 1000
             decode_s = max(self._last_token_s - self._first_token_s, server_decode_s)
             self._timing.decode_s += decode_s

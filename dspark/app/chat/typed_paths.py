@@ -1,4 +1,8 @@
-"""Finds files in typed text. A terminal quotes or escapes the path of a file that is dragged into it."""
+"""Finds file paths in what the user types into the chat, for `/file`, `/image` and the warning of an unsent image.
+
+A terminal quotes or escapes the path of a file that is dragged into it, so several readings of the text are tried.
+Network paths are never looked up unasked, because Windows would log in to their host.
+"""
 
 import glob
 import os
@@ -66,7 +70,7 @@ def find_images(text: str) -> list[Path]:
 
 
 def _list_readings(typed: str) -> Iterator[list[str]]:
-    """Yield the lists of paths that `typed` may mean. The literal one comes first, as a name may have any character."""
+    """Yield the lists of paths that `typed` may mean. The literal text is first, as names may have any sign."""
     yield [typed]
     unquoted = typed.strip("'\"")
     yield [unquoted]

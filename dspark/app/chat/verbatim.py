@@ -6,7 +6,8 @@ sign is markup only where it is unlikely to be anything else, because a stray si
 CommonMark also expects a space beside emphasis that ends with punctuation, which Chinese, Japanese and Korean do not
 have. These rules expect none, and instead name the neighbours that make a sign a part of code.
 
-The page has the same rules in `dspark_spark/ui/verbatim.mjs`. `tests/support/markdown_examples.toml` binds both.
+A *sign* is a punctuation character that Markdown may take for markup. The patterns below match a sign's surroundings.
+The web chat has the same rules in `dspark_spark/ui/verbatim.mjs`. `tests/support/markdown_examples.toml` tests both.
 
 Text in backticks or in a code block keeps every sign. Elsewhere, these stay as written:
 
