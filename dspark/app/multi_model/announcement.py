@@ -1,4 +1,8 @@
-"""What the gateway says about its models when it starts."""
+"""Prints the models of a multi-model server (the *gateway*) at its start, with warnings for those it cannot serve.
+
+A *section* is one model's entry under `models:` in the --config file. A model is *refused* if it cannot be served, and
+its `summary.refusal` says why.
+"""
 
 from collections import Counter
 from collections.abc import Sequence

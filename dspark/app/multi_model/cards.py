@@ -1,4 +1,7 @@
-"""Describes the gateway's models without loading them: their cards in /v1/models, and their /props.
+"""Describes a multi-model server's models without loading them: their entries (*cards*) in /v1/models, and /props.
+
+That server, the *gateway*, starts a child `ModelServer` for each loaded model, and `ModelPool` tracks them. An
+`OfferedModel` is a model as it was found on disk. A *section* is a model's entry in the --config file.
 
 Invariant: what a model's server has said about itself is repeated only while that model's files are unchanged.
 """
@@ -80,8 +83,8 @@ class ModelCards:
         """Return a model's card."""
         pooled = self._pool.models.get(model.name) or PooledModel(model)
         server = pooled.ready_server
-        # A file of the other kind may have replaced the loaded one. Clients choose their route by the card, and only
-        # a request on the new kind's routes reloads the model.
+        # A language model's file may have been replaced by an embedding model, or the reverse. Clients choose their
+        # route by the card, and only a request on the new kind's routes reloads the model.
         is_same_kind = server and server.model.kind is model.kind
         return {
             **(server.card if server and is_same_kind else self._describe_unloaded(model)),
@@ -122,7 +125,7 @@ class ModelCards:
         last_load = self._last_loads.get(model.name)
         if last_load and (last_load.model.path, last_load.model.summary) == (model.path, model.summary):
             return last_load.card
-        # Left to itself, the planner has other models unloaded to get this length, and may then grant a longer one.
+        # Without --max-context, other models are evicted until this length fits, and the real one may be longer.
         supported_tokens = model.summary.max_context_tokens or 0
         is_embedding_model = model.summary.is_embedding_model
         default_tokens = DEFAULT_EMBEDDING_CONTEXT_TOKENS if is_embedding_model else PREFERRED_CONTEXT_TOKENS

@@ -1,4 +1,8 @@
-"""The gateway's list of models, which follows the disk, and the lookup of a client's name.
+"""Lists the models of a multi-model server as they are on disk now, and looks up the name in a client's request.
+
+`ModelDiscovery` reads the disk, which blocks, so this module calls it in threads and caches its listing. It adds the
+loaded models from the `ModelPool`. A *refused* model is one that was found but cannot be served. A *section* is a
+model's entry in the --config file.
 
 Invariant: a loaded model keeps answering under its names when its files have vanished or can no longer be served.
 """
@@ -27,7 +31,7 @@ DISK_TIMEOUT_S = 120.0
 """The longest wait for the disk, which may be a network share that has stopped answering."""
 _MAX_PAST_MEANINGS = 1024
 _DISK_THREADS = ThreadPoolExecutor(thread_name_prefix="dspark-catalog")
-"""The threads that read the disk. A disk that hangs, or a flood of unknown names, must not take those of /metrics."""
+"""The threads that read the disk. A disk that hangs, or a flood of unknown names, must not block /metrics."""
 
 
 class ModelCatalog:
@@ -42,7 +46,7 @@ class ModelCatalog:
         """The result of the scan at the start, with the models that cannot be served."""
         self._listed = _order_for_listing(self.scanned)
         self._latest_versions: dict[str, OfferedModel] = {}
-        """The version in which each model was last found, by its name, unless that name was ambiguous."""
+        """Each model as it was last found on disk, by its name, unless that name was ambiguous."""
         self._past_meanings: dict[str, str] = {}
         """The name of the model that each requested name last stood for, the most recent request last."""
 
@@ -74,7 +78,7 @@ class ModelCatalog:
         is_new = len(servable) == 1 and servable[0].name not in self._listed
         if is_new or (name in self._listed and len(servable) != 1):
             self._scanned_at_s = -math.inf  # the next listing must not contradict this answer
-        # A section keeps its name even if its model is missing, so the other one must not answer in its place.
+        # A section keeps its name even if its model is missing, so a namesake must not answer in its place.
         claimants = [model for model in matches if model.section or not model.is_refused]
         if len(claimants) > 1:
             for model in claimants:

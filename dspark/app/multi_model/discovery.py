@@ -1,7 +1,13 @@
-"""Finds the models that the gateway offers, and the one that a client's name stands for.
+"""Finds the models that a multi-model server offers, and the model that a client's name stands for.
 
-The server's own names come first: those of the sections in --config, and those of --models-dir. `model_names` decides
-what any other name means.
+Models come from three places, in this order of precedence:
+
+1. The *sections* under `models:` in --config. A section has a name, and may name its files as `target`.
+2. The *folder* --models-dir. Its names and the sections' names are the server's *own names*.
+3. With --all-models, the *stores*: the Hugging Face cache, Ollama and LM Studio. `model_names` resolves their names.
+
+A *refused* model is one that cannot be served. It keeps its name, so that clients learn why. A model's *stamps* are its
+files' sizes and modification times, by which a change is noticed.
 
 Invariants:
 
@@ -118,7 +124,7 @@ class ModelDiscovery:
         return [one for one in self.sections if wanted in map(str.casefold, (one.name, *one.aliases))]
 
     def _find_among_sections(self, name: str, sections: Sequence[ModelSection]) -> list[OfferedModel]:
-        """Return the sections' models that would accept this name if each had a server of its own."""
+        """Return the sections' models that would accept this name if each were served alone."""
 
         def accepts(section: ModelSection) -> bool:
             is_untagged = section.target and name == OfferedModel(section.name, "", Path()).untagged_name

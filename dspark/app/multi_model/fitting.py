@@ -1,4 +1,9 @@
-"""Asks the memory planner whether a model fits beside those that are loaded, before any weight is read."""
+"""Asks the memory planner whether a model fits beside the loaded models, before any weight is read.
+
+This runs in the new model's process under a multi-model server, which evicts other models until the answer is yes. A
+model fits only if its plan is no *compromise*, such as a short context or layers off the GPU. A `ModelPair` is a model
+with its drafter, and a *worker* is a process that runs the drafter.
+"""
 
 from dataclasses import dataclass, replace
 from typing import NamedTuple

@@ -1,6 +1,7 @@
-"""Finds the models in --models-dir, at any depth.
+"""Finds the models in --models-dir, at any depth, and gives them the names by which clients request them.
 
 A GGUF at the top is named after its file, and a subfolder with one model after its path, as in llama-server.
+A *checkpoint* is a folder of safetensors. A *refused* model is listed with the reason why it cannot be served.
 
 Invariants:
 
@@ -27,7 +28,7 @@ MAX_NESTED_FOLDERS = 5000
 """The most folders below the first level that a listing opens. --models-dir may be a whole home folder."""
 _CHECKPOINT_FILE = re.compile(r"config\.json|.*\.safetensors|pytorch_model.*\.bin")
 _SINGLE_FILE = re.compile(r".*\.(gguf|safetensors|bin|json|jinja|model|txt|md)")
-"""The names of links that lead to no folder. A dot alone does not tell, since `qwen3.5` has one."""
+"""The names of files, as opposed to folders, for a broken link. A dot alone does not tell, as `qwen3.5` shows."""
 _MODULE_FOLDER = re.compile(r"\d_[A-Z][A-Za-z]+")
 """The folders in which sentence-transformers saves parts of a checkpoint, such as `1_Pooling`."""
 _BROKEN_LINK = "it is a symbolic link to nothing: mount its disk, or delete the link"
@@ -120,12 +121,12 @@ class FolderModels:
         return sorted(self._past_spellings.get(name.casefold(), ()))
 
     def is_nested(self, model: OfferedModel) -> bool:
-        """Return whether one of these models lies below the first level of subfolders."""
+        """Return whether a model lies below the first level of subfolders."""
         folder = model.path.parent if model.path.suffix == ".gguf" else model.path
         return self.root not in (folder, folder.parent)
 
     def forget(self) -> None:
-        """Have each model inspected again."""
+        """Clear the cache, so that each model is inspected again."""
         self._models.clear()
 
     def _name_models(self, parts: tuple[str, ...], contents: _Contents) -> list[tuple[str, Path]]:

@@ -1,4 +1,7 @@
-"""Sends a request to a model server, and passes its answer on."""
+"""Forwards a request from a multi-model server to the child process that serves its model, and relays the response.
+
+That child, the *model server*, listens on a private loopback port and asks for a secret.
+"""
 
 import asyncio
 import logging
@@ -55,7 +58,8 @@ async def fetch(address: ModelServerAddress, path: str, timeout_s: float) -> byt
 async def forward(address: ModelServerAddress, scope: Scope, send: Send, body: memoryview | None = None) -> None:
     """Answer a client's request with the model server's answer. None of the client's own headers is passed on.
 
-    Once `body` has been sent, it is released together with its share of the budget, since an answer may take hours.
+    Once `body` has been sent, it is freed, and stops counting against the limit on buffered request bodies.
+    An answer may take hours.
     """
     record = access_record(scope)
     headers = {

@@ -1,8 +1,10 @@
-"""The model server's end of its link to the gateway.
+"""The child's end of the link between a multi-model server (the *gateway*) and the child that serves one model.
 
-During the start they exchange lines of JSON over the model server's standard input and output:
+The child, or *model server*, must not load before the gateway has evicted enough other models. So during the start they
+exchange lines of JSON over the model server's standard input and output:
 
-1. The gateway sends `{"free_ram_bytes"}`, and gets the fields of a `MemoryFit`. It repeats this after each eviction.
+1. The gateway sends `{"free_ram_bytes"}`, and gets the fields of a `MemoryFit`, which say whether the model fits.
+   It repeats this after each eviction.
 2. The gateway sends `{"secret"}`. The model server loads the weights, and answers `{"port"}`.
 
 After that, SIGTERM makes the model server drain, and the end of its input makes it end its requests at once.
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
 
 SECRET_HEADER = b"x-dspark-gateway-secret"
 KEY_HEADER = b"x-dspark-gateway-key"
-"""The header with the id of the client's API key, which is the scope of its cached prefixes."""
+"""The header with the id of the client's API key, which keeps its cached prefixes apart from other keys'."""
 _NO_LIMIT = 2**20
 """A model server's limit on requests, which is never reached: the gateway has admitted each of them."""
 

@@ -1,7 +1,9 @@
-"""Tells a model's load that hangs from one that is slow, by what its processes do.
+"""Tells a model's load that hangs from one that is slow, so that a multi-model server can give up on it.
 
 A load makes progress when it reads, or when its memory grows. CPU time alone shows neither: a load from a network
 share needs almost none, and a loop that polls a driver needs some for ever.
+
+The *progress deadline* is --progress-deadline-s, the time without progress after which a process counts as hung.
 """
 
 from collections.abc import Iterable
@@ -17,7 +19,7 @@ PROGRESS_BYTES = 2**20
 COMPUTING_CPU_SHARE = 0.05
 """The share of a core above which a load without progress may still be computing something."""
 IDLE_DEADLINE_SHARE = 0.25
-"""The share of the progress deadline after which a load has stalled that does not compute either."""
+"""The share of the progress deadline after which a load has stalled, if it uses no CPU time either."""
 
 
 class LoadResourceUsage(NamedTuple):

@@ -1,4 +1,7 @@
-"""The gateway's handle on the child process that serves one model. `gateway_link` describes their messages.
+"""The handle of a multi-model server (the *gateway*) on the child `dspark serve` that serves one model.
+
+The child first *plans* its memory, as often as the gateway asks, and loads only once the gateway has made room for it.
+`gateway_link` describes their messages. A *section* is the model's entry in the --config file.
 
 Invariants: the child cannot download anything, and it ends by itself when the gateway is killed.
 """
@@ -79,7 +82,7 @@ class ModelServer:
         self.descriptions: dict[str, bytes] = {}
         """The bodies of its answers on the `DESCRIBING_PATHS`."""
         self.is_stalled = False
-        """Whether its start seems to hang. It may still go on, so only another model's need for its place ends it."""
+        """Whether its start seems to hang. It may recover, so it is ended only if another model needs its memory."""
         self.on_stall: Callable[[], None] = lambda: None
         self._deadline_s = deadline_s
         self._loop = asyncio.get_running_loop()
@@ -99,7 +102,7 @@ class ModelServer:
 
     @property
     def is_serving(self) -> bool:
-        """Whether it takes new requests. One that hangs, or that has got a signal, does not."""
+        """Whether it takes new requests. It does not if it hangs, or has got a signal."""
         return self.child.is_available
 
     @property
@@ -110,7 +113,7 @@ class ModelServer:
     async def fits_beside(self, others: Collection[ModelServer]) -> bool:
         """Have the model plan with the memory that the `others` leave, and return whether that is sufficient.
 
-        Before its first plan, it checks everything that needs no weights. Raises StartError.
+        Before its first plan, it checks everything that needs no weights. Raises ModelServerStartError.
         """
         fit = await self._ask({"free_ram_bytes": measure_free_ram_bytes(others)})
         self.peak_ram_bytes = fit["peak_ram_bytes"]
@@ -118,7 +121,7 @@ class ModelServer:
         return bool(fit["is_sufficient"])
 
     async def load(self) -> None:
-        """Load the model by its latest plan. Raises StartError or OSError."""
+        """Load the model by its latest plan. Raises ModelServerStartError or OSError."""
         reply = await self._ask({"secret": self.address.secret})
         self.address = self.address._replace(port=reply["port"])
         self.card = json.loads(await forwarding.fetch(self.address, "/v1/models", self._deadline_s))["data"][0]

@@ -1,4 +1,8 @@
-"""The options of a server of several models, and the section `models` of its --config."""
+"""The options of a multi-model server, and the sections under `models:` in its --config file.
+
+That server is the *gateway*: it checks keys and limits, and forwards each request to a child *model server*, which is a
+`dspark serve` for one model. A *section* has one model's options.
+"""
 
 import os
 from collections.abc import Sequence
@@ -69,6 +73,7 @@ _GATEWAY_OPTIONS = (
     "load_deadline_s",
     *(field.name for group in (SeveralModels, LogOptions) for field in fields(group)),
 )
+"""The options that hold for the whole server, and so are refused in a section."""
 _MODEL_OPTIONS = (
     "target",
     "served_model_name",

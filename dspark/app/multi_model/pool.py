@@ -1,6 +1,7 @@
-"""Decides which models are loaded, and holds each request until its model is.
+"""Decides which models a multi-model server has loaded, and holds each request until its model is loaded.
 
-Each requested model starts in a task of its own: it checks its files, plans, waits for a *place*, and loads.
+Each loaded model is a child process, its `ModelServer`. A task starts that child, which checks its files, *plans* its
+memory beside the other models, waits for a *place*, and loads. Until it has a place, it is a *newcomer*.
 A place is the model's share of the memory, and one of the --models-max. Language models and embedding models
 each have that many, so that neither kind evicts the other unless memory is short.
 
@@ -8,10 +9,10 @@ Invariants:
 
 - Each plan sees the memory of all models that have a place, whether they are loaded or still loading.
 - Only the model with the oldest waiting request evicts. It does so after its checks, and while a request waits for it.
-- A model that needs no eviction overtakes that one, but only once, and never takes the place that it waits for.
+- A model that needs no eviction overtakes that model, but only once, and never takes the place that it waits for.
 - A model with running requests is never unloaded. If all are busy, one is *drained*: its new requests wait.
 - A model that has loaded admits all its waiting requests before it can be drained. So no request waits for ever.
-- A start that has stalled holds up no other model, and loses its place to one that needs it.
+- A start that has stalled holds up no other model, and loses its place to a model that needs it.
 """
 
 import asyncio
@@ -37,10 +38,11 @@ logger = logging.getLogger(__name__)
 RESTART_POLICY = RestartPolicy(delays_s=(0, 30, 120, 600, 3600), stable_after_s=600)
 """How long a model is refused after its crashes and failed loads. The delays are long, since a load may evict."""
 REFUSAL_DELAY_S = 5
-"""The same after a failure before the first plan, which has evicted nothing."""
+"""How long a model is refused after a failure before its first plan, which has evicted nothing."""
 MAX_STARTING_MODELS = 4
 """The most models that start at once. Even before its weights, each has a process with a tokenizer."""
 _FOLDERS_OF_PATH = re.compile(r"""(?<![^\s'"(=])(?:[A-Za-z]:)?[\\/](?:[^\s\\/]+[\\/])+""")
+"""The folders of any absolute path in an error's text, which clients must not see."""
 
 Admission = asyncio.Future[ModelServer | ApiError]
 """One request's claim on a model. Its result is the server that will answer, or the reason why none will."""
@@ -86,6 +88,7 @@ class PooledModel:
     plan: _Plan | None = None
     has_place: bool = False
     was_load_terminated: bool = False
+    """Whether SIGTERM has ended its last load. Such a load is tried again once."""
     overtaken_by: set[str] = field(default_factory=set)
     """The names of the models that have got a place during this one's wait for it."""
     unload_request_count: int = 0
@@ -371,7 +374,7 @@ class ModelPool:
         self._changed.set()
 
     def _drain(self, model: PooledModel | None) -> None:
-        """Hold back the new requests of this model, and admit those of the model that was drained before."""
+        """Hold back this model's new requests, and admit the requests of the model that was drained before."""
         previous = self._draining
         self._draining = model
         if previous:

@@ -1,4 +1,9 @@
-"""The gateway's HTTP application. It has the routes of a server of one model, behind the same guards."""
+"""The HTTP application of a multi-model server, which forwards each request to the child process of its model.
+
+This server, the *gateway*, has the same routes, API keys and limits as a server of one model. The *catalog* looks up a
+model's name, the *pool* loads and evicts models, and the *cards* are their entries in /v1/models. A request that counts
+as a *use* keeps its model from being evicted as idle. The routes' docstrings are their summaries in /openapi.json.
+"""
 
 import asyncio
 import json
@@ -43,7 +48,7 @@ _COMPUTING_PATHS = (
     *admission.RERANK_PATHS,
     admission.EMBEDDINGS_PATH,
 )
-"""The routes whose requests may take long. The others must not wait behind those for a descriptor."""
+"""The routes whose requests may take long. The others must not queue behind them for a socket."""
 _POST_PATHS = (*_COMPUTING_PATHS, "/v1/messages/count_tokens", "/tokenize", "/detokenize")
 _TOKEN_LENGTHS_PATH = "/ui/token-lengths"
 _COLLAPSED_SCHEME = re.compile(r"^(https?|hf):/(?!/)")
