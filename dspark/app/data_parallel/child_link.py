@@ -1,6 +1,8 @@
-"""Takes the place of a host's agent: the launcher's runners start the replicas and the router as child processes.
+"""Starts the replicas and the router of `--data-parallel-size` as child processes of this process.
 
-So they inherit the settings files that this process has read, and each ends by itself when this process is killed.
+That option reuses the cluster launcher, which normally asks an *agent* on each host, over a `HostLink`, to start each
+process (*role*). `ChildLink` answers in the agent's place. So the children inherit the settings files that this process
+has read, and each ends by itself when this process is killed.
 """
 
 import asyncio
@@ -84,7 +86,7 @@ class ChildLink(HostLink):
         self._processes[process.number] = process
 
     async def call(self, name: str, **arguments: Any) -> Any:
-        """Answer an agent's call.
+        """Answer a call that would go to the agent: "stop" a process, "look" at a URL, or "route" to a set of replicas.
 
         The children have the same names and keys, so nothing is asked that needs a key, and they need no workers file.
         """

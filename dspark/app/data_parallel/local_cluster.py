@@ -1,4 +1,8 @@
-"""Describes a server with replicas to the launcher's runners, as a cluster on one host."""
+"""Describes `dspark serve --data-parallel-size` as a cluster on one host, so that the cluster launcher can run it.
+
+The cluster has the replicas, which are servers of the kind `SPARK`, and a router that balances requests among them. A
+*layout* tells the launcher each process's ports and command line.
+"""
 
 import os
 import sys
@@ -28,7 +32,7 @@ from dspark.process.children import child_processes
 
 HOST = "this machine"
 _NO_DEADLINE_S = 7 * 24 * 3600
-"""The children's heartbeats show a freeze, and their own deadline bounds their load."""
+"""A week, which turns the launcher's deadlines off. The children's heartbeats and load deadline apply instead."""
 
 
 @dataclass(slots=True, kw_only=True)

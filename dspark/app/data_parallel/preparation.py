@@ -1,7 +1,7 @@
-"""Does what must happen once, before any replica starts: it divides the machine, and downloads the files.
+"""Prepares `--data-parallel-size` before any replica starts: it divides the machine, and downloads the files once.
 
-This runs in a short-lived process. Choosing an engine may load torch or llama.cpp and open every GPU, and the
-supervisor would hold that RAM and VRAM for as long as it runs.
+This runs in a short-lived process. Choosing the model's engine (backend) may load torch or llama.cpp and open every
+GPU, and the replicas' supervisor would hold that RAM and VRAM for as long as it runs.
 """
 
 import io
@@ -43,10 +43,14 @@ class Deployment:
     replica_count: int
     model: ModelOptions
     place: RankPlacement
+    """The tensor-parallel or pipeline ranks of one replica."""
     speculative: str
     local_workers: int
+    """The number of drafter processes that each replica starts."""
     names_workers: bool
+    """Whether the user has given the addresses of drafter processes elsewhere."""
     draft_shortlist: int | None
+    """The value of --draft-shortlist, which limits the drafter's vocabulary."""
     logs: LogOptions
 
     def to_json(self) -> str:

@@ -1,4 +1,4 @@
-"""Divides this machine's cores and GPUs among replicas."""
+"""Divides this machine's cores and GPUs among the replicas of `--data-parallel-size`, so that none are shared."""
 
 import os
 from collections.abc import Sequence
@@ -41,8 +41,8 @@ def divide_cores(
 ) -> list[list[int]]:
     """Return the logical CPUs of each replica. No two replicas share a physical core.
 
-    Each gets a run of the cores in the order of their NUMA nodes. So with equal nodes, if one of the two counts divides
-    the other, it gets whole nodes or stays within one. Linux then allocates its memory there too.
+    Each gets a run of the cores in the order of their NUMA nodes. If the nodes are equal, and the numbers of nodes and
+    replicas divide each other, a replica gets whole nodes or stays within one. Linux then allocates its memory there.
     """
 
     def numa_node(core: topology.PhysicalCore) -> int:
@@ -63,7 +63,7 @@ def gpu_variable() -> str:
 def divide_gpus(engine: ModelEngine, replica_count: int) -> list[list[str]]:
     """Return the GPUs of each replica, which are none if the target runs on the CPU. Raises UserError.
 
-    Replicas share no GPU, because the one that loads first would plan for all of its VRAM.
+    Replicas share no GPU, because the first to load would plan for all of its VRAM.
     """
     if engine.gpus or not engine.footprint().on_gpu:
         return divide_llama_gpus(engine.gpus, replica_count)

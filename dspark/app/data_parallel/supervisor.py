@@ -1,10 +1,12 @@
-"""Starts the replicas and then the router, keeps them running, and drains them at a signal.
+"""The parent process of `--data-parallel-size`, which starts the replicas and their router, and restarts them.
+
+It reuses the cluster launcher, in which a *runner* starts, watches and restarts one process. `local_cluster` describes
+the replicas to the launcher as a *layout*, and `ChildLink` starts them as children.
 
 Invariants:
 
 - As with a single server, the port refuses clients until everything is loaded.
-- The first signal closes the port and lets running and queued requests finish. The second ends them with their API's
-  error.
+- The first signal closes the port and lets running and queued requests finish. The second ends them with an error.
 """
 
 import asyncio
@@ -157,7 +159,7 @@ class ReplicaServer:
         self._is_ready = True
 
     def _follow_replicas(self) -> None:
-        """Admit the replicas that are consistent with the serving replicas, and publish any change among their URLs."""
+        """Route to each replica whose model and settings match the serving replicas', and publish any changed URL."""
         for replica in self._replicas:
             admit(self._shared, replica)
         urls = [replica.address if replica.is_serving else None for replica in self._replicas]

@@ -1,7 +1,7 @@
-"""One HTTP request and its answer. Closing their connection early tells the server that the client has left.
+"""Forwards one HTTP request to a model's server, and reads its response, for the router and the multi-model gateway.
 
-This runs for every token on the cores that compute the next one, so it drives uvicorn's parser directly instead of an
-HTTP client.
+This runs for every streamed token, on the cores that compute the next token. So it drives the parser httptools
+directly, instead of an HTTP client. Closing the connection early tells the server that the client has left.
 """
 
 import asyncio
@@ -57,7 +57,7 @@ class ForwardedExchange(asyncio.Protocol):
 
     @classmethod
     def on(cls, transport: asyncio.Transport) -> ForwardedExchange:
-        """Return a new exchange on an open connection, which its earlier protocol no longer hears of."""
+        """Return a new exchange on an open connection, and detach the connection's earlier protocol."""
         previous = transport.get_protocol()
         exchange = cls()
         transport.set_protocol(exchange)

@@ -1,4 +1,8 @@
-"""The role of a gateway's child. Its checks come first, so that nothing is evicted for a model that cannot start."""
+"""Runs `dspark serve` as the child that serves one model for a multi-model server (the *gateway*).
+
+The child plans its memory, and the gateway evicts other models until the plan fits. Only then does the child load. Its
+checks come first, so that nothing is evicted for a model that cannot start.
+"""
 
 from contextlib import suppress
 from dataclasses import replace
@@ -20,7 +24,7 @@ def run(request: ServeRequest) -> None:
     )
     start.endpoint = replace(start.endpoint, checks_model_names=False)
     start.configure_process()
-    with suppress(EmbeddingModelError):
+    with suppress(EmbeddingModelError):  # raised as soon as the model turns out to be one
         start.serve(_wait_for_memory(start, gateway))
         return
     _serve_embeddings(start, gateway)

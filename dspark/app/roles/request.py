@@ -1,4 +1,9 @@
-"""Declares the options of `dspark serve`, and reads them into the request from which a role is chosen."""
+"""Declares the options of `dspark serve`, and checks them into a `ServeRequest`.
+
+That is a parsed command line, not an HTTP request. `choice` picks the process's *role* from it, such as a plain server,
+a replica, or a *gateway*, which serves several models through child processes. A *worker* is a process that runs the
+drafter.
+"""
 
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -119,16 +124,17 @@ class ServeOptions(binding.OptionBundle):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServeRequest:
-    """A command line of `dspark serve`, whose options exclude none of each other."""
+    """A command line of `dspark serve`, in which no two options conflict."""
 
     context: typer.Context
-    """The running command. What is entered into it lasts until the command ends."""
+    """The running command. A context manager that is entered with `with_resource` lasts until the command ends."""
     options: ServeOptions
     model: ModelOptions
     """The model's options, completed by `read_model_options`."""
     speculative: str
     """The --speculative-config, with its shorthands merged in."""
     place: RankPlacement
+    """This process's rank under tensor or pipeline parallelism."""
     model_sections: list[ModelSection] | None
     """The models' sections in the --config, or None unless this process is a gateway."""
 

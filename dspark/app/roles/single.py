@@ -1,4 +1,10 @@
-"""The start of a server of one model, in the steps that its roles combine. `dspark spark` uses the functions too."""
+"""Starts a server of one model, in steps that the roles of `dspark serve` combine. `dspark spark` uses some too.
+
+The server process is the *verifier*: it holds the *target* model and verifies drafts. A *worker* is a process that runs
+the drafter. A *paired machine*, or *guest*, runs `dspark join` to draft or to compute a part of the target. `request`
+is the parsed command line, and its `place` is this process's rank. A *late drafter* is loaded only after a one-shot
+answer has begun.
+"""
 
 from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import replace
@@ -54,7 +60,7 @@ class ServerStartup:
     """A server that is starting. Its methods are the steps, in their order.
 
     The constructor reads the keys and binds the ports, so that a mistake shows before any download. A `transport`
-    takes the place of the HTTP port. Every step raises UserError.
+    takes the place of the HTTP port, as the Python API's pipes do. Every step raises UserError.
     """
 
     def __init__(

@@ -1,6 +1,8 @@
-"""Works out what a server tells dspark's own chat clients: how to sample, and whether its model is a demonstration.
+"""Works out what a server tells dspark's own chat clients: how to sample, and whether its model is only a demo.
 
 The advice changes no answer of the API. A client that follows it sends the sampling parameters in its requests.
+The *demonstration* models are dspark's tiny defaults. The *catalog* is its built-in list of good models, with the
+sampling that their makers recommend. Whatever the server's operator has set always wins.
 """
 
 from dataclasses import replace
@@ -21,7 +23,7 @@ from dspark_spark.requests.tokenizer import ServingTokenizer
 FALLBACK_SAMPLING = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05}
 """llama.cpp's defaults. At the API's temperature of 1 without truncation, the same GGUF would seem worse here."""
 DEMONSTRATION_SAMPLING = {"temperature": 0.2, "top_p": 0.9}
-"""The values that the default model has when it is not named."""
+"""The sampling that the default model gets when `dspark serve` is started without a model."""
 
 
 def advise(
@@ -62,8 +64,8 @@ def is_reasoning_default(settings: EndpointSettings, tokenizer: ServingTokenizer
 def _find_entry_with_sampling(model_name: str, defaults: SamplingDefaults) -> catalog.CatalogModel | None:
     """Return the catalog's entry whose sampling applies to a model, or None.
 
-    In the entry's own repository it outranks the files, which cannot have separate values for answers without
-    reasoning. Any other copy may have been tuned or edited, so its own values win.
+    For the very repository that the entry names, it outranks the model's files, which cannot have separate values for
+    answers without reasoning. Any other copy may have been tuned or edited, so its own values win.
     """
     entry = family_names.find_namesake(model_name)
     if entry is None or not entry.sampling:

@@ -1,9 +1,9 @@
-"""Gives the replicas of one endpoint the same context and the same type of KV cache.
+"""Gives the replicas behind one URL (an *endpoint*) the same context length and the same type of KV cache.
 
 Left alone, each replica would choose both from the memory that it finds. One prompt would then fit some replicas and
-not others, and streams could not move. So whoever starts a replica gives it `ReplicaKvAdvice`: the values of the
-replicas that serve, or the URLs at which to ask for them. The replica adapts its slots and its prefix cache to its
-memory instead.
+not others, and a running request could not fail over. So whoever starts a replica gives it `ReplicaKvAdvice`: the
+values of the replicas that serve, or the URLs at which to ask for them. The replica adapts its number of concurrent
+requests (slots) and its prefix cache to its memory instead. A replica's *facts* are the field `engine` of its /ready.
 
 Invariants:
 
@@ -32,8 +32,9 @@ if TYPE_CHECKING:
     Planner = Callable[[ModelPair, MemoryRequest, Callable[[str], None]], tuple[ModelPair, MemoryPlan]]
 
 VARIABLE = "DSPARK_COMMON_KV_CACHE"
+"""The environment variable that carries the advice, as JSON."""
 WEIGHTS_FACT = "weights_digest"
-"""The field of a verifier's /ready with the digest of every byte of its weights."""
+"""The fact with the digest of every byte of the weights. The next four are digests too, which replicas must share."""
 CONFIG_FACT = "config_digest"
 ENCODER_FACT = "encoder_digest"
 TEMPLATE_FACT = "template_digest"

@@ -1,9 +1,9 @@
-"""How processes that share one machine's cores keep out of each other's way.
+"""Sets a process's threads and allocator, so that the server and its drafter's process can share the CPU cores.
 
-Worker and verifier alternate: one drafts while the other waits. Both may use every core, but neither may spin while it
-waits: two spinning OpenMP teams on two cores make each forward pass many times slower. So every role starts with
-passive waits, one thread for each fast core, and (for CPU work with big temporaries) a raised mmap threshold,
-because glibc otherwise returns and refaults such buffers at every operation.
+The drafter's process (*worker*) and the server (*verifier*) are the two *roles*, and take turns. Both may use every
+core, but neither may spin while it waits: two spinning OpenMP teams on two cores make each forward pass many times
+slower. So every role starts with passive waits, and one thread for each fast core. It also raises glibc's mmap
+threshold, because glibc otherwise unmaps and refaults large temporary buffers in every operation.
 
 `prepare` must run before torch is imported: the OpenMP runtime reads its environment when it is loaded.
 """
@@ -20,6 +20,7 @@ from dspark.app.serving import host_share
 from dspark.native import step_library
 from dspark.process.hardware import topology
 
+# The parameters of glibc's `mallopt`.
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
 _KEEP_BYTES = 1 << 30
@@ -40,7 +41,7 @@ class CorePlacement:
     """Whether nobody has asked for this number of threads, so that large batches may use more."""
 
     def environment(self) -> dict[str, str]:
-        """What a role's process needs in its environment."""
+        """Return the environment variables that apply this placement."""
         return {**PASSIVE, "OMP_NUM_THREADS": str(self.threads), "MKL_NUM_THREADS": str(self.threads)}
 
 
@@ -51,7 +52,7 @@ _prepared: CorePlacement | None = None
 def choose(threads: int | None = None, environment: Mapping[str, str] = os.environ) -> CorePlacement:
     """Choose the number of threads: `threads`, else the user's OMP_NUM_THREADS, else `topology.default_threads`.
 
-    The replicas of a cluster that share this host divide the last.
+    The replicas of a cluster that share this host divide that default among them.
     """
     wished = environment.get("OMP_NUM_THREADS", "")
     requested = threads or (int(wished) if wished.isdigit() else 0)
@@ -90,12 +91,12 @@ def keep_big_buffers(environment: Mapping[str, str] = os.environ) -> None:
 
 
 def cpu_flags() -> frozenset[str]:
-    """Feature flags of the first CPU as Linux names them; empty where that is not known."""
+    """Return the first CPU's feature flags as Linux names them, or none on another system."""
     return frozenset(_cpu_info("flags", "Features").split())
 
 
 def cpu_name() -> str:
-    """The make of the first CPU, or else its architecture."""
+    """Return the first CPU's model name, or else its architecture."""
     return _cpu_info("model name") or system.processor_name() or platform.machine()
 
 
@@ -111,8 +112,9 @@ def fast_bf16() -> bool:
 
 
 def choose_dtype(name: str, device: str, engine: str = "auto") -> str:
-    """`auto` becomes bf16 on CUDA. On CPUs the weights stay packed where the compiled pass is there; without it or
-    on torch, bf16 is taken where it is native, else fp32.
+    """Resolve the dtype `auto`. It is bf16 on CUDA, and on a CPU "packed", with which weights stay as they are stored.
+
+    That needs dspark's compiled kernels. Without them, or on torch, a CPU takes bf16 if that is native, and else fp32.
     """
     if name != "auto":
         return name

@@ -1,6 +1,7 @@
-"""Plans, loads and serves an embedding model or a cross-encoder. It has no drafter, no ranks and no page.
+"""Plans, loads and serves an embedding model or a reranker (cross-encoder), in one process and without a drafter.
 
-A start comes here after `EmbeddingModelError`, so a language model's start imports none of this.
+`dspark serve` takes every model for a language model at first, and comes here if that raises `EmbeddingModelError`.
+So a language model's start imports none of this. To *plan* is to choose the context and the devices by free memory.
 """
 
 from dataclasses import replace
@@ -36,7 +37,7 @@ LAST_PASS_S = 2.0
 class EmbeddingServer:
     """An embedding model that is starting. The constructor downloads it, and makes all checks that need no weights.
 
-    `other_machines` is an option by which the user has asked for the help of other machines. Every method raises
+    `other_machines` names any given option that needs other machines, which is then refused. Every method raises
     UserError.
     """
 

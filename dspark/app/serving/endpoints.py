@@ -1,4 +1,9 @@
-"""Opens a verifier's HTTP endpoint, reads its request defaults, and serves it until a signal arrives."""
+"""Opens the server's HTTP endpoint, reads its default sampling parameters, and serves it until a signal arrives.
+
+The port is bound before the model loads, so that a mistake shows at once, but it listens only afterwards. `spark` is
+the loaded server (`LoadedVerifier`), and its *facts* are what /ready reports of it. A *worker* is a process that runs
+the drafter. To *drain* is to finish the running requests and take no new ones.
+"""
 
 import errno
 import hashlib
@@ -69,7 +74,7 @@ class BoundEndpoint:
     transport: Transport | None = None
     """The Python API's replacement for the HTTP server. With it, there are no `sockets`."""
     on_ready: Callable[[], None] = lambda: None
-    """A function that is called once those lines are printed."""
+    """A function that is called once the ready lines are printed."""
     waits_for_worker: bool = True
     prints_ready_lines: bool = True
     """Whether to tell the user of the URL. A private port is reported only to the parent."""

@@ -1,4 +1,7 @@
-"""Runs a verifier or a worker as a group of ranks. `placed_ranks` leads a verifier's group.
+"""Runs a process as one rank of a tensor-parallel or pipeline-parallel group.
+
+The group computes either the served model (a *verifier*) or its drafter (a *worker*). `placed_ranks` has a verifier's
+rank 0. A process's `place` is its rank and the group's size.
 
 When ranks join, they compare *facts*: the settings and digests that must be equal on all of them. A difference is
 reported by its name, and no rank loads the model. A fact holds what an option has resolved to, since defaults differ

@@ -1,7 +1,8 @@
 """Divides a host's cores and RAM among the replicas that a cluster file puts on it.
 
-The rule is that of --data-parallel-size: equal parts, unless the user has chosen otherwise. The launcher only counts
-the replicas, and each computes its own part, because nobody has looked at the host when a systemd unit is written.
+The rule is that of --data-parallel-size: equal parts, unless the user has chosen otherwise. `dspark launch` only
+counts the replicas, and passes that number in `VARIABLE`. Each replica computes its own part, because the host's size
+is unknown when a systemd unit is written. During a rolling update, a replica starts beside its *predecessor*.
 """
 
 import os
@@ -39,7 +40,7 @@ def compute_ram_share_bytes(replica_count: int, weight_bytes: float, inherited_b
 def plan_within_share[Plan](make_plan: Callable[[], Plan], engine: ModelEngine, inherited_bytes: int = 0) -> Plan:
     """Plan for this replica's part of the RAM, or for all of it if the user's settings need more. Raises UserError.
 
-    `inherited_bytes` count as free, since the replica that holds them ends as soon as this one serves.
+    `inherited_bytes` count as free, since the predecessor that holds them ends as soon as this replica serves.
     """
     replica_count = count_replicas()
     if replica_count == 1 and not inherited_bytes:

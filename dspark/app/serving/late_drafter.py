@@ -1,7 +1,8 @@
-"""The drafter of a server that exists for a single answer. It runs in the server's process, and loads late.
+"""Loads the drafter late, and in the server's own process, when `dspark run` starts a server for a single answer.
 
-A worker's interpreter would need half as much CPU time as the rest of the start. Drafts cannot speed up the first
-token, so the drafter loads only once the answer has begun.
+A drafter usually runs in a separate process, the *worker*, whose start would add half again to start-up's CPU time.
+Drafts cannot speed up the first token, so the drafter loads only once the answer has begun. The *packed engine* is
+dspark's own CPU backend, and the *link* is the server's connection to a worker.
 """
 
 import os
@@ -53,7 +54,7 @@ class LateDrafter:
             WorkerHttp(),
             Path(pinned_names.of_drafter(pair.drafter)),
             IN_PROCESS,
-            os.getpid(),  # a worker with a parent takes the verifier's sizes
+            os.getpid(),  # a worker with a parent takes the server's context length and slots
             remembering,
         )
         self.worker = IndependentWorker(settings)

@@ -1,4 +1,8 @@
-"""Reads the keys that protect the link between verifier and worker. An error names the option at fault."""
+"""Reads the keys that protect the link between a server and the process that runs its drafter (*worker*).
+
+A link can use a shared secret, ZeroMQ's CURVE encryption, or TLS. The secret also protects the ranks of a split model.
+The files are read at start-up, so that an error can name the option at fault.
+"""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -33,7 +37,7 @@ def check_ranks_have_secret(place: RankPlacement, link: LinkOptions) -> None:
 
 
 def link_security(link: LinkOptions) -> Security:
-    """What protects the link: a shared secret, CURVE (secret key, peers' public keys), TLS (CA, certificate, key).
+    """Return the link's protection: a shared secret, CURVE (secret key, peers' public keys), and TLS files.
 
     Raises UserError for a set that is incomplete, and for a file that cannot be used.
     """

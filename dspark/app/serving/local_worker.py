@@ -1,5 +1,8 @@
 """Runs a drafter worker as a child process on this machine, and restarts it when it dies or hangs.
 
+A *worker* runs the drafter for the server, which is the *verifier*. It is a separate process even on the same machine,
+so its crash costs only speed.
+
 Invariants:
 
 - The worker's address is chosen before it starts, so the verifier can load its model at the same time.
@@ -32,7 +35,7 @@ from dspark_proto.transports import Security
 from dspark_workers.activity import WorkerActivity
 
 READY_PREFIX = "worker ready "
-"""The beginning of the line for which programs wait that have started a worker themselves."""
+"""The beginning of the line that a worker prints once it listens. Programs that start a worker wait for it."""
 START_TIMEOUT_S = 120.0
 STOP_TIMEOUT_S = 5.0
 POLL_S = 0.1
@@ -86,7 +89,7 @@ def stop_all(workers: Sequence[LocalWorker], *, drains: bool = True) -> None:
 
 
 class LocalWorkers:
-    """The server's local workers, as the `LocalDrafter` that the verifier stops while another machine drafts.
+    """All local workers of a server, as one `LocalDrafter`. The verifier stops them while another machine drafts.
 
     The workers must already have been started.
     """

@@ -1,6 +1,11 @@
-"""Turns the requested `ModelOptions` into a `ResolvedModel`, through the steps of `dspark.startup.steps`.
+"""Turns the requested `ModelOptions` into a `ResolvedModel`: the backend, the drafter and every cache size decided.
 
-Every function here raises UserError for a request that cannot be met.
+`dspark.startup.steps` has the steps. Every function here raises UserError for a request that cannot be met.
+
+The *target* is the served model, its *engine* is the backend that computes it, and a `ModelPair` adds its drafter.
+A *worker* is a process that runs the drafter, and a *slot* holds one running request. *Paired machines*, or *guests*,
+run `dspark join`. They may take over parts of the target later, which frees memory. So a server that expects them
+starts with the `largest` cache sizes that they could allow, and uses only the `planned` sizes until they come.
 """
 
 from dataclasses import dataclass, field, fields, replace
@@ -42,7 +47,7 @@ class ResolvedModel:
     draft_gpu_layers: GpuLayers | None
     image_encoder: ImageEncoder = field(default_factory=NoImageEncoder)
     first_limits: CacheLimits = NO_LIMITS
-    """The sizes of the memory plan, if those above are larger because further machines may allow that."""
+    """The sizes of the memory plan, if `shape` and `prefix_cache_gib` are larger in expectation of other machines."""
 
     @property
     def kv_cache_tokens(self) -> int | None:
@@ -151,7 +156,7 @@ def resolve(
 
     `workers` counts the local workers, and `has_remote_workers` says that other machines can draft if those do not
     fit. `free` replaces this machine's free memory in the plan, because paired machines compute parts of the target:
-    as pipeline stages, unless it `has_paired_rank`. `draft_block_size` and `has_guests` may rule out a companion.
+    as pipeline stages, or with `has_paired_rank` as a rank. `draft_block_size` and `has_guests` may rule out a drafter.
     With `may_get_stages`, paired machines become pipeline stages whenever they come, so the caches can grow with them.
     """
     from dspark.startup import encoder_choice, steps

@@ -1,8 +1,9 @@
 """Names a model for a child process, so that it opens the same files as its parent.
 
-A worker or a rank may restart days later, when `dspark pull --update` has given ORG/NAME other weights. Its digests
-would then differ from its parent's, which would refuse it. A file on this disk may have been moved or replaced too, and
-any other name may have changed its meaning, which `kept_files` makes up for.
+A drafter's process (*worker*) or a rank may restart days later, when `dspark pull --update` has given ORG/NAME other
+weights. Its digests would then differ from its parent's, which would refuse it. So it gets the path of the downloaded
+snapshot instead of the name. A local file may have been moved or replaced too. For that case `kept_files` *keeps* the
+files open, and gives a path to the open files.
 """
 
 from collections.abc import Sequence
@@ -21,12 +22,12 @@ def of_target(located: LocatedTarget) -> str:
     if not located.files.is_whole or "snapshots" not in located.files.path.parts:
         return located.name
     if isinstance(located.source, DirectorySource) and located.source.lacks_tower:
-        return located.name  # a worker then opens it as its parent has, without the shards that stay on the hub
+        return located.name  # by name, a worker also skips the vision shards, which were not downloaded
     return located.on_disk
 
 
 def of_drafter(drafter: ResolvedDrafter) -> str:
-    """Return the value of a worker's --drafter. A head in a model's own files keeps that model's name."""
+    """Return the value of a worker's --drafter. An MTP head in a model's own files keeps that model's name."""
     from dspark.drafters.draft_model import ModelSpec
     from dspark.drafters.mtp.kind import MtpSpec
     from dspark.drafters.on_llama_cpp.kind import GraphSpec

@@ -1,4 +1,9 @@
-"""Provides the other ranks of a model that is split by `--tp`, `-pp` or `--nnodes`."""
+"""Forms and restarts the rank group of a model that is split by `--tp`, `-pp` or `--nnodes`, as its rank 0.
+
+This is the `PartSource` for ranks that the command line places, as opposed to machines that join later. `SplitServer`
+calls it, and `PartSource` documents the methods. The *engine* is the scheduler with its requests, which may outlive a
+group. The *target* is the loaded model, and the *placeholder* answers 503 while there is none.
+"""
 
 import logging
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Works out which rank of a group this process is, from its options or from torchrun's variables."""
+"""Works out this process's rank under tensor or pipeline parallelism, from its options or torchrun's variables."""
 
 import ipaddress
 import os
@@ -32,7 +32,7 @@ class RankPlacement:
     starts_others: bool = False
     """Whether this process starts the other ranks of its node."""
     port_is_torchruns: bool = False
-    """Whether torchrun's agent already listens on `port`, so that rank 0 must publish another one there."""
+    """Whether torchrun's agent already listens on `port`, so that rank 0 must publish its own port there."""
 
     @property
     def owns_group(self) -> bool:

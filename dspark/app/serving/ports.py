@@ -1,4 +1,4 @@
-"""The endpoint's port, taken before anything is loaded: a port in use is reported at once, not after the model."""
+"""Binds the HTTP port before anything is loaded, so that a port in use is reported at once, not after the model."""
 
 import errno
 import os
@@ -13,13 +13,13 @@ from dspark.process.access import host_names
 Address = tuple[int, tuple[Any, ...]]
 """An address family, and an address as `socket` takes it."""
 INHERITED_PORT_VARIABLE = "DSPARK_INHERITED_PORT"
-"""The launcher sets this for a replica that starts beside its predecessor, and is to take over that one's port."""
+"""The environment variable with the port that a new replica takes over, once the replica that it replaces has ended."""
 _LOOPBACK_BY_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 _PROBE_TIMEOUT_S = 1.0
 
 
 def take_port(host: str, port: int) -> list[socket.socket]:
-    """Sockets that hold `port` on every address of `host`. They do not listen yet: clients are refused until then.
+    """Return sockets that are bound to `port` on every address of `host`. They refuse clients until they listen.
 
     Port 0 takes a free one, the same on every address. Raises UserError that names the option and the remedy.
     """
@@ -45,7 +45,7 @@ def allow_restart(sockets: list[socket.socket]) -> None:
 
 
 def number(sockets: list[socket.socket]) -> int:
-    """The port that they hold."""
+    """Return the port to which these sockets are bound."""
     return int(sockets[0].getsockname()[1])
 
 
@@ -56,7 +56,7 @@ def read_inherited_port() -> int | None:
 
 
 def port_in_use(host: str, port: object) -> UserError:
-    """What to say when somebody else listens on the port."""
+    """Return the error for a port on which another program listens."""
     for instance in registry.running():
         if instance.record.port == port and instance.record.pid != os.getpid():
             remedy = f"end it with `dspark stop {port}`, or give another port"

@@ -1,4 +1,8 @@
-"""Resolves the settings that depend only on the machine, dtype and threads, and configures the process for them."""
+"""Resolves the settings that depend only on the machine, dtype and threads, and configures the process for them.
+
+It also turns the user's `ModelOptions` into the `ModelEngineOptions` of an *engine*, the backend that computes a model:
+packed (dspark's CPU kernels), torch or llama.cpp. `given_or` replaces `AUTO`, a value that the user has left to dspark.
+"""
 
 import logging
 from dataclasses import dataclass, replace

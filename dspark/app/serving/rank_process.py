@@ -1,4 +1,8 @@
-"""Runs a process as one rank: starts the other ranks of its node, joins the group, and exits when the group ends."""
+"""Runs a process as one rank of a split model, which starts its node's other ranks and joins the group.
+
+Rank 0 is the *leader*, which serves the clients, and the other ranks are *followers*. When any rank fails, the whole
+group ends. The *step deadline* is the time for which a rank may be late or silent.
+"""
 
 import logging
 import os
@@ -33,8 +37,10 @@ _FOLLOWER_GRACE_S = 1.0
 _LEADER_GRACE_S = 4.0
 """The same time for rank 0, which must also tell its clients."""
 _FOLLOWER_PATIENCE_S = 1e6
-"""The step deadline of a rank that rank 0 has started. Ctrl-Z stops only rank 0, which is no failure. Such a rank ends
-with its parent anyway, and that keeps the real deadline for all."""
+"""The step deadline of a rank that rank 0 has started, which is in effect none.
+
+Ctrl-Z stops only rank 0, which is no failure. Such a rank ends with rank 0 anyway, which enforces the real deadline.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,9 @@
-"""The parts of a model that has layers on RPC servers or lenders."""
+"""Connects to the llama.cpp RPC servers that hold some of a model's layers, and reconnects after a loss.
+
+This is the `PartSource` for `--rpc`, and for machines that run `dspark join --lend`. `SplitServer` calls it, and
+`PartSource` documents the methods. llama.cpp reaches each server through an `RpcProxy`, which notices its loss. `spark`
+is the loaded server, whose *engine* schedules the requests on the *target* model.
+"""
 
 import logging
 import time
@@ -32,7 +37,7 @@ class RpcServers(PartSource):
 
     @contextmanager
     def form_group(self, server: SplitServer) -> Iterator[TargetPlacement]:
-        """Wait until every RPC server is connected. One may have left even before the first load, in the download."""
+        """Wait until every RPC server is connected. A server may have left even during the download."""
         while True:
             servers.close_all(keep=servers.connected_names())
             try:

@@ -2,7 +2,8 @@
 
 The parts are ranks, pipeline stages, RPC servers or paired machines. A `PartSource` waits for them and forms their
 group. Everything else is the same for all of them, and belongs to `SplitServer`: the drain, the 503s and the limit on
-losses. There are two ways to recover:
+losses. The *target* is the loaded model, the *engine* is the scheduler that holds the requests, and `spark` has both.
+There are two ways to recover:
 
 - Where it can, the server keeps its engine and replaces only the target. Requests wait meanwhile, and then continue
   from their committed tokens. While a part is missing, new ones get 503.
@@ -58,10 +59,10 @@ class TargetPlacement:
 
 
 class PartSource(ABC):
-    """One set-up's way to get the parts of a model."""
+    """One way to get the parts of a model, such as from local ranks or from RPC servers."""
 
     what = "the model"
-    """The name of what is down in the placeholder's answers."""
+    """The name by which the 503 answers call the thing that is down."""
     restarts = True
     """Whether this process can get new parts. If not, a loss ends it, and /health fails so that a supervisor acts."""
     keeps_engine = True

@@ -1,6 +1,9 @@
-"""Starts verifiers and workers without an HTTP server, for benchmarks, the proof and tests.
+"""Starts servers and their drafters without HTTP, for benchmarks, `dspark prove` and tests.
 
 These callers usually give every size themselves, so that their results do not depend on the machine's free memory.
+
+A *verifier*, or *Spark*, holds the target model and verifies drafts. A *worker* is a process that runs the drafter. A
+`ModelPair` is a target with its drafter, and `AUTO` is a size that is left to dspark.
 """
 
 from collections.abc import Callable, Iterator, Sequence

@@ -1,4 +1,8 @@
-"""Tells the user when a model runs on the CPU although the machine has a GPU. It avoids the slow import of torch."""
+"""Tells the user when a model runs on the CPU although the machine has a GPU. It avoids the slow import of torch.
+
+An *engine* is the backend that computes a model. Only the engines llama.cpp (`LLAMA`) and torch can use a GPU.
+`AUTO_LAYERS` stands for `--n-gpu-layers auto`, and a *worker* is a drafter's process.
+"""
 
 from dspark.app.console import say
 from dspark.app.options.settings import ModelOptions
@@ -17,7 +21,7 @@ def mention(options: ModelOptions, engine: ModelEngine | None = None) -> None:
 
 def remark(options: ModelOptions, engine: ModelEngine | None) -> str | None:
     """Return why the GPU is unused and what would help, or None. `engine` is the target's, and None on a worker."""
-    from dspark.targets.source import GgufSource  # it would add a quarter to the start of every command
+    from dspark.targets.source import GgufSource  # this import would slow every command's start by a quarter
 
     if engine is not None and engine.gpus:
         return None

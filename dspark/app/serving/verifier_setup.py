@@ -1,4 +1,9 @@
-"""Configures and loads the verifier (Spark) of a resolved model."""
+"""Configures, loads and serves the *verifier*: the server process that holds the target model and verifies drafts.
+
+In code it is also called *Spark*. A *worker* is a process that runs the drafter, locally or on a *paired machine*,
+which runs `dspark join`. `spark.engine` schedules the requests, while `pair.engine` is the backend that computes the
+model, such as the *packed* engine, dspark's CPU kernels. A `ResolvedModel` has every size decided.
+"""
 
 import gc
 import math
@@ -146,7 +151,7 @@ class VerifierRunner:
         return spark
 
     def _restore_profile(self, spark: LoadedVerifier) -> None:
-        """Give the planner the pass times of earlier starts.
+        """Give the planner, which chooses the number of draft tokens, the forward-pass times of earlier starts.
 
         Only the packed engine keeps them. The times of the others also depend on GPUs, drivers and offloaded layers.
         """

@@ -1,4 +1,9 @@
-"""Configures and starts drafter workers: as child processes, inside the verifier's process, or as this process."""
+"""Configures and starts drafter workers: as child processes, inside the verifier's process, or as this process.
+
+A *worker* runs the drafter for a *verifier*, the server with the target model. A `ModelPair` is that target with its
+drafter. With *work-ahead*, a worker drafts the next round while the target is still verifying. `remembering` has the
+options with which a worker drafts from earlier answers.
+"""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
