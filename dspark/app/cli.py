@@ -1,7 +1,8 @@
-"""The `dspark` command: its groups, and where each command is.
+"""The `dspark` command: its entry point, and the table of the modules that implement its subcommands.
 
-Nothing heavy is imported before a command runs: `--help` answers at once, and a role is imported after the OpenMP
-settings that it needs are in place (see `dspark.app.serving.process_setup`).
+Nothing heavy is imported before a command runs: `--help` answers at once, and torch is imported only after the OpenMP
+settings are in place (see `dspark.app.serving.process_setup`). The *laboratory* is the set of further commands for
+dspark's developers, which only a checkout has.
 """
 
 import os
@@ -47,12 +48,14 @@ COMMAND_MODULES = {
 }
 """The modules that register commands, and the names of those commands."""
 TORCH_SETUP = "DSPARK_ADDS_TORCH_TO"
+"""The environment variable by which `make serve` names a virtual environment to install torch into, if it is needed."""
 _COMMAND_HINTS = {
     **dict.fromkeys(("top", "ps", "watch"), "`dspark status --watch` shows a server's workers live"),
     "help": "`dspark --help` lists the commands, and `dspark COMMAND --help` explains one",
     "start": "`dspark serve -d` starts a server in the background",
     "completion": "`dspark --install-completion` sets up your shell",
 }
+"""The advice for commands that users may expect, and that dspark lacks."""
 
 
 class RootCommandGroup(help_pages.PlainHelpGroup):
@@ -84,7 +87,7 @@ class RootCommandGroup(help_pages.PlainHelpGroup):
         try:
             return super().invoke(ctx)
         except Exception as error:
-            # typer prints a usage error, but a parent needs it too. Its class differs between releases of typer.
+            # typer prints a usage error, but a parent process needs it too. Its class differs between typer's releases.
             if format_message := getattr(error, "format_message", None):
                 link.send(link.ChildEvent.FAILURE, reason=format_message())
             raise

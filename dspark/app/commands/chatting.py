@@ -1,4 +1,9 @@
-"""Implements `dspark run`, which finds or starts its server, and `dspark chat`, which is given the URL of one."""
+"""Implements `dspark run`, which finds or starts its server, and `dspark chat`, which is given the URL of one.
+
+Without a running server of its model, `run` starts a *private server*: a child `dspark serve` that ends with it.
+Running servers are found in `registry`. A *target* is a model's name as `dspark serve` takes it. The docstrings of the
+commands are their `--help` texts.
+"""
 
 import os
 import shlex

@@ -1,4 +1,7 @@
-"""`dspark check`: test a worker that runs."""
+"""Implements `dspark check`, which tests a running worker: a process that runs a drafter for a server elsewhere.
+
+The check connects as such a server would. With `--target`, the handshake also compares the digests of the models.
+"""
 
 import json
 from collections.abc import Callable
@@ -64,7 +67,7 @@ def check(
 
 
 def _replayer(path: Path) -> Callable[[WorkerCheckReport, Security], None]:
-    """Reads the file at once, so that a damaged one is refused whatever the worker does."""
+    """Return the comparison for --replay. The file is read now, so damage is reported even if the worker fails."""
     from dspark.app.diagnostics.replay import replay
     from dspark_vllm import recording
 
@@ -72,6 +75,7 @@ def _replayer(path: Path) -> Callable[[WorkerCheckReport, Security], None]:
 
 
 def _expected(target: str, drafter: str | None, digest_whole_files: bool) -> tuple[Compatibility, ModelNames]:
+    """Return the digests and sizes that a worker of this target and drafter must have, and the models' names."""
     from dspark.hub import hub
     from dspark.process.access.refusals import ModelNames
     from dspark.startup.drafter_choice import default_drafter

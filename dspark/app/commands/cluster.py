@@ -1,4 +1,9 @@
-"""Implements `dspark launch`, `apply` and `restart` for clusters, and `status`, `logs` and `stop` also for servers."""
+"""Implements `dspark launch`, `apply` and `restart` for clusters, and `status`, `logs` and `stop` also for servers.
+
+A *cluster* is the set of processes that a cluster file describes, on one or more hosts. Its *launcher* starts and
+restarts them. A *verifier* serves the model, and a *worker* runs its drafter. A *group* has the replicas of a verifier,
+a *pool* those of a worker, and a *role* is one of their processes. A *server* here is a plain `dspark serve`.
+"""
 
 import json
 from collections.abc import Callable
@@ -23,7 +28,7 @@ if TYPE_CHECKING:
 _WHICH = "The cluster's name or file; not needed while only one runs."
 Which = Annotated[str | None, Option("--cluster", "-c", help=_WHICH)]
 Status = tuple[dict[str, Any], str, bool]
-"""The facts, their text, and whether all is well."""
+"""A status as JSON, the same as text, and whether all is well."""
 
 
 def register(app: typer.Typer) -> None:

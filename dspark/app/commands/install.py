@@ -1,4 +1,8 @@
-"""Implements `dspark install`."""
+"""Implements `dspark install`, which adds optional packages (*add-ons*) such as llama.cpp and torch.
+
+They are large and depend on the hardware, so dspark does not require them. Each is installed into a *staging* folder
+first, and then moved to a folder outside `site-packages`, where it survives upgrades.
+"""
 
 import re
 from enum import StrEnum

@@ -1,4 +1,9 @@
-"""`dspark join` and `dspark pairings`: work for a server on another machine, and manage the pairings."""
+"""Implements `dspark join`, with which a machine works for a server elsewhere, and `dspark pairings`.
+
+Two machines are *paired* once they have exchanged keys, by means of a short code that `dspark serve --invite` prints.
+The server is the *host*. The joining machine runs the host's drafter. It can also *lend* its memory as a llama.cpp RPC
+server (`--lend`), or compute a part of the model as a rank or pipeline stage (`--compute`).
+"""
 
 import json
 import math
@@ -21,7 +26,7 @@ if TYPE_CHECKING:
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
-    # The host's task decides these options, or they do not apply to a worker.
+    # The host decides these options, or they do not apply to a drafter's process.
     host_options = ["target", "slots", "digest_whole_files", *ModelOptions.TARGET_ONLY, *ModelOptions.DRAFT_ONLY]
     app.command()(binding.command(join, without=["access_log", *host_options]))
     app.command()(pairings)

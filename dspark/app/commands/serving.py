@@ -1,6 +1,9 @@
 """Implements `dspark serve`, `dspark spark` and `dspark worker`.
 
-`serve` runs a verifier together with its drafter. `spark` runs only the verifier, and `worker` only the drafter.
+A *verifier* is the server process that holds the target model and verifies drafts. A *worker* runs the drafter.
+`serve` runs both, `spark` only the verifier, and `worker` only the worker. `binding.command` turns each field of a
+dataclass parameter into an option, except the fields in `without`. A process's `place` is its rank under tensor or
+pipeline parallelism. *Lenders* are machines that hold some of the target's layers as llama.cpp RPC servers.
 """
 
 import json

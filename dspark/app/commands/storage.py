@@ -1,4 +1,4 @@
-"""`dspark pull`, `ls` and `rm`, which manage what is on disk, and `dspark hf`, which runs the hub client's tool."""
+"""Implements `dspark pull`, `ls` and `rm` for the models on disk, and `dspark hf`, which is Hugging Face's CLI."""
 
 import json
 import os

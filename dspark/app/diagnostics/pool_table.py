@@ -1,4 +1,8 @@
-"""A running endpoint's workers and alarms as a table, for `dspark status`."""
+"""Formats a running server's draft workers and alarms as a table, for `dspark status`.
+
+The *facts* are the field `engine` of the server's /ready. Its *pool* is its *workers*, the processes that run the
+drafter on any machine. `pool_view` turns their facts into a name, a state, figures, and a reason (`why`) if idle.
+"""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -19,7 +23,7 @@ _LEGENDS = {
 
 
 def fetch(url: str, timeout_s: float = 2.0) -> dict[str, Any]:
-    """The engine's facts from /ready, which needs no API key, and whether it is `ready`. Raises UserError."""
+    """Return the facts from /ready, which needs no API key, and whether the server is `ready`. Raises UserError."""
     try:
         # A 503 describes the engine too.
         with http_client.request(f"{http_client.to_base_url(url)}/ready", timeout_s=timeout_s) as answer:
@@ -32,16 +36,16 @@ def fetch(url: str, timeout_s: float = 2.0) -> dict[str, Any]:
 
 
 def is_healthy(facts: Mapping[str, Any]) -> bool:
-    """Whether the endpoint is ready, no worker is down, and no alarm is raised.
+    """Return whether the server is ready, no worker is down, and no alarm is raised.
 
-    Speculation may be paused by design, and a paired machine may leave at any time.
+    Two things are no fault: a pause of speculation (`drafts_resting`), and a joined machine that has left (`away`).
     """
     is_down = any(worker.is_down and worker.state != "away" for worker in pool_view.views(facts))
     return bool(facts.get("ready", True)) and not is_down and set(facts.get("alarms", ())) <= {"drafts_resting"}
 
 
 def render(facts: Mapping[str, Any]) -> str:
-    """One row for each worker, why those that do not draft do not, and a line for each alarm and long prefill."""
+    """Return a row for each worker, the reasons why any is idle, and a line for each alarm and long prefill."""
     workers = pool_view.views(facts)
     lines = [worker.why for worker in workers if worker.why]
     if facts.get("worker_error") not in (None, *(worker["last_error"] for worker in facts.get("workers", ()))):
@@ -59,7 +63,7 @@ def render(facts: Mapping[str, Any]) -> str:
         lines.insert(0, _table(workers))
     elif facts.get("task") == "embed":
         lines.insert(0, escape_line(_describe_embedding_model(facts)))
-    elif facts.get("ready", True):  # the placeholder of a model that is down knows nothing of its workers
+    elif facts.get("ready", True):  # while the model is down, /ready does not list the workers
         alone = "drafts come from prompt lookup" if facts.get("num_speculative_tokens") else "the target runs alone"
         lines.insert(0, f"no workers: {alone}")
     if stages := pool_view.stage_views(facts):

@@ -1,6 +1,11 @@
-"""`dspark check --replay`: give a worker what vLLM's own drafter was given, and compare their greedy drafts.
+"""Implements `dspark check --replay`, which tests that a worker computes a drafter as vLLM does.
 
-It needs no model files: the check before it has learnt what the worker serves. It takes one of the worker's slots.
+A *worker* is a process that runs a drafter for a server. It gets the inputs that vLLM's own drafter got in a recording,
+and their greedy drafts are compared. The inputs are the tokens, the *taps* (the target's hidden states), and for each
+round the *anchor*, which is the last committed token.
+
+This needs no model files, since the handshake of `worker_check` has put the worker's models into the report's `facts`.
+It takes (*leases*) one of the worker's request slots.
 """
 
 import secrets
@@ -59,7 +64,7 @@ def replay(
 
 
 class PartOfTotal(dict[str, int]):
-    """Two numbers in JSON, and words in a text."""
+    """The counts `agreed` and `compared`, which print as a phrase and stay numbers in JSON."""
 
     def __str__(self) -> str:
         agreed = self["agreed"]
@@ -117,6 +122,7 @@ def _drafts(link: DraftLink, facts: Mapping[str, Any], session: int, text: Recor
 
     Raise CheckError on failure.
     """
+    # A greedy request in slot 0. `lease.known` counts the tokens that are committed so far.
     lease = DraftLease(0, session, 0, Lane.GREEDY, 1, 0.0, np.concatenate(text.taps), text.tokens)
     reader = ReplyReader(link, facts["vocab_size"], audit_rate=0)
     link.lease(lease)

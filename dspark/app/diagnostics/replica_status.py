@@ -1,6 +1,7 @@
-"""The replicas of a server with --data-parallel-size, for `dspark status`.
+"""Reports on the replicas of a server with --data-parallel-size, for `dspark status`.
 
-The router would pass a request for /ready to any one replica. So the server lists their own URLs in its folder.
+The router would pass a request for /ready to any one replica. So the server lists the replicas' own URLs in its state
+folder. A replica's *facts* are the field `engine` of its /ready, and should be equal on all replicas.
 """
 
 import json
@@ -24,6 +25,7 @@ FROM_FILES = {
 }
 """The titles of the facts that a replica takes from the model's files."""
 _FROM_MEMORY = {"max_context": "contexts", "kv_cache_dtype": "KV cache types"}
+"""The titles of the facts that a replica chooses by its free memory."""
 
 
 def publish(folder: Path, urls: Sequence[str | None]) -> None:

@@ -1,8 +1,11 @@
-"""`dspark check`: shake hands with a worker as a verifier would, and time a few PINGs. It takes no slot.
+"""Implements `dspark check`: it shakes hands with a worker as a server would, and times a few PINGs.
 
-It needs no model files. A REJECT names the first field that differs and the worker's value, so the check offers
-placeholders and adopts one value after the other until the worker accepts. A worker with a secret or keys answers only
-those who have them.
+A *worker* runs a drafter for a server, the *verifier*. The verifier opens with the message HELLO, whose *offer*
+describes its models. The worker accepts it or answers REJECT (see proto/SPEC.md).
+
+The check needs no model files, and takes no request slot. A REJECT names the first field that differs and the worker's
+value, so the check offers placeholders and adopts one value after the other until the worker accepts. A worker with a
+secret or keys answers only those who have them.
 """
 
 import secrets
@@ -38,8 +41,10 @@ from dspark_proto.transports.endpoint import check_peer, completed
 
 PINGS = 5
 _SLICE_MS = 20
+"""The longest single wait to send or to receive."""
 _PLACEHOLDERS = Compatibility(PROBE_VOCABULARY, bytes(32), "unknown", "unknown", bytes(32), (0,), Dtype.BF16, 1)
 _TAPS_OF: dict[str, dict[str, Any]] = {"2.1": {"tap_layers": (), "tap_width": 0}, "2.2": {"tap_layers": (FINAL_NORM,)}}
+"""The hidden states (taps) that a drafter reads, by the version it needs: a draft model 2.1, and an MTP head 2.2."""
 
 
 class CheckError(Exception):
@@ -101,7 +106,7 @@ class WorkerProbe:
             self._connection = VerifierConnection(replace(self.offer, epoch=secrets.randbits(64)))
 
     def ping(self) -> tuple[float, int]:
-        """The round trip in milliseconds, and the worker's load in thousandths. Raises CheckError."""
+        """Return the round trip in milliseconds, and the worker's load in thousandths. Raises CheckError."""
         started = time.monotonic_ns()
         pong = self._ask(self._connection.ping(started), PongReceived)
         return (time.monotonic_ns() - started) / 1e6, pong.load_permille
@@ -115,6 +120,7 @@ class WorkerProbe:
             raise CheckError("it answers, but does not say which models it serves: name them with --target") from None
 
     def _ask(self, frame: memoryview, *kinds: type) -> Any:
+        """Send a frame, and return the first event of one of these `kinds`. Raises CheckError."""
         until = time.monotonic() + self._timeout_s
         sent = False
         while time.monotonic() < until:
@@ -136,12 +142,12 @@ class WorkerProbe:
 
 
 def _needed_taps(refusal: Rejected) -> dict[str, Any] | None:
-    """Fields for the version that a drafter has said it needs (REQ-TOK-3, REQ-FIN-3)."""
+    """Return the offer's fields for the version that a worker says it needs (REQ-TOK-3 and REQ-FIN-3 in SPEC.md)."""
     return _TAPS_OF.get(refusal.peer[:3]) if refusal.code is ErrorCode.BAD_VERSION else None
 
 
 def _parsed(text: str, like: Any) -> Any:
-    """A value as a REJECT writes it."""
+    """Parse a value from the text of a REJECT, into the type of `like`."""
     if isinstance(like, bytes):
         return bytes.fromhex(text)
     if isinstance(like, tuple):

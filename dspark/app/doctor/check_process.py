@@ -1,13 +1,13 @@
-"""Runs one check in a child process under a time limit, so that its crash or hang costs no other result.
+"""Runs one GPU check of `dspark doctor` in a child with a time limit, so a crash or hang ends only that check.
 
-One illegal memory access makes every later CUDA call of a process fail, which is why no two checks share one.
+One illegal memory access makes every later CUDA call of a process fail, so no two checks share a process.
 
 Invariants:
 
 - However a check ends, its process and the processes that it has started are killed, and its temporary files deleted.
 - Only a check that has returned can pass.
 
-The child is `dspark doctor --check-folder`, since the mock CUDA device follows only dspark's commands into children.
+The child is `dspark doctor --check-folder`, since the tests' mock CUDA device follows only dspark's commands.
 """
 
 import faulthandler

@@ -1,4 +1,4 @@
-"""What a check of a GPU is, and the list of those that `dspark doctor` and `dspark bench report` share.
+"""Defines a GPU check and its outcome, and lists the checks that `dspark doctor` and `dspark bench report` share.
 
 A check names its function instead of importing it, so the process that lists checks never touches a GPU's driver.
 """
@@ -27,7 +27,7 @@ class CannotCheckError(Exception):
 class DoctorCheck:
     """A call of `function`, which is written as `module:name`, with `arguments` that JSON can hold.
 
-    The function returns what it saw, as a sentence or as an `DoctorOutcome`. It raises `CannotCheckError` if it cannot
+    The function returns what it saw, as a sentence or as a `DoctorOutcome`. It raises `CannotCheckError` if it cannot
     run, and any other exception is a failure.
     """
 

@@ -1,7 +1,10 @@
-"""Short checks of a GPU against the CPU, with tiny random models: the functions of `checks.list_torch_checks`.
+"""Compares a CUDA GPU's results with the CPU's on tiny random models, for `dspark doctor --device cuda`.
 
-A check answers with what it saw, or raises `MismatchError`. Models compute in fp32, where two devices agree closely
-enough for the same tokens, and once more in bf16, as they are served.
+`checks.list_torch_checks` names these functions. Each returns what it saw, or raises `MismatchError`. Models compute in
+fp32, where two devices agree closely enough for the same tokens, and once more in bf16, as they are served.
+
+A `Segment(slot, start, tokens)` is one request's part of a forward pass. A *row* in sampling is one position's draft
+distribution, as integer *counts* that sum to `MASS`. A *chain* is one request's draft tokens in a round.
 """
 
 import itertools
@@ -41,13 +44,16 @@ BF16_TOLERANCE = 0.1
 PROMPTS = ([100, 7, 31], [*range(20, 60)], [5], [*range(200, 212)])
 VOCAB = 151_936
 TOKENS = 24
+"""The number of tokens that each prompt is continued by."""
 DEPTH = 5
+"""The number of draft tokens in a round."""
 HEADS = ((8, 2, 128, 0, False), (8, 1, 64, 300, True), (2, 1, 512, 0, False))
-"""Heads, KV heads, their size, the window, and whether there are sinks: like Qwen3, gpt-oss and Gemma 4."""
+"""Attention shapes as in Qwen3, gpt-oss and Gemma 4: heads, KV heads, head size, window, and whether it has sinks."""
 PASSES = (
     (Segment(2, 1100, [0]), Segment(0, 0, [0])),
     (Segment(1, 20, [0] * 40), Segment(2, 900, [0] * (DEPTH + 1)), Segment(0, 310, [0] * 2)),
 )
+"""The batches for the check of attention: one of decode tokens, and one that mixes a prefill with verified drafts."""
 
 
 def check_greedy_text(device: str) -> str:
@@ -96,22 +102,24 @@ def rows(device: str) -> str:
     for width, count in ((64, 8), (256, 8), (VOCAB, 2)):
         logits = np.round(16 * random.standard_normal((count, VOCAB), np.float32)) / 4  # with many ties
         temperatures = random.uniform(0.2, 1.5, count)
-        words = random.integers(0, MASS, count)
+        random_draws = random.integers(0, MASS, count)
         entries = np.append(random.integers(1, width, count - 1), width)
-        *given, on_device = (torch.tensor(array, device=device) for array in (logits, temperatures, entries, words))
+        *given, on_device = (
+            torch.tensor(array, device=device) for array in (logits, temperatures, entries, random_draws)
+        )
         made = device_rows.rows(given[0], given[1], given[2], width)
         places, counts, drawn = (tensor.cpu().numpy() for tensor in (*made, device_rows.draw(*made, on_device)))
         for n, kept in enumerate(counts > 0):
             row = sparse_row(logits[n], None, float(temperatures[n]), int(entries[n]))
             same = np.array_equal(places[n][kept], row.ids) and np.array_equal(counts[n][kept], row.counts)
-            if not same or drawn[n] != draw(row, int(words[n])):
+            if not same or drawn[n] != draw(row, int(random_draws[n])):
                 raise MismatchError(f"a row of {entries[n]} entries has other counts or another draw than the CPU's")
             compared += len(row)
     return f"{compared:,} counts are the CPU's"
 
 
 def attention(device: str) -> str:
-    """Check attention over contexts that are long enough for their keys to be split."""
+    """Check attention over contexts so long that the kernel splits their keys, as flash-decoding does."""
     ways = set()
     for heads, (dtype, tolerance) in itertools.product(
         HEADS, ((torch.float32, FP32_TOLERANCE), (torch.bfloat16, BF16_TOLERANCE))
@@ -127,7 +135,7 @@ def attention(device: str) -> str:
 def attention_error(
     device: str, dtype: torch.dtype, heads: int, kv_heads: int, size: int, window: int, has_sinks: bool
 ) -> tuple[float, str | None]:
-    """The largest distance of a row from the CPU's, over its norm; and why the keys were not split."""
+    """Return the largest relative error of a token's output against the CPU's, and why any keys were not split."""
     config = DecoderConfig(1, 1, 1, heads, kv_heads, size, 1, 1e-5, 1104, True, windows=(window,))
     on_host = KVCache(config, 3, config.max_context, torch.device("cpu"), torch.float32)
     cache = KVCache(config, 3, config.max_context, torch.device(device), dtype)
@@ -183,7 +191,7 @@ def logits_of_random(config: DecoderConfig, device: str, dtype: torch.dtype) -> 
 
 
 def greedy_text(target: Path, device: str) -> str:
-    """The CPU's texts, token by token, must come out of batches that verify one draft or several."""
+    """Check that batches which verify one token or several give the text that the CPU decodes token by token."""
     texts = [list(prompt) for prompt in PROMPTS]
     wanted = _logits(target, "cpu", "fp32", texts, 1)
     for step in (1, DEPTH + 1):
@@ -196,7 +204,10 @@ def greedy_text(target: Path, device: str) -> str:
 
 
 def _logits(target: Path, device: str, dtype: str, texts: list[list[int]], step: int) -> np.ndarray:
-    """[texts, TOKENS, vocabulary] after the prompts, `step` tokens a pass. A text that ends is continued greedily."""
+    """Return the logits [texts, TOKENS, vocabulary] after the prompts, computed with `step` tokens in each pass.
+
+    A text that is too short is continued greedily, in place.
+    """
     model, _ = load_for_serving(open_target(str(target)), device=device, dtype=dtype)
     cache = model.new_cache(len(texts), 128)
     found = []
@@ -212,14 +223,14 @@ def _logits(target: Path, device: str, dtype: str, texts: list[list[int]], step:
 
 
 def rounds(target: Path, drafter: Path, device: str) -> str:
-    """Mixed batches must draft what the CPU drafts. In bf16, where tokens may differ, they must run."""
+    """Check that a drafter drafts what it does on the CPU. In bf16, where tokens may differ, it only has to run."""
     outline = open_outline(str(target))
     kind = kind_of(str(drafter))
     spec = kind.read(str(drafter), outline.config)
     made = []
     graphs = set()
     for place, dtype in (("cpu", "fp32"), (device, "fp32"), (device, "bf16")):
-        # Whole chains: a CPU ends a sampled one by another rule than a GPU, which runs all passes anyway.
+        # No early stop: a CPU ends a sampled chain by another rule than a GPU, which runs all passes anyway.
         loading = LoadSettings(place, dtype, slots=5, length=64, stop_below=0.0)
         drafting = DraftedRounds(kind.load(drafter, outline, loading), spec, loading)
         made.append(drafting.mixed(min(spec.max_depth, DEPTH), 6))

@@ -1,6 +1,9 @@
-"""Rounds of made-up requests for a loaded drafter, through the worker's own slots and sampler, without a wire.
+"""Drives a loaded drafter through rounds of made-up requests, with a worker's real sampler but without a network.
 
-The same seed gives the same taps, texts and keys on every device, whatever is drafted, so two devices can be compared.
+The same seed gives the same inputs on every device, whatever is drafted, so `dspark doctor` can compare two devices.
+The inputs are tokens, *taps* (random stand-ins for the target's hidden states), and the `Keys` that seed the sampling.
+A *slot* holds one request, its *anchor* is its last committed token, and the *depth* is the number of draft tokens.
+A `DraftPolicy` has a temperature, the number of entries in a draft distribution (0 for all), and an acceptance mode.
 """
 
 from collections.abc import Sequence
@@ -48,7 +51,7 @@ class DraftedRounds:
         self._anchors: dict[int, int] = {}
 
     def open(self, slot: int, prompt: int) -> None:
-        """A request with so many tokens of context, which the drafter has had the time to take in."""
+        """Open a request with a prompt of `prompt` tokens, and let the drafter prefill it."""
         self.slots.open(slot)
         self._anchors[slot] = self._tokens[0]
         self.commit(slot, prompt)
@@ -56,16 +59,17 @@ class DraftedRounds:
             pass
 
     def commit(self, slot: int, count: int) -> None:
-        """The anchor and further tokens, `count` in all, become context."""
+        """Add `count` tokens to a request's context, beginning with its anchor, and choose the next anchor."""
         first = self.slots.context_end(slot)
         tokens = self._random.choice(self._tokens, count).tolist()
+        # The upper half of a float32 is its bf16.
         taps = self._random.standard_normal((count, self._tap_width), np.float32).view(np.uint16)[:, 1::2]
         self.slots.extend(slot, first, np.ascontiguousarray(taps))
         self.slots.add_tokens(slot, first, [self._anchors[slot], *tokens[:-1]])
         self._anchors[slot] = tokens[-1]
 
     def draft(self, requests: Sequence[tuple[int, int, DraftPolicy]]) -> list[ProposalBuilder]:
-        """One round of these (slot, depth, policy)."""
+        """Draft one round for these requests, each of which is a slot, a depth and a policy."""
         drafts = []
         for slot, depth, policy in requests:
             end = self.slots.context_end(slot)

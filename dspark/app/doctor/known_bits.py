@@ -1,7 +1,8 @@
-"""Checks that the packed engine computes the same bits here as on every other processor.
+"""Checks that the packed engine, dspark's compiled CPU kernels, computes the same bits here as on every processor.
 
-A few tiny networks run a prefill and some short passes. Their logits, taps, KV entries and states must have known
-digests. `tests/dspark/native/bit_matrix.py` does the same for all families and formats. This needs no torch.
+A few tiny networks run a prefill and some short passes. Their logits, hidden states (taps), KV entries and recurrent
+states must have known digests. The weights come from `hashed_networks`, so they are the same everywhere too.
+`tests/dspark/native/bit_matrix.py` does the same for all families and formats. This needs no torch.
 """
 
 import hashlib
@@ -19,7 +20,7 @@ from dspark.random_models import hashed_networks
 _KV_BYTES = {"int16": 2, "f16": 2, "int8": 1, "fp32": 4}
 KV_FORMATS = tuple(_KV_BYTES)
 _SHORT_PASS_TOKENS = (5, 1, 2, 3)
-"""The passes after the prefill, for each of which the matmuls have another kernel."""
+"""The token counts of the passes after the prefill. The matmuls use another kernel for each count."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +34,7 @@ class KnownBitsCase:
     """The value of `--quantization`, for weights in floats."""
     has_int8_activations: bool = True
     is_long: bool = False
-    """Whether the text is longer than one split of attention. The network is then too narrow for K-quants."""
+    """Whether the text is so long that attention splits its keys. The network is then too narrow for K-quants."""
 
     def __str__(self) -> str:
         weights = format_name(self.weight_format)
@@ -61,7 +62,7 @@ def list_differences(instructions: str) -> list[KnownBitsCase]:
 
 def compute_digest(case: KnownBitsCase, instructions: str) -> str:
     """Run a case, and return a digest of all that it computes and would store."""
-    token_count = 544 if case.is_long else 32  # whole panels, so that no saved byte is padding
+    token_count = 544 if case.is_long else 32  # whole blocks of the KV cache, so no saved byte is padding
     tokens = [position * position // 3 % hashed_networks.VOCAB_SIZE for position in range(token_count)]
     model = _load(case, instructions, token_count)
     cache = model.new_cache(1, token_count)

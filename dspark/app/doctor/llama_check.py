@@ -1,4 +1,9 @@
-"""Checks llama.cpp's results with a tiny random MoE model in K-quants, for `doctor`, `install` and `bench report`."""
+"""Checks llama.cpp's results with a tiny random MoE model in K-quants, for `doctor`, `install` and `bench report`.
+
+The same passes run on two backends: a GPU and the CPU, or llama.cpp's CPU and dspark's own CPU kernels. Their logits
+and *taps*, the hidden states of one layer, must agree. A `Segment(slot, start, tokens)` is one request's part of a
+pass.
+"""
 
 import tempfile
 from collections.abc import Iterator
@@ -71,7 +76,7 @@ def run(gpu: int | None) -> Iterator[tuple[str, bool, str]]:
 
 
 def tabulate_comparisons(gpu: int | None) -> DoctorOutcome:
-    """Run all comparisons as one `Check`, whose table has a row for each."""
+    """Run all comparisons as one `DoctorCheck`, whose table has a row for each."""
     results = list(run(gpu))
     rows = [[name, seen if passed else f"FAILED: {seen}"] for name, passed, seen in results]
     verdict = DoctorVerdict.PASSED if all(passed for _, passed, _ in results) else DoctorVerdict.FAILED
@@ -79,7 +84,7 @@ def tabulate_comparisons(gpu: int | None) -> DoctorOutcome:
 
 
 def check_gpu(gpu: int) -> str:
-    """Run all comparisons of a GPU as one `Check`. Raises MismatchError."""
+    """Run all comparisons of a GPU as one `DoctorCheck`. Raises MismatchError."""
     results = list(run(gpu))
     seen = "; ".join(f"for {name}, {differences}" for name, _, differences in results)
     if not all(passed for _, passed, _ in results):
@@ -92,7 +97,7 @@ def _distance(found: Rows, wanted: Rows) -> float:
 
 
 def _results(file: Path, options: ModelEngineOptions) -> list[tuple[Rows, Rows]]:
-    """Logits and taps of each pass."""
+    """Return the logits and the taps of each pass. The taps are converted from bf16 to float32."""
     model = register.choose(open_target(str(file)), options).load(64)
     cache = model.new_cache(2, 64)
     passes = (model.forward(cache, segments, tap_layers=[0], logit_rows=rows) for segments, rows in PASSES.values())

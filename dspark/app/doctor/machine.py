@@ -1,4 +1,9 @@
-"""`dspark doctor`: what this machine has, what dspark will choose on it, and what will not work."""
+"""Implements `dspark doctor`, which shows what this machine has, what dspark chooses on it, and what will not work.
+
+A *finding* is a problem with its remedy. The *roles* are the *verifier*, which serves the model, and the *worker*,
+which runs its drafter. A *transport* carries the frames between them. An *engine* is a backend that computes a model:
+packed (dspark's compiled CPU kernels), torch or llama.cpp.
+"""
 
 import importlib.util
 import json
@@ -51,7 +56,7 @@ _LABELS = {
 
 @dataclass
 class MachineDiagnosis:
-    """Facts, choices, transports (what works, or why not), findings; `usable` is False when a role cannot start."""
+    """The sections of the report. `usable` is False if a finding keeps dspark from working correctly."""
 
     facts: dict[str, object] = field(default_factory=dict)
     choices: dict[str, object] = field(default_factory=dict)
@@ -132,7 +137,7 @@ def _check_kernels(report: MachineDiagnosis) -> None:
     report.facts["target_pass"] = best_instructions() if step_library.library() else "torch"
     if step_library.library():
         report.facts["known_bits"] = True
-        # The engine passes over a set whose products are wrong, and times ARM's two sets anew at every start.
+        # Check each instruction set that may be used: the engine skips a faulty set, and picks ARM's set by timing.
         usable = step_library.usable_instructions()
         candidates = {best_instructions(), usable[-1], *(name for name in usable if name.startswith("neon"))}
         for instructions in sorted(candidates):
@@ -186,7 +191,7 @@ def _check_torch(report: MachineDiagnosis) -> None:
 
 
 def _check_transports(report: MachineDiagnosis) -> None:
-    """A frame there and back on each; only the default one is a finding when it fails, the others are choices."""
+    """Send a frame there and back on each transport. Only a failure of the default transport is a finding."""
     from dspark.app.doctor import transport_check
 
     report.transports = transport_check.examine()
@@ -226,7 +231,7 @@ def _run_check(check: checks.DoctorCheck) -> checks.DoctorOutcome:
 
 
 def _check_llama(report: MachineDiagnosis, gpu: int) -> None:
-    """Its devices, and one of its GPUs against the CPU. It is optional, so only a GPU that goes unused is a finding."""
+    """List llama.cpp's devices, and compare one of its GPUs with the CPU. Lacking it matters only beside a GPU."""
     from dspark.app.serving.unused_gpu import explain_missing_gpu
     from dspark.models.engines.llama_cpp import library
 
@@ -275,7 +280,7 @@ def _check_port(report: MachineDiagnosis, port: int) -> None:
             report.facts["running_server"] = instance.describe()
             return
     try:
-        (taken,) = ports.take_port("127.0.0.1", port)  # as a server does, which an ended one's connections do not stop
+        (taken,) = ports.take_port("127.0.0.1", port)  # as a server does, ignoring connections in TIME_WAIT
     except UserError:
         report.findings.append(f"port {port} is taken: give another one with --port")
     else:

@@ -1,4 +1,9 @@
-"""`dspark doctor MODEL`: reads every byte of a model's files, and compares it with the hub's digests."""
+"""Implements `dspark doctor MODEL`: checks a model's files for damage, and says which backend would serve it.
+
+Every byte is compared with the Hugging Face hub's digests. A file without a known digest is searched for *holes*, the
+runs of zeros that an interrupted copy leaves. A *snapshot* is one commit's folder in the hub's cache. A drafter's
+process (*worker*) downloads only some shards, so a snapshot may lack others.
+"""
 
 import os
 from contextlib import suppress
@@ -99,7 +104,7 @@ def _ask_engines(report: MachineDiagnosis, path: Path, options: ModelEngineOptio
         report.choices["cache"] = (
             f"{token / 1024:,.1f} KiB a token, and {state / 1024**2:,.1f} MiB a slot for its state"
         )
-    if isinstance(engine, DecoderEngine) and path.parent.name != "snapshots":  # a worker's has only some shards
+    if isinstance(engine, DecoderEngine) and path.parent.name != "snapshots":  # a snapshot may lack shards
         try:
             with add_path_to_errors(path):
                 check_target(engine.source.config, dict(engine.source.stored()))

@@ -1,4 +1,8 @@
-"""Implements `dspark doctor MODEL --memory SIZE`: shows what `dspark serve` would choose on any machine."""
+"""Implements `dspark doctor MODEL --memory SIZE`: shows what `dspark serve` would choose on any machine.
+
+It describes a hypothetical machine to the memory planner, and runs start-up's steps up to the plan, from the model's
+headers alone. A `ModelPair` is the model with its drafter.
+"""
 
 import re
 from dataclasses import replace
@@ -19,6 +23,7 @@ from dspark.startup.speculative import SpeculativeConfig
 from dspark.targets.source import GgufSource, locate
 
 SHARED = "shared"
+"""The value of --gpu-memory for a GPU with unified memory."""
 _UNIT_BYTES = {"M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
 
 
@@ -63,7 +68,7 @@ def plan_for_machine(
 
 
 def _describe_plan(pair: ModelPair, plan: MemoryPlan, has_gpu: bool) -> dict[str, object]:
-    """Return the report's facts. `--json` prints them, so their keys and values are released."""
+    """Return the report's facts. `--json` prints them, so their keys and values must not change."""
     if plan.gpu_layers:
         layers = f"{plan.gpu_layers.offloaded} of {plan.gpu_layers.total}"
     else:

@@ -1,6 +1,7 @@
-"""Which transports work on this machine: a small frame around the loopback interface, and the reason where it fails.
+"""Tests which transports between a server and its draft workers work on this machine, for `dspark doctor`.
 
-Needs no model; makes keys for CURVE in a directory of its own and removes them.
+Each test sends a small frame over loopback and back, and needs no model. CURVE is ZeroMQ's encryption, for which
+temporary keys are made.
 """
 
 import importlib.util
@@ -27,7 +28,7 @@ _WAIT_S = 3.0
 
 
 def examine() -> dict[str, str]:
-    """Transport -> "works", or why it does not."""
+    """Return "works", or the reason why it does not, for each transport."""
     return {
         "zmq (tcp://)": round_trip("tcp://127.0.0.1:0"),
         "zmq with CURVE keys (tcp://)": _curve_round_trip(),
@@ -56,7 +57,7 @@ def round_trip(endpoint: str, worker: Security | None = None, verifier: Security
 
 
 def _exchange(server: ServerTransport, client: ClientTransport) -> str:
-    """Both ends in turn, until the frame is back."""
+    """Poll both ends in turn until a PING has come back, and return the verdict."""
     ping = encode_frame(Ping(1, 1))
     sent = False
     until = time.monotonic() + _WAIT_S
@@ -91,7 +92,7 @@ def _curve_round_trip() -> str:
 
 
 def _ucx() -> str:
-    """UCX works only with the transports that UCX_TLS names, so the answer names them."""
+    """Test UCX. It uses only the transports that UCX_TLS names, so the answer names them."""
     if importlib.util.find_spec("ucxx") is None:
         return (
             "ucxx is not installed: install dspark with its extra `ucx`, as in `pip install '.[ucx]'` or "

@@ -1,7 +1,8 @@
 """Installs llama.cpp: it tries the wheels and the builds that suit this machine, and keeps the first that works.
 
-The check runs a tiny quantised MoE model. It compares llama.cpp's logits and taps on the CPU with those of dspark's own
-engine, and those on the GPU with those on the CPU.
+The check runs a tiny quantised MoE model. It compares llama.cpp's logits and hidden states on the CPU with dspark's own
+CPU kernels, and its GPU with its CPU. The *binding* is llama-cpp-python, whose wheels contain llama.cpp. Each attempt
+installs into a *stage*, a temporary folder that replaces the installed copy only if the check passes.
 
 For NVIDIA, the newest wheel that the driver supports is tried first, and then one for CUDA 12, which older GPUs need.
 Without a GPU, or with `--backend cpu`, the CPU's wheel is tried before a build.
@@ -35,6 +36,7 @@ INDEX = "https://abetlen.github.io/llama-cpp-python/whl"
 MIRROR = "DSPARK_LLAMA_INDEX"
 """The environment variable that names a mirror of `INDEX`."""
 _CUDA_WHEELS = ((11, 8), (12, 1), (12, 2), (12, 3), (12, 4), (12, 5), (13, 0), (13, 2))
+"""The CUDA versions for which `INDEX` has wheels."""
 _GPU_SWITCH = re.compile(rf"-D\s*GGML_({'|'.join(llama_install.GPU_LIBRARIES)})(:BOOL)?=\S*", re.IGNORECASE)
 
 

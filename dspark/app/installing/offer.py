@@ -1,7 +1,8 @@
 """Offers to install llama.cpp or torch before a model is downloaded, if this machine's GPU would stay unused.
 
 Nothing is asked or installed unless a person is at the terminal. `dspark run` comes through here before it can
-start its server, so the engines are imported only once there is somebody to ask.
+start its server, so slow modules are imported only once there is somebody to ask.
+An *add-on* is an optional package that `dspark install` provides.
 """
 
 import sys
@@ -42,7 +43,7 @@ def offer_installation(options: ModelOptions) -> ModelOptions:
         return options
     from dspark.app.installing import llama, pytorch
 
-    head_start.cancel()  # that process would not see the add-on
+    head_start.cancel()  # a server process that was started early would not see the add-on
     try:
         if addon == "llama":
             llama.install(build=bool(options.rpc))
@@ -79,7 +80,7 @@ def _find_missing_addon(options: ModelOptions) -> str | None:
     torch_helps = options.engine in (AUTO, "torch") and lacks_torch and not engine_options.needs_llama
     if not (llama_helps or torch_helps):
         return None
-    located = locate(options.target)  # its headers last as long as it does
+    located = locate(options.target)  # kept in a variable, since its temporary headers end with it
     if isinstance(located.source, GgufSource):  # torch would expand its quantised weights
         return "llama" if llama_helps and llama_install.is_language_model(located.source) else None
     return "torch" if torch_helps and not is_embedding_checkpoint(located.source.path) else None

@@ -1,6 +1,7 @@
-"""Installs the build of torch that suits this machine.
+"""Implements `dspark install torch`, which installs the build of torch that suits this machine.
 
-torch's default build brings 3 GB of CUDA on Linux, and no CUDA on Windows. The others are in its makers' indexes.
+torch's default build brings 3 GB of CUDA on Linux, and no CUDA on Windows. Other builds are in PyTorch's own indexes.
+torch goes into a temporary *stage* first, and then into dspark's folder of optional packages, not into `site-packages`.
 """
 
 import importlib.util
@@ -62,7 +63,7 @@ def _advise_replacing(index: str | None) -> str:
 
 
 def _has_old_pip() -> bool:
-    """Return whether pip may reject torch's dependencies in its makers' indexes, as Debian 12's pip 23.0.1 does."""
+    """Return whether pip may reject torch's dependencies in PyTorch's indexes, as Debian 12's pip 23.0.1 does."""
     try:
         return int(metadata.version("pip").partition(".")[0]) < 24
     except metadata.PackageNotFoundError:

@@ -1,10 +1,10 @@
-"""Builds an add-on in a staging folder, checks it there, and only then puts it in place.
+"""Installs an optional package (*add-on*) into a staging folder, checks it there, and only then puts it in place.
 
 Invariants:
 
 - A failed or interrupted installation leaves the earlier add-on as it was.
 - A folder that holds anything of the user's is never replaced.
-- One installation runs at a time, and it first deletes what a killed one has left.
+- One installation runs at a time, and it first deletes what a killed installation has left.
 - All output goes to standard error, because `dspark run` keeps standard output for the answer.
 """
 

@@ -1,4 +1,8 @@
-"""Implements `dspark logs` and `dspark stop` for the servers of `dspark serve`."""
+"""Implements `dspark logs` and `dspark stop` for the servers of `dspark serve`.
+
+Each such server has a folder with its record, which `registry` lists as a `ServerInstance`. The record's *target* is
+the server's model. To stop a server, a file is created in that folder, and the server's lock is awaited.
+"""
 
 import os
 import re
@@ -67,7 +71,7 @@ def choose(candidates: Sequence[ServerInstance], command: str) -> ServerInstance
 
 
 def show_log(instance: ServerInstance, *, follow: bool, last_lines: int | None, previous: bool) -> None:
-    """Print a background server's log, or with `previous` that of the one before it on the same port."""
+    """Print a background server's log, or with `previous` the log of its predecessor on that port."""
     if previous:
         same_port = matching(str(instance.record.port))
         earlier = [other for other in same_port if other.folder < instance.folder and other.log.exists()]

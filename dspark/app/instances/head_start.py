@@ -1,8 +1,9 @@
-"""Starts servers and workers early, so that each imports its modules while its parent is still busy.
+"""Starts child processes early, so that each imports its modules while its parent is still busy.
 
-`run` knows its private server's arguments only after its own imports, and any server knows its drafter worker's only
-after it has planned the memory. So each child begins as a bare `dspark serve` or `dspark worker`, and reads them from
-its standard input after its imports. It has no effect until then, and exits if that pipe closes instead.
+There are two such children: the `dspark serve` that `dspark run` starts for itself, and the `dspark worker` that runs a
+server's drafter. Their parents know their arguments only later: after their own imports, or after planning the memory.
+So each child starts without arguments, and reads them from its standard input after its imports. It has no effect until
+then, and exits if that pipe closes instead.
 """
 
 import atexit
@@ -32,7 +33,7 @@ _waiting_workers: list[tuple[Child, Mapping[str, str]]] = []
 
 
 def begin() -> None:
-    """Start the server, unless a running one may answer instead.
+    """Start the server for `dspark run`, unless a running server may answer instead.
 
     On Windows, a child may start only after `system.prepare_process`, which comes too late for this.
     """

@@ -1,4 +1,7 @@
-"""The server's side of being managed: it ends on `dspark stop`, or with the process that has started it."""
+"""Lets `dspark stop` find and end this server, rotates its log, and can end it together with its parent process.
+
+The server publishes a record in its own folder (see `registry`), and looks there once a second for a stop request.
+"""
 
 import logging
 import os

@@ -1,6 +1,7 @@
 """Notices that a model's files have changed since a server loaded them, as they do with `dspark pull --update`.
 
-A file counts as the same while its size and modification time are. Links are followed, so a new commit on the hub that
+A file's *stamp* is its size and modification time. A server saves its model's stamps in its folder in `registry`, and
+`dspark run` compares them before it uses that server. Links are followed, so a new commit on the Hugging Face hub that
 keeps the model's files is no change. Nothing here asks the hub.
 """
 
@@ -21,7 +22,7 @@ class _Stamp(NamedTuple):
 
 
 def record_for_this_server() -> None:
-    """Note the files of the model that this process is about to load, unless it is a private server."""
+    """Note the files of the model that this process is about to load, unless it has no record in `registry`."""
     if instance := registry.find_this_server():
         with suppress(OSError, UserError):
             (instance.folder / STAMPS_FILE).write_text(json.dumps(_stamp_files(instance.record.target)), "utf-8")

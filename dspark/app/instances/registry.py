@@ -48,7 +48,7 @@ class InstanceRecord:
     has_key_from_variable: bool = False
     """Whether its API key is that of `VLLM_API_KEY`, where its user's other commands find it too."""
     process_identity: str | None = None
-    """The server's `system.identify_process`, which release 0.6.0 did not record."""
+    """What tells this process from one with its id on another machine. Release 0.6.0 did not record it."""
     shutdown_timeout_s: int = 30
     """The server's --shutdown-timeout. The default is the fixed value of release 0.6.0."""
     has_several_models: bool = False

@@ -1,4 +1,8 @@
-"""What `dspark run` and `dspark stop` ask of a server of several models: which of its models a name stands for."""
+"""Asks a multi-model server (`dspark serve --all-models`) which of its models a name means, for `run` and `stop`.
+
+A model's *card* is its entry in /v1/models. A name may mean other files on the server than in the user's shell, so
+cards also carry a digest of the model's path. An alias has its own card, whose `root` is the model's main name.
+"""
 
 import hashlib
 import json

@@ -1,4 +1,8 @@
-"""Implements `dspark stop MODEL` for a model that a server of several models has loaded."""
+"""Implements `dspark stop MODEL`, which unloads one model from a multi-model server (`dspark serve --all-models`).
+
+Such a server is a *gateway*, with a child process for each loaded model. Every running gateway is asked for the model's
+*card*, which is its entry in /v1/models.
+"""
 
 from collections.abc import Sequence
 from shlex import quote
@@ -26,7 +30,7 @@ def unload(model: str, instances: Sequence[ServerInstance], api_key: str | None)
     Raise UserError if several servers have the model loaded, or if none has and one refuses the name or the key.
     """
     offers = []
-    closed_urls = []
+    urls_refusing_key = []
     refusals = []
     for instance in filter(_is_ready_gateway, instances):
         access = ServerAccess(instance.record.url, api_key or recorded_keys.read_for_server(instance))
@@ -38,7 +42,7 @@ def unload(model: str, instances: Sequence[ServerInstance], api_key: str | None)
         if card:
             offers.append(_Offer(instance, access, card["id"], card["status"]["value"] != "unloaded"))
         elif served_models.refuses_key(access):
-            closed_urls.append(access.url)
+            urls_refusing_key.append(access.url)
     loaded = [offer for offer in offers if offer.has_process]
     if len(loaded) > 1:
         commands = [f"  dspark stop {offer.instance.record.port} --model {quote(offer.name)}" for offer in loaded]
@@ -47,9 +51,9 @@ def unload(model: str, instances: Sequence[ServerInstance], api_key: str | None)
         say(f"unloading {loaded[0].name} at {loaded[0].access.url}")
         served_models.unload(loaded[0].access, loaded[0].name)
         say("unloaded")
-    elif closed_urls:
+    elif urls_refusing_key:
         raise UserError(
-            f"the server at {closed_urls[0]} may have loaded {model}, but asks for an API key: "
+            f"the server at {urls_refusing_key[0]} may have loaded {model}, but asks for an API key: "
             "give one with --api-key or DSPARK_API_KEY"
         )
     elif offers:

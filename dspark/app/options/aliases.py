@@ -1,7 +1,7 @@
-"""The options that people know from vLLM, SGLang and llama.cpp, on the command line and in files.
+"""Accepts the option names that people know from vLLM, SGLang and llama.cpp, on the command line and in files.
 
-An option that means the same as one of dspark's is an alias of it. The harmless ones are in `ignored_options`. Any
-other is refused with a hint that says what dspark has instead.
+An option that means the same as one of dspark's is an alias of it. Options that can safely be ignored are in
+`ignored_options`. Any other is refused with a hint that says what dspark has instead.
 """
 
 import difflib

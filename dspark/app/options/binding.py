@@ -1,7 +1,8 @@
 """Turns the dataclasses of `settings` into command-line options and `--config` keys, and back into command lines.
 
-A field's annotation declares its option. The parser knows nothing of `AUTO`: it reports None for such an option,
-and this module translates in both directions.
+So each option is declared once, for all commands, files and child processes. Such a dataclass is a *group*, and a
+field's annotation declares its typer option. `AUTO` is the value of a setting that the user leaves to dspark. The
+parser knows nothing of it and reports None, so this module translates in both directions.
 """
 
 import copy

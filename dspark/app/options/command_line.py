@@ -1,6 +1,7 @@
 """Resolves the aliases on a command line before the parser sees it, drops harmless options, and explains unknown ones.
 
-The parser knows no aliases, and would read llama.cpp's `-ngl` as `-n -g -l`.
+An *alias* is another server's name for one of dspark's options, and a *harmless* option of theirs can be ignored.
+The parser, typer, knows no aliases, and would read llama.cpp's `-ngl` as `-n -g -l`.
 """
 
 import os
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from dspark.app.options.config_file import ConfigValue
 
 ROLES = ("serve", "spark", "worker")
+"""The commands that run a model. Only they accept the harmless options of other servers."""
 _FLAG = re.compile(r"--?[A-Za-z]")
 _IGNORED = "dspark.ignored_options"
 """The key in a context's `meta` of the reasons why options were ignored, by their flags."""
@@ -55,7 +57,7 @@ def resolve_aliases(context: Any, words: list[str]) -> list[str]:
         if _is_role(context) and _ignore_harmless_flag(context, flag, value, remaining):
             continue
         canonical = aliases.canonical_flag(flag, offered)
-        combines_short_options = flag[:2] in options and not (_is_role(context) and aliases.instead(flag))  # -fn5
+        combines_short_options = flag[:2] in options and not (_is_role(context) and aliases.instead(flag))  # as in -fn5
         if canonical is None and not combines_short_options:
             context.fail(f"No such option: {flag}: {hint(context, flag) or 'see --help-all'}")
         if canonical is None or canonical == flag:

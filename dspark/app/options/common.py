@@ -1,4 +1,8 @@
-"""Options that several commands share, each declared and documented once."""
+"""Declares the command-line options that several commands share, with their parsers and help texts.
+
+The *target* is the model to serve. Its *engine* is the backend that computes it: packed (dspark's CPU kernels, on
+weights that stay quantised), torch or llama.cpp.
+"""
 
 import re
 from pathlib import Path
@@ -72,7 +76,7 @@ def _quantization(value: str) -> str:
 
 
 def _context(value: str) -> int:
-    """Parse a context length, where 0 leaves it to the model.
+    """Parse a context length, where 0 leaves it to dspark.
 
     The units and the words for 0 are vLLM's and llama.cpp's.
     """
@@ -116,7 +120,7 @@ def finite_gib(limit_gib: float) -> float:
 
 
 def llama_option(text: str, *flags: str, **settings: Any) -> Any:
-    """An option that means what it means in llama.cpp."""
+    """Declare an option that means what it means in llama.cpp."""
     return typer.Option(*flags, help=text, rich_help_panel="The engine llama.cpp", **settings)
 
 

@@ -1,4 +1,4 @@
-"""Files of options in YAML or JSON, read into values that know their line.
+"""Reads a YAML or JSON file of options, such as --config, into values that know their line.
 
 A value stays the text that was written, and the option's own parser converts it, as it does on the command line. YAML's
 guesses (`no` is false, `1:30` is ninety) therefore never apply. Every error names the file, the line and the field.
@@ -75,7 +75,7 @@ class ConfigValue:
         return f"it takes keys with values, not one value: write {form}, {remedy}"
 
     def items(self) -> list[ConfigValue]:
-        """The items of a list; a single value counts as a list of one."""
+        """Return the items of a list. A single value counts as a list of one."""
         if not isinstance(self.node, yaml.SequenceNode):
             return [self]
         return [
@@ -83,7 +83,7 @@ class ConfigValue:
         ]
 
     def text(self) -> str:
-        """The value as a shell would hand it over: `~/` is expanded, and a mapping is JSON."""
+        """Return the value as a shell would hand it over: `~/` is expanded, and a mapping is JSON."""
         if isinstance(self.node, yaml.SequenceNode):
             raise self.error("give one value, not a list")
         if isinstance(self.node, yaml.MappingNode):

@@ -1,4 +1,9 @@
-"""The one table of options that exclude each other. `make reference` writes it into the manual."""
+"""Lists the options of `dspark serve` that exclude each other. `make reference` writes this table into the manual.
+
+"Several models" is a server that loads models on demand (a *gateway*), and "an LLM" is the Python API. A *worker* is a
+process that runs the drafter. A *paired machine* runs `dspark join` after `--invite`, and `--lenders` and `--compute`
+give it parts of the model.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -38,7 +43,7 @@ class FeatureConflict:
 
 
 def _is_set(parameter: str, *neutral_values: object) -> Callable[[Values], bool]:
-    """Return a test for a parameter that has any value but an empty one, and but the `neutral_values`."""
+    """Return a test for whether a parameter has a value that is neither empty nor among the `neutral_values`."""
     return lambda values: bool(values.get(parameter)) and str(values[parameter]) not in map(str, (0, *neutral_values))
 
 
@@ -113,7 +118,7 @@ CONFLICTS = (
     FeatureConflict(_option("prefix_cache_dir"), _NO_PREFIX_CACHE, _LEAVE_ONE_OUT),
     FeatureConflict(_option("mmproj"), _option("no_mmproj"), _LEAVE_ONE_OUT),
 )
-"""The conflicts, in the order in which they are reported. Nodes come before torchrun, whose test they also meet."""
+"""The conflicts, in the order in which they are reported. --nnodes precedes torchrun, whose test it meets too."""
 
 
 def check(values: Values, only: RequestedFeature | None = None) -> None:

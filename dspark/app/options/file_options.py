@@ -1,4 +1,8 @@
-"""Collects the files that the options of `dspark serve` name, for a child that `handover.start_child` starts."""
+"""Collects the contents of the files that the options of `dspark serve` name, to hand them to a child process.
+
+Such a file may be a pipe, as with `--api-key-file <(command)`, which the child could not read a second time.
+`handover.start_child` sends the contents. The *keywords* are the options of the Python API's `LLM`.
+"""
 
 import os
 from collections.abc import Iterator, Mapping
@@ -13,7 +17,7 @@ from dspark_proto.transports.settings_files import SettingsFile
 JSON_OPTIONS = ("--speculative-config", "--override-generation-config", "--default-chat-template-kwargs")
 """The options whose value is either JSON or the path of a file with it. The parser reads such a file."""
 FIXED_FILE_OPTIONS = ("--config", "--chat-template-file")
-"""The options whose file counts as it was at the start."""
+"""The options whose file is read only once, at the start."""
 WATCHED_FILE_OPTIONS = ("--api-key-file", "--workers-file", "--secret-file", "--curve-secret-key", "--curve-server-key")
 """The options whose file a running server may read again."""
 

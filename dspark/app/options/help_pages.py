@@ -1,4 +1,4 @@
-"""The pages of `--help` and `--help-all`.
+"""Writes the pages of `--help` and `--help-all`.
 
 `--help-all` lists every option of a command. `--help` does the same, unless the command has so many options that
 `SHORT_PAGES` selects the everyday ones. Both take their texts from the options' declarations. In a list of commands,

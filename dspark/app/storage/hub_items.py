@@ -1,6 +1,8 @@
-"""Lists the models in the hub's cache: one item for each GGUF, and one for the other files of a repository.
+"""Lists the Hugging Face cache for `dspark ls` and `rm`. Each GGUF is one item, and so is the rest of a repository.
 
-The client's `scan_cache_dir` is not used, because it omits damaged repositories and follows links out of the cache.
+In a repository's folder, each commit's *snapshot* links to *blobs*, which hold the contents. An item's *entries* are
+all the files, links and folders that it needs, and items may share some. huggingface_hub's `scan_cache_dir` is not
+used, because it omits damaged repositories and follows links out of the cache.
 """
 
 import os
@@ -63,7 +65,7 @@ def _find_shared_blobs(cache: Path, model_paths: set[Path]) -> dict[Path, Entrie
 
 
 def _split_repository(whole: StoredItem) -> Iterator[StoredItem]:
-    """Yield a repository's items. All of them have its folders and references, so those go with the last one."""
+    """Yield a repository's items. Each needs its folders and refs, which are thus deleted with the last item."""
     files = {path for path, entry in whole.entries.items() if not is_folder(entry) and not path.name.startswith("._")}
     blobs = {path for path in files if path.parent == whole.path / "blobs"}
     snapshot_files = {path for path in files if (whole.path / "snapshots") in path.parent.parents}

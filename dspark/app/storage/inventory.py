@@ -1,4 +1,8 @@
-"""Implements `dspark ls`: finds everything that dspark has stored, and the models of Ollama and LM Studio."""
+"""Implements `dspark ls`: finds everything that dspark has stored, and the models of Ollama and LM Studio.
+
+Each line of the list is a `StoredItem`: a model, a cache, or an *add-on*, which is an optional package of `dspark
+install`. An item's *entries* are its files and folders, and its `ModelSummary` says whether it can be served.
+"""
 
 import os
 from collections.abc import Iterator, Mapping, Sequence

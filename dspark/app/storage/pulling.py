@@ -1,4 +1,8 @@
-"""Implements `dspark pull`: runs the steps of start-up as far as the download, so that `serve` needs no network."""
+"""Implements `dspark pull`: runs the steps of start-up as far as the download, so that `serve` needs no network.
+
+A model is *located* by its name, *described* from its headers, and given its default drafter, as `dspark.startup.steps`
+explains. Its *mmproj* is llama.cpp's GGUF with its image encoder.
+"""
 
 import sys
 from collections.abc import Iterator
@@ -69,7 +73,8 @@ def _download(located: source.LocatedTarget, target: DescribedTarget | None, wit
         _say(f"{located.name} is an embedding model or a reranker, for /v1/embeddings or /v1/rerank of `dspark serve`")
     elif with_drafter:
         pair = steps.choose(target, SpeculativeConfig(), _say, local_workers=1)
-        # A separate worker and a server with guests take no companion unasked, and must start offline too.
+        # A separate `dspark worker`, and a server with joined machines, pass over a drafter's GGUF beside the model.
+        # Download the drafter that they choose too, so that they can start offline.
         if pair.companion_method and not pair.in_process:
             steps.download(steps.choose(target, SpeculativeConfig(), lambda line: None), _say)
         steps.download(pair, _say)

@@ -1,4 +1,7 @@
-"""Implements `dspark rm`.
+"""Implements `dspark rm`, which deletes models and caches without harming what else uses their files.
+
+An *item* is one line of `dspark ls`, and its *entries* are its files, links and folders. A *short name* is one such as
+`qwen3.5:4b`, and an *add-on* is an optional package of `dspark install`.
 
 Invariants:
 

@@ -1,6 +1,9 @@
 """Tells which items of `dspark ls` are models to serve, and why one of them cannot be served.
 
 `dspark ls` and a server of several models both ask here, so that they agree.
+
+A model is *refused* if it cannot be served, and its `ModelSummary` then has the reason. A *store* is the Hugging Face
+cache, Ollama or LM Studio. Models of the last two are *foreign*.
 """
 
 from contextlib import suppress

@@ -1,4 +1,7 @@
-"""Implements `dspark ls --suggest`: measures this machine, and prints the models of the catalog that fit it."""
+"""Implements `dspark ls --suggest`: measures this machine, and prints the models of the catalog that fit it.
+
+The *catalog* is dspark's built-in list of good models. `catalog_fit` asks the memory planner about each.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""The options of the verifier's HTTP endpoint."""
+"""Declares the options of the server's HTTP endpoint. `binding` turns each field into a flag and a --config key."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -10,7 +10,7 @@ from dspark.app.options import common
 from dspark.process.health import progress
 
 SHUTDOWN_TIMEOUT_VARIABLE = "DSPARK_SHUTDOWN_TIMEOUT"
-"""The launcher gives its `stop_s` to each verifier in this variable."""
+"""The environment variable in which `dspark launch` gives its cluster file's `stop_s` to each server."""
 
 
 def _sampling_option(text: str, minimum: float, maximum: float | None) -> Any:

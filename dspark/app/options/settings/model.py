@@ -1,4 +1,9 @@
-"""The options that choose the model, and the hardware and memory that it may use."""
+"""Declares the options that choose the model, and the hardware and memory that it may use.
+
+`binding` turns each field into a flag and a --config key. `AUTO` is a value that the user leaves to dspark. The
+*target* is the served model, the *verifier* is its process, and a *worker* runs its drafter. A *slot* holds one running
+request.
+"""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,7 +18,7 @@ from dspark.startup.capacity import VERIFIER_SLOTS, WORKER_SLOTS
 from dspark.startup.request import AUTO, Auto
 
 MIN_BATCH_TOKENS = 64
-"""The smallest batch that can be requested. It holds a request's deepest round, which must not be divided."""
+"""The smallest batch that can be requested. It holds all of one request's draft tokens, which must not be divided."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +48,7 @@ class ModelOptions:
         "pooling",
         "auto_truncate",
     )
+    """The options that do not apply to a worker."""
     KV_CACHE_TYPES: ClassVar[tuple[str, ...]] = ("cache_type_k", "cache_type_v")
     """The options that replace the default KV cache as soon as they are given, even with their default values."""
     DRAFT_ONLY: ClassVar[tuple[str, ...]] = (
@@ -52,6 +58,7 @@ class ModelOptions:
         "cache_type_k_draft",
         "cache_type_v_draft",
     )
+    """The options that apply only to a draft model."""
 
     target: common.Target = "embedded"
     device: common.Device = "cpu"

@@ -1,4 +1,7 @@
-"""The options of tensor and pipeline parallelism."""
+"""Declares the options of tensor and pipeline parallelism. `binding` turns each field into a flag.
+
+A *rank* is one of the processes that share the model, which vLLM calls a worker.
+"""
 
 from dataclasses import dataclass
 from enum import StrEnum
@@ -38,6 +41,7 @@ class ParallelismOptions:
 
     TITLE: ClassVar[str] = "Tensor and pipeline parallelism"
     SPARK_ONLY: ClassVar[tuple[str, ...]] = ("pipeline_parallel_size", "tp_sampler", "rank_exchange", "restart_group")
+    """The options that apply only to the served model's ranks, and not to those of a drafter."""
 
     tensor_parallel_size: Annotated[
         int | None,

@@ -1,4 +1,8 @@
-"""The options of speculative decoding, on the verifier's side and on the worker's."""
+"""Declares the options of speculative decoding. `binding` turns each field into a flag and a --config key.
+
+The *verifier* is the server, which holds the target model and verifies drafts. A *worker* is a process that runs the
+drafter, on any machine. A *round* drafts and verifies once, and its *depth* is its number of draft tokens.
+"""
 
 import json
 from dataclasses import dataclass
@@ -94,7 +98,7 @@ class SpeculativeShorthands:
         given = [(flag, name, value) for flag, name, value in shorthands if value is not None]
         if not given:
             return speculative
-        from dspark.startup.speculative import parse  # the worker's head start would wait for this import
+        from dspark.startup.speculative import parse  # slow, and would delay the worker's early start
 
         fields = parse(speculative).model_dump(exclude_defaults=True)
         for flag, name, value in given:
@@ -104,6 +108,8 @@ class SpeculativeShorthands:
 
 
 class WorkAhead(StrEnum):
+    """Whether a worker drafts the next round while the target is still verifying the current round."""
+
     AUTO = "auto"
     ON = "on"
     OFF = "off"
