@@ -1,4 +1,9 @@
-"""Presents a host's guests to the verifier, which chooses the machine that drafts."""
+"""Presents a server's paired machines as draft workers to the verifier, which chooses the machine that drafts.
+
+The *host* is the server, and a *guest* is a paired machine that runs `dspark join`. A guest gets a *task*, the
+drafter's files and options, and reports its *phase* in that task. The verifier's *verdict* says why a guest's worker is
+not used, and is passed on to that guest's user.
+"""
 
 import logging
 from functools import cache, partial
@@ -13,6 +18,7 @@ from dspark_spark.drafting.leases import WorkerStatus
 logger = logging.getLogger(__name__)
 
 _COMPANION_REMEDY = " (name another drafter with --drafter)"
+"""The advice if the drafter is a *companion*: a GGUF that is published with the target, and chosen by default."""
 
 
 class DraftingGuests:

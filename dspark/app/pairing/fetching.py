@@ -1,4 +1,7 @@
-"""Downloads the pieces of a task into its folder on a guest.
+"""Downloads a model's files for `dspark join`, as far as the server's task lists them.
+
+The *host* is the server, and this machine is its *guest*. A *task* is what the host asks a guest to run: model files
+and worker options. A *piece* is a byte range of such a file, with its SHA-256 digest.
 
 Each piece comes from the first source that has it: another file on this disk, the Hugging Face hub, or the host.
 

@@ -1,4 +1,8 @@
-"""Publishes the host's task to its guests, and serves the pieces of that task.
+"""Tells a server's paired machines which drafter to run, and serves them its files.
+
+The *host* is the server, and a *guest* is a paired machine that runs `dspark join`. A *task* is what the host asks a
+guest to run: model files and worker options. A *piece* is a byte range of such a file, with its SHA-256 digest. The
+*link* is the encrypted connection to a guest.
 
 Invariants:
 

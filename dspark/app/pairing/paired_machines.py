@@ -1,6 +1,10 @@
 """Connects a server to its paired machines, which can draft, hold layers, or compute a part of the model.
 
-`serve` and `spark` use this package only through `PairedMachines`, and import it only if a machine may connect.
+The pairing protocol calls the server the *host*, and each machine a *guest*. A guest that holds layers in a llama.cpp
+RPC server *lends*. A guest that is a tensor-parallel rank or a pipeline stage *computes*.
+
+The commands `dspark serve` and `dspark spark` use this package only through `PairedMachines`, and import it only if a
+machine may connect.
 """
 
 from collections.abc import Iterator

@@ -1,4 +1,8 @@
-"""Lists and changes the stored pairings for `dspark pairings`. A running server or guest notices within a second."""
+"""Lists and changes the stored pairings for `dspark pairings`.
+
+A *pairing* is the record of a trusted machine: a server that this machine joins (a *host*), or a machine that joins
+this server (a *guest*). A running server or `dspark join` notices a change within a second.
+"""
 
 import json
 from collections.abc import Sequence

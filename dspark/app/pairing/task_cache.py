@@ -1,4 +1,7 @@
-"""A guest's disk cache of model files, with a folder per task and LRU eviction.
+"""The disk cache of model files that `dspark join` downloads, with a folder per task and LRU eviction.
+
+The *host* is the server, and this machine is its *guest*. A *task* lists the files for one job: a drafter, or a *part*
+of the target that the guest computes as a rank or pipeline stage. Files are downloaded in byte ranges, called *pieces*.
 
 The files are sparse. Each has the size of the host's file, with holes where the worker reads nothing, so the usual
 model loaders open it unchanged.

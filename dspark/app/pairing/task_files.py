@@ -1,4 +1,6 @@
-"""Lists the files of a task on the host: the byte ranges that a worker reads, split into pieces and hashed.
+"""Lists the model files that a server (the *host*) sends to a paired machine, so that it can run a draft worker.
+
+That list is part of a *task*. It describes each file as *pieces*: byte ranges with a SHA-256 digest.
 
 A worker reads only a small part of the target, such as its embedding. So a task covers configuration and tokenizer
 files in full, but of a weight file only the header, the tensors that the drafter needs, and the bytes from which the

@@ -1,5 +1,8 @@
 """Runs a task on a guest: downloads the drafter's files, starts a worker on them, and retries after failures.
 
+The *guest* is this machine, which runs `dspark join`. The *host* is the server, and its *task* lists a drafter's files
+and the worker's options.
+
 The runner is a generator and not a thread. It yields its status several times a second, so that the main loop of
 `dspark join` can report progress, handle signals, and cancel the task by closing the generator.
 
@@ -53,8 +56,8 @@ class DraftTaskRunner:
     """Downloads a drafter and runs its worker, retrying with backoff.
 
     `options` are the options of `dspark join` on this machine. The task supplies the options that must match the
-    host's. With `shares_cores`, a rank may compute here between two rounds of drafts, so the worker must not work
-    ahead.
+    host's. With `shares_cores`, a rank may compute here between two rounds of drafts, so the worker must not draft
+    ahead while the target verifies.
     """
 
     def __init__(

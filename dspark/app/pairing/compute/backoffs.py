@@ -1,6 +1,8 @@
-"""Tracks when each dismissed guest may be retried. It reads no clock.
+"""Tracks when a server may try again to split its model with a paired machine (a *guest*) that it has dismissed.
 
-An attempt can pause the server, so the backoff grows exponentially.
+A guest is dismissed because it has failed, because the predicted speedup is too low, or as a standby that is not needed
+yet. Each attempt can pause the server, so the backoff grows exponentially.
+Guests are identified by their public keys. The caller passes the time, so that a simulator can use this module.
 """
 
 import math
@@ -10,6 +12,7 @@ from dataclasses import dataclass
 MIN_RETRY_S = 2.0
 MAX_RETRY_S = 3600.0
 DECLINED_RETRY_S = 600.0
+"""The shortest backoff after too low a speedup, which is unlikely to change soon."""
 _BACKOFF_FACTOR = 4
 
 

@@ -1,4 +1,7 @@
-"""The messages with which host and guest set up a group, and the channel that carries them.
+"""The messages with which a server and a paired machine agree to split the model, and the channel that carries them.
+
+The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. Together they form a
+*group*, in which the target is split into tensor-parallel ranks or pipeline stages. Each such split is a *layout*.
 
     host                           guest
     Release                  <->   Release
@@ -48,6 +51,7 @@ ANSWER_TIMEOUT_S = 120.0
 GUEST_STOPPED = "`dspark join` was stopped"
 GUEST_LEAVES = "its `dspark join` was stopped, or moves to a better route"
 _UNLIMITED_BYTES = 1 << 62
+"""The default for a limit that the guest does not report. No disk reaches it."""
 _MAX_MESSAGE_BYTES = 2 << 20
 _LENGTH = struct.Struct("<I")
 
@@ -67,6 +71,8 @@ class ComputeMessage(msgspec.Struct, tag=True, frozen=True):
 
 
 class Release(ComputeMessage, frozen=True):
+    """The first message of both ends: their version of dspark."""
+
     name: str
 
 

@@ -1,5 +1,10 @@
 """Decides when a server measures its guests, changes the layout of its target, waits, and dismisses a guest.
 
+The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. A *layout* splits the
+target across host and guests, as tensor-parallel ranks or as pipeline stages.
+A *group* is the set of processes that runs a layout. A *negotiation* is the control session with one guest.
+A *hand-over* copies the cached prefixes of a guest's layers to the host before the group ends.
+
 It does no I/O and reads no clock. The caller, which is the `supervisor` or the simulator, gets the next step from
 `decide`, executes it, and reports the outcome to the `on_*` methods.
 
@@ -54,7 +59,7 @@ REMEASURING_INTERVAL_S = 60.0
 GATHERING_S = 10.0
 """The time for which a starting server still waits for other guests that have computed for it before."""
 HOPELESS_SPEEDUP = 0.6
-"""The predicted chat speedup below which a refusal is not attributed to measurement noise."""
+"""The predicted speedup of decoding below which a refusal is not attributed to measurement noise."""
 MAX_FAILED_LOADS = 2
 """The number of loads in a row that may fail with a guest, before the other kind of layout is tried with it."""
 _FETCHING_SHARE = 0.25

@@ -1,4 +1,9 @@
-"""Lets the supervisor's thread time the target of a running engine."""
+"""Lets the thread that splits the target across paired machines (`supervisor`) time passes in a running engine.
+
+Only the engine thread may call the target, so each measurement is queued there and runs between two engine steps.
+The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. A *layout* splits the
+target across host and guests, as tensor-parallel ranks or as pipeline stages.
+"""
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
@@ -19,7 +24,7 @@ _POLL_INTERVAL_S = 0.2
 
 
 class EngineAccess:
-    """Runs probes in the engine thread of `spark`. Waiting for a result raises UserError after `close`."""
+    """Runs probes in the engine thread of the verifier `spark`. Waiting for a result raises UserError after `close`."""
 
     def __init__(self, spark: LoadedVerifier) -> None:
         self.whole_log = PassLog()
@@ -42,7 +47,10 @@ class EngineAccess:
         return self._runner.is_stopping
 
     def list_requests(self) -> list[str]:
-        """Return the ids of running and waiting requests. Parked requests are left out: no change waits for them."""
+        """Return the ids of running and waiting requests.
+
+        Parked requests, which wait for a larger KV pool, are left out: a change of layout must not wait for them.
+        """
         scheduler = self._runner.core.scheduler
         request_ids = [sequence.request.request_id for sequence in scheduler.list_requests()]
         return [request_id for request_id in request_ids if request_id not in scheduler.parked]

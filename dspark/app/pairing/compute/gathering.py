@@ -1,4 +1,10 @@
-"""Waits at start-up for the guests without which the target does not fit, because the memory plan depends on them."""
+"""Waits at start-up for enough paired machines to hold a target that is too large for this machine.
+
+The server cannot start before that, because the size of its KV cache depends on their memory.
+The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. A *layout* splits the
+target across host and guests, as tensor-parallel ranks or as pipeline stages.
+A *lender* is a guest that offers a llama.cpp RPC server instead, and is left to `borrowing`.
+"""
 
 import math
 import time

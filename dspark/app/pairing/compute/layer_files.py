@@ -1,5 +1,8 @@
 """Lists the files that a guest downloads: all of the target for a rank, and only its layers for a pipeline stage.
 
+The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`.
+The list is sent as a *task*, which describes each file as *pieces*: byte ranges with a SHA-256 digest.
+
 The pieces are cut wherever a file passes from one layer to another, whatever layers a guest is to get. So the host
 hashes the target once, and a guest whose range moves finds the pieces of its earlier layers on its disk.
 """

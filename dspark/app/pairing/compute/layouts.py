@@ -1,5 +1,8 @@
 """Predicts the speedup of each layout with the measured guests, and chooses the best. It measures nothing itself.
 
+The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. A *layout* splits the
+target across host and guests, as tensor-parallel ranks or as pipeline stages.
+
 Two tensor-parallel ranks speed up decode and prefill, but exchange activations in every layer, so they need a wired
 link. Pipeline stages speed up only prefill, but work with any number of machines and almost any link.
 
@@ -8,9 +11,9 @@ The planner tries every subset of the guests that has the memory and the disk sp
 1. A context length of up to 32K tokens, and at least the length that the server has advertised. Guests add context only
    if the target does not fit the host, or has a short context there.
 2. If splitting is forced, as many guests as possible.
-3. A fast turn (see `speedups`). A layout needs a turn speedup of 1.1 and a chat speedup of 0.9. So does each further
-   pipeline stage, and a layout that replaces the current layout. Between ranks and stages, the kind that a guest had
-   last gets a bonus of 10 %.
+3. A fast *turn*, which is the prefill of a long prompt plus its answer (see `speedups`). A layout needs a speedup of
+   1.1 for the turn, and of 0.9 for the answer alone (*chat*). So does each further pipeline stage, and a layout that
+   replaces the current layout. Between ranks and stages, the kind that a guest had last gets a bonus of 10 %.
 """
 
 import math
@@ -93,6 +96,7 @@ class RankLayout:
 
     guests: tuple[MeasuredGuest]
     guest_parts: int
+    """The guest's share of the model, in units of 1 / `SHARE_PARTS`."""
     speedup: LayoutSpeedup
     trial_prefill_speedup: float
     """The predicted speedup of a prefill of `PREFILL_TOKENS`. A short trial checks the prediction against it."""

@@ -1,4 +1,10 @@
-"""The target's sizes from which layouts are predicted, and the obstacles that rule a kind of layout out."""
+"""The target's sizes from which the speed of a split is predicted, and the obstacles that rule a kind of split out.
+
+The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. A *layout* splits the
+target across host and guests, as tensor-parallel ranks or as pipeline stages.
+Compute is counted in *products*: multiplications per token. `position_bytes` is the KV cache per token, and
+`slot_bytes` the memory per running request. A model's `ends` are its embedding and its LM head.
+"""
 
 from collections import Counter
 from collections.abc import Mapping

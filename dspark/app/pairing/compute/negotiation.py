@@ -1,4 +1,9 @@
-"""The host's side of the negotiation with a guest, from the first measurement until the guest is dismissed."""
+"""The server's control session (*negotiation*) with one paired machine that may compute a part of the target.
+
+The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. The host measures the
+guest, assigns it a *task* (the files to download), and has it start the process that joins the *group* of ranks or
+pipeline stages. The session lasts until the guest is dismissed. `control` draws the messages.
+"""
 
 import socket
 import threading
@@ -18,6 +23,7 @@ from dspark_proto.join.task import Task
 from dspark_proto.transports.tls_identity import TlsIdentity
 
 NO_DRAFTING = "the plan is to compute with this one"
+"""The reason that a guest is told when it is excluded from drafting."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,10 @@
-"""Runs the host's negotiations with all guests: measures them, assigns their downloads, and forms the group."""
+"""Runs the server's control sessions (*negotiations*) with all machines that offer to compute a part of the target.
+
+It measures the machines, assigns their downloads, and forms the `RankGroup`. `decisions` says when to do which.
+The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. A *layout* splits the
+target across host and guests, as tensor-parallel ranks or as pipeline stages. Guests are identified by their public
+keys.
+"""
 
 import logging
 import secrets

@@ -1,6 +1,9 @@
-"""Finds out at start-up whether the target needs guests, and plans memory with the first guests that suffice.
+"""Finds out at start-up whether the target is too large for this machine, and if so waits for machines to share it.
 
-An oversized target is split over any link, since there is nothing to fall back to.
+The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. A *layout* splits the
+target across host and guests, as tensor-parallel ranks or as pipeline stages.
+The KV cache is planned with the memory of the first guests that suffice. An oversized target is split however slow the
+network is, since there is nothing to fall back to. A *lender* offers a llama.cpp RPC server instead (`borrowing`).
 """
 
 import math

@@ -1,6 +1,8 @@
-"""Passes the rank groups that the supervisor forms to the thread that loads the target.
+"""Passes the rank groups that `supervisor` forms with paired machines (*guests*) to the thread that loads the target.
 
 That is the main thread until there is an engine, and then the engine thread. Neither negotiates or decides anything.
+A *layout* says how a group splits the target: as tensor-parallel ranks or as pipeline stages. A *delivery* is a group
+with its layout. `SplitServer` is the server that reloads its target for each new group, and asks a `PartSource` for it.
 """
 
 import logging
@@ -83,7 +85,7 @@ class PairedParts(PartSource):
         self.load_count = 0
         """The number of loads that have begun, including reloads of the unsplit target after a lost guest."""
         self.settled_load_count: int | None = None
-        """The `load_count` at which the supervisor found the layout settled, or None if it may still change."""
+        """The `load_count` at which the supervisor found no change of layout pending, or None while one may be."""
         self._whole_limits = whole_limits
         self._delivery: GroupDelivery | None = None
         self._delivered = threading.Condition()
@@ -97,6 +99,7 @@ class PairedParts(PartSource):
 
     @contextmanager
     def form_group(self, server: SplitServer) -> Iterator[TargetPlacement]:
+        """Yield where the next target is to be loaded, and close that group when the block ends."""
         delivery = self._await_delivery(server)
         self.load_count += 1
         layout = delivery.layout

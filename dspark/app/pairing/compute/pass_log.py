@@ -1,4 +1,9 @@
-"""Records the times of a target's forward passes, so that the split and the unsplit target can be compared."""
+"""Records the times of a target's forward passes, before and after it is split across paired machines.
+
+`speedups` compares the two logs to find out whether the split pays. *Chat* stands for the decode phase of a request
+that runs alone, including its drafting. The *host* is the server's machine, and a *layout* is one way to split the
+target.
+"""
 
 import time
 from collections import deque

@@ -1,4 +1,9 @@
-"""Gives the layout planner its inputs: the served model with its memory plan."""
+"""Builds the `LayoutPlanner` of a server from its model's sizes and its memory plan.
+
+The planner chooses a *layout*: how to split the target between the server's machine (the *host*) and paired machines
+(*guests*). The *memory plan* is the start-up decision on the context length and the KV cache's size.
+`position_bytes` is memory per token of the KV cache, and a model's `ends` are its embedding and its LM head.
+"""
 
 import math
 from dataclasses import replace
@@ -17,8 +22,9 @@ if TYPE_CHECKING:
     from dspark.app.serving.verifier_setup import VerifierRunner
 
 _NOMINAL_SPEED = probes.MachineSpeed(weights_per_s=1e10, products_per_s=1e11)
+"""A stand-in for the host's speed, until real passes have been timed."""
 _TAP_BYTES = 4
-"""The bytes per value of a token's taps: two while its request runs, and two in the prefix cache."""
+"""The bytes per value of the hidden states that a drafter reads: bf16 for the request, and for the prefix cache."""
 
 
 def make_planner(

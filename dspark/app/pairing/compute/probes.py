@@ -1,4 +1,8 @@
-"""Measures the link, a machine's speed, and the passes of a loaded target. The first two need no weights."""
+"""The measurements from which a server predicts whether splitting its target with a paired machine pays.
+
+They cover the network link, each machine's speed, and the passes of a loaded target. The first two need no weights, so
+a machine that is too slow is declined before it downloads anything.
+"""
 
 import itertools
 import math
@@ -19,8 +23,9 @@ from dspark_spark.ranks.group_target import GroupTarget
 from dspark_spark.stages.pipeline_target import PipelineTarget
 
 VERIFIED_TOKENS = 4
-"""The tokens of a typical pass with speculation: an anchor and three drafts."""
+"""The tokens of a typical pass with speculation: the last committed token and three draft tokens."""
 PREFILL_TOKENS = 64
+"""The tokens of a timed prefill pass. Requests wait while it runs, so it is short."""
 EXPECTED_DURATION_S = 5.0
 """The time for which a probe may repeat its work, however small the model is. The watchdog allows ten times as much."""
 MAX_LINK_PROBE_S = 20.0
@@ -32,7 +37,9 @@ _MIN_TRANSFER_BYTES = 64 << 10
 _MAX_TRANSFER_BYTES = 4 << 20
 _MIN_TRANSFER_S = 0.1
 _MIN_BALANCED_PASS_S = 0.03
+"""The shortest decode pass from which the speeds of two ranks are compared."""
 _MIN_BALANCED_PREFILL_S = 0.3
+"""The shortest prefill pass from which the speeds of pipeline stages are compared."""
 _MATRIX_WIDTH = 4096
 _MATRIX_COUNT = 16
 """The number of matrices of the speed probe. Their 150 MB exceed most CPUs' caches, as a model's weights do."""

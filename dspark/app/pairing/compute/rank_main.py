@@ -1,5 +1,7 @@
 """The process in which a guest computes its part of the target, as a tensor-parallel rank or as a pipeline stage.
 
+The *guest* is this machine, which runs `dspark join --compute`. The *host* is the server, and rank 0 of their group.
+
 It reads its `RankJob` from standard input, and exits when that pipe closes. Its last line of output says why it has
 ended. Once it is in the group, it exits as soon as that ends, with the status of a GroupBrokenError.
 """

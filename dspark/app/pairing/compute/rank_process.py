@@ -1,4 +1,6 @@
-"""Runs the processes in which a guest computes.
+"""Starts and watches the processes in which `dspark join --compute` computes its part of a server's model.
+
+Each process belongs to one *group* of tensor-parallel ranks or pipeline stages, which the server (the *host*) leads.
 
 A rank is a child process, so that its memory is returned when its group ends, and so that it does not share the GIL
 with the link. Like a drafter's worker, it cannot reach the hub, and never runs the target's chat template.

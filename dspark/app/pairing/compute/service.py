@@ -1,4 +1,9 @@
-"""The guest's `compute` service: it answers the host's probes, downloads weights, and starts the rank process."""
+"""The `compute` service of `dspark join --compute`, through which a server gives this machine a part of its model.
+
+The server is the *host*, and this machine its *guest*. In a *negotiation*, whose messages `control` draws, the service
+answers the host's speed probes, downloads weights, and starts the process of a rank or pipeline stage.
+Before it leaves, it lets the host take over its KV cache, so that cached prefixes survive.
+"""
 
 import math
 import socket

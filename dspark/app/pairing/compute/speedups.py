@@ -1,4 +1,6 @@
-"""Estimates the speedup of a split target over the host alone.
+"""Estimates the speedup of a target that is split across paired machines, over the server's machine alone.
+
+That machine is the *host*, the others are *guests*, and a *layout* is a split into ranks or pipeline stages.
 
 Layouts are compared by the time of a *turn*: prefill of a long prompt plus decode of an answer, as in an agent's step
 or a chat about a document. *Chat* stands for the decode phase alone, with drafting and sampling.
@@ -96,7 +98,7 @@ class HostBaseline:
     decode_s_by_tokens: Mapping[int, float]
     """The seconds of a decode pass without attention, by its number of tokens."""
     step_tokens: float
-    """The tokens in a typical decode pass: the anchor and the drafts."""
+    """The tokens in a typical decode pass: the last committed token and the draft tokens."""
     committed_tokens_per_step: float
     unsplit_s: float
     """The time between two decode passes, which splitting does not shorten."""

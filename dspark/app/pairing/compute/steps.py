@@ -1,4 +1,11 @@
-"""The steps that `LayoutPolicy.decide` returns. Each docstring names the methods that take the step's outcome."""
+"""The actions (*steps*) with which a server splits its target across paired machines.
+
+`LayoutPolicy.decide` returns a step, and the `supervisor` executes it. Each docstring names the policy's methods to
+which the outcome must be reported.
+The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. A *layout* splits the
+target across host and guests, as tensor-parallel ranks or as pipeline stages.
+A *negotiation* is the control session with a guest, whose public key is its `key`.
+"""
 
 from dataclasses import dataclass
 from typing import Literal

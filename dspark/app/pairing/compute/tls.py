@@ -1,5 +1,9 @@
 """Mutually authenticated TLS 1.3 connections between the host and the process that computes on a guest.
 
+The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. They carry the
+activations of ranks or pipeline stages, for which the tunnel of the *paired link* is too slow. A *negotiation* is the
+control session that sets this up.
+
 For each negotiation both machines make a new self-signed certificate, and exchange it over their paired link. Each
 trusts the peer's certificate and nothing else, so the pairing authenticates these connections too. The guest dials, as
 it does for the link, and the host's port is open only while it expects a connection.

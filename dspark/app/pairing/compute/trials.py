@@ -1,4 +1,11 @@
-"""Times the passes of a target that fits its host, unsplit and split, and reports the speedup."""
+"""Times a target's passes before and after it is split across paired machines, and reports the speedup.
+
+A *trial* is such a timing with made-up tokens. It shows whether a split pays before real requests have measured that,
+and so applies only to a target that also fits the server's machine alone.
+The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. A *layout* splits the
+target across host and guests, as tensor-parallel ranks or as pipeline stages.
+`speedups` defines the *baseline*, and the speedups of a *chat* and of a *turn*.
+"""
 
 import logging
 import math

@@ -1,4 +1,6 @@
-"""One ZeroMQ connection from a guest to one candidate address of its host.
+"""One ZeroMQ connection from `dspark join` (the *guest*) to one candidate address of its server (the *host*).
+
+CURVE is ZeroMQ's encryption. Once its handshake has succeeded, the connection carries a `PairedLink`.
 
 ZeroMQ normally hides connections, and reconnects silently. That would leave a gap in the link's streams. So each
 attempt gets a socket of its own, whose monitor reports the result of the CURVE handshake and the connection's end.

@@ -1,7 +1,9 @@
-"""Finds a guest's host: the one that has a code, or the best route to a paired one.
+"""Finds the server (the *host*) to which `dspark join` (the *guest*) connects, and the best route to it.
+
+A new guest looks for the host that knows its pairing code. A paired guest knows its host's public key.
 
 A guest dials all candidate addresses at once: the one that the user gave, the one that worked last, and those from
-mDNS. Only the owner of the host's key can complete the CURVE handshake, so a wrong address costs just one connection.
+mDNS. Only the owner of the host's key can complete ZeroMQ's CURVE handshake, so a wrong address costs one connection.
 
 All servers of one user on a machine have the same key, and only their ports differ. So a guest keeps to one port.
 """

@@ -1,4 +1,6 @@
-"""Finds hosts on the local network with mDNS.
+"""Finds servers (*hosts*) on the local network with mDNS, so that `dspark join` (a *guest*) needs no address.
+
+An *invitation* is an open pairing code, whose leading number is public.
 
 A host makes a separate announcement on each network, with only its addresses there and under a random name. Its TXT
 properties are the number of an open invitation, and a *tag*: an HMAC of that name, keyed by the host's public key. Its

@@ -1,5 +1,8 @@
 """The guest's end of a link: it pairs with a code once, and then reconnects to its host whenever the link is down.
 
+The *guest* is `dspark join`, the *host* is the server, and their *link* is one encrypted connection that carries many
+streams. A stream goes to a named *service* of the other side. This module's *owner* is the main loop in `joined`.
+
 Of several paired hosts, it joins the first that answers, and keeps to that one. `dialing` chooses the route.
 
 Invariants:

@@ -1,4 +1,6 @@
-"""The connections that arrive at a host's link port, each with a bound on its time and memory.
+"""Accepts the connections of paired machines at a server, each with a bound on its time and memory.
+
+A connection becomes a *link* with the join protocol's first message, HELLO. Its last message is BYE.
 
 ZeroMQ does the CURVE handshake and the encryption, but must not own the port. It accepts any number of connections,
 cannot close a single one, and buffers a message of many parts without limit. So each connection gets a ZeroMQ socket of
@@ -35,6 +37,7 @@ _CHUNK_BYTES = 1 << 18
 _ZAP_ENDPOINT = "inproc://zeromq.zap.01"
 """The endpoint at which ZeroMQ asks whether a client may connect (the ZeroMQ Authentication Protocol, RFC 27)."""
 _CURVE_OVERHEAD_BYTES = 33
+"""What CURVE adds to a frame: the command name (8 bytes), a nonce (8), an authenticator (16) and flags (1)."""
 
 OnHello = Callable[["IncomingConnection", bytes, memoryview], None]
 """A callback that gets a connection, its peer's authenticated public key, and its HELLO frame."""

@@ -1,5 +1,8 @@
 """Tunnels local sockets through the one connection between a host and a guest.
 
+The *host* is the server, and a *guest* is a paired machine that runs `dspark join`. Their connection is the *link*.
+Words in capitals are messages of the join protocol, `dspark_proto.join`.
+
 Each stream joins a socket on this machine to a socket on the other. `JoinSession` implements the protocol without I/O,
 and this module moves the bytes. Every stream has its own credit-based flow control, so a slow reader stalls no other.
 
@@ -7,8 +10,8 @@ The bytes are copied through this process and ZeroMQ's thread. In return, one en
 worker need not know about the link.
 
 A guest tunnels everything through the connection that it has dialled. So its firewall needs no rule, and its worker
-speaks the wire unchanged. A message passes six threads here and costs ten times the CPU time of TLS, which is why ranks
-bypass the tunnel.
+speaks the drafting protocol unchanged. A message passes six threads here and costs ten times the CPU time of TLS, which
+is why tensor-parallel ranks and pipeline stages bypass the tunnel.
 """
 
 import asyncio

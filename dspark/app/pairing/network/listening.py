@@ -1,4 +1,4 @@
-"""Accepts TCP connections on a host's ports, and bounds those whose peers have not proved anything yet.
+"""Accepts TCP connections on a server's pairing ports, and limits the number of unauthenticated connections.
 
 The ports share the process's file descriptors with the HTTP endpoint, and any machine on the network can reach them.
 """

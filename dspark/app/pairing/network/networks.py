@@ -1,5 +1,7 @@
 """Lists this machine's interfaces, and ranks the routes to another machine: a cable, then Wi-Fi, then others.
 
+`dspark join` uses the ranking to choose among its server's addresses, since latency decides whether remote drafts pay.
+
 Routes are judged by the names and speeds of the interfaces. A cable, on either machine, to the router whose Wi-Fi the
 link uses counts as a better route.
 """
@@ -25,6 +27,7 @@ _THUNDERBOLT_MBIT = 10_000
 """The speed of the slowest Thunderbolt, for a link that reports none."""
 _NETWORKSETUP_TIMEOUT_S = 2.0
 _ANY_PORT = 9
+"""The discard port. Looking up a route needs some port, and sends nothing to it."""
 
 
 class RouteMedium(IntEnum):

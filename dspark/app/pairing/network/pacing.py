@@ -1,4 +1,6 @@
-"""Paces a file transfer, so that it does not delay the drafts that share its link.
+"""Paces a model's download to a paired machine, so that it does not delay the draft tokens on the same link.
+
+A *link* is the tunnel between a server and that machine. A *round* is one request for draft tokens, with its reply.
 
 All streams of a link travel in one TCP connection. A transfer that used its whole flow-control window would queue
 more than a second of data at 30 Mbit/s, and every round behind that queue would miss its deadline.
@@ -7,7 +9,7 @@ So a transfer sends one burst, follows it with a PING, and waits for the PONG. T
 the queue was, and sets the size of the next burst. Peers of all releases answer a PING.
 
 A change of latency can be mistaken for a change of the queue. That error is short-lived, because a stream carries a
-piece of at most 16 MiB, and the next one measures anew.
+file's piece of at most 16 MiB, and the next stream measures anew.
 """
 
 import math

@@ -1,4 +1,8 @@
-"""Opens and closes the two ports of a host: the link's, which it announces, and that of an invitation."""
+"""Opens and closes the two ports at which a server accepts machines that run `dspark join` (its *guests*).
+
+- The *link* port takes the encrypted connections of paired guests, and is announced by mDNS.
+- The *invitation* port is open only while a pairing code is valid. A new guest proves there that it knows the code.
+"""
 
 import asyncio
 import errno

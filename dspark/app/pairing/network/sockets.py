@@ -1,4 +1,8 @@
-"""Runs ZeroMQ sockets on an asyncio event loop in a background thread."""
+"""Runs ZeroMQ sockets on an asyncio event loop in a background thread.
+
+They carry the *links* between a server (the *host*) and its paired machines (*guests*). CURVE is ZeroMQ's encryption,
+and BYE is the last message of a link, which says why it ends.
+"""
 
 import asyncio
 import threading

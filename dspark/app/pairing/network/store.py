@@ -1,5 +1,8 @@
 """Stores this machine's CURVE key and its pairings, in a folder that only its user can change.
 
+A *pairing* is the record of a trusted machine: a server that this machine joins (a *host*), or a machine that joins
+this server (a *guest*). CURVE is the ZeroMQ encryption of their connection.
+
 The folder holds:
 
 - `key`, the secret key;
