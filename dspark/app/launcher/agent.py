@@ -1,5 +1,7 @@
 """The launcher's process on a host: it reserves ports, and starts, probes and stops roles.
 
+A *role* is one process of the cluster, such as a rank of a model server, a draft worker or the router.
+
 It reads JSON calls from stdin, a call per line, and writes replies and the roles' output to stdout, so nothing passes
 through a shell. It decides nothing. When its session with the launcher ends, it stops its roles and exits.
 `agent_session` says when that is.
@@ -25,9 +27,12 @@ from dspark.errors import UserError
 from dspark.process.access import secret_files
 
 ORPHAN_GRACE_S = 1.0
+"""The time between SIGTERM and SIGKILL for roles whose launcher is gone."""
 KILL_WAIT_S = 10.0
 LINE_BYTES = 1 << 15
+"""The length at which a line of a role's output is split."""
 QUEUED_LINES = 10_000
+"""The number of unacknowledged messages from which further output is dropped."""
 
 
 class GuardedProcess:
@@ -77,6 +82,8 @@ class GuardedProcess:
 
 
 class Agent:
+    """Answers the launcher's calls. Quick calls run in their order of arrival, and each slow call in a thread."""
+
     def __init__(self) -> None:
         self._session = AgentSession()
         self._children: dict[int, GuardedProcess] = {}

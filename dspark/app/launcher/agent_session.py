@@ -1,7 +1,10 @@
 """The agent's end of its session with a launcher. Over ssh, a session outlives the connection that began it.
 
-The session ends when the launcher says goodbye, or has been silent for `silence_s`. The `lifeline` signals for a
-launcher that is paused or dead. A bare EOF ends the session too, unless the launcher has called `allow_resume`.
+The *agent* is the process that starts and probes a cluster's processes on one host, as the launcher tells it to.
+
+The session ends when the launcher says goodbye, or has been silent for `silence_s`. A helper process, the
+`lifeline`, keeps sending for a paused launcher, and says goodbye for a dead launcher. A bare EOF ends the session too,
+unless the launcher has called `allow_resume`.
 
 To resume, the launcher starts a second agent and sends it `resume` as the first call. That process only copies bytes
 between its stdio and a Unix socket of the first agent. Nothing is lost or done twice across connections:

@@ -1,5 +1,9 @@
 """Aligns the context length and the KV cache type of the replicas behind the router.
 
+Otherwise a prompt could fit some replicas and not others. A *runner* (`ReplicaRunner`) keeps one replica running. Its
+`engine` holds what that replica reports about itself. *Advice* is the set of values that a starting replica is told to
+adopt.
+
 The values come only from running replicas. They cannot be planned in advance, because only a process that loads the
 model knows what its engine and its GPU have room for. A starting replica adopts the values of the serving replicas, as
 `dspark.app.serving.common_kv` describes. If it has memory only for less, the others are restarted to match it.

@@ -1,4 +1,9 @@
-"""The launch backends that reach a host's agent as a child process or through ssh."""
+"""The launch backends that reach a host's agent as a child process or through ssh.
+
+The *agent* is the process that starts and probes the cluster's processes (*roles*) on one host. A backend only has to
+start it, and to connect its stdin and stdout. Each connection also gets a `lifeline`: a helper process that tells the
+agent whether a silent launcher is paused or dead.
+"""
 
 import asyncio
 import os
@@ -13,6 +18,7 @@ from dspark.errors import UserError
 
 AGENT_MODULE = "dspark.app.launcher.agent"
 CLOSE_S = 3.0
+"""How long an agent gets to exit, before and again after it is killed."""
 
 
 class AgentChannel(Protocol):

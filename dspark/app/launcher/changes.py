@@ -1,5 +1,9 @@
 """Compares a running cluster with its file, and plans the changes. Nothing here contacts a host.
 
+A *runner* (`ReplicaRunner`) keeps one replica running. A *group* is a service of model servers (verifiers), and a
+*pool* is a service of draft workers.
+Its `layout` holds the addresses, ports and GPUs that it was started with. *Preflight* checks the hosts before a change.
+
 A running replica is matched by its service and its hosts, and not by its number. So removing a host from the middle of
 a list removes only that host's replica, and merely renames the later replicas.
 """

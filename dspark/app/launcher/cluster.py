@@ -4,6 +4,8 @@
   offloads layers), or the router.
 - A service has *replicas*. A replica is a set of ranks that start and stop together.
 - A *role* is a process of a replica.
+
+A *verifier* is a model server: it holds the target model, answers HTTP requests, and verifies the workers' drafts.
 """
 
 import json
@@ -15,6 +17,7 @@ from typing import Any
 from dspark.process.hardware.nvidia import VISIBLE
 
 BACKENDS = ("local", "ssh", "slurm", "kubernetes", "ray")
+# The kinds of service. Those of verifiers, workers and lenders are the dspark commands that they run.
 SPARK = "spark"
 VLLM = "vllm"
 WORKER = "worker"

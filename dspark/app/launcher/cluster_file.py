@@ -1,4 +1,8 @@
-"""Reads and validates a cluster file, without touching a host. Every error names the line and the remedy."""
+"""Reads and validates a cluster file, without touching a host. Every error names the line and the remedy.
+
+The YAML file lists *groups* of model servers, *pools* of draft workers, and optionally a router. A group's *lenders*
+hold offloaded layers of its model. Each of these becomes a `ServiceSpec`, which `cluster` defines.
+"""
 
 import ipaddress
 import json

@@ -1,5 +1,8 @@
 """Checks that the router's backends are consistent, since a request must get the same answer from any of them.
 
+A *backend* is a replica of a model server. A *group* is an entry of the cluster file, whose replicas have the same
+options. *Preflight* is the check of the hosts before anything starts.
+
 Invariants:
 
 - A started replica gets requests only if it is consistent with a serving replica, or the operator has asked for its

@@ -1,4 +1,9 @@
-"""`status`, `logs`, `stop`, `restart` and `apply` of a cluster that a supervisor runs, through its folder."""
+"""Implements `dspark status`, `logs`, `stop`, `restart` and `apply` for a cluster that `dspark launch` supervises.
+
+These commands reach the launcher only through the cluster's state folder. They read its *record*, the JSON file with
+the state of every replica, and leave requests there as files. A *role* is one process of the cluster, such as a rank of
+a model server, a draft worker or the router.
+"""
 
 import time
 from collections.abc import Iterator
@@ -19,6 +24,7 @@ from dspark_spark.monitoring import pool_view
 
 ENDED = ("stopped", "failed")
 SQUEUE_S = 2.0
+"""How long an answer of Slurm's `squeue` is reused."""
 OLD_RECORD_S = 10.0
 """The age from which a record may be stale. A running launcher renews it several times a second."""
 RENEWAL_WAIT_S = 2.0

@@ -1,5 +1,8 @@
 """The link secret and the API key that the launcher generates for a cluster file that names none.
 
+The *link secret* protects the connections between model servers, their ranks and draft workers. A *group* is a service
+of model servers, and a *supervisor* is the running `dspark launch`, which has an *agent* process on each host.
+
 A service that needs a key gets the usual option, with a path in `GENERATED`. Each backend maps that folder to a private
 place, so no secret appears in a command line, a log or a manifest:
 

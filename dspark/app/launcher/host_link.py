@@ -1,5 +1,8 @@
 """The supervisor's end of the session with an agent: calls, the roles' output, heartbeats, and reconnection.
 
+The *supervisor* is the running `dspark launch`. The *agent* is its process on a host, which starts and probes the
+cluster's processes (*roles*) there.
+
 A host is lost when nothing has come from it for `deadlines.host_s`, or when its agent has ended. Until then, a broken
 ssh connection is replaced, and callers notice only a delay. `agent_session` describes the protocol.
 """

@@ -1,6 +1,8 @@
-"""Prints the facts about this host that preflight needs, as a line of JSON.
+"""Prints the facts about this host that the launcher checks before it starts a cluster (*preflight*), as JSON.
 
-It imports no torch and loads no weights.
+It runs as a separate process, in the environment of the cluster's processes (*roles*), so that it sees the same
+packages, files and GPUs. The *questions* name each service's models, options and key files. It imports no torch and
+loads no weights.
 """
 
 import hashlib
@@ -161,6 +163,7 @@ def _router(files: Facts) -> Facts:
 
 
 def _can_spread() -> Facts:
+    """Check that llama.cpp can run an RPC server here, as a lender needs in order to hold offloaded layers."""
     from dspark.models.engines.llama_cpp import llama_install
 
     if reason := llama_install.rpc_obstacle():

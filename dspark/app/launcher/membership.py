@@ -1,5 +1,9 @@
 """Brings a running replica into service, and takes it out again without losing a request.
 
+A *group* is a service of model servers (verifiers), and a *pool* is a service of draft workers. A *runner*
+(`ReplicaRunner`) keeps one replica running.
+A group's *workers file* lists the addresses of the workers that it may use.
+
 A worker gets its work through the groups' workers files, which they reread. A group gets its work from the router. A
 replica is first removed from the workers files or the router, and only then stopped.
 """
@@ -25,7 +29,7 @@ IN_FLIGHT_S = 0.5
 EXPLAIN_AFTER_S = 8.0
 """The time after which a rollout says why a group has not taken a worker yet."""
 OTHER_TAPS = "it taps target layers"
-"""Part of a verifier's error for a drafter that it can use only after a restart."""
+"""Part of a verifier's error for a drafter that reads other hidden states (*taps*), and so needs a restart."""
 
 
 async def enter_service(

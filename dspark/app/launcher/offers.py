@@ -1,6 +1,7 @@
 """The model names, target and API keys that an endpoint offers clients, and how a rollout changes them.
 
-It does no I/O.
+During a rollout, old and new replicas serve behind one router, so clients notice any difference between their offers.
+A *group* is a cluster file's entry for replicas of a model server. This module does no I/O.
 """
 
 import itertools

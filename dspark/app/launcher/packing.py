@@ -1,4 +1,8 @@
-"""Packs ranks without a named host onto Slurm's nodes, if the cluster file says how many GPUs a node has."""
+"""Packs ranks without a named host onto Slurm's nodes, if the cluster file says how many GPUs a node has.
+
+Without this, each rank would take a whole node. A service's `placements` list the host of each rank of each replica.
+They are *open* while every rank still has a placeholder host.
+"""
 
 import re
 from collections.abc import Mapping

@@ -1,4 +1,10 @@
-"""Checks all hosts concurrently before anything starts, and finds their addresses and ports."""
+"""Checks all hosts of a cluster concurrently before anything starts, and finds their addresses and ports.
+
+A missing file or a blocked port is thus reported at once, and not after a model has loaded. Each host answers through
+its *agent*, the launcher's process there, with the *facts* that `inspection` prints.
+The result is a table for the user, and a *layout*: the cluster with each host's address and folders (its *site*), and
+each replica's ports. A *group* is a service of model servers (verifiers), and a *pool* is a service of draft workers.
+"""
 
 import asyncio
 import ipaddress
@@ -66,7 +72,10 @@ class Preflight:
         return replace(offer, names=(name,)) if name else None
 
     def can_swap_drafters(self, group: ReplicaSpec, tap_layers: list[int]) -> bool:
-        """Return whether a running verifier that keeps these taps can use all drafters that the file gives it."""
+        """Return whether a running verifier can use all drafters that the file gives it.
+
+        It cannot change `tap_layers`, the layers whose hidden states it sends to drafters.
+        """
         found = self._facts.get(group.ranks[0], {}).get("services", {}).get(group.service.name, {}).get("drafters", {})
         drafters = [found.get(name, {}) for name in self._cluster.drafters(group.service)]
         # A workers file names a drafter by its directory.

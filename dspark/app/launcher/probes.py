@@ -1,4 +1,8 @@
-"""The agent's network probes. It probes only the roles on its host, so an API key never leaves that host."""
+"""The network probes with which the launcher checks ports, health and API keys in a cluster.
+
+They run in the *agent*, the launcher's process on each host. An agent probes only the cluster's processes (*roles*) on
+its host, so an API key never leaves that host.
+"""
 
 import hashlib
 import http.client

@@ -1,5 +1,8 @@
 """Tells Prometheus the addresses of a cluster's roles, most of which have ports that the launcher has chosen.
 
+A *role* is one process of the cluster, such as a rank of a model server, a draft worker or the router. A *runner*
+(`ReplicaRunner`) keeps one replica running.
+
 The list has the format of Prometheus's `file_sd_configs` and `http_sd_configs`. It is kept in the cluster's folder, and
 in that of each router with a `metrics_port`, which serves it. A role that has failed stays listed, so that its series
 `up` shows that. A role that is being stopped does not, since it has closed its port, which a successor may have.

@@ -1,6 +1,8 @@
-"""Ray: a placement group with a bundle per host, and in each an actor that runs the agent.
+"""The launch backend for Ray: a placement group with a bundle per host, and in each bundle an actor.
 
-Both belong to the launcher's process, so Ray removes them when that ends, however it ends.
+The actor starts the host's *agent*, the process that runs the cluster's processes there, and relays its stdio.
+
+Group and actors belong to the launcher's process, so Ray removes them when that ends, however it ends.
 """
 
 import asyncio

@@ -1,4 +1,9 @@
-"""Keeps a replica running. When any of its ranks fails, all ranks are restarted."""
+"""Keeps a replica of a cluster running. When any of its ranks fails, all ranks are restarted.
+
+A *group* is a service of model servers (verifiers), and a *pool* is a service of draft workers. A *role* is one process
+of a replica. The runner starts and probes its roles through `links` to the launcher's agent on each host. A *layout* is
+the cluster file with the addresses, ports and GPUs filled in.
+"""
 
 import asyncio
 import math
@@ -25,6 +30,7 @@ from dspark_spark.requests import router_protocol
 PROBE_INTERVAL_S = 0.5
 RECONNECT_S = 2.0
 RESTART_DELAYS_S = (0, 0, 1, 2, 4, 8, 16, 30)
+"""The backoff before each restart in a row."""
 RANK_EXIT_GRACE_S = 2.0
 """How long the other ranks of a broken group have to tell their clients and end by themselves."""
 BUSY_TRIES = 10

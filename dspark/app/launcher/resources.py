@@ -1,5 +1,7 @@
 """Checks whether a host has the GPUs, VRAM and RAM for its roles, from the facts that `inspection` reports.
 
+A *role* is one process of the cluster. The launcher runs this check before it starts any, so that it fails early.
+
 Only a lower bound of the weights is counted, so whatever fails here cannot start.
 """
 

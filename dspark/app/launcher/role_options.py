@@ -1,4 +1,10 @@
-"""Options of `dspark spark` and `dspark worker` as keys of a cluster file, checked by the commands' parsers."""
+"""Reads the options of a cluster's processes (*roles*) from the keys of a cluster file.
+
+The keys are the options of `dspark spark`, which runs a model server, and of `dspark worker`, which runs a drafter. The
+commands' parsers check the values, so the file accepts what the command line accepts.
+A *group* is a service of model servers (verifiers), and a *pool* is a service of draft workers. A *lender* holds
+offloaded layers.
+"""
 
 import json
 from collections.abc import Mapping
@@ -26,6 +32,7 @@ SET_BY_LAUNCHER = {
     "shutdown_timeout": "`deadlines: {stop_s: SECONDS}`",
     "listen": "`transport` and `port`",
 }
+"""The options that a file must not give, each with what to use instead."""
 _VLLM_FLAGS = (
     "--target",
     "--host",

@@ -1,5 +1,9 @@
 """Carries out `dspark apply` and `dspark restart` in a running cluster.
 
+A *group* is a service of model servers (verifiers), and a *pool* is a service of draft workers. *Lenders* hold a
+group's offloaded layers. A *runner* (`ReplicaRunner`) keeps one replica running. *Preflight* checks the hosts, and a
+*successor* is a new replica that starts beside the replica that it replaces.
+
 Invariants:
 
 - Nothing changes before the file is valid, and the hosts have passed their preflight.

@@ -1,4 +1,9 @@
-"""Keeps a router running with an up-to-date list of backends, and replaces it without an outage."""
+"""Keeps a router running with an up-to-date list of backends, and replaces it without an outage.
+
+A *backend* is a replica of a *group*, which is a service of model servers. JSON calls a backend's id its `seat`.
+The launcher talks to the router's control socket, which lies in its `folder`, through the agent on that host (`link`).
+A *layout* is the cluster file with the addresses and ports filled in.
+"""
 
 import asyncio
 import itertools

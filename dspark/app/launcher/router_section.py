@@ -1,4 +1,8 @@
-"""Reads the `router` section of a cluster file."""
+"""Reads the `router` section of a cluster file.
+
+The router balances requests over the replicas of *groups*, which are the file's services of model servers. It takes its
+API keys and request limits from those groups.
+"""
 
 from collections.abc import Collection, Mapping
 

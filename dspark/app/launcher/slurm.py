@@ -1,4 +1,8 @@
-"""Slurm: a batch job runs the supervisor, which reaches each node's agent through a step of `srun`."""
+"""The launch backend for Slurm: writes and submits the batch script, and maps the cluster's hosts to the job's nodes.
+
+The job runs `dspark launch`, which supervises the cluster. Through a step of `srun` on each node, that starts an
+*agent*: the process that runs the node's *roles*, such as ranks and draft workers.
+"""
 
 import os
 import shlex

@@ -1,5 +1,8 @@
 """Runs a role's start-up checks without starting it, for `launch --check` and for preflight on a host.
 
+A *role* is one process of the cluster, such as a rank of a model server, a draft worker or the router. *Preflight* is
+the launcher's check of each host before anything starts. The kind `SPARK` is dspark's model server, the verifier.
+
 Every error begins with the flag at fault, by which the cluster file's reader finds the line.
 
 `--check` skips checks that need a model which is not on this machine. Unless the backend is `local`, it also skips key

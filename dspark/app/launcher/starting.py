@@ -1,4 +1,8 @@
-"""Starts a launch's supervisor: in this process, in a detached process, or in a Slurm job."""
+"""Starts the supervisor of `dspark launch`: in this process, in a detached process, or in a Slurm job.
+
+The *supervisor* starts, watches and restarts the cluster's processes (*roles*). It writes only to the cluster's state
+folder: logs, and a JSON *record* of the cluster's state. The terminal shows its progress by following those files.
+"""
 
 import asyncio
 import os
@@ -29,6 +33,7 @@ def backend_of(cluster: ClusterSpec) -> LaunchBackend:
 
 
 def dry_run(cluster: ClusterSpec) -> str:
+    """Return the command line of every role, with placeholders for what only the hosts can tell."""
     sites = {name: HostSite(host.address or f"ADDRESS-OF-{name}", "STATE") for name, host in cluster.hosts.items()}
     layout = ClusterLayout(cluster, sites, {replica.name: replica.ports for replica in cluster.replicas})
     lines = ["# Preflight fills in addresses, the state folder, ports that are 0, and shares of cores and GPUs."]
@@ -41,6 +46,7 @@ def dry_run(cluster: ClusterSpec) -> str:
 
 
 def begin_record(cluster: ClusterSpec, folder: state.ClusterFolder, **fields: object) -> None:
+    """Rotate the logs of an earlier launch, and write the new cluster's first record."""
     roles = {role: [replica.name, replica.service.name] for replica in cluster.replicas for role in replica.roles}
     for role in (*roles, state.LAUNCHER):
         with suppress(OSError):  # writing the record says what is wrong with the folder

@@ -1,5 +1,7 @@
 """A cluster's folder: its record, its logs, and requests to its launcher.
 
+The *record* is the JSON file in which `dspark launch` keeps the cluster's state for `dspark status`.
+
 These are files and no socket, so that a login node can look at a launcher that runs on a compute node.
 """
 

@@ -1,5 +1,8 @@
 """Decides whether a replica's *successor* can start while that replica still serves.
 
+A successor is the new replica that replaces it in a rollout. A *runner* (`ReplicaRunner`) keeps one replica running.
+A *layout* is the cluster file with the addresses and ports filled in.
+
 The endpoint then keeps its capacity during a rollout, and even a single replica is replaced without an outage. A
 successor needs a router, free ports, and RAM for a second copy of the replica on each of its hosts. A replica on a GPU
 has no successor, because it has planned for all of that GPU's VRAM.

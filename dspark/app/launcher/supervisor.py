@@ -1,4 +1,9 @@
-"""Supervises a cluster: runs preflight, starts all replicas at once, executes commands, and stops the replicas."""
+"""Supervises a cluster for `dspark launch`: checks the hosts, starts all replicas at once, and stops them at the end.
+
+Meanwhile it executes `dspark apply`, `restart` and `stop`, which arrive as files in the cluster's state folder.
+*Preflight* is the check of the hosts. A *link* reaches the launcher's agent on a host, and a *runner* keeps one replica
+running. A *role* is a process of a replica, and a *group* is a service of model servers.
+"""
 
 import asyncio
 import signal
@@ -29,12 +34,14 @@ from dspark.app.launcher.rolling import SupervisedRollout
 from dspark.app.launcher.router_runner import add_runner, find_routers
 from dspark.errors import UserError
 
+# The exit codes of `dspark launch`.
 FAILED = 1
 PREFLIGHT_FAILED = 3
 ROLLOUT_VERBS = ["restart", "apply", "plan"]
 """The requests that a supervisor carries out, never two at once. It also takes `ABORT` and `stop`."""
 ABORT = "abort"
 COMPARE_INTERVAL_S = 1.0
+"""The time between two checks that the router's replicas still serve the same model with the same keys."""
 SEND_KEY_TIMEOUT_S = 5.0
 
 

@@ -1,5 +1,7 @@
 """A cluster as systemd units, for hosts that must come up by themselves. No launcher runs then.
 
+Each *role*, which is one process such as a rank or a draft worker, gets a unit.
+
 The ranks of a broken group all end by themselves, so restarting each unit separately forms the group again.
 """
 

@@ -1,8 +1,11 @@
-"""A cluster as Kubernetes objects: pods with a single rank or several, in a LeaderWorkerSet or in StatefulSets.
+"""Turns a cluster file into Kubernetes objects: pods with one or several ranks, in a LeaderWorkerSet or StatefulSets.
 
-A pod of vLLM has a verifier's delay before its stop, and then finishes its requests within `stop_s`, through
-`--shutdown-timeout`. It instead keeps running for all of `stop_s` if it is not its replica's first, if its image has a
-vLLM before 0.18, or if the group's `args` give that option.
+A *group* is a service of model servers (verifiers), and a *pool* is a service of draft workers. Each, like the router,
+is a `ServiceSpec`. A *role* is one process of a replica.
+
+A deleted pod of vLLM first waits until it gets no new requests, as a verifier's pod does. It then finishes its requests
+within `stop_s`, through `--shutdown-timeout`. It instead keeps running for all of `stop_s` if it is not its replica's
+first pod, if its image has a vLLM before 0.18, or if the group's `args` give that option.
 """
 
 import json
@@ -60,6 +63,7 @@ ROUTER_FOLDER = "/run/dspark/router"
 ROUTER_REQUESTS = {"cpu": "100m", "memory": "384Mi"}
 """The router's default requests. Without any, it would be among the first pods that a node under pressure evicts."""
 DRAIN_MARKER = "/dev/shm/dspark-vllm-drains"
+"""The file that tells a pod's preStop hook that its vLLM finishes requests after SIGTERM."""
 ENDPOINT_DELAY_S = 10
 """How long a deleted pod goes on accepting requests, until every node has removed it from its Service."""
 DNS_DELAY_S = 35

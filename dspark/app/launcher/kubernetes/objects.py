@@ -1,5 +1,6 @@
 """Finds the objects of a cluster in Kubernetes, and changes no others.
 
+A *cluster* is the deployment that one dspark cluster file describes, and a *group* is a service of model servers in it.
 The objects themselves say what belongs to a cluster, through the labels and names that every release has given them.
 """
 
@@ -49,6 +50,7 @@ def _has_controller(existing: Object) -> bool:
 
 
 def foreign_error(name: str, cluster_name: str) -> UserError:
+    """Return the error for an object that has a name which the cluster needs, but belongs to somebody else."""
     remedy = "give the cluster or that group another name, or delete the object yourself"
     return UserError(f"{name} exists, and dspark has not made it for {cluster_name}: {remedy}")
 

@@ -1,6 +1,10 @@
 """Compares a cluster file with the objects in Kubernetes, and plans the changes. Nothing here changes an object.
 
 The comparison uses a server-side dry run. So defaults do not count as differences, while edits by hand do.
+
+A *group* is a service of model servers (verifiers), and a *pool* is a service of draft workers. A *workload* is an
+object that owns pods. Its *stamp* is the timestamp in its pod template, whose change replaces them. A replica's *offer*
+is its model names, target and API keys.
 """
 
 import re

@@ -1,4 +1,8 @@
-"""The local record of where a Kubernetes cluster runs, so that commands do not need its cluster file."""
+"""Remembers a cluster's Kubernetes context and namespace on this machine, so that commands need no cluster file.
+
+The *record* is a JSON file in the user's state folder. Other operators may change the cluster too, so the *notes*,
+which are annotations of its live objects, take precedence. A *namesake* is a cluster of the same name elsewhere.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -20,7 +24,7 @@ from dspark.errors import UserError
 class LocalRecord:
     """The record of the cluster that `kubectl` reaches.
 
-    A home has a folder per cluster name. If that belongs to a cluster of the same name elsewhere, it is left alone.
+    A user has one folder per cluster name. If that belongs to a cluster of the same name elsewhere, it is left alone.
     """
 
     def __init__(self, folder: state.ClusterFolder, kubectl: Kubectl) -> None:

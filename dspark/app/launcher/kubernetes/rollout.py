@@ -1,5 +1,7 @@
 """Changes a cluster in Kubernetes replica by replica, and rolls back a workload whose new pods fail.
 
+A *workload* is an object that owns pods. A new *stamp*, a timestamp in its pod template, marks its pods as outdated.
+
 A StatefulSet's built-in rolling update would stop a healthy pod while another is down, and would replace a replica's
 ranks in sequence. So during a rollout its strategy is OnDelete, and this module deletes the pods. The controllers of
 LeaderWorkerSets and Deployments keep the right order themselves, and are only watched.

@@ -1,6 +1,8 @@
-"""The launcher's commands as calls of kubectl. Kubernetes supervises, so nothing of the launcher keeps running.
+"""Implements `dspark launch`, `apply`, `status`, `logs`, `stop` and `restart` for Kubernetes, through kubectl.
 
-Kubernetes also knows what a cluster consists of, so the commands work from any home.
+Kubernetes supervises the pods, so nothing of the launcher keeps running. Labels and annotations (*notes*) say what a
+cluster consists of, so any operator can run these commands. The local *record* only saves naming the cluster file.
+A *namesake* is a running cluster of the same name in another place, and a *workload* is an object that owns pods.
 """
 
 import shlex
