@@ -1,4 +1,7 @@
-"""The client's side of a routed request. Proxies give up on a silent connection, so a waiting stream gets comments."""
+"""Sends the router's answer to its HTTP client, and keeps that connection alive while no replica has the request.
+
+Proxies give up on a silent connection, so a waiting stream gets comments of server-sent events. A *frame* is one event.
+"""
 
 import asyncio
 from collections.abc import Coroutine

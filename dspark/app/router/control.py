@@ -1,13 +1,15 @@
 """How a supervisor starts a router and talks to it. It imports little, since agents and `dspark status` use it.
 
+The *supervisor* is the process that runs the router, such as `dspark launch` through its *agent* on that host.
+
 The router listens on a Unix socket in its folder, which only its owner can open. Each connection carries one line of
 JSON with a `call`, and then the answer. The supervisor repeats the whole list of replicas every second, which is also
 its health check of the router.
 
 To replace a router without closing its port:
 
-1. Start the new router in the same folder with `--take-over`. It gets the listening sockets and the conversations
-   from the old router, and then both accept clients.
+1. Start the new router in the same folder with `--take-over`. It gets the listening sockets from the old
+   router, and which replica has each conversation's prefix. Then both routers accept clients.
 2. Wait until `find_pid` names the new process. If that ends instead, the old router goes on as before.
 3. Send SIGTERM to the old router, which finishes its streams and ends.
 """

@@ -1,4 +1,8 @@
-"""The router's end of its control socket. `control.py` describes the calls."""
+"""Answers the calls on a router's control socket, which `control.py` describes.
+
+Through this Unix socket, a supervisor sets the router's replicas and reads its load. A *successor*, the router that
+replaces this process, also gets the listening sockets and the `homes`: the replica that has each conversation's prefix.
+"""
 
 import asyncio
 import errno

@@ -1,4 +1,9 @@
-"""Joins the scheduler to the real replicas: it asks them for their load, and wakes the requests that get a slot."""
+"""Connects the router's scheduler, which does no I/O, to the real replicas.
+
+It polls each replica for a load *report*, and wakes a request when the scheduler gives it a slot.
+A *ticket* is a request's entry in the scheduler, and a *slot* is the room for one running request in a replica.
+A stream's *journal* is what the router keeps in order to *move* the stream to another replica (`stream_journal`).
+"""
 
 import asyncio
 import logging

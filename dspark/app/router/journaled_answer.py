@@ -1,4 +1,8 @@
-"""Passes the frames of a stream with a journal on to its client, from one replica after another.
+"""Passes a streamed answer on to its client, and moves the stream to another replica if its replica is lost.
+
+A replica follows each server-sent event (*frame*) with an *entry* for the router. These entries are the stream's
+*journal*, from which another replica can continue it. A replica that stops on purpose *hands* its streams *back*.
+The `guard` counts a request's lost replicas, so that a request that crashes them cannot take down all.
 
 A stream leaves a replica that is gone, or that has given up. It also looks for another replica while its own is silent,
 which may only be slow, and while it waits in the queue of a replica that drains. In those two cases it keeps listening,

@@ -1,4 +1,7 @@
-"""The router's Prometheus metrics."""
+"""The router's Prometheus metrics, and the values of their labels.
+
+The router *moves* a stream whose replica is lost: another replica continues it from its *journal* (`stream_journal`).
+"""
 
 from collections.abc import Iterable
 from enum import StrEnum, auto
@@ -21,14 +24,17 @@ class MoveCause(StrEnum):
     FAILED = auto()
     SILENT = auto()
     HANDED_BACK = auto()
+    """The replica has given the stream up on purpose, without a crash."""
 
 
 class LossReason(StrEnum):
     """Why a stream that has lost its replica does not continue."""
 
     SUSPECTED = auto()
+    """The request may itself be what crashes its replicas."""
     NO_REPLICA = auto()
     REFUSED = auto()
+    """All other replicas refuse to continue it."""
     UNMOVABLE = auto()
 
 

@@ -1,4 +1,10 @@
-"""The router's process, `python -m dspark.app.router.program`. The first SIGTERM drains it, and the second ends it."""
+"""The process of the router, which balances requests over the replicas of a model server.
+
+It runs as `python -m dspark.app.router.program`. The first SIGTERM drains it, and the second ends it.
+With `--take-over`, it replaces a running router without closing the port, as `control.py` describes.
+`SEAT` in the options is a replica's backend id. To *move* a stream is to continue it on another replica after a
+failure.
+"""
 
 import argparse
 import asyncio

@@ -1,5 +1,9 @@
 """Carries one request through the router, from the queue to the end of its answer.
 
+A *frame* is a server-sent event. A replica follows each with an *entry* for the router, and these entries are the
+stream's *journal*, from which another replica can continue it. A *slot* is the room for one running request in a
+replica.
+
 Invariants:
 
 - The client gets no frame twice, misses none, and sees no entry of the journal.

@@ -1,4 +1,9 @@
-"""The router's HTTP applications. Its endpoint has the guards of a single server, and forwards all but /metrics."""
+"""The router's HTTP applications: the endpoint for clients, and the port for metrics.
+
+The endpoint checks API keys, hosts and request limits as a single server does. It forwards everything but /metrics to a
+replica. A request that runs the model first waits for *slots*, the room for running requests in a replica. Its *ticket*
+tells the scheduler what it needs, and its *journal* lets another replica continue its stream.
+"""
 
 import asyncio
 from pathlib import Path

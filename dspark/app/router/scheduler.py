@@ -1,5 +1,7 @@
 """The router's policy: which replica gets a request, and which request waits. It does no I/O.
 
+A *slot* is the room for one running request in a replica. A *moved* stream has lost its replica, and needs another.
+
 - The queue is in the order of priority, then moved streams, then arrival.
 - A request takes the replica with the smallest share of its slots in use. A replica with a full KV cache comes last.
 - The engine preempts a request of a lower priority, so that request's slot counts as free.
@@ -24,8 +26,10 @@ SECOND_CHOICE_AFTER_S = 1.0
 """The wait after which a request takes a replica that has failed it, or a replica that only others have filled."""
 MAX_HOME_WAIT_S = 30.0
 MAX_CONVERSATIONS = 200_000
+"""The number of conversations whose home is remembered."""
 _OVERLOAD_FACTOR = 1.25
 _OVERLOAD_MARGIN_REQUESTS = 2
+"""A home counts as overloaded from `_OVERLOAD_FACTOR` times the replicas' mean open requests, plus this margin."""
 
 
 @dataclass(frozen=True, slots=True)

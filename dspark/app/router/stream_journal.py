@@ -1,4 +1,8 @@
-"""The journal that the router keeps of a stream in order to move it. It does no I/O.
+"""The journal that the router keeps of a stream, so that another replica can continue it. It does no I/O.
+
+A replica follows each server-sent event (*frame*) with an *entry*: a line that begins with a colon. The router passes
+the frames on to the client, and keeps the entries. To *move* the stream, it sends them to the next replica with the
+request. `dspark_spark.requests.router_protocol` defines the entries.
 
 Invariants:
 

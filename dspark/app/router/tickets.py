@@ -1,5 +1,8 @@
 """Reads from a request what the scheduler needs: its slots, its priority and its conversation.
 
+The result is the request's *ticket*. A *slot* is the room for one running sequence in a replica. The scheduler sends
+all turns of a conversation to the same replica, which has their prefix cached.
+
 The APIs carry no conversation id. So a conversation is recognised by what every turn repeats: the API key, and the text
 of the user's messages before the first answer. Confusing two conversations can cost a cache miss, and nothing else.
 
