@@ -61,7 +61,7 @@ def render(facts: Mapping[str, Any]) -> str:
     lines = [escape_line(line) for line in lines]
     if workers:
         lines.insert(0, _table(workers))
-    elif facts.get("task") == "embed":
+    elif facts.get("task") in ("embed", "score"):
         lines.insert(0, escape_line(_describe_embedding_model(facts)))
     elif facts.get("ready", True):  # while the model is down, /ready does not list the workers
         alone = "drafts come from prompt lookup" if facts.get("num_speculative_tokens") else "the target runs alone"

@@ -156,3 +156,9 @@ def test_replicas_of_one_server_with_different_weights_are_not_healthy():
     assert replica_status.is_healthy(facts("first", "first"))
     assert not replica_status.is_healthy(facts("first", "second"))
     assert "different weights" in replica_status.render(facts("first", "second"))
+
+
+@pytest.mark.parametrize(("task", "kind"), [("embed", "an embedding model"), ("score", "a reranker")])
+def test_status_names_the_kind_of_a_model_that_generates_nothing(task, kind):
+    facts = {"task": task, "device": "cpu", "max_context": 512, "dimensions": 384, "pooling": "mean"}
+    assert pool_table.render(facts).startswith(f"{kind} on cpu")
