@@ -1,6 +1,8 @@
-"""Turns logits into integer counts: FP64 softmax, largest remainders, and the choice of a support.
+"""Turns draft logits into integer probabilities: top-k selection, an FP64 softmax, and largest-remainder rounding.
 
-Purpose: the numbers behind a proposal row, one row or many at a time.
+A *row* is the draft distribution at one position. Its *support* is the set of tokens that it lists, and their
+probabilities are *counts* that sum to exactly `MASS` (2**24). The verifier can then use the very distribution that the
+drafter drew from. The *leftover* is what is still missing from `MASS` after each count has been rounded down.
 
 Invariants:
 
@@ -26,7 +28,7 @@ _SHORT_ROW = 1024
 
 
 def softmax64(logits: NDArray[np.floating], temperature: float = 1.0) -> Float64s:
-    """FP64 softmax of finite-or-``-inf`` logits with a finite maximum; temperature > 0.
+    """Return the FP64 softmax at a temperature > 0. The logits may hold ``-inf``, but need a finite maximum.
 
     The maximum is subtracted before the division, so no temperature can overflow.
     """
@@ -48,7 +50,7 @@ def softmax64_rows(logits: NDArray[np.floating], temperatures: Float64s) -> Floa
 
 
 def cool(shifted: Float64s, temperature: float | Float64s) -> None:
-    """Divide logits whose maximum is 0 by a positive temperature, in place; overflow is a true ``-inf``."""
+    """Apply a positive temperature, in place, to logits whose maximum is 0. An overflow rightly gives ``-inf``."""
     with np.errstate(over="ignore"):
         np.divide(shifted, temperature, out=shifted)
 
@@ -76,9 +78,9 @@ def _allocate_rows(weights: Float64s, mass: int) -> Int64s:
     scaled = weights * mass
     lowest = scaled.min(axis=1, initial=0)
     highest = scaled.max(axis=1, initial=0)
-    fine = (lowest >= 0) & (highest > 0) & (highest <= mass + 1)
-    if not fine.all():
-        _refuse_weights(weights[fine.argmin()])
+    is_valid = (lowest >= 0) & (highest > 0) & (highest <= mass + 1)
+    if not is_valid.all():
+        _refuse_weights(weights[is_valid.argmin()])
     floors = np.floor(scaled)
     remainders = scaled - floors
     counts = floors.astype(np.int64)
@@ -86,7 +88,7 @@ def _allocate_rows(weights: Float64s, mass: int) -> Int64s:
     bad = (leftovers < 0) | (leftovers > np.count_nonzero(remainders, axis=1))
     if bad.any():
         raise RowError(RowFault.LEFTOVER, f"{leftovers[bad.argmax()]} of {mass} tickets left over; normalise in FP64")
-    _raise_largest(counts, remainders, leftovers)
+    _distribute_leftovers(counts, remainders, leftovers)
     return counts
 
 
@@ -100,8 +102,8 @@ def _refuse_weights(weights: Float64s) -> NoReturn:
     raise RowError(RowFault.LEFTOVER, "a draft weight is above 1; normalise them in FP64")
 
 
-def _raise_largest(counts: Int64s, remainders: Float64s, leftovers: Int64s) -> None:
-    """One more ticket to the ``leftovers`` largest remainders of each row; long rows are not sorted."""
+def _distribute_leftovers(counts: Int64s, remainders: Float64s, leftovers: Int64s) -> None:
+    """Add 1 to the counts with the ``leftovers`` largest remainders of each row. Long rows avoid a full sort."""
     if counts.shape[1] <= _SHORT_ROW:
         order = np.argsort(-remainders, axis=1, kind="stable")
         row, rank = np.nonzero(np.arange(counts.shape[1]) < leftovers[:, np.newaxis])

@@ -1,19 +1,19 @@
-"""Draft audit: repeat a worker's draw from what it declared, and compare.
+"""Checks that a worker drew each draft token from the draft distribution that it sent, by repeating the draw.
 
-Purpose: checksums say that a reply arrived as it was sent; the audit says that each token is the draw of its own row
-under the key of its own round. It finds what nothing else can: a draw from unrounded logits, a row of another
-position, a stale reply, another key, ids in another order. It does not show that a row was formed before its number
-was known; that stays a matter of trust in the worker.
+Rejection sampling is lossless only if that holds. A *worker* is the process that runs the drafter, and a *row* is its
+distribution for one position. Its random numbers are a function of the request's `Keys`, so the server can recompute
+them. The audit finds what checksums cannot: a draw from unrounded logits, a row of another position, a stale reply,
+another key, or ids in another order. It cannot show that the worker formed a row before looking at the random number.
+That remains a matter of trust.
 
 Invariants:
+- The audit only recomputes the worker's random numbers (``Domain.PROPOSAL``), and uses them for no decision of its own.
+- A counter chooses the audited rows, never a drafted value, so skipping rows causes no bias.
+- A failed audit means a faulty or dishonest worker. The caller discards the drafts and never uses that worker again. As
+  a routine fallback, a discard that depends on the drafts would bias the output.
+- A row with one entry, as in greedy drafting, has one possible token, so no random number is computed.
 
-- Nothing is drawn: the audit recomputes a number that the worker owns (``Domain.PROPOSAL``) and uses it for nothing.
-- Which rows are audited depends on a counter, never on a drafted value, so that skipping rows selects on nothing.
-- A failed audit is a worker bug or a lie. The caller discards the proposal and quarantines the worker; as a routine
-  fallback it would make a discard depend on drafted content.
-- A one-entry row (greedy drafting, ``match`` and ``greedy`` modes) has one possible token: no number is computed.
-
-Source: proto/SPEC.md, "Random numbers and replay"; the rule is ``dyadic.draw``.
+Source: proto/SPEC.md, "Random numbers and replay". The draw is ``dyadic.draw``.
 """
 
 from collections.abc import Sequence
@@ -32,7 +32,7 @@ _CIRCLE = 1 << 64
 
 @dataclass(frozen=True, slots=True)
 class DrawAudit:
-    """One drafted token against its row and key: absolute ``position``, the ``token`` sent, the ``expected`` one."""
+    """The result of one repeated draw: at the absolute ``position``, ``token`` was sent and ``expected`` drawn."""
 
     position: int
     token: int
@@ -48,7 +48,7 @@ class DrawAudit:
 
 @dataclass(frozen=True, slots=True)
 class AuditReport:
-    """``passed`` rows were audited and sound, up to the first ``failure``; rows after it were not looked at."""
+    """The number of rows that ``passed``, and the first ``failure``. Rows after a failure are not audited."""
 
     passed: int
     failure: DrawAudit | None = None
@@ -71,13 +71,13 @@ class AuditPlan:
         self._place = phase % _CIRCLE
 
     def wants_next(self) -> bool:
-        """Whether the next row is audited; every row of every proposal asks once, in order."""
+        """Return whether to audit the next row. Call this once for each row that is received, in order."""
         chosen = self._place < self._threshold
         self._place = (self._place + _GOLDEN_STEP) % _CIRCLE
         return chosen
 
     def wants_of(self, rows: int) -> int:
-        """How many of the next rows are audited, where all of them are known to pass."""
+        """Advance by ``rows`` rows that are known to pass, and return how many of them count as audited."""
         return rows if self._threshold == _CIRCLE else sum([self.wants_next() for _ in range(rows)])
 
 
@@ -85,10 +85,10 @@ def audit_draw(row: ProposalRow, token: int, position: int, keys: Keys) -> DrawA
     """Repeat one draw.
 
     Args:
-        row: the wire row, as ``validate_reply`` returned it.
+        row: the received draft distribution, as ``validate_reply`` returned it.
         token: the drafted global id that came with it.
         position: absolute position of the drafted token.
-        keys: the worker's key: request seed, resets since OPEN, round of the STEP, choice.
+        keys: the keys of the random numbers that the worker had to use in this round.
     """
     if row.count(token) == MASS:
         return DrawAudit(position, token, token)
@@ -100,10 +100,10 @@ def audit_rows(
 ) -> AuditReport:
     """Audit one proposal's rows, as far as the plan wants them, up to the first failure.
 
-    Row i belongs to position ``anchor_position + 1 + i``.
+    Row i belongs to position ``anchor_position + 1 + i``. The anchor is the last committed token.
     """
     passed = 0
-    # Asked for all rows first: where the plan stands afterwards is a matter of depth, not of what was found.
+    # Advance the plan for all rows first, so that its state does not depend on where a failure is found.
     wanted = [plan.wants_next() for _ in tokens]
     if type(rows) is PaddedRows and any(wanted) and max(rows.entries) > 1 and len(rows) == len(tokens):
         chain = (0, len(tokens), keys.inputs(Domain.PROPOSAL, anchor_position + 1))
@@ -127,10 +127,10 @@ def all_sound(
     vocab: int,
     chains: Sequence[tuple[int, int, Sequence[int]]],
 ) -> bool:
-    """Whether the C kernels find the wire rows of many replies valid, and each chain drawn by its key.
+    """Validate and audit the replies of many requests in C, and return whether all of them pass.
 
-    False is no finding: ``validate_reply`` and ``audit_rows`` decide then. chains: first row, number of rows, and
-    ``Keys.inputs`` of the first.
+    False proves nothing, and ``validate_reply`` and ``audit_rows`` then decide. Each of ``chains`` describes one
+    request's drafts: its first row, its number of rows, and the ``Keys.inputs`` of the first row.
     """
     read = kernels.sparse_reply(tokens, entries, ids, q, vocab)
     return read is not None and kernels.chains_repeat(tokens, *read, chains)

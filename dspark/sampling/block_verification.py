@@ -1,16 +1,20 @@
-"""Block verification: the other rule of the ``ratio`` acceptance mode, which verifies a proposal as a whole.
+"""Block verification: rejection sampling that judges a request's drafts together, and so accepts more of them.
 
-Purpose: token verification throws a draft away for its own ratio p/q alone. Over a whole proposal the target is just
-as well served by weighing prefixes: a draft that q overrates is paid for by one before it that q underrates. The
-committed tokens follow the same distribution, and more of them come from a round.
+``verify.verify_ratio`` rejects a draft for its own ratio p/q, where p is the target's distribution and q the drafter's.
+This rule weighs whole prefixes instead: a draft that q overrates is offset by an earlier draft that q underrates. The
+committed tokens follow the same distribution.
 
-The rule, in the integers of ``dspark.sampling.tickets`` (N tickets of p, M counts of q, K = N / M):
+Probabilities are integers (see ``tickets``). The *tickets* of p sum to N = 2^60, the *counts* of q sum to M = 2^24, and
+K = N / M. A *row* is q at one position, and its *support* is the tokens with a count. A *proposal* is one round's
+drafts, and *depth* is their number.
+
+The rule:
 
 - The weight of a prefix is w_0 = N and w_(i+1) = min(N, floor(w_i a / (K c))) for the token after it, with a its
   tickets and c its counts. Read w/N as "this much of the prefix's own probability under q may be kept".
 - Let A_i = sum of K c_v w_(i+1)(v) over row i's support: what may still be kept by going on. With R_i = w_i N - A_i,
   a prefix of i drafts is the longest kept with probability R_i / (R_i + N^2 - w_i N), the whole proposal with
-  w_depth / N. Prefixes are tried from the longest down, each with a number of its own, and 0 drafts are always kept.
+  w_depth / N. Prefixes are tried from the longest down, each with a new random number, and 0 drafts are always kept.
 - The token after the kept prefix has mass w_i a_v - K c_v w_(i+1)(v), over the whole vocabulary.
 
 Why it is exact, for any floor: call P_i the probability that at least i drafts are kept, given the first i. From the
@@ -22,9 +26,9 @@ in it asks w for more than K c w' <= w a, and a floor keeps that.
 Invariants:
 
 - No float, and no integer above 2^120: w, a <= 2^60, and K c w' <= w a.
-- The probability of i drafts is at most w_i / N; so a prefix whose number is not below that needs no sum.
-- Numbers of a round are fresh (the round is in the key): a later draft has a say in an earlier one's fate, so
-  numbers that an earlier round has used would bias it.
+- The probability of i drafts is at most w_i / N; so a larger random number rejects without computing A_i.
+- Each round has fresh random numbers. A later draft affects whether an earlier draft is kept, so numbers that an
+  earlier round has used would cause a bias.
 - One draft is verified as in ``verify.verify_ratio``, up to the floor: within 2^-60.
 
 It needs every row of the proposal before it decides, where ``verify_ratio`` stops at the first rejection.
@@ -67,7 +71,7 @@ class VerificationBranch:
         return self._weight_with(int(self.tickets[token]), count)
 
     def keeps(self, u64: int) -> bool:
-        """Whether one number keeps this prefix, given that no longer one was kept."""
+        """Return whether the random number ``u64`` keeps this prefix, given that no longer prefix was kept."""
         n = self.grid.total
         total = self.grid.total**2
         coin = self.grid.coin
@@ -77,20 +81,20 @@ class VerificationBranch:
         return u64 * (total - self._going_on) < stays * coin
 
     def correction(self, u64: int) -> int:
-        """The token that one number chooses among the masses w a - K c w', ids ascending.
+        """Draw the token after this prefix from the masses w a - K c w', with the random number ``u64``.
 
         Raises:
             ResidualIdentityError: p or q has a wrong total.
         """
-        if self._held != self.grid.total or kernels.total(self.row.counts) != self.grid.mass:
-            raise ResidualIdentityError(f"p holds {self._held} tickets and q {self.row.counts.sum()} counts")
+        if self._ticket_sum != self.grid.total or kernels.total(self.row.counts) != self.grid.mass:
+            raise ResidualIdentityError(f"p holds {self._ticket_sum} tickets and q {self.row.counts.sum()} counts")
         mass = self.weight * self.grid.total - self._going_on
         if mass <= 0:
             raise TicketError("nothing to pick from: every draft after this prefix is kept")
         return self._token_at(u64 * mass // self.grid.coin)
 
     @property
-    def _held(self) -> int:
+    def _ticket_sum(self) -> int:
         return kernels.total(self.tickets)
 
     def _token_at(self, chosen: int) -> int:
@@ -98,7 +102,8 @@ class VerificationBranch:
             token = kernels.block_token(self.tickets, self.row.ids, self.weight, shares, chosen)
             if token is not None:
                 return token
-        # Outside the support masses are w a: there the cumulative tickets serve, less what supported ids below gave.
+        # Outside the support, a mass is w a. So a cumulative mass is w times the cumulative tickets, minus the shares
+        # of the supported ids below.
         run_starts = self.row.ids[self.row.ids < self.tickets.size - 1] + 1
         cumulative = np.add.reduceat(self.tickets, np.concatenate(([0], run_starts))).cumsum()
         given = [0, *accumulate(self._shares)]
@@ -111,13 +116,14 @@ class VerificationBranch:
 
     @cached_property
     def _shares(self) -> list[int]:
-        """K c w' of every supported token: what is kept by going on to it."""
+        """The term K c w' of each token in the support: the mass that is kept by extending the prefix with it."""
         scale = self.grid.scale
         pairs = zip(self.tickets[self.row.ids].tolist(), self.row.counts.tolist(), strict=True)
         return [scale * count * self._weight_with(ticket, count) for ticket, count in pairs]
 
     @cached_property
     def _going_on(self) -> int:
+        """The sum A of the module's docstring: the mass that is kept by extending the prefix with any draft."""
         if self._native_shares is not None:
             low, high = self._native_shares[-1].tolist()
             return int(low | high << 64)
@@ -125,7 +131,7 @@ class VerificationBranch:
 
     @cached_property
     def _native_shares(self) -> kernels.Uint64s | None:
-        """The shares and their sum in two words each; None where Python's integers have to do it."""
+        """The shares and their sum from the C kernel, as pairs of 64-bit words, or None if it declines."""
         if self.grid != STANDARD:
             return None
         return kernels.block_shares(self.tickets, self.row.ids, self.row.counts, self.weight)
@@ -139,7 +145,7 @@ def verify_block(
     keys: Draws,
     grid: TicketGrid = STANDARD,
 ) -> RoundVerdict:
-    """Verify a proposal as a whole; arguments and result as ``verify.verify_ratio`` has them.
+    """Verify a proposal as a whole. The arguments and the result are those of ``verify.verify_ratio``.
 
     Raises:
         RowError: ``zero_at_token`` when a drafted token has no count.
@@ -156,21 +162,21 @@ def verify_block(
         if weight == 0:
             break  # nothing longer can be kept, so the rows after it need not be made
     else:
-        if _whole(weight, anchor_position + depth, keys, grid, depth):
+        if _keeps_whole_proposal(weight, anchor_position + depth, keys, grid, depth):
             coin = keys.draw64(Domain.BONUS, anchor_position + 1 + depth)
             return RoundVerdict(depth, pick(tickets_at(depth), coin, grid), LastTokenKind.BONUS)
-    kept = _longest(branches, anchor_position, keys)
+    kept = _longest_kept_prefix(branches, anchor_position, keys)
     coin = keys.draw64(Domain.CORRECTION, anchor_position + 1 + kept)
     return RoundVerdict(kept, branches[kept].correction(coin), LastTokenKind.CORRECTION)
 
 
-def _whole(weight: int, last_position: int, keys: Draws, grid: TicketGrid, depth: int) -> bool:
-    """Whether the whole proposal is kept, which has probability w / N; no drafts are always kept."""
+def _keeps_whole_proposal(weight: int, last_position: int, keys: Draws, grid: TicketGrid, depth: int) -> bool:
+    """Return whether the whole proposal is kept, which has probability w / N. An empty proposal always is."""
     return depth == 0 or keys.draw64(Domain.ACCEPTANCE, last_position) * grid.total < weight * grid.coin
 
 
-def _longest(branches: Sequence[VerificationBranch], anchor_position: int, keys: Draws) -> int:
-    """The longest prefix that its number keeps, short of the whole; prefix i has the number of draft i's position."""
+def _longest_kept_prefix(branches: Sequence[VerificationBranch], anchor_position: int, keys: Draws) -> int:
+    """Return the length of the longest proper prefix that is kept. Prefix i uses draft i's random number."""
     for kept in range(len(branches) - 1, 0, -1):
         if branches[kept].keeps(keys.draw64(Domain.ACCEPTANCE, anchor_position + kept)):
             return kept

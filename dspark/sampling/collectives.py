@@ -1,17 +1,14 @@
-"""Ranks that compute together: two primitives, and what is built on them.
+"""Collective operations for sampling from logits that are split over tensor-parallel ranks.
 
-Purpose: code that is split over ranks says here, and nowhere else, in which order numbers of different ranks meet. A
-backend moves bytes and never adds.
+Floating-point sums depend on their order, and a sample must not depend on the number of ranks. So a backend provides
+only all-gather and broadcast, and never adds. This module alone fixes the order of additions across ranks.
 
 Invariants:
-
-- All ranks make the same calls in the same order with arrays of one shape and dtype, so a backend needs no exchange of
-  sizes and no branch depends on a rank. Values that steer a branch come out of a collective.
+- All ranks make the same calls in the same order, with arrays of one shape and dtype. So a backend needs no exchange of
+  sizes. No branch depends on a rank, and values that steer a branch come out of a collective.
 - Results are in rank order and equal on all ranks, bit for bit.
-- A reduction is a gather, and then the same arithmetic on every rank. ``split_sums`` adds in the order in which numpy
-  adds the whole vector, so that a split row and a whole row have one normaliser.
-
-It knows no token, no device and no random number.
+- A reduction is a gather, followed by the same arithmetic on every rank. ``split_sums`` adds in the order in which
+  numpy adds the whole vector, so a softmax has the same normaliser whether its logits are split or not.
 
 Source: numpy's pairwise summation (``numpy/_core/src/umath/loops_utils.h.src``).
 """
@@ -41,10 +38,10 @@ class SamplingRankGroup(Protocol):
         """How many ranks there are, >= 1."""
 
     def all_gather[Numbers: (Int64s, Float64s)](self, values: Numbers) -> Numbers:
-        """[size, *shape]: the arrays of all ranks, of one shape and dtype, in rank order."""
+        """Return the arrays of all ranks, stacked in rank order as [size, *shape]."""
 
     def broadcast[Numbers: (Int64s, Float64s)](self, values: Numbers, source: int) -> Numbers:
-        """The array of rank ``source``; the others pass one of the same shape and dtype, which is not looked at."""
+        """Return the array of rank ``source``. Other ranks pass a placeholder of the same shape and dtype."""
 
 
 def gather_each[Numbers: (Int64s, Float64s)](group: SamplingRankGroup, arrays: Sequence[Numbers]) -> list[Numbers]:

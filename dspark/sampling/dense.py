@@ -1,17 +1,15 @@
-"""Dense proposal rows: one FP32 value for every token of the vocabulary.
+"""Builds, packs and validates draft distributions over the whole vocabulary, as opposed to their top k tokens.
 
-A dense row is a draft distribution q over the whole draft vocabulary. On the wire, a reply's rows are float32 [depth,
-width] with q(v) = count / 2**24 at column v. A dense row is a ``ProposalRow`` with many entries, so sampling and
+A *row* is the draft distribution q at one position. Its probabilities are integer *counts* that sum to 2**24. The
+drafter's process, the *worker*, replies to the server with float32 [depth, width]: a row for each of `depth` drafts,
+with q(v) = count / 2**24 in column v. A dense row is just a ``ProposalRow`` with many entries, so sampling and
 verification need no special case.
 
 Invariants:
-
 - Columns from the vocabulary size up to ``width`` are padding: written as zero, and refused when they are not.
 - A column of zero is a token without a count. The zero is +0.0 and nothing else.
-- ``dense_row(logits, ...)`` is ``sparse_row`` with a support of all draft tokens, count for count.
-- As in ``dspark.sampling.dyadic``: counts are q, nobody recomputes or repairs them.
-
-This module never makes a random number and never sees the target distribution.
+- ``dense_row(logits, ...)`` gives the same counts as ``dyadic.sparse_row`` with all draft tokens.
+- The received counts define q. Nobody recomputes or repairs them.
 
 Source: proto/SPEC.md, "ROW" and "q, p and lanes".
 """
@@ -31,7 +29,7 @@ def dense_row(logits: Float32s, ids: Int32s | None, temperature: float, vocab: i
     """Return the draft distribution at the draft temperature. Tokens whose count rounds to 0 are left out.
 
     Args:
-        logits: float32[V_draft], after the Markov bias, before temperature; ``-inf`` masks a token.
+        logits: float32[V_draft], the drafter's final logits, before the temperature; ``-inf`` masks a token.
         ids: int32[V_draft] global target id of each draft id, strictly ascending; None when they are equal.
         temperature: draft temperature; 0 gives the one-entry row of the lowest-id maximum.
         vocab: target vocabulary size. The columns of a padded head are not tokens: cut them off before.
@@ -86,7 +84,7 @@ def pack_dense_rows(rows: Sequence[ProposalRow], vocab: int, q_out: Float32s) ->
 def validate_dense_reply(tokens: Int32s, q: Float32s, vocab: int, depth: int) -> list[ProposalRow]:
     """Check a whole dense reply and return its rows; nothing of a reply is usable before this returns.
 
-    The rows are copies: the staging memory behind the arguments may be leased again at once.
+    The rows are copies: the receive buffer behind the arguments can be reused at once.
 
     Args:
         tokens: int32[depth]; drafted global ids.

@@ -1,14 +1,14 @@
-"""Proposal rows and their draws on a device, for all requests of a batch at once.
+"""Computes draft distributions and samples from them in torch, for a whole batch, without leaving the GPU.
+
+A *row* is the draft distribution at one position, as integer *counts* that sum to `MASS` (2**24). A *place* is an index
+into a row's logits. The caller provides the random numbers.
 
 Invariants:
-
-- For the same logits the counts are those of ``dyadic.sparse_row`` and ``dense.dense_row``, and a draw is
+- For the same logits, the results equal those of the CPU code: ``dyadic.sparse_row``, ``dense.dense_row`` and
   ``dyadic.draw``. Every FP64 operation is one that IEEE 754 rounds once, in an operator of its own so that none is
   fused, and weights are added in numpy's order.
-- Nothing is read on the host and no shape depends on data, so a CUDA graph can hold it.
-- Logits that define no row give valid places and counts without meaning: the caller asks ``define_rows``.
-
-It never makes a random number.
+- Nothing is read on the host and no shape depends on data, so a CUDA graph can capture it.
+- Invalid logits, such as NaN, give valid places and meaningless counts. The caller checks with ``define_rows``.
 """
 
 import torch
@@ -31,6 +31,7 @@ def define_rows(logits: Tensor) -> Tensor:
 def best_places(logits: Tensor, count: int) -> Tensor:
     """Places [rows, count] of the largest of float32[rows, n], the largest first, ties to the lowest place."""
     bits = (logits + 0.0).view(torch.int32)  # the sum turns -0.0 into the 0.0 that it equals
+    # Flip the magnitude bits of negative floats, so that the integers sort as the floats do.
     ranks = bits ^ ((bits >> 31) & 0x7FFFFFFF)
     # `topk` breaks ties as it likes, so no two keys are equal.
     keys = (ranks.long() << 32) - torch.arange(logits.shape[1], device=logits.device)
@@ -38,7 +39,7 @@ def best_places(logits: Tensor, count: int) -> Tensor:
 
 
 def rows(logits: Tensor, temperatures: Tensor, entries: Tensor, width: int) -> tuple[Tensor, Tensor]:
-    """Places and counts, both int64[rows, width]: first a row's entries with ascending places, then counts of zero.
+    """Return places and counts, both int64[rows, width]. A row's places ascend, and zero counts pad it.
 
     Args:
         logits: float32[rows, n], before the temperature; ``-inf`` masks a token.
@@ -53,6 +54,7 @@ def rows(logits: Tensor, temperatures: Tensor, entries: Tensor, width: int) -> t
     order = torch.where(kept, places, places + length).argsort(dim=1)
     weights = _exponentials(torch.where(kept, shifted, -torch.inf).gather(1, order))
     scaled = weights / _ordered_sum(weights, kept.sum(1)) * MASS
+    # Round down, and add 1 to the largest remainders until the counts sum to MASS.
     floors = scaled.floor()
     counts = floors.long()
     by_remainder = (floors - scaled).argsort(dim=1, stable=True)
@@ -61,7 +63,7 @@ def rows(logits: Tensor, temperatures: Tensor, entries: Tensor, width: int) -> t
 
 
 def draw(places: Tensor, counts: Tensor, words: Tensor) -> Tensor:
-    """The place [rows] of each 24-bit word: that of the first cumulative count strictly above it."""
+    """Sample each row: return the first place whose cumulative count exceeds its 24-bit random word."""
     passed = (counts.cumsum(1) <= words[:, None]).sum(1, keepdim=True)
     return places.gather(1, passed.clamp_(max=places.shape[1] - 1))[:, 0]
 

@@ -1,20 +1,20 @@
-"""Proposal rows q: ``dyadic24-standard-v1``.
+"""Builds, samples, packs and validates draft distributions whose probabilities are multiples of 2**-24.
 
-Purpose: a drafted token is drawn from integer counts that sum to exactly 2**24, and those counts are what the
-wire carries. The receiver therefore holds the very distribution that the token was drawn from, bit for bit.
+Rejection sampling is exact only if the server holds the very distribution q that a draft token was drawn from. So the
+drafter's process, the *worker*, rounds q to integer *counts* that sum to `MASS` (2**24), draws from those, and sends
+those. A *row* is q at one position. It lists at most `support` tokens, a limit that both sides have agreed on. A
+worker's *reply* has a row for each of its `depth` drafts. The protocol calls this format ``dyadic24-standard-v1``.
 
 Invariants:
+- A row's ids are the target's token ids, strictly ascending. Each count is at least 1.
+- Ties (in the top-k selection and among the remainders) go to the lowest id.
+- An invalid row is refused with a `RowFault`, never clipped, repaired or renormalised.
+- The received counts define q. Nobody recomputes them, because another drafter's FP64 may round a count differently.
 
-- A row has 1..support entries, ids strictly ascending (global target ids), counts >= 1, sum = ``MASS``.
-- Ties (support selection, largest remainders) go to the lowest global id.
-- What does not fit is refused with a code, never clipped, repaired or renormalised.
-- Wire counts are q: nobody recomputes them, because another drafter's FP64 may differ by a ticket.
+This module re-exports the row type from ``row`` and the rounding from ``apportionment``. ``dense`` handles rows over
+the whole vocabulary.
 
-It never makes a random number and never sees the target distribution. The row type is ``dspark.sampling.row``'s, the
-numbers behind it are ``dspark.sampling.apportionment``'s; both are names of this module too. Rows over the whole
-vocabulary are made and read by ``dspark.sampling.dense``.
-
-Source: proto/SPEC.md, "q, p and lanes"; largest remainders in FP64.
+Source: proto/SPEC.md, "q, p and lanes".
 """
 
 import math
@@ -91,7 +91,7 @@ def sparse_row(logits: Float32s, ids: Int32s | None, temperature: float, support
     """The row of the ``support`` most likely draft tokens at the draft temperature.
 
     Args:
-        logits: float32[V_draft], after the Markov bias, before temperature; ``-inf`` masks a token.
+        logits: float32[V_draft], the drafter's final logits, before the temperature; ``-inf`` masks a token.
         ids: int32[V_draft] global target id of each draft id, strictly ascending; None when they are equal.
         temperature: draft temperature; 0 gives the one-entry row of the lowest-id maximum.
         support: most entries that the row may have (the negotiated support).
@@ -118,7 +118,7 @@ def sparse_row(logits: Float32s, ids: Int32s | None, temperature: float, support
 def sparse_rows(
     logits: Float32s, ids: Int32s | None, temperatures: Float64s | Sequence[float], support: int
 ) -> list[ProposalRow]:
-    """``sparse_row`` of every row of logits float32[rows, V_draft], count for count, in a few passes over all.
+    """Return the ``sparse_row`` of each row of logits float32[rows, V_draft], computed as a batch.
 
     Args:
         ids, support: as for ``sparse_row``.
@@ -127,19 +127,19 @@ def sparse_rows(
     Raises:
         RowError: as ``sparse_row``, for the first row at fault; ``shape`` when logits and temperatures disagree.
     """
-    cooling = np.asarray(temperatures, dtype=np.float64)
-    if logits.ndim != 2 or cooling.shape != logits.shape[:1]:
-        raise RowError(RowFault.SHAPE, f"logits {list(logits.shape)} for {list(cooling.shape)} temperatures")
+    row_temperatures = np.asarray(temperatures, dtype=np.float64)
+    if logits.ndim != 2 or row_temperatures.shape != logits.shape[:1]:
+        raise RowError(RowFault.SHAPE, f"logits {list(logits.shape)} for {list(row_temperatures.shape)} temperatures")
     _check_support(support)
-    for row_logits, temperature in zip(logits, cooling.tolist(), strict=True):
+    for row_logits, temperature in zip(logits, row_temperatures.tolist(), strict=True):
         check_draft(row_logits, temperature)
     places, found = top_indices_rows(logits, support)
     # Summation order depends on the length: a row with masked tokens inside its support is made alone.
-    together = (found == places.shape[1]) & (cooling > 0)
+    together = (found == places.shape[1]) & (row_temperatures > 0)
     chosen = np.flatnonzero(together)
-    made = iter(_rows_at(logits, ids, cooling[chosen], chosen, places[chosen]))
+    made = iter(_rows_at(logits, ids, row_temperatures[chosen], chosen, places[chosen]))
     return [
-        next(made) if batched else sparse_row(logits[index], ids, float(cooling[index]), support)
+        next(made) if batched else sparse_row(logits[index], ids, float(row_temperatures[index]), support)
         for index, batched in enumerate(together.tolist())
     ]
 
@@ -184,7 +184,7 @@ def greedy_row(token: int) -> ProposalRow:
 
 @dataclass(frozen=True, slots=True)
 class CertainRows(Sequence[ProposalRow]):
-    """The ``greedy_row`` of each token, made when it is read: only the ratio mode reads rows."""
+    """The ``greedy_row`` of each token. Rows are built lazily, because only rejection sampling reads them."""
 
     tokens: Sequence[int]
 
@@ -208,7 +208,7 @@ class CertainRows(Sequence[ProposalRow]):
 class PaddedRows(Sequence[ProposalRow]):
     """The rows of a reply. ids, counts: [depth, support], padded with zeros.
 
-    A ``ProposalRow`` is made when it is read: the audit takes them all at once, and half of them are never verified.
+    Each ``ProposalRow`` is built lazily: ``audit`` reads the arrays, and half of the rows are never verified.
     """
 
     ids: Int32s
@@ -230,7 +230,7 @@ class PaddedRows(Sequence[ProposalRow]):
 
 
 def draw(row: ProposalRow, u24: int) -> int:
-    """The token of a 24-bit uniform integer: first cumulative count strictly above it, ids ascending."""
+    """Sample a token: return the first id whose cumulative count exceeds the 24-bit random number ``u24``."""
     if not 0 <= u24 < MASS:
         raise ValueError(f"u24={u24} is outside [0, 2**24)")
     if len(row) == 1:
@@ -242,7 +242,7 @@ def draw(row: ProposalRow, u24: int) -> int:
 
 
 def pack_rows(rows: Sequence[ProposalRow], support: int, ids_out: Int32s, q_out: Float32s, entries_out: Int32s) -> None:
-    """Write rows into preallocated wire arrays; padding is written as zero, so a lease cannot leak old rows.
+    """Write rows into preallocated wire arrays; padding is zeroed, so a reused buffer leaks no old rows.
 
     Args:
         rows: one row per drafted position, depth rows in all.
@@ -279,7 +279,7 @@ def validate_reply(
 ) -> PaddedRows:
     """Check a whole reply in one pass and return its rows; nothing of a reply is usable before this returns.
 
-    The rows are copies: the staging memory behind the arguments may be leased again at once.
+    The rows are copies: the receive buffer behind the arguments can be reused at once.
 
     Args:
         tokens, entries: int32[depth]; drafted global ids and entry counts.
@@ -288,7 +288,7 @@ def validate_reply(
 
     Raises:
         RowError: with the first fault found. An intact frame that fails here is a worker bug, not a routine
-            miss: a fallback that depends on drafted content is biased, so the caller quarantines the worker.
+            miss: a fallback that depends on drafted content is biased, so the caller stops using the worker.
     """
     _check_arrays(tokens, entries, ids, q, depth, support)
     read = kernels.sparse_reply(tokens, entries, ids, q, vocab)
@@ -331,7 +331,7 @@ def check_array(name: str, array: NDArray[Any], dtype: type, shape: tuple[int, .
 
 
 def wire_counts(q: Float32s) -> Int64s:
-    """Counts int64 of wire values; three cheap gates here, the diagnosis only when one of them fires.
+    """Convert received probabilities to counts. Three cheap checks come first, and a diagnosis only if one fails.
 
     Raises:
         RowError: ``negative_zero``, ``not_finite``, ``negative``, ``over_one``, ``subnormal`` or ``not_dyadic``.

@@ -1,7 +1,7 @@
 """The exponential function of every softmax: one definition, and the same bits on every machine.
 
-Purpose: weights from shifted logits. ``numpy.exp`` is libm's on one machine and a vector library's on another, and they
-differ in the last bit; this one is a fixed sequence of additions and multiplications.
+Equal seeds must give equal samples everywhere. But ``numpy.exp`` is libm's on one machine and a vector library's on
+another, and they differ in the last bit. This version is a fixed sequence of additions and multiplications.
 
 Invariants:
 
@@ -33,7 +33,7 @@ _LN2_HIGH = float.fromhex("0x1.62e42feep-1")
 _LN2_LOW = float.fromhex("0x1.a39ef35793c76p-33")
 # Added to a number below 2**51 it rounds to an integer, which is in the lowest bits of the sum.
 _TO_INTEGER = 1.5 * 2.0**52
-EXPONENT_SHIFT = 52
+EXPONENT_SHIFT = 52  # the lowest bit of an FP64's exponent
 
 # Numbers that numpy works on at once: some twenty temporary arrays of them stay in the second-level cache.
 _BLOCK = 4096
@@ -60,7 +60,7 @@ def _exponentials(values: Float64s) -> Float64s:
 
 
 def reduced(kept: Any) -> tuple[Any, Any]:
-    """x = whole * ln 2 + rest, for FP64 arrays of numpy or torch in [``LOWEST``, 0].
+    """Split x into whole * ln 2 + rest. ``kept`` is x, an FP64 array of numpy or torch in [``LOWEST``, 0].
 
     Returns:
         exp(rest), and a number whose lowest bits are ``whole``, which is yet to be added to the exponent.

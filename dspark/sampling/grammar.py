@@ -1,16 +1,11 @@
-"""Which tokens a request's grammar allows next.
+"""The interface between structured output and sampling: which tokens a request's grammar allows next.
 
-Purpose: the interface between a grammar engine and the target's rows, and one small grammar that implements it.
+``guidance`` implements it with llguidance. `TokenAutomaton` is a minimal implementation.
 
 Invariants:
-
-- A state is a value: ``after`` returns another state and leaves this one as it was. Forking is keeping a
-  reference, rolling back is going on from an older one; there is nothing to undo and nothing to forget.
+- A state is immutable: ``after`` returns a new state. So rejected drafts need no rollback, and the caller just
+  continues from the older state.
 - ``allowed`` depends on the tokens so far and on nothing else.
-
-It never sees logits and never draws.
-
-``guidance`` compiles the grammars of requests to such states.
 """
 
 from collections.abc import Mapping, Sequence
@@ -36,7 +31,7 @@ class GrammarSpec:
         kind: 'grammar' is GBNF or Lark, whichever the source looks like.
         source: JSON text for 'json_schema' and for 'choice', which is a list of strings.
         whitespace: for 'json_schema', a regular expression for what may stand between JSON's tokens.
-        schemas: for 'lark', those whose texts are the rules ``schema_0``, ``schema_1``, and so on.
+        schemas: for 'lark', the JSON schemas behind the rules ``schema_0``, ``schema_1``, and so on.
     """
 
     kind: Literal["json_schema", "regex", "choice", "grammar", "lark"]
@@ -62,12 +57,14 @@ class GrammarState(Protocol):
 
     @property
     def costly(self) -> bool:
-        """Whether the request's masks have lately taken so long that the engine should compute no more of them."""
+        """Whether this request's masks have lately been too slow to compute on the engine's thread."""
         ...
 
     def prepare(self) -> bool:
-        """Whether the engine may call ``allowed`` now. If not, another thread is at work on this state's mask, and
-        no other state of this text may be asked."""
+        """Begin to compute the mask, and return whether ``allowed`` can answer without waiting.
+
+        If not, a background thread is computing it, and no other state of this sequence may be used meanwhile.
+        """
         ...
 
 
@@ -76,7 +73,7 @@ class CompiledGrammar(GrammarState, Protocol):
 
     @property
     def gaps(self) -> SchemaGaps:
-        """What the grammar does not enforce of its schemas."""
+        """The keywords of the JSON schemas that the grammar does not enforce."""
         ...
 
 
@@ -110,7 +107,7 @@ class TokenAutomaton:
 
     Fields:
         moves: for each state, the tokens that it allows and the state that each of them leads to.
-        vocab: V, the length of the target's rows.
+        vocab: the size of the target's vocabulary.
         state: where the text so far has led.
     """
 

@@ -2,7 +2,7 @@
 
 llguidance recurses over references without a limit, so a chain of some thousand rules or `$ref`s overflows its stack,
 and other sources take minutes. Neither can be caught inside a process. The child has a smaller stack than any thread of
-the server, and limits of processor time and memory: the server compiles only what the child has survived.
+the server, and limits of processor time and memory: the server compiles only what has passed this *trial*.
 
 The child runs this file, which therefore imports nothing that needs numpy.
 """
@@ -26,6 +26,7 @@ from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.writer import MAX_PROPERTIES
 
 CPU_SECONDS = 2.0
+# Each tool is a schema, so the limits grow with their number, by the factor that `limit_factor` returns.
 _BASE_MEMORY_BYTES = 192 * 2**20
 _MEMORY_BYTES_PER_FACTOR = 32 * 2**20
 _SCHEMAS_PER_FACTOR = 200
@@ -35,6 +36,7 @@ _RAW_STRINGS_TIME_FACTOR = 3
 """The factor on the time for notations without escapes, whose string keywords are each compiled up to three times."""
 _STACK_BYTES = 1 << 20
 _WALKED_TOKENS = 8
+"""The number of tokens that the child generates with a new grammar, to see whether the parser's limits hold."""
 _LIMITS = LLParserLimits(verbose_errors=False)
 _WIDE_LIMITS = LLParserLimits(
     verbose_errors=False,
@@ -48,7 +50,7 @@ _WIDE_LIMITS = LLParserLimits(
 
 
 class GuidanceVocabulary:
-    """Tokens as llguidance reads them. Those whose piece is empty match no text of a grammar."""
+    """The vocabulary in llguidance's interface. `pieces` has each token's bytes, and is empty for special tokens."""
 
     bos_token_id = None
 
@@ -60,7 +62,7 @@ class GuidanceVocabulary:
         self._byte_ids = {piece[0]: i for i, piece in enumerate(pieces) if len(piece) == 1}
 
     def __call__(self, text: bytes) -> list[int]:
-        """Ids of the text, byte by byte."""
+        """Tokenize the text with one token for each byte."""
         return [self._byte_ids[byte] for byte in text if byte in self._byte_ids]
 
 
@@ -87,7 +89,7 @@ def new_matcher(tokenizer: LLTokenizer, definition: str, has_schemas: bool) -> L
 
 
 def translated(kind: GrammarFormat, source: str, schemas: Sequence[Schema]) -> tuple[str, SchemaGaps]:
-    """The source as `new_matcher` takes it, and what it does not enforce of the schemas. Raises ValueError."""
+    """Return the definition for `new_matcher`, and the schemas' keywords that it leaves out. Raises ValueError."""
     rules, gaps = schema_rules(schemas)
     return grammar_from(kind, f"{source}\n{rules}" if schemas else source), gaps
 

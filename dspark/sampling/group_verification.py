@@ -1,7 +1,9 @@
-"""Verifies a step's rounds on rank 0, while their logits stay split over the ranks.
+"""Verifies draft tokens under tensor parallelism, without gathering the whole logits on rank 0.
 
-Purpose: reach the verdict of the whole rows, token for token, in a few exchanges for all requests and positions
-together. Rank 0 runs the ordinary acceptance rules, on tickets that it gets in one of three ways:
+A *row* is the logits of one position, and each rank holds a range of its token ids. A *round* is one request's drafts
+in this step, and its *rule* is the acceptance function of ``verify`` or ``block_verification``. A rule reads the
+target's probabilities as integers, called *tickets*. Rank 0 runs the rules, and reaches the same result as on whole
+rows, in a few exchanges for the whole batch. It gets a row's tickets in one of three ways:
 
 - *Candidates*, for a row that is greedy or truncated. Each rank sends its largest logits. They are used only if they
   provably hold every token that survives top_k, top_p and min_p. Otherwise more are requested.
@@ -65,7 +67,7 @@ from dspark.sampling.verify import RoundVerdict
 FIRST_CANDIDATES = 128
 """The number of logits that each rank sends first, if no top_k says how many are needed."""
 MAX_SINGLE_IDS = 8192
-"""The largest support of a draft distribution for which spans are used. Beyond it, the whole row is about as small."""
+"""The most tokens in a draft distribution for which spans are used. Beyond that, the whole row is about as small."""
 _ROUNDING = 1e-9
 """A relative margin that is far larger than the difference between two orders of adding a row's weights."""
 
@@ -95,7 +97,7 @@ class ShardedRound:
     states: BlockStates
     drafts: Sequence[int]
     supports: Sequence[NDArray[np.integer]]
-    """The ids of each draft distribution, if the rule reads those."""
+    """The token ids that each draft distribution lists. It is empty if the rule reads no draft distribution."""
     rule: Callable[[TicketsAt], RoundVerdict]
     """The acceptance rule, with its drafts and random numbers. It may be called twice."""
 
@@ -108,7 +110,7 @@ class _Position:
     policy: SamplingPolicy
     state: EditState | None
     single_ids: Int64s
-    """The tokens whose own tickets the rule reads."""
+    """The tokens whose exact tickets the rule reads. Each becomes a span of one id."""
 
 
 def verify_rounds(logits: ShardedLogits, rounds: Sequence[ShardedRound]) -> list[RoundVerdict | None]:
@@ -166,7 +168,7 @@ class _TargetRows:
         """The ids and tickets of each row. A later entry overrides an earlier one, and other ids have no tickets."""
 
     def apply_edits(self, positions: list[_Position]) -> list[_Position]:
-        """Make the ranks edit their logits. Return the positions without those whose edits fail.
+        """Make the ranks apply biases, penalties and bans. Return the positions at which that succeeded.
 
         An edit of a logit depends on no other logit. So rank 0 edits a row that is zero, except at the few ids whose
         values change, and sends those values and the bans.

@@ -1,8 +1,10 @@
 """JSON schemas, regular expressions, choices and context-free grammars as a `GrammarState`, through llguidance.
 
-llguidance has a mutable matcher, and a `GrammarState` is a value. So all states of one text share a `_Cursor`, which
-rolls the matcher back and forth to the state that is asked. The first state has none, so any number of texts can start
-there.
+llguidance has a mutable matcher, but speculative decoding needs immutable states, since drafts may be rejected. So all
+states of one generated sequence share a `_Cursor`, which rolls the matcher back and forth to the state whose mask is
+needed. The initial state has no cursor, so any number of sequences can start from it.
+
+Each new grammar is first tried in a child process (`GrammarTrial`), because it could crash or hang llguidance.
 
 Requests share only a `GrammarDefinition`. Each request gets its own matcher from it, because all copies of a matcher
 share one lexer, with its lock, its limits and its first error.
@@ -33,7 +35,10 @@ _CACHED_GRAMMARS = 32
 _LONGEST_MESSAGE = 400
 _MIN_BUILD_AHEAD_S = 0.005
 _MAX_BUILD_AHEAD_S = 1.0
-"""The range of times in which a matcher is built ahead: a client would notice the wait, and little can be wasted."""
+"""The range of build times for which a grammar's next matcher is built in advance.
+
+Below it, no client would notice the wait. Above it, a matcher that is never used would waste too much time.
+"""
 _BUILDING_AHEAD = ThreadPoolExecutor(1, "dspark-matchers")
 _ROLLS_BACK = tuple(map(int, metadata.version("llguidance").split(".")[:2])) >= (1, 9)
 """Whether rollback is safe. In 1.7, which vLLM requires, it can give a wrong mask, so the text is consumed again."""
@@ -50,7 +55,7 @@ class GrammarTokenizer(Protocol):
 
 
 class GrammarCompiler:
-    """Compiles grammars for one target, whose rows have `vocab` logits. Any thread may use it."""
+    """Compiles and caches grammars for one target model with `vocab` tokens. Any thread may use it."""
 
     def __init__(self, tokenizer: GrammarTokenizer, vocab: int) -> None:
         if not tokenizer.eos_ids:
@@ -61,7 +66,7 @@ class GrammarCompiler:
         self._vocabulary = _TargetVocabulary(tokenizer, vocab)
         self._tokenizer = LLTokenizer(TokenizerWrapper(self._vocabulary))
         self._idle_trials: list[GrammarTrial] = []
-        """Each thread that compiles at the same moment takes one, with its child process."""
+        """The child processes that are not in use. A thread takes one for the time of a compilation."""
         self._results: dict[GrammarSpec, GrammarDefinition | str] = {}
         """Each grammar's definition, or why it was refused. The least recently used one comes first."""
         self._lock = threading.Lock()
@@ -122,7 +127,7 @@ class GrammarCompiler:
 
 
 def source_of(spec: GrammarSpec) -> tuple[GrammarFormat, str, tuple[Schema, ...]]:
-    """The arguments of `grammar_trial.translated`."""
+    """Convert a request's grammar to llguidance's format name, its source, and the schemas that it refers to."""
     if spec.kind == "json_schema":
         return "lark", "start: schema_0", (Schema("", spec.source, whitespace=spec.whitespace),)
     if spec.kind == "choice":
@@ -144,7 +149,7 @@ def _short(message: str) -> str:
 
 
 class _TargetVocabulary(GuidanceVocabulary):
-    """Forced text is cut into tokens as the target knows it."""
+    """A vocabulary that tokenizes the text which a grammar forces just as the target's tokenizer would."""
 
     def __init__(self, tokenizer: GrammarTokenizer, vocab: int) -> None:
         ends = tokenizer.eos_ids
@@ -164,7 +169,7 @@ class _TargetVocabulary(GuidanceVocabulary):
 
 
 class _NextMatcher:
-    """An unused matcher for a grammar's next request. That of 200 tools takes longer to build than their prompt."""
+    """A matcher that is built in advance for a grammar's next request. For 200 tools, that outlasts the prefill."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

@@ -1,17 +1,18 @@
-"""Edits of target logits that depend on the text so far: bias, penalties, bans and the grammar's mask.
+"""The logits processors that depend on the text so far: bias, penalties, banned tokens and the grammar's mask.
 
-Purpose: the part of p that has a memory. Row i of a verify block comes after the committed tokens and the drafts
-before it, x_1 .. x_i, and is edited as if those drafts were committed.
+A *row* is the target's logits at one position. With speculative decoding, a forward pass gives a request several rows,
+its *verify block*. Row i follows the committed tokens and the drafts x_1 .. x_i, and is edited as if those drafts were
+committed. DRY is the repetition penalty of ``dry``. V is the size of the vocabulary.
 
 Invariants:
 
 - Order: logit_bias, then repetition, frequency and presence penalty, then DRY, then everything that bans a token.
 - Arithmetic is FP64; a logit is stored back as FP32 after the bias, after the penalties and after DRY.
-- A state is a value. ``EditState.after`` returns another one and verifying a row changes none, so a rejected draft
+- An ``EditState`` is immutable. ``after`` returns a new state and verifying a row changes none, so a rejected draft
   leaves nothing behind: the next round starts from the state of the committed tokens, whatever was verified.
-- Only ids that have a bias, a penalty or a ban are touched; ids that nobody asked about keep their bits.
+- Only ids that have a bias, a penalty or a ban are touched. All other logits keep their bits.
 
-It never knows a temperature.
+``processors`` applies the temperature and the truncation afterwards.
 
 Sources: OpenAI's API reference for logit_bias and the presence and frequency penalty; Keskar et al. 1909.05858,
 section 4.1, for the repetition penalty, in the form that divides positive logits and multiplies the others.
@@ -50,7 +51,7 @@ class TokenBan(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class LogitEdits:
-    """What one request asks for; the defaults ask for nothing.
+    """The parameters of one request that edit its logits. The defaults change nothing.
 
     Fields:
         logit_bias: added to the logit of each id.
@@ -58,7 +59,7 @@ class LogitEdits:
         frequency_penalty: taken from it once for every time that the id was generated.
         repetition_penalty: > 0; divides a positive logit of each id of prompt or generated text, multiplies others.
         min_tokens: ``ending_ids`` are banned until so many tokens were generated.
-        ending_ids: ids that would end the text (EOS, stop ids). On their own they ask for nothing.
+        ending_ids: ids that would end the text (EOS, stop ids). They matter only with ``min_tokens``.
         bad_words: token sequences; the last id of one is banned where the generated text ends with the others.
         allowed_token_ids: all other ids are banned; None allows all.
         grammar: its state before the first generated token.
@@ -100,7 +101,7 @@ class LogitEdits:
 
     @property
     def penalises(self) -> bool:
-        """Whether tokens have to be counted."""
+        """Whether a penalty is set, so that the tokens must be counted."""
         return (self.presence_penalty, self.frequency_penalty, self.repetition_penalty) != (0, 0, 1)
 
     @property
@@ -121,15 +122,15 @@ class TokenCounts:
 
     def plus(self, token: int) -> TokenCounts:
         """The counts with one more token."""
-        hit = self.ids == token
-        if hit.any():
-            return TokenCounts(self.ids, self.generated + hit)
+        token_mask = self.ids == token
+        if token_mask.any():
+            return TokenCounts(self.ids, self.generated + token_mask)
         return TokenCounts(np.append(self.ids, token), np.append(self.generated, 1))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Plan:
-    """What is the same at every position: the request, and arrays made of it once.
+class _PreparedEdits:
+    """A request's edits, with the arrays that are precomputed from them once for all positions.
 
     Fields:
         bias_ids, bias: int64[n] and float64[n].
@@ -164,7 +165,7 @@ class EditState:
         dry, token_ban: the states of these rules; None without them.
     """
 
-    plan: _Plan
+    plan: _PreparedEdits
     generated: int
     counts: TokenCounts
     recent: tuple[int, ...]
@@ -206,7 +207,7 @@ class EditState:
         return outside or (forbidden is not None and bool(forbidden[token])) or token in self._banned()
 
     def forced(self, max_tokens: int) -> list[int]:
-        """The next tokens, as long as the grammar allows only one and nothing bans it; none after an end."""
+        """Return the next tokens for as long as the grammar allows exactly one, and nothing bans it."""
         tokens: list[int] = []
         state = self
         with suppress(GrammarError):  # it comes again when that row is edited
@@ -304,11 +305,11 @@ def with_token_ban(state: EditState | None, ban: TokenBan, generated: int) -> Ed
     return replace(state, generated=generated, token_ban=ban)
 
 
-def _plan(edits: LogitEdits, vocab: int) -> _Plan:
+def _plan(edits: LogitEdits, vocab: int) -> _PreparedEdits:
     bad_endings: dict[tuple[int, ...], list[int]] = {}
     for *before, last in edits.bad_words:
         bad_endings.setdefault(tuple(before), []).append(last)
-    return _Plan(
+    return _PreparedEdits(
         edits,
         np.array(list(edits.logit_bias), dtype=np.int64),
         np.array(list(edits.logit_bias.values()), dtype=np.float64),

@@ -1,6 +1,6 @@
 """Log probabilities as clients get them: of the target's own logits, before edits, temperature and truncation.
 
-They are read from the row that the token was verified on, so they do not depend on whether it was drafted.
+"Edits" are biases, penalties and bans. The logits are the target's even for a token that a drafter proposed.
 """
 
 import math
@@ -18,6 +18,7 @@ LOWEST = -9999.0
 """JSON has no infinity; OpenAI reports this for a token that cannot occur."""
 
 _GROUPS = 1024
+"""The number of interleaved groups into which `_likeliest` divides the vocabulary."""
 
 
 class TokenLogprob(NamedTuple):

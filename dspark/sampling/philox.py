@@ -1,7 +1,9 @@
-"""Keyed random numbers: the ABI ``philox4x32-10/dspark1``.
+"""Counter-based random numbers (Philox), which the server and the drafter compute identically.
 
-Purpose: every random number of a request is a pure function of (seed, domain, position, round, generation,
-choice, draw). Both roles compute it alone, a retry reproduces it, and two different uses can never share it.
+Every random number of a request is a pure function of its seed, its use (`Domain`), the token position and the other
+fields of `Keys`. So the server can repeat the draws of a *worker*, the process that runs the drafter. A retry gets the
+same number, and two different uses never share one. A *round* is one cycle of drafting and verifying.
+In the ``match`` acceptance mode, the target samples each token and a draft is accepted if it equals that sample.
 
 Invariants:
 
@@ -10,7 +12,7 @@ Invariants:
 - The one exception is ``Keys.for_position_noise`` (the ``match`` mode): it stands on round 0, which no drafting
   round has, so its numbers are shared with no other use.
 - No slot, batch index or clock enters a key, so batching cannot change a sample.
-- One owner per domain: the worker leader draws ``PROPOSAL``, the verifier draws all others.
+- The worker's rank 0 draws the ``PROPOSAL`` domain, and the server draws all others.
 
 It never keeps state, never loops until a draw "fits", and never uses ``numpy.random``: numpy's Philox is the 4x64
 variant and increments the counter before its first output.
@@ -24,6 +26,7 @@ from enum import IntEnum
 from dspark.native import kernels
 
 RNG_ABI = "philox4x32-10/dspark1"
+"""The protocol's name for this generator and its key layout."""
 
 _WORD = 0xFFFFFFFF
 _MULTIPLIER_0 = 0xD2511F53
@@ -45,7 +48,7 @@ class Domain(IntEnum):
 
 
 POSITION_NOISE_ROUND = 0
-"""The round field of position noise; drafting rounds of a request start at 1."""
+"""The round field in ``Keys.for_position_noise``. A request's real rounds start at 1."""
 
 
 class KeyRangeError(ValueError):
@@ -85,7 +88,7 @@ class Keys:
 
     Fields:
         seed: signed 64-bit request seed. An unseeded request takes ``secrets.randbits(64) - 2**63``.
-        generation: 24 bits; bumped by every reset, so numbers of a dead generation are never reused.
+        generation: 24 bits; rises whenever the request's draft state is reset, so no number is reused.
         round: 32 bits; the verification round of the request.
         choice: 8 bits; index of the completion when one request asks for several (``n > 1``).
 
@@ -109,7 +112,7 @@ class Keys:
 
     @classmethod
     def for_position_noise(cls, seed: int, choice: int = 0) -> Keys:
-        """Numbers that depend on seed, choice and position alone: the noise of the ``match`` mode.
+        """Return keys whose numbers depend only on seed, choice and position, for the ``match`` mode.
 
         Safe there because every committed token is one function of its prefix and of its own position's number,
         so no number is used for a second decision (see ``verify.verify_match``); biased everywhere else.

@@ -1,7 +1,9 @@
-"""Target logits processors: from raw logits to the row that is sampled and verified.
+"""The logits processors of the target model: from raw logits to the distribution p that is sampled and verified.
 
-Purpose: define p. The verifier, the target-only path and the logprobs all go through this one function, so
-speculation on and off can differ in nothing.
+Decoding with and without drafts both go through ``target_row``, so speculation cannot change the distribution. A *row*
+is one position's logits or probabilities. ``target_row`` returns the probabilities as integers that sum to 2**60,
+called *tickets*. *Edits* are the bias, the penalties and the bans. *Survivors* are the tokens that truncation leaves.
+XTC ("exclude top choices") is llama.cpp's sampler that removes the likeliest tokens at random.
 
 Invariants:
 
@@ -40,8 +42,8 @@ Values = NDArray[np.floating]
 # Width and range of the buckets of top_p; 64 nats below the maximum a weight is 1e-28.
 _BUCKETS_PER_NAT = 64.0
 _LAST_BUCKET = 64 * 64
-_COLD = 0.5
-_FAR = 18.0  # nats below the peak
+_MAX_SHORTCUT_TEMPERATURE = 0.5  # the highest temperature at which `peak_fills_nucleus` is worth trying
+_NEGLIGIBLE_NATS = 18.0  # `peak_fills_nucleus` only bounds the weights that are so many nats below the peak
 _ROUNDING = 1e-9  # far more than a sum of weights can be off by
 
 
@@ -172,10 +174,10 @@ def greedy_token(logits: Float32s, state: EditState | None = None) -> int:
 
 def peak_fills_nucleus(logits: Float32s, peak: np.floating, policy: SamplingPolicy) -> bool:
     """Whether the best token surely reaches top_p alone, as it mostly does at a low temperature."""
-    if policy.top_p >= 1 or policy.temperature > _COLD:
+    if policy.top_p >= 1 or policy.temperature > _MAX_SHORTCUT_TEMPERATURE:
         return False
-    near = logits[logits >= peak - np.float32(_FAR * policy.temperature)]
-    mass = np.exp(scale_logits(near, peak, policy.temperature)).sum() + logits.size * math.exp(1 - _FAR)
+    near = logits[logits >= peak - np.float32(_NEGLIGIBLE_NATS * policy.temperature)]
+    mass = np.exp(scale_logits(near, peak, policy.temperature)).sum() + logits.size * math.exp(1 - _NEGLIGIBLE_NATS)
     return bool(mass * policy.top_p < 1 - _ROUNDING)
 
 

@@ -1,14 +1,12 @@
-"""One proposal row and the ways in which a row can be wrong.
+"""Defines `ProposalRow`, the draft distribution q at one position, and the reasons for which one is refused.
 
-Purpose: the type that the drafter draws from, the wire carries and the verifier decides with. Sparse and dense rows
-are one type: a dense row is a row with many entries, and nothing downstream asks which it was.
+Its probabilities are integer *counts* that sum to `MASS`. The drafter draws from these counts, sends them to the
+server, and the server verifies with them, so both use exactly the same q. A row may list the top k tokens (see
+``dyadic``) or the whole vocabulary (see ``dense``). Those two modules build and validate rows.
 
 Invariants:
-
-- A row has at least one entry, ids strictly ascending (global target ids), counts >= 1, sum = ``MASS``.
+- A row has at least one entry. Its ids are the target's token ids, strictly ascending, and each count is at least 1.
 - ``q = count / MASS`` is exact in FP32, and so is every partial sum.
-
-It never allocates, draws or checks: ``dspark.sampling.dyadic`` and ``dspark.sampling.dense`` do.
 
 Source: proto/SPEC.md, "q, p and lanes".
 """
@@ -28,6 +26,7 @@ Mask = NDArray[np.bool_]
 
 MASS = 1 << 24
 SEMANTIC_ID = "dyadic24-standard-v1"
+"""The protocol's name for this format of rows."""
 
 
 class RowFault(StrEnum):
@@ -67,8 +66,8 @@ class RowError(ValueError):
 class ProposalRow:
     """One proposal distribution: ``ids`` int32[n] ascending, ``counts`` int64[n] >= 1 with sum ``MASS``.
 
-    Made by the makers and validators of ``dspark.sampling.dyadic`` and ``dspark.sampling.dense`` only; the arrays are
-    read-only from then on, because a q that changes after the draw is the oldest bug of this trade.
+    Only ``dyadic`` and ``dense`` create rows. The arrays are read-only, because a q that changed after the draw would
+    bias the output.
     """
 
     ids: Int32s
@@ -82,7 +81,7 @@ class ProposalRow:
         return self.ids.size
 
     def count(self, token: int) -> int:
-        """Count of a global id, 0 outside the support."""
+        """Return the count of a target token id, or 0 if the row does not list it."""
         place = bisect_left(self.ids.data, token)  # `searchsorted` would first widen all ids
         if place < self.ids.size and self.ids.item(place) == token:
             return self.counts.item(place)

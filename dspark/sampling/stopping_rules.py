@@ -1,18 +1,18 @@
-"""Admission: how many drafts of each request are verified in a round.
+"""Decides how many drafts of each request the target verifies in a step.
 
-Purpose: a longer round costs verify rows and may bring tokens; which drafts to verify may depend on what is known, and
-in the ``ratio`` mode only on what was fixed *before* the draft in question was drawn. That is built into the interface
-here: a stopping rule gets a value object without the draft.
+Each verified draft adds a *row*, which is a token of the forward pass, and pays off only if it is accepted. The drafter
+gives each draft x_k a *confidence* c_k: the probability that it is accepted if the earlier drafts are. Its *survival*
+is c_1 * .. * c_k. A *round* is one request's part of a step, and its *depth* is the number of drafts verified.
+
+Rejection sampling (the ``ratio`` acceptance mode) is biased if the decision to verify a draft depends on that draft. So
+a `StoppingRule` gets a `StoppingRuleInput`, which holds only what was fixed before the draft was drawn.
 
 Invariants:
-
-- ``ratio`` mode: "draft k is verified" is decided from history, load and c_1 .. c_k (confidences of x_<k), for k = 1,
-  2, ...; a refusal ends the request's round. No candidate is looked at before the one in front of it was admitted.
-- Candidates are tried by survival, ties by (position, request): an order that no drafted value can change.
-- Whatever depends on this round's draws otherwise (a budget, a step curve, a statistic) is fixed before them.
-- ``match`` and ``greedy`` modes: any rule is exact, because drafts do not decide which tokens are committed.
-
-It never draws, never sees a row, and keeps no state.
+- Whether draft k is verified is decided from the history, the load and c_1 .. c_k, which depend only on earlier drafts.
+  The first refusal ends the request's round, and no draft is considered before its predecessor is admitted.
+- Drafts are considered by descending survival, with ties by (position, request). No drafted value can change that.
+- Anything else that a rule uses, such as a budget, a `StepCurve` or a statistic, is fixed before this round's draws.
+- The ``match`` and ``greedy`` modes commit the target's own tokens whatever the drafts are, so any rule is exact there.
 
 Sources: DSpark paper 2607.05147, section 5 (survival, throughput, algorithm 1) and appendix A (the counterexample).
 """
@@ -27,14 +27,14 @@ from operator import mul
 from typing import NamedTuple, Protocol
 
 Number = float | Fraction
-"""Serving uses floats; proofs pass fractions through the same code."""
+"""Serving uses floats. The tests that prove losslessness pass exact fractions through the same code."""
 
 
 class StepLoad(NamedTuple):
     """The step that is being filled, before any draft.
 
     `requests` counts the decoding requests, each of which gets one token whatever happens. `rows` counts the tokens of
-    the forward pass without drafts (anchors and prefill), so it is at least `requests`.
+    the forward pass without drafts (decode and prefill), so it is at least `requests`.
     """
 
     requests: int
@@ -77,10 +77,10 @@ class StoppingRule(Protocol):
 
 
 class StepCurve:
-    """Seconds that one step of B rows takes, from measured points; SPS(B) is one over that.
+    """The duration of an engine step as a function of its number of rows, interpolated from measurements.
 
-    Monotone: points that fall with B are noise and are pooled (least squares). Linear between points; below the first
-    as the first; beyond the last, every row costs what a row of the last point cost on average.
+    The curve never falls: measurements that do are noise, and are averaged. It is linear between the points, constant
+    below the first, and proportional to the rows beyond the last.
 
     Raises:
         ValueError: no point, a row count below 1, or a time that is not positive.
@@ -115,7 +115,7 @@ class StepCurve:
         return longer
 
     def steps_per_second(self, rows: int) -> Number:
-        """SPS(rows)."""
+        """Return the reciprocal of ``seconds``. The DSpark paper calls it SPS."""
         if rows not in self._speeds:  # an early stop asks twice for each draft, while the target waits
             self._speeds[rows] = 1 / self.seconds(rows)
         return self._speeds[rows]
@@ -134,7 +134,7 @@ def _non_decreasing(values: Sequence[Number]) -> list[Number]:
 
 @dataclass(frozen=True, slots=True)
 class FixedBudget:
-    """The ``budget`` drafts of highest survival over all requests; the budget was fixed before the draws."""
+    """Admits the ``budget`` drafts with the highest survival in the batch. The budget is fixed before the draws."""
 
     budget: int
 
@@ -144,10 +144,10 @@ class FixedBudget:
 
 @dataclass(frozen=True, slots=True)
 class EarlyStop:
-    """DSpark algorithm 1: admit while the expected throughput Theta = tokens * SPS(rows) improves.
+    """Admits drafts while the expected tokens per second improve (algorithm 1 of the DSpark paper).
 
-    The first draft that does not improve it ends everything: those after it have lower survival at the same cost. A
-    search past that point for a better Theta looks at confidences that encode the draft it decides on (appendix A).
+    It stops at the first draft that brings no improvement, since later drafts have a lower survival at the same cost.
+    Searching further would read confidences that depend on the draft being decided, which is biased (appendix A).
     """
 
     curve: StepCurve
@@ -160,7 +160,7 @@ class EarlyStop:
         return then > now
 
     def depth(self, confidences: Iterable[Number], load: StepLoad) -> int:
-        """``admit`` for a single request, whose candidates need no sorting. The target waits for this."""
+        """Return what ``admit`` would for a single request, without its sorting, since this delays the target."""
         speed = self.curve.steps_per_second
         depth = 0
         survival: Number = 1

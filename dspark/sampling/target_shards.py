@@ -1,7 +1,8 @@
-"""The logits of a forward pass, split over ranks by token id, and the queries that summarise them for rank 0.
+"""Each tensor-parallel rank's part of the logits, and the queries by which rank 0 gets what verification needs.
 
-A row of logits is hundreds of kilobytes, and a verdict needs little of it. ``group_verification`` chooses the queries.
-Each covers any number of rows in a fixed number of collectives.
+A *row* is the logits of one position, split over the ranks by token id. It is hundreds of kilobytes, and verifying a
+draft needs little of it: its largest logits (*candidates*), or the probability sums of runs of ids (*spans*).
+``group_verification`` chooses the queries. Each covers any number of rows in a fixed number of collectives.
 
 Invariants:
 
@@ -34,7 +35,7 @@ MAX_CANDIDATES = 2048
 """The most logits that one rank contributes to the candidates of a row."""
 SPAN_TOKENS = 512
 """The maximum length of a span. Shorter spans mean more sums per row, and longer spans a larger final exchange."""
-_RELATIVE_SLACK_BITS = 36  # as in ``tickets.tickets_from_weights``
+_RELATIVE_SLACK_BITS = 36  # rounding may leave 2**-36 of a row's tickets over, as in ``tickets``
 _CANDIDATE = np.dtype([("id", "<i4"), ("logit", "<f4")])
 
 
@@ -189,7 +190,7 @@ class LogitShard:
     """One rank's part of the logits of a pass.
 
     ``shards`` says how each row is split, and ``read_row`` returns this rank's part of a row. ``total`` is the sum of a
-    row's tickets, which only the proof changes. No row with NaN or +inf may be queried.
+    row's tickets, which only tests change. No row with NaN or +inf may be queried.
     """
 
     def __init__(

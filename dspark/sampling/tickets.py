@@ -1,17 +1,18 @@
-"""Target rows as integer tickets: acceptance, residual and choice without a float in any decision.
+"""Rejection sampling in exact integer arithmetic: the acceptance test, the residual, and drawing a token.
 
-Purpose: the target distribution after all processors becomes integers a_v that sum to 2**60. From there on a
-round is integer arithmetic, so two ranks, two machines and the oracle cannot disagree.
+The target's distribution p becomes integers a_v, called *tickets*, that sum to `TOTAL` (2**60) over the V tokens. The
+draft distribution q arrives as integer *counts* c_v that sum to `MASS` (2**24). A *coin* U is a uniform 64-bit integer
+from the caller. No decision then involves a float, so ranks and machines cannot disagree.
 
 Invariants:
 
 - a_v >= 0, sum a_v = ``TOTAL``, a_v = 0 for every removed token; total variation to FP64 softmax is at most
   V / TOTAL.
 - Acceptance is the strict test ``U * c * K < a * 2**64``, K = TOTAL / MASS. ``<=`` would emit removed tokens.
-- The residual covers the whole vocabulary, also outside a sparse support, and its two sides agree exactly.
+- The residual covers the whole vocabulary, also the tokens that q does not list. Its total is checked exactly.
 - A token of mass zero cannot be picked.
 
-It never makes a random number and never knows an acceptance mode.
+``verify`` combines these steps into the verification of a request's drafts.
 
 Sources: Leviathan et al. 2211.17192 and Chen et al. 2302.01318 for the rule.
 """
@@ -28,7 +29,7 @@ TOTAL = 1 << 60
 
 # FP64 normalisation is off by about 2**-52 of the total; 2**-36 leaves room for summation order.
 _RELATIVE_SLACK_BITS = 36
-_SHORT = 512
+_SHORT = 512  # up to this length, a cumulative sum in numpy is used instead of the C kernel
 
 
 class TicketError(ValueError):
@@ -36,12 +37,12 @@ class TicketError(ValueError):
 
 
 class ResidualIdentityError(RuntimeError):
-    """sum (a - Kc)+ differs from sum (Kc - a)+: the total of p or of q is wrong. Never continue from here."""
+    """The mass of p above q differs from that of q above p, so one of their totals is wrong. This is fatal."""
 
 
 @dataclass(frozen=True, slots=True)
 class TicketGrid:
-    """The integers that a decision is made in: mass of q, total of p, and number of coin values.
+    """The resolution of the arithmetic: the sum of q's counts, the sum of p's tickets, and the number of coins.
 
     Serving uses ``STANDARD`` and nothing else. Small grids make exact enumeration of this code possible.
     """
@@ -140,7 +141,7 @@ def residual(tickets: Int64s, row: ProposalRow, grid: TicketGrid = STANDARD) -> 
 
 
 def pick(masses: Int64s, u64: int, grid: TicketGrid = STANDARD) -> int:
-    """The token id that one bounded integer chooses: W = U * total >> 64 against the CDF, ids ascending.
+    """Draw a token in proportion to ``masses``: the first id whose cumulative mass exceeds U * total >> 64.
 
     A strictly-greater search never reaches a token of mass zero; a probability is off by less than 2**-64.
 

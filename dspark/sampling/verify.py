@@ -1,19 +1,21 @@
 """One verification round of one request: accept, correct or take the bonus.
 
-Purpose: given the rows a worker declared, the tokens it drew from them and the target's rows, decide what is
-committed. The committed tokens follow the target's distribution exactly.
+A *worker*, the process that runs the drafter, sends `depth` draft tokens and the distribution q that it drew each from.
+Given those and the target's distributions p, this module decides what is committed. The committed tokens follow the
+target's distribution exactly. A *row* is a distribution at one position, and the *anchor* is the last committed token.
+Rows of p hold *tickets* and rows of q hold *counts*, which are probabilities as integers.
 
 Invariants:
 
 - Target row i is the distribution of the token at position ``anchor_position + 1 + i`` given the drafts before it; row
   ``depth`` is the bonus row. In the verify forward over [anchor, x_1 .. x_depth], row i is logits row i.
 - A round commits ``tokens[:accepted]`` and one more token: a correction (residual) or the bonus (target row).
-- Acceptance, correction and bonus draws come from different domains, each asked at most once per position.
+- Acceptance, correction and bonus draws use separate random streams (``Domain``), each at most once per position.
 - A request uses one acceptance mode (``Lane``) for a whole round; the mode is chosen before anything is drawn.
 - In the ``match`` mode each token is the target's own sample: drafts decide how many tokens a round brings, never
   which ones.
 
-It never decides a depth, never looks at confidences, never changes a row.
+``stopping_rules`` decides how many drafts are verified.
 
 Sources: Leviathan et al. 2211.17192, algorithm 1; Chen et al. 2302.01318. ``match`` is the same rule for one-entry
 rows (accept x with p(x), else p without x), written as "sample p, compare".

@@ -4,6 +4,8 @@
 
 `§` stands for the prefix of every tag, which is `Tags.value_end`. No string can contain it. Each lexeme here includes
 the prefix after it, because the lexer never goes back from a longer match, and a string would always offer one.
+
+The rules are in llguidance's Lark syntax. `ElementWriter` overrides the methods of `JsonWriter` that spell values.
 """
 
 import json

@@ -1,4 +1,12 @@
-"""Grammar rules for tool call arguments that a model does not write as JSON. Their strings have no escapes."""
+"""Writes llguidance grammar rules for tool call arguments in Gemma's notation and in XML, instead of in JSON.
+
+Each writer overrides the methods of `JsonWriter` that spell values and properties. The input is a schema's graph of
+allowed values, from `shapes`. Strings in these notations are *raw*: they have no escapes, and end at a delimiter.
+
+A *terminal* is a lexer rule in Lark's syntax. *Kinds* are JSON types. A *slip* is a closing tag that the model
+misspells, misplaces or omits, and that the grammar tolerates. `unenforced` collects the paths of the schema keywords
+that the rules cannot enforce.
+"""
 
 import json
 import re

@@ -1,6 +1,7 @@
-"""Flattens a schema into parts that a value must all satisfy.
+"""Flattens a JSON schema into *parts*: a tuple of constraints that a value must all satisfy.
 
-It resolves references and `allOf`, and checks keywords.
+This is the first step in compiling a schema to a grammar, and `shapes` takes the next. It resolves references and
+`allOf`, turns `anyOf` and `oneOf` into unions, and checks that each keyword's value is well-formed.
 """
 
 import json
@@ -30,6 +31,7 @@ class SchemaConstraint:
 
 Parts = tuple[SchemaConstraint, ...]
 NOTHING = SchemaConstraint((), branches=())
+"""The constraint that no value satisfies: a union without branches."""
 _NULL = SchemaConstraint((), {"type": ["null"]})
 
 

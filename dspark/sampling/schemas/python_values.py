@@ -1,6 +1,6 @@
-"""Grammar rules for tool call arguments in Python's syntax.
+"""Writes llguidance grammar rules for tool call arguments in Python's syntax, by overriding parts of `JsonWriter`.
 
-Templates mix Python's spellings with JSON's, and models follow them, so both are allowed. Only a string with a pattern,
+Chat templates mix Python's spellings with JSON's, and models follow them, so both are allowed. A string with a pattern,
 a format or a length must be spelled as in JSON, because llguidance checks those conditions.
 """
 
@@ -29,6 +29,7 @@ class PythonWriter(JsonWriter):
     """Writes values as Python prints them, or as JSON."""
 
     def _scalar(self, scalar: ScalarShape) -> list[str]:
+        # An empty list of conditions means any string.
         if scalar.conditions == []:
             return [self._grammar.terminal(f"{terminals.ANY_STRING} | {_ANY_STRING}")]
         if scalar.values is not None:

@@ -1,4 +1,9 @@
-"""Terminals for strings without quotes and escapes, as XML and Gemma's notation write them."""
+"""Builds llguidance terminals for strings without escapes, as XML and Gemma's notation write tool call arguments.
+
+A *terminal* is a lexer rule in Lark's syntax, where `&` intersects and `~` negates. Such a string is any text that does
+not contain its delimiter, intersected with each schema keyword that llguidance can enforce. *Markup* is the tags around
+the string, given as `Pieces`: a sequence of literal texts and patterns.
+"""
 
 import re
 from collections.abc import Iterable

@@ -1,4 +1,9 @@
-"""The schemas of one request as rules of one Lark grammar, each in its notation."""
+"""Compiles the JSON schemas of one request into the rules of one Lark grammar for llguidance.
+
+A request has a schema for each tool, or for its answer. Each has a *notation*, the syntax in which the model writes it:
+JSON, Gemma's, Python or XML. No grammar can enforce every keyword. The *gaps* list the keywords that remain, and the
+checks that the finished text must pass instead.
+"""
 
 import json
 from collections.abc import Sequence

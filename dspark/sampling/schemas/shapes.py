@@ -1,4 +1,10 @@
-"""Turns the parts of a schema into a graph of the values that it allows: unions, objects, arrays and scalars."""
+"""Turns a JSON schema into a graph of the values that it allows: unions, objects, arrays and scalars.
+
+The graph is independent of the output syntax, and the writers turn it into grammar rules for JSON, XML or Python. Its
+input is *parts*, the constraints that a value must all satisfy (see `parts`). A *path* locates a keyword in the schema.
+A *terminal* is a lexer rule in llguidance's Lark syntax, and an *inline schema* is a `%json` rule, which llguidance
+compiles itself. With `forgiving`, a malformed keyword is ignored instead of refused.
+"""
 
 import json
 import operator
@@ -36,6 +42,7 @@ _KEYWORDS_BY_TYPE = {
 }
 _PYTHON_TYPES = {type(None): "null", bool: "boolean", int: "integer", float: "number", str: "string", list: "array"}
 _LARGEST_MULTIPLE = 10**15
+"""The bound on numbers with `multipleOf`, within which a double holds every integer exactly."""
 _STRING = SchemaConstraint((), {"type": ["string"]})
 
 

@@ -1,4 +1,7 @@
-"""A schema as a request hands it over."""
+"""Defines `Schema`, the input of the schema compiler: a request's JSON schema, with the options for enforcing it.
+
+A *notation* is the syntax in which a model writes a tool call's arguments. `Tags` describes the XML-like notations.
+"""
 
 import json
 from dataclasses import dataclass, replace

@@ -1,4 +1,7 @@
-"""Rewrites a client's schema as a document of draft 2020-12 that a validator reads as the grammar does.
+"""Rewrites a client's JSON schema as a draft 2020-12 document, for validating the model's finished output.
+
+The grammar that constrains decoding cannot enforce every keyword, so a validator checks the rest afterwards. The two
+must read the schema alike.
 
 Other dialects are translated, and every reference points into the document's own `$defs`. So the validator sees no id
 and no address. A keyword that cannot be read is dropped, and with it whatever might then reject a valid value.

@@ -1,7 +1,8 @@
-"""Where a string between XML tags ends. The grammar and the parser both follow this one description.
+"""Defines where a string argument of an XML tool call ends, for both the decoding grammar and the output parser.
 
-Such a string has no escapes. It may mention its own tags, and a model may misplace, misspell or omit the closing tag.
-What follows a tag tells a mention from such a slip: only after a slip does the markup of the call go on.
+Such a string has no escapes, so it may contain its own closing tag as plain text: a *mention*. A model may also
+misplace, misspell or omit the closing tag: a *slip*. What follows tells the two apart, since only after a slip do the
+call's tags go on. `Tags` holds the tags of one model family. `Pieces` is a sequence of literal texts and patterns.
 """
 
 import re

@@ -1,4 +1,8 @@
-"""The description of an XML-like notation for tool call arguments. It is plain data, so that JSON can carry it."""
+"""The description of an XML-like notation for tool call arguments. It is plain data, so that JSON can carry it.
+
+In Qwen3-Coder's `<parameter=city>`, `key_start` is `<parameter=` and `key_end` is `>\\n`. The grammar and the
+output parser both read this description. `BREAKS` matches up to two line breaks, and *kinds* are JSON types.
+"""
 
 from dataclasses import dataclass
 

@@ -1,4 +1,8 @@
-"""Strings, keys and numbers in Lark's syntax, and whether llguidance can follow them."""
+"""Builds the grammar terminals for JSON strings, keys and numbers, and tests whether llguidance can compile them.
+
+A *terminal* is a lexer rule in llguidance's Lark syntax: `/.../` is a regular expression, `&` intersects and `~`
+negates. An *inline schema* is a `%json` rule, which llguidance compiles itself.
+"""
 
 import json
 import re
@@ -33,12 +37,13 @@ The lexer sees at once that nothing is outside this terminal. With `.*`, which m
 every character that a `maxLength` still allows, and exceed its limits.
 """
 
-_EXACT_DIGITS = 15  # of a double: with more, a number below an exclusive bound could be read as the bound
+_EXACT_DIGITS = 15  # the digits of a double; with more, a number below an exclusive bound could round to it
 FORMATS: dict[str, dict[str, Any]] = {
     **{name: {"format": name} for name in ("date", "email", "hostname", "ipv4", "ipv6", "uuid", "uri")},
     **{name: {"format": name, "maxLength": 40} for name in ("date-time", "time", "duration")},
     **{f"uuid{n}": {"format": "uuid", "pattern": f"^.{{14}}{n}.{{4}}[89abAB]"} for n in range(1, 9)},
 }
+"""The keywords that llguidance gets for each known `format`. `maxLength` keeps a model from writing for ever."""
 
 
 def literal(value: object) -> str:

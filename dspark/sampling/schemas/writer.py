@@ -1,7 +1,11 @@
-"""Writes the shapes of a schema as Lark rules for JSON. `notations` overrides how scalars and members are spelled.
+"""Writes llguidance (Lark) grammar rules for the JSON texts that a schema allows.
 
-An object remembers the properties that it has in the 64 bits of a rule's parameter, so they come in any order and none
-twice. One with more has a rule for each run of 64, and cannot go back to an earlier run.
+The input is the schema's graph of allowed values, from `shapes`. Subclasses in `notations` write XML and other
+syntaxes. A *terminal* is a lexer rule, and a *member* is a key with its value. An object's *listed* properties are
+named in the schema, and its *others* are not.
+
+An object's rule has a 64-bit parameter with a bit for each property written so far. So properties can come in any
+order, and none twice. A larger object has a rule for each run of 64 properties, and cannot go back to an earlier run.
 """
 
 import json
@@ -36,7 +40,7 @@ Generators write them for every set and union. The finished text is validated ag
 class JoinedForms(NamedTuple):
     """A member's `key`, and the rules for its value joined with a following comma or with the closing bracket.
 
-    The last is empty if there is no such form.
+    XML needs these for strings with a misspelled closing tag. `before_end` is empty if there is no such form.
     """
 
     key: str
@@ -158,7 +162,8 @@ class JsonWriter:
         options = list(filter(self._shapes.is_possible, node.options))
         if not self._schema.strict:
             return options
-        # A decimal is a number, or a string with a look-ahead: the number alone keeps the promise.
+        # A strict union drops the branches that cannot be enforced, if a scalar branch remains. For example, a
+        # generated schema for a decimal allows a number, or a string whose pattern has a look-ahead.
         exact = [one for one in options if not (isinstance(one, ShapeUnion) and refused(one.unenforced))]
         is_enough = any(isinstance(one, ShapeUnion) and _has_terminal(one) for one in exact)
         return exact if is_enough else options

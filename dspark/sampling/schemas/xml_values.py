@@ -1,4 +1,9 @@
-"""What the text of an XML parameter means. A string has no quotes there, so only the schema tells `12` from "12"."""
+"""Decides which JSON value the text of an XML tool call parameter stands for.
+
+A string has no quotes there, so only the tool's schema tells `12` from "12". A parameter's *kinds* are the JSON types
+that its schema allows. The decoding grammar and the output parser both use these functions, so they agree. The schema
+comes as a graph of allowed values, from `shapes`.
+"""
 
 import json
 import re

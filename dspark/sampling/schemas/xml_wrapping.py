@@ -9,6 +9,9 @@ schema. The arguments of such a tool are written as one object, which is the val
 
 Inside that object everything is enforced as in a call in JSON, and the parser hands the object alone to the client.
 The grammar and the parser both follow the one decision that is made here. The prompt does not depend on it.
+
+A *notation* is the syntax of a model's tool calls: a name, or the `Tags` of an XML syntax. *Kinds* are JSON types. A
+*branch* is one alternative of a schema that is a union.
 """
 
 from dataclasses import replace
