@@ -1,6 +1,8 @@
-"""`dspark soak`: a steady load on a running deployment, and samples of its own metrics.
+"""Runs `dspark soak`, a long test for memory leaks and falling draft acceptance in a running server.
 
-Every client repeats the same cycle of prompts, so acceptance has no reason to change. Nothing is kept per request.
+Client threads keep the server under a steady load, while the metrics of the server and of its *workers* (the drafter's
+processes) are sampled. Every client repeats the same cycle of prompts, so acceptance has no reason to change. Nothing
+is kept per request.
 """
 
 import itertools
@@ -36,7 +38,9 @@ PROMPTS = (
 )
 SAMPLES = 60
 SAMPLE_MAX_S = 60.0
+"""A run takes `SAMPLES` samples, or more if they would be further apart than this."""
 SILENCE_S = 120.0
+"""The timeout of an HTTP request."""
 RETRY_S = 1.0
 _RESIDENT_METRIC = "process_resident_memory_bytes"
 _FAILURES = (OSError, HTTPException, ValueError, LookupError)

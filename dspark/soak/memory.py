@@ -1,9 +1,9 @@
-"""Whether processes keep their memory: their anonymous memory over time, and how much it grew after a warm-up.
+"""Detects a memory leak in a soak test, from samples of each process's anonymous memory.
 
-A process that was started again is another one. The warm-up is `WARM_UP_S`, or a third of a longer life: caches are
-paged in as requests reach into them. Growth is the slope of the least-squares line through the samples after
-the warm-up, times their span; it must stay below `BOUND_MIB`, or `BOUND_SHARE` of the size where that is more. Shorter
-lives than `SHORTEST_S` after the warm-up are shown and not checked.
+A restarted process counts as a new process. Its warm-up is ignored, because caches are paged in as requests reach into
+them. The warm-up lasts `WARM_UP_S`, or a third of the process's life if that is longer. Growth is the least-squares
+slope of the later samples, times their duration. It must stay below `BOUND_MIB`, or `BOUND_SHARE` of the process's size
+if that is more. A process with less than `SHORTEST_S` after its warm-up is shown, but not checked.
 """
 
 import statistics
@@ -17,7 +17,7 @@ BOUND_SHARE = 0.05
 
 @dataclass(frozen=True)
 class MemoryRow:
-    """One process: sizes in MiB, growth over the checked span, slope in MiB a minute; None where it was too short."""
+    """The memory trend of one process. The slope (MiB a minute) and the growth are None if it ran too briefly."""
 
     name: str
     pid: int
@@ -36,7 +36,7 @@ class MemoryRow:
 
 @dataclass
 class MemoryTable:
-    """Samples of every process: seconds, KiB."""
+    """The samples (time in seconds, size in KiB) of every process, by its name and pid."""
 
     samples: dict[tuple[str, int], list[tuple[float, int]]] = field(default_factory=dict)
 

@@ -1,4 +1,7 @@
-"""The verdict of a soak, and its lines. What could not be checked is a problem, never a pass."""
+"""Judges the samples of a soak test, and formats the result. A check that could not be made counts as a problem.
+
+The test fails on request errors, server alarms, memory growth, restarts and falling draft acceptance.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -10,6 +13,7 @@ from dspark.soak.memory import MemoryTable
 
 POINTS = 24
 HARMLESS_ALARMS = {"drafts_resting", "certificate_ending"}
+"""The server's alarms that are no failure: speculation is paused, or a TLS certificate expires soon."""
 _BARS = "▁▂▃▄▅▆▇█"
 
 
@@ -17,7 +21,8 @@ _BARS = "▁▂▃▄▅▆▇█"
 class SoakSample:
     """The totals at one time.
 
-    `accepted` counts the proposals whose first draft was accepted. The sizes and `started` are keyed by process.
+    A proposal is one request's drafts in one step, and `accepted` counts those whose first draft was accepted.
+    The sizes and the start times are keyed by each process's URL.
     Only `memory_kib` is judged, because the resident size can hide a leak.
     """
 

@@ -1,4 +1,6 @@
-"""Recognises a logged request of one of the three chat APIs, and reads it with the server's own parser.
+"""Reads a logged request to the Chat Completions, Responses or Anthropic Messages API, with the server's own parser.
+
+Users train and benchmark a drafter on logs of their real traffic. A *record* is one JSON object of such a file.
 
 Where a log does not say to which route a body was sent, its fields decide. What changes no answer, such as the model's
 name or the user's id, is dropped. Two requests that ask the same are therefore equal.

@@ -1,4 +1,4 @@
-"""Prompts about code: requests for new code, and small changes to a given file.
+"""Benchmark prompts about code: requests for new code, and small changes to a given file.
 
 All are model-written after what people send to a coding assistant, before any drafter was tuned or measured on them.
 Benchmarks take them in order, so languages and kinds of change alternate. Keep them as they are: figures that were

@@ -1,6 +1,7 @@
-"""Reads the conversations of data sets: messages as OpenAI or ShareGPT write them, and records with a prompt.
+"""Reads the prompts for drafter training from a data set: OpenAI or ShareGPT messages, or records with a prompt.
 
-Only what the system and the user say is read. The target answers every turn itself: a drafter must learn its words.
+Only what the system and the user say is read. The target answers every turn itself: a drafter must learn the
+target's answers, not the data set's.
 """
 
 import json

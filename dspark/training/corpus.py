@@ -1,8 +1,12 @@
-"""Write the training corpus: the target answers the requests of many scripts in lock step.
+"""Generates a drafter's training data, the *corpus*, by letting the target model answer a batch of prompts.
 
-While it writes, its taps and its likeliest tokens are kept: that is everything that training needs, and the target is
-never run again. A corpus is a directory of numbered shards, and `corpus.json`, which says how far it has come. A script
-depends on its number and the seed alone, so those that an interruption caught under way are simply begun again.
+With each answer it stores the target's likeliest tokens, and its *taps*: the hidden states of the few layers that the
+drafter reads. That is all that training needs, so the target is never run again. A corpus is a directory of numbered
+safetensors files (*shards*), and `corpus.json`, which records the progress.
+
+A *script* is a generator that yields the requests of one conversation. It may ask the target to complete the user's
+message, the *instruction*, before answering it. A script depends only on its number and the seed, so scripts that an
+interruption left unfinished are simply begun again.
 """
 
 import json
@@ -88,7 +92,7 @@ class CorpusSettings:
         return min(self.longest_prompt(target) + self.max_answer, target.max_context)
 
     def gap(self, prompt_tokens: int) -> range:
-        """Return the positions of a prompt whose taps the drafter reads at no point of the answer."""
+        """Return the prompt's *gap*: the positions that are outside the drafter's window throughout the answer."""
         if self.window_tokens is None:
             return range(0)
         window = SlidingDraftWindow.with_opening(self.window_tokens)
@@ -100,8 +104,8 @@ class CorpusSettings:
 class CorpusProgress:
     """What has been written so far; `answer_tokens` are the ones that train, and a sequence is one answer.
 
-    `begun` counts scripts, and `under_way` lists the unfinished ones. `too_long`, `excluded` and `refused` count early
-    ends, `cut` the answers that `max_answer` has ended, and `held_out` those that are marked as held out.
+    `begun` counts scripts, and `under_way` lists the unfinished scripts. `too_long`, `excluded` and `refused` count
+    skipped prompts. `cut` counts the answers that hit `max_answer`, and `held_out` the answers kept for evaluation.
     """
 
     tokens: int = 0
@@ -494,8 +498,8 @@ def _sample(logits: Tensor, greedy: Tensor, temperatures: Sequence[float], point
     """One token per row of logits [rows, vocab]: `greedy` at temperature 0, else the inverse CDF at its point."""
     tokens = greedy.to(torch.int64, copy=True)
     if rows := [row for row, temperature in enumerate(temperatures) if temperature > 0]:
-        heat, point = logits.new_tensor([temperatures, points])[:, rows, None]
-        cumulative = torch.softmax(logits[rows] / heat, dim=-1).cumsum_(dim=-1)
+        row_temperatures, point = logits.new_tensor([temperatures, points])[:, rows, None]
+        cumulative = torch.softmax(logits[rows] / row_temperatures, dim=-1).cumsum_(dim=-1)
         drawn = torch.searchsorted(cumulative, point * cumulative[:, -1:], right=True)
         tokens[rows] = drawn[:, 0].clamp(max=logits.shape[1] - 1).cpu()
     return tokens.tolist()

@@ -1,4 +1,7 @@
-"""Decides what a run's corpus is made of: its prompts, the limits of prompts and answers, and the drafter's window.
+"""Chooses the prompts and the length limits for a training run's *corpus*: the target's answers that a drafter learns.
+
+The prompts come from the user's file or are model-written. Either source is a `Scripts`, which yields the requests of
+each conversation. The *window* is the number of context tokens that the drafter attends to.
 
 A limit that the user leaves out suits the model and the prompts. A resumed run keeps the one that it began with, so
 that a release with other defaults continues the same corpus.
@@ -92,7 +95,7 @@ def _choose_template_kwargs(options: TrainOptions, stored: Mapping[str, Any]) ->
 
 
 def _choose_models_defaults(options: TrainOptions, stored: Mapping[str, Any]) -> dict[str, object]:
-    """Return the target's default penalties and limit, which a resumed run keeps. `--max-answer` wins."""
+    """Return the target's default penalties and length limit, which a resumed run keeps. `--max-answer` wins."""
     config = stored.get("generation_config", {}) if stored else generation_config(AUTO, options.target)
     defaults: dict[str, object] = {}
     for name in _PENALTY_NAMES if options.max_answer else (*_PENALTY_NAMES, *_LIMIT_NAMES):

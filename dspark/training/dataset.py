@@ -1,7 +1,10 @@
-"""Read a corpus: sequences for training blocks, a held-out part, and the reduced draft vocabulary.
+"""Reads a drafter's training corpus, splits off a held-out part, and builds training batches.
 
-Shards are memory-mapped, so a corpus larger than memory trains too. Whole conversations are held out, never single
-blocks or turns, and no answer to a held-out prompt is trained on.
+The *corpus* holds the target's answers with its *taps*, the hidden states of the layers that the drafter reads. A
+training example is a *block*: from an *anchor* token and the taps before it, the drafter predicts the next tokens.
+
+The corpus's files (*shards*) are memory-mapped, so a corpus larger than memory trains too. Whole conversations are held
+out, never single blocks or turns, and no answer to a held-out prompt is trained on.
 """
 
 import hashlib
@@ -25,11 +28,14 @@ UNMARKED_HOLD_EVERY = 50
 
 @dataclass(frozen=True, slots=True)
 class TrainingBatch:
-    """Blocks of several sequences, padded to the longest. S sequences, A anchors each, B rows a block.
+    """The blocks of S sequences, with A anchors a sequence and B drafts a block. It is padded to the longest sequence.
 
-    taps [S, N, taps * d]; anchors [S, A] (positions); valid [S, A, B]; block_tokens [S, A, B + 1]: anchor and labels;
-    teacher_ids and teacher_probabilities [S, A, B, K]: the target's likeliest tokens in the labels' places; greedy [S].
-    Taps and anchors are those of the drafter's window, which leaves out `dropped` [S] positions of the text.
+    `taps` is [S, context positions, tapped layers * hidden size]. `anchors` [S, A] holds positions. `valid` [S, A, B]
+    is False for padding. `block_tokens` [S, A, B + 1] holds each anchor token, followed by its labels. `teacher_ids`
+    and `teacher_probabilities` [S, A, B, K] are the target's K likeliest tokens at each label. `greedy` [S] marks the
+    answers at temperature 0.
+
+    Taps and anchors are relative to the drafter's context window, which leaves out `dropped` [S] positions of the text.
     """
 
     taps: Tensor
@@ -105,7 +111,7 @@ class Corpus:
         return torch.bincount(answers, minlength=at_least)
 
     def expected_counts(self, vocab_size: int) -> Tensor:
-        """How often each token is to be expected in the training answers: far less noisy than how often it came."""
+        """Return each token's summed probability in the training answers, which is far less noisy than its count."""
         counts = torch.zeros(vocab_size)
         for s in self.training:
             ids, probabilities = s.best()

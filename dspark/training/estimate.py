@@ -1,5 +1,10 @@
 """Estimates a training run's time, memory and disk space from the models' shapes and the device's measured rates.
 
+A run has two phases. In *writing*, the target generates answers in batches of `rows`, and its *taps* are stored: the
+hidden states of the layers that the drafter reads. In *training*, the drafter learns from *blocks*, each of which is
+the drafts after one position. The small factors in the memory formulas are bytes per number, times the number of
+tensors of that shape that are alive at once.
+
 The VRAM estimate is tested against the peak on the mock CUDA device. The times have not been compared with a real
 GPU's.
 """
@@ -23,10 +28,11 @@ from dspark.training.shards import BEST, SCALE_EVERY
 from dspark.training.trainer import STEP_BLOCKS, STEP_SEQUENCES, TrainSettings
 
 SHARE_OF_PEAK = 0.6
-"""What writing and training reach of the rate of one large product."""
-FED = 1.35
-"""Positions per answer token, with instructions and given texts."""
-CONVERSATION = 500
+"""The share of a large matmul's FLOP rate that writing and training reach."""
+COMPUTED_PER_ANSWER_TOKEN = 1.35
+"""The tokens that the target computes for each answer token, including the model-written prompts."""
+CONVERSATION_TOKENS = 500
+"""The assumed length of a prompt with its answer."""
 ANSWER_TOKENS = 200
 """The assumed length of an answer to a prompt of a file. It is not known before the target has written some."""
 KV_CACHE_SHARE = 0.8
@@ -34,9 +40,9 @@ KV_CACHE_SHARE = 0.8
 PROCESS_BYTES = 500e6
 REMEDY = "give fewer --rows, --layers or --draft-vocab, a shorter --max-prompt or --max-answer, or --rounds 1"
 LAYER_S = 22 * 8e-6
-"""What the host takes to launch one layer of the target."""
+"""The host's time to launch one layer of the target on a GPU: about 22 kernels of 8 microseconds."""
 TOKENS_PER_PROMPT = 80
-"""Answer tokens for each prompt that is read in a pass of its own."""
+"""The answer tokens for each prefill, which takes a forward pass of its own."""
 STEP_TRAFFIC = 80
 """Bytes that a step reads and writes for each weight: bf16 copy, gradient, clipping, Adam and the average."""
 HOST_BYTES_PER_S = 3e9
@@ -73,7 +79,7 @@ class MatmulSpeed:
 
 
 def measured_speed(target: DecoderConfig, device: str) -> MatmulSpeed:
-    """A GPU gets one matrix of the target's MLP, and a tensor as large as its embedding."""
+    """Time a matmul on the device. A GPU is timed on the target's MLP shape, and on a copy of its embedding's size."""
 
     def best_seconds(work: Callable[[], object]) -> float:
         wait: Callable[[], object] = (lambda: None) if device == "cpu" else (lambda: torch.cuda.synchronize(device))
@@ -100,7 +106,7 @@ def _state_bytes(target: DecoderConfig) -> int:
 
 
 def _loaded_bytes(target: DecoderConfig, positions: int) -> int:
-    """Bytes of a target in bf16, with the keys and values of so many positions."""
+    """Return the bytes of the target's weights in bf16, and of a KV cache for `positions` tokens."""
     return 2 * _count(target_shapes(target)) + 4 * positions * target.position_numbers
 
 
@@ -131,14 +137,16 @@ class RemainingTrainingWork:
         return min(self.length, self.window or self.length)
 
     @property
-    def _fed(self) -> float:
+    def _computed_per_answer_token(self) -> float:
         """The positions that the target computes for each answer token."""
-        return max(FED, 1 + (self.prompt_tokens - self.shared_tokens) / ANSWER_TOKENS)
+        return max(COMPUTED_PER_ANSWER_TOKEN, 1 + (self.prompt_tokens - self.shared_tokens) / ANSWER_TOKENS)
 
     @property
-    def _stored(self) -> float:
+    def _stored_per_answer_token(self) -> float:
         """The positions whose taps are stored for each answer token."""
-        return min(self._fed, max(FED, 1 + self._context_tokens / ANSWER_TOKENS))
+        return min(
+            self._computed_per_answer_token, max(COMPUTED_PER_ANSWER_TOKEN, 1 + self._context_tokens / ANSWER_TOKENS)
+        )
 
     def rows_that_fit(self, free_bytes: int, target_bytes: int | None = None, number_bytes: int = 2) -> int:
         """Return `rows`, or fewer if the KV cache of so many of the longest conversations would not fit.
@@ -157,6 +165,7 @@ class RemainingTrainingWork:
         writing = self.gpu_writing_memory(surely=surely)
         # A trained weight has a gradient, two moments and an average.
         frozen = (d.vocab_size + d.draft_vocab_size) * d.hidden_size
+        # All are FP32.
         training = 4 * (5 * self._trained_parameters() + frozen)
         if not surely:
             training += self._step_bytes()
@@ -202,24 +211,27 @@ class RemainingTrainingWork:
         """
         d = self.drafter
         rate = speed.operations_per_s * SHARE_OF_PEAK
-        # A step looks rows of W1 up, and needs only the shortlist's rows of the heads.
+        # The Markov head's embedding is a lookup, and the output heads compute only the tokens that `shortlist`
+        # samples.
         listed = replace(d, draft_vocab_size=min(d.draft_vocab_size, shortlist.SIZE))
         of_blocks = _count(drafter_shapes(listed)) - d.vocab_size * d.markov_rank
         of_context = d.hidden_size * (d.tap_width + 2 * d.layers * d.kv_heads * d.head_dim)
         of_blocks -= d.hidden_size * d.tap_width if context_rows else 0
         mean_rows = sum(TrainSettings(steps=40).rows(step, d.block_size) for step in range(40)) / 40
         training = 6 * self.blocks * (mean_rows * of_blocks + context_rows * of_context / STEP_BLOCKS)
-        return self.tokens * self._fed * 2 * _count(target_shapes(self.target)) / rate, training / rate
+        return self.tokens * self._computed_per_answer_token * 2 * _count(
+            target_shapes(self.target)
+        ) / rate, training / rate
 
     def _disk_bytes(self) -> float:
-        kept = self._stored * self.drafter.tap_width * (1 + 2 / SCALE_EVERY) + 6 * BEST
+        kept = self._stored_per_answer_token * self.drafter.tap_width * (1 + 2 / SCALE_EVERY) + 6 * BEST
         return self.tokens * kept + (34 * _count(drafter_shapes(self.drafter)) if self.blocks else 0)
 
     def on_cpu(self, speed: MatmulSpeed, target_bytes: int) -> TrainingEstimate:
         """Estimate a run on a CPU, where the loaded target takes `target_bytes`."""
         t = self.target
         d = self.drafter
-        conversation = max(CONVERSATION, self.prompt_tokens + ANSWER_TOKENS)
+        conversation = max(CONVERSATION_TOKENS, self.prompt_tokens + ANSWER_TOKENS)
         tapped = min(conversation, self._context_tokens + ANSWER_TOKENS)
         row_bytes = 4 * conversation * t.position_numbers + 2 * tapped * d.tap_width + _state_bytes(t)
         writing = target_bytes + self.rows * row_bytes if self.tokens else 0
@@ -232,20 +244,20 @@ class RemainingTrainingWork:
     def on_gpu(self, speed: MatmulSpeed) -> TrainingEstimate:
         t = self.target
         d = self.drafter
-        context_rows = STEP_SEQUENCES * CONVERSATION
+        context_rows = STEP_SEQUENCES * CONVERSATION_TOKENS
         writing_s, training_s = self._arithmetic_s(speed, context_rows)
         # With few rows a pass waits for the weights or for the host, whichever is slower, and not for arithmetic.
-        passes = self.tokens * (FED / self.rows + 1 / TOKENS_PER_PROMPT)
-        pass_s = max(_loaded_bytes(t, self.rows * CONVERSATION) / speed.bytes_per_s, t.layers * LAYER_S)
+        passes = self.tokens * (COMPUTED_PER_ANSWER_TOKEN / self.rows + 1 / TOKENS_PER_PROMPT)
+        pass_s = max(_loaded_bytes(t, self.rows * CONVERSATION_TOKENS) / speed.bytes_per_s, t.layers * LAYER_S)
         traffic_s = (
             STEP_TRAFFIC * self._trained_parameters() / speed.bytes_per_s
             + context_rows * d.tap_width / HOST_BYTES_PER_S
         )
         shards_s = (
-            self.tokens * self._stored * 10 * d.tap_width / HOST_BYTES_PER_S
+            self.tokens * self._stored_per_answer_token * 10 * d.tap_width / HOST_BYTES_PER_S
         )  # the host rounds the taps to 8 bits
         # The first weights are made on the host, and the state and the taps of a shard pass through it to the disk.
-        shard = 4 * (self.rows + CorpusSettings(()).sequences_per_shard) * CONVERSATION * d.tap_width
+        shard = 4 * (self.rows + CorpusSettings(()).sequences_per_shard) * CONVERSATION_TOKENS * d.tap_width
         on_host = max(
             8 * self._trained_parameters() + 12 * d.vocab_size * d.hidden_size, 16 * self._trained_parameters(), shard
         )

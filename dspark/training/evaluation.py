@@ -1,8 +1,12 @@
-"""Held-out acceptance under teacher forcing, on the same blocks at every call.
+"""Measures a drafter's acceptance rate on held-out answers under teacher forcing, on the same positions at every call.
 
-accept_t1[j] is the mean acceptance at place j given that all earlier ones were accepted (weighted by their survival),
-on answers sampled at T > 0. accept_t0[j] is the same for argmax hits on greedy answers. tokens_per_step is 1 and the
-sum of the survivals. `calibration` pairs mean confidence with mean acceptance in ten bins.
+A *block* is the drafts that follow one *anchor* token. The result has these keys:
+
+- `accept_t1[j]`: the mean acceptance of a block's draft j, given that all earlier drafts were accepted, on answers that
+  were sampled at a temperature above 0.
+- `accept_t0[j]`: the same on greedy answers, where the draft's argmax must equal the target's token.
+- `tokens_per_step_t1` and `tokens_per_step_t0`: the mean acceptance length, including the target's own token.
+- `calibration`: the drafter's mean confidence and the mean acceptance in ten bins, whose sizes are `counts`.
 """
 
 from collections.abc import Callable, Sequence
@@ -17,7 +21,9 @@ from dspark.training.shards import ShardSequence
 
 MAX_SEQUENCES = 144
 AT_ONCE = 12
+"""The number of sequences in a batch."""
 ANCHORS = 32
+"""The number of blocks that are sampled from each sequence."""
 
 
 @torch.no_grad()
@@ -29,7 +35,8 @@ def evaluate(
 ) -> dict[str, Any]:
     """Return the held-out figures.
 
-    `drafted` gives a batch's logits [N, B, Vd], its confidence logits [N, B], and the training targets.
+    `block` is the number of drafts in a block. `drafted` runs the drafter on a batch, and returns its logits
+    [blocks, drafts, draft vocabulary], its confidence logits [blocks, drafts], and the labels.
     """
     generator = torch.Generator().manual_seed(1234)
     tallies = {"t1": torch.zeros(2, block), "t0": torch.zeros(2, block)}
@@ -56,6 +63,7 @@ def evaluate(
 
 
 def _reached_and_accepted(probability: Tensor, valid: Tensor) -> Tensor:
+    """Return [2, drafts]: how many blocks are expected to reach each draft, and in how many it is accepted."""
     kept = probability * valid
     survival = torch.cat([torch.ones(len(kept), 1), kept.cumprod(1)[:, :-1]], dim=1) * valid
     return torch.stack([survival.sum(0), (survival * kept).sum(0)])

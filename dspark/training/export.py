@@ -1,6 +1,8 @@
-"""Write a drafter checkpoint in the native layout: config.json and model.safetensors (bf16), phrases and a model card.
+"""Writes a trained drafter as a checkpoint folder: config.json, model.safetensors (bf16), and a model card.
 
-An embedding that is the target's is not written. `d2t` holds offsets (target id = draft id + d2t[draft id]).
+An embedding that is the target's is not written. If the drafter has a reduced vocabulary, the tensor `d2t` maps it to
+the target's: target id = draft id + d2t[draft id]. *Phrases* are an optional n-gram index of the target's answers,
+which corrects the drafter's logits.
 """
 
 import json
@@ -37,7 +39,7 @@ def write_checkpoint(
 ) -> int:
     """Write the checkpoint; returns the bytes of its weights and phrases. `weights` may hold more than is written.
 
-    compact: matrices in the 8 bits that a worker on a CPU runs them in, an own embedding in 4.
+    With `compact`, matrices are stored as Q8_0, in which a CPU runs them anyway, and the embedding as Q4_0.
     """
     check_drafter(config, weights, embedding=own_embedding)
     directory.mkdir(parents=True, exist_ok=True)
@@ -55,7 +57,7 @@ def write_checkpoint(
         with replacing(directory / PHRASES) as beside:
             beside.write_bytes(packed)
     else:
-        (directory / PHRASES).unlink(missing_ok=True)  # of other weights
+        (directory / PHRASES).unlink(missing_ok=True)  # it was fitted to earlier weights
     replace_text(directory / "README.md", card)
     return file.stat().st_size + len(packed)
 

@@ -1,10 +1,11 @@
-"""The shape and the first weights of a new drafter.
+"""Chooses the architecture and the initial weights of a new DSpark drafter.
 
 A drafter has dense layers with one kind of attention. If the target's are such layers, the drafter starts with copies
 of the last ones. For any other target, such as a MoE or a hybrid, it starts with random layers.
 
-In both cases `fc` passes the deepest tap through, and the embedding and the LM head are the target's. Those two stay
-frozen, so a resumed run must get the same ones again.
+The matrix `fc` projects the target's tapped hidden states, side by side, to the drafter's input. It starts as the
+identity on the deepest tapped layer. The embedding and the LM head are the target's. Those two stay frozen, so a
+resumed run must get the same values again.
 """
 
 from collections.abc import Mapping
@@ -26,7 +27,7 @@ QK_NORM = 1.5
 OUTPUT_GAIN = 4.0
 """The size of a random layer's outputs, as a multiple of the embedding's.
 
-The layers must outweigh the embedding in the residual stream, or a tied LM head would draft the anchor again.
+The layers must outweigh the embedding in the residual stream, or a tied LM head would repeat the input token.
 """
 _FINAL_NORM = "model.norm.weight"
 _FINAL_NORM_OF_STREAMS = "model.head_mixer.norm.weight"
@@ -66,7 +67,7 @@ def drafter_config(
         max_context=target.max_context,
         target_layer_ids=taps,
         num_target_layers=target.layers,
-        # Mask rows differ from the anchor by position, so any token serves; 0 ends texts in the embedded target.
+        # The mask token stands at the positions to be drafted. Position alone tells them apart, so any token serves.
         mask_token_id=0,
         block_size=options.block,
         markov_rank=options.rank,

@@ -3,7 +3,7 @@
 It differs from what llama.cpp's converter writes in two ways that decide whether drafts are accepted:
 
 - The drafter's own LM head is always kept.
-- A GGUF has no key for the draft context window, so that becomes a sliding window. Without it, the drafter would attend
+- A GGUF has no key for the drafter's context limit, so it becomes a sliding window. Otherwise the drafter would attend
   over longer distances than it was trained on.
 """
 
@@ -68,7 +68,7 @@ def _add_sizes(writer: gguf.GGUFWriter, config: DrafterConfig) -> None:
     writer.add_uint32(f"{PREFIX}block_size", config.block_rows)
     writer.add_bool(f"{PREFIX}sample_from_anchor", config.first_row == 0)
     writer.add_bool(f"{PREFIX}has_confidence_head", config.confidence_head)
-    # llama.cpp numbers a tap by the layer that it enters.
+    # A tap is a target layer's output. llama.cpp numbers it by the next layer, whose input it is.
     writer.add_array(f"{PREFIX}target_layers", [layer + 1 for layer in config.target_layer_ids])
 
 

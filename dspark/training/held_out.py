@@ -1,9 +1,12 @@
-"""Prompts for benchmarks and greedy comparisons, none of which the shipped drafter was trained on.
+"""The built-in prompts for benchmarks and greedy comparisons. The shipped drafter was trained on none of them.
 
-`SELF_WRITTEN` are held-out instructions of the drafter's own corpus: the target wrote them, like those that it was
-trained on (every complete instruction of the held-out conversations, in corpus order). `PROMPTS` are model-written
-imitations of chat questions, although their set is named `people`. They are another distribution, and harder.
-The sets `code` and `edit` are in `code_prompts`. `FOREIGN` and `REASONING_PROMPTS` are model-written too.
+`PROMPT_SETS` names the sets:
+
+- `self`: prompts that the target wrote itself, like those that the drafter was trained on. They are every complete
+  prompt of the held-out part of its training corpus, in order.
+- `people`: model-written imitations of chat questions, despite the name. They are another distribution, and harder.
+- `code` and `edit`: see `code_prompts`.
+- `foreign` and `thoughts`: model-written questions in other languages, and for reasoning.
 """
 
 from dspark.training.code_prompts import EDITS, NEW_CODE

@@ -1,7 +1,8 @@
-"""The default scripts: conversations like those that people have, all model-written.
+"""Generates the default prompts for drafter training: model-written conversations like those that people have.
 
-`seeds.toml` has forms of instructions and words to fill them with. The target finishes the instructions that are left
-open, and writes the texts and the code that it is then asked to summarise or edit.
+A *script* is a generator that yields one conversation's requests to the target, and is sent each answer. `seeds.toml`
+has templates for the user's messages, called *forms*, and words to fill their fields with. A form that ends in `...` is
+completed by the target. The target also writes the texts and the code that it is then asked to summarise or edit.
 """
 
 import re
@@ -15,8 +16,11 @@ from dspark.training.scripts import Script, ScriptRequest, is_held_out
 
 SEEDS: dict[str, list[str]] = tomllib.loads((resources.files(__package__) / "seeds.toml").read_text("utf-8"))
 KINDS = {"question": 42, "advice": 18, "writing": 21, "reasoning": 3, "code": 7, "given_text": 6, "given_code": 3}
-"""Percent of the scripts. Prose takes far longer to learn than code does. A given text is read once more for nothing,
-so it costs twice what it teaches."""
+"""The share of each kind of script, in percent.
+
+Prose takes far longer to learn than code does. A `given_` kind prefills a generated text again, which trains nothing,
+so it costs twice as much for each training token.
+"""
 FOLLOW_UP = 0.12
 SYSTEM = 0.06
 """The probabilities of one more turn, and of a system message."""

@@ -1,15 +1,18 @@
-"""The losses of a drafter, and their figures.
+"""Computes the training loss of a DSpark drafter, which aims at the acceptance rate of its drafts.
+
+A *block* is the drafts after one position, and a *row* is one of those drafts. p is the target's distribution and q the
+drafter's. The drafter's *confidence* is its own estimate of the acceptance. CE and BCE are cross-entropies.
 
     acceptance = sum_v min(p_target, q_draft)
-    LK         = l * KL(p || q) + (1 - l) * (1 - acceptance),    l = exp(-3 * mean acceptance at this place of a block)
+    LK         = l * KL(p || q) + (1 - l) * (1 - acceptance),    l = exp(-3 * the batch's mean acceptance in this row)
     loss       = c * CE(label) + (1 - c) * LK + BCE(confidence, acceptance)
 
-LK (arXiv 2602.23881) follows KL while the drafter is poor, where acceptance has hardly a gradient, and acceptance
+The LK loss (arXiv 2602.23881) follows KL while the drafter is poor and acceptance has hardly a gradient, and acceptance
 itself later. c is 0 on sampled answers. On greedy ones the label is the target's argmax, and whether the draft's argmax
 equals it is all that counts.
 
-A row counts as much as a round is likely to reach it (as in D-PACE, arXiv 2605.18810): what follows a draft that the
-drafter gets wrong is never verified, and it is also the hardest to learn.
+A row is weighted by the probability that verification reaches it (as in D-PACE, arXiv 2605.18810). What follows a
+rejected draft is never verified, and is also the hardest to learn.
 
 p is known for the target's likeliest tokens only, and counts as 0 elsewhere and outside the draft vocabulary. So
 acceptance is a lower bound, and KL is that of the known part.
@@ -34,7 +37,8 @@ DESCRIPTION = (
 class TeacherLabels:
     """What N blocks of B rows should draft, in draft ids, with -1 for a token outside the draft vocabulary.
 
-    ids and probabilities [N, B, K]; labels and valid [N, B]; greedy [N].
+    `ids` and `probabilities` [N, B, K] are the target's K likeliest tokens, and `labels` [N, B] the tokens that it
+    wrote. `valid` [N, B] is False for padding, and `greedy` [N] marks the answers at temperature 0.
     """
 
     ids: Tensor
@@ -60,7 +64,7 @@ def position_weights(valid: Tensor, accepted: Tensor) -> Tensor:
 
 
 def block_losses(logits: Tensor, confidence: Tensor | None, teaching: TeacherLabels, kl: float = 1.0) -> BlockLosses:
-    """Return the losses for `logits` [N, B, Vd], after the Markov bias, and `confidence` logits [N, B].
+    """Return the losses for the final `logits` [N, B, draft vocabulary] and the `confidence` logits [N, B].
 
     `kl` is a factor on the share l of the module's formula.
     """

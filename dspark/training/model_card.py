@@ -1,4 +1,8 @@
-"""A checkpoint's README: what the drafter is for, what it saw, what it reached, and the command that made it."""
+"""Writes a trained drafter's model card: its target, its training data, its acceptance, and the command that made it.
+
+*Phrases* are an optional n-gram index of the target's answers, which ships in the checkpoint and corrects the drafter's
+logits. The training log has the keys that `evaluation` describes, where `t0` is greedy and `t1` sampled.
+"""
 
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
@@ -114,7 +118,7 @@ def _facts(options: TrainOptions, target: DecoderConfig, trainer: Trainer, scrip
 
 
 def curve(log: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Evenly spaced evaluations, with the first and the last. Those of version 0.1.0 know only their step."""
+    """Return a table of evenly spaced evaluations, with the first and the last. Version 0.1.0 logged no core-hours."""
     chosen = sorted({round(point * (len(log) - 1) / (CURVE_POINTS - 1)) for point in range(CURVE_POINTS)})
     rows = [
         (

@@ -1,8 +1,11 @@
-"""Make a trained drafter's phrases: the text from the training answers, the perceptron from the held-out ones.
+"""Builds a trained drafter's *phrases*: a text of the target's answers, and an MLP that scores n-gram matches in it.
 
-On answers that are in the text, looking up would always be right, and the perceptron would learn to trust it blindly.
+In serving, the tokens that followed the same n-gram in that text are *candidates*, and the MLP (the *perceptron*)
+corrects their logits in the drafter's output. A candidate is *unlisted* if the draft vocabulary lacks it. Here the text
+comes from the training answers, and the MLP is fitted on the held-out answers. On answers that are in the text, a match
+would always be right, and the MLP would learn to trust it blindly.
 
-The perceptron is fitted for two modes: 0 is greedy decoding, and 1 is sampling.
+The MLP is fitted for two *modes*: 0 is greedy decoding, and 1 is sampling. A *row* is one drafted position.
 """
 
 from array import array
@@ -26,9 +29,10 @@ from dspark.training.shards import ShardSequence
 Drafted = Callable[[TrainingBatch], tuple[Tensor, Tensor | None, TeacherLabels]]
 
 REPEAT = 8
-"""What follows so many tokens that a conversation has had before is a loop or a quotation, and is left out."""
+"""A token is left out of the text if it and so many tokens before it repeat, as in a loop or a quotation."""
 MAX_ANSWERS = 400
 ANCHORS = 96
+"""The number of positions in each answer from which a block of drafts is made."""
 PAST_A_MISS = 0.25
 """The probability that a position counts although the network missed the previous one, which phrases may fix."""
 MIN_ROWS = 1000
@@ -36,7 +40,7 @@ MIN_ROWS = 1000
 VALIDATE_EVERY = 5
 """The interval of the answers that are left out of the fit, to validate it."""
 OTHERS = 8
-"""The target's likeliest tokens that count in a row's acceptance though they are no candidates."""
+"""The number of the target's likeliest tokens that count in a row's acceptance, besides the candidates."""
 STEPS = 800
 STEP_ROWS = 256
 LEARNING_RATE = 0.01
@@ -57,7 +61,7 @@ _IS_REPEATED = 4
 class FittedPhrases:
     """Fitted phrases, with the acceptance rate in each mode on answers that neither the text nor the fit has seen.
 
-    `before` is measured with the repetition bonus alone, and `after` with the phrases.
+    `before` is measured with the fixed bias for repeating the request's own text, and `after` with the phrases.
     """
 
     phrases: Phrases

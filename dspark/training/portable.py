@@ -1,10 +1,11 @@
-"""Exports a drafter for other engines, which load only one that is as wide as its target.
+"""Exports a trained drafter for other engines, which need its hidden size to equal the target's.
 
 A GGUF, for llama.cpp, keeps the draft vocabulary. A directory, for vLLM and DeepSpec's evaluator, gets the embedding
 and the whole vocabulary.
 
-What is added changes no draft. New features are zeros, and the norms make up for them. Tokens outside the draft
-vocabulary get a bias from one more rank of the Markov head that no sampling overcomes.
+The padding changes no draft. New features are zeros, and the norm weights are rescaled to make up for them. The *Markov
+head* is the drafter's low-rank logit bias, given the previous token. It gets one more rank, which adds `NEVER` to the
+logits of the tokens outside the draft vocabulary.
 """
 
 import math

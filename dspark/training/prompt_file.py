@@ -1,4 +1,9 @@
-"""`--prompts FILE`: the scripts by which the target answers the requests and conversations of a file."""
+"""Turns the file of `dspark train --prompts` into the requests that the target answers to make the training corpus.
+
+An *entry* is a logged API request or a data set's conversation. Each becomes a *script*: a generator that yields the
+conversation's requests and is sent each answer. When the entries run out, they repeat, except those held out for
+evaluation. A digest of the entries lets a resumed run notice that the file has changed.
+"""
 
 import hashlib
 import json

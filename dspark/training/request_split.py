@@ -1,4 +1,6 @@
-"""Chooses which requests of a file are held out: about a tenth, in whole conversations.
+"""Chooses which requests of a prompt file are held out from drafter training: about a tenth, in whole conversations.
+
+A log has many requests of one conversation, each repeating the last. Splitting them would inflate the held-out figures.
 
 A request is known by its text alone, so its API, its options and the spelling of its JSON do not count. Requests with
 the same first turn form a conversation. Where too many share it, as the tasks of an agent may, their next turn divides

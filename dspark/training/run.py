@@ -1,6 +1,11 @@
-"""`dspark train`: rounds of writing and training, checkpoints and report; it resumes where it was interrupted.
+"""Runs `dspark train`, which trains a drafter for a target model, and resumes where it was interrupted.
 
-The run directory holds `corpus/`, `training/` (state), `checkpoint/` (native layout), `curve.csv` and `report.html`.
+A run has one or more *rounds* of two phases. In *writing*, the target answers prompts, which extends the *corpus*. The
+corpus also stores *taps*, the hidden states of the target's layers that the drafter reads. In *training*, the drafter
+learns from *blocks*, each of which is the drafts after one position. At the end it may get *phrases*, an n-gram index
+of the answers that corrects its logits. A *shipped* drafter is one that comes with dspark.
+
+The run directory holds `corpus/`, `training/` (optimiser state), `checkpoint/`, `curve.csv` and `report.html`.
 """
 
 import gc
@@ -167,6 +172,7 @@ class _Run:
         self.say(f"{self._options.prompts}: {line}")
 
     def go_on(self) -> None:
+        """Run the remaining rounds, and then write the final checkpoint and any export."""
         options = self._options
         run_folder.mark(options.output)
         trainer = None

@@ -1,6 +1,7 @@
-"""Makes the corpus's answers as the server would: the same prompt, grammar, reasoning budget and end.
+"""Prepares and decodes the answers of a drafter's training corpus as the server would, but without a server.
 
-Only the temperature is the corpus's own, and its samples are not truncated by `top_p` or `top_k`.
+A drafter should learn the text that it will see in serving. So each answer has the server's prompt, grammar, reasoning
+budget and stop conditions. Only the temperature is the corpus's own, and `top_p` and `top_k` are not applied.
 """
 
 import asyncio

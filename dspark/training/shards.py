@@ -1,6 +1,9 @@
-"""The files of a corpus: conversations with the target's taps, and its likeliest tokens at each place of an answer.
+"""Writes and reads *shards*, the safetensors files of a drafter's training corpus.
 
-Taps are 8-bit codes with a scale for each 32, so that the few huge features of a residual stream spoil no others.
+A shard holds conversations with the target's likeliest tokens at each position of an answer, and with its *taps*: the
+hidden states of the layers that the drafter reads, side by side.
+
+Taps are int8 with a scale for each 32 values, so that the few huge features of a residual stream spoil no others.
 Positions that conversations of a shard share, such as the system prompt and earlier turns, are stored once.
 A long prompt has a gap: the positions that have left the draft context window before its answer begins have no taps.
 Shards of version 0.1.0 hold taps in bf16 and the hidden state; their likeliest tokens are computed when first used.
@@ -25,6 +28,7 @@ from dspark.drafters.draft_window import SlidingDraftWindow
 from dspark.training.whole_files import replacing
 
 BEST = 128
+"""The number K of the target's likeliest tokens that are stored for each answer token."""
 SCALE_EVERY = 32
 
 
@@ -55,7 +59,7 @@ class ShardSequence:
     """One sequence: n positions fed to the target, n + 1 tokens (the last is only a label).
 
     Answer tokens start at `answer_start`; `temperature` is the one that they were sampled with. `taps()` reads a row of
-    taps * d in fp32 for each position that is not in `gap`. It takes a device, and the indices of the rows if not all
+    fp32 taps for each position that is not in `gap`. It takes a device, and the indices of the rows if not all
     are wanted. `best()` reads a row for each answer token. held_out: None where the shard does not say.
     `window` is the part of the text that the drafter reads, or None for all of it.
     """
@@ -102,6 +106,7 @@ def write_shard(path: Path, answers: Sequence[AnsweredConversation], hidden_size
         groups = torch.unflatten(new.float(), 1, (-1, math.gcd(hidden_size, SCALE_EVERY)))
         scales.append((groups.abs().amax(-1, keepdim=True) / 127).bfloat16().clamp(min=1e-30))
         codes.append((groups / scales[-1]).round_().clamp_(-127, 127).to(torch.int8))
+    # Each row holds the positions, the answer's start, the temperature in thousandths, and the held-out flag.
     meta = [
         (len(a.tokens) - 1, len(a.tokens) - len(a.best.ids), round(a.temperature * 1000), int(a.held_out))
         for a in answers

@@ -1,4 +1,8 @@
-"""Train a drafter on a corpus: blocks, teacher forcing, AdamW, saving and resuming.
+"""Trains a DSpark drafter on stored target outputs, with teacher forcing and AdamW, and saves and resumes the run.
+
+The *corpus* holds the target's answers and its *taps*, the hidden states of the layers that the drafter reads. A
+training example is a *block*: the drafts, or *rows*, that follow one *anchor* token. The gradients of the matrices are
+preconditioned by the statistics of their inputs (see `whitening`).
 
 The LM head and the embedding are frozen. `first_weights` says what a new drafter starts from.
 The learning rate is constant until the last fifth of the steps, so a run can be made longer. What is evaluated and
@@ -81,9 +85,9 @@ class TrainSettings:
         return min(1, max(0, (self.steps - step) / (self.decay / 2 * self.steps) - 1))
 
     def rows(self, step: int, block: int) -> int:
-        """Rows of a block at this step. Late ones cost as much as early ones, and are seldom reached.
+        """Return how many of a block's rows this step trains. Late rows cost as much as early rows, but matter less.
 
-        Rows see each other, so some steps have them all from the start: the drafter must be fit to serve at any time.
+        Rows attend to each other, so every fourth step has them all: the drafter must be fit to serve at any time.
         """
         whole = step % 4 == 3 or step >= (1 - self.decay / 2) * self.steps
         return block if whole else min(block, max(3, (block + 1) // 2))
@@ -184,7 +188,7 @@ class Trainer:
 
     def _next_sequences(self) -> list[ShardSequence]:
         training = self.corpus.training
-        self._order = [i for i in self._order if i < len(training)]  # a new held-out prompt takes its twins away
+        self._order = [i for i in self._order if i < len(training)]  # a newly held-out prompt removes its other answers
         while len(self._order) < self.settings.sequences:
             self._order += self._next_pass()
         picked = self._order[: self.settings.sequences]
@@ -264,13 +268,13 @@ class Trainer:
         self._whitenings = {n: whitening.measured(t, torch.cat(seen.pop(id(t)))) for n, t in self._matrices.items()}
 
     def drafted(self, network: DrafterNetwork, batch: TrainingBatch) -> tuple[Tensor, Tensor | None, TeacherLabels]:
-        """Logits after the Markov bias [S*A, B, Vd] and confidence logits [S*A, B], and what they should be."""
+        """Return the logits [blocks, rows, draft vocabulary], the confidence logits [blocks, rows], and the labels."""
         hidden, previous, teaching = self._blocks(network, batch)
         logits = network.base_logits(hidden) + network.markov_bias(previous)
         return logits, network.confidence_logits(hidden, previous), teaching
 
     def _shortlisted(self, batch: TrainingBatch) -> tuple[Tensor, Tensor | None, TeacherLabels]:
-        """`drafted`, for the tokens of a shortlist."""
+        """Return what `drafted` does, but only for a sample of the vocabulary, which is cheaper (see `shortlist`)."""
         network = self.network
         vocabulary = len(self.draft_ids)
         if vocabulary <= shortlist.SIZE:
@@ -282,7 +286,7 @@ class Trainer:
         return logits, network.confidence_logits(hidden, previous), teaching
 
     def _blocks(self, network: DrafterNetwork, batch: TrainingBatch) -> tuple[Tensor, Tensor, TeacherLabels]:
-        """Hidden rows [S*A, B, d], the token before each one's draft, and what they should draft."""
+        """Return the hidden states [blocks, rows, hidden size], the token before each draft, and the labels."""
         c = self.config
         device = self.device
         # No block sees the padding, or what lies after a sequence's last anchor.

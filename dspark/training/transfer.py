@@ -1,8 +1,9 @@
 """Move a trained drafter to another target with the same tokenizer, such as the next size of a family.
 
 Most of what a drafter learns is the language, and that carries over. It keeps its width, its layers, and the old
-target's embedding and head. Only `fc` is new: the old target reads the new one's conversations, and least squares finds
-the map from the new taps to the context rows that the drafter is used to. Training goes on from there.
+target's embedding and head. Only its input projection `fc` is new, which maps the target's *taps* (the hidden states of
+a few layers) to the drafter's *context rows*. The old target reads the new target's conversations, and least squares
+finds the `fc` that turns the new taps into the old context rows. Training goes on from there.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -22,6 +23,7 @@ from dspark.targets.loading import PACKED, load_for_serving
 from dspark.training.shards import ShardSequence
 
 ROWS_PER_FEATURE = 12
+"""The number of tokens that the fit reads for each input feature of `fc`."""
 RIDGE = 0.01
 """The ridge penalty, as a share of the median energy of a feature."""
 
@@ -54,7 +56,7 @@ def fitted_fc(
 def _pairs(
     initial: DrafterCheckpoint, old: TargetSource, conversations: Sequence[ShardSequence], device: str
 ) -> Iterator[tuple[Tensor, Tensor]]:
-    """New taps and old context rows, each of length 1: a norm follows `fc`, and a text's first taps are huge."""
+    """Yield new taps and old context rows, as unit vectors: a norm follows `fc`, and a text's first taps are huge."""
     longest = max(conversation.positions for conversation in conversations)
     target, _ = load_for_serving(old, device=device, dtype=PACKED if device == "cpu" else "bf16", max_positions=longest)
     cache = target.new_cache(1, longest)

@@ -1,4 +1,7 @@
-"""Finds the entries of a file that a target can answer, and notes in the file's findings why the others are left out.
+"""Filters the file of `dspark train --prompts` down to the entries that the target can answer, and reports the rest.
+
+An *entry* is either a logged API request, which is answered once as the server would, or a *plain conversation*, of
+which the target answers each user turn. The file's *findings* collect what was left out or changed, and why.
 
 An export of chats looks like a log, but each of its records is then one request with a long history. So a request that
 is too long, or that the target refuses, is read as a plain conversation instead. That is not done if it continues a

@@ -1,4 +1,4 @@
-"""Adam for a matrix as if its inputs were white: all of one size, and without a few directions that dominate them.
+"""Preconditions Adam for a weight matrix, as if the matrix's inputs were whitened: of equal variance and uncorrelated.
 
 Adam moves all weights equally far. But single features of a residual stream are a hundred times as large as most, and
 the features move together. A rate that those directions can bear is too low for all others, and the drafter would need
@@ -12,11 +12,15 @@ import torch
 from torch import Tensor
 
 DIRECTIONS = 128
+"""The most principal directions of the inputs that are damped."""
 PACE = 10.0
 """The size of a step, as a multiple of the learning rate times the typical size of the matrix's weights."""
 _SMALLEST_FEATURE = 0.3
 _LARGEST_ROW = 2.0
-"""Two bounds, as multiples of the median. A sample may miss a rare feature, and a text's first taps are huge."""
+"""The floor on a feature's RMS and the cap on an input's norm, as multiples of the median.
+
+A sample may miss a rare feature, and the hidden states of a text's first tokens are huge.
+"""
 
 
 class Whitening(NamedTuple):

@@ -1,4 +1,8 @@
-"""The target as the corpus needs it: a prompt into one slot, then a token of every slot at a time."""
+"""Runs the target model to generate a drafter's training corpus: it prefills one KV cache slot, or decodes all slots.
+
+Both classes have the same interface. `PackedWriting` uses dspark's compiled CPU engine, and `TorchWriting` uses torch.
+Besides logits, they return *taps*: the hidden states of the layers that the drafter reads.
+"""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -25,7 +29,7 @@ def _steps(tokens: Sequence[int], positions: Sequence[int]) -> list[Segment]:
 
 
 class PackedWriting:
-    """Runs the target for the corpus writer in the compiled pass."""
+    """Runs the target on the compiled CPU engine, whose weights stay quantised."""
 
     def __init__(self, model: PackedTarget, sequences: int, length: int, tap_layers: Sequence[int]) -> None:
         self._model = model
