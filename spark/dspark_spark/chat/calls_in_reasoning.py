@@ -24,7 +24,10 @@ class _Stage(Enum):
 
 @dataclass(frozen=True, slots=True)
 class CallWatch:
-    """The state of the search for tool calls in reasoning. `pending` is text that cannot be classified yet."""
+    """The state of the search for tool calls in reasoning. `pending` is text that cannot be classified yet.
+
+    A call begins with `marker`, `head` matches from there to its arguments, and `end` is its closing tag, if any.
+    """
 
     marker: str
     head: re.Pattern[str]

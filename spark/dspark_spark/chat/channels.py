@@ -6,6 +6,10 @@ Each message has a header that says whether it is reasoning, content for the use
 
 `harmony` and `muse` say what the headers of their models mean. A model whose tokenizer puts a space after each
 special token, as LLM-jp's does, writes that space too. Its headers show this, and the space is then dropped.
+
+The parser turns streamed text into *spans*, each with a `Phase`: reasoning, answer, tool call, or markup to drop
+(`GAP`). The grammar restricts the sampled tokens when a request has tools or structured output. Both have immutable
+states, since speculative decoding may reject the tokens that led to a state.
 """
 
 import re

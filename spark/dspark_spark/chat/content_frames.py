@@ -2,7 +2,9 @@
 
     reasoning <|content_text|>the answer<|end_message|><|message_model|> calls
 
-The markers are a `ContentFrame`. They are dropped from every answer, with or without tools.
+The markers around the content are its *frame*. The parser drops them from every answer, with or without tools. It turns
+streamed text into *spans*, each with a `Phase`: answer, tool call, or markup to drop (`GAP`). The grammar makes the
+model write the frame around a structured answer. `reasoning` parses what comes before.
 """
 
 from collections.abc import Sequence
@@ -30,7 +32,7 @@ from dspark_spark.requests.tokenizer import ServingTokenizer
 
 
 def with_further_parts(call_format: ToolCallFormat, reasoning: ReasoningMarkers | None) -> ToolCallFormat:
-    """Allow more content or reasoning after the marker of calls, if their openings begin with it too.
+    """Allow more content or reasoning after the tool call marker, if their opening markers begin with it too.
 
     Otherwise a model that wrote this header for a second text could only call a tool.
     """
@@ -45,6 +47,8 @@ def with_further_parts(call_format: ToolCallFormat, reasoning: ReasoningMarkers 
 
 
 class _Place(Enum):
+    """Where the parser is, relative to the content's frame."""
+
     BEFORE = auto()
     OPENED = auto()
     """The content has been opened, and is still empty."""

@@ -1,4 +1,8 @@
-"""A conversation with its tools, from the request's fields to prompt token ids."""
+"""Defines `Conversation`, the form to which all chat APIs convert a request, and renders it to prompt token ids.
+
+Rendering applies the model's chat template through a `TemplateAdapter`, which rewrites messages and tools into the
+shapes that this template supports. It also drops old messages if the request allows that, and inserts images.
+"""
 
 import json
 import re
@@ -154,7 +158,8 @@ class Conversation:
 
     def render(self, tokenizer: ServingTokenizer, adapter: TemplateAdapter, limit: TextLimit) -> TokenizedPrompt:
         """Apply the chat template, and return the prompt's token ids with its images. Raises ApiError 400."""
-        # This limits the renderings that only examine the template. A cut would falsify those.
+        # Some renderings below only probe the template. They are limited in size, but never truncated, which would
+        # falsify the probe.
         with rendering_within(TextLimit(limit.max_context, self.param, counts_only=True)):
             if self.documents:
                 return self._place_documents(tokenizer, adapter).render(tokenizer, adapter, limit)

@@ -1,4 +1,8 @@
-"""Detects a model's tool call and reasoning formats at start-up, by probing its chat template."""
+"""Detects a model's tool call and reasoning formats at start-up, by probing its chat template.
+
+The user therefore need not name a parser. The result is a reasoning parser, and a `TemplateAdapter`, which holds the
+tool call format and rewrites requests into the shapes that the template supports.
+"""
 
 import json
 from dataclasses import dataclass, replace

@@ -3,6 +3,9 @@
     <|channel|>analysis<|message|>reasoning<|end|><|start|>assistant<|channel|>final<|message|>the answer
 
 `commentary` is the channel of tool calls, whose header names the function, and of preambles that announce a call.
+
+`channels` has the parser and the grammar for all formats with message headers. This subclass says what harmony's
+headers mean, and writes their rules in llguidance's Lark syntax, where `<[N]>` is the token with the id N.
 """
 
 import json
@@ -45,6 +48,7 @@ class HarmonyReasoningParser(ChannelReasoningParser):
     def tokens_to_answer(
         self, state: ParserState, token: int, must_call: bool, names: Sequence[str]
     ) -> tuple[int, ...]:
+        """Return the channel's name to force after the reasoning budget is spent, so that no more reasoning begins."""
         name = self._commentary if must_call else self._final
         if not (isinstance(state, ChannelState) and state.pending.removesuffix(" ").endswith(CHANNEL)):
             return ()

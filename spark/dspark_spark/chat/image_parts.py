@@ -42,7 +42,7 @@ class ImagePart:
     fields: Mapping[str, Any] = field(repr=False)
     path: str
     is_new: bool
-    """Whether the user can still replace the image. Only then may a bad one fail the request."""
+    """Whether the image is in the newest message, where the user can replace it. Only then may it fail the request."""
     placeholder: ImagePlaceholder = field(default_factory=lambda: ImagePlaceholder(uuid.uuid4().hex))
 
     def read_file(self, files: dict[str, memoryview] | None = None) -> ImageFile:

@@ -1,6 +1,6 @@
 """Rewrites message orders that a chat template would drop, move or refuse, so that all text reaches the model.
 
-Every conversation gets the fixes that probing at the start has shown its template to need. No set of samples covers all
+Each rewrite is a *fix*. Sample conversations at start-up show which fixes a template always needs. No samples cover all
 orders, so a conversation that would still lose a message gets further fixes of its own (see `order_check.py`).
 
 No fix but the last resort moves text across an assistant message, so a growing conversation keeps its prompt prefix and
@@ -22,6 +22,7 @@ RETURNED = "The function returned: "
 _FROM_SYSTEM = "System message: "
 _WITH_CALL = "You said with this call: "
 _NO_ANSWER = "..."
+# The role of each letter in a sample conversation (see `_SAMPLES`).
 _ROLES = {"s": "system", "u": "user", "a": "assistant", "c": "assistant", "w": "assistant", "r": "tool", "x": "tool"}
 
 

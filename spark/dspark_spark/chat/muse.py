@@ -3,6 +3,9 @@
      to=self<|message|>reasoning<|eom|><|start|>assistant to=user<|message|>the answer
 
 Any other recipient is a function. Content for the user may come before calls.
+
+`channels` has the parser and the grammar for all formats with message headers. This subclass says what Muse's headers
+mean, and writes their rules in llguidance's Lark syntax, where `<[N]>` is the token with the id N.
 """
 
 from collections.abc import Sequence
@@ -42,7 +45,10 @@ class MuseReasoningParser(ChannelReasoningParser):
     def tokens_to_answer(
         self, state: ParserState, token: int, must_call: bool, names: Sequence[str]
     ) -> tuple[int, ...]:
-        """Steer a header towards the user. If a call is required, the grammar already forbids more reasoning."""
+        """Return the tokens that address the next message to the user, after the reasoning budget is spent.
+
+        If a call is required, the grammar already forbids more reasoning.
+        """
         if must_call or not isinstance(state, ChannelState) or "assistant" not in state.pending:
             return ()
         header = state.pending.partition("assistant")[2]

@@ -1,6 +1,8 @@
 """Checks for each request that the chat template shows every message, and finds the fixes for one that does not.
 
-Probing at the start cannot promise this, since a template may drop the third system message or the hundredth turn.
+A *fix* is a rewrite from `message_order`, such as merging system messages, and the `TemplateAdapter` applies it.
+
+Probing at start-up cannot find them all, since a template may drop the third system message or the hundredth turn.
 Searching the prompt for the real texts cannot either: templates trim and escape them, and a short text such as "yes"
 may also stand elsewhere. So the check renders an outline of the conversation, which has the same roles and calls, and a
 short numbered label in place of each text. Its cost grows with the number of messages, and not with their length.

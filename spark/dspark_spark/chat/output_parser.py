@@ -1,4 +1,8 @@
-"""Splits a model's streamed output into reasoning, content and tool calls, and drops the markup between them."""
+"""Splits a model's streamed output into reasoning, content and tool calls, and drops the markup between them.
+
+The model's reasoning parser first cuts the text into *spans*, each with a `Phase` such as reasoning or answer.
+`ToolParser` then finds the calls in the answer. A *marker* is a delimiter such as `<think>` or `<tool_call>`.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -40,7 +44,7 @@ class OutputSpec:
 
     @property
     def derived_markers(self) -> tuple[str, ...]:
-        """The markers by which this parse differs from that of a server that has not derived the format."""
+        """The markers that dspark knows only from analysing the chat template, and not from a hand-written format."""
         of_reasoning = self.reasoning.parser.derived_markers if self.reasoning else ()
         of_calls = self.calls.markers if self.calls and self.calls.name == DERIVED else ()
         return (*of_reasoning, *of_calls)

@@ -4,6 +4,9 @@ A reasoning model's output is an opening marker such as `<think>`, the reasoning
 breaks, and the answer. One immutable state machine, `MarkerState`, tracks that for the output parser, the grammar and
 the count of reasoning tokens, so they always agree. `channels` has its counterpart for gpt-oss and Muse, and
 `content_frames` takes over after the reasoning where the answer has markers too.
+
+Its output is *spans* of text, each with a `Phase`. A *piece* is a token's bytes read as Latin-1, as `as_bytes` encodes
+them, so a token may end within a character. States are immutable because speculative decoding may reject tokens.
 """
 
 from abc import ABC, abstractmethod
@@ -35,8 +38,8 @@ _TAIL_TOKENS = 16
 class ReasoningMarkers:
     """The markers around reasoning.
 
-    `name` follows the opening one. With `may_recur`, they may also occur in the answer. With `may_skip`, a
-    model that does not reason begins with the closing one. `by_effort` has the further pairs that other efforts select.
+    `name` follows the opening marker. With `may_recur`, the markers may also occur in the answer. With `may_skip`, a
+    model that does not reason begins with the closing marker. `by_effort` has the pairs of other reasoning efforts.
     """
 
     opening: str
@@ -221,7 +224,7 @@ class ReasoningParser(ABC):
     stray_markers: tuple[str, ...] = ()
     """The markers that a model may write into its answer if it has not noticed that its reasoning was closed."""
     derived_markers: tuple[str, ...] = ()
-    """The markers, if a server without the derivation would parse the same output differently."""
+    """The markers, if dspark knows them only from analysing the chat template (see `derivation`)."""
     reasoning_opening = ""
     """The markup with which an output begins its reasoning, encoded by `as_bytes`. It is empty if there is none."""
 

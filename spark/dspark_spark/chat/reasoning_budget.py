@@ -1,6 +1,9 @@
 """Closes a model's reasoning for it: at a limit on reasoning tokens, or where the model would end its turn inside it.
 
 The server forces the closing marker, and then bans the tokens by which the model would avoid its answer.
+
+The engine asks a `TokenForcer` which token to commit in place of each sampled token, and a `TokenBan` which tokens to
+mask. Both are immutable states, since speculative decoding may reject the tokens that led to a state.
 """
 
 import math
@@ -120,7 +123,7 @@ class EmptyAnswerBan:
         state, spans = self.state.after(self.parser.piece(token))
         others = self.others and self.others.after(token)
         has_text = any(text.strip() for phase, text in spans if phase in (Phase.ANSWER, Phase.CALL))
-        # Once a frame has begun, a grammar may allow nothing but EOS after it.
+        # Once the markers around the content have begun, a grammar may allow nothing but EOS after them.
         if has_text or isinstance(state, ContentState):
             return others
         return EmptyAnswerBan(self.parser, state, others)

@@ -2,6 +2,9 @@
 
 The chat template decides. The vocabulary is not enough: Granite 4 and Qwen3-Coder have tokens for reasoning markers,
 but never reason.
+
+A *layout* holds the markers that `derivation` has extracted from the template. Its *frame* is the pair of markers that
+some models put around their content. *Switches* are the template's variables for reasoning and its effort level.
 """
 
 from collections.abc import Mapping
@@ -47,7 +50,7 @@ def detect_reasoning_parser(
     template = tokenizer.template_source
     special = set(tokenizer.special_texts.values())
     in_template = {text for text in special if text in template}
-    # No option turns these three off: their calls could not be read without their headers.
+    # `--reasoning-parser none` does not turn the next three parsers off: tool calls cannot be read without them.
     if "<|channel|>" in in_template and special.issuperset(HARMONY.tokens):
         return HarmonyReasoningParser(tokenizer)
     if in_template.issuperset(MUSE.tokens):

@@ -1,4 +1,9 @@
-"""Finds and sets the chat template variables that turn reasoning on or off and choose the reasoning effort."""
+"""Finds and sets the chat template variables that turn reasoning on or off and choose the reasoning effort.
+
+Templates differ in both, so the template is rendered with each candidate to see what changes the prompt. A *switch* is
+a boolean variable such as `enable_thinking`. An *effort* is a level such as "low", which is mapped to the nearest level
+that the template knows.
+"""
 
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -14,6 +19,7 @@ _EFFORT_LEVELS = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
 _OFF_WORDS = ("off", "no_think")
 """Templates' own names for the level "none". A template may refuse an effort that contradicts the switch."""
 _UNKNOWN_LEVEL = "sample_degree"
+"""An effort that no template knows, which shows what a template does with an unknown word."""
 _TAIL_CHARS = 16
 
 

@@ -1,4 +1,4 @@
-"""Renders a request's chats within its budget: a small request in its thread, and a large one in a child process.
+"""Runs the Jinja chat template: in the calling thread for a small request, and in a child process for a large one.
 
 Jinja holds the GIL, and the engine needs the GIL several times in each step. A child can also be killed when its client
 leaves, and its memory can be limited. Each thread that renders at the same moment has a child of its own.
@@ -79,7 +79,7 @@ for _ in range(preparation.THREADS_PER_POOL):
 
 @contextmanager
 def rendering_within(limit: TextLimit, marks: Sequence[str] = ()) -> Iterator[None]:
-    """Apply the request's budget and `limit` to each chat that the block encodes. `marks` stand for images."""
+    """Make each chat that the block encodes cancellable, and subject to `limit`. `marks` stand for images."""
 
     def render(renderer: ChatRenderer, chat: ChatTemplateInput, encode: Encode) -> str:
         preparation.raise_if_cancelled()

@@ -1,4 +1,9 @@
-"""The request fields that only a conversation has: its messages, its tools and the options for reasoning."""
+"""The request fields that only a conversation has: its messages, its tools and the options for reasoning.
+
+In these pydantic models, `optional(text)` declares a field that defaults to None, and an invalid value is answered with
+that text. `Switch` is an optional boolean and `Text` an optional string. `Absent` is another API's field, which is
+refused because ignoring it would change the answer. The classes' docstrings appear in the OpenAPI document.
+"""
 
 from typing import Annotated, Any, Literal
 

@@ -1,4 +1,7 @@
-"""What a request gets for the sampling parameters that it leaves out."""
+"""Reads the server's default sampling parameters from the model's generation config and from the operator's options.
+
+A request gets these for the parameters that it leaves out. The *operator* is whoever starts the server.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
@@ -9,7 +12,7 @@ from dspark.errors import UserError
 from dspark_spark.requests.generation_fields import GenerationFields
 
 _OTHER_NAMES = {"max_new_tokens": "max_tokens"}
-"""Hugging Face's name of a parameter, and OpenAI's."""
+"""OpenAI's name for each parameter that Hugging Face's generation config names differently."""
 
 
 @dataclass(frozen=True, slots=True)

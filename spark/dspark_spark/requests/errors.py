@@ -2,9 +2,9 @@
 
 Under `ANTHROPIC_PATH` they have the shape of that API.
 
-Purpose: `ApiError`, the few ways to make one, and the handlers that turn any exception into that shape.
-Invariants: all four keys are always there; what a client sent is echoed at most `MAX_ECHO` characters long;
-a message never carries a path, an address or a traceback.
+This module has `ApiError`, its constructors, and the handlers that turn any exception into that shape. All four keys
+are always present. A client's text is echoed up to `MAX_ECHO` characters. A message never reveals a path, an address or
+a traceback.
 """
 
 import logging

@@ -20,8 +20,8 @@ MAX_MESSAGES = 4096
 MAX_TOOLS = 2**15  # more than a grammar can have
 MAX_MESSAGE_PARTS = 2**14  # the blocks or the calls of one message
 MAX_FIELDS = 1024  # of an object whose fields the API defines
-MAX_CHOICES = 128
-MAX_TOP = 20
+MAX_CHOICES = 128  # `n` and `best_of`
+MAX_TOP = 20  # top logprobs at one position
 MAX_IDS = 2**18  # as many as the largest vocabularies have, and more than any context
 
 INT32_MAX = 2**31 - 1
@@ -33,25 +33,25 @@ def at_most(max_items: int) -> Any:
 
 
 def _as_stops(value: object) -> object:
-    """An empty string is what a form sends for none."""
+    """Convert `stop` to a list without empty strings, which web forms send for "none"."""
     stops = [value] if isinstance(value, str) else value
     return [stop for stop in stops if stop != ""] if isinstance(stops, list) else stops
 
 
 def as_text(value: object) -> str | None:
-    """Some clients keep as a value what the API has as JSON in a string."""
+    """Serialize a value that the API defines as a JSON string, since some clients send it parsed."""
     if value is None or isinstance(value, str):
         return value
     return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
 
 
 def _whole(value: object) -> object:
-    """JSON has one kind of number: 16.0 is 16."""
+    """Convert a float such as 16.0 to an integer, since JSON has only one kind of number."""
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
 def _limit(value: object) -> object:
-    """-1 is how llama.cpp's clients ask for no limit."""
+    """Convert -1, by which llama.cpp's clients ask for no limit, to the largest limit."""
     return INT32_MAX if value == -1 else _whole(value)
 
 
@@ -119,9 +119,11 @@ Arguments = Annotated[
     Field(description="a JSON object, in a string or not"),
 ]
 
+# These texts are field descriptions. An error tells the client to give what they describe.
 BUDGET = f"an integer from 1 to {INT32_MAX}, or -1 for the rest of the context"
 TOOLS = f"a list of at most {MAX_TOOLS} functions"
 FEW_ENOUGH = at_most(MAX_TOOLS)
+"""The bound on a list of tools."""
 MODEL = "the model's name, a string of at most 256 characters"
 MESSAGES = f"a list of 1 to {MAX_MESSAGES} objects, each with a role and a content"
 

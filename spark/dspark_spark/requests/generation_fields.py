@@ -1,4 +1,8 @@
-"""The request fields that control generation: sampling, stopping, the format of the answer, and its choices."""
+"""The request fields that control generation: sampling, stopping, the format of the answer, and its choices.
+
+These pydantic models are shared by all generating routes. `optional(text)` declares a field that defaults to None, and
+an invalid value is answered with that text. `Switch` is an optional boolean, and `WHOLE` accepts 16.0 for 16.
+"""
 
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal, NamedTuple

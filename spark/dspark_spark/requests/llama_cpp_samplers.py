@@ -1,4 +1,8 @@
-"""Translates the sampling fields of llama.cpp's server into the engine's parameters."""
+"""Translates the sampling fields of llama.cpp's server into the engine's parameters.
+
+DRY ("don't repeat yourself") penalises tokens that would continue a repetition, and a *breaker* is a text that ends a
+repetition. XTC ("exclude top choices") removes the likeliest tokens at random.
+"""
 
 import re
 from collections import defaultdict
@@ -15,7 +19,7 @@ _DEFAULT_BREAKERS = ("\n", ":", '"', "*")
 _MAX_BREAKER_BYTES = 40
 DEFAULT_REPEAT_LAST_N = 64
 _NEARLY_GREEDY = 1e-6
-"""The temperature that stands for 0 under XTC, whose coin makes a text random even then."""
+"""The temperature that replaces 0 under XTC, which is random even then, so that the greedy path is not taken."""
 
 _USUAL_SAMPLERS = ({"top_k", "k"}, {"top_p", "p"}, {"min_p", "m"})
 _TEMPERATURE = ("temperature", "temp", "t")

@@ -1,4 +1,7 @@
-"""The budget of a request's preparation: all work between the arrival of its body and its entry into the engine.
+"""Thread pools and limits for *preparing* a request: parsing, validating, rendering and tokenizing it.
+
+That work happens before the engine sees the request, and one huge request must not delay all others. A request is
+*large* if its body exceeds the `MAX_SMALL_` limits. Its *parts* are its messages, content parts, tools and calls.
 
 Invariants:
 
@@ -8,7 +11,7 @@ Invariants:
 - A request has at most `MAX_PARTS` parts, however its lists are nested.
 
 The request is known through a context variable, which `run` passes on to its thread. Code that runs outside a server,
-as in `dspark train`, has no budget.
+as in `dspark train`, has no limits.
 """
 
 import asyncio

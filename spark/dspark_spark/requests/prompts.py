@@ -1,7 +1,7 @@
 """Converts the prompts of a validated request to token ids.
 
-Purpose: the four shapes of `prompt` (text, texts, ids, lists of ids).
-Invariants: every prompt that comes out has at least one token and only ids below the vocabulary size.
+`prompt` may be a text, a list of texts, token ids, or a list of such lists. Every resulting prompt has at least one
+token, and only ids in the vocabulary. `TextLimit` keeps a text that is far too long from being tokenized whole.
 """
 
 import math

@@ -1,4 +1,7 @@
-"""What a router and dspark's own replicas say to each other. Both know the secret in `SECRET_VARIABLE`.
+"""The protocol between `dspark router`, a load balancer, and the dspark servers behind it, its *replicas*.
+
+It lets the router *move* a stream: continue it on another replica, if its replica fails or drains. Both sides know the
+secret in the environment variable `SECRET_VARIABLE`.
 
 **Encryption.** The router opens each connection with `TLS_REQUEST`. After `TLS_ANSWER`, both ends start TLS with keys
 that they derive from the secret. So a replica needs no second port, and direct clients still speak plain HTTP.
@@ -34,9 +37,9 @@ SECRET_HEADER = HEADER_PREFIX
 JOURNAL_HEADER = HEADER_PREFIX + b"-journal"
 JOURNAL_BYTES_HEADER = HEADER_PREFIX + b"-journal-bytes"
 QUEUE_HEADER = HEADER_PREFIX + b"-queue"
-"""Has the router's random id, and this replica's share of its queue. Autoscalers read only the replicas' metrics."""
+"""The header with the router's id and this replica's share of its queue, since autoscalers read only replicas."""
 CHECK_HEADER = HEADER_PREFIX + b"-check"
-"""Asks a replica only to validate a request, which waits in the router's queue."""
+"""The header that asks a replica only to validate a request, which is still waiting in the router's queue."""
 
 MAX_JOURNAL_BYTES = 32 << 20
 """The size above which a stream can no longer move. A token takes about 30 bytes, and 600 with 20 logprobs."""
@@ -56,11 +59,11 @@ DELTA_PREFIX = b"["
 WAITING = b"waiting"
 """The notice that all choices wait in the engine's queue. Without it, a stream counts as running."""
 DRAINING = b"draining"
-"""The same from a replica that drains. It keeps the request, in case that no other replica takes it."""
+"""The notice `WAITING` from a draining replica. It keeps the request, in case no other replica takes it."""
 RUNNING = b"running"
 """The notice that a stream which has waited has got a slot."""
 HANDED_BACK = b"handed-back"
-"""The notice in place of `FAILURE` if nothing has crashed: a drain has run out, or the replica's context has."""
+"""The notice in place of `FAILURE` if nothing crashed: the drain's time is over, or the context is too short."""
 BUSY = b"busy"
 """The notice in place of status 503, as the whole answer to a moved stream whose headers have gone out already."""
 QUEUE_NOTICES = (WAITING, DRAINING, RUNNING)

@@ -1,8 +1,8 @@
-"""Sampling parameters of the choices of a request, with their token budgets fitted to the context.
+"""Converts a validated request to the engine's `SamplingParams`, and to one `GenerateRequest` for each choice.
 
-Purpose: defaults, and the rule for `max_tokens`: no more than the context that is left, and a header that
-says so where more was asked for.
-Invariants: prompt tokens + max_tokens <= context; min_tokens <= max_tokens.
+It fills in the server's defaults, truncates the prompt if asked to, and fits `max_tokens` to the context that is left.
+The header `CAPPED_HEADER` tells a client that asked for more. Afterwards, prompt tokens + max_tokens <= context, and
+min_tokens <= max_tokens. A *lane* is the mode in which drafts are accepted, and `ratio` is rejection sampling.
 """
 
 import math
@@ -30,7 +30,7 @@ _UNSIGNED = 2**64
 def sampling_params(
     fields: GenerationFields, tokenizer: ServingTokenizer, defaults: SamplingDefaults, budget: int
 ) -> SamplingParams:
-    """The engine's view of the request, the same for all its choices; `budget` is the route's default.
+    """Return the parameters that all choices of a request share. `budget` is the route's default `max_tokens`.
 
     Raises ApiError 400 for an id outside the vocabulary or a word that has no tokens.
     """
@@ -66,12 +66,12 @@ def sampling_params(
 
 
 def _signed(seed: int | None) -> int | None:
-    """The 64 bits of a seed, which some clients draw without a sign."""
+    """Reinterpret an unsigned 64-bit seed, which some clients send, as a signed one."""
     return seed if seed is None or seed < _UNSIGNED // 2 else seed - _UNSIGNED
 
 
 def _require_a_first_token(params: SamplingParams, tokenizer: ServingTokenizer) -> None:
-    """Bans that contradict each other at once; the engine finds those that do so later, after a stream has begun."""
+    """Refuse bans that leave no first token. A contradiction at a later token is found by the engine."""
     if params.allowed_token_ids is None:
         return
     banned = {word[-1] for word in params.bad_words if len(word) == 1}
@@ -109,8 +109,8 @@ def engine_requests(
         param = "best_of" if best_of > n else "n"
         raise bad_request(f"{param}: {best_of * len(prompts)} choices of all prompts, at most {MAX_CHOICES}", param)
     lane = _checked_lane(fields, params.temperature)
-    # When one prompt's masks are expensive, the drafts of all are cut. With a shared seed, that cut could depend on
-    # their own draws.
+    # The prompts share a grammar, and drafts are cut for all of them when its masks are slow. With a shared seed, that
+    # cut could depend on a prompt's own random numbers, which would bias rejection sampling.
     entangled = lane == "ratio" and params.seed is not None and params.grammar is not None and len(prompts) > 1
     kept = [truncate_prompt(prompt, fields, params, max_context) for prompt in prompts]
     if params.prompt_logprobs is not None and any(prompt.images for prompt in kept):

@@ -2,6 +2,9 @@
 
 They have the types and ranges of every parameter that is honoured or accepted without effect. What they share with
 the other APIs is in `field_types`, `generation_fields` and `chat_fields`.
+
+`optional(text)` declares a field that defaults to None, and an invalid value is answered with that text. `Switch` is an
+optional boolean, `Text` an optional string, and `TopCount` a number of top logprobs.
 """
 
 from typing import Annotated, Literal

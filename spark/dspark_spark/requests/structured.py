@@ -1,4 +1,7 @@
-"""The one constraint on a request's text, under whichever of its names it was asked for."""
+"""Finds a request's structured output constraint, in whichever field the client has put it.
+
+OpenAI's `response_format`, vLLM's `structured_outputs` and its older `guided_*` fields all become one `Constraint`.
+"""
 
 import json
 from collections.abc import Iterator

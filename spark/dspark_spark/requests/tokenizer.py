@@ -1,14 +1,11 @@
-"""What the endpoint needs from a tokenizer.
-
-Purpose: the Protocol between the endpoint and whatever tokenizer the composition root brings.
-"""
+"""The interfaces through which the HTTP layer uses a tokenizer, so that it depends on no tokenizer library."""
 
 from collections.abc import Mapping, Sequence
 from itertools import groupby
 from typing import Any, Protocol
 
 APPENDED = "appended"
-"""The key of a message for what follows its content: texts, and ids of control tokens that the template leaves out."""
+"""The message key for what follows the content: texts, and ids of control tokens that the template leaves out."""
 
 
 class TextTokenizer(Protocol):

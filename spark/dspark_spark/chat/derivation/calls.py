@@ -1,4 +1,10 @@
-"""Finds the markup around tool calls, by taking the known names and arguments out of sample answers."""
+"""Derives the markup around a model's tool calls from its chat template.
+
+The template renders sample answers whose function names and arguments are known words (see `samples`). Whatever stands
+between those words is the markup. The *marker* is the text that begins the calls, and the *head* is all text before the
+first function's name. The *notation* is the syntax of the arguments. The *layout* holds the markers of reasoning and
+the *frame*, which is the pair of markers that some models put around their content.
+"""
 
 import re
 from dataclasses import replace

@@ -1,4 +1,9 @@
-"""Runs the derivation within a time limit, and keeps its result in the derived cache."""
+"""Derives a model's formats of tool calls and reasoning from its chat template, and caches the result on disk.
+
+This serves models for which dspark has no hand-written parser. The template renders sample answers, the markup around
+their known words is extracted, and the result is verified on other answers. A *layout* holds the markers of reasoning
+and the *frame*, which is the pair of markers that some models put around their content.
+"""
 
 import json
 import logging
@@ -20,7 +25,7 @@ logger = logging.getLogger(__name__)
 MAX_CPU_SECONDS = 5.0
 _CACHE_KIND = "chat-format"
 _REVISION = 7
-"""Raise this with every change between two releases to the derivation, its description or the order fixes."""
+"""Raise this once per release that changes the derivation, its result or `message_order`, to void the cache."""
 
 
 def derive_format(tokenizer: ServingTokenizer, variables: Mapping[str, Any]) -> DerivedFormat:

@@ -1,4 +1,9 @@
-"""The result of a derivation. It is plain data, from which the parser, the grammar and the budget are built."""
+"""The data classes that describe a chat format which `derive` has extracted from a model's chat template.
+
+They are plain data, so that they can be cached as JSON. The output parser, the tool call grammar and the reasoning
+budget are built from them. A *frame* is the pair of markers that some models put around their content, and a *notation*
+is the syntax of a call's arguments. `Pieces` is a sequence of literal texts and patterns.
+"""
 
 import json
 import re
@@ -23,6 +28,7 @@ NAMING_ID = "functions.{}:{}"
 _NULL_CONTENT = "has_null_content"
 """The key that makes the tokenizer hand None to the template. Until then, every message's content is a string."""
 _DSML = "\uff5cDSML\uff5c"
+"""The special token in each tag of DeepSeek's tool calls."""
 
 
 class DerivationError(Exception):
@@ -41,7 +47,7 @@ class Dialect:
     needs_reasoning: bool = False
     """Whether every answer must have reasoning, even if that is empty."""
     filled_key: str = ""
-    """The content or the reasoning, if the template fails on a call without that. A space then stands for it."""
+    """The message key (content or reasoning) that must not be empty beside a call, if any. It then gets a space."""
     has_name_in_id: bool = False
     """Whether the template writes a call's id and not its name, so that the id must have the form `NAMING_ID`."""
 

@@ -1,4 +1,9 @@
-"""Finds the markers of reasoning and content, by comparing answers with and without a thought."""
+"""Derives the markers around a model's reasoning and content from its chat template.
+
+The template renders sample answers with and without a *thought*, which is a known word in place of the reasoning (see
+`samples`). The differences show the markers. The result is the template's *layout*. Its *frame* is the pair of markers
+that some models put around their content. An *atom* is a special token, a tag, a word or a single character.
+"""
 
 import re
 from dataclasses import replace

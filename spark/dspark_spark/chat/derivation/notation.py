@@ -1,4 +1,8 @@
-"""Finds the notation of a call's arguments: JSON, Python, nested elements, or keys and values in tags."""
+"""Derives a model's *notation*, the syntax of tool call arguments: JSON, Python, nested elements, or XML-like tags.
+
+The chat template renders a sample call whose keys (`arg_a`) and values (`Text7qa`) are words that occur nowhere else
+(see `samples`). The text between those words is the syntax. An *atom* is a special token, a tag, a word or a character.
+"""
 
 import json
 import re

@@ -1,4 +1,9 @@
-"""Renders sample answers with a chat template, and cuts out the text that the model itself would have written."""
+"""Renders sample answers with a chat template, and cuts out the text that the model itself would have written.
+
+This is the first step in deriving a model's formats of tool calls and reasoning from its template. The samples consist
+of words such as `Thought7q`, which occur nowhere else, so all text between those words is the model's markup. A
+*dialect* is the shape in which a template wants an earlier answer, such as arguments as an object or as JSON text.
+"""
 
 import json
 import re

@@ -1,4 +1,8 @@
-"""Tries a derived format on answers that the derivation has not seen, with the server's own parser and grammar."""
+"""Verifies a chat format that was derived from a model's template, since a wrong format is worse than the fallback.
+
+The template renders awkward answers that the derivation has not seen. Each must come back unchanged from the server's
+output parser, and answers with tools must pass the grammar. A *layout* holds the markers of reasoning and content.
+"""
 
 import json
 from collections.abc import Sequence

@@ -1,4 +1,8 @@
-"""Reads the arguments of one call, in the model's notation, as the JSON text that clients get."""
+"""Converts the arguments of one tool call to the JSON text that clients get, while they are streamed.
+
+There is a reader for each *notation*, the syntax in which a model writes arguments: JSON, Gemma's, Python or XML. XML
+does not show types, so its reader gets each parameter's *kinds*, the JSON types that the tool's schema allows.
+"""
 
 import json
 import re

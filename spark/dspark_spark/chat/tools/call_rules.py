@@ -1,4 +1,10 @@
-"""Writes the Lark grammar of an answer with tools, from the description of their format."""
+"""Writes the llguidance (Lark) grammar for an answer that may call tools, from the model's `ToolCallFormat`.
+
+The *marker* is the text that begins the calls, such as `<tool_call>`. A *frame* is the pair of markers that some models
+put around their content, and a *trigger* is all text from the content's end through the marker. `special` maps the
+format's special tokens to their ids, which Lark writes as `<[id]>`. The rules `schema_0`, `schema_1` and so on stand
+for each function's arguments, and are added by `dspark.sampling.schemas`.
+"""
 
 import json
 from collections.abc import Mapping, Sequence

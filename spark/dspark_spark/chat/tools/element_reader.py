@@ -1,4 +1,10 @@
-"""Reads tool call arguments that are nested elements as JSON. `dspark.sampling.schemas.elements` shows the notation."""
+"""Converts streamed tool call arguments from nested XML elements, as MiniMax-M3 writes them, to JSON.
+
+    §<tags>§<item>a§</item>§</tags>§<limit>5§</limit>§</invoke>    becomes    {"tags": ["a"], "limit": 5}
+
+`§` stands for the prefix of every tag, which is `Tags.value_end`. An element's *kinds* are the JSON types that the
+tool's schema allows there.
+"""
 
 import json
 import re

@@ -1,4 +1,9 @@
-"""The grammar of an answer with tools: every call names an offered function, and its arguments fit the schema."""
+"""Compiles the grammar that constrains an answer with tools: each call names an offered function and fits its schema.
+
+`call_rules` writes the rules, and this module wraps the compiled grammar to make free text cheap. The *marker* is the
+text that begins the calls, such as `<tool_call>`. A *frame* is the pair of markers that some models put around their
+content. `SchemaGaps` lists the schema keywords that the grammar cannot enforce, which are validated afterwards.
+"""
 
 from dataclasses import dataclass, replace
 
@@ -87,7 +92,7 @@ async def parameter_kinds(adapter: TemplateAdapter, selection: ToolSelection) ->
 
 
 def _opening(tokenizer: ServingTokenizer, answer: GrammarState, either: GrammarState) -> int | None:
-    """The token that a JSON answer begins with. None for a number and the like, whose first token is its value."""
+    """Return the token that a JSON answer begins with, or None if its first token is already a value."""
     by_text = {tokenizer.decode_bytes((i,)): i for i in np.flatnonzero(answer.allowed() & either.allowed()).tolist()}
     only = list(by_text.values()) if len(by_text) == 1 else []
     return next(iter([by_text[text] for text in _OPENINGS if text in by_text] + only), None)

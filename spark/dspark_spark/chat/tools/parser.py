@@ -1,6 +1,6 @@
 """The streaming tool parser: splits generated text into content and tool calls.
 
-The result does not depend on how the text is chunked. One speculative round may end the content, hold a whole call and
+The result does not depend on how the text is chunked. One step's tokens may end the content, hold a whole call and
 begin the next. A grammar has already constrained the calls, so nothing is repaired here.
 """
 

@@ -2,6 +2,9 @@
 
 The template is probed with sample conversations. A model's name or architecture would not be enough, because fine-tuned
 models bring their own templates.
+
+`probe_template` runs once at start-up, and returns the `TemplateAdapter` that every request then uses. A template
+without tool support gets the tools listed in the system message, and the model is asked for Hermes's call format.
 """
 
 import hashlib
