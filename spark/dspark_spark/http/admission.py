@@ -1,6 +1,7 @@
-"""Whether a request may reach the engine at all: the model's name, and the engine's state.
+"""The checks that every route makes before it spends time on the prompt.
 
-Purpose: the checks that every generating route makes before it spends time on the prompt.
+They cover the model's name, the request's priority, whether the engine is alive, and whether this kind of model
+(language, embedding or cross-encoder) has the route.
 """
 
 from enum import Enum
@@ -64,7 +65,7 @@ def explain_wrong_route(path: str, model_name: str, kind: ModelKind) -> ApiError
 
 
 def is_only_checked(request: Request) -> bool:
-    """Return whether the Python API or the router only asks whether the request is valid."""
+    """Return whether the caller wants only validation, as the Python API and `dspark router` can ask for."""
     journal = find_journal(request.scope)
     return bool(request.scope.get(VALIDATE_ONLY)) or (journal is not None and journal.is_check)
 
@@ -82,8 +83,7 @@ def model_names(engine: EngineStatus, settings: EndpointSettings) -> tuple[str, 
 
 
 def checked_model(engine: EngineStatus, settings: EndpointSettings, asked: str | None) -> str:
-    """The name to answer under. Raises ApiError 404 for a name that is not served; no name means the
-    model's own."""
+    """Return the model name for the answer. Raises ApiError 404 for a name that this server does not serve."""
     if not asked:
         return engine.model_name
     if not settings.checks_model_names:

@@ -1,7 +1,6 @@
-"""The endpoint as a Starlette application.
+"""Builds the HTTP server's Starlette application: its routes, its middleware and its error handlers.
 
-Purpose: the table of routes, the middlewares and the error handlers.
-Invariants: every error of every route has the shape of that route's API; only allowed origins get cross-origin headers.
+Every error has the shape of its route's API, and only allowed origins get CORS headers.
 """
 
 from collections.abc import Awaitable, Callable

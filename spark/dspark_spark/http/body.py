@@ -1,10 +1,10 @@
-"""Reads a request's body and validates it into a model.
+"""Reads a request's body and validates it into a pydantic model.
 
-Purpose: the steps between the socket and a route, in order: content type, size, coding, JSON, refusals, types and
-ranges.
-Invariants: the first step that fails answers; nothing is tokenised or generated before all of them passed;
-no more than `max_body_bytes` are parsed, and `MediaHandling` bounds the files that are held beside them; every byte
-that is held counts against the budget of `body_budget`.
+The checks run in this order: content type, size, content encoding, JSON, unsupported fields (`refusals`), and then
+types and ranges. The first failure is the answer, and nothing is tokenised or generated before all have passed.
+
+At most `max_body_bytes` are parsed. Base64 files such as images may exceed that, as far as `MediaHandling` allows.
+Every byte that is held counts against the memory limit for all bodies (see `body_budget`).
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -213,7 +213,7 @@ def _allowed(model: type[BaseModel] | None, location: Sequence[str | int]) -> st
 
 
 def _model_in(annotation: object) -> type[BaseModel] | None:
-    """`StreamOptions` of `StreamOptions | None`, `Message` of `list[Message]`."""
+    """Return the pydantic model within a type annotation, such as `Message` for `list[Message]`."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return annotation
     return next(filter(None, map(_model_in, get_args(annotation))), None)

@@ -1,6 +1,9 @@
-"""Turns a conversation into the engine's work: its prompt, its grammar, and the rules for its reasoning and its end.
+"""Turns a conversation into a *job* for the engine: its prompt, its grammar, its reasoning budget and its stop rules.
 
 Nothing here reads a socket or generates a token, so `dspark train` prepares logged requests with the same code.
+
+`selection` is the request's tools, and `constraint` its structured output. `SchemaGaps` lists the schema keywords that
+a grammar cannot enforce. The `TemplateAdapter` knows the model's chat template and its format of tool calls.
 """
 
 import asyncio

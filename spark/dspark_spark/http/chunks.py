@@ -1,8 +1,8 @@
-"""The JSON objects of answers and stream chunks, as msgspec structs.
+"""The JSON objects of OpenAI's chat, completions and embeddings responses, whole and streamed, as msgspec structs.
 
-Purpose: the exact field names and order of OpenAI's objects, with vLLM's `stop_reason` and ours
-(`speculation`, `dspark`, `dspark_chat`).
-Invariants: a field that is UNSET is left out; `finish_reason` is null until the end and never "".
+They have OpenAI's field names and order, with vLLM's `stop_reason` and `metrics`, and llama.cpp's `timings`. dspark
+adds `speculation`, `dspark` and `dspark_chat`. A field that is UNSET is left out. `finish_reason` is null until the
+end, and never "". The classes' docstrings appear in the OpenAPI document.
 """
 
 import msgspec
@@ -47,13 +47,16 @@ class SourceCounts(msgspec.Struct):
 class Speculation(msgspec.Struct, kw_only=True):
     """What speculation did for this request; drafted = verified + discarded."""
 
+    # The acceptance mode, such as "ratio" for rejection sampling.
     lane: str
+    # The steps with drafts. The others are `target_only_steps`.
     rounds: int
     drafted: int
     verified: int
     accepted: int
     target_only_steps: int
     mean_tokens_per_step: float
+    # Drafts come from the drafter's processes ("workers") or from n-gram prompt lookup ("copies").
     from_workers: SourceCounts
     from_copies: SourceCounts
     forced: int | UnsetType = UNSET

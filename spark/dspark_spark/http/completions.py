@@ -3,6 +3,9 @@
 Each route validates the request, builds its prompt and grammar, submits it to the engine, and formats the answer. The
 engine sees only validated requests. A client that disconnects cancels its generation. An outage gives a 503, with or
 without streaming.
+
+Behind `dspark router`, a stream keeps a *journal* of its deltas, from which another replica can resume it (see
+`journal`). An *own chat* is a request from dspark's terminal or web chat. FIM is fill-in-the-middle.
 """
 
 import asyncio
@@ -325,7 +328,8 @@ class CompletionRoutes:
 
     def _digest_job(self, requests: Sequence[GenerateRequest], job: ChatJob) -> str:
         settings = self.settings
-        # Only derived markers extend the options, so that other journals keep the digest of earlier releases.
+        # Markers that were derived from the chat template count too. Other models have none, so their digest stays that
+        # of earlier releases.
         reply_options = (settings.reasoning_parser, settings.reasoning_budget, *job.output_spec.derived_markers)
         return digest_job(self.engine.describe(), requests, reply_options)
 

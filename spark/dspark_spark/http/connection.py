@@ -1,7 +1,7 @@
-"""An HTTP connection, with what only the parser's side can do.
+"""Extends uvicorn's HTTP connection with the limits that middleware cannot enforce, since it sees only parsed requests.
 
-It limits large heads, slow clients and the number of connections, and declines offers to upgrade the protocol. It also
-starts TLS, so that the same limits hold during a handshake.
+It limits the size of a request's *head* (its request line and headers), slow clients and the number of connections, and
+declines offers to upgrade the protocol. It also starts TLS, so that the same limits hold during a handshake.
 """
 
 import asyncio
@@ -60,7 +60,7 @@ class ConnectionLimits:
 class LimitedConnection(OptionalHostConnection):
     """uvicorn's connection with `ConnectionLimits`; its refusals have OpenAI's shape too.
 
-    With `tls`, it speaks only HTTPS. With `router_tls`, a router may ask for TLS in its first bytes.
+    With `tls`, it speaks only HTTPS. With `router_tls`, `dspark router` may ask for TLS in its first bytes.
     """
 
     def __init__(
@@ -156,7 +156,7 @@ class LimitedConnection(OptionalHostConnection):
         super().connection_lost(exc)
 
     def data_received(self, data: bytes | memoryview) -> None:
-        """The parser collects a header of any length before it reports it, so it gets no more than a head may have."""
+        """Feed the parser at most `max_head_bytes` of a head, since it would buffer a header of any length."""
         data = bytes(data)
         if self._handshake is not None:  # the first request can arrive before the handshake's task has resumed
             self._early_data += data

@@ -32,7 +32,7 @@ def may_come_from_other_site(headers: Headers) -> bool:
 
 
 class OriginHeaders:
-    """Outside all other middleware, so that a page can read their refusals too."""
+    """Adds the CORS headers. It wraps all other middleware, so that a page can read their refusals too."""
 
     def __init__(self, app: ASGIApp, origins: re.Pattern[str]) -> None:
         self._app = app

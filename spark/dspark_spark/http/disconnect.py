@@ -13,7 +13,7 @@ logger = logging.getLogger(__name__)
 
 
 class EndWithClient:
-    """The innermost middleware. It gives each request its budget for preparation, and cancels it at a disconnect.
+    """The innermost middleware. It opens each request's `preparation` context, and cancels it at a disconnect.
 
     It listens from the end of the body to the end of the answer, so no route may call `receive` in that time. While the
     body arrives, the route's own `receive` reports a disconnect.

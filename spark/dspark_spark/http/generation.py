@@ -1,6 +1,7 @@
 """Runs the choices of one HTTP request on the engine.
 
-Each choice is one engine request. Their deltas are merged in order of arrival, and counted for `usage`.
+Each choice (one of `n` completions of a prompt) is one engine request, whose output arrives in `Delta` objects.
+The deltas of all choices are merged in order of arrival, and counted for `usage`.
 
 Invariants:
 - Closing cancels every unfinished engine request.

@@ -1,9 +1,11 @@
-"""Has the encoder check the images of a conversation and lay out their tokens, before the prompt is built.
+"""Checks a conversation's images and finds how many tokens each takes, before the prompt is built.
+
+The image encoder does that work. An image is *new* if it is in the newest message, where the user can still replace it.
 
 Invariants:
 
-- A bad image fails the request only if it is new. Any other becomes a note, since the client would resend it for ever.
-- A request that generates has no image read once the newer ones fill the context. One that only counts tokens has all
+- A bad image fails the request only if it is new. An older one becomes a note, since clients resend the history.
+- Once the newer images fill the context, older images are not read. But a request that only counts tokens has them all
   read, since its client wants to know how many to drop. `MAX_IMAGES` bounds that work.
 """
 

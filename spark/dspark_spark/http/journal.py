@@ -1,7 +1,8 @@
-"""A replica's side of a stream's journal: it writes the entries, and replays those of another replica.
+"""Lets a stream move to another replica behind `dspark router`, by writing and replaying the stream's *journal*.
 
-`dspark_spark.requests.router_protocol` describes how entries travel. The first one is the `Origin`. Each later one is a
-delta of the engine, or a heartbeat. A reply's frames are a function of these, so a replay rebuilds its parsers' state.
+A replica adds an *entry* to each piece of a stream, and the router keeps those entries as the journal. If the replica
+is lost, the router sends the request and the journal to another replica (see `requests.router_protocol`). The first
+entry is the `Origin`. Each later entry is a delta of the engine, or a heartbeat.
 
 Invariants:
 

@@ -1,4 +1,10 @@
-"""The form of a stream that the router gets, in which every frame ends with an entry of the journal."""
+"""Streams an answer to `dspark router` in a form that lets the router continue it on another replica.
+
+Each *frame*, which is the server-sent events of one delta, ends with an *entry*: a line that records the delta. The
+router passes the frames on and keeps the entries, the stream's *journal*. To *move* the stream, it sends the journal to
+another replica, which replays it. *Notices* are entries that only report a state, such as waiting in the queue.
+`requests.router_protocol` defines them all.
+"""
 
 import asyncio
 import time

@@ -1,4 +1,6 @@
-"""Reads how likely each of a few labels is as the first token of an answer. Decisions and reranking both use this.
+"""Classifies with a language model: reads the probability of each *label*, such as "A" or "Yes", as the next token.
+
+The routes for decisions (multiple-choice questions) and for reranking both use this.
 
 Each prompt is an ordinary engine request for one token, with `logprob_token_ids`. Prompts that begin alike therefore
 share their prefill through the prefix cache, and the scheduler, the metrics and the outages treat them as any other.

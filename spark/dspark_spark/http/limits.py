@@ -1,4 +1,4 @@
-"""How many requests are served: in all (503), and for one caller at once and in a minute (429).
+"""Limits the requests in progress on the server (503), and each caller's concurrency and rate (429).
 
 A caller is an API key, or a client address where no keys are asked for. Only requests that cause work count, so that
 probes and scrapes get through to a server that is full. A request from a router has passed its caller's limits

@@ -1,4 +1,8 @@
-"""The engine's log probabilities in the shapes of the routes, and which of them belong to a message."""
+"""Formats the engine's logprobs for the chat and completions APIs, and matches them to the parsed text.
+
+A chat's `logprobs` cover only its content, and not its reasoning. So `PlacedLogprobs` tracks each token's character
+offset, and holds its logprob back until the output parser knows which part the token belongs to.
+"""
 
 import codecs
 import math

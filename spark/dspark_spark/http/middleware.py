@@ -1,9 +1,8 @@
-"""What every request passes through: its id, its log line, its last-resort error and the API key.
+"""The middleware that gives each request its id, its access log line and a last-resort error, and checks its API key.
 
-Purpose: plain ASGI middlewares; Starlette's BaseHTTPMiddleware would put a queue between a stream and
-its client.
-Invariants: every HTTP answer has an `x-request-id`; a client's own id is echoed only when it is short and
-plain ASCII; keys are compared in constant time, as digests.
+It is plain ASGI, because Starlette's BaseHTTPMiddleware would put a queue between a stream and its client. Every answer
+has an `x-request-id`, and a client's own id is echoed only if it is short and plain ASCII. Keys are compared as
+digests, in constant time.
 """
 
 import hmac

@@ -54,6 +54,8 @@ class UnloadRequest(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class _Shapes:
+    """A route's answer type, its request model, an example request, and the fields that it refuses."""
+
     answer: object
     request: type[BaseModel] | None = None
     example: Mapping[str, object] = field(default_factory=dict)

@@ -1,7 +1,8 @@
-"""Serves the request field `dspark_chat`, with which dspark's own chats need only one request for a question.
+"""Serves the request field `dspark_chat`, which dspark's terminal chat and web page send with each question.
 
-On a server of several models, any further request may find the model unloaded, or load it a second time. So the server
-makes the choices that depend on the model, and its answer says what the chat must know about the model.
+The field saves them separate requests about the model. On a server of several models, any further request may find the
+model unloaded, or load it a second time. So the server itself fills in the recommended sampling parameters, and its
+answer says what the chat must know about the model.
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,8 @@
-"""Answers 503 on the endpoint's port while ranks or lenders are down, so that clients learn why and when to retry."""
+"""Answers 503 on the server's port while the model cannot run, so that clients learn why and when to retry.
+
+That happens when a part of the model on another process or machine is down: a tensor-parallel rank, or a *lender*,
+which is a llama.cpp RPC server that computes offloaded layers.
+"""
 
 import socket
 import threading

@@ -1,7 +1,8 @@
-"""The request fields that would change an answer, and that a route does not obey.
+"""Lists, for each route, the request fields that dspark does not support but that would change an answer.
 
 They are refused by name, so that no client believes in a sampler or a system prompt that was left out. Null passes, and
-so do a field's neutral values, which ask for nothing. A field that no table here knows is taken to be harmless.
+so do a field's *neutral* values, which have no effect, such as a `length_penalty` of 1. Each table maps a field to
+those values. A field that no table knows is taken to be harmless.
 """
 
 from collections.abc import Mapping

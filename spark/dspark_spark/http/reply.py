@@ -1,8 +1,8 @@
 """Builds the responses of OpenAI's chat and text completions APIs.
 
-All objects of one answer share id, created and model. Each has the fingerprint of the moment at which it is made, since
-a server can gain or lose a rank during an answer. A whole choice is built like a chunk that has all deltas at once, so
-a stream adds up to the whole answer.
+All chunks of one answer share `id`, `created` and `model`. Each has the `system_fingerprint` of the moment at which it
+is made, since a server can gain or lose a tensor-parallel rank during an answer. A non-streamed choice is built like a
+chunk that has all deltas at once, so a stream adds up to the same answer.
 """
 
 import hashlib
@@ -53,7 +53,7 @@ class ReplyHead:
 
 
 class ChoicesReply(ABC):
-    """The `stream.ReplyFormat` of answers with `choices`. `own_chat` is set for a request with `dspark_chat`."""
+    """The `stream.ReplyFormat` of answers with `choices`. `own_chat` is set for dspark's own chat clients."""
 
     whole_object: str
     chunk_object: str
@@ -256,7 +256,7 @@ class ChatReply(ChoicesReply):
 
 
 class TextReply(ChoicesReply):
-    """/v1/completions."""
+    """The response of /v1/completions."""
 
     whole_object = "text_completion"
     chunk_object = "text_completion"

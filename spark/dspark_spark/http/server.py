@@ -1,10 +1,11 @@
-"""The HTTP server under the endpoint: uvicorn with httptools, and uvloop where the system has it.
+"""Runs the HTTP server (uvicorn with httptools, and uvloop where the system has it), and shuts it down gracefully.
 
-Purpose: listen, tell when listening, and end as an operator expects.
-Invariants: the first SIGTERM or SIGINT lets running requests finish for `drain_s` seconds at most, the
-second ends at once; either way `serve` returns, and the process can exit with status 0. Requests that are cut off get
-their API's error: they end in the usual way, and no log fills with cancelled tasks. It also drains and returns
-when what it serves has died: a supervisor sees a process that has ended, and none that answers 503 for ever.
+The first SIGTERM or SIGINT starts a *drain*: running requests may finish, for at most `drain_s` seconds. A second
+signal ends them at once. Either way `serve` returns, and the process can exit with status 0. Requests that are cut off
+get their API's error, so they end in the usual way and no log fills with cancelled tasks.
+
+The server also drains and returns when its engine has died. A supervisor then sees a process that has ended, instead of
+one that answers 503 for ever.
 """
 
 import asyncio
@@ -40,7 +41,10 @@ IDLE_POLL_S = 0.001
 IDLE_POLLS = 10
 INHERITED_PORT_POLL_S = 0.05
 ROUTER_QUEUE_S = 0.5
-"""How long a busy replica keeps its port after a signal. systemd signals its router too, which then sends its queue."""
+"""How long a busy server behind `dspark router` keeps its port open after a signal.
+
+systemd signals the router at the same time, which then still sends the requests in its queue.
+"""
 
 
 def always() -> bool:
@@ -49,7 +53,7 @@ def always() -> bool:
 
 
 class EndpointServer(uvicorn.Server):
-    """uvicorn's server with our signal rule, and a call once the port is open."""
+    """uvicorn's server, with the drain that the module describes, and a callback once the port is open."""
 
     def __init__(
         self,
@@ -109,7 +113,7 @@ class EndpointServer(uvicorn.Server):
             self._ticking = None
 
     async def on_tick(self, counter: int) -> bool:
-        """Several times a second: without an engine there is nothing to serve, so that the server drains and ends."""
+        """Begin the drain if the engine has died. uvicorn calls this several times a second."""
         self.should_exit = self.should_exit or not self._is_alive()
         return await super().on_tick(counter)
 
@@ -167,7 +171,7 @@ class EndpointServer(uvicorn.Server):
         return int(self.servers[0].sockets[0].getsockname()[1])
 
     def handle_exit(self, sig: int, frame: FrameType | None) -> None:
-        """uvicorn would raise the signal again after the drain and end the process with it; ours returns."""
+        """Begin or end the drain. Unlike uvicorn, do not raise the signal again afterwards."""
         if system.is_duplicate_signal(sig):
             return
         if self.should_exit and self.interruption is None:

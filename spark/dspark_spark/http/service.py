@@ -1,7 +1,7 @@
-"""The routes around generation: models, tokenizer, liveness, readiness, metrics, version.
+"""The routes that generate no text: model list, tokenizer, health, readiness, metrics and version.
 
-Purpose: what operators, load balancers and client libraries ask before and beside completions.
-Invariants: /health says whether the process can ever answer, /ready whether it can answer now.
+/health says whether the process can ever answer, and /ready whether it can answer now. The docstrings of the structs
+and the route handlers appear in the OpenAPI document.
 """
 
 import time
@@ -153,6 +153,7 @@ class StatusRoutes(ABC):
 
     async def ready(self, request: Request) -> Response:
         """200 when a request would be served now; both answers describe the engine."""
+        # `dspark router` sends this replica's share of its queue, for the metrics, and learns which model it serves.
         for_router: dict[str, object] = {}
         if find_journal(request.scope) and (queue := request.headers.get(router_protocol.QUEUE_HEADER.decode())):
             router_id, share = queue.split()

@@ -1,7 +1,7 @@
-"""What an operator sets on the endpoint, and the fingerprint that names a configuration.
+"""The settings of the HTTP server, and the `system_fingerprint` that identifies its configuration.
 
-Purpose: one frozen value that `build_app` and its routes read.
-Invariants: every limit is positive.
+`EndpointSettings` is one frozen value, which `build_app` and the routes read. A *router* is `dspark router`, the load
+balancer, and a *replica* is a server behind it. A *gateway* is the front of a server of several models.
 """
 
 import hashlib
@@ -16,7 +16,7 @@ from dspark_spark.requests.defaults import SamplingDefaults
 
 @dataclass(frozen=True, slots=True)
 class ChatAdvice:
-    """What the server advises dspark's own chat clients."""
+    """The model's recommended settings, which dspark's terminal chat and web page use."""
 
     sampling: dict[str, float] = field(default_factory=dict)
     """The request fields to send unless the client's user has chosen how to sample."""
@@ -41,7 +41,7 @@ class EndpointSettings:
     """The sampling parameters of requests that leave them out."""
     chat_advice: ChatAdvice = field(default_factory=ChatAdvice)
     readout: Readout = CHAT_READOUT
-    """How decisions and reranking read a language model."""
+    """How the decision and rerank routes get probabilities from this model, such as a reranker's yes and no tokens."""
     model_aliases: tuple[str, ...] = ()
     """Further names that a request's `model` may have."""
     model_spellings: frozenset[str] = frozenset()
@@ -69,9 +69,9 @@ class EndpointSettings:
     is_loopback: bool = True
     """Whether the server listens only on a loopback address."""
     router_secret: str | None = field(default=None, repr=False)
-    """The secret by which a replica recognises its router, which applies the callers' limits and keeps journals."""
+    """The secret by which a replica recognises its router. Such requests skip the callers' limits, and can resume."""
     cluster_target: str | None = None
-    """The `target` in a replica's cluster file, if its router must compare its weights because no launcher does."""
+    """The cluster file's `target`, if the router must compare its replicas' weights because no launcher does."""
     allowed_host: Sequence[str] | None = None
     allowed_origins: Sequence[str] | None = None
     max_requests: int = 1024

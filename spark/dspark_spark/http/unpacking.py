@@ -1,8 +1,7 @@
-"""Decompresses a request's body and parses it into a JSON object.
+"""Decompresses a request's body and parses it as a strict JSON object.
 
-Purpose: content codings and strict JSON, with an error that names the field where there is one to name.
-Invariants: a body is unpacked in small steps, so that its reader can stop at a limit.
-Never: knows a parameter.
+A body is decompressed in small steps, so that the caller can stop at a size limit. An error names the offending field
+where there is one.
 """
 
 import codecs
@@ -61,7 +60,7 @@ def json_object(body: bytes) -> dict[str, object]:
     try:
         raw = _decoded(body.removeprefix(codecs.BOM_UTF8))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        where = _endless_number(body)
+        where = _find_non_finite_path(body)
         if where is not None:
             message = f"{clip(where)}: give a finite number; JSON has no infinity and no NaN"
             raise bad_request(message, clip(where), "invalid_json") from None
@@ -72,14 +71,14 @@ def json_object(body: bytes) -> dict[str, object]:
 
 
 def _decoded(body: bytes) -> object:
-    """A history with half a character comes back in every turn. Only a body that fails is searched for one."""
+    """Parse the body. If that fails, replace lone surrogates and retry, since clients resend them in every turn."""
     with suppress(msgspec.DecodeError, UnicodeDecodeError):
         return _decode_without_collection(body)
     return _decode_without_collection(replace_lone_surrogates(body))
 
 
 def _decode_without_collection(body: bytes) -> object:
-    """The parser holds the GIL throughout. Collections would scan its growing result many times, in vain."""
+    """Parse without garbage collection, which would scan the growing result many times while holding the GIL."""
     gc.disable()
     try:
         return msgspec.json.decode(body)
@@ -95,18 +94,18 @@ def path_of(location: tuple[str | int, ...]) -> str:
     return path.removeprefix(".")
 
 
-def _endless_number(body: bytes) -> str | None:
+def _find_non_finite_path(body: bytes) -> str | None:
     """The path of a number that is infinite or NaN, where that is all that is wrong with the body."""
     try:
-        location = _locate_endless_number(json.loads(body))
+        location = _locate_non_finite(json.loads(body))
     except ValueError, RecursionError:
         return None
     return None if location is None else path_of(location)
 
 
-def _locate_endless_number(value: object) -> tuple[str | int, ...] | None:
+def _locate_non_finite(value: object) -> tuple[str | int, ...] | None:
     if isinstance(value, dict | list):
         for step, item in value.items() if isinstance(value, dict) else enumerate(value):
-            if (location := _locate_endless_number(item)) is not None:
+            if (location := _locate_non_finite(item)) is not None:
                 return (step, *location)
     return () if isinstance(value, float) and not math.isfinite(value) else None

@@ -1,8 +1,8 @@
-"""Usage and speculation figures of an answer.
+"""Sums a request's choices into the response fields `usage`, `speculation` and `metrics`.
 
-Purpose: sums over the choices of a request.
-Invariants: total = prompt + completion; completion = token ids delivered, however they were grouped into
-deltas.
+`completion_tokens` counts the delivered tokens, however they were grouped into deltas. A *round* is a step with drafts.
+Drafts come from *workers*, which run the drafter, or from *copies*, which is n-gram prompt lookup. The *lane* is the
+acceptance mode. `predicted` is a pair (accepted, rejected), and `copied` a pair (verified, accepted).
 """
 
 from collections.abc import Sequence
@@ -59,7 +59,7 @@ def speculation_of(choices: Sequence[ChoiceState]) -> Speculation:
 
 
 def metrics_of(choices: Sequence[ChoiceState], depth: int) -> RequestMetrics | UnsetType:
-    """What vLLM reports, and when it does."""
+    """Return vLLM's speculation metrics. As in vLLM, there are none for several choices, or without speculation."""
     if len(choices) > 1 or not depth:
         return UNSET
     stats = choices[0].stats

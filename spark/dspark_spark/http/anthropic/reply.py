@@ -1,4 +1,7 @@
-"""Builds a message from the engine's deltas. A stream's events are the changes of that one object."""
+"""Builds the answer of Anthropic's POST /v1/messages from the engine's deltas, whole or as server-sent events.
+
+Both forms come from one `MessageObject` that grows with each delta. A stream's events describe its changes.
+"""
 
 from collections.abc import Sequence
 from typing import Any

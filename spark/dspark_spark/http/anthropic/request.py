@@ -1,4 +1,9 @@
-"""The bodies of POST /v1/messages and /v1/messages/count_tokens, and the conversation that they mean."""
+"""The bodies of Anthropic's POST /v1/messages and /v1/messages/count_tokens, and their conversion to a `Conversation`.
+
+`Conversation` is the form that all chat APIs share. In the pydantic models, `optional(text)` declares a field that
+defaults to None, and an invalid value is answered with that text. `Switch` is an optional boolean. `Absent` is another
+API's field, which is refused because ignoring it would change the answer.
+"""
 
 from collections.abc import Sequence
 from itertools import groupby

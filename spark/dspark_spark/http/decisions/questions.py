@@ -1,4 +1,9 @@
-"""The form to which the questions of both APIs are converted, and the text and labels that the model gets for each."""
+"""Writes the prompts of the decision routes (OpenAI's /v1/decisions and TypeSafe's /v1/systemone).
+
+A decision request asks multiple-choice questions about an input, and gets probabilities instead of text. Each option
+gets a *label* that is a single token, such as "A" or "Yes". The probability of that token, as the first of the model's
+answer, is the option's probability. Both APIs' questions are converted to `ParsedQuestion`.
+"""
 
 import functools
 import itertools

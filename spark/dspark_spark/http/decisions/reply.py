@@ -1,4 +1,8 @@
-"""The answers of /v1/decisions and /v1/systemone, made from the probabilities of each question's options."""
+"""Builds the answers of OpenAI's /v1/decisions and TypeSafe's /v1/systemone from the probabilities of each option.
+
+A question is a *predicate* (true or false, which TypeSafe calls a *noul*), a *choice* among options, or a *score* on a
+scale of levels. `LabelReadings` holds the model's probabilities for the options of each question.
+"""
 
 import math
 from collections.abc import Sequence

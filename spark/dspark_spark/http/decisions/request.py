@@ -1,4 +1,9 @@
-"""The bodies of OpenAI's POST /v1/decisions and of TypeSafe's POST /v1/systemone, and the questions that they mean."""
+"""The bodies of OpenAI's POST /v1/decisions and TypeSafe's POST /v1/systemone, and their conversion to questions.
+
+Both ask multiple-choice questions about an input, and get probabilities instead of text. A question is a *predicate*
+(true or false, which TypeSafe calls a *noul*), a *choice* among options, or a *score* on a scale of levels.
+`optional(text)` declares a field that defaults to None, and an invalid value is answered with that text.
+"""
 
 import json
 from collections.abc import Sized

@@ -1,4 +1,8 @@
-"""The routes that answer typed questions. Each question is one prompt, and all prompts begin with the input."""
+"""The routes that answer multiple-choice questions about an input with probabilities, instead of with text.
+
+Each option has a one-token *label* such as "A", and `LabelReader` reads the labels' probabilities from one forward
+pass. Each question is a prompt of its own. All prompts begin with the input, so they share it in the prefix cache.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -29,7 +29,7 @@ from dspark_spark.requests.tokenizer import TextTokenizer
 _SLICE_TOKENS = 8192
 """The tokens after which a request gives its thread back, so that others get it, and a cancellation takes effect."""
 _QUERY_CHARS = 256
-"""The length up to which a single text is tokenized sooner than a thread could take it over."""
+"""The length up to which a single text is tokenized on the event loop, which is faster than switching threads."""
 _SEND_TEXTS = (
     "Send texts instead. LangChain's OpenAIEmbeddings sends OpenAI's token ids unless you set "
     "check_embedding_ctx_length=False."

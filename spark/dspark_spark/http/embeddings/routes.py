@@ -1,4 +1,8 @@
-"""The HTTP application of an embedding model or a cross-encoder. It has the guards of any other server."""
+"""The HTTP application of an embedding model or a cross-encoder, with the same middleware as a language model's.
+
+A cross-encoder reranks: it scores pairs of a query and a document. These models generate no text, so they run on an
+`EmbeddingEngine` instead of the generating engine.
+"""
 
 import asyncio
 import time
@@ -143,7 +147,8 @@ class EmbeddingRoutes(EncoderRoutes):
         access_record(request.scope).update(inputs=len(inputs), prompt_tokens=token_count)
         vectors = await self._await_engine(self.engine.embed(inputs))
         build = partial(build_answer, vectors, fields, model, token_count, self.engine.is_normalized)
-        answer = build() if len(vectors) == 1 else await asyncio.to_thread(build)  # one costs less than a hand-over
+        # A single vector takes less time than switching threads.
+        answer = build() if len(vectors) == 1 else await asyncio.to_thread(build)
         return json_response(answer, headers=await ignored_headers(fields))
 
 

@@ -1,4 +1,8 @@
-"""A model's fill-in-the-middle (FIM) tokens, and the prompts that are built from them."""
+"""A model's fill-in-the-middle (FIM) tokens, and the prompts that are built from them.
+
+In code completion, the model gets the *prefix* and the *suffix* around the cursor, and writes the *middle*. Each model
+family marks these with its own special tokens, which are found by looking for them in the vocabulary.
+"""
 
 import sys
 from collections.abc import Iterable, Iterator, Sequence
@@ -53,6 +57,7 @@ class FimTokens:
     ends: Ids
 
     def ending(self, params: SamplingParams) -> SamplingParams:
+        """Return `params` with the FIM stop tokens added, unless the request ignores EOS."""
         return params if params.ignore_eos else replace(params, stop_token_ids=(*params.stop_token_ids, *self.ends))
 
     def prompts(

@@ -1,4 +1,4 @@
-"""The answer of POST /infill, in llama.cpp's shape."""
+"""Builds the answer of POST /infill, llama.cpp's route for code completion, whole or as server-sent events."""
 
 from collections.abc import Sequence
 

@@ -1,4 +1,8 @@
-"""The body of POST /infill, in llama.cpp's words."""
+"""The body of POST /infill, llama.cpp's route for fill-in-the-middle (FIM) code completion.
+
+`optional(text)` declares a field that defaults to None, and an invalid value is answered with that text. A
+`TokenForcer` lets the server replace a sampled token, which is how `n_indent` ends the text.
+"""
 
 import re
 from dataclasses import dataclass, replace
@@ -50,14 +54,14 @@ class InfillRequest(generation_fields.GenerationFields):
         return self.model_copy(update={"seed": seed, "repetition_penalty": penalty})
 
     def fitted_prompt(self, fim_tokens: FimTokens, budget: int) -> tuple[Ids, bool]:
-        """The ids, and whether text was left out. Editors do not know the context, and count on being cut to it."""
+        """Return the prompt, truncated to `budget` tokens as editors expect, and whether text was left out."""
         files = [(file.filename or "", file.text) for file in self.input_extra or ()]
         prefix = self.input_prefix + (self.prompt or "")
         in_steps = self.truncate_prompt_tokens in (None, -1)
         return next(fim_tokens.prompts([prefix], self.input_suffix, budget, files, in_steps=in_steps))
 
     def within_block(self, fim_tokens: FimTokens) -> TokenForcer | None:
-        """Ends the text where a line has less indentation than `n_indent`."""
+        """Return a forcer that ends the text at a line with less indentation than `n_indent`, if that is set."""
         if not self.n_indent or self.ignore_eos:
             return None
         return _Indented(fim_tokens, re.compile(rb"\n[ \t]{0,%d}\S" % (self.n_indent - 1)), self.n_indent)

@@ -1,4 +1,7 @@
-"""The JSON objects of a response, as msgspec structs."""
+"""The JSON objects of OpenAI's Responses API (POST /v1/responses), as msgspec structs.
+
+*Open Responses* is the vendor-neutral specification of that API. A field that is UNSET is left out.
+"""
 
 from typing import Any
 

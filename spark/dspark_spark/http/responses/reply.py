@@ -1,4 +1,7 @@
-"""Builds a response from the engine's deltas. A stream's events are the changes of that one object."""
+"""Builds the answer of OpenAI's POST /v1/responses from the engine's deltas, whole or as server-sent events.
+
+Both forms come from one `ResponseObject` that grows with each delta. A stream's events describe its changes.
+"""
 
 import itertools
 import math

@@ -1,4 +1,9 @@
-"""The body of POST /v1/responses, and the conversation that it means."""
+"""The body of OpenAI's POST /v1/responses, and its conversion to a `Conversation`, the form that all chat APIs share.
+
+In the pydantic models, `optional(text)` declares a field that defaults to None, and an invalid value is answered with
+that text. `Switch` is an optional boolean. `Absent` is another API's field, which is refused because ignoring it would
+change the answer.
+"""
 
 from typing import Annotated, Any, Literal
 
@@ -26,6 +31,7 @@ from dspark_spark.requests.field_types import StrictModel, at_most, optional
 _LOGPROBS = "message.output_text.logprobs"
 _MAX_INCLUDES = 256
 _REPEATED_CHARS_PER_PART = 256
+"""A namespace's description is copied into each of its tools. So many characters count as one request part."""
 _MESSAGES = (None, "message")
 _CALLS = ("function_call", "custom_tool_call")
 _RESULTS = ("function_call_output", "custom_tool_call_output")
@@ -82,7 +88,7 @@ class InputItem(chat_fields.MessageFields):
     @model_validator(mode="before")
     @classmethod
     def _without_record(cls, item: object) -> object:
-        """Nothing of a record is read, and its `arguments` or `tools` have other types than those here."""
+        """Reduce the record of a hosted tool to its type, since its `arguments` or `tools` would not validate."""
         return {"type": item["type"]} if isinstance(item, dict) and item.get("type") in _HOSTED else item
 
 

@@ -1,6 +1,7 @@
-"""Repeats a request's settings in its response.
+"""Builds the first state of a /v1/responses answer, which echoes the request's settings.
 
-Open Responses requires many keys in a response that a request may leave out, so those get their defaults here.
+Open Responses, the vendor-neutral specification of that API, requires many keys in a response that a request may leave
+out. Those get their defaults here.
 """
 
 from typing import Any
