@@ -1,4 +1,4 @@
-"""`dspark bench spec --against`: compare this build with another one, with the same options and prompts.
+"""`dspark bench spec --against`: compares the speed of this dspark build with another's, on the same prompts.
 
 Sampled texts differ between the two, and their luck in acceptance is most of the error. So the speed is also split into
 its two factors, tokens per step and the time of a step, each with an error of its own. All repetitions are pooled,
@@ -11,7 +11,8 @@ Under `cases`, each figure has the values `this` and `other` over all repetition
 standard `error`. The figures are `tok_s` (whole requests), `decode_tok_s` (after the first token), `tokens_per_step`,
 `step_ms`, `drafted_per_step` and `ttft_ms`. `builds` says what ran.
 
-For cases with one request, `serial_ms` has the quartiles of each build's serial time per step, and of their `ratio`.
+A *case* is a workload, such as `t0` for one greedy request. For cases with one request, `serial_ms` has the quartiles
+of each build's *serial time*, which is a step's time outside the forward passes, and of their `ratio`.
 
 Four times as many prompts halve the error of a speed. `step_ms` depends less on luck. The error takes the repetitions
 as independent, and leaves out what lasts for many of them, such as a long pause of speculation or where a process got

@@ -1,5 +1,7 @@
-"""Three kinds of traffic for `dspark bench answers`. The prompts are model-written, and those of a kind share a few
-templates, so they are more alike than most real traffic.
+"""Generates three kinds of repetitive traffic for `dspark bench answers`, and measures how repetitive they are.
+
+That benchmark tests `--remember-answers`, by which a server drafts from its earlier answers. The prompts are
+model-written, and those of a kind share a few templates, so they are more alike than most real traffic.
 """
 
 import random
@@ -41,7 +43,7 @@ KINDS = {
     "german": (_items(_GERMAN_ASKS), _items(_GERMAN_TOPICS)),
     "chat": (_items(_ASKS), _items(_TOPICS)),
 }
-"""Templates and topics."""
+"""The prompt templates of each kind, and the topics that fill them."""
 
 
 def prompts(kind: str, count: int) -> list[str]:

@@ -1,4 +1,12 @@
-"""The workloads of the serving benchmarks: the names of cases, and the requests of each repetition.
+"""Defines the workloads of the serving benchmarks, called *cases*, and builds the requests of each repetition.
+
+A case's name says what it sends, and an *arm* is one of the configurations that a benchmark compares on it:
+
+- `people_16_t0.7`: 16 concurrent requests from the prompt set `people` (see `held_out`), at temperature 0.7.
+- `code_chat`: one request from the set `code`, sampled as in dspark's own chat clients.
+- `prefill_1000`: a prompt of 1,000 tokens. `after_1000` also times a whole answer to it, without drafts.
+- `behind_7000`: a question after a cached chat of 7,000 tokens. `about_7000` asks about that chat.
+- `agent_2000_300`: a coding agent's turn, which reads 2,000 tokens of source code and writes 300.
 
 All sets of prompts but `self` are model-written, and only `thoughts` is asked with `enable_thinking`. On `edit`, a
 third arm sends the file as its `prediction`. A `prefill` case strings the set's prompts together, and its rates count
@@ -6,8 +14,9 @@ prompt tokens. The cached chat is made of Python's help texts. `dspark bench plo
 run, such as `docs/images/history.json`.
 
 The `chat` cases ask dspark's server for its temperature, `top_k`, `top_p` and `min_p`, and send them with every
-request, also to peers. They apply no penalty. An agent's turn reads the start of one of six modules of Python's
-standard library, another in each repetition. Its rate is the written tokens over the whole time, prefill included.
+request, also to other engines. They apply no penalty. An agent's turn reads the start of one of six modules of
+Python's standard library, another in each repetition. Its rate is the written tokens over the whole time, including
+the prefill.
 """
 
 import re
@@ -85,7 +94,7 @@ class BenchCase:
 
     @property
     def allows_drafts(self) -> bool:
-        """Whether the peers of `bench peers` may speculate in it."""
+        """Whether the other engines that `dspark bench peers` compares may use speculative decoding in this case."""
         return not (self.alone or self.prefill)
 
 
@@ -201,6 +210,7 @@ class BenchPrompts:
             return [self._request_after_history(case.history, question, self._max_tokens)]
         if case.prefill:
             whole = [token for text in texts for token in self._tokens(text)]
+            # Each repetition starts 61 tokens later, so that the prompts begin differently.
             excerpt = [whole[at % len(whole)] for at in range(61 * repetition, 61 * repetition + case.prefill)]
             length = self._max_tokens if case.answered else self._after_prefill
             return [BenchRequest(excerpt, length, case.temperature, ignore_eos=True)]

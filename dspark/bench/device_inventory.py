@@ -1,6 +1,7 @@
 """Lists a machine's GPUs and drivers for `dspark bench report --device`.
 
-Each function runs as a `Check`, because even a question to a broken driver can crash or hang.
+Each public function runs as a `DoctorCheck`: in a child process, with a time limit. Even a query to a broken driver
+can crash or hang.
 """
 
 import platform

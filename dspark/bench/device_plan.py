@@ -1,6 +1,8 @@
-"""Chooses the checks of `dspark bench report --device`, and their order.
+"""Chooses the checks that `dspark bench report --device` runs to see whether dspark works on a GPU, and their order.
 
-The limits add up to more than the report's ten minutes, since they are for hangs. The checks that say most come first.
+A `DoctorCheck` names a function that runs in a child process, and its time limit. The limits only catch hangs, so they
+add up to more than the report's ten minutes. The most informative checks come first. A *worker* is the process that
+runs a drafter, and its *round* drafts one step's tokens. *Taps* are the target's hidden states that a drafter reads.
 """
 
 import re
@@ -17,7 +19,7 @@ from dspark.process.installation import packages
 
 VLLM_TARGET = "HuggingFaceTB/SmolLM2-135M-Instruct"
 GGUF_TARGET = "HuggingFaceTB/SmolLM2-1.7B-Instruct-GGUF"
-"""The model for llama.cpp if the embedded one is not installed."""
+"""The model for llama.cpp if the small SmolLM2 that comes as a Python package ("embedded") is not installed."""
 TIMING_S = 10.0
 _PACKAGE = "dspark.bench"
 LIST_DRIVERS = DoctorCheck("drivers", f"{_PACKAGE}.device_inventory:list_drivers", limit_s=45)

@@ -1,4 +1,4 @@
-"""`dspark bench report --device`: a verdict on a GPU, as a page to paste into an issue.
+"""`dspark bench report --device`: checks that dspark works on a GPU, and writes a page to paste into an issue.
 
 Invariants:
 
@@ -7,10 +7,11 @@ Invariants:
 - A check that has not run never counts as passed.
 - Every text that comes from a check passes the `Redactor` on its way to the page. The terminal's lines do not.
 
-Beside `doctor`'s comparisons and a server with SmolLM2 at a fixed depth, these are checked:
+It runs `dspark doctor`'s comparisons with the CPU, and a server with SmolLM2 that drafts in every step. A *worker* is
+the process that runs a drafter. These are checked too:
 
 - On llama.cpp, a server with a tiny random Qwen3.5, whose MTP head must draft.
-- A worker's timed rounds, whose chains must be complete. Its random weights have the size of `dspark_qwen3_4b_block7`
+- A worker's timed drafting, which must give all drafts. Its random weights have the size of `dspark_qwen3_4b_block7`
   on torch, and of Qwen3.5-4B's MTP head on llama.cpp.
 - On torch, a timed NCCL all-reduce between two GPUs.
 - In vLLM, SmolLM2-135M alone, with the plugin, and after its worker is killed. No request may fail.

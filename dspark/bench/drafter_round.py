@@ -1,6 +1,7 @@
-"""The checks of `dspark bench report --device` that time a worker's round at the size of a published drafter.
+"""The checks of `dspark bench report --device` that time drafting on a GPU, at the size of a published drafter.
 
-The weights are random, so nothing is downloaded. Only the wire is left out.
+A *round* is what the drafter's process does in one step: it takes in the committed tokens, and draws a *chain* of draft
+tokens for each request. Only the network transport is left out. The weights are random, so nothing is downloaded.
 """
 
 import math

@@ -1,6 +1,6 @@
-"""What the endpoint says of itself: `/metrics` as numbers, `/version` as workers with state and leases.
+"""A read-only client for a running dspark server's `/metrics` and `/version`, for benchmarks and fault tests.
 
-Reads only.
+A *worker* is a process that runs the drafter. A *lease* is a request's hold on one of a worker's slots.
 """
 
 import json
@@ -20,7 +20,7 @@ TROUBLE = (
     "generation_bumps_total",
     "lease_takeovers_total",
 )
-"""Counters that grow when a fault reached the verifier."""
+"""The counters that grow when the server notices a fault of a worker, or of the connection to it."""
 
 
 @dataclass(frozen=True)

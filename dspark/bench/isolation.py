@@ -1,6 +1,8 @@
 """Runs a measurement in a new process, so that its memory is freed afterwards and its crash can be reported.
 
 This file is also the child's script.
+
+The parent sends the function's name and arguments, and the child imports and calls it.
 """
 
 import math

@@ -2,6 +2,9 @@
 
 The report holds nothing private: no path, no name of a host or of a model, and only dspark's own prompts. This
 process runs no kernel and loads no model, so it outlives their crashes and can report them.
+
+It times the default model at each thread count, and then a real server with and without speculative decoding. The
+*packed engine* is dspark's CPU engine. A step's *serial time* is its time outside the forward passes.
 """
 
 import os

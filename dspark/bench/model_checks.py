@@ -1,7 +1,9 @@
 """The checks of `dspark bench report --target`, which say in plain words whether a model runs correctly here.
 
-Each run loads the model in a process of its own, after the previous one has ended. The *reference* is the first backend
-that works, usually the packed engine with the best instruction set. A check passes only if it has compared something.
+A *backend* is an engine (torch, llama.cpp, or dspark's CPU engine, called *packed*) with a CPU instruction set. Each
+backend scores the same text, in a process of its own. The *reference* is the first backend that works, usually the
+packed engine with the best instruction set. The checks ask whether its perplexity is sane, whether another RoPE would
+fit the weights better, and whether the other backends agree with it. A check passes only if it has compared something.
 Errors can name paths, so their texts go to the terminal and never into a finding.
 
 docs/reference/benchmark-methods.md explains the limits, and tests/benchmarks/bench_rope_limits.py measures their

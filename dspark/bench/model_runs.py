@@ -1,6 +1,7 @@
 """Scores one text with a user's model on one engine and instruction set, and times it. `model_checks` judges that.
 
-`prepare` and `measure` each need a new process, because they fix its instruction set and its threads.
+The engines are torch, llama.cpp, and dspark's CPU engine, which is called *packed*. `prepare` and `measure` each need a
+new process, because they fix its instruction set and its threads.
 """
 
 from collections.abc import Iterator, Sequence

@@ -1,4 +1,4 @@
-"""The check of `dspark bench report --device` in which two GPUs add tensors, as the ranks of a rank group do.
+"""The check of `dspark bench report --device` that tests and times an NCCL all-reduce between two GPUs.
 
 The check's process is rank 0. This file is also the script of rank 1.
 """

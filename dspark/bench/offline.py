@@ -1,4 +1,4 @@
-"""Measures one batch of greedy chats through the Python API and through HTTP, and compares their texts.
+"""`dspark bench offline`: times one batch of greedy chats through the `LLM` class and through HTTP, and compares them.
 
 Both engines stay loaded with the same options, and take turns in alternating order. Every request has a new
 `cache_salt`, so that no repetition reuses the prefixes or the answers of an earlier one.

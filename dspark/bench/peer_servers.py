@@ -1,7 +1,7 @@
-"""The servers that benchmarks start as child processes. `dspark serve` is here, and others are in `llama_servers`.
+"""Starts and queries the servers that benchmarks compare. `DsparkServer` runs `dspark serve` as a child process.
 
-Each listens on a loopback port of its own, is waited for with a deadline, and is ended by its process id. What it
-printed last is in the error when it does not start, or ends while it answers.
+Each child listens on a loopback port of its own, is waited for with a deadline, and is ended by its process id. If it
+does not start, or ends while it answers, the error shows its last lines. An *arm* is one configuration in a comparison.
 """
 
 import os
@@ -46,7 +46,7 @@ class ComparedCapacity:
 
 
 class RunningBenchServer:
-    """A dspark server that runs already, and the parent of those that a benchmark starts."""
+    """A dspark server that is already running. It is also the base class of the servers that a benchmark starts."""
 
     def __init__(self, name: str, url: str = "") -> None:
         self.name = name
@@ -92,7 +92,7 @@ class RunningBenchServer:
 
 
 class RemoteLayerHolder(Protocol):
-    """What holds some of a server's layers: `far_side.FarSide`."""
+    """Another process that holds some of a server's layers, such as `far_side.FarSide`. `near` is the server."""
 
     def started(self, near: RestartableProcess) -> AbstractContextManager[None]: ...
     def counters(self) -> dict[str, float]: ...
@@ -171,7 +171,7 @@ class DsparkServer(ChildServer):
         )
 
     def wait_until_idle(self) -> None:
-        """Wait until the planner has finished its idle-time profiling, which would slow down the first arm."""
+        """Wait until the server has finished profiling its forward pass, which would slow down the first arm."""
         for _ in range(round(IDLE_TIMEOUT_S / IDLE_WINDOW_S)):
             before = self.cpu_seconds()
             time.sleep(IDLE_WINDOW_S)
@@ -182,14 +182,14 @@ class DsparkServer(ChildServer):
         return counters_at(self.url) | super().counters()
 
     def facts(self) -> dict[str, Any]:
-        """Its version and model, and what it really computes in: without its compiled pass, it falls back to fp32."""
+        """Return the server's version, model and engine facts, including the dtype that it really computes in."""
         about = call(self.url, "/version")
         models = call(self.url, "/v1/models")
         return {**about["engine"], "version": about["version"], "model": models["data"][0]["id"]}
 
 
 def dspark_child(name: str, words: Sequence[str], ready_prefix: str, program: Path | None = None) -> RestartableProcess:
-    """A role of this build, or of the one whose executable is `program`.
+    """Prepare the process for a dspark command of this build, or of the build whose executable is `program`.
 
     Neither it nor its worker may import the other build: not from the working directory, nor through our PYTHONPATH.
     Nor may a machine join it that the user has paired: its folder of pairings is one that cannot exist.

@@ -1,11 +1,12 @@
-"""`dspark bench plan`: the capacity model against a real engine and worker.
+"""`dspark bench plan`: measures the inputs of `dspark plan`, and tests its throughput predictions on a real engine.
 
-The model's times come from three loads, and a fourth for a draft model; the loads and links that it must then predict
-are others. Acceptance is an input of the model, so each case gives it its own.
+`dspark plan` predicts tokens per second from a few timings, the *capacity model*. A *round* is an engine step with
+`depth` drafts for each request. The *worker* is the drafter's process, which is reached through a relay that can add
+delay. `spark` is the target's engine.
 
-The command takes the inputs of `dspark plan` from runs with one and with four greedy requests. For a draft model it
-adds one request at depth 1. Then it runs other loads and delayed links, and prints the planned speed over the measured
-one.
+The timings come from three greedy loads: one request without drafts, and one and four requests with drafts. A drafter
+that takes a pass for each draft also gets one request at depth 1. Then the loads in `PREDICTED` run, and the planned
+speed is divided by the measured speed. Acceptance is an input of the model, so each load uses its own measured value.
 """
 
 import queue
@@ -28,7 +29,7 @@ from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
 ROUNDS = 16
 SEVERAL = 4
 PREDICTED = ((1, 20.0), (2, 0.0), (3, 5.0), (6, 0.0))
-"""Requests, and milliseconds added to a round trip."""
+"""The loads to predict, as (concurrent requests, milliseconds added to the round trip to the worker)."""
 
 
 class MeanRoundTimes(NamedTuple):
@@ -44,7 +45,7 @@ def measured(
 ) -> dict[str, Any]:
     """Fit the capacity model to a real engine, and compare its predictions with further loads.
 
-    `build` takes a worker's address, and returns a Spark that has not started.
+    `build` takes a worker's address, and returns the target's engine, which has not been started.
     """
     depth = drafter.depth
     cases = [(1, 0.0, 0), (1, 0.0, depth), (SEVERAL, 0.0, depth), *((n, ms, depth) for n, ms in PREDICTED)]
@@ -113,7 +114,7 @@ def _decode(spark: LoadedVerifier, requests: int, speculate: bool) -> MeanRoundT
     for number in range(1, requests + 1):
         spark.engine.cancel(f"plan-{number}")
         ends.get()
-    first, *rest = seen[2:]  # the first round carries the prompt's taps
+    first, *rest = seen[2:]  # the first round also sends the prompt's hidden states to the worker
     ms = 1000 * (rest[-1][0] - first[0])
     wait_ms = 1000 * sum(step[1] for step in rest)
     return MeanRoundTimes(ms / len(rest), wait_ms / len(rest), (rest[-1][2] - first[2]) / len(rest) / requests)

@@ -1,7 +1,7 @@
-"""The processes of benchmarks and chaos runs.
+"""Starts, stops and inspects the child processes of benchmarks and fault-injection (chaos) runs.
 
-They are other programs, other builds of dspark, and servers that a run freezes on purpose. So unlike the product's
-children they have no link: they are ready when they print the line for which a user's script would wait.
+These are other programs, other builds of dspark, and servers that a run freezes on purpose. So they lack the control
+channel of dspark's usual children (`has_link=False`). A child is ready when it prints a line with a known prefix.
 """
 
 import os
@@ -75,12 +75,12 @@ class RestartableProcess:
             )
 
     def wait_ready(self, timeout_s: float = 120.0) -> str:
-        """What follows the prefix on the ready line. Raises StartError."""
+        """What follows the prefix on the ready line. Raises BenchChildStartError."""
         self.wait_until(lambda: self._ready.wait(0.05), timeout_s)
         return self._ready_text
 
     def wait_until(self, ready: Callable[[], bool], timeout_s: float) -> None:
-        """Ask `ready`, which takes its time, until it says yes. Raises StartError when the child ends, or is late."""
+        """Poll `ready`, which must wait a moment itself. Raises BenchChildStartError if the child ends or is late."""
         until = time.monotonic() + timeout_s
         while not ready():
             if self._child is not None and self._child.has_ended:
@@ -115,7 +115,7 @@ class RestartableProcess:
         return self._child.process.returncode
 
     def stop(self, patience_s: float = 10.0) -> None:
-        """End it: ask, then kill. A stopped process is continued first, for it would not hear."""
+        """Terminate the process, and kill it after `patience_s`. SIGCONT comes first, in case it is frozen."""
         if self._child is not None:
             self.signal(signal.SIGCONT)
             self._child.stop(patience_s)

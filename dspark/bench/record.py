@@ -1,4 +1,8 @@
-"""The measurements of a serving benchmark, and the statistics that all its reports share."""
+"""The measurements of a serving benchmark, and the statistics that all its reports share.
+
+A *case* is a workload, and an *arm* is one of the configurations that are compared on it. In each *repetition*, every
+arm answers the same requests. A *pooled* figure divides the sums over all repetitions, such as tokens by seconds.
+"""
 
 import math
 import statistics

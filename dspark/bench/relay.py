@@ -4,7 +4,7 @@ It passes bytes unchanged and in order, so it serves any transport over TCP, enc
 the next arrival or departure, because an asyncio loop rounds a delay of 0.1 ms up to a whole one.
 
 `DelayedLink` runs a relay in a process, which reads a new delay from each line of its standard input and ends when
-that closes. `RelayThread` runs one in a thread. `dspark_proto.capture` has the man in the middle that harms frames.
+that closes. `RelayThread` runs one in a thread. `dspark_proto.capture` has a proxy that corrupts messages.
 """
 
 import contextlib

@@ -1,4 +1,8 @@
-"""A remote drafter on one machine: `dspark spark` and `dspark worker` on cores of their own, with a relay between."""
+"""Simulates a drafter on another machine, for `dspark bench spec --link-ms`.
+
+`dspark spark` runs the target and the HTTP server, and `dspark worker` runs the drafter. Each is pinned to its own
+cores, and a TCP relay between them adds a network's delay.
+"""
 
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -17,14 +21,14 @@ WORKER_SHARE = 4
 
 @dataclass(frozen=True, slots=True)
 class RoleCpus:
-    """The CPUs of each role."""
+    """The CPUs of the target's process and of the drafter's process."""
 
     target: tuple[int, ...]
     worker: tuple[int, ...]
 
 
 def split_cores(cores: Sequence[tuple[int, ...]] | None = None, share: int = WORKER_SHARE) -> RoleCpus:
-    """Share out this process's cores; siblings stay together, unless there is one core alone. Raises UserError."""
+    """Divide this process's cores. Hyperthreads stay together, unless there is only one core. Raises UserError."""
     cores = [core.cpus for core in topology.fastest(topology.cores())] if cores is None else cores
     if len(cores) == 1:
         cores = [(cpu,) for cpu in cores[0]]
@@ -55,7 +59,7 @@ class ServerOnShare(DsparkServer):
 
 
 class RemotePair(ServerOnShare):
-    """Both roles as one server. Each takes a thread for every core of its share."""
+    """The target's and the drafter's processes as one server. Each takes a thread for every core of its share."""
 
     ROLE = "spark"
 
@@ -82,7 +86,8 @@ class RemotePair(ServerOnShare):
         self._stack.callback(self._worker.stop)
         with bound_to(self._cores.worker):
             self._worker.start()
-        # The relay has work only while the target waits, and must not queue behind a worker that works ahead.
+        # The relay runs on the target's cores, which are idle while it has work. The worker's cores may be busy
+        # drafting the next step in advance.
         with bound_to(self._cores.target):
             self._link = self._stack.enter_context(DelayedLink(self._worker.url))
         self.child.command += ["--worker", self._link.endpoint]

@@ -1,4 +1,4 @@
-"""Runs the serving benchmarks: every arm of a comparison gets the same requests, interleaved.
+"""Runs the serving benchmarks, in which several configurations, called *arms*, answer the same workload, or *case*.
 
 In each repetition the arms answer one after the other, in a shuffled order. Ratios are taken within a repetition,
 so that drift of the machine cancels. Arms may share a server, and then differ only in their requests. An idle server
@@ -148,7 +148,7 @@ class BenchRunner(ExitStack):
             self.record.compare_texts(case.name, repetition)
 
     def _warm_up(self, case: BenchCase, arms: Sequence[BenchArm], prompts: BenchPrompts) -> None:
-        """Let each server answer once, with drafts, under every kind of load that its planner tells apart."""
+        """Warm each server up once for each concurrency and sampling mode, since it tunes its drafting for each."""
         for server in dict.fromkeys(arm.server for arm in arms):
             kind = (server, case.streams, case.is_sampled)
             if kind not in self._warm:

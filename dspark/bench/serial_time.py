@@ -1,8 +1,8 @@
 """Measures the *serial time* of served steps: what is left of them without the target's and the drafter's passes.
 
-More cores shorten the passes, but hardly this rest: Python in the verifier and the worker, the hand-off between them,
+More cores shorten the passes, but hardly this rest: Python in the server and the drafter's process, their messages,
 drawing the drafts, and sampling. The passes are timed inside the server's processes (`pass_log`), and the answers by
-their client. Only the packed engine's passes can be timed.
+their client. Only the passes of dspark's CPU engine, the *packed* engine, can be timed.
 
 The figure is an answer's time after its first token, minus the time in packed passes, divided by its steps. Drawing and
 sampling count whole, although threads share a part of them. The passes count as parallel, although one thread looks up

@@ -1,4 +1,8 @@
-"""Starts a server, and times its answers with and without drafts, for both forms of `dspark bench report`."""
+"""Starts a server, and times its answers with and without speculative decoding, for `dspark bench report`.
+
+Both the CPU report and the `--device` report use this. The *gain* is the speedup from drafts. A step's *serial time* is
+its time outside the forward passes (see `serial_time`).
+"""
 
 import os
 import subprocess

@@ -1,4 +1,8 @@
-"""The checks of `dspark bench report --device` that start a whole `dspark serve` on a GPU."""
+"""The checks of `dspark bench report --device` that start a whole `dspark serve` on a GPU.
+
+Each compares the greedy text with and without speculative decoding, and requires that drafts were really verified.
+`CannotCheckError` means that a check could not run here, and `MismatchError` that it has failed.
+"""
 
 import re
 import time

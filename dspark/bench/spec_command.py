@@ -1,4 +1,8 @@
-"""`dspark bench spec`: options and output."""
+"""The command line of `dspark bench spec`, which measures the speedup of speculative decoding on this machine.
+
+It validates the options and runs one of four comparisons: with and without drafts (`speculation`), two builds
+(`against`), several drafters on a file of requests (`traffic`), or with and without a second machine (`--joined`).
+"""
 
 import json
 from pathlib import Path

@@ -1,4 +1,8 @@
-"""`dspark bench spec`: the speedup of speculative decoding through HTTP, with arms that alternate (see `runner`).
+"""`dspark bench spec`: measures the speedup of speculative decoding through HTTP.
+
+An *arm* is one configuration, and a *case* is a workload on which the arms take turns (see `runner`). The *verifier* is
+the process with the target (`dspark spark`), and the *worker* the process with the drafter. With *work ahead*, the
+worker guesses how the verification will end, and drafts the next step meanwhile.
 
 The baseline is the same `dspark serve`, asked with `dspark_speculate: false`, so that one thing differs and one model
 is loaded. Link delays add arms with remote drafters: `dspark spark` and `dspark worker` on separate cores, with and

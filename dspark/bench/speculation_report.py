@@ -1,4 +1,7 @@
-"""The keys and the table that `dspark bench spec` makes of what it measured.
+"""Turns the measurements of `dspark bench spec` into its JSON result and its table.
+
+A *case* is a workload, such as `t0` for one greedy request. An *arm* is a configuration, such as `alone` for no drafts.
+A *round* is an engine step with drafts, which come from the *worker*, the drafter's process.
 
 A key that ends in `_t0` here exists for every case, with that case's name.
 
@@ -28,7 +31,7 @@ prompts. A round has these stages:
 - `link`: the rest of the wait for drafts
 - `validate`: checking the reply
 - `verify`: the target's pass
-- `sample`: computing p, accepting drafts and making the text
+- `sample`: computing the target's distribution, accepting drafts and making the text
 """
 
 import re

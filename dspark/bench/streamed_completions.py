@@ -1,4 +1,4 @@
-"""Timed completions over HTTP: the same request to any server that speaks OpenAI's completions or chat as a stream.
+"""The benchmarks' HTTP client: sends streamed completions or chats to any OpenAI-compatible server, and times them.
 
 What arrives is stored with its time and read after the clock has stopped, so that a client on the servers' own cores
 takes as little from them as it can. Nothing is retried.

@@ -1,9 +1,12 @@
 """`dspark bench spec --requests`: which way to draft is fastest for the requests of a file.
 
-The choices are what `dspark serve` drafts with today and each `--drafter`, all with and without `--remember-answers`.
-Each gets a server of its own, one after the other, so the memory must hold the target only once. That server answers
-every held-out request with drafts and without, in a shuffled order. Choices are compared by that speedup, in which the
-drift of the machine cancels. A server that remembers has first answered other requests of the file.
+The *choices* are the default drafter of `dspark serve` ("today's choice") and each `--drafter`. Each is measured with
+and without `--remember-answers`, by which a server also drafts from its earlier answers. Such a server first answers
+other requests of the file. The measured requests are those that `dspark train` holds out from training.
+
+Each choice gets a server of its own, one after the other, so the memory must hold the target only once. That server
+answers every request with and without drafts (the two *arms*), in a shuffled order. Choices are compared by that
+speedup, in which the drift of the machine cancels.
 
 Requests go to their own API with their own sampling parameters, one at a time. The times are the server's, from its
 inter-token latency, because a client sees neither reasoning nor tool calls as they are written.
@@ -172,7 +175,7 @@ class _Comparison:
         capacity = ComparedCapacity(SLOTS, options.max_context)
         name = f"dspark serve ({choice.name})"
         server = DsparkServer(name, options.served_name, choice.speculative, capacity, arguments)
-        # Each arm has a new scope, or it would remember another's answer to the same request.
+        # Each arm has its own `cache_salt`, or it would remember the other's answer to the same request.
         drafting = BenchArm("drafts", server, {"cache_salt": uuid.uuid4().hex})
         alone = BenchArm(TARGET_ALONE, server, {"cache_salt": uuid.uuid4().hex, **TARGET_ONLY})
         self._runner.start(server)

@@ -1,4 +1,8 @@
-"""The table and the advice that `dspark bench spec --requests` makes of what it measured."""
+"""Formats the result of `dspark bench spec --requests`, which compares drafters on a user's own requests.
+
+A *choice* is a drafter, with or without `--remember-answers`, by which a server also drafts from its earlier answers.
+"Today's choice" is the drafter that `dspark serve` uses now. `traffic` measures them, and lists the result's keys.
+"""
 
 import math
 from collections.abc import Mapping

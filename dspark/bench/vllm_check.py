@@ -1,4 +1,7 @@
-"""The check of `dspark bench report --device` that serves on vLLM: alone, with the plugin, and with a killed worker.
+"""The check of `dspark bench report --device` for dspark's vLLM plugin, which gets drafts from a separate process.
+
+That process is the *worker*. vLLM serves alone, with the plugin, and after the worker is killed, and its greedy answers
+must stay the same.
 
 vLLM keeps its defaults for compilation and CUDA graphs. It listens on loopback, and sends no usage statistics.
 """
