@@ -65,9 +65,12 @@ typedef struct {
      * cancels the offset of the weights. `compute_sums` says what the K-quants' encodings keep here. */
     int32_t offset_correction[2][TILE_ROWS];
     /* This is [TILE_ROWS, BLOCK] of int8 or int16. On NEON, a row of int16 is stored as its 32 high bytes, and then its
-     * 32 low bytes minus 128. SMMLA has its own order, which `quant_offset` gives. */
+     * 32 low bytes minus LOW_BYTE_OFFSET. SMMLA has its own order, which `quant_offset` gives. */
     char quants[];
 } activation_block;
+
+/* This makes the low byte of an int16 activation signed for SDOT. With SMMLA comes USMMLA, which takes it as it is. */
+#define LOW_BYTE_OFFSET (DOT_INSTRUCTION == DOT_SDOT ? 128 : 0)
 
 INLINE int64_t row_quant_bytes(int int8_activations) { return int8_activations ? BLOCK : 2 * BLOCK; }
 INLINE int64_t activation_block_bytes(int int8_activations)

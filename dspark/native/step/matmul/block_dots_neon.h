@@ -45,11 +45,15 @@ INLINE void clear_accumulators(const int ROWS, vec_i32 acc[][2])
 
 #ifdef HAS_I8MM
 
-/* Add the products of `w`, which is one of the four groups that meet `x`, to vector `v` of all rows. */
-INLINE void dot_group(const int ROWS, vec_i32 w, const vec_i32 x[], int group, int v, vec_i32 acc[][2])
+/* Add the products of `w`, which is one of the four groups that meet `x`, to vector `v` of all rows. LOW_BYTES says
+ * that `x` has the low bytes of int16 activations, which are unsigned. */
+INLINE void dot_group(const int ROWS, const int LOW_BYTES, vec_i32 w, const vec_i32 x[], int group, int v,
+                      vec_i32 acc[][2])
 {
-    UNROLLED for (int r = 0; r < ROWS; r += 2)
-        acc[r + group % 2][v] = mmla_i8(acc[r + group % 2][v], w, x[r + group / 2]);
+    UNROLLED for (int r = 0; r < ROWS; r += 2) {
+        vec_i32 *sums = &acc[r + group % 2][v];
+        *sums = LOW_BYTES ? mmla_u8(*sums, w, x[r + group / 2]) : mmla_i8(*sums, w, x[r + group / 2]);
+    }
 }
 
 /* Return vector `v` of row `r`'s sums. */
@@ -71,9 +75,11 @@ INLINE int16x8_t narrow_sums_of_row(vec_i32 acc[][2], int r)
 
 #else
 
-/* These are the same three functions for SDOT. */
-INLINE void dot_group(const int ROWS, vec_i32 w, const vec_i32 x[], int group, int v, vec_i32 acc[][2])
+/* These are the same three functions for SDOT, whose low bytes are signed too. */
+INLINE void dot_group(const int ROWS, const int LOW_BYTES, vec_i32 w, const vec_i32 x[], int group, int v,
+                      vec_i32 acc[][2])
 {
+    (void)LOW_BYTES;
     EACH_ROW(r, ROWS)
         acc[r][v] = dot_i8_by_lane(acc[r][v], w, x[r], group);
 }
@@ -87,9 +93,10 @@ INLINE int16x8_t narrow_sums_of_row(vec_i32 acc[][2], int r)
 
 #endif
 
-/* Add the products of one `half` of a block with signed bytes to `acc`. `inputs` is laid out like a block's quants. */
-INLINE void dot_half_block(const int ROWS, const int LAYOUT, const int INT8, vec_i32 lookup_table, const char *block,
-                           const char *inputs, int half, vec_i32 acc[][2])
+/* Add the products of one `half` of a block with the bytes at `inputs` to `acc`. They are laid out like
+ * `activation_block.quants`. */
+INLINE void dot_half_block(const int ROWS, const int LAYOUT, const int INT8, const int LOW_BYTES, vec_i32 lookup_table,
+                           const char *block, const char *inputs, int half, vec_i32 acc[][2])
 {
     /* SMMLA needs only eight inputs at once, which saves registers. But Q6_K's groups are decoded in fours. */
     const int is_six_bits = LAYOUT == FORMAT_Q6_K && INT8;
@@ -110,7 +117,7 @@ INLINE void dot_half_block(const int ROWS, const int LAYOUT, const int INT8, vec
                            ? decode_six_bits(words + 3 * half * WORD_STRIDE_BYTES, i)
                            : load_weight_group(LAYOUT, /*INT8=*/1, lookup_table, block, 4 * half + first + i, v);
             UNROLLED for (int i = 0; i < groups_at_once; i++)
-                dot_group(ROWS, w[i], x, first + i, v, acc);
+                dot_group(ROWS, LOW_BYTES, w[i], x, first + i, v, acc);
             /* Keep the next loads from moving up, because no registers are free for them. */
             COMPILER_BARRIER();
         }
@@ -118,36 +125,40 @@ INLINE void dot_half_block(const int ROWS, const int LAYOUT, const int INT8, vec
 }
 
 /* Do the same for a whole block, or for its half number `part` if the halves have their own scales. */
-INLINE void dot_bytes(const int ROWS, const int LAYOUT, const int INT8, vec_i32 lookup_table, const char *block,
-                      const char *inputs, int part, vec_i32 acc[][2])
+INLINE void dot_bytes(const int ROWS, const int LAYOUT, const int INT8, const int LOW_BYTES, vec_i32 lookup_table,
+                      const char *block, const char *inputs, int part, vec_i32 acc[][2])
 {
-    dot_half_block(ROWS, LAYOUT, INT8, lookup_table, block, inputs, part, acc);
+    dot_half_block(ROWS, LAYOUT, INT8, LOW_BYTES, lookup_table, block, inputs, part, acc);
     if (!has_half_block_scales(LAYOUT))
-        dot_half_block(ROWS, LAYOUT, INT8, lookup_table, block, inputs, /*half=*/1, acc);
+        dot_half_block(ROWS, LAYOUT, INT8, LOW_BYTES, lookup_table, block, inputs, /*half=*/1, acc);
 }
 
 /* Set `acc` to the dot products of one part of a block, which are still zipped after SMMLA.
  *
- * An int16 activation is stored as two signed bytes, and equals 256 * high + low + 128. Two products of bytes are
- * faster than one of int16, and all rows share the product with 128. */
+ * An int16 activation is stored as two bytes, and equals 256 * high + low + LOW_BYTE_OFFSET. Two products of bytes are
+ * faster than one of int16, and all rows share the product with the offset. */
 INLINE void accumulate_block_part(const int ROWS, const int LAYOUT, const int INT8, vec_i32 lookup_table,
                                   const char *block, const activation_block *x_block, int part, vec_i32 acc[][2])
 {
-    static const int8_t minus_128[2 * BLOCK] = {[0 ... 2 * BLOCK - 1] = -128};
+    static const int8_t negated_offsets[BLOCK] = {[0 ... BLOCK - 1] = -LOW_BYTE_OFFSET};
     if (part == 0)
         prefetch(block + PREFETCH_DISTANCE, block_bytes(LAYOUT) * PANEL_COLUMNS);
     clear_accumulators(ROWS, acc);
-    dot_bytes(ROWS, LAYOUT, INT8, lookup_table, block, x_block->quants, part, acc);
+    dot_bytes(ROWS, LAYOUT, INT8, /*LOW_BYTES=*/0, lookup_table, block, x_block->quants, part, acc);
     if (INT8)
         return;
     const int rows = accumulated_rows(ROWS);
-    vec_i32 offsets[ROW_STEP_OF_DOT][2];
-    clear_accumulators(ROW_STEP_OF_DOT, offsets);
-    dot_bytes(ROW_STEP_OF_DOT, LAYOUT, INT8, lookup_table, block, (const char *)minus_128, part, offsets);
+    vec_i32 offset_dots[ROW_STEP_OF_DOT][2] = {0};
+    if (LOW_BYTE_OFFSET) {
+        clear_accumulators(/*ROWS=*/1, offset_dots);
+        dot_bytes(/*ROWS=*/1, LAYOUT, INT8, /*LOW_BYTES=*/1, lookup_table, block, (const char *)negated_offsets, part,
+                  offset_dots);
+    }
     EACH_ROW(r, rows)
         EACH_VECTOR(v)
-            acc[r][v] = (acc[r][v] << 8) - offsets[r % ROW_STEP_OF_DOT][v];
-    dot_bytes(ROWS, LAYOUT, INT8, lookup_table, block, x_block->quants + quant_offset(INT8, /*r=*/0, BLOCK), part, acc);
+            acc[r][v] = (acc[r][v] << 8) - offset_dots[0][v];
+    const char *low_bytes = x_block->quants + quant_offset(INT8, /*r=*/0, BLOCK);
+    dot_bytes(ROWS, LAYOUT, INT8, /*LOW_BYTES=*/1, lookup_table, block, low_bytes, part, acc);
 }
 
 /* Set `acc` to the dot products of one part of a block, as one int32 for each row and column. */

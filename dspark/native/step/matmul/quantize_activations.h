@@ -206,7 +206,7 @@ INLINE void round_blocks(const int encoding, const float *x, pending_blocks *blo
             sums[half] = dot_i8(zero, zero + 0x01010101, blocks->quants[half]);
         } else if (is_neon(DOT_INSTRUCTION)) {
             blocks->quants[half] = narrow_to_i8((vec_i32)((vec_i16)first >> 8), (vec_i32)((vec_i16)second >> 8));
-            blocks->quants[2 + half] = narrow_to_i8(first, second) ^ (int32_t)0x80808080;
+            blocks->quants[2 + half] = (vec_i32)((vec_u8)narrow_to_i8(first, second) ^ LOW_BYTE_OFFSET);
         } else {
             blocks->quants[2 * half] = first;
             blocks->quants[2 * half + 1] = second;

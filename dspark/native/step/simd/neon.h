@@ -59,7 +59,7 @@ INLINE vec_i32 dot_i16(vec_i32 acc, vec_i32 w, vec_i32 x)
 INLINE vec_i32 dot_i8(vec_i32 acc, vec_i32 w, vec_i32 x) { return vdotq_s32(acc, (int8x16_t)w, (int8x16_t)x); }
 INLINE vec_i32 widen_dot_i8(vec_i32 acc) { return acc; }
 
-/* The next two are in assembly, so that they stay in their order. With intrinsics, GCC also copies the accumulators. */
+/* The next three are in assembly, so that they stay in their order. With intrinsics, GCC also copies the accumulators. */
 
 /* Like `dot_i8`, with the four bytes in one lane of `x` for all lanes of `w`. That saves a broadcast. */
 #define SDOT_CASE(LANE)                                                                                                \
@@ -82,6 +82,13 @@ INLINE vec_i32 dot_i8_by_lane(vec_i32 acc, vec_i32 w, vec_i32 x, int lane)
 INLINE vec_i32 mmla_i8(vec_i32 acc, vec_i32 w, vec_i32 x)
 {
     __asm__ volatile("smmla %0.4s, %1.16b, %2.16b" : "+w"(acc) : "w"(x), "w"(w));
+    return acc;
+}
+
+/* Do the same with unsigned bytes in `x`. */
+INLINE vec_i32 mmla_u8(vec_i32 acc, vec_i32 w, vec_i32 x)
+{
+    __asm__ volatile("usmmla %0.4s, %1.16b, %2.16b" : "+w"(acc) : "w"(x), "w"(w));
     return acc;
 }
 #endif
