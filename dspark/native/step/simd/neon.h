@@ -59,7 +59,7 @@ INLINE vec_i32 dot_i16(vec_i32 acc, vec_i32 w, vec_i32 x)
 INLINE vec_i32 dot_i8(vec_i32 acc, vec_i32 w, vec_i32 x) { return vdotq_s32(acc, (int8x16_t)w, (int8x16_t)x); }
 INLINE vec_i32 widen_dot_i8(vec_i32 acc) { return acc; }
 
-/* The next three are in assembly, so that they stay in their order. With intrinsics, GCC also copies the accumulators. */
+/* The next three are in assembly, so that they keep their order. With intrinsics, GCC also copies the accumulators. */
 
 /* Like `dot_i8`, with the four bytes in one lane of `x` for all lanes of `w`. That saves a broadcast. */
 #define SDOT_CASE(LANE)                                                                                                \
