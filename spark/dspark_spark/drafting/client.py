@@ -1,4 +1,15 @@
-"""What an engine calls to get drafts from workers: `begin`, `context`, `ask`, `collect`, `end`.
+"""The client with which an inference engine gets draft tokens from worker processes.
+
+For each request, the engine calls:
+
+1. `begin`, which returns a *lease*: the request's claim on a slot of a worker.
+2. `context`, with the *taps* of its committed tokens: the target's hidden states that the drafter reads.
+3. `ask` and `collect` in each *round*, for a *proposal*: up to `depth` draft tokens after the *anchor*, which is the
+   last committed token.
+4. `end`.
+
+A request's *acceptance mode* (`Lane`) is its rule for verifying drafts: *greedy* compares argmaxes, *ratio* is
+rejection sampling, and *match* accepts a draft if it equals the target's own sample.
 
 No call raises for a worker's fault: the request then has no proposal in that round. Only `collect` waits. The client is
 not thread-safe, and its owner calls `link.pump()` in every step and while it is idle.
@@ -50,10 +61,11 @@ class PendingRound:
 class DraftClient:
     """The client through which an engine gets drafts from its workers.
 
-    `audit_rate` is the fraction of draws that are repeated to check them. `store` is None for a drafter without taps,
-    and so is the attribute `taps`. `window` is the worker limit of `KeptContexts`, which also explains `skips_unread`.
+    `audit_rate` is the fraction of the worker's random draws that are repeated here to check them.
+    `store` is None for a drafter without taps, and so is the attribute `taps`.
+    `window` is the longest context that a worker takes. `KeptContexts` explains `skips_unread`.
     The attribute `reads_tokens` says that the drafter gets every token, instead of taps or in addition to them, and may
-    end a chain early.
+    send fewer drafts than were asked for.
     """
 
     def __init__(

@@ -1,4 +1,9 @@
-"""Opens links and a drafting client, given the workers' addresses or a workers file."""
+"""Connects an engine to its draft workers, given their addresses or a file that lists them.
+
+A *link* is the connection to one worker, and a *pool* balances requests over several workers, its *members*.
+*Taps* are the target's hidden states that a drafter reads. The *tap store* keeps them in RAM, so that another worker
+can take a request over, and so that a prefix cache hit still has its taps.
+"""
 
 import logging
 import math
@@ -75,8 +80,9 @@ def new_tap_store(gib: float, drafter: ResolvedDrafter, slots: int, caches: bool
 
 
 def tap_positions(gib: float, drafter: ResolvedDrafter, slots: int) -> int:
-    """How many tokens' taps fit into the memory. Raises UserError if a slot gets too few blocks."""
-    row_bytes = 2 * drafter.config.tap_width
+    """Return how many tokens' taps fit into `gib`. Raises UserError if that is too little for `slots` requests."""
+    row_bytes = 2 * drafter.config.tap_width  # taps are bf16
+    # A request needs two blocks, and a drafter with a window two more for the text's first tokens.
     min_positions = (4 if drafter.config.draft_window else 2) * BLOCK * slots
     positions = int(gib * GIB) // row_bytes
     if positions < min_positions:
@@ -86,7 +92,7 @@ def tap_positions(gib: float, drafter: ResolvedDrafter, slots: int) -> int:
 
 
 def open_links(maker: MemberMaker, workers: Sequence[str] | Path) -> tuple[DraftLink | DraftPool, WorkersWatch | None]:
-    """The pool of the workers, and the watch of their file, not yet started; a lone worker needs no pool.
+    """Return the pool of the workers, or a lone worker's link, and the unstarted watch of their file, if any.
 
     Raises UserError for a file, address, secret or key that cannot be used.
     """
@@ -163,7 +169,7 @@ def _link_or_pool(members: Sequence[PoolMember]) -> DraftLink | DraftPool:
 
 @contextmanager
 def _named(option: str) -> Iterator[None]:
-    """Transport errors name the option that they come from."""
+    """Turn a transport's error into a UserError that names the option at fault."""
     try:
         yield
     except TransportError as error:

@@ -1,5 +1,9 @@
 """The verifier's link to one draft worker: it opens leases, sends context, collects proposals, and reconnects.
 
+The *verifier* is the server with the target model. A *lease* is one request's claim on a slot of a draft worker. Its
+*context* is its tokens and its *taps*, the target's hidden states that the drafter reads. A *round* asks for its next
+draft tokens (a *proposal*) with a STEP. Words in capitals are messages of `proto/SPEC.md`.
+
 The link is *up* once the worker has sent ACCEPT. Otherwise it is *down*, and retries HELLO with a backoff. Silence, a
 connection error, a full socket or a frame that the local protocol check refuses bring it down. The engine then decodes
 without drafts, from the same step on. After a new handshake, every lease is reopened, and its context is sent again
@@ -123,7 +127,7 @@ class DraftLink:
 
     @property
     def generation_bumps(self) -> int:
-        """The number of times that a slot's generation was raised."""
+        """The number of times that a slot's state was discarded, which raises its generation number."""
         return self._channel.counts.generation_bumps
 
     @property

@@ -1,35 +1,40 @@
 """Load balancing and failover across draft workers, which the engine sees as a single `DraftSource`.
 
-Each request has its lease at one worker and stays there while that worker serves it. New leases go to the least loaded
-healthy worker. Health is what the protocol has shown: a handshake that was accepted, rounds that were answered. A lease
-leaves its worker when the worker is gone, drains, is quarantined, or, while another healthy worker has room, has lost
-this lease's rounds twice in a row or not taken its context for long; it is then opened anew elsewhere, from the taps
-that the engine keeps, as far as credit goes. Between two workers the request is target-only, and so it is while no
-worker has room.
+A *lease* is one request's claim on a slot of a draft worker. A *round* asks that worker for the request's next draft
+tokens with a STEP message, and a *link* is the connection to one worker.
 
-Among equally loaded workers, different drafters take turns. So a canary gets requests even if they come one at a time.
+Placement:
 
-With a `choice`, leases go to the workers that it prefers, and move between two rounds when it changes its mind.
+- A new lease goes to the least loaded healthy worker, and stays there. A worker is healthy if it has accepted the
+  handshake and answers its rounds.
+- Among equally loaded workers, different drafters take turns. So a canary gets requests even if they come singly.
+- With a `choice` between local and remote drafters, leases go to the chosen workers, and move when the choice changes.
+- Each worker reports its load from all verifiers with every heartbeat, and gets no new lease while it is full. The
+  balance is less even if a worker has more `--slots` than the verifier, which then overrates its share of that load.
 
-Members change while the pool runs (`set_members`): a new one joins, a missing one finishes its rounds, hands its leases
-over and is closed. The epochs of quarantined worker processes are shared by all links: a process that lied is not
-believed at another address either.
+Failover:
 
-No draw is repeated under a used key, whichever workers take part. A draft's key is (seed, reset count, round, choice,
-position, domain). A lease that is opened at another worker starts with reset count 0 again, so the reset count does not
-tell workers apart; the round does. The engine advances a request's round at every step that the request takes part in,
-whatever becomes of the proposal, and `DraftLink` refuses to ask for a round that the lease has asked any worker for
-before (`DraftLease.asked_round`). So two STEPs of a request never share a round, and inside one STEP each position is
-drawn once. (The match lane's draws are keyed by position alone; they are guesses of the target's own draw and decide
-nothing.)
+- A lease leaves a worker that is gone, drains, or is *quarantined* for sending invalid drafts. All links share the
+  quarantine, so that process is not trusted at another address either.
+- If another healthy worker has room, a lease also leaves after two lost rounds in a row, or after `SEED_S` in which its
+  worker has not taken its context.
+- The next worker gets the context from the hidden states that the engine keeps, as fast as flow control allows. Until
+  then, and while no worker has room, the request decodes without drafts.
+- `set_members` changes the workers at run time. A removed worker finishes its rounds, hands its leases over, and is
+  closed.
 
-Invariants: a lease moves only between its rounds; every awaited proposal ends as ready or as one count in `discards`;
-no call blocks but `collect`, which the links' deadlines bound. Owned by the engine thread, but for `set_members`,
-`wait_up` and `workers`. It never decides anything about tokens.
+No RNG key is used twice, whichever workers take part. A draft's key is (seed, reset count, round, choice, position,
+domain). The reset count starts at 0 again at another worker, so only the round tells workers apart. The engine advances
+a request's round in every step that the request takes part in, and `DraftLink` refuses to ask for a round that any
+worker was asked for (`DraftLease.asked_round`). Within a STEP, each position is drawn once. In the match mode, draws
+are keyed by position alone, but they only guess the target's sample and decide nothing.
 
-Each worker reports its load from all verifiers with every heartbeat, and gets no new lease while that says it is full.
-The balance is less even if a worker has more `--slots` than the verifier, because the verifier then overrates its own
-share of that load.
+Invariants:
+
+- A lease moves only between its rounds.
+- Every awaited proposal either becomes ready, or counts once in `discards`.
+- Only `collect` blocks, and at most until the links' deadlines.
+- The engine thread owns the pool, except for `set_members`, `wait_up` and `workers`. It decides nothing about tokens.
 """
 
 import itertools
@@ -50,9 +55,11 @@ from dspark_spark.drafting.link.round_trip import RoundTripProbe
 from dspark_spark.drafting.pool_members import PoolMember, PoolWorker, WorkerAssignment
 
 SLICE_MS = 2
+"""How long `collect` waits at one link before it turns to the next, while several workers owe a reply."""
 MOVE_LOSSES = 2
+"""The number of lost rounds in a row after which a lease moves to another worker."""
 SEED_S = 10.0
-"""How long a worker may take until a lease's context is there and a STEP may be sent."""
+"""How long a worker may take to receive a lease's context, before the lease moves to another worker."""
 SEED_ROWS = 2048
 """The limit on context tokens of the leases placed in one step, so that a worker still answers in time on failover."""
 
@@ -119,11 +126,11 @@ class DraftPool:
             time.sleep(WAIT_UP_POLL_S)
         return self.up
 
-    # -- what it is like ---------------------------------------------------------------------------------------
+    # -- status ------------------------------------------------------------------------------------------------
 
     @property
     def up(self) -> bool:
-        """Whether some worker has accepted."""
+        """Whether any worker has accepted the handshake."""
         return any(worker.link.up for worker in self._workers)
 
     @property
@@ -146,7 +153,7 @@ class DraftPool:
 
     @property
     def generation_bumps(self) -> int:
-        """Slot generations that went up, since start."""
+        """The number of times that a slot's state was discarded, which raises its generation number."""
         return self._counts.generation_bumps
 
     @property
@@ -163,7 +170,7 @@ class DraftPool:
 
     @property
     def last_error(self) -> str | None:
-        """`trouble`, which its owner sets, or that of the first worker in use that has one."""
+        """The `trouble` that the pool's owner has set, or else the first error of a worker in use."""
         return self.trouble or next((w.link.last_error for w in self._workers if w.is_used and w.link.last_error), None)
 
     # -- the step ----------------------------------------------------------------------------------------------

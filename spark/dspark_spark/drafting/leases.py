@@ -1,9 +1,12 @@
-"""The data that the engine and its draft link share: a request's lease, its request for drafts, and the round.
+"""The data that the engine shares with its connections (*links*) to draft workers, `draft_link` and `draft_pool`.
 
-Values only; `draft_link` and `draft_pool` decide when their state changes.
+- A *lease* is one request's claim on a slot of a worker. It holds the request's tokens, and its *taps*: the target's
+  hidden states that the drafter reads.
+- A *round* asks for draft tokens after the *anchor*, the last committed token. Its message is called STEP.
 
-After a lease's first lost round, its slot is reset at once. After later ones there are two equal pauses: one before the
-slot is reopened, and one before drafts are asked for.
+A round is *lost* if it is late or fails. The worker's slot must then be reset, and get the whole context again.
+After the first loss, that happens at once. After later losses there are two equal pauses: before the slot is reopened,
+and before drafts are asked for.
 """
 
 from array import array
@@ -16,10 +19,12 @@ from dspark_proto import EMPTY_DIGEST, Lane, ProposalReady
 from dspark_spark.drafting.decode_time import NO_DECODE_TIME, DecodeTime
 
 LOSS_PAUSE_S = 0.2
+"""The pause after a lease's second loss in a row. It about doubles with each further loss, up to the maximum."""
 LOSS_PAUSE_MAX_S = 2.0
 LONG_CONTEXT = 512
 """The context length from which a lost slot backs off longer, since its worker has to prefill it again."""
 TOKENS_PER_PAUSE = 128
+"""The context tokens that a worker is assumed to prefill in `LOSS_PAUSE_S`. At most `MAX_PAUSES` are granted."""
 MAX_PAUSES = 16
 NS = 1_000_000_000
 
@@ -78,14 +83,19 @@ class DraftLease:
     slot: int
     """The engine's slot, by which rounds and replies name the request."""
     session: int
+    """The request's id in the protocol."""
     seed: int
     """A signed 64-bit integer."""
     lane: Lane
+    """The acceptance mode: greedy, ratio (rejection sampling) or match (comparison with the target's sample)."""
     support: int
     """The number of entries per draft distribution, or 0 for dense ones."""
     temperature: float
     taps: TapRows
-    """The bf16 taps [positions, taps * d] of the committed positions from `start` to `known`, kept for re-seeding."""
+    """The taps of the committed positions from `start` to `known`, in bf16 and with a row per position.
+
+    They are kept after sending, so that a reset slot or another worker can get them again.
+    """
     tokens: Sequence[int]
     """The request's list of committed tokens, which has at least `known` of them."""
     known: int = 0
@@ -97,6 +107,7 @@ class DraftLease:
     start_digest: bytes = EMPTY_DIGEST
     """The digest of the tokens before `start`, starting from `scope`."""
     scope: bytes = EMPTY_DIGEST
+    """The digest from which all others start. A worker shares cached prefixes only within a scope."""
     text_start: int = 0
     """The position at which the text begins for a drafter without taps. Earlier tokens are neither sent nor digested.
     """
@@ -116,7 +127,7 @@ class DraftLease:
     is_length_limited: bool = False
     """Whether its worker fails at the end of its context, as those up to 0.4.0 do. Later ones slide a window."""
     lost: bool = False
-    """Whether the slot's generation has died. A reset is then due at `retry_ns`."""
+    """Whether the worker's state of the slot is void after a lost round. A reset is then due at `retry_ns`."""
     losses: int = 0
     """The number of consecutive losses."""
     retry_ns: int = 0
@@ -125,7 +136,7 @@ class DraftLease:
     replied: bool = False
     """Whether the next STEP may commit the outcome of the last round."""
     misfit: bool = False
-    """Whether the negotiated terms cannot serve this lease."""
+    """Whether the worker's protocol version cannot serve this lease's sampling settings."""
     wire: int | None = None
     """The slot on the worker's connection, if the link has assigned one."""
     asked_round: int = -1
@@ -142,7 +153,7 @@ class DraftLease:
     """The number of STEPs since that worker opened the lease."""
 
     def open_slot(self) -> int:
-        """`wire` of a lease that is open."""
+        """Return the slot number on the connection. The lease must be open."""
         assert self.wire is not None
         return self.wire
 
@@ -171,7 +182,7 @@ class DraftLease:
         return int(NS * LOSS_PAUSE_S * min((self.known - self.start) / TOKENS_PER_PAUSE, MAX_PAUSES))
 
     def pause_ns(self) -> int:
-        """How long to leave the slot alone: nothing after one loss, then doubling."""
+        """Return the backoff before the slot is used again: 0 after one loss, and then growing exponentially."""
         pauses = min((self.known - self.start) / TOKENS_PER_PAUSE, MAX_PAUSES) if self.is_too_long else 1
         return int(NS * pauses * min(LOSS_PAUSE_MAX_S, LOSS_PAUSE_S * (2 ** min(16, max(0, self.losses - 1)) - 1)))
 

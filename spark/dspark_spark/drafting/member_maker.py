@@ -1,7 +1,8 @@
-"""Makes pool members: what this verifier says in HELLO to a worker of a given drafter checkpoint.
+"""Creates the *members* of a draft pool: each worker's address, with the handshake (HELLO) for its drafter checkpoint.
 
-A worker may serve another checkpoint than the configured one (a rolling swap), as long as the engine's taps are what
-that checkpoint was trained on. Invariant: no member is made of a checkpoint that does not fit the running engine.
+A worker may serve another checkpoint than the configured drafter, which allows a rolling swap. That checkpoint must
+read the same *taps*, the target's hidden states that the engine collects, since those cannot change while the engine
+runs. No member is made for a checkpoint that does not fit.
 """
 
 import secrets
@@ -56,10 +57,12 @@ class MemberMaker:
     slots: int
     deadline_ms: int
     allow_v1: bool
+    """Whether a worker that refuses protocol version 2 is offered version 1."""
     own: InProcessDrafter | None = None
+    """The drafter that runs inside this process, if any."""
 
     def make(self, lines: Sequence[WorkerLine]) -> list[PoolMember]:
-        """A member for each line. Raises UserError for a secret, an address or a checkpoint that cannot be used."""
+        """Return a member for each line. Raises UserError for an unusable secret, address or checkpoint."""
         return [self._member(line) for line in lines]
 
     def _member(self, line: WorkerLine) -> PoolMember:

@@ -1,6 +1,8 @@
-"""A pool's records: its members, their health and backoff, and the assignment of requests to them.
+"""The records of a pool of draft workers: its members, their health and backoff, and the assignment of requests.
 
-Values and small rules; `draft_pool` decides who moves where.
+`draft_pool` uses them to decide which request goes to which worker. A *link* is the connection to a worker, which HELLO
+opens. A *lease* is one request's claim on a slot of a draft worker. A *round* asks for its draft tokens with a STEP
+message, and is *late* if it misses its deadline. The pool's *choice* is that between local and remote drafters.
 """
 
 import time
@@ -40,7 +42,7 @@ class PoolMember:
 
     @property
     def key(self) -> tuple[str, str]:
-        """What makes two members the same one."""
+        """The identity of a member."""
         return self.address, self.drafter
 
     def link(
@@ -88,13 +90,13 @@ class PoolWorker:
             self.backoff_until_ns = now + int(backoff_s * NS)
 
     def can_take(self, lease: DraftLease, now: int) -> bool:
-        """Whether the lease may go there: it is up and healthy, has room, and speaks what the lease needs."""
+        """Return whether the worker is healthy, has a free slot, and supports the lease's sampling settings."""
         fit = not self.leaving and now >= self.backoff_until_ns
         return fit and self.link.free_slots > 0 and self.link.takes(lease)
 
     @property
     def load(self) -> float:
-        """Share of it that this pool holds, and that its other verifiers hold."""
+        """The share of the worker's slots that is in use, by this pool and by other verifiers."""
         return self.link.held / max(1, self.link.capacity) + self.link.health.others_load
 
     def state(self, now: int) -> WorkerState:

@@ -1,4 +1,10 @@
-"""Validates a completed reply, copies out its draft distributions for the sampler, and audits the draws."""
+"""Validates a draft worker's reply, copies out its draft distributions for the sampler, and audits the draws.
+
+Rejection sampling is exact only if each draft token really came from the distribution *q* that was sent with it. So an
+*audit* repeats the worker's random draw with the same keys.
+A *row* is the q of one draft token. A sparse row lists up to `support` token ids, of which `entries` are used. A dense
+row covers the whole vocabulary. The *anchor* is the last committed token, after which the drafts begin.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -11,7 +17,7 @@ from dspark.sampling.dyadic import CertainRows, Float32s, Int32s, ProposalRow, R
 from dspark.sampling.philox import Keys
 from dspark_proto import CONFIDENCE_MAX, ProposalReady, SupportPolicy
 
-_IDS, _Q = np.dtype("<i4"), np.dtype("<f4")  # to parse these takes longer than to check a row
+_IDS, _Q = np.dtype("<i4"), np.dtype("<f4")  # made once: parsing a dtype is slower than checking a row
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +34,7 @@ class Proposal:
     from_lookup: bool = False
 
     def cut(self, depth: int) -> Proposal:
-        """Its first `depth` drafts; the others are as if they had never been drawn."""
+        """Return the proposal with only its first `depth` drafts."""
         return Proposal(self.tokens[:depth], self.rows[:depth], self.confidences[:depth], self.from_lookup)
 
 
@@ -63,7 +69,7 @@ class RowTable:
         return cls(starts, np.array(tokens, np.int32), np.array(entries, np.int32), *wide)
 
     def widened(self, support: int) -> tuple[Int32s, Float32s]:
-        """Ids and q [rows, support], for a scatter: in place of padding stands a row's first entry again."""
+        """Return ids and q as [rows, support], ready for a scatter: the padding repeats each row's first entry."""
         if self.entries.min() == support:
             return self.ids, self.q
         columns = np.arange(support)
@@ -72,14 +78,14 @@ class RowTable:
 
 
 def read_proposal(event: ProposalReady, vocab: int) -> Proposal:
-    """Validate a whole reply in one pass. Raises RowError; the staging lease stays the caller's to release."""
+    """Validate a whole reply in one pass. Raises RowError. The caller must still release the reply's buffer."""
     rows = _dense_rows(event, vocab) if event.support == SupportPolicy.DENSE else _sparse_rows(event, vocab)
     confidences = tuple([units / CONFIDENCE_MAX for units in event.confidences])
     return Proposal(list(event.tokens), rows, confidences, False)
 
 
 def read_tokens(event: ProposalReady, vocab: int) -> Proposal:
-    """The drafts alone, for a verifier whose rule is exact for any token of the vocabulary. Raises RowError."""
+    """Return only the draft tokens, for an acceptance rule that needs no q. Raises RowError."""
     tokens = list(event.tokens)
     for token in tokens:
         if not 0 <= token < vocab:
@@ -93,7 +99,7 @@ def _dense_rows(event: ProposalReady, vocab: int) -> list[ProposalRow]:
 
 
 def _sparse_rows(event: ProposalReady, vocab: int) -> Sequence[ProposalRow]:
-    """Rows of one entry are compared with the bytes that they must have; `validate_reply` says what is wrong."""
+    """Return the validated rows. Rows of a single entry take a fast path, which compares their bytes."""
     if event.support == 1 and 0 <= min(event.tokens) <= max(event.tokens) < vocab:
         rows = CertainRows(list(event.tokens))
         if rows.on_wire() == (list(event.entries), bytes(event.ids), bytes(event.q)):

@@ -1,4 +1,11 @@
-"""Turns a round's replies into proposals that may be verified. A bad reply is discarded and counted, never repaired."""
+"""Turns the replies of draft workers into *proposals*: draft tokens that are safe to verify.
+
+Each draft comes with a *row*, its draft distribution q, and a *confidence* that it will be accepted. The rows are
+validated, and an *audit* repeats the worker's random draws to check that each draft came from its row. A bad reply is
+discarded and counted, never repaired, and its worker is *quarantined*: not used again until it restarts.
+
+A drafter that stops early pads its reply with *fillers*, which have the confidence 0.
+"""
 
 import secrets
 from collections.abc import Sequence
@@ -31,8 +38,7 @@ class RoundProposals:
 class ReplyReader:
     """Validates and audits replies, and has the link quarantine a worker that fails either.
 
-    With `fillers`, the drafter may end a chain early, as any draft model may. Its rows from the first confidence of 0
-    on are dropped unread.
+    With `fillers`, the drafter may stop early, as any draft model may. Its fillers are dropped unread.
     """
 
     def __init__(self, link: DraftSource, vocab: int, audit_rate: float, *, fillers: bool = False) -> None:
@@ -50,10 +56,10 @@ class ReplyReader:
         *,
         rows: bool = True,
     ) -> RoundProposals:
-        """Takes every reply out of `ready` and releases its staging. Without `rows`, q is not looked at.
+        """Take every reply out of `ready`, and release its buffer. Without `rows`, q is not looked at.
 
-        With `keep_fillers`, a chain that has any draft keeps its requested length. A filler's row is the distribution
-        that it came from, so verifying it is exact.
+        With `keep_fillers`, a proposal that has any draft keeps its requested length. A filler's row is the
+        distribution that it came from, so verifying it is exact.
         """
         answers = RoundProposals()
         slowest_us = 0
@@ -89,7 +95,7 @@ class ReplyReader:
             if (reply := ready.get(slot)) is not None:
                 by_support.setdefault(reply.support, {})[slot] = reply
         tables = [RowTable.of(replies) for replies in by_support.values()]
-        sound = all(self._holds(table, asked, ready) for table in tables)
+        sound = all(self._is_table_valid(table, asked, ready) for table in tables)
         answers = self.read(asked, ready, rows=not sound)
         answers.tables = tables
         if sound:
@@ -97,7 +103,7 @@ class ReplyReader:
             answers.audits_passed = self._audits.wants_of(drafts)
         return answers
 
-    def _holds(self, table: RowTable, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady]) -> bool:
+    def _is_table_valid(self, table: RowTable, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady]) -> bool:
         chains = []
         for slot, start in table.starts.items():
             request = asked[slot]

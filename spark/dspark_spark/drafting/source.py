@@ -1,4 +1,9 @@
-"""What the engine needs of a link, or of a pool of them."""
+"""The engine's interface to draft workers, which `DraftLink` implements for one worker and `DraftPool` for several.
+
+A *lease* is one request's claim on a slot of a draft worker. In a *round*, a STEP message asks for the next draft
+tokens of several leases, and each gets a *proposal* in reply. Before that, the worker needs the request's *context*:
+its tokens, or the target's hidden states for them.
+"""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -14,10 +19,12 @@ from dspark_spark.drafting.link.round_trip import RoundTripProbe
 class DraftSource(Protocol):
     """The engine's source of drafts. Only `collect` may block, and no call raises for a worker's fault.
 
-    The engine thread owns it. Three totals are cleared by their reader. `discards` counts requested proposals that
-    never became ready, by cause. `failovers` counts failovers of a lease to another worker, by cause. `respeculations`
-    holds, for each request whose worker was lost, the seconds until its next proposal. `proxy_restarts` counts lost
-    UCX proxy processes, by cause.
+    The engine thread owns it. Whoever reads these totals clears them:
+
+    - `discards` counts requested proposals that never became ready, by cause.
+    - `failovers` counts moves of a lease to another worker, by cause.
+    - `proxy_restarts` counts lost UCX proxy processes, by cause.
+    - `respeculations` holds, for each request whose worker was lost, the seconds until its next proposal.
     """
 
     discards: Counter[str]
@@ -27,7 +34,7 @@ class DraftSource(Protocol):
 
     @property
     def up(self) -> bool:
-        """Whether some worker has accepted."""
+        """Whether any worker has accepted the handshake."""
 
     @property
     def reconnects(self) -> int:
@@ -35,7 +42,7 @@ class DraftSource(Protocol):
 
     @property
     def generation_bumps(self) -> int:
-        """Slot generations that went up, since start."""
+        """The number of times that a slot's state was discarded, which raises its generation number."""
 
     @property
     def sent_bytes(self) -> int:
@@ -43,7 +50,7 @@ class DraftSource(Protocol):
 
     @property
     def last_error(self) -> str | None:
-        """What a person should know, None when all is well."""
+        """The current problem as a message for the user, or None."""
 
     @property
     def workers(self) -> tuple[WorkerStatus, ...]:
@@ -74,31 +81,31 @@ class DraftSource(Protocol):
         """Take a lease for a request; a worker opens it as soon as one can."""
 
     def release(self, lease: DraftLease) -> None:
-        """The request is over."""
+        """Free the lease of a request that has ended."""
 
     def feed(self, lease: DraftLease) -> None:
-        """Send context rows ahead of the first STEP, as far as credit goes."""
+        """Send the lease's context ahead of its first STEP, as far as flow control allows."""
 
     def pace(self, rows: int | None) -> None:
         """Limit the context tokens sent to each worker until the next call. None, the default, means no limit."""
 
     def depth_limit(self, lease: DraftLease) -> int:
-        """Deepest proposal that the lease's worker takes; 0 while it is not there."""
+        """Return the most draft tokens that the lease's worker makes per round, or 0 while it has no worker."""
 
     def refusal(self, lease: DraftLease, asked: Sequence[DraftLease]) -> str:
-        """Why no STEP may ask for this lease now, beside those `asked` already; empty when one may."""
+        """Return why this lease cannot join a STEP with those `asked` already, or "" if it can."""
 
     def step(self, requests: Sequence[DraftRequest]) -> DraftRound:
         """Ask for all requests' proposals; `refusal` must have been empty for each."""
 
     def collect(self, round_: DraftRound) -> dict[int, ProposalReady]:
-        """Proposals by slot, once every awaited slot has answered or the round's deadline is over."""
+        """Return the proposals by slot, once all have arrived or the round's deadline has passed."""
 
     def proposal_keys(self, request: DraftRequest) -> Keys:
-        """The key under which the worker draws what the request's last STEP asked for."""
+        """Return the RNG keys with which the worker draws the drafts of the request's last STEP."""
 
     def invalid(self, lease: DraftLease, reason: str, cause: str = "invalid_row") -> None:
-        """The lease's worker sent what passes every checksum and is wrong: quarantine this worker process."""
+        """Quarantine the lease's worker process, which has sent wrong content with correct checksums."""
 
     def distrusts(self, lease: DraftLease) -> bool:
         """Whether the worker process that the lease's last STEP went to has been quarantined since."""

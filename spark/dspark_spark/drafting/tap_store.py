@@ -1,8 +1,11 @@
-"""Host memory for taps, in blocks, so that any worker can be given a request's context again.
+"""Paged host memory for *taps*, the target's hidden states that a drafter reads.
 
-A full block's hash is the digest of all tokens up to its end. Requests with the same prefix share it, and it stays
-cached after they end: a hit in an engine's prefix cache computes no taps. All blocks lie in one mapping, whose size is
-the budget; the system supplies its pages as they are first written, or all at once in `make_resident`.
+Taps are kept after they have been sent, so that another worker can take a request over. They also stay cached after the
+request has ended, because a hit in the engine's prefix cache computes none. A full block's key is the digest of all
+tokens up to its end, so requests with the same prefix share it.
+
+All blocks lie in one mapping, whose size is the budget. The system supplies its pages as they are first written, or all
+at once in `make_resident`.
 """
 
 from collections import OrderedDict

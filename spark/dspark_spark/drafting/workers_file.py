@@ -1,15 +1,14 @@
-"""The workers file: which workers a pool is to use, in a text file that may be edited while it runs.
+"""Reads and watches `--workers-file`, which lists a server's draft workers and may be edited while the server runs.
 
     # comments and empty lines are skipped
     tcp://10.0.0.7:7777
     tcp://10.0.0.8:7777 checkpoints/v2
 
-One worker a line: its address, and the drafter directory that it serves when that is not the one of
-`--speculative-config`; a relative directory is relative to the file. The file is looked at once a second, and a change
-counts when two looks in a row find it: an editor may truncate a file before it writes it. What it says holds as a whole
-or not at all: a file that cannot be used changes nothing, and is reported once.
+Each line has a worker's address, and its drafter's directory if that differs from `--speculative-config`. A relative
+directory is relative to the file.
 
-It never touches the pool but through `apply`.
+The file is read once a second. A change counts only when two reads in a row agree, because an editor may truncate a
+file before it writes it. An invalid file changes nothing, and is reported once.
 """
 
 import threading
@@ -30,7 +29,7 @@ WORKERS_MAX = 64
 
 @dataclass(frozen=True, slots=True)
 class WorkerLine:
-    """A worker's address, and its drafter directory, None for the configured one. `where` it was given, for messages.
+    """A worker's address, and its drafter's directory or None for the default. `where` names its line in messages.
 
     Raises UserError for an address that no worker can have.
     """
@@ -119,7 +118,7 @@ class WorkersWatch:
             self.look()
 
     def look(self) -> None:
-        """Read the file; what two looks in a row have found is applied, or reported, once."""
+        """Read the file. If this read agrees with the previous read and is new, apply it or report its error."""
         try:
             found: bytes | str = read(self._path)
         except UserError as error:

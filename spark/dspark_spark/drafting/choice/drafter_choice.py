@@ -1,4 +1,9 @@
-"""Applies the drafter choice of `rules` to a pool's workers, and explains it in their status reports."""
+"""Applies the choice between the server's local drafter and remote drafters to a pool of workers.
+
+`rules` makes that choice from measured times. This module passes the measurements on, marks the chosen workers as used,
+and explains the choice in each worker's status. A local worker's `place` is "own". A *lease* is one request's claim on
+a slot of a draft worker.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -67,7 +72,7 @@ class DrafterChoice:
         self.rules.record_step({_name(lease.worker) for lease in leases if lease.worker is not None}, sample)
 
     def change_target(self) -> None:
-        """Measure all drafters again, because a rank has joined or left the target."""
+        """Measure all drafters again, because a machine has begun or ceased to compute a part of the target."""
         self.rules.change_target()
 
     def statuses(self, members: Sequence[WorkerStatus]) -> tuple[WorkerStatus, ...]:

@@ -1,6 +1,10 @@
-"""Keeps the pool's members in sync with the available machines, and starts and stops the local drafter.
+"""Keeps the pool of draft workers in sync with the available machines, and starts and stops the local drafter.
 
-These operations may block, so they run in a separate thread and no request waits for them.
+A *member* is a worker that the pool may use: on this machine, at a named address, or on a paired machine that runs
+`dspark join`. `rules` decides which members draft. While a remote machine does, the local drafter is stopped to free
+its memory.
+
+Starting and stopping may block, so they run in a separate thread and no request waits for them.
 """
 
 import logging
@@ -47,7 +51,7 @@ class DraftingMachine:
     row: WorkerStatus
     endpoint: str | None = None
     joined_for_speed: bool = False
-    """Whether it has offered to compute, in which case it drafts only if that costs no speed."""
+    """Whether it has offered to compute a part of the target. It then drafts only if that costs no speed."""
     on_verdict: Callable[[str | None], None] | None = None
     """Called at every sync with the reason why the machine is not used, or with None if it is used."""
 

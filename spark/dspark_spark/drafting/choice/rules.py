@@ -1,5 +1,8 @@
 """Decides whether the local drafter or remote machines draft, and whether the local drafter may be stopped.
 
+A remote drafter frees the server's memory and cores, but a slow machine or network costs more than that gains.
+A *round* is one request for draft tokens, and a *step* is one forward pass of the target.
+
 A remote machine goes through these phases:
 
 1. *Trial.* It drafts alone for a few rounds, and then the local drafter does, unless that is measured already. The
@@ -56,7 +59,7 @@ MIN_KEPT_SPEEDUP = 0.90
 MIN_COMPUTE_GUEST_SPEEDUP = 0.99
 """Replaces both thresholds for a machine that has joined to add speed, where freed memory excuses no loss."""
 MAX_HIDDEN_WAIT_SHARE = 1 / 3
-"""The share of the local drafter's wait that a remote drafter can be expected to hide by working ahead.
+"""The share of the local drafter's wait that a remote drafter can hide by drafting while the target verifies.
 
 A machine that has joined to add speed gets no trial if its round trip is longer, since the trial would cost speed.
 """
@@ -138,7 +141,7 @@ class ChoiceRules:
     def record_wait(self, drafters: set[str], wait_s: float, target_s: float, depth: int, *, is_lost: bool) -> None:
         """Record that a step waited `wait_s` for `drafters`, and spent `target_s` in the target.
 
-        `depth` is the length of the longest chain. `is_lost` says that a proposal did not arrive.
+        `depth` is the most drafts that a request got. `is_lost` says that a proposal did not arrive.
         """
         if target_s <= 0 or not (depth or is_lost) or (LOCAL in drafters and len(drafters) > 1):
             return

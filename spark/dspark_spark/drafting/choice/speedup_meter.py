@@ -1,7 +1,8 @@
 """Tracks a remote drafter's speedup over the local drafter, and logs it once it is precise.
 
 The speedup covers the machine's last 1,024 steps, including steps without its drafts. It is known only at a concurrency
-that both drafters have served, within a power of two.
+that both drafters have served, within a power of two. A *step* is one decode pass of the target, and the *baseline* is
+the local drafter's steps.
 """
 
 import logging

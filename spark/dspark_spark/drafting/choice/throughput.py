@@ -9,6 +9,8 @@ their speeds is therefore off by about 0.15. Both sources of that noise are remo
 - **The machine.** A step's time is divided by the slowness of the target's passes around it. That cancels drift and the
   length of the context, but keeps the cost of verifying more drafts.
 
+A *step* is one decode pass of the target. A *confidence* is the drafter's estimate that a draft token will be accepted.
+
 A slowdown of the target's passes by the drafter itself looks like drift here, and `interference` estimates it.
 """
 

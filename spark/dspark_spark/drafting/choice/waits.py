@@ -2,9 +2,9 @@
 
 With the same model, local and remote drafts are equally good, so only the waits differ.
 
-The speedup that waits suggest is optimistic, because it charges the local drafter for chains as deep as the remote
-drafter's. So it can rule a machine out, but is never shown. `throughput` measures the real speedup, over hundreds of
-steps.
+The speedup that waits suggest is optimistic, because it charges the local drafter for as many draft tokens per round as
+the remote drafter has made. So it can rule a machine out, but is never shown. `throughput` measures the real speedup,
+over hundreds of steps.
 
 A wait is measured relative to the target's time in the same step, which cancels drift in this machine's speed.
 """
@@ -89,7 +89,7 @@ def mean_share(waits: Sequence[DraftWait]) -> float:
 
 
 def estimate_wait_speedup(local: Sequence[DraftWait], remote: Sequence[DraftWait]) -> WaitSpeedup:
-    """Estimate the speedup of `remote` over `local` at the remote's chain length. Each needs at least two waits."""
+    """Estimate the speedup of `remote` over `local` at the remote's draft length. Each needs at least two waits."""
     local_passes = sum(wait.passes for wait in local) / len(local)
     remote_passes = sum(wait.passes for wait in remote) / len(remote)
     share_per_pass = mean_share(local) / local_passes

@@ -1,1 +1,1 @@
-"""The parts of a `DraftLink`; the head of `draft_link` says how they work together."""
+"""The parts of a `DraftLink`. The docstring of `draft_link` says how they work together."""

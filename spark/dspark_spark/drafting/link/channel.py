@@ -1,4 +1,8 @@
-"""Joins a link's connection to its transport. Every frame to the worker is sent here.
+"""Sends the frames for one draft worker, and replaces the transport when it fails.
+
+The *connection* is the protocol's state machine, which does no I/O, and the *transport* (`client`) is the socket.
+Together they are a *link*, which is up from the worker's ACCEPT of its HELLO. A STEP asks for draft tokens. It must not
+queue behind *bulk* data, which is the context of long prompts.
 
 Invariant: once the connection has recorded a frame, it is sent or the link goes down. So the protocol states of
 verifier and worker never diverge unnoticed.

@@ -1,8 +1,12 @@
-"""Sends the context of a link's leases as far as the worker's credit goes, and notices when credit stays away.
+"""Sends requests' contexts to a draft worker as fast as flow control allows, and notices when that stalls.
 
-A worker that takes bare tokens gets the whole text, and taps only for the positions that it needs them for.
+A *lease* is one request's claim on a slot of a draft worker. Its *context* is its tokens and its *taps*, the target's
+hidden states that the drafter reads, with one *row* per position. *Credit* is the number of rows that the worker allows
+to be sent. Words in capitals are messages of `proto/SPEC.md`.
 
-The credit of a CONTEXT frame that was lost never comes back, so a link that is granted too little for too long starts
+A worker that takes *bare* tokens, which have no taps, gets the whole text, and taps only where it needs them.
+
+The credit of a lost CONTEXT frame never comes back. So a connection that is granted too little for too long starts
 over. The worker may only be slow, so the same process gets twice the time after each new start.
 """
 
@@ -20,7 +24,7 @@ PIECE_ROWS = 256
 
 
 class CreditWatch:
-    """Watches the credit; the connection counts it."""
+    """Sends context within the credit, which the connection counts, and ends a link that gets no more."""
 
     def __init__(self, channel: LinkChannel) -> None:
         self._channel = channel
@@ -34,7 +38,7 @@ class CreditWatch:
         self._starves = False
 
     def reset(self) -> None:
-        """The connection has ended, and its lack of credit with it."""
+        """Forget the lack of credit and the worker's cached texts, because the connection has ended."""
         self._starved_ns = None
         self._starves = False
         self.kept.forget()
@@ -44,7 +48,7 @@ class CreditWatch:
         self.allowance = rows
 
     def granted(self, rows: int) -> None:
-        """The worker has raised its limit by `rows`."""
+        """Record that the worker has raised its limit by `rows`."""
         self._granted += rows
 
     def check(self) -> None:
@@ -59,7 +63,7 @@ class CreditWatch:
             self.send(lease, keep=0)
 
     def send(self, lease: DraftLease, keep: int) -> bool:
-        """Send all but the last `keep` rows as CONTEXT; True when at most `keep` rows are left for the STEP."""
+        """Send all but the last `keep` rows as CONTEXT. Return whether at most `keep` are left for the STEP."""
         wire = lease.open_slot()
         connection = self._channel.connection
         if self._has_gap(lease, connection.context_end(wire)) and not self.restart(lease, Cause.REBALANCED):
@@ -93,13 +97,13 @@ class CreditWatch:
         return True
 
     def origin(self, lease: DraftLease) -> tuple[int, bytes]:
-        """Where a new context of the lease begins, and the digest before that."""
+        """Return the position at which a new context of the lease begins, and the digest of the tokens before it."""
         if self._takes_whole_text():
             return lease.text_start, lease.scope
         return lease.start, lease.start_digest
 
     def restart(self, lease: DraftLease, cause: Cause) -> bool:
-        """RESET the slot: its context is empty, and gets all the taps that the lease still has."""
+        """Send a RESET, which empties the worker's slot. The lease's remaining taps are then sent anew."""
         if lease.resumed:
             self.kept.forget()  # the worker may have failed for lack of them
         lease.restart = lease.replied = False
@@ -107,15 +111,13 @@ class CreditWatch:
         return self._channel.tell(self._channel.connection.reset, lease.wire, cause, *self.origin(lease))
 
     def _has_gap(self, lease: DraftLease, end: int) -> bool:
-        """Whether the worker's context, which ends here, cannot go on."""
+        """Return whether the worker's context, which ends at `end`, cannot be continued with the lease's rows."""
         if lease.restart:
             return not self._takes_any_text()
         return end < lease.start and not self._takes_whole_text()
 
     def _takes_whole_text(self) -> bool:
-        """Return whether tokens may be sent without taps. For an MTP head, those would mean cached KV entries
-        instead.
-        """
+        """Return whether tokens may be sent without taps. To an MTP head, such tokens would mean cached KV entries."""
         terms = self._channel.connection.negotiated
         return terms is not None and terms.bare_tokens and not terms.reads_final_norm
 

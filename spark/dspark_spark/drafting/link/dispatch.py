@@ -1,4 +1,12 @@
-"""Feeds incoming frames and timer ticks to a link's connection, and routes the resulting events to the link's parts."""
+"""Feeds a draft worker's frames and the timer's ticks to the protocol's state machine, and routes the resulting events.
+
+That state machine is the *connection*. The other parts of the *link* to the worker handle the events:
+
+- `handshake` opens the link. The worker's *epoch* identifies its process.
+- `slots` knows which request has which slot of the worker. A slot that is *lost* must be reset.
+- `rounds` awaits the *proposals*, which are the draft tokens that answer a STEP message.
+- `credit` is the flow control for context, and `liveness` sends PINGs.
+"""
 
 from dspark_proto import (
     Accepted,

@@ -1,4 +1,4 @@
-"""Confines an unexpected exception to the link in which it occurs, so that the engine and the other links go on.
+"""Confines an unexpected exception to the connection (*link*) of one draft worker, so that the engine goes on.
 
 `contained` guards the methods of a `DraftLink`. An exception takes that link down. It closes its transport and opens
 another one (`ReopeningTransport`) with backoff. A lost UCX proxy is replaced in this way too. Other known failures are
@@ -19,7 +19,7 @@ PAUSE_MAX_S = 60.0
 
 
 class GuardedLink(Protocol):
-    """A link whose calls are contained."""
+    """A link that can be taken down after an exception."""
 
     def fail(self, error: Exception) -> None:
         """End the link because of `error`."""
@@ -31,13 +31,13 @@ type Call[Link, **Given, Result] = Callable[Concatenate[Link, Given], Result]
 def contained[Link: GuardedLink, **Given, Result](
     otherwise: Result,
 ) -> Callable[[Call[Link, Given, Result]], Call[Link, Given, Result]]:
-    """A call of a link that never raises: once the link has failed, its result is `otherwise`."""
+    """Return a decorator for a link's method. After an exception it fails the link, and returns `otherwise`."""
 
     def guard(act: Call[Link, Given, Result]) -> Call[Link, Given, Result]:
         def guarded(link: Link, /, *arguments: Given.args, **named: Given.kwargs) -> Result:
             try:
                 return act(link, *arguments, **named)
-            except Exception as error:  # whatever it was, it is this link's alone
+            except Exception as error:  # no error of a link may reach the engine
                 link.fail(error)
                 return otherwise
 
@@ -48,9 +48,9 @@ def contained[Link: GuardedLink, **Given, Result](
 
 
 class ReopeningTransport:
-    """Stands for a transport while another one is opened, in a thread, for a name may take seconds to resolve.
+    """A stand-in `ClientTransport` without a peer, while a thread opens the real transport.
 
-    Implements `ClientTransport`: nobody is there. `taken` gives the new one, once there is one.
+    Opening may block, since a host name can take seconds to resolve. `taken` returns the result.
     """
 
     place: Place | None = None
@@ -73,14 +73,14 @@ class ReopeningTransport:
         return ()
 
     def taken(self) -> ClientTransport | None:
-        """The new transport, the caller's from now on; None while there is none."""
+        """Return the new transport, which the caller then owns, or None if it is not open yet."""
         try:
             return self._opened.get_nowait()
         except queue.Empty:
             return None
 
     def close(self) -> None:
-        """No transport is wanted any more."""
+        """Stop trying, and close any transport that was opened and not taken."""
         self._over.set()
         opened = self.taken()
         if opened is not None:

@@ -1,8 +1,11 @@
-"""When a link says HELLO, in which version, and whose ACCEPT it believes.
+"""Opens the connection to a draft worker: sends HELLO, retries with backoff, and checks the worker's ACCEPT.
 
-A handshake asks for the first version of the parameters, and for the next one only after a worker has refused the
-version before. The pause before a HELLO grows with each one that got no answer, each connection that answered no round,
-and each worker process that was quarantined.
+HELLO offers the preferred protocol version first, and the next version only after the worker has refused it.
+Each worker process has a random *epoch*. A process that has sent invalid drafts is *quarantined*: its ACCEPT is ignored
+until it restarts.
+
+The pause before a HELLO grows with each unanswered HELLO, each connection that has ended without delivering any drafts,
+and each quarantined process.
 """
 
 from collections.abc import Sequence
@@ -23,7 +26,7 @@ SILENT_HELLOS = 3
 
 
 def pause_ns(failures: int, longest_s: float) -> int:
-    """`RETRY_S`, doubled with every failure in a row."""
+    """Return the backoff after this many failures in a row: `RETRY_S`, doubled each time up to `longest_s`."""
     return int(NS * min(longest_s, RETRY_S * 2 ** min(8, failures)))
 
 
@@ -38,7 +41,7 @@ class LinkHandshake:
         self.leaves_ns: int | None = None  # while the worker drains: when to look for its successor
         self.answered = True  # whether the worker has answered a round since its ACCEPT
         self._version = 0
-        self._hellos_unanswered = self._fruitless = self._quarantines = self._silent_hellos = 0
+        self._hellos_unanswered = self._connections_without_reply = self._quarantines = self._silent_hellos = 0
         self._was_up = self._has_left = self._last_sent = self._introducing = self._is_refused = False
 
     @property
@@ -63,7 +66,7 @@ class LinkHandshake:
         self._note_trouble(sent)
 
     def _note_trouble(self, sent: bool) -> None:
-        """Say why the worker is silent. Not at the first HELLO that leaves: it may be about to answer."""
+        """Report why the worker is silent, except after the first HELLO that was sent, whose answer may yet come."""
         self._silent_hellos = self._silent_hellos + 1 if sent == self._last_sent else 1
         self._last_sent = sent
         trouble = None if sent and self._silent_hellos == 1 else self._channel.trouble()
@@ -80,7 +83,7 @@ class LinkHandshake:
         self.next_hello_ns = self._channel.now_ns() + int(RETRY_MAX_S * NS)
 
     def rejected(self, event: Rejected) -> None:
-        """No connection. Only a refused version, and a configuration that allows another one, is a reason to go on."""
+        """Handle the worker's refusal. If only the version was refused, try the next allowed version at once."""
         if self._introducing:
             return
         reason = explain(event.code, event.field, event.local, event.peer, self._names)
@@ -97,7 +100,7 @@ class LinkHandshake:
             self._channel.journal.refused(event.code.counter, reason)
 
     def _introduce(self, event: Rejected) -> None:
-        """Tell a worker that has another target what ours is called, for its log."""
+        """Send the name of this verifier's target to a worker that has another target, for the worker's log."""
         connection = self._channel.connection
         if offer := introduction(connection.parameters.compatibility, event.local, self._names):
             version = connection.parameters.versions[self._version]
@@ -105,7 +108,7 @@ class LinkHandshake:
             self._channel.client.send([connection.hello(self._channel.now_ns(), version, offer)])
 
     def accepted(self) -> bool:
-        """Bring the channel up; False, and it stays down, when the worker process is in quarantine."""
+        """Bring the channel up, unless the worker process is quarantined. Return whether it is up."""
         self._version = self._silent_hellos = 0
         self._is_refused = False
         if self._channel.epoch() in self.quarantine:
@@ -128,8 +131,8 @@ class LinkHandshake:
         """Mark the channel down and, if it was up, plan the next HELLO."""
         channel = self._channel
         if channel.up:
-            self._fruitless = 0 if self.answered else self._fruitless + 1
-            self.next_hello_ns = channel.now_ns() + pause_ns(self._fruitless, RETRY_MAX_S)
+            self._connections_without_reply = 0 if self.answered else self._connections_without_reply + 1
+            self.next_hello_ns = channel.now_ns() + pause_ns(self._connections_without_reply, RETRY_MAX_S)
             channel.last_error = channel.last_error or f"the link to {channel.address} went down: {cause}"
             channel.journal.ended(cause)
         channel.up = False

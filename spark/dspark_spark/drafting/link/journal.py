@@ -1,6 +1,7 @@
-"""What a link tells the operator: one line for each thing that happens to its worker, with address and cause.
+"""Logs what happens to the connection (*link*) to a draft worker: one line per event, with the address and the cause.
 
-A round that goes well logs nothing.
+A lost worker costs only speed, so the log is where an operator notices it. A successful *round*, which is one request
+for draft tokens, logs nothing. HELLO is the handshake's first message, and an *epoch* identifies a worker process.
 """
 
 import logging
@@ -15,6 +16,7 @@ logger = logging.getLogger(__name__)
 logger.addHandler(logging.NullHandler())
 
 REMIND_S = 300
+"""The time after which an unchanged connection error is logged again."""
 LOSSES = {
     "send_failed": "the connection is closed or full",
     "silent": "it missed three heartbeats, so it is stopped or cut off",
@@ -24,6 +26,7 @@ LOSSES = {
     "refused_locally": "the two ends disagree about a slot",
     "link_failed": "the link raised an exception",
 }
+"""The explanation for each cause of a lost link."""
 
 
 class LinkLog:
@@ -42,7 +45,7 @@ class LinkLog:
         self.is_local = False
 
     def joined(self, terms: Negotiated) -> None:
-        """The worker has accepted."""
+        """Log that the worker has accepted the handshake, with the negotiated `terms`."""
         offer = f"wire {terms.version.text}, {terms.max_slots} slots, depth {terms.max_depth}"
         if self._epoch is None and self.is_local:
             # Every `dspark serve` prints this line, and its user never chose the address or the wire version.
@@ -98,7 +101,7 @@ class LinkLog:
         self._log(logging.ERROR, "quarantined", cause, f"is quarantined until it restarts: {reason}")
 
     def _log_obstacle(self, event: str, cause: str, text: str) -> None:
-        """Every attempt meets the same obstacle: say it when it is new, and remind of it rarely."""
+        """Log an error that every retry meets again: when it is new, and then every `REMIND_S`."""
         is_new = text != self._obstacle
         if is_new or self._now_ns() - self._logged_ns >= REMIND_S * NS:
             self._obstacle = text

@@ -1,6 +1,10 @@
-"""What a link has seen of its worker's health, and the PINGs that it sends while it waits for a round.
+"""Tracks a draft worker's health and load, and sends it PINGs while the engine waits for its drafts.
 
-A worker that was killed is noticed when such a PING cannot be sent, long before the round's deadline.
+A worker that was killed is noticed when such a PING cannot be sent, long before the deadline of the *round*, which is
+the request for drafts (a STEP message).
+
+Each PONG reports the share of the worker's slots that is in use. Several verifiers may share a worker, so this
+verifier's share at the time of the PING is subtracted to get the others' load.
 """
 
 import math
@@ -13,6 +17,7 @@ from dspark_spark.drafting.link.slot_table import LinkSlotTable
 
 PROBE_MS = 50
 PINGS_KEPT = 64
+"""The number of latest PINGs to which a PONG can still be matched."""
 FULL_PERMILLE = 1000
 
 
@@ -34,7 +39,7 @@ class LinkLiveness:
         self.probed_ns = 0  # when the last STEP or probe left
 
     def answered(self) -> None:
-        """The worker has answered a round."""
+        """Reset the counts of failures, because the worker has answered a round."""
         self._channel.health.failures = self._channel.health.late_rounds = 0
 
     def probe(self, now: int) -> None:
@@ -54,14 +59,14 @@ class LinkLiveness:
         self.note_ping()
 
     def note_ping(self) -> None:
-        """If a PING has just left, remember what we hold: the worker counts that, whatever opens or closes later."""
+        """Record this link's share of the worker if a PING has just left, since its PONG will count that share."""
         nonce = self._channel.connection.ping_nonce
         if nonce != self._pings[-1].nonce:
             own_share = len(self._slots.by_wire) / max(1, self._slots.capacity)
             self._pings.append(_Ping(nonce, own_share, self._slots.net_opens))
 
     def take_pong(self, nonce: int, load_permille: int) -> None:
-        """Others hold what the worker reports, less what we held at that PING."""
+        """Record the other verifiers' load: the reported load, less this link's share at the matching PING."""
         self._channel.health.pong_nonce = nonce
         for ping in reversed(self._pings):
             if ping.nonce == nonce:
@@ -70,6 +75,6 @@ class LinkLiveness:
                 return
 
     def wait_ms(self, until: int, now: int) -> int:
-        """How long to sleep in the socket: to the deadline, but not past the connection's own timers (heartbeats)."""
+        """Return how long the socket may be polled: to the deadline `until`, but not past the next heartbeat timer."""
         timer = self._channel.connection.next_deadline_ns()
         return max(0, math.ceil((min(until, timer or until) - now) / 1e6))

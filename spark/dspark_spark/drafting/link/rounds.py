@@ -1,11 +1,15 @@
 """Tracks a link's rounds in flight: sends each STEP, and records each proposal as ready or discarded.
 
+A *link* is the connection to one draft worker, and a *lease* is a request's claim on a slot there. In a *round*, a STEP
+message asks for the next draft tokens of several leases, and each gets a *proposal* in reply. A lease has one slot
+number in the engine, and another on the `wire`.
+
 Invariants:
 - Every awaited proposal either becomes ready, or counts once in `discards`.
 - A lease's round is never asked for twice, so no RNG key is reused (see `draft_pool`).
 
-After a late proposal, the slot's generation is raised before the reply's buffer is freed. Frames that still arrive for
-that round can then be dropped.
+After a late proposal, the slot's *generation* number is raised before the reply's buffer is freed. Frames that still
+arrive for that round have the old number, and are dropped.
 """
 
 from collections.abc import Sequence

@@ -1,13 +1,15 @@
-"""Which lease of a link holds which slot of the wire, and how a slot comes back after its generation died.
+"""Assigns a draft worker's slots to requests, and resets a slot after a failed round.
 
-The engine names a request by its own slot. On the wire each lease takes the lowest slot that is free there, so that a
-worker with fewer slots than the engine is used whole; a lease that finds none waits until one is given back. A lease
-that the agreed version has no place for stays closed: its request is target-only.
+A *lease* is one request's claim on a slot of a draft worker. The engine names a request by the engine's slot number. On
+the connection (the *wire*), each lease takes the lowest free slot, so that a worker with fewer slots than the engine is
+fully used. A lease that finds no free slot waits, and a lease that the worker's protocol version cannot serve stays
+closed. Such a request decodes without drafts.
 
-A round that is late or fails loses only its slot: the slot is reset and re-seeded, at once the first time, after a
-growing pause when it keeps happening, so that a slow worker does not cost a deadline per token.
+A *round* is a request for draft tokens. If it is late or fails, only its slot is *lost*: the slot gets a new generation
+number, and the worker gets the request's context again. That happens at once the first time, and then after a growing
+pause, so that a slow worker does not cost a deadline per token.
 
-Other verifiers may share the worker. While it reports being full, no lease is opened, and so no taps are sent to it.
+Other verifiers may share the worker. While its PONG reports it as full, no lease is opened, so no context is sent.
 """
 
 from dspark.drafters.answers import on_wire
@@ -22,10 +24,11 @@ from dspark_spark.drafting.link.credit import CreditWatch
 from dspark_spark.drafting.link.handshake import LinkHandshake
 
 MICRO = 1_000_000
+"""The protocol carries a temperature as an integer number of millionths."""
 
 
 class LinkSlotTable:
-    """`leases` by the engine's slot; `by_wire` has those that are open, by the slot of the wire."""
+    """The leases of a link: `leases` by the engine's slot, and the open leases in `by_wire` by the worker's slot."""
 
     def __init__(self, channel: LinkChannel, handshake: LinkHandshake, credit: CreditWatch) -> None:
         self._channel = channel
@@ -43,7 +46,7 @@ class LinkSlotTable:
 
     @property
     def capacity(self) -> int:
-        """Requests that the worker takes from this link; 0 while it is not there."""
+        """The number of requests that the worker takes from this link, or 0 while the link is down."""
         negotiated = self._channel.connection.negotiated
         return negotiated.max_slots if self._channel.up and negotiated else 0
 
@@ -60,7 +63,7 @@ class LinkSlotTable:
         return self.capacity - len(self.by_wire)
 
     def takes(self, lease: DraftLease) -> bool:
-        """Whether the agreed version has a place for the lease."""
+        """Return whether the negotiated protocol version can serve the lease's sampling settings."""
         terms = self._channel.connection.negotiated
         if not self._channel.up or terms is None:
             return False
@@ -74,7 +77,7 @@ class LinkSlotTable:
         self._open(lease)
 
     def remove(self, lease: DraftLease) -> None:
-        """The lease's request is over."""
+        """Close and forget the lease of a request that has ended."""
         self.leases.pop(lease.slot, None)
         if lease.open and not lease.lost and self._resumes(lease):
             self._credit.kept.note(lease)
@@ -97,11 +100,11 @@ class LinkSlotTable:
         self._vacate(lease)
 
     def note_reply(self, wire: int) -> None:
-        """The worker has answered a round of this slot, and so holds its context."""
+        """Record that the worker has answered a round of this slot, and so holds its context."""
         self._served_wires.add(wire)
 
     def lose(self, wire: int) -> None:
-        """The slot's generation is dead; `revive` resets it when its pause is over."""
+        """Mark a slot as lost. `revive` resets it when its pause is over."""
         lease = self.by_wire.get(wire)
         if lease is None:
             return
@@ -112,7 +115,7 @@ class LinkSlotTable:
         lease.retry_ns = self._channel.now_ns() + lease.pause_ns()
 
     def revive(self, now: int) -> None:
-        """Renew and re-seed lost slots that are due; each then pauses once more while the worker takes the context."""
+        """Reset the lost slots that are due, and resend their context. Each pauses again while the worker prefills."""
         for lease in self.leases.values():
             if self._channel.up and lease.lost and now >= lease.retry_ns:
                 lease.lost = False
@@ -120,7 +123,7 @@ class LinkSlotTable:
                 self._renew(lease)
 
     def vacate_all(self) -> None:
-        """The connection has ended: every lease waits for a slot of the next one."""
+        """Free all slots after the connection has ended. The leases wait for the next connection."""
         self._channel.counts.generation_bumps += len(self.by_wire)
         self.full_at_net_opens = None
         self.is_load_outdated = False
@@ -131,7 +134,7 @@ class LinkSlotTable:
             lease.losses = lease.ready_ns = 0
 
     def _open(self, lease: DraftLease) -> None:
-        """Give the lease the lowest free slot of the wire; without one it is target-only until there is one."""
+        """Open the lease in the worker's lowest free slot, if there is one, and begin to send its context."""
         if not self.free_slots or lease.misfit:
             return
         wire = next(slot for slot in range(self.capacity) if slot not in self.by_wire)
