@@ -1,5 +1,10 @@
 """Turns the target's logits into committed tokens, by verifying a proposal or by sampling without one.
 
+A *proposal* is a request's draft tokens for one step. A request's *acceptance mode* (`Lane`) is its rule for verifying
+drafts: *greedy* compares argmaxes, *ratio* is rejection sampling, and *match* accepts a draft if it equals the target's
+own sample. *Edits* are penalties, biases, bans and a grammar's mask. *Tickets* are probabilities as integers. The ratio
+mode judges the drafts token by token, or jointly (the *block* rule).
+
 Greedy requests compare argmaxes, and the others compare integer distributions, so no float enters an acceptance test.
 Logits are edited and processed one position at a time, and only as far as verification gets: to the first rejection
 with the token-wise rule, and to the last draft with the block rule. Logits that define no distribution raise an error,
@@ -72,7 +77,7 @@ def verify_proposal(
     """Verify a proposal. Return the number of accepted drafts, and the token after them.
 
     `logits` is [depth + 1, vocab]. `method` selects the rule of the ratio mode, while the other modes have a fixed
-    rule. Raises LogitsError, and ResidualIdentityError when p or q do not add up.
+    rule. Raises LogitsError, and ResidualIdentityError if a distribution has the wrong total.
     """
     drafts = proposal.tokens
     if sequence.greedy:

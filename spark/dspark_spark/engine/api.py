@@ -1,4 +1,4 @@
-"""What the endpoint and the engine say to each other.
+"""The types that the HTTP endpoint and the engine exchange: requests, sampling parameters, and the deltas of an answer.
 
 The endpoint (an asyncio thread) hands a `GenerateRequest` to the engine (a thread of its own) and reads `Delta`s
 until one carries a `finish_reason`. Both sides import this module and not each other, so that either can be
@@ -113,7 +113,7 @@ class SamplingParams:
 
 
 class QueueState(Enum):
-    """Where a request stands on its way to its first slot."""
+    """Whether a new request still waits in the engine's queue, which a router needs to know."""
 
     WAITING = auto()
     """The scheduler has seen it, and has no room for it."""
@@ -124,7 +124,7 @@ class QueueState(Enum):
 
 @dataclass(frozen=True, slots=True)
 class GenerateRequest:
-    """One choice to generate. `prompt_ids` are the target's token ids: at least one, and fewer than the context."""
+    """One of a call's `n` choices. `prompt_ids` has at least one token, and fewer than the context length."""
 
     request_id: str
     prompt_ids: tuple[int, ...]

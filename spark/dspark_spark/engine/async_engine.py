@@ -1,4 +1,8 @@
-"""Connects the HTTP event loop to the engine thread: each request becomes an async iterator of deltas."""
+"""Connects the HTTP event loop to the engine thread: each request becomes an async iterator of deltas.
+
+A *delta* is the next part of an answer. The engine thread collects a step's deltas in an outbox, and wakes the event
+loop once for all of them. Grammars are compiled in further threads, so that they stall neither.
+"""
 
 import asyncio
 import contextlib
@@ -126,6 +130,7 @@ class EngineBridge:
         return self._engine.alive
 
     def describe(self) -> dict[str, object]:
+        """Return the engine's part of /ready: its settings, its load, and the state of its draft workers."""
         link = self._engine.link
         state: dict[str, object] = {"worker": "none"}
         if link is not None:

@@ -3,6 +3,9 @@
 Each token is one row of the forward pass, and only this module fixes their order. The decoding requests come first,
 each with its anchor and then its drafts, and the prefill chunks follow. Logits are requested wherever a request
 samples, in the same order, and then for the prompts whose logprobs are wanted.
+
+A request's *anchor* is its last committed token, and its *proposal* is its draft tokens. *Taps* are the hidden states
+that the pass returns for a drafter. A *segment* is one request's consecutive tokens in the pass.
 """
 
 from collections import abc

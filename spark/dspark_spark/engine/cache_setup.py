@@ -1,4 +1,9 @@
-"""Sizes and creates an engine's KV cache, prefix cache and draft contexts, from its settings and its models."""
+"""Sizes and creates an engine's KV cache, prefix cache and draft contexts, from its settings and its models.
+
+A *slot* is one request's region of the KV cache, and the *RAM tier* holds prefixes that are offloaded from slots. A
+request's *draft context* is what its drafter reads: its tokens, or its *taps*, which are hidden states of the target. A
+prefix cache hit computes no taps, so they are cached for as many tokens as KV entries are.
+"""
 
 from dataclasses import replace
 

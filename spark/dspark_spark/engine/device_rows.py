@@ -1,5 +1,7 @@
 """Verification and logprobs for logits that stay on a GPU. Only requests that sample copy whole rows to the host.
 
+A *row* is the logits of one position. *Edits* are a request's penalties, biases, bans and grammar mask.
+
 A greedy request without edits needs the argmax, which comes with the pass. With edits it gets the *head* of each row,
 its largest logits, and every other logit is set to the lowest of them. No edit turns a smaller logit into a larger
 result, so if an id of the head wins in that row, it wins in the true one. Otherwise that one row is fetched.

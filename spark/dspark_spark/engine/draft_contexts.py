@@ -1,4 +1,9 @@
-"""Keeps each request's draft context, which is the tokens and taps that its drafter reads, up to date."""
+"""Keeps each request's draft context, which is what its drafter reads, up to date at the draft workers.
+
+The context is the request's tokens, its *taps* (hidden states of the target), or both. Taps are kept in a paged *tap
+store*, and usually travel with the next STEP, the message that asks for drafts. A *lease* is one request's claim on a
+slot of a draft worker.
+"""
 
 from collections.abc import Hashable
 
@@ -101,6 +106,7 @@ class DraftContexts:
             self.client.end(sequence.lease)
 
     def _draft_temperature(self, sequence: Sequence) -> float:
+        """Return the drafter's temperature. In the match mode, drafts guess the target's sample, so it is capped."""
         wanted = self.client.drafter.draft_temperature
         request_temperature = sequence.policy.temperature
         if sequence.lane is Lane.GREEDY:

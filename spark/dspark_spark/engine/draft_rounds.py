@@ -1,5 +1,9 @@
 """Starts drafting rounds: chooses each request's draft source and depth, and tracks the rounds in flight.
 
+A *round* is one cycle of drafting and verifying, and its *depth* is the number of draft tokens. Their source is a
+worker's drafter, prompt lookup, or the request's grammar. A request's `lane` is its acceptance mode, its `lease` is its
+claim on a worker, and the `tally` holds the step's counts for the metrics.
+
 With one request group, every step asks for the drafts of all decoding requests, and verifies them. With two groups
 (`request_groups`), a step asks for the drafts of one group while it verifies the other.
 

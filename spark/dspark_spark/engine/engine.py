@@ -2,7 +2,14 @@
 
 An engine step has eight stages:
 
-    ADMIT -> ASK -> WAIT -> READ -> VERIFY -> JUDGE -> COMMIT -> RECORD
+    ADMIT    schedule requests, and copy cached prefixes
+    ASK      ask the draft workers for draft tokens
+    WAIT     let the caller wait for their replies
+    READ     validate the replies, and build the batch
+    VERIFY   run the target's forward pass
+    JUDGE    accept or reject the drafts, and sample
+    COMMIT   append the tokens to the requests
+    RECORD   pass the step's times and counts to the depth planner and the metrics
 
 The caller runs one stage at a time, and owns the clock, the thread and all waiting. That is `runner` in a server, and
 the simulator in virtual time. Several ranks look like one `Target` to the engine (see `ranks.group_target` and
@@ -14,10 +21,11 @@ contributes only its anchor, and samples from the target.
 
 Invariants:
 
-- Only COMMIT adds tokens and taps to a request.
+- Only COMMIT adds tokens to a request, and *taps*: the target's hidden states that its drafter reads.
 - Whether a draft is verified is decided without looking at it.
 - Every draw is keyed by (request seed, round, absolute position, domain), and a request's round advances in every step
-  that samples for it. In the match mode the key has no round, so that no round can change the text.
+  that samples for it. The *match* mode accepts only drafts that equal the target's own sample. Its key has no round, so
+    that speculation cannot change the text.
 - A failure inside one request, such as NaN logits, ends only that request.
 - Only ADMIT, VERIFY and JUDGE give the target work. So losing the target never leaves a commit half done.
 

@@ -1,4 +1,8 @@
-"""The input and the output of a stage of the engine."""
+"""The events that go into the engine, and the output of each stage of its step.
+
+The engine is a state machine that never waits. Its caller runs one stage at a time, and acts on the `StageOutput`.
+`engine` describes the stages. A *delta* is the next part of an answer, and a *round* is a request for draft tokens.
+"""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

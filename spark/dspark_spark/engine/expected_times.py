@@ -1,6 +1,7 @@
 """Says how long a forward pass should take at most, so that the watchdog can tell a hang from a long prefill.
 
-The estimates err on the slow side. The depth planner has precise ones, but only for the sizes of a round.
+The estimates err on the slow side. The *depth planner*, which chooses the number of draft tokens, has precise times,
+but only for the small passes of decoding. It gets them from a *profile*: trial passes that run at start-up.
 """
 
 from collections.abc import Iterable

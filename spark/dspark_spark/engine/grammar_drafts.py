@@ -1,4 +1,4 @@
-"""Drafts under a grammar: those that the grammar suggests itself, and what a drafter's are worth beside forced tokens.
+"""Makes draft tokens from a request's grammar, and finds which drafts can save a step under that grammar.
 
 A token is *forced* if the grammar allows no other. It is committed without a step of its own, with or without drafts.
 So an accepted draft saves a step only if the token after it is not forced.
@@ -7,7 +7,9 @@ A grammar often fixes more text than it forces tokens. After a JSON key, a space
 tokens begin with these two. The model nearly always takes the token that has just the fixed text, so that is a good
 draft. A *grammar draft* is a run of forced tokens followed by this guess.
 
-Invariant: a grammar draft is a function of committed tokens, as a lookup draft is. So it is exact in every mode.
+Invariant: a grammar draft depends only on committed tokens, as with prompt lookup. So verifying it is lossless.
+
+A grammar is `costly` while its masks have lately taken so long that the engine should compute no extra masks.
 """
 
 from collections.abc import Sequence

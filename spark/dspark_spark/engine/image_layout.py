@@ -2,9 +2,11 @@
 
 A layout holds neither pixels nor embeddings, so the prefix cache can keep it after the request has ended.
 
-A hit may end exactly where an image does, whether or not that is a multiple of 16. Some targets need each *span*, which
-is the run of tokens of one tile, in one piece. Those are Gemma's models, except E2B and E4B, and on llama.cpp also the
-models with M-RoPE. For them no hit, saved state or prefill chunk ends inside a span.
+A prefix cache hit may end exactly where an image does, and not only after a block of 16 tokens.
+
+The encoder cuts an image into *tiles*, and a *span* is the run of tokens of one tile. Some targets must compute each
+span in one pass: Gemma's models, except E2B and E4B, and on llama.cpp also the models with M-RoPE. For them no hit,
+saved state or prefill chunk ends inside a span. *Taps* are the hidden states that a drafter reads.
 """
 
 from bisect import bisect_left, bisect_right

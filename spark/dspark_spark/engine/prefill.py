@@ -5,6 +5,9 @@ long one. But the oldest is never passed over twice in a row, so it gets at leas
 
 Except on torch, a prompt of more than one chunk advances by only a quarter of a chunk per step while other requests
 decode, so that it delays them less.
+
+A prompt is *scored* if its logprobs are wanted. A request is *catching up* while it computes tokens that its grammar
+has forced. A *checkpoint* is a position at which the prefix cache wants to save a recurrent state.
 """
 
 from dspark_spark.engine.sequence import Sequence
@@ -22,10 +25,12 @@ step, so fewer steps are faster. A new request does not wait for the whole step,
 class PrefillPlanner:
     """Shares `budget_tokens` of prefill in each step among the prompts. A chunk that does not fit whole waits.
 
-    `cuts_anywhere` and `rollback` are those of the target's `ModelDescription`. Without `cuts_anywhere` a prompt is
-    always cut at the same positions, because a text must not depend on the other requests in its batch. Each of the
-    target's `pipeline_stages` adds a budget, since they work on a step at the same time. But a short prompt's first
-    token comes only at the end of its step, so a much longer chunk does not join it.
+    `cuts_anywhere` says that the target lets a chunk end at any position. Otherwise a prompt is always cut at the same
+    positions, because a text must not depend on the other requests in its batch.
+    `rollback` is the number of last tokens that the target can undo in a recurrent state.
+
+    Each of the target's `pipeline_stages` adds a budget, since they work on a step at the same time. But a short
+    prompt's first token comes only at the end of its step, so a much longer chunk does not join it.
 
     An image span that the target needs whole may exceed the budget. It is then the only chunk of a prompt in its step.
     """

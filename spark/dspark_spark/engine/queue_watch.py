@@ -1,4 +1,8 @@
-"""Follows each request from its submission to its first slot, to time its wait and to tell its stream of it."""
+"""Follows each request from its submission until it first runs, for the queue time metric and for a router.
+
+A request that runs has a *slot*. Its stream learns whether it waits or runs, so that a router can move a waiting
+request off a server that drains, and can tell whether a request may have caused a crash.
+"""
 
 import asyncio
 import contextlib

@@ -1,4 +1,7 @@
-"""The engine in a thread of its own: the runner reads the clock, waits, delivers deltas and writes the metrics.
+"""Runs the engine in a separate thread. The engine is a state machine, and the runner does its I/O and its waiting.
+
+The runner reads the clock, waits for the draft workers, and writes the metrics. It delivers each *delta*, the next part
+of an answer, to its request's *sink*. A *trial pass* is a forward pass that only measures the target's speed.
 
 A step's deltas, and at times the metrics, go out once the next step has asked for its drafts. So this work, and the
 endpoint's work that it starts, is done while the worker drafts.
@@ -40,9 +43,12 @@ from dspark_spark.monitoring.round_trace import RoundTrace
 from dspark_spark.monitoring.tally import LinkReporter
 
 IDLE_WAIT_S = 0.05
+"""The longest wait for a request while idle. The workers' connections are polled between two waits."""
 DISK_WAIT_S = 0.001
+"""The wait between two steps while all work depends on the prefix cache's disk threads."""
 HANDSHAKE_POLL_S = 0.001
 HANDSHAKE_POLLS = 50
+"""The number of quick polls at the start, in which a worker that listens already can finish its handshake."""
 METRICS_EVERY_S = 0.1
 """The interval at which metrics are written while requests run. Each pass evicts that code from the CPU's caches, so
 writing several steps costs little more than one. And a local worker needs the core that it runs on."""

@@ -1,5 +1,7 @@
 """Continuous batching: which requests wait, which run, and which are preempted.
 
+A running request has a *slot*, its region of the KV cache. The *KV pool* is the memory that all slots share.
+
 Requests are ordered by priority, lowest number first, and then by arrival. Within a priority, streams resumed from
 another replica come first. The last running request in that order is preempted when a more urgent request does not fit,
 or when the running requests outgrow the KV pool.

@@ -1,4 +1,12 @@
-"""One request inside the engine: its tokens, its KV progress, its sampling, its text, its speculation counters."""
+"""The state of one request inside the engine: its tokens, KV progress, sampling, text and speculation counters.
+
+- Its *slot* is its region of the KV cache, and its *lease* is its claim on a slot of a draft worker.
+- Its *anchor* is its last committed token. A *round* verifies the draft tokens after the anchor.
+- Its *edits* are its penalties, biases, bans and grammar mask.
+- *Taps* are the target's hidden states that its drafter reads.
+- Its *acceptance mode* (`Lane`) is greedy, ratio (rejection sampling), or match (a draft must equal the target's
+  sample).
+"""
 
 import hashlib
 import secrets

@@ -1,6 +1,10 @@
 """The data that the stages of an engine step share, and the decision of which tokens each request commits.
 
-Nothing here changes the text of a request. The engine's COMMIT stage applies the outcomes.
+Nothing here changes the text of a request. The engine's COMMIT stage applies the outcomes, and `engine` describes the
+other stages.
+
+A *round* asks draft workers for a *proposal* for each request: its draft tokens, which follow its *anchor*, the last
+committed token. Their number is the *depth*. *Laps* are the step's times, by the name of each phase.
 """
 
 from collections import Counter
@@ -72,7 +76,7 @@ class EngineStep:
     drafter_s: float = 0.0
     """The drafting time that the workers have reported."""
     max_drafted_depth: int = 0
-    """The depth of the workers' deepest chain."""
+    """The most draft tokens that a worker has sent for any request."""
     result: ForwardResult | None = None
     """The output of the forward pass, which VERIFY sets."""
     outcomes: list[PendingCommit] = field(default_factory=list)

@@ -1,6 +1,7 @@
-"""Where a round's time goes: laps of one engine step, and totals since the last `take`.
+"""Times the phases (*laps*) of each engine step, such as drafting and the forward pass, and keeps their totals.
 
-The engine thread runs it; `take` may come from another thread (the benchmark's).
+The metrics and the choice of the number of draft tokens use a step's laps. A benchmark reads the totals with `take`,
+which may be called from any thread. All other methods belong to the engine thread.
 """
 
 import threading

@@ -1,4 +1,8 @@
-"""Replaces the target of a running engine, and runs other threads' work on it, between two steps."""
+"""Replaces the target of a running engine, and runs other threads' work on it, between two steps.
+
+The target is reloaded when machines join or leave the group of ranks or pipeline stages that computes it. It is *lost*
+when a rank fails, or does not answer within the *step deadline*. A planned change can *hand over* the cached prefixes.
+"""
 
 import logging
 import threading

@@ -1,9 +1,13 @@
 """Turns committed token ids into text: detokenizing, stop strings, stop tokens, EOS and `max_tokens`.
 
-Purpose: a speculative round commits 1..k+1 tokens at once, and a stop may lie anywhere inside them.
-`TextStream` looks at them one by one, as if they had come one by one, and says how many of them count.
-Invariants: the text released, the ids kept and the finish reason do not depend on how the tokens were
-grouped into pushes; no release ends inside a UTF-8 sequence; no part of a stop string is released unasked.
+A speculative step commits several tokens at once, and a stop may lie anywhere among them. `TextStream` looks at them
+one by one, and says how many of them count. Text is *released* when it may be sent to the client.
+
+Invariants:
+
+- The released text, the kept ids and the finish reason do not depend on how the tokens were grouped into pushes.
+- No release ends inside a UTF-8 sequence.
+- No part of a stop string is released, unless the request asks for that.
 """
 
 import codecs
@@ -18,8 +22,7 @@ class ByteTokenizer(Protocol):
     """The part of a tokenizer that detokenising needs."""
 
     def decode_bytes(self, token_ids: Sequence[int]) -> bytes:
-        """Raw bytes of the ids, special tokens as b"". The bytes of a list are those of its ids, one after
-        another."""
+        """Return the concatenated bytes of the tokens. Special tokens have none."""
         ...
 
 
@@ -55,7 +58,7 @@ class IncrementalDetokenizer:
         return self._decoder.decode(self._tokenizer.decode_bytes(token_ids))
 
     def flush(self) -> str:
-        """What is left at the end: U+FFFD where bytes of an unfinished character wait, else ""."""
+        """Return U+FFFD if the bytes of an unfinished character are left, or else ""."""
         tail = self._decoder.decode(b"", final=True)
         self._decoder.reset()
         return tail
@@ -131,7 +134,7 @@ class StopScanner:
         return window[:cut], None
 
     def flush(self) -> str:
-        """Text still held back; the end of its stretch shows that it was no stop string."""
+        """Return the text that is held back, and start anew. Call it where no stop string can continue."""
         held = self._held
         self._held = ""
         for matcher in self._matchers:

@@ -1,5 +1,8 @@
 """Chooses the checkpoints of a request: the positions at which its recurrent state is worth saving.
 
+A model with linear-attention layers can reuse a prefix only where its state was saved, and states are too large to save
+everywhere. A *text* is the prompt and the answer of a request, and a *hit* is the prefix that it finds cached.
+
 A checkpoint belongs where a later prompt is likely to branch off. *Spare* checkpoints limit the cost of a branch that
 nobody foresaw, and their states are evicted first.
 

@@ -1,5 +1,10 @@
 """The disk tier of the prefix cache, which keeps prefixes across restarts (`--prefix-cache-dir`).
 
+A *text* is the prompt and the answer of one request, and a *slot* is one request's region of the KV cache. The *RAM
+tier* holds texts that have lost their slots. A file holds a *piece* of 256 tokens' KV entries, or their *taps* (the
+hidden states that a drafter reads), or a hybrid model's recurrent *state*. The target's `layout` is a fingerprint of
+all that decides the bytes of its KV entries.
+
 A request first gets what the slots and the RAM tier have. What the disk has beyond that is loaded in place of its
 prefill, one piece at a time. `prefix_names` finds the files, and `disk_writer` stores new ones.
 

@@ -1,4 +1,7 @@
-"""Decides what the disk tier stores, and when.
+"""Decides what the prefix cache writes to disk (`--prefix-cache-dir`), and when.
+
+A *text* is the prompt and the answer of one request. It is stored as three kinds of files: its KV entries in *pieces*
+of 256 tokens, its *taps* (the hidden states that a drafter reads), and a hybrid model's recurrent *states*.
 
 A prompt is stored while it is computed, and an answer once it has ended. A server that drains also stores the answers
 that still run, because their streams may move to another server on the same folder.

@@ -1,4 +1,8 @@
-"""Carries the cached texts from one target to the next at a planned change, such as another cut of the layers.
+"""Carries the prefix cache over when the target is reloaded on purpose, as when a machine joins or leaves a pipeline.
+
+A *text* is the prompt and the answer of one request, and a *slot* is one request's region of the KV cache. The *RAM
+tier* holds texts that have lost their slots. *Taps* are the hidden states that a drafter reads. A target's *layout* is
+a fingerprint of all that decides the bytes of its KV entries.
 
 `take_out` copies them into the host's memory, in the format of the whole target. `put_in` indexes them in the next
 target's prefix cache. A text that had a slot gets one again, through the usual transfers between later steps. The

@@ -1,5 +1,9 @@
 """The lookup index of the prefix cache: which texts are cached, and what evicting each of them would cost.
 
+A *text* is the prompt and the answer of one request, and a *slot* is one request's region of the KV cache.
+A *state* is the recurrent state of a hybrid model after some prefix, which a hit needs besides the KV entries.
+*Taps* are the hidden states that a drafter reads. A *tap store* caches them beside the KV entries.
+
 A text is cut into blocks of `BLOCK` tokens. As in vLLM, the hash of a block covers the cache salt and every token up to
 the block's end. So a binary search over the hashes of two texts finds their common prefix. The block in which an image
 begins also covers that image's whole SHA-256 digest, so two different images share no KV entry.

@@ -1,9 +1,12 @@
 """The accounting of the KV pool, which is the memory that all slots share (`--kv-cache-tokens`).
 
+A *slot* is one request's region of the KV cache. It can grow to the whole context, but only written entries take
+memory.
+
 Memory is freed lazily: a slot keeps whatever it has once written until another slot needs that memory.
 
-If the target `shares_cells`, a prefix that several slots hold counts once. A slot must then be `detach`ed before
-another request overwrites it. The counts are upper bounds on what the target really uses.
+If the target `shares_cells`, slots point to the same KV entries (*cells*) for a common prefix, which then counts once.
+Such a slot must be `detach`ed before another request overwrites it. The counts are upper bounds on the real use.
 
 The KV cache is allocated with 256 extra positions, plus one round's drafts for each slot.
 """

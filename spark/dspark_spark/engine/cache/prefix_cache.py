@@ -1,5 +1,9 @@
 """Assigns the slots of the KV cache to requests, so that each starts from its longest cached prefix.
 
+The KV cache is not paged. A *slot* is one request's region of it, and a *text* is that request's prompt and answer. The
+*RAM tier* holds texts that have lost their slots. *Taps* are the hidden states that a drafter reads, and a *state* is a
+hybrid model's recurrent state. A hit needs them too.
+
 A slot keeps its text after the request has ended. A new request is matched against the texts of all slots and of the
 RAM tier, and the text with the longest hit is its *source*. If the request supersedes a source in a free slot, as the
 next turn of a chat does, it takes that slot over. Otherwise it gets the free slot that is cheapest to evict. The text

@@ -1,5 +1,9 @@
 """The folder of `--prefix-cache-dir`: the file format, background I/O and LRU eviction.
 
+The folder keeps the prefix cache across restarts. A file holds KV entries (`rows-`), the hidden states that a drafter
+reads (`taps-`), or a hybrid model's recurrent state (`state-`). A state is *superseded* once its chat has a newer
+state.
+
 A file consists of:
 
 1. `MAGIC`, the number of arrays, and the size of each array. Each number has 8 bytes, and is little-endian.

@@ -1,4 +1,7 @@
-"""The names and keys of the disk tier's files.
+"""Names the prefix cache's files on disk, so that a prompt's longest stored prefix is found without reading a file.
+
+A *text* is the prompt and the answer of a request. *Taps* are the hidden states that a drafter reads. A *block* is 16
+tokens, and the target's `layout` is a fingerprint of its KV format and arithmetic.
 
 KV entries and taps are stored in files of one piece (`TRANSFER_BLOCK` tokens) each, so a growing chat adds only its new
 pieces. A recurrent state has a file of its own. Each block of a file has a *key*: a hash of the folder's secret, the

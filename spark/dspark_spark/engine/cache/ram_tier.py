@@ -1,5 +1,9 @@
 """The RAM tier of the prefix cache, to which texts are offloaded when they lose their slots (`--prefix-cache-gib`).
 
+A *text* is the prompt and the answer of one request, and a *slot* is one request's region of the KV cache.
+A *state* is the recurrent state of a hybrid model after some prefix, which a hit needs besides the KV entries.
+*Taps* are the hidden states that a drafter reads. A text's *unique* tokens are those that no other cached text has.
+
 Offloaded recurrent states share the same capacity, including those of texts that still have a slot, and so do the
 logprobs of prompts. Only the target knows what a buffer holds, so it can as well be the serialized state of another
 runtime.

@@ -1,4 +1,7 @@
-"""The cached logprobs of prompts, without which a request that scores its prompt could skip no token.
+"""Caches the logprobs of prompt tokens, so that a request for `prompt_logprobs` can use the prefix cache too.
+
+Such a request *scores* its prompt. A *text* is the prompt and the answer of one request, which is the prefix cache's
+unit, and the *RAM tier* is that cache's memory for offloaded texts.
 
 KV entries alone do not help such a request, since the logprob of a token comes from the logits of the position before
 it. So each logprob is kept under the hash of the text up to its token, which covers the cache salt. The entries belong

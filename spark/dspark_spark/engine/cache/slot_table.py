@@ -1,5 +1,9 @@
 """Which text each slot of the KV cache holds, and which of those texts gives way when a slot or memory is needed.
 
+A *text* is the prompt and the answer of one request, and a *slot* is one request's region of the KV cache. A text stays
+cached in its slot after its request has ended. An evicted text goes to the *RAM tier* if there is room. *Cells* are KV
+entries, which slots with a common prefix may share.
+
 Invariants:
 
 - Every slot is either in `free` or in `running`.
@@ -26,8 +30,8 @@ type Matches = dict[CachedText, int]
 class CachedSlotTable:
     """The texts of the free and the running slots. It matches them with those of `ram_tier`, and evicts to that tier.
 
-    Hits are multiples of `hit_alignment`. `cuts_anywhere` and `saves_states` are those of the target's
-    `ModelDescription`.
+    Hits are multiples of `hit_alignment`. `cuts_anywhere` says that the target lets a prefix end at any position, and
+    `saves_states` that a hit also needs a recurrent state.
     """
 
     def __init__(

@@ -1,5 +1,9 @@
 """The prefix cache for a target with a recurrent state, where a hit can end only at a position whose state was saved.
 
+A *text* is the prompt and the answer of one request, and a *slot* is one request's region of the KV cache. The *RAM
+tier* holds what is offloaded from slots. *Taps* are the hidden states that a drafter reads. A *leader* is a running
+request whose prefix a waiting request will reuse.
+
 A state is as large as the KV entries of a thousand tokens or more, so few are saved. A request gets *checkpoints* where
 later prompts are likely to branch off, and its state is offloaded to the RAM tier as it passes each. The state at the
 end of an answer stays in its slot, and is offloaded only if the text loses that slot.

@@ -1,8 +1,11 @@
 """Shares the engine's thread between forward passes and KV transfers.
 
-Transfers run in the gap between two engine steps, one piece for each run of the ADMIT stage. Every gap allows one
-piece, so that transfers always make progress. More follow until a share of a forward pass's time is spent, which bounds
-the delay for requests that decode. While no request is ready to run, there is no limit.
+A *transfer* copies a cached prefix between two requests' regions of the KV cache, or to or from RAM or disk. Copying a
+long prefix at once would stall every stream, so it goes in *pieces*.
+
+Transfers run in the gap between two engine steps, where the engine admits requests. Every gap allows one piece, so that
+transfers always make progress. More follow until a share of a forward pass's time is spent, which bounds the delay for
+requests that decode. While no request is ready to run, there is no limit.
 
 A piece is at least 256 tokens or one recurrent state, and the share is half a step's time.
 """

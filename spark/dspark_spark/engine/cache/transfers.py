@@ -1,9 +1,12 @@
 """KV transfers: copying KV entries and recurrent states between slots, and between a slot and RAM.
 
+A *text* is the prompt and the answer of one request, and a *slot* is one request's region of the KV cache.
+
 The prefix cache updates its index as if a transfer took no time, and queues a `KvTransfer` here. The queue copies one
 *piece* of a few hundred tokens at a time, between forward passes, so that no stream stalls for a whole text.
 
-If the target `shares_cells`, most of a copy between slots is only a *link*, which takes neither time nor memory.
+If the target `shares_cells`, slots can point to the same KV entries (*cells*). Most of a copy between slots is then
+only a *link*, which takes neither time nor memory.
 
 Invariants:
 

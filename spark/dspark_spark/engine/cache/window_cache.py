@@ -1,5 +1,9 @@
 """The prefix cache for a target with sliding-window attention.
 
+A *text* is the prompt and the answer of one request, and a *slot* is one request's region of the KV cache. A *state* is
+a saved copy of the window at some position, and a *checkpoint* is a position at which a request is to save one. A
+*leader* is a running request whose prefix a waiting request will reuse.
+
 The layers with a window keep only their latest KV entries, in a ring buffer. So the window is saved and restored like a
 recurrent state. But a hit can also end wherever its window is still available: in the ring of a slot, or in a state
 that was saved within the first window. Short texts therefore need no checkpoints.

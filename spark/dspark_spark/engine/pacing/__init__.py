@@ -6,6 +6,7 @@ The aim is the most committed tokens per second. The cost model of one engine st
     seconds      = drafting(deepest chain) + forward pass(batch tokens) + sampling per token * batch tokens
     committed    = the sum over the requests of 1 + a1 + a1 * a2 + ..., up to each request's depth
 
+An *anchor* is a request's last committed token, a *chain* is its drafts of one step, and its *depth* is their number.
 Here ai is the probability that draft i is accepted if all before it are. Every term is measured on the running server.
 
 - `pass_times` measures the forward pass, `curve_fit` smooths those times, and `draft_times` measures drafting.

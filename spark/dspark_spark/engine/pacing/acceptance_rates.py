@@ -3,6 +3,10 @@
 There are three levels: a fixed prior, the history of the acceptance mode (`Lane`), and the history of the request. Each
 level is the prior of the next. Histories decay towards the optimistic prior, so a depth that was given up is tried
 again. Requests with a grammar have histories of their own for each mode, because the drafter does not know the grammar.
+
+A request's *acceptance mode* (`Lane`) is its rule for verifying drafts: *greedy* compares argmaxes, *ratio* is
+rejection sampling, and *match* accepts a draft if it equals the target's own sample. A *trial* is an attempt to
+speculate again after a pause (see `account`).
 """
 
 from collections import defaultdict

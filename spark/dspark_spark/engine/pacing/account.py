@@ -1,5 +1,8 @@
 """Decides whether speculation pays at some load, from an account of the time that it has really gained and lost.
 
+The *load* is the number of decoding requests. A *round* drafts and verifies once, and a *plan* is the depth planner's
+choice of how many tokens each request drafts.
+
 The unit of the account is the duration of one step without drafts. A *trial* of speculation starts with some credit.
 Every round adds the time that the target alone would have needed for its tokens, and subtracts the time that it took.
 When the balance falls below zero, speculation is paused with exponential backoff, and the next trial gets half the

@@ -1,5 +1,8 @@
 """The state machine that says whether a step asks for drafts, and what else it does while speculation is paused.
 
+Speculation with draft workers pauses where it has lost time. *Lookup drafts*, which prompt lookup copies from the
+request's text, cost almost nothing to make, and so can still pay. The *load* is the number of decoding requests.
+
 A paused engine should be as fast as one that never speculates. So most of its steps are not timed, and some skip prompt
 lookup too.
 

@@ -1,6 +1,8 @@
-"""Fits one curve through the times of forward passes of all sizes.
+"""Fits one curve through the times of forward passes of all *sizes*, which are their numbers of tokens.
 
-A depth depends on the differences between neighbouring sizes, which are about as large as the noise of a measurement.
+The curve tells the planner what one more draft token costs. It starts from a *profile*: a few passes timed at start-up.
+
+That cost is the difference between neighbouring sizes, which is about as large as the noise of a measurement.
 So sizes are not estimated one by one. The logarithms of their times have a joint normal distribution, which a Kalman
 filter updates with every measurement. A pass then also corrects the sizes around it, including those never planned.
 

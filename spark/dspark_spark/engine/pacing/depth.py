@@ -1,5 +1,10 @@
 """Chooses how many drafts each request asks for in the next round, for the most expected tokens per second.
 
+That number is the request's *depth*, and the depths of all requests are a *plan*. A *chain* is a request's drafts of
+one round, which follow its *anchor*, the last committed token. A draft's *survival* is the probability that it and all
+drafts before it are accepted. The *early stop* later drops drafts for which the drafter reports a low *confidence*. The
+*ratio* mode is rejection sampling, while the *match* and *greedy* modes compare drafts with the target's token.
+
 The package's docstring states the cost model. Its acceptance rates are estimated (`acceptance_rates`). Whether to
 draft at all is measured instead (`account`).
 
@@ -106,7 +111,7 @@ class DepthCosts:
     """The forward pass, sampling, and the median wait for drafts."""
     drafting: DraftLine
     holds_size: bool
-    """Whether rounds are verified whole, with any fillers, so that the target can replay its graph."""
+    """Whether rounds are verified whole, with any padding tokens, so that the target can replay its CUDA graph."""
 
 
 @dataclass(slots=True)
@@ -347,7 +352,7 @@ class DepthPlanner:
         penalty_tokens = 0.0 if drafts else requests * straggler_penalty(requests)
         pass_times = self.profile()
         # Leaving the usual size is one change, and returning to it another. The early stop has no usual size.
-        detour_s = 2 * pass_times.size_change_s if costs.holds_size or not drafts else 0.0
+        graph_rebuild_s = 2 * pass_times.size_change_s if costs.holds_size or not drafts else 0.0
         return NoLookupBaseline(
             costs.target,
             batch_tokens,
@@ -356,7 +361,7 @@ class DepthPlanner:
             drafts,
             draft_s,
             penalty_tokens,
-            detour_s,
+            graph_rebuild_s,
             pass_times.last_size,
         )
 

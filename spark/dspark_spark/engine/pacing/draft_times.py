@@ -1,7 +1,8 @@
-"""Estimates how long a round waits for its drafts, as a function of their depth.
+"""Estimates how long the engine waits for a round of draft tokens, as a function of their number (the *depth*).
 
-A block drafter takes about the same time for any depth, and a draft model takes one pass for each draft. A straight
-line describes both. It is fitted with medians (Theil-Sen), since any round may have been held up by something else.
+A block drafter makes all drafts in one pass, so it takes about the same time for any depth. A draft model takes one
+pass for each draft. A straight line describes both. It is fitted with medians (Theil-Sen), since any round may have
+been held up by something else.
 """
 
 from collections import deque
@@ -44,7 +45,7 @@ class DraftTimes:
         self._is_fitted = True
 
     def observe(self, depth: int, seconds: float) -> None:
-        """Record a round's wait. `depth` is that of its deepest chain as it was drafted, not as it was requested."""
+        """Record a round's wait. `depth` is the most drafts that any request got, however many it asked for."""
         self._samples.append((depth, seconds))
         self._is_fitted = False
 

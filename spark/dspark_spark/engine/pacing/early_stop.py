@@ -1,5 +1,9 @@
 """Shortens a round's proposals to the drafts that are worth verifying, when depths are adaptive.
 
+A *proposal* is the draft tokens of one request in one round. A *confidence* is the drafter's estimate that a draft is
+accepted if all before it are. A request's *acceptance mode* (`Lane`) is its rule for verifying drafts: *greedy*
+compares argmaxes, *ratio* is rejection sampling, and *match* accepts a draft if it equals the target's own sample.
+
 With each draft, the worker sends a confidence that it fixed before the draw. `worth_verifying` runs a stopping rule
 over these. The drafts after the stop are dropped unseen, and the worker is told that they were not accepted. The next
 round draws them anew, with other random numbers.

@@ -1,5 +1,8 @@
 """Chooses between one group of decoding requests and two, by measuring which makes more tokens per second.
 
+With two groups, the draft workers work for one half of the requests while the target verifies the other half. A *round*
+drafts and verifies once.
+
 A *cycle* gives every request one round. Let V(n) be the time to verify and sample n requests, and D the wait for
 drafts. A cycle takes D + V(n) with one group, and max(D, V(n/2)) + V(n/2) with two.
 

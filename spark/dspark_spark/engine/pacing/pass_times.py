@@ -1,5 +1,7 @@
 """Estimates how long the target's forward pass takes on this machine, by its *size*: the number of its tokens.
 
+The planner needs these times to decide how many draft tokens are worth verifying.
+
 1. At start-up a few sizes are timed on an empty context. The fastest time of each makes the *profile*. If an
    earlier start has stored one (`stored_profile`), they are timed only once the server is idle.
 2. One curve is fitted through the profile and the passes of real steps (`curve_fit`).

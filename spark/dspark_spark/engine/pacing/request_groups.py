@@ -1,8 +1,11 @@
 """Overlaps drafting with verification: while one group of requests is verified, the other's drafts are in flight.
 
+A *round* drafts and verifies once, and STEP is the message that asks a worker for its drafts. Their number is the
+*depth*. The *early stop* drops drafts with a low confidence before they are verified.
+
 With two groups, an engine step sends the STEP message for the group that was committed last. Then it collects, verifies
 and commits the drafts of the other group. So a forward pass hides the wait for drafts, including the round trip. A
-drafter that needs the target's taps cannot draft further ahead than this.
+drafter that needs the target's hidden states cannot draft further ahead than this.
 
 A group does not last. It consists of the requests that were asked for drafts together (a `GroupRound`), and ends when
 they are verified. `next_groups` forms the groups anew, which keeps them equal in size as requests come and go.
@@ -43,7 +46,7 @@ class GroupRound:
     curve: StepCurve | None
     """The step times as they were known when the round began, or None if the round has no early stop."""
     holds_size: bool = False
-    """Whether fillers are verified too, so that the batch has its planned size. It is fixed when the round begins."""
+    """Whether padding tokens are verified too, so that the batch has its planned size. It is fixed at the start."""
 
     def drop(self, sequence: Sequence) -> bool:
         """Remove a request that has ended, and release its reply if that has arrived.

@@ -1,4 +1,7 @@
-"""Decides which requests of a round take lookup drafts in place of a worker's, and how many.
+"""Decides which requests take their draft tokens from prompt lookup in place of a draft worker, and how many.
+
+Prompt lookup continues an n-gram match. Its drafts cost nothing to make, but each lengthens the target's pass.
+The number of a request's drafts in a round is its *depth*. Requests are identified by their slots.
 
 A draft's *survival* is the probability that it and all drafts before it are accepted.
 
@@ -16,7 +19,7 @@ from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.prompt_lookup.proposer import LookupDrafts
 
 MIN_SURVIVAL = 0.15
-"""The survival below which a draft is not considered. Beyond the pass, it costs sampling and a copy of its taps."""
+"""The survival below which a draft is not considered. It also costs sampling, and a copy of its hidden states."""
 MIN_SURVIVAL_WITH_WORKER = 0.6
 """The survival that lookup drafts need to replace a worker's at a fixed depth, where there are no times to go by."""
 
@@ -36,14 +39,14 @@ class NoLookupBaseline:
     """The part of `seconds` that is spent on drafting."""
     penalty_tokens: float = 0.0
     """The gain that all lookup drafts together must exceed, since they make requests end unevenly (`account`)."""
-    detour_s: float = 0.0
-    """The time that the target loses for its graph, if the batch has neither the planned size nor `last_size`."""
+    graph_rebuild_s: float = 0.0
+    """The time to rebuild the target's CUDA graph, if the batch has neither the planned size nor `last_size`."""
     last_size: int = 0
 
     def target_s(self, batch_tokens: int) -> float:
-        """Return the target's time for a batch of this size, including any detour."""
+        """Return the target's time for a batch of this size, including any rebuild of its graph."""
         seconds = float(self.curve.seconds(batch_tokens))
-        return seconds if batch_tokens in (self.batch_tokens, self.last_size) else seconds + self.detour_s
+        return seconds if batch_tokens in (self.batch_tokens, self.last_size) else seconds + self.graph_rebuild_s
 
 
 def choose_depths_by_gain(offers: Mapping[int, LookupDrafts], baseline: NoLookupBaseline) -> dict[int, int]:
@@ -72,7 +75,7 @@ def choose_depths_by_gain(offers: Mapping[int, LookupDrafts], baseline: NoLookup
             worker_gain = max(0.0, worker_accepted - baseline_tokens_per_s * worker_cost_s)
 
         # 3. Find the lookup depth with the best throughput. For a single request that may be far above the baseline.
-        # Once a request has changed the size, the others need not pay for the detour.
+        # Once a request has changed the size, the others need not pay for the graph's rebuild.
         time_of = baseline.target_s if batch_tokens == baseline.batch_tokens else baseline.curve.seconds
         best_tokens_per_s = 0.0
         lookup_depth = 0

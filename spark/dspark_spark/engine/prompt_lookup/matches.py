@@ -1,5 +1,8 @@
 """Finds where the last tokens of a text occur in a source, and follows that match as the text grows.
 
+Prompt lookup drafts the tokens that follow the match. The *text* is a request's tokens, and the *source* is that same
+text or a prediction of the answer. A match *breaks* where the text stops repeating the source.
+
 A suffix automaton finds the longest match in time and memory that grow with the source alone: at most two states and
 three transitions a token, whatever it repeats (Blumer et al., "The smallest automaton recognizing the subwords of a
 text", 1985).

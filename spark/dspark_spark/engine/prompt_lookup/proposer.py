@@ -1,6 +1,9 @@
-"""Makes the lookup drafts of one request, and estimates how likely each is to be accepted.
+"""Makes one request's draft tokens by prompt lookup, and estimates how likely each is to be accepted.
 
-There are three sources: the request's own text, its `prediction`, and earlier answers.
+A match's *score* is its length, plus a bonus if it resumes a broken match (see `matches`).
+
+There are three sources: the request's own text, its `prediction` (OpenAI's predicted outputs), and the *recall* of
+earlier answers within its *scope*, which is the set of requests that may share answers.
 
 Every committed token shows whether a match would have predicted it, whether or not it was drafted. Each request learns
 its probabilities from that. So they follow its temperature and its task, and no round is spent on exploring.
