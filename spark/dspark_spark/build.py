@@ -1,4 +1,8 @@
-"""Builds a verifier (Spark): loads the target, and connects tokenizer, engine and drafter workers."""
+"""Builds a verifier: loads the target model, and connects it to the tokenizer, the engine and the draft workers.
+
+The *verifier*, which the code also calls *Spark*, is the server process. It verifies the tokens that *workers*, the
+processes with a drafter, propose. Its *facts* are what /version and /ready report about it.
+"""
 
 import hashlib
 from collections.abc import Callable, Sequence
@@ -75,6 +79,7 @@ class SparkSettings:
     cache_sizes: CacheSizes | None = None
     """The sizes between which pipeline stages that are measured at the load may move the caches."""
     tp_sampler: str = "vocabulary"
+    """Which tensor-parallel ranks compute which logits, as `TensorParallelRank` explains."""
     prompt_lookup: bool = True
     """Whether prompt lookup may take over rounds from the drafter."""
     chat_template: str = ""

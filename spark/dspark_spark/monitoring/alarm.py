@@ -1,4 +1,6 @@
-"""The rules that raise a verifier's alarms.
+"""The rules that raise a server's alarms when speculative decoding stops working.
+
+A *proposal* is the draft tokens of one request in one round. A *window* is a stretch of time over which a rule counts.
 
 When speculation fails, text stays right and only speed is gone, so nothing else shows it. The rules are told the time,
 and run in the engine's thread.
@@ -21,16 +23,16 @@ from dspark_spark.drafting.leases import WorkerStatus
 logger = logging.getLogger(__name__)
 
 PROPOSALS = 64
-"""Verified proposals without one accepted draft that raise the alarm."""
+"""The number of verified proposals in a row without any accepted draft that raises `zero_acceptance`."""
 OTHER_RELEASE = (
     "a requantised target may come from another release than the drafter, as DeepSeek-V4.1 has two: "
     "the worker's log says which it has"
 )
-"""HELLO cannot notice that: both sides then digest the release that the operator has named."""
+"""A cause that the handshake cannot detect, since both sides then digest the release that the operator has named."""
 
 
 class ZeroAcceptance:
-    """Low acceptance is a statistic; none at all is a defect, such as a wrong checkpoint or a wrong layer."""
+    """Raised when no draft at all is accepted. Unlike a low rate, that shows a defect such as a wrong checkpoint."""
 
     NAME: Final = "zero_acceptance"
 
@@ -44,7 +46,7 @@ class ZeroAcceptance:
         )
 
     def record(self, proposals: int, accepted: int) -> None:
-        """`proposals` were verified, and the first draft of `accepted` of them was taken."""
+        """Record that `proposals` were verified, of which `accepted` had their first draft accepted."""
         self._rejected_in_a_row = 0 if accepted else self._rejected_in_a_row + proposals
         self._alarms.set(self.NAME, self._reason if self._rejected_in_a_row >= PROPOSALS else None)
 
@@ -90,7 +92,7 @@ class PoorFit:
 
 
 class FadingAcceptance:
-    """Compares the latest windows with the first ones; a moving reference would follow a slow decline.
+    """Raised when acceptance falls below that of the first windows. A moving reference would miss a slow decline.
 
     Only first drafts count, because their acceptance does not depend on the depth.
     """

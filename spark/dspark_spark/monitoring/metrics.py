@@ -1,9 +1,14 @@
-"""Counters, gauges and histograms of the serving side, under the field's names with our prefix `dspark:`.
+"""The server's Prometheus metrics, with the prefix `dspark:`. The engine thread and the HTTP endpoint write to them.
 
-Purpose: one object that the engine thread and the endpoint write to and that `/metrics` renders.
-Invariants: drafted = verified + discarded + cut by early stop, accepted <= verified, as long as each
-`RoundRecord` says so; the series of every draft position exists from the start with value 0, so that a drafter
-that does nothing is visible as zeros; an alarm is raised while no draft is accepted at all.
+A *proposal* is the draft tokens of one request in one round. Lookup drafts come from prompt lookup instead of a draft
+worker. The *RAM tier* and the *disk tier* hold offloaded prefixes.
+
+Invariants:
+
+- If each `RoundRecord` is consistent, drafted tokens = verified + discarded + cut before verification, and accepted
+  tokens <= verified.
+- The series of every draft position exists from the start, so that a drafter that does nothing shows as zeros.
+- An alarm is raised while no draft is accepted at all.
 """
 
 import time
@@ -83,7 +88,7 @@ class RoundRecord:
     target_only: Mapping[str, int] = field(default_factory=dict)
     """The requests that decoded one token without a proposal, by cause."""
     residual_identity_failures: int = 0
-    """The corrections that were refused because sum(a-Kc)+ != sum(Kc-a)+."""
+    """The rejected drafts that could not be resampled, because the target or draft distribution had a wrong total."""
     stage_seconds: Mapping[str, float] = field(default_factory=dict)
     """The wall time of each stage, such as validate, verify, sample and commit."""
     audits_passed: int = 0
@@ -100,8 +105,9 @@ class RoundRecord:
 
 
 class WorkerSeries:
-    """A series for each worker of the pool, made when somebody asks. A figure that is not known has none."""
+    """A collector with a series for each draft worker, built at each scrape. An unknown figure gets no series."""
 
+    # Each has its type, name and help text, the field of `WorkerStatus` that it shows, and a divisor for its unit.
     _FAMILIES = (
         (GaugeMetricFamily, "leases", "Requests that a worker drafts for", "leases", 1),
         (CounterMetricFamily, "draft_tokens", "Draft tokens of a worker", "drafted", 1),

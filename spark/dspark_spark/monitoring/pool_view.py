@@ -1,6 +1,8 @@
 """Formats the status of a server's workers, for `dspark status`, `dspark chat` and the web page alike.
 
-It reads the workers as /ready lists them.
+It reads the `facts` that /ready reports. They list draft workers, of which the server's local drafter has the place
+"own", and paired machines that *compute* a part of the target. A `gain` is a speedup: of a remote drafter over the
+local drafter, or of a split target over the server alone. `turn_gain` covers a long prompt plus its answer.
 """
 
 from collections.abc import Mapping

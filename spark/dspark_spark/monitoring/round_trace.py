@@ -1,9 +1,11 @@
-"""The latest steps of the engine, as timelines for the page and as a trace file for Perfetto or Chrome.
+"""Keeps the times of the engine's latest steps, for the web page's timelines and a trace file for Perfetto or Chrome.
 
-The engine's thread only keeps each step's record; whoever asks lays out the spans.
+A step's time is divided among the *verifier* (this server), the *link* (the network) and the *drafter* (a worker).
 
-The hosts share no clock, so half of the link's time is drawn before the drafter's and half after it. With two request
-groups, the trace shows only the part of those times that the verifier spent waiting.
+The engine's thread only keeps each step's record. The spans are computed when they are read.
+
+The hosts share no clock, so half of the link's time is drawn before the drafter's and half after it. If drafting
+overlaps with verification, the trace shows only the part of those times that the verifier spent waiting.
 """
 
 import logging
@@ -40,7 +42,7 @@ class RoundTrace:
             logger.debug("round %d: %s", self._count, text, extra=logs.event("round", **fields))
 
     def latest(self, count: int = MAX_STEPS) -> list[dict[str, Any]]:
-        """Oldest first. `spans` are (stage, start, duration) in microseconds."""
+        """Return the latest steps, oldest first. Their `spans` are (stage, start, duration) in microseconds."""
         return [
             {"number": number, "counts": _counts(record), "spans": _spans(record, end_s)}
             for number, end_s, record in list(self._steps.copy())[-count:]

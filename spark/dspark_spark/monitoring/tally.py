@@ -1,6 +1,10 @@
-"""Counts of one step of the engine, and how the draft link's totals become metrics.
+"""Counts what happens in one engine step, and turns the totals of the *links* to draft workers into metrics.
 
-Invariant: drafts asked for = proposals verified + proposals discarded by cause.
+A *proposal* is the draft tokens of one request in one round. As in vLLM's metrics, the fields `drafts` and
+`verified_drafts` count proposals, while `drafted` and `verified` count tokens. `RoundRecord` describes the other
+fields.
+
+Invariant: proposals asked for = proposals verified + proposals discarded.
 """
 
 import time
@@ -35,12 +39,12 @@ class StepTally:
     decode_time: DecodeTime = NO_DECODE_TIME
 
     def asked(self, depth: int, times: int = 1) -> None:
-        """A proposal was asked for."""
+        """Count `times` requests for a proposal of `depth` tokens."""
         self.drafts += times
         self.drafted += depth * times
 
     def count_verified(self, depth: int, accepted: int, *, from_lookup: bool = False, times: int = 1) -> None:
-        """A proposal was verified, and its first `accepted` tokens taken."""
+        """Count `times` verified proposals of `depth` tokens, of which the first `accepted` were accepted."""
         if from_lookup:
             earlier = self.lookups
             self.lookups = LookupCounts(

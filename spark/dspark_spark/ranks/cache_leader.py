@@ -1,6 +1,10 @@
 """Rank 0's side of a KV cache that is sharded over several processes.
 
 It turns each cache operation of a `Target` into a *plan*, which is a message that every rank executes.
+
+A *slot* is one request's region of the KV cache, and a *state* is a hybrid model's recurrent state. Offloaded data
+stays on the ranks, under a number as its *name*. Only for a file of the prefix cache does rank 0 collect it, as `Saved`
+arrays.
 """
 
 from abc import ABC, abstractmethod

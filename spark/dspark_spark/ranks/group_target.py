@@ -1,4 +1,9 @@
-"""A Spark group as one `segments.Target`: rank 0's engine calls it, and the other ranks follow."""
+"""Makes a group of tensor-parallel ranks look like one `Target` model to the engine, which runs only on rank 0.
+
+Rank 0 *leads*: it turns each call into a *plan*, a message that all ranks execute on their *share* of the model. The
+other ranks *follow*. `sampler` says which ranks compute which logits, as `TensorParallelRank` explains.
+A description's `layout` is a fingerprint of all that decides the bytes of saved KV entries.
+"""
 
 import hashlib
 import math

@@ -1,4 +1,10 @@
-"""The logits of a group's last pass as rank 0's engine sees them: it verifies rounds on them, or fetches rows."""
+"""Verifies draft tokens against logits that are sharded over tensor-parallel ranks, without gathering them.
+
+A *row* is the logits of one position, and a *round* is a request with its draft tokens and its first row. Greedy rounds
+are mostly decided by the argmaxes that come with the pass. For the others, rank 0 sends small queries to all ranks.
+*Edits* are a request's penalties, bans and grammar mask. *Tickets* are probabilities as integers. The *ratio* mode is
+rejection sampling, and the *match* mode accepts a draft if it equals the target's own sample.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -55,7 +61,7 @@ class GroupLogits(SplitLogits):
             with suppress(GrammarError):
                 round_ = _describe_round((sequence, proposal, self.rows[row]), method)
                 best = self.rank.best[round_.first_row :][: len(round_.drafts) + 1]
-                if -1 in best:
+                if -1 in best:  # a row without a finite maximum gets no verdict here
                     continue
                 if sequence.greedy and (verdict := _verify_by_argmax(round_, best)):
                     verdicts[sequence.slot] = verdict

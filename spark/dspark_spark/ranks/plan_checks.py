@@ -1,5 +1,8 @@
 """Checks rank 0's plans before another rank runs them, since rank 0 may be somebody else's machine.
 
+A *plan* is a message that tells every rank to run a forward pass or a KV cache operation (see `plans`). A *slot* is one
+request's region of a KV cache, and a *segment* is its consecutive tokens in a pass.
+
 A plan that passes addresses only slots, positions and tokens that exist, and keeps the rank within its memory budget.
 """
 

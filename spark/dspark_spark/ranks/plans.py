@@ -1,4 +1,7 @@
-"""What rank 0 tells the other ranks to do.
+"""The messages (*plans*) with which rank 0 tells the other ranks to run a forward pass or to change a KV cache.
+
+A *slot* is one request's region of a KV cache. The *rows* of a cache are its entries, and those of a pass are its
+tokens' logits. `Saved` arrays are offloaded entries, and the *disk tier* keeps them in files.
 
 Plans travel as msgpack, and are decoded only into these types. `plan_checks` checks what their annotations cannot.
 Rank 0 gives a number as a name to each KV cache, and to whatever the ranks save from one.
@@ -40,6 +43,8 @@ class NewCache(_Plan):
 
 
 class CopyRows(_Plan):
+    """Each rank copies the KV entries [start, count) from the slot `source` to `slot`."""
+
     cache: int
     source: Count
     slot: Count
@@ -48,6 +53,8 @@ class CopyRows(_Plan):
 
 
 class FreeSlot(_Plan):
+    """Each rank frees a slot's memory after its first `keep` entries."""
+
     cache: int
     slot: Count
     keep: Count
@@ -65,6 +72,8 @@ class SaveRows(_Plan):
 
 
 class RestoreRows(_Plan):
+    """Each rank writes the KV entries [start, count) that it keeps under this name into a slot."""
+
     cache: int
     name: int
     slot: Count
@@ -115,7 +124,7 @@ class Answer(_Plan):
 
 
 class Fetch(_Plan):
-    """Whole rows of the last pass, for rank 0."""
+    """The ranks gather whole rows of the last pass's logits, for rank 0."""
 
     rows: list[Count]
 

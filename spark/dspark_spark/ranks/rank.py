@@ -1,4 +1,6 @@
-"""What every rank of a Spark group does with a plan, rank 0 included.
+"""One tensor-parallel rank, which executes *plans*: rank 0's messages that order a forward pass or a cache operation.
+
+Rank 0 executes them too. A *row* is the logits of one position, and a *slot* is one request's region of the KV cache.
 
 A rank holds weights, KV entries and the logits of the last pass, and nothing of a request. So there is no commit to
 agree on: the next plan says at which position a slot goes on, and later entries are rewritten.

@@ -1,7 +1,9 @@
-"""Moves offloaded KV entries and states between the ranks and the disk tier, which only rank 0 has.
+"""Moves offloaded KV entries and recurrent states between the ranks and rank 0's prefix cache on disk.
+
+`Saved` is a list of byte arrays, and a *share* is one rank's part of it.
 
 The group's `Saved` is a header with each rank's number of arrays, and then those arrays in rank order. So one file
-holds all shares of a piece, and no user's text stays on another machine's disk.
+holds all shares of a range of tokens, and no user's text stays on another machine's disk.
 """
 
 import math

@@ -1,7 +1,10 @@
-"""The loop of a pipeline stage other than the host's: it loads the layers that it is told, and computes them.
+"""The main loop of every pipeline stage but rank 0: it loads the layers that it is assigned, and computes them.
 
-It holds weights and KV entries, and nothing of a request. The host may be somebody else's machine, so every request
-is checked before it runs.
+Rank 0, the *host*, runs the engine and the last stage. A *request* here is a message from the host, and a *plan* is
+such a message about a pass or a KV cache.
+
+It holds weights and KV entries, and nothing of a client's request. The host may be somebody else's machine, so every
+message is checked before it runs.
 """
 
 import math

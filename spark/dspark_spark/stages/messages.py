@@ -1,4 +1,7 @@
-"""What the host and the other pipeline stages tell each other, besides the plans for caches of `ranks.plans`.
+"""The messages between rank 0 (the *host*) and the other pipeline stages. Cache operations are in `ranks.plans`.
+
+*Taps* are the hidden states that a drafter reads. `Saved` arrays are offloaded KV entries, which the *disk tier* keeps
+in files. The *step deadline* is the time limit for a stage's answer.
 
 Messages travel as msgpack, and are decoded only into these types. A pipeline stage replies to its requests in order.
 """
@@ -56,12 +59,14 @@ class RestoreStored(_Message):
 
 
 class Capacity(_Message):
+    """A pipeline stage's speed, in multiplications of a weight with a token per second, and its free memory."""
+
     products_per_s: Annotated[float, Meta(ge=1, le=1e18)]
     free_bytes: Count
 
 
 class Loaded(_Message):
-    """The `layout` of the pipeline stage's description, and the instruction set of its kernels."""
+    """The fingerprint of a pipeline stage's KV format and arithmetic, and the instruction set of its kernels."""
 
     layout: Annotated[str, Meta(max_length=1024)]
     kernels: Annotated[str, Meta(pattern=r"^\w{1,32}\Z")]

@@ -1,5 +1,8 @@
 """Cuts a forward pass into *micro-batches*, so that several pipeline stages can work on it at the same time.
 
+A *segment* is one request's consecutive tokens in the pass: a chunk of its prompt, or a *round*, which is its last
+token and its draft tokens. An image *span* is the tokens of one tile of an image.
+
 The cuts change no bit, because a token's results depend only on its own request. They depend on the sizes of the
 segments, and never on a token's value.
 
@@ -21,6 +24,7 @@ WEIGHT_READ_TOKENS = 4
 UNIT_TOKENS = 8
 """The sizes of micro-batches are multiples of this. Fewer tokens take hardly less time, and leave a tile part empty."""
 _STAGES_PER_SPARE_BATCH = 4
+"""One further micro-batch is in flight for this many pipeline stages, to hide the network's latency."""
 
 
 def estimate_overhead_tokens(config: DecoderConfig) -> float:
@@ -59,7 +63,7 @@ def split_pass(segments: Sequence[Segment], size: int, *, keeps_spans_whole: boo
     for segment in map(_strip_images, segments):
         spans = segment.images if keeps_spans_whole else ()
         end = segment.start + len(segment.tokens)
-        # Every piece keeps the whole segment's promise, or a recurrent state would absorb drafts.
+        # Every piece keeps the whole segment's rollback floor, so that rejected drafts can still be undone.
         rollback_floor = segment.start + 1 if segment.rollback_floor is None else segment.rollback_floor
         start = segment.start
         while start < end:

@@ -1,4 +1,9 @@
-"""The host's side of a group of pipeline stages: it divides the layers among them, and has each load its own."""
+"""Divides the target's layers among a group of pipeline stages, and has each stage load its layers.
+
+This runs on rank 0, the *host*, which has the engine and the last stage. Layers are divided by each machine's speed and
+free memory, and a *cut* is such a division. A description's `layout` is a fingerprint of all that decides the bytes of
+saved KV entries.
+"""
 
 import hashlib
 import logging

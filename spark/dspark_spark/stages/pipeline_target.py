@@ -1,12 +1,15 @@
-"""All pipeline stages as one `segments.Target`, which the host's engine calls.
+"""Makes all pipeline stages look like one `Target` model to the engine.
+
+The engine runs on rank 0, the *host*, which also has the last stage. *Taps* are the hidden states that a drafter reads,
+and each stage returns those of its layers.
 
 A forward pass returns only once its last micro-batch has passed the host. So no work is in flight between two calls,
 and the engine saves states, cancels and preempts as it does on one machine.
 
-The depth planner thus times what a step really costs. The price is that the pipeline fills and drains in each pass. So
-a step takes a prefill chunk for each pipeline stage, and two for a prompt that runs alone, which keeps that loss at a
-tenth or less. Such a long pass feeds its micro-batches in one by one, and ends early when a request or a cancellation
-waits.
+The planner of draft lengths thus times what a step really costs. The price is that the pipeline fills and drains in
+each pass. So a step takes a prefill chunk for each pipeline stage, and two for a prompt that runs alone, which keeps
+that loss at a tenth or less. Such a long pass feeds its micro-batches in one by one, and ends early when a request or a
+cancellation waits.
 """
 
 import time

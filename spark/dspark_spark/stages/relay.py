@@ -1,4 +1,7 @@
-"""The host's connections to the other pipeline stages: it sends them requests, and waits for their replies.
+"""The connections from rank 0 (the *host*) to the other pipeline stages: it sends them requests, and awaits replies.
+
+Stages do not talk to each other, so the host relays each micro-batch. The *step deadline* is the usual time limit for
+an answer, and a *trial pass* only measures the target's speed.
 
 A reply is handled in its link's thread, so a micro-batch moves on to the next pipeline stage while the host computes.
 

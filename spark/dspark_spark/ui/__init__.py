@@ -1,4 +1,4 @@
-"""The page at `/` and the trace at `/trace`.
+"""The routes of the built-in chat page at `/`, and of the engine's step timeline at `/trace`.
 
 The page's files are static and need no API key; all that it shows comes from routes that do. Its content security
 policy lets it load nothing from another origin, and make no HTML of a string.
@@ -39,7 +39,7 @@ def routes(
     page: bool,
     takes_images: bool = False,
 ) -> list[Route]:
-    """Plain functions, so that Starlette runs them in threads and no stream waits for them."""
+    """Return the routes. They are plain functions, which Starlette runs in threads, so no stream waits for them."""
 
     def trace_file(request: Request) -> Response:
         return _json(trace.as_chrome_trace(), {"content-disposition": 'attachment; filename="dspark-trace.json"'})
@@ -54,7 +54,7 @@ def routes(
 
     @cache
     def lengths() -> list[int]:
-        """Bytes of every token: the page finds the drafted part of a chunk's text by them."""
+        """Return each token's length in bytes, from which a client can find the drafted part of a chunk's text."""
         return [len(tokenizer.decode_bytes([token])) for token in range(tokenizer.vocab_size)]
 
     served = [Route("/trace", trace_file)]

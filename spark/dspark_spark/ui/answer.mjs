@@ -1,4 +1,8 @@
 // Shows a model's answer, also while it grows. Its text becomes text nodes only.
+//
+// An answer is a list of pieces, each [part, text, isDrafted]. The part is "text" or "thought" (reasoning), and
+// `isDrafted` marks text from accepted draft tokens, which the page highlights.
+// markdown.mjs turns the text into nodes of `tag`, `own` (properties) and `children`, or with a `job` for typeset.mjs.
 
 import { $, element } from "./dom.mjs";
 import { parse } from "./markdown.mjs";

@@ -1,5 +1,7 @@
 // Shows the turns of one conversation. It holds nothing that the conversation lacks, so it can be dropped at any time.
 // A long chat opens with its last turns, and gets the earlier ones in steps that do not hold up the page.
+//
+// A turn is a prompt with its answer. The conversation's `attempt` is the answer that is running, or has just failed.
 
 import { $, following } from "./dom.mjs";
 import { TurnView } from "./turn_view.mjs";

@@ -1,5 +1,8 @@
 // The conversations that this tab holds, and which of them is shown. It needs no document.
 // The tab holds the shown one, and each that is running, has unsent work or is not saved. The others are in the database.
+//
+// Each conversation has a keeper (keeper.mjs), which writes it to the tab's storage and to its record in IndexedDB.
+// A keeper is dispensable if the tab can forget its conversation without a loss.
 
 import { deleteChat, listChats, otherTabs, randomId, readChat } from "./chat_store.mjs";
 import { Keeper } from "./keeper.mjs";

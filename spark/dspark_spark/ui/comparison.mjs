@@ -1,4 +1,6 @@
-// Shows how an answer without drafts compares to the same answer with them.
+// Shows the same answer generated without and with speculative decoding: whether the texts agree, and the speedup.
+// Drafts are the speculated tokens. An answer is a list of pieces of "text" and "thought" (reasoning), and its result
+// has its counts and times.
 
 import { element } from "./dom.mjs";
 import { inSeconds, rateOf, usedOnlyLookup, waitOf } from "./results.mjs";

@@ -1,4 +1,7 @@
 // Streams one chat completion into the pieces of an answer.
+//
+// A piece is [part, text, isDrafted]. The part is "text" or "thought" (reasoning), and `isDrafted` marks accepted draft
+// tokens. The server reports those as a chunk's `origins`: each token's length in bytes, and whether it was a draft.
 
 import { call, chunksOf } from "./api.mjs";
 import { Stopwatch } from "./timing.mjs";

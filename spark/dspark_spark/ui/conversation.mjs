@@ -1,5 +1,7 @@
 // A conversation, which owns its turns, draft, attachments, model, settings and running answer. It needs no document.
 //
+// A turn is a prompt with its answer. The `draft` is the unsent prompt, and has nothing to do with draft tokens.
+//
 // Invariants:
 // - An answer grows in the `attempt`, outside of `turns`. It replaces a turn only once it is complete, or by `keepAttempt`.
 // - What the user typed or attached is in one of `draft`, `edit`, the running attempt and `turns`, until the user removes it.

@@ -1,4 +1,7 @@
-// Has the server write the answer of a conversation's attempt, or both answers of a comparison.
+// Requests the answer for a conversation's `attempt`, which is the turn (a prompt with its answer) that is being
+// written.
+// A comparison answers twice, without and with speculative decoding. A repetition is a comparison of an earlier turn.
+// Dropped turns are the oldest turns, which no longer fit into the model's context.
 
 import { checkTextSize } from "./attachments.mjs";
 import { stream } from "./completion.mjs";

@@ -1,6 +1,8 @@
 // Keeps one conversation from being lost. The API key is never stored.
 //
-// The tab's storage has all that is not saved: the draft, the edit, the attempt, and any content that the database lacks.
+// There are two stores: the tab's sessionStorage, and the database (IndexedDB), in which a saved chat has a record.
+// The tab's storage has all that is not saved: the unsent prompt (`draft`), a turn being edited, the running answer
+// (`attempt`), and any content that the database lacks.
 // The content goes to the database only if the user asks for that, since the next person at the computer would find it.
 // No write replaces a version that this tab has not seen, and none brings back a chat that another tab has deleted.
 

@@ -1,4 +1,5 @@
-// The dialogs that list the chats and ask about an unsaved one, and the toolbar's word on whether the shown one is saved.
+// The dialogs that list the chats and ask about an unsaved chat, and the toolbar's state of the shown chat.
+// Each chat in this tab has a keeper (keeper.mjs), which stores it in the tab and, if the user asks, in IndexedDB.
 
 import { $, action, element, fill, setAvailable } from "./dom.mjs";
 import { savesEveryChat } from "./keeper.mjs";

@@ -1,5 +1,8 @@
 // Turns Markdown into a tree of a few harmless tags, with `mark` around accepted drafts. It makes no HTML, no link and
 // no picture. The terminal does the same in dspark/app/chat/markdown.py, with the same parser.
+//
+// Accepted drafts are the characters that speculative decoding has produced. Their `flags` are a string with a "1" for
+// each such character and a "0" for any other, and must follow the text through the parser.
 
 import { formulas } from "./formulas.mjs";
 import MarkdownIt from "./markdown-it/markdown-it.esm.min.mjs";
@@ -7,7 +10,7 @@ import { tableBars } from "./table_bars.mjs";
 import { verbatim } from "./verbatim.mjs";
 
 const DEEPEST = 12; // quotes and lists below this level stay as written; at its own limit the parser would drop them
-const LONGEST_MARKUP = 200;
+const LONGEST_MARKUP = 200; // the characters that the search for a piece may skip in the source
 
 // Hides nothing: HTML, pictures and definitions of links stay text, and so does every address.
 // Without `text_join`, an entity or an escape keeps its spelling, by which it is found in the source.

@@ -1,4 +1,7 @@
 // Shows which model answers the conversation on the screen: in the header's menu, and in the notes around the chat.
+//
+// A card is a model's entry in /v1/models. Advice is a note that the server has on its model, which a browser shows
+// once.
 
 import { forModel, getJson } from "./api.mjs";
 import { $, element, fill } from "./dom.mjs";

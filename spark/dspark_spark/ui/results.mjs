@@ -1,4 +1,7 @@
 // The counts and times of an answer, as the line below it shows them.
+//
+// Drafts are speculated tokens. The server counts those of its drafter in `from_workers`, and those of prompt lookup in
+// `from_copies`.
 
 import { addTimings, timingOf, tokensPerSecond } from "./timing.mjs";
 

@@ -1,5 +1,8 @@
 // What only this tab knows of its conversations, in `sessionStorage`, which outlasts a reload and ends with the tab.
 // Each conversation has one entry, so a write that fails leaves the earlier version whole. keeper.mjs defines an entry.
+//
+// An entry has the turns, the unsent prompt (`draft`), a turn being edited, and the running answer (`attempt`).
+// Its `contents` are the attached images and files, which the prompts refer to by id.
 
 import { promptOf } from "./messages.mjs";
 import { attachContents, detachContents, listContents } from "./stored_attachments.mjs";

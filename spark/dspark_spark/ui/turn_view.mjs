@@ -1,4 +1,7 @@
 // Shows one turn: its prompt, its answer or comparison, and the note and buttons below them.
+//
+// A comparison is the same answer without and with speculative decoding, and a repetition is a comparison of an earlier
+// turn. The conversation's `attempt` holds a turn while its answer is running, or after it has failed.
 
 import { AnswerView } from "./answer.mjs";
 import { Comparison } from "./comparison.mjs";
