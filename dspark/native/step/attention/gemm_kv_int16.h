@@ -45,13 +45,8 @@ INLINE void gemm_kv_int16(const int ROWS, const char *panel, const int16_t *quan
             stream.next += stream.step_bytes;
             EACH_VECTOR(v)
                 kv_quants[v] = (vec_i32)load(panel + v * PAIR_BYTES / 2);
-            EACH_ROW(r, ROWS) {
-                const vec_i32 x = broadcast_word(quants + r * BLOCK);
-                EACH_VECTOR(v) {
-                    acc[r][v] = dot_i16(acc[r][v], kv_quants[v], x);
-                    PIN_INT_ACCUMULATOR(acc[r][v]);
-                }
-            }
+            EACH_ROW(r, ROWS)
+                dot_both_vectors(/*INT8=*/0, acc[r], kv_quants, broadcast_word(quants + r * BLOCK));
         }
     }
     EACH_ROW(r, ROWS)

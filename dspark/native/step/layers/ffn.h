@@ -32,23 +32,34 @@ static void ffn_gate_up(const thread_context *ctx)
     const activations normed = normed_input(ctx, first_panel(ctx, &layer->gate, BLOCK));
     const activations intermediate = outputs_for(&ctx->intermediate, &layer->down);
     const int64_t uses_gelu = ctx->net->gelu;
-    task_iterator tasks = MATMUL_TASKS(layer->gate.out_features, BLOCK, ctx->pass->rows, ctx->net->hidden_size);
-    EACH_TILE(ctx, tasks, column, row, row_count) {
-        _Alignas(64) float block[TILE_ROWS][BLOCK];
-        prefetch_tile_for_write(&intermediate, row, column, row_count);
-        for (int i = 0; i < BLOCK; i += PANEL_COLUMNS) {
-            output_tile gate, up;
-            matmul_tile(&layer->gate, column + i, &normed, row, (int)row_count, gate);
-            matmul_tile(&layer->up, column + i, &normed, row, (int)row_count, up);
-            for (int r = 0; r < row_count; r++)
-                EACH_VECTOR(v)
-                    store(block[r] + i + v * LANES, (uses_gelu ? gelu(gate[r][v]) : silu(gate[r][v])) * up[r][v]);
+    task_iterator tasks =
+        chunk_tasks(&layer->gate, layer->gate.out_features, BLOCK, ctx->pass->rows, ctx->net->hidden_size);
+    while (next_task(ctx, &tasks)) {
+        const range rows = {tasks.first_row, tasks.end_row};
+        output_tile gate[BLOCK / PANEL_COLUMNS][MAX_CHUNK_TILES], up[BLOCK / PANEL_COLUMNS][MAX_CHUNK_TILES];
+        EACH_TILE_OF(rows, tile, row, row_count)
+            prefetch_tile_for_write(&intermediate, row, tasks.column, row_count);
+        for (int panel = 0; panel < BLOCK / PANEL_COLUMNS; panel++) {
+            matmul_tiles(&layer->gate, tasks.column + panel * PANEL_COLUMNS, &normed, rows, gate[panel]);
+            matmul_tiles(&layer->up, tasks.column + panel * PANEL_COLUMNS, &normed, rows, up[panel]);
         }
-        if (uses_all_gather(ctx))
-            for (int r = 0; r < row_count; r++)
-                emit_activations(ctx, &intermediate, row + r, column, block[r], BLOCK);
-        else
-            quantize_tile(&intermediate, row, column, (const float *)block, row_count);
+        EACH_TILE_OF(rows, tile, row, row_count) {
+            _Alignas(64) float block[TILE_ROWS][BLOCK];
+            for (int r = 0; r < row_count; r++) {
+                vec_f32 gates[BLOCK / LANES];
+                UNROLLED for (int i = 0; i < BLOCK / LANES; i++)
+                    gates[i] = uses_gelu ? gelu(gate[i / 2][tile][r][i % 2]) : gate[i / 2][tile][r][i % 2];
+                if (!uses_gelu)
+                    silu_in_place(BLOCK / LANES, gates);
+                UNROLLED for (int i = 0; i < BLOCK / LANES; i++)
+                    store(block[r] + i * LANES, gates[i] * up[i / 2][tile][r][i % 2]);
+            }
+            if (uses_all_gather(ctx))
+                for (int r = 0; r < row_count; r++)
+                    emit_activations(ctx, &intermediate, row + r, tasks.column, block[r], BLOCK);
+            else
+                quantize_tile(&intermediate, row, tasks.column, (const float *)block, row_count);
+        }
     }
     prefetch_next_matmul(ctx, &layer->down, PANEL_COLUMNS);
 }

@@ -84,8 +84,11 @@ static void qkv_projection(const thread_context *ctx)
     const int64_t first_column = thread_share(ctx, total_columns, task_width).begin;
     const projection *current = projection_at(projections, /*count=*/3, first_column);
     const activations normed = normed_input(ctx, panel_at(current->weight, first_column - current->first_column));
-    task_iterator tasks = MATMUL_TASKS(total_columns, task_width, total_rows, net->hidden_size);
-    EACH_TILE(ctx, tasks, column, row, row_count) {
+    task_iterator tasks =
+        chunk_tasks(query_columns ? &layer->q : &layer->k, total_columns, task_width, total_rows, net->hidden_size);
+    while (next_task(ctx, &tasks)) {
+        const int64_t column = tasks.column;
+        const range rows = {tasks.first_row, tasks.end_row};
         current = projection_at(projections, /*count=*/3, column);
         const int is_query = current->weight == &layer->q;
         const int is_key = current->weight == &layer->k;
@@ -95,45 +98,47 @@ static void qkv_projection(const thread_context *ctx)
         /* This is the head's index for row 0 in `ctx->queries`, which is [KV heads, rows, heads_per_kv]. */
         const int64_t first_query = head / heads_per_kv * total_rows * heads_per_kv + head % heads_per_kv;
         const kv_transform *transform = transform_of(layer, is_query ? head / heads_per_kv : head);
-        _Alignas(64) float head_rows[TILE_ROWS][MAX_HEAD_DIM];
         if (is_query)
-            prefetch_for_write(ctx->queries + (first_query + row * heads_per_kv) * head_dim + dim, row_count,
-                               4 * heads_per_kv * head_dim);
+            prefetch_for_write(ctx->queries + (first_query + rows.begin * heads_per_kv) * head_dim + dim,
+                               rows.end - rows.begin, 4 * heads_per_kv * head_dim);
         else
-            prefetch_kv_for_write(ctx, is_key, (range){row, row + row_count}, head, dim, task_width);
-        /* Project this tile's rows. */
-        for (int64_t i = 0; i < task_width; i += PANEL_COLUMNS) {
-            output_tile y;
-            matmul_tile(current->weight, output + i, &normed, row, (int)row_count, y);
-            for (int r = 0; r < row_count; r++)
-                EACH_VECTOR(v)
-                    store(head_rows[r] + i + v * LANES, y[r][v]);
-        }
+            EACH_TILE_OF(rows, tile, row, row_count)
+                prefetch_kv_for_write(ctx, is_key, (range){row, row + row_count}, head, dim, task_width);
+        /* Project this task's rows. */
+        const int64_t tile_count = ceil_div(rows.end - rows.begin, TILE_ROWS);
+        for (int64_t panel = 0; panel < task_width / PANEL_COLUMNS; panel++)
+            matmul_tiles(current->weight, output + panel * PANEL_COLUMNS, &normed, rows,
+                         ctx->head_products + panel * tile_count);
         /* Norm, rotate and store each of them. */
-        for (int r = 0; r < row_count; r++) {
-            const row_location location = ctx->locations[row + r];
-            const rope_angles angles = angles_of_row(ctx, layer, row + r);
+        for (int64_t row = rows.begin; row < rows.end; row++) {
+            _Alignas(64) float head_row[MAX_HEAD_DIM];
+            for (int64_t panel = 0; panel < task_width / PANEL_COLUMNS; panel++)
+                EACH_VECTOR(v)
+                    store(head_row + panel * PANEL_COLUMNS + v * LANES,
+                          row_of_tiles(ctx->head_products + panel * tile_count, row - rows.begin)[v]);
+            const row_location location = ctx->locations[row];
+            const rope_angles angles = angles_of_row(ctx, layer, row);
             if (is_key && !layer->v.out_features)
-                store_key_as_value(ctx, layer, location, head, head_rows[r]);
+                store_key_as_value(ctx, layer, location, head, head_row);
             if (current->head_norm)
-                rms_norm(head_rows[r], current->head_norm, head_dim, (float)net->epsilon, head_rows[r]);
+                rms_norm(head_row, current->head_norm, head_dim, (float)net->epsilon, head_row);
             if (is_query) {
-                float *query = ctx->queries + (first_query + (row + r) * heads_per_kv) * head_dim;
-                apply_rope(&angles, dim, head_rows[r], task_width, query_scale, query + dim);
+                float *query = ctx->queries + (first_query + row * heads_per_kv) * head_dim;
+                apply_rope(&angles, dim, head_row, task_width, query_scale, query + dim);
                 if (transform)
                     transform_query(transform, query, head_dim);
                 continue;
             }
             const kv_head_view kv = view_kv_head(net, ctx->cache, layer, location.slot, head);
             if (is_key) {
-                apply_rope(&angles, dim, head_rows[r], task_width, /*scale=*/1, head_rows[r]);
+                apply_rope(&angles, dim, head_row, task_width, /*scale=*/1, head_row);
                 if (transform)
-                    transform_key(layer, transform, location.position, head_rows[r]);
-                store_key(&kv, location.position, dim, head_rows[r], task_width);
+                    transform_key(layer, transform, location.position, head_row);
+                store_key(&kv, location.position, dim, head_row, task_width);
             } else {
                 if (transform)
-                    mix_channels(head_rows[r], head_dim);
-                store_value(&kv, location.position, dim, head_rows[r], task_width);
+                    mix_channels(head_row, head_dim);
+                store_value(&kv, location.position, dim, head_row, task_width);
             }
         }
     }

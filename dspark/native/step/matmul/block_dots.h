@@ -66,11 +66,10 @@ INLINE void dot_eight_inputs(const int ROWS, const int LAYOUT, const int INT8, v
     }
 }
 
-/* Set `acc` to the dot products of one part of a block, still in the instructions' own accumulator format. */
-INLINE void accumulate_block_part(const int ROWS, const int LAYOUT, const int INT8, vec_i32 lookup_table,
-                                  const char *block, const activation_block *x_block, unsigned part, vec_i32 acc[][2])
+/* Set `acc` to the values from which one part of a block starts. They cancel the weights' unsigned offset, if any. */
+INLINE void start_accumulators(const int ROWS, const int LAYOUT, const int INT8, const activation_block *x_block,
+                               unsigned part, vec_i32 acc[][2])
 {
-    const unsigned octets = 4 / PARTS_PER_BLOCK(LAYOUT, INT8);
     EACH_ROW(r, ROWS) {
         vec_i32 initial =
             HAS_UNSIGNED_OFFSET(LAYOUT, INT8) ? broadcast_word(x_block->offset_correction[part] + r) : (vec_i32){0};
@@ -79,6 +78,14 @@ INLINE void accumulate_block_part(const int ROWS, const int LAYOUT, const int IN
         EACH_VECTOR(v)
             acc[r][v] = initial;
     }
+}
+
+/* Set `acc` to the dot products of one part of a block, still in the instructions' own accumulator format. */
+INLINE void accumulate_block_part(const int ROWS, const int LAYOUT, const int INT8, vec_i32 lookup_table,
+                                  const char *block, const activation_block *x_block, unsigned part, vec_i32 acc[][2])
+{
+    const unsigned octets = 4 / PARTS_PER_BLOCK(LAYOUT, INT8);
+    start_accumulators(ROWS, LAYOUT, INT8, x_block, part, acc);
     if (UNROLLS_BLOCK(LAYOUT, INT8)) {
         UNROLLED for (unsigned i = 0; i < octets; i++)
             dot_eight_inputs(ROWS, LAYOUT, INT8, lookup_table, block, x_block, part * octets + i, acc);

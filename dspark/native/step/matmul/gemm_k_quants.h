@@ -5,6 +5,8 @@
  * also rounds the activations' scales to integers (see `super_block_scales`), and converts one per super-block. The
  * integer sums are exact, so each instruction set has its own way to them, in k_quant_sums.h.
  *
+ * In a large batch, gemm_strips.h calls them with a `strip` whose quants it has unpacked. Otherwise `strip` is NULL.
+ *
  * The super-block headers and the notation are those of weight_layout.h. The scales of two sub-blocks are adjacent. In
  * Q4_K, those are a pair of blocks, A and B:
  *
@@ -30,6 +32,7 @@
 #include "activations.h"
 #include "block_dots_neon.h"
 #include "k_quant_sums.h"
+#include "strips.h"
 #include "tile.h"
 #include "weight_layout.h"
 #include "weight_prefetch.h"
@@ -44,7 +47,8 @@ INLINE int super_acc_fits_registers(const int ROWS, const int LAYOUT)
 }
 
 /* Add the dot products of one Q6_K super-block to `y`. */
-INLINE void accumulate_q6_k(const int ROWS, const char *super_block, const char *x_tile, output_tile y)
+INLINE void accumulate_q6_k(const int ROWS, const char *super_block, const char *x_tile, strip_cursor *strip,
+                            output_tile y)
 {
     const char *block = super_block + super_scale_bytes(FORMAT_Q6_K) * PANEL_COLUMNS;
     output_tile super_acc;
@@ -56,7 +60,7 @@ INLINE void accumulate_q6_k(const int ROWS, const char *super_block, const char 
     NOT_UNROLLED for (int b = 0; b < 8; b++, block += block_bytes(FORMAT_Q6_K) * PANEL_COLUMNS) {
         const activation_block *x_block = int8_block_at(x_tile, b);
         vec_i32 sums[TILE_ROWS][2];
-        sum_q6_k_block(ROWS, block, x_block, sums);
+        sum_q6_k_block(ROWS, block, x_block, strip, sums);
         EACH_ROW(r, ROWS) {
             const vec_f32 row_scale = broadcast(x_block->scale[r]);
             EACH_VECTOR(v)
@@ -74,21 +78,23 @@ INLINE void accumulate_q6_k(const int ROWS, const char *super_block, const char 
 
 /* Add the dot products of one Q4_K super-block to `y`. */
 INLINE void accumulate_q4_k(const int ROWS, const char *super_block, const char *x_tile,
-                            const super_block_scales *x_scales, output_tile y)
+                            const super_block_scales *x_scales, strip_cursor *strip, output_tile y)
 {
     const int block_stride = block_bytes(FORMAT_Q4_K) * PANEL_COLUMNS;
     const char *blocks = super_block + super_scale_bytes(FORMAT_Q4_K) * PANEL_COLUMNS;
     vec_i32 super_acc[TILE_ROWS][2], acc[TILE_ROWS][2];
-    prefetch(super_block + prefetch_distance(ROWS, FORMAT_Q4_K, /*INT8=*/1),
-             super_scale_bytes(FORMAT_Q4_K) * PANEL_COLUMNS);
+    if (!strip)
+        prefetch(super_block + prefetch_distance(ROWS, FORMAT_Q4_K, /*INT8=*/1),
+                 super_scale_bytes(FORMAT_Q4_K) * PANEL_COLUMNS);
     EACH_ROW(r, ROWS)
         EACH_VECTOR(v)
             super_acc[r][v] = (vec_i32){0};
     if (!super_acc_fits_registers(ROWS, FORMAT_Q4_K))
         FORCE_TO_MEMORY(super_acc);
-    NOT_UNROLLED for (int b = 0; b < 8; b += 2)
-        add_q4_k_pair(ROWS, blocks + b * block_stride, (const char *)int8_block_at(x_tile, b),
-                      x_scales->multiples[b / 2], super_acc);
+    NOT_UNROLLED for (int64_t pair = 0; pair < 4; pair++)
+        add_q4_k_pair(ROWS, blocks + 2 * pair * block_stride,
+                      x_tile + 2 * pair * activation_block_bytes(/*int8_activations=*/1), x_scales->multiples[pair],
+                      strip, super_acc);
     sum_q4_k_mins(ROWS, blocks, x_scales, acc);
 
     /* Apply the super-block's d and dmin. The factor 64 undoes the division in `x_scales->sums`. */
@@ -116,9 +122,9 @@ INLINE void accumulate_k_quants(const int ROWS, const int LAYOUT, const char *pa
     for (int64_t i = 0; i < super_block_count; i++, panel += column_bytes(LAYOUT, SUPER_BLOCK) * PANEL_COLUMNS,
                  x_tile += 8 * activation_block_bytes(/*int8_activations=*/1))
         if (LAYOUT == FORMAT_Q4_K)
-            accumulate_q4_k(ROWS, panel, x_tile, super_scales + i, y);
+            accumulate_q4_k(ROWS, panel, x_tile, super_scales + i, /*strip=*/NULL, y);
         else
-            accumulate_q6_k(ROWS, panel, x_tile, y);
+            accumulate_q6_k(ROWS, panel, x_tile, /*strip=*/NULL, y);
 }
 
 #endif

@@ -32,8 +32,31 @@ INLINE vec_f32 half_block_quant_sum(const int INT8, const activation_block *x_bl
     return i32_to_f32(INT8 ? widen_dot_i8(correction) : correction) * (-1.0f / (float)unsigned_offset(ACT_INT8));
 }
 
-/* Multiply the integer dot products of a block, or of one `half`, by the scales of both sides, and add them to `y`. A
- * min or a zero point contributes its product with the sum of the activations. */
+/* Multiply row r's integer dot products of a block, or of one `half`, by the scales of both sides, and add them to `y`.
+ * A min or a zero point contributes its product with the sum of the activations. */
+INLINE void scale_and_accumulate_row(const int LAYOUT, const int INT8, const vec_f32 scale[2], const vec_f32 min[2],
+                                     const activation_block *x_block, int half, int r, const vec_i32 dots[2],
+                                     vec_f32 y[2])
+{
+    const vec_f32 x_scale = broadcast(x_block->scale[r]);
+    const vec_f32 x_sum = broadcast(LAYOUT == FORMAT_Q4_0 ? x_block->q4_0_correction[r] : x_block->sum[r]);
+    EACH_VECTOR(v) {
+        const vec_f32 dot_product = i32_to_f32(dots[v]);
+        if (LAYOUT == FORMAT_Q4_0)
+            y[v] = fmadd(fmadd(dot_product, x_scale, x_sum), scale[v], y[v]);
+        else if (LAYOUT == FORMAT_Q2_K)
+            y[v] = fmadd(fmadd(min[v], half_block_quant_sum(INT8, x_block, half, r), dot_product * scale[v]), x_scale,
+                         y[v]);
+        else if (has_min(LAYOUT))
+            y[v] = fmadd(min[v], x_sum, fmadd(dot_product, scale[v] * x_scale, y[v]));
+        else
+            y[v] = fmadd(dot_product, scale[v] * x_scale, y[v]);
+    }
+    /* Finish this row before loading for the next, or the compiler would spill the accumulators. */
+    COMPILER_BARRIER();
+}
+
+/* Do that for all rows of a tile. */
 INLINE void scale_and_accumulate(const int ROWS, const int LAYOUT, const int INT8, const char *super_block,
                                  const char *block, const activation_block *x_block, int half, vec_i32 acc[][2],
                                  output_tile y)
@@ -41,24 +64,8 @@ INLINE void scale_and_accumulate(const int ROWS, const int LAYOUT, const int INT
     vec_f32 scale[2], min[2];
     EACH_VECTOR(v)
         load_block_scales(LAYOUT, super_block, block, half, v, scale + v, min + v);
-    EACH_ROW(r, ROWS) {
-        const vec_f32 x_scale = broadcast(x_block->scale[r]);
-        const vec_f32 x_sum = broadcast(LAYOUT == FORMAT_Q4_0 ? x_block->q4_0_correction[r] : x_block->sum[r]);
-        EACH_VECTOR(v) {
-            const vec_f32 dot_product = i32_to_f32(acc[r][v]);
-            if (LAYOUT == FORMAT_Q4_0)
-                y[r][v] = fmadd(fmadd(dot_product, x_scale, x_sum), scale[v], y[r][v]);
-            else if (LAYOUT == FORMAT_Q2_K)
-                y[r][v] = fmadd(fmadd(min[v], half_block_quant_sum(INT8, x_block, half, r), dot_product * scale[v]),
-                                x_scale, y[r][v]);
-            else if (has_min(LAYOUT))
-                y[r][v] = fmadd(min[v], x_sum, fmadd(dot_product, scale[v] * x_scale, y[r][v]));
-            else
-                y[r][v] = fmadd(dot_product, scale[v] * x_scale, y[r][v]);
-        }
-        /* Finish this row before loading for the next, or the compiler would spill the accumulators. */
-        COMPILER_BARRIER();
-    }
+    EACH_ROW(r, ROWS)
+        scale_and_accumulate_row(LAYOUT, INT8, scale, min, x_block, half, r, acc[r], y[r]);
 }
 
 /* Add x_tile @ panel^T to `y`, block by block. */

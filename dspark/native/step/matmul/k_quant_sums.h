@@ -13,6 +13,7 @@
 #include "activations.h"
 #include "decode_weights.h"
 #include "k_quant_sums_neon.h"
+#include "strips.h"
 #include "weight_layout.h"
 #include "weight_prefetch.h"
 
@@ -46,7 +47,7 @@ INLINE vec_u16 load_sub_scales(const char *block, int v) { return load_i8_as_i16
  * PMADDUBSW does that by itself, because its quants are interleaved. VPDPBUSD adds only to whole lanes, so it sums the
  * second sub-block, swaps the two int16, and then sums the first. */
 INLINE void dot_sub_block_pair(const int ROWS, const int LAYOUT, const char *blocks, const char *x_tile,
-                               vec_i32 acc[][2])
+                               strip_cursor *strip, vec_i32 acc[][2])
 {
     const int group_count = LAYOUT == FORMAT_Q4_K ? 16 : 8;
     const int block_stride = block_bytes(LAYOUT) * PANEL_COLUMNS;
@@ -54,23 +55,26 @@ INLINE void dot_sub_block_pair(const int ROWS, const int LAYOUT, const char *blo
         const int group = DOT_INSTRUCTION == DOT_VPDPBUSD ? step ^ group_count / 2 : step;
         const activation_block *x_block = int8_block_at(x_tile, group / 8);
         vec_i32 w[2];
-        prefetch_for_group(ROWS, LAYOUT, /*INT8=*/1, blocks + step / 8 * block_stride, step % 8);
+        if (strip)
+            prefetch_beyond_strip(strip, x_block, step % 8);
+        else
+            prefetch_for_group(ROWS, LAYOUT, /*INT8=*/1, blocks + step / 8 * block_stride, step % 8);
         EACH_VECTOR(v)
-            w[v] = load_k_quant_group(LAYOUT, blocks + group / 8 * block_stride, group % 8, v);
+            w[v] = strip ? strip->quants[group][v]
+                         : load_k_quant_group(LAYOUT, blocks + group / 8 * block_stride, group % 8, v);
         EACH_ROW(r, ROWS) {
-            const vec_i32 x = broadcast_word(x_block->quants + r * BLOCK + group % 8 * 4);
-            EACH_VECTOR(v) {
-                acc[r][v] = dot_i8(acc[r][v], w[v], x);
+            dot_both_vectors(/*INT8=*/1, acc[r], w, broadcast_word(x_block->quants + r * BLOCK + group % 8 * 4));
 #ifdef HAS_INT8_DOT
-                if (step == group_count / 2 - 1)
+            if (step == group_count / 2 - 1)
+                EACH_VECTOR(v)
                     acc[r][v] = swap_int16_pairs(acc[r][v]);
 #endif
-                PIN_INT_ACCUMULATOR(acc[r][v]);
-            }
         }
         /* Keep the next group's loads from moving up, because no registers are free for them. */
         COMPILER_BARRIER();
     }
+    if (strip)
+        strip->quants += group_count;
     if (DOT_INSTRUCTION == DOT_VPDPBUSD)
         EACH_ROW(r, ROWS)
             EACH_VECTOR(v)
@@ -78,13 +82,14 @@ INLINE void dot_sub_block_pair(const int ROWS, const int LAYOUT, const char *blo
 }
 
 /* Set `sums` to the dot products of a Q6_K block, with each half multiplied by its scale. */
-INLINE void sum_q6_k_block(const int ROWS, const char *block, const activation_block *x_block, vec_i32 sums[][2])
+INLINE void sum_q6_k_block(const int ROWS, const char *block, const activation_block *x_block, strip_cursor *strip,
+                           vec_i32 sums[][2])
 {
     /* Starting from the correction subtracts the zero point of 32 from every weight. */
     EACH_ROW(r, ROWS)
         EACH_VECTOR(v)
             sums[r][v] = broadcast_word(x_block->offset_correction[0] + r);
-    dot_sub_block_pair(ROWS, FORMAT_Q6_K, block, (const char *)x_block, sums);
+    dot_sub_block_pair(ROWS, FORMAT_Q6_K, block, (const char *)x_block, strip, sums);
     const vec_i32 sub_scales[] = {(vec_i32)load_sub_scales(block, /*v=*/0), (vec_i32)load_sub_scales(block, /*v=*/1)};
     EACH_ROW(r, ROWS)
         EACH_VECTOR(v)
@@ -93,13 +98,13 @@ INLINE void sum_q6_k_block(const int ROWS, const char *block, const activation_b
 
 /* Add the dot products of a pair of Q4_K blocks to `sums`, each multiplied by its scale and by its row's multiple. */
 INLINE void add_q4_k_pair(const int ROWS, const char *blocks, const char *x_tile, const int32_t *multiples,
-                          vec_i32 sums[][2])
+                          strip_cursor *strip, vec_i32 sums[][2])
 {
     vec_i32 acc[TILE_ROWS][2];
     EACH_ROW(r, ROWS)
         EACH_VECTOR(v)
             acc[r][v] = start_of_paired_sums(/*first=*/(vec_i32){0}, /*second=*/(vec_i32){0});
-    dot_sub_block_pair(ROWS, FORMAT_Q4_K, blocks, x_tile, acc);
+    dot_sub_block_pair(ROWS, FORMAT_Q4_K, blocks, x_tile, strip, acc);
     const vec_u16 sub_scales[] = {load_sub_scales(blocks, /*v=*/0), load_sub_scales(blocks, /*v=*/1)};
     EACH_ROW(r, ROWS) {
         const vec_u16 row_multiples = (vec_u16)broadcast_word(multiples + r);

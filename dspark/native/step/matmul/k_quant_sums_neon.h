@@ -9,6 +9,7 @@
 #include "../step.h"
 #include "activations.h"
 #include "block_dots_neon.h"
+#include "strips.h"
 #include "weight_layout.h"
 
 #ifdef NEON_VECTORS
@@ -27,8 +28,10 @@ INLINE void add_widened_products(int16x8_t dots, int16x8_t factors, vec_i32 sums
 }
 
 /* Set `sums` to the dot products of a Q6_K block, with each half multiplied by its scale. */
-INLINE void sum_q6_k_block(const int ROWS, const char *block, const activation_block *x_block, vec_i32 sums[][2])
+INLINE void sum_q6_k_block(const int ROWS, const char *block, const activation_block *x_block, strip_cursor *strip,
+                           vec_i32 sums[][2])
 {
+    (void)strip;
     int16x8_t dots[2][TILE_ROWS];
     UNROLLED for (int half = 0; half < 2; half++) {
         vec_i32 acc[TILE_ROWS][2];
@@ -50,8 +53,9 @@ INLINE void sum_q6_k_block(const int ROWS, const char *block, const activation_b
 
 /* Add the dot products of a pair of Q4_K blocks to `sums`, each multiplied by its scale and by its row's multiple. */
 INLINE void add_q4_k_pair(const int ROWS, const char *blocks, const char *x_tile, const int32_t *multiples,
-                          vec_i32 sums[][2])
+                          strip_cursor *strip, vec_i32 sums[][2])
 {
+    (void)strip;
     UNROLLED for (int i = 0; i < 2; i++) {
         vec_i32 acc[TILE_ROWS][2];
         accumulate_block_part(ROWS, FORMAT_Q4_K, /*INT8=*/1, /*lookup_table=*/(vec_i32){0},

@@ -36,6 +36,7 @@
 #ifndef DSPARK_STEP_SIMD_SIMD_H
 #define DSPARK_STEP_SIMD_SIMD_H
 
+#include "../common.h"
 #include "vectors.h"
 
 #include SIMD_BACKEND
@@ -44,6 +45,31 @@
 #endif
 #ifdef INT16_ACCUMULATORS
 #define DOT_INSTRUCTION DOT_PMADDUBSW
+#endif
+
+#ifndef NEON_VECTORS
+/* Add the dot products of `x` with both vectors of a panel to `acc`, by `dot_i8` or else by `dot_i16`.
+ *
+ * In AVX2, both multiplications come before both additions, which is up to 3 % faster on Zen 3. */
+INLINE void dot_both_vectors(const int INT8, vec_i32 acc[2], const vec_i32 w[2], vec_i32 x)
+{
+#if defined(INT16_ACCUMULATORS) && LANES == 8
+    vec_i32 products[2];
+    EACH_VECTOR(v)
+        products[v] = INT8 ? dot_i8((vec_i32){0}, w[v], x) : dot_i16((vec_i32){0}, w[v], x);
+    __asm__ volatile("" : : "v"(products[0]), "v"(products[1]));
+    EACH_VECTOR(v) {
+        acc[v] = INT8 ? (vec_i32)((vec_u16)acc[v] + (vec_u16)products[v])
+                      : (vec_i32)((vec_u32)acc[v] + (vec_u32)products[v]);
+        PIN_INT_ACCUMULATOR(acc[v]);
+    }
+#else
+    EACH_VECTOR(v) {
+        acc[v] = INT8 ? dot_i8(acc[v], w[v], x) : dot_i16(acc[v], w[v], x);
+        PIN_INT_ACCUMULATOR(acc[v]);
+    }
+#endif
+}
 #endif
 
 #endif

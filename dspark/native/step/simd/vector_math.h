@@ -70,11 +70,13 @@ INLINE void fast_exp_in_place(const int count, vec_f32 *x)
         x[i] = times_power_of_two(fmadd(polynomial[i], x[i], broadcast(1.0f)), shifted[i]);
 }
 
+/* Clamp to the range in which `exp_in_place` is valid. */
+INLINE vec_f32 clamp_for_exp(vec_f32 x) { return -vec_max(-vec_max(x, broadcast(-87.0f)), broadcast(-87.0f)); }
+
 /* Return the exp of one vector, whose values are first clamped to [-87, 87]. */
 INLINE vec_f32 vec_exp(vec_f32 x)
 {
-    x = vec_max(x, broadcast(-87.0f));
-    x = -vec_max(-x, broadcast(-87.0f));
+    x = clamp_for_exp(x);
     exp_in_place(/*count=*/1, &x);
     return x;
 }
@@ -118,7 +120,23 @@ static void rms_norm(const float *x, const float *weight, int64_t width, float e
 #define MIN_EXP_ARGUMENT -60.0f
 
 INLINE vec_f32 sigmoid(vec_f32 x) { return 1.0f / (vec_exp(-x) + 1.0f); }
-INLINE vec_f32 silu(vec_f32 x) { return x / (vec_exp(-x) + 1.0f); }
+
+/* Replace `count` vectors, at most BLOCK floats, by their SiLU. Several at once are faster, as in `exp_in_place`. */
+INLINE void silu_in_place(const int count, vec_f32 *x)
+{
+    vec_f32 exponentials[BLOCK / LANES];
+    UNROLLED for (int i = 0; i < count; i++)
+        exponentials[i] = clamp_for_exp(-x[i]);
+    exp_in_place(count, exponentials);
+    UNROLLED for (int i = 0; i < count; i++)
+        x[i] /= exponentials[i] + 1.0f;
+}
+
+INLINE vec_f32 silu(vec_f32 x)
+{
+    silu_in_place(/*count=*/1, &x);
+    return x;
+}
 
 /* Return GELU's tanh approximation, using (1 + tanh u) / 2 = 1 / (1 + exp(-2u)). Far below zero, the result is exactly
  * zero instead of a slow subnormal number. */

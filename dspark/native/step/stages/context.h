@@ -10,12 +10,15 @@
 
 #include "../common.h"
 #include "../matmul/activations.h"
+#include "../matmul/tile.h"
 #include "../simd/simd.h"
 #include "../step.h"
 #include "../threads/work_stealing.h"
 
 /* A matmul works on about this many bytes of activations at a time, so that they stay in the L2 cache. */
 #define CHUNK_BYTES (192 << 10)
+/* A task keeps the products of at most this many tiles. See `chunk_tasks`. */
+#define MAX_CHUNK_TILES 16
 /* Gated DeltaNet applies this many rows to one panel of its state, while that panel is in the L1 cache. */
 #define DELTA_ROWS 8
 /* Up to this many rows, attention also parallelises over KV splits. More rows have enough queries for all threads. */
@@ -154,6 +157,7 @@ struct thread_context {
     activations gathered;             /* the rows of one expert batch, or one chunk of a mixer's input */
     super_block_scales *super_scales; /* See `with_super_scales`. */
     float *row_buffer;                /* one temporary row, as wide as the widest embedding */
+    output_tile *head_products;       /* [panels of a head, tiles of a chunk]: see `qkv_projection` */
     float *attention_scores;          /* [queries of a batch, padded_stride(KV_SPLIT)] */
     char *local_partials;             /* [2, queries of a batch]: the merged splits so far, and the next split */
     float *delta_rows;                /* [DELTA_ROWS, the query, key and value of one head] */

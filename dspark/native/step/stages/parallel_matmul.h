@@ -48,6 +48,25 @@ static activations with_super_scales(const thread_context *ctx, const activation
     return out;
 }
 
+/* Replace MATMUL_TASKS in a stage that calls `matmul_tiles`, for matrices in the format of `weight`.
+ *
+ * The kernel of gemm_strips.h prefetches its activations, so its chunks need not fit in the L2 cache. They are as large
+ * as may be, and of even sizes, because each reads all weights again. */
+INLINE task_iterator chunk_tasks(const matrix *weight, int64_t columns, int64_t task_width, int64_t total_rows,
+                                 int64_t in_features)
+{
+    const int64_t max_rows = MAX_CHUNK_TILES * TILE_ROWS;
+    task_iterator tasks = MATMUL_TASKS(columns, task_width, total_rows, in_features);
+    if (strip_kernel_for(weight, total_rows)) {
+        tasks.rows_per_chunk = round_up(ceil_div(total_rows, ceil_div(total_rows, max_rows)), TILE_ROWS);
+        /* These tasks are long, so a thread that claimed two would keep the others waiting. */
+        tasks.max_claim = 1;
+    } else {
+        tasks.rows_per_chunk = min_i64(tasks.rows_per_chunk, max_rows);
+    }
+    return tasks;
+}
+
 /* Compute out = x @ weight^T, or out = addend + scale * (x @ weight^T) if `addend` is not NULL. Both arrays are
  * [total_rows, out_features rounded up to BLOCK], and may be the same. */
 static void matmul(const thread_context *ctx, const matrix *weight, const activations *x, int64_t total_rows,
@@ -56,19 +75,21 @@ static void matmul(const thread_context *ctx, const matrix *weight, const activa
     const int64_t width = round_up(weight->out_features, BLOCK);
     activations chunk;
     int64_t chunk_first_row = -1;
-    task_iterator tasks = MATMUL_TASKS(weight->out_features, PANEL_COLUMNS, total_rows, weight->in_features);
-    EACH_TILE(ctx, tasks, column, row, row_count) {
-        output_tile y;
-        if (chunk_first_row != tasks.first_row) {
-            chunk_first_row = tasks.first_row;
-            chunk = with_super_scales(ctx, x, weight, chunk_first_row, tasks.end_row);
+    task_iterator tasks = chunk_tasks(weight, weight->out_features, PANEL_COLUMNS, total_rows, weight->in_features);
+    while (next_task(ctx, &tasks)) {
+        const range rows = {tasks.first_row, tasks.end_row};
+        output_tile y[MAX_CHUNK_TILES];
+        if (chunk_first_row != rows.begin) {
+            chunk_first_row = rows.begin;
+            chunk = with_super_scales(ctx, x, weight, rows.begin, rows.end);
         }
-        prefetch_for_write(out + row * width + column, row_count, 4 * width);
-        matmul_tile(weight, column, &chunk, row, (int)row_count, y);
-        for (int r = 0; r < row_count; r++)
+        prefetch_for_write(out + rows.begin * width + tasks.column, rows.end - rows.begin, 4 * width);
+        matmul_tiles(weight, tasks.column, &chunk, rows, y);
+        for (int64_t row = rows.begin; row < rows.end; row++)
             EACH_VECTOR(v) {
-                const int64_t i = (row + r) * width + column + v * LANES;
-                store(out + i, addend ? fmadd(y[r][v], broadcast(scale), load(addend + i)) : y[r][v]);
+                const int64_t i = row * width + tasks.column + v * LANES;
+                const vec_f32 product = row_of_tiles(y, row - rows.begin)[v];
+                store(out + i, addend ? fmadd(product, broadcast(scale), load(addend + i)) : product);
             }
     }
 }

@@ -26,10 +26,13 @@ static size_t alloc_thread_scratch(thread_context *ctx, void *base)
         ctx->gathered =
             alloc_activations_with_super_scales(&scratch, chunk_rows(ctx->net->hidden_size), ctx->net->hidden_size);
     /* This size is an upper bound for a chunk or an expert batch of any matrix. */
-    const int64_t chunk_inputs = CHUNK_BYTES / 3 + chunk_rows(ctx->net->hidden_size) * ctx->max_in_features;
+    const int64_t max_rows = max_i64(chunk_rows(ctx->net->hidden_size), MAX_CHUNK_TILES * TILE_ROWS);
+    const int64_t chunk_inputs = CHUNK_BYTES / 3 + max_rows * ctx->max_in_features;
     ctx->super_scales = ALLOC_ARRAY(&scratch, chunk_inputs / (TILE_ROWS * SUPER_BLOCK), super_block_scales);
     ctx->row_buffer =
         ALLOC_ARRAY(&scratch, max_i64(ctx->net->hidden_size, ctx->net->per_layer_embedding.in_features), float);
+    ctx->head_products =
+        ALLOC_ARRAY(&scratch, ceil_div(ctx->max_head_dim, PANEL_COLUMNS) * MAX_CHUNK_TILES, output_tile);
     const int64_t queries = ctx->net->sparse.layers ? ctx->net->heads : MAX_QUERY_BATCH;
     ctx->attention_scores = ALLOC_ARRAY(&scratch, queries * padded_stride(KV_SPLIT), float);
     ctx->local_partials = arena_alloc(&scratch, 2 * queries * partial_bytes(ctx->max_head_dim));

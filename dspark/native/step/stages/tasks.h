@@ -2,8 +2,8 @@
  * iteration is executed by exactly one of them. A stage may contain only one such loop, because the work queues are
  * refilled only between stages, and a second loop would find them empty.
  *
- * A *task* is a few output columns for one *chunk* of rows, which is as many rows as fit in the L2 cache. Each thread's
- * queue starts with a contiguous share of the columns, and threads/work_stealing.h balances the rest.
+ * A *task* is a few output columns for one *chunk* of rows, which is about as many rows as fit in the L2 cache. Each
+ * thread's queue starts with a contiguous share of the columns, and threads/work_stealing.h balances the rest.
  */
 #ifndef DSPARK_STEP_STAGES_TASKS_H
 #define DSPARK_STEP_STAGES_TASKS_H
@@ -165,6 +165,11 @@ INLINE int64_t take_claimed_tasks(task_iterator *tasks, int64_t limit)
 /* Describe the tasks of a loop without rows: `count` items, of which each task takes `step`. */
 #define RANGE_TASKS(count, step, claim_limit)                                                                          \
     {count, step, .total_rows = 1, .rows_per_chunk = 1, .max_claim = claim_limit}
+
+/* Loop over the tiles of a range of rows. This declares the tile's index, its first row, and the number of its rows. */
+#define EACH_TILE_OF(rows, tile, row, row_count)                                                                       \
+    for (int64_t tile = 0, row = (rows).begin, row_count; (row_count = min_i64(TILE_ROWS, (rows).end - row)) > 0;      \
+         tile++, row += TILE_ROWS)
 
 /* Loop over this thread's part of `tasks`, and over the tiles of rows in each task. This declares the task's first
  * column, the tile's first row, and the number of the tile's rows. */

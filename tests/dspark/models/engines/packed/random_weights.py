@@ -26,15 +26,15 @@ HIGH_BYTES = {
 CODED = (*WRITTEN, *HIGH_BYTES)
 
 
-def stored(kind: Kind) -> tuple[StoredTensor, np.ndarray]:
+def stored(kind: Kind, outputs: int = OUTPUTS, inputs: int = INPUTS) -> tuple[StoredTensor, np.ndarray]:
     """A random matrix as a file has it, and its values."""
     rng = np.random.default_rng(int(kind))
     if kind in HIGH_BYTES:
         weights, size = block_sizes(kind)
-        data = rng.integers(0, 256, (OUTPUTS, INPUTS // weights, size), dtype=np.uint8)
+        data = rng.integers(0, 256, (outputs, inputs // weights, size), dtype=np.uint8)
         data[..., HIGH_BYTES[kind]] &= 0x9F  # up to 2^-7, subnormal ones among them
-        data = data.reshape(OUTPUTS, -1)
+        data = data.reshape(outputs, -1)
     else:
-        data = gguf.quantize(rng.standard_normal((OUTPUTS, INPUTS)).astype(np.float32), kind)
-    tensor = StoredTensor(int(kind), data.view(np.uint8).reshape(OUTPUTS, -1), (OUTPUTS, INPUTS))
+        data = gguf.quantize(rng.standard_normal((outputs, inputs)).astype(np.float32), kind)
+    tensor = StoredTensor(int(kind), data.view(np.uint8).reshape(outputs, -1), (outputs, inputs))
     return tensor, as_floats(tensor)

@@ -188,6 +188,18 @@ def test_a_row_has_the_same_bits_in_any_company(kind: Kind, narrow: bool, instru
             assert part.tobytes() == together[first : first + count].tobytes()
 
 
+@pytest.mark.parametrize("instructions", step_library.usable_instructions())
+@pytest.mark.parametrize("kind", CODED, ids=named)
+def test_a_row_of_a_long_prompt_has_the_bits_of_a_row_alone(kind: Kind, instructions: str) -> None:
+    """The rows fill two chunks and end within a tile. Formats with short blocks also end within a strip."""
+    inputs = INPUTS + block_sizes(kind)[0]
+    panels = Panels({"w": stored(kind, inputs=inputs)[0]}, instructions)
+    weight = panels.matrix("w", narrow=True)
+    x = np.random.default_rng(1).standard_normal((131, inputs)).astype(np.float32)
+    alone = np.concatenate([panels.product(weight, row[None]) for row in x])
+    assert panels.product(weight, x, threads=2).tobytes() == alone.tobytes()
+
+
 @pytest.mark.parametrize(
     "kind", [Kind.Q8_0, Kind.Q4_0, Kind.Q4_1, Kind.Q2_K, Kind.Q4_K, Kind.Q6_K, Kind.MXFP4, NewerFormat.PQ2_0], ids=named
 )
