@@ -12,7 +12,7 @@ from dspark.bench.peer_servers import ComparedCapacity
 from dspark.errors import UserError
 from tests.benchmarks.jobs.cold import Batch, RunStart, ServerStart
 from tests.benchmarks.jobs.served import Chats, NewImage, NextTurn, Passages, Prefill, Scoring, ToolCalls
-from tests.benchmarks.jobs.testbed import Job, Model, PeerSettings
+from tests.benchmarks.jobs.testbed import TUNED_LLAMA, Job, Model, PeerSettings
 from tests.benchmarks.llama_servers import IK, LLAMA
 
 _SMALL = Model("360M", "smollm2-360m-q8_0.gguf")
@@ -25,7 +25,6 @@ _EMBEDDER = Model("all-MiniLM-L6-v2", "minilm-f16.gguf")
 _RERANKER = Model("ms-marco-MiniLM-L6-v2", "ms-marco-f16.gguf")
 
 _IK = PeerSettings(IK.engine, IK)
-_LLAMA = PeerSettings(LLAMA.engine, LLAMA)
 _IK_SHORT_NGRAMS = PeerSettings(
     f"{IK.engine}, n-grams", IK, "--spec-type ngram-simple:ngram_size_n=3,ngram_size_m=4,n_max=4"
 )
@@ -43,7 +42,7 @@ _MAPPING_PEERS = (
     PeerSettings(f"{LLAMA.engine}, mapped", LLAMA, "--no-warmup", tuned=False),
 )
 """The peers at their fastest start: they map the file, and neither copy nor repack it."""
-_BOTH = (_IK, _LLAMA)
+_BOTH = (_IK, TUNED_LLAMA)
 _CHAT_PEERS = (_IK, _IK_SHORT_NGRAMS)
 _EDIT_PEERS = (_IK_SHORT_NGRAMS, _IK_LONG_NGRAMS, _LLAMA_LONG_NGRAMS)
 
@@ -109,8 +108,8 @@ JOBS = (
     Job("sampled-3b", "sampled chat", _LARGE, _SAMPLED, (_IK,), weight=65),
     Job("foreign", "Chinese and Hindi", _LARGE, Chats("foreign_chat", 64), (_IK,), weight=80),
     Job("prefill-3b", "prefill of 256 tokens", _LARGE, Prefill(256), (_IK,), weight=50),
-    Job("moe", "greedy chat, MoE", _MOE, _GREEDY, (_LLAMA,), weight=30),
-    Job("tools", "a tool call", _TOOL_USER, ToolCalls(max_tokens=64), (_LLAMA,), weight=35),
+    Job("moe", "greedy chat, MoE", _MOE, _GREEDY, (TUNED_LLAMA,), weight=30),
+    Job("tools", "a tool call", _TOOL_USER, ToolCalls(max_tokens=64), (TUNED_LLAMA,), weight=35),
     Job(
         "image",
         "a new image",

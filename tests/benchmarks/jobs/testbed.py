@@ -10,7 +10,7 @@ from typing import Protocol
 from dspark.bench.peer_servers import ChildServer, ComparedCapacity, DsparkServer
 from dspark.bench.runner import BenchRunner
 from dspark.process.hardware.topology import default_threads
-from tests.benchmarks.llama_servers import Kind, LlamaServer, Peer
+from tests.benchmarks.llama_servers import LLAMA, Kind, LlamaServer, Peer
 
 OWN = "dspark"
 OTHER_BUILD = "the other build"
@@ -34,6 +34,9 @@ class PeerSettings:
     kind: Kind
     arguments: str = ""
     tuned: bool = True
+
+
+TUNED_LLAMA = PeerSettings(LLAMA.engine, LLAMA)
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,9 +133,9 @@ class Testbed:
         }
 
     def create_peers(self, job: Job) -> dict[str, ChildServer]:
-        """Return a server for each of the job's peers whose program was named."""
+        """Return a server for each of the job's peers whose program was named, or without any for llama.cpp."""
         servers: dict[str, ChildServer] = {}
-        for settings in job.peers:
+        for settings in [one for one in job.peers if one.kind.engine in self.programs.peers] or [TUNED_LLAMA]:
             if program := self.programs.peers.get(settings.kind.engine):
                 arguments = shlex.split(settings.arguments.format(models=self.programs.model_folder))
                 servers[settings.name] = LlamaServer(
