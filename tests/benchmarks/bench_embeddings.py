@@ -229,8 +229,9 @@ def time_case(options, urls, reranks, is_long, client_count):
     tokens = median(answer["usage"]["total_tokens"] for answer in answers["dspark"])
     print(f"requests of about {tokens:.0f} tokens, {client_count} at a time:")
     for name, values in durations_s.items():
-        speedup = median(np.divide(values, durations_s["dspark"]))
-        comparison = f"dspark is {speedup:.2f} times as fast; {describe_agreement(answers[name], answers['dspark'])}"
+        speedups = np.divide(values, durations_s["dspark"])
+        speedup = f"{median(speedups):.2f} ({min(speedups):.2f} to {max(speedups):.2f})"
+        comparison = f"dspark is {speedup} times as fast; {describe_agreement(answers[name], answers['dspark'])}"
         cpu_ms = 1000 * cpu_s[name] / (request_count * options.rounds)
         speed = f"{request_count / median(values):.1f} requests/s, {cpu_ms:.1f} ms of CPU each;"
         print(f"  {name}: {speed}", "" if name == "dspark" else comparison)
@@ -244,7 +245,7 @@ def check_speed(options):
         for url in urls.values():
             time_requests(url, [make_body("warm", reranks, is_long) for is_long in (True, False)], client_count=1)
         for is_long in (False, True):
-            for client_count in (1, 8):
+            for client_count in options.clients:
                 time_case(options, urls, reranks, is_long, client_count)
 
 
@@ -261,6 +262,7 @@ def main():
     parser.add_argument("--onnx", type=Path, nargs="+", default=[])
     parser.add_argument("--other-dspark", type=Path, help="the command of another installation")
     parser.add_argument("--threads", type=int, default=2)
+    parser.add_argument("--clients", type=int, nargs="+", default=[1, 8], help="the numbers of concurrent clients")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--scale", type=float, default=1, help="a factor of the number of requests")
     arguments = parser.parse_args()
