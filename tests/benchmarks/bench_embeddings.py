@@ -22,20 +22,25 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
-from pydoc_data.topics import topics
 from statistics import median
 
 import httpx
 import numpy as np
 import psutil
 
+from tests.benchmarks.embedding_work import (
+    DOCUMENTS_PER_QUERY,
+    llama_server_command,
+    make_body,
+    pick_texts,
+    python_peer_command,
+)
 from tests.dspark.app.router.routers import private_network
 from tests.support.processes import child, wait_until
 
 MIN_COSINE = 0.999
 QUERY_COUNT = 50
 MIN_SAME_FIRST_HITS = 49
-DOCUMENTS_PER_QUERY = 10
 HARD_TEXTS = (
     *(
         "",
@@ -54,29 +59,10 @@ HARD_TEXTS = (
     *("今天天气很好，我们去公园。", "がっこうでパンを食べます", "한국어 문장을 임베딩합니다", "ｆｕｌｌ　ｗｉｄｔｈ"),
     *("I love it 😀👍🏽", "👨‍👩‍👧", "ΟΔΟΣ Привет, мир", "हिन्दी भाषा में वाक्य", "مَرْحَبًا بالعالم"),
 )
-WORDS = [word for topic in sorted(topics) for word in topics[topic].split() if word.strip(".,").isalpha()]
 PROCESSES = {}
 """The process of each server, by its URL."""
 PORTS = count(9000)
 CLIENT = httpx.Client(trust_env=False, timeout=300)
-
-
-def pick_texts(chooser, text_count, word_counts):
-    """Return texts that lie near each other, and so are about one subject."""
-    first = chooser.randrange(len(WORDS) - 2000)
-    starts = [first + chooser.randrange(1500) for _ in range(text_count)]
-    return [" ".join(WORDS[start : start + chooser.randint(*word_counts)]) for start in starts]
-
-
-def make_body(seed, reranks, is_long):
-    chooser = random.Random(seed)
-    (query,) = pick_texts(random.Random(seed), 1, (5, 14))
-    if reranks:
-        return {
-            "query": query,
-            "documents": pick_texts(chooser, DOCUMENTS_PER_QUERY, (60, 140) if is_long else (10, 25)),
-        }
-    return {"input": pick_texts(chooser, 4, (100, 170)) if is_long else [query]}
 
 
 def post(url, body):
@@ -129,16 +115,6 @@ def peer_server(command):
             yield url
         finally:
             process.terminate()
-
-
-def llama_server_command(program, gguf, threads, reranks):
-    command = [program, "-m", gguf, "--reranking" if reranks else "--embeddings", "-t", threads]
-    return [*command, "-c", 2048, "-np", 4, "-b", 512, "-ub", 512, "--cache-ram", 0]
-
-
-def python_peer_command(python, checkpoint, threads, reranks):
-    script = Path(__file__).with_name("bench_embeddings_peer.py")
-    return [python, script, checkpoint, threads, *(["--reranks"] if reranks else [])]
 
 
 def list_peers(options, reranks):

@@ -12,7 +12,7 @@ from dspark.bench.peer_servers import ChildServer, dspark_child
 from dspark.bench.streamed_completions import SILENCE_S, Body, call
 from dspark.process.hardware.topology import default_threads
 from dspark.training.held_out import PROMPT_SETS, chat
-from tests.benchmarks import bench_embeddings, images
+from tests.benchmarks import embedding_work, images
 from tests.benchmarks.jobs import tool_prompts
 from tests.benchmarks.jobs.testbed import OWN, Arm, Job, Sample, Testbed
 from tests.benchmarks.llama_servers import LLAMA, LlamaServer, PolledServer
@@ -198,9 +198,9 @@ class Passages(ServedWorkload):
         threads = default_threads()
         commands = {}
         if llama_server := programs.peers.get(LLAMA.engine):
-            commands[LLAMA.engine] = bench_embeddings.llama_server_command(llama_server, gguf, threads, self.reranks)
+            commands[LLAMA.engine] = embedding_work.llama_server_command(llama_server, gguf, threads, self.reranks)
         if programs.python:
-            command = bench_embeddings.python_peer_command(programs.python, checkpoint, threads, self.reranks)
+            command = embedding_work.python_peer_command(programs.python, checkpoint, threads, self.reranks)
             commands["sentence-transformers"] = command
             commands["ONNX Runtime"] = [*command, "--onnx", f"{checkpoint}.onnx"]
         return builds | {name: PolledServer(name, [*map(str, command)]) for name, command in commands.items()}
@@ -208,7 +208,7 @@ class Passages(ServedWorkload):
     def plan_requests(self, own: ChildServer, testbed: Testbed) -> Requests:
         def ask(number: int) -> list[Body]:
             seeds = [f"{number} {index}" for index in range(testbed.scale(self.request_count))]
-            return [bench_embeddings.make_body(seed, self.reranks, is_long=True) for seed in seeds]
+            return [embedding_work.make_body(seed, self.reranks, is_long=True) for seed in seeds]
 
         return Requests(ask(-1)[:2], ask)
 
