@@ -2,7 +2,8 @@
 
 The target's last token may end inside one of the drafter's. So the drafter is also asked a few tokens earlier, for
 tokens that begin with what has been written since (token healing). The target's next token may also span several of the
-drafter's. So the likeliest continuation is followed until it cannot become a longer target token.
+drafter's. So the likeliest continuation is followed until it cannot become a longer target token, or has
+become too unlikely to be worth a pass.
 
 The estimate need not be the true distribution of either model. The output stays exact because the draft distribution
 that is made from it is both the one that is sampled and the one that is sent.
@@ -26,6 +27,11 @@ LOOK_AHEAD = 6
 """The maximum number of extra passes for one target token."""
 LIKELY_LONGER = 0.35
 """The `longer_share` above which looking ahead pays for a chain's last draft, where no later draft reuses the pass."""
+MIN_FOLLOWED_PROBABILITY = 0.4
+"""The probability below which a continuation is not worth another pass, if it ends its chain anyway.
+
+In Chinese or Hindi, one target token takes several passes of a small model, and most continuations are unlikely.
+"""
 _TOP_K = 64
 _LOOK_AHEAD_TOP_K = 16
 _SPACE_OR_PUNCTUATION = re.compile(rb"\s+|[!-/:-@\[-`{-~]{2,}\n?")
@@ -110,7 +116,9 @@ class NextToken:
             probabilities[continuation.token] += 0.0 if continuation is best else continuation.probability / total
         is_last = probabilities[best.token] + best.probability / total < ends_below
         min_share = LIKELY_LONGER if is_last else 0.0
-        yield from self._follow(best._replace(probability=best.probability / total), min_share, probabilities)
+        min_probability = min(ends_below, MIN_FOLLOWED_PROBABILITY)
+        best = best._replace(probability=best.probability / total)
+        yield from self._follow(best, min_share, min_probability, probabilities)
         return probabilities
 
     def _heal(self, tail: Tail, first: int) -> tuple[list[_Continuation], list[tuple[float, Tail]]]:
@@ -152,7 +160,7 @@ class NextToken:
         return bool(self._last) and self._target.pieces[self._target.spell(text)[0]] != self._last
 
     def _follow(
-        self, continuation: _Continuation, min_share: float, probabilities: Distribution
+        self, continuation: _Continuation, min_share: float, min_probability: float, probabilities: Distribution
     ) -> Generator[Question]:
         """Look ahead, and divide a continuation's probability among the target tokens that it may grow into."""
         probability, tail, text, token = continuation
@@ -160,6 +168,8 @@ class NextToken:
         for _ in range(LOOK_AHEAD):
             looks_complete = self._target.longer_share(text) <= min_share
             if looks_complete and (min_share or not _SPACE_OR_PUNCTUATION.fullmatch(text)):
+                break
+            if probability < min_probability:
                 break
             if tail not in self._known:
                 yield tail, 1

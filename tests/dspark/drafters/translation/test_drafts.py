@@ -9,6 +9,7 @@ import pytest
 from dspark.drafters.kind import DraftChain, DraftPolicy
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.translation import drafter as translating
+from dspark.drafters.translation import next_token
 from dspark.drafters.translation.drafter import TranslatingDrafter
 from dspark.models.segments import ForwardResult
 from dspark.native import step_library
@@ -109,6 +110,18 @@ def test_the_pass_that_looks_ahead_for_a_draft_is_the_first_of_the_next():
     assert draft.proposal.tokens == rounds.text[4:20]
     first, last = (sum(len(rounds.pieces[token]) for token in rounds.text[:count]) for count in (4, 20))
     assert len(rounds.model.passes) <= sum(first <= end <= last for end in rounds.model.ends)
+
+
+def test_an_unlikely_continuation_gets_no_pass_to_look_ahead(monkeypatch):
+    def passes_and_drafts(sureness):
+        rounds = Rounds(stop_below=0.55, sureness=sureness)
+        found = [(rounds.drafts(count)[0].proposal.tokens, len(rounds.model.passes)) for count in range(4, 60, 3)]
+        return sum(passes for _, passes in found), [drafts for drafts, _ in found]
+
+    (unsure_passes, _), sure = passes_and_drafts(3.0), passes_and_drafts(12.0)
+    monkeypatch.setattr(next_token, "MIN_FOLLOWED_PROBABILITY", 0.0)
+    assert unsure_passes < passes_and_drafts(3.0)[0]
+    assert sure[1] == passes_and_drafts(12.0)[1]
 
 
 def test_requests_share_their_passes_and_get_the_drafts_that_they_get_alone():
