@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from dspark.drafters.round_buffers import RoundBuffers
     from dspark.parallel.group import RankGroup
 
-NEARLY_GREEDY_TEMPERATURE = 0.5
-"""The temperature below which sampling mostly picks the likeliest token."""
+NEARLY_GREEDY_TEMPERATURE = 0.4
+"""The draft temperature below which sampling mostly picks the likeliest token."""
 MATCH_SUPPORT = 64
 """The size of the draft distribution when only the drafted ids are sent to the verifier."""
 _EMBEDDING_TAP_IN_HELLO = FINAL_NORM - 1

@@ -15,7 +15,7 @@ from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.images import ShiftedTokens
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.drafting.tap_store import BLOCK, TapStore
-from dspark_spark.engine.lanes import MATCH_DRAFT_TEMPERATURE
+from dspark_spark.engine.lanes import MATCH_DRAFT_TEMPERATURE, TRUNCATED_TEMPERATURE_SHARE
 from dspark_spark.engine.sequence import Sequence
 
 
@@ -108,9 +108,11 @@ class DraftContexts:
     def _draft_temperature(self, sequence: Sequence) -> float:
         """Return the drafter's temperature. In the match mode, drafts guess the target's sample, so it is capped."""
         wanted = self.client.drafter.draft_temperature
-        request_temperature = sequence.policy.temperature
+        policy = sequence.policy
         if sequence.lane is Lane.GREEDY:
             return 0.0
         if wanted is not None:
             return wanted
-        return min(request_temperature, MATCH_DRAFT_TEMPERATURE) if sequence.lane is Lane.MATCH else request_temperature
+        if sequence.lane is Lane.MATCH:
+            return min(policy.temperature, MATCH_DRAFT_TEMPERATURE)
+        return TRUNCATED_TEMPERATURE_SHARE * policy.temperature if policy.truncates else policy.temperature

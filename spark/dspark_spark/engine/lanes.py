@@ -16,6 +16,9 @@ LANES = (AUTO, *(lane.name.lower() for lane in Lane))
 MATCH_DRAFT_TEMPERATURE = 0.01
 """The default draft temperature of the match mode. A draft is accepted when the target's sample equals it, and the sum
 of p * q is largest for the q that always drafts the likeliest token. It is not 0, which would mean a greedy text."""
+TRUNCATED_TEMPERATURE_SHARE = 0.8
+"""The default draft temperature of the ratio mode as a share of the request's, if the request truncates. min_p, top_k
+and top_p make p sharper than its temperature says, and a draft from the tail that they remove is always rejected."""
 
 
 def choose_lane(wanted: str, temperature: float, *, seeded: bool = False) -> Lane:

@@ -123,6 +123,24 @@ def test_the_lease_says_what_the_lane_needs(rig: Rig, monkeypatch: pytest.Monkey
     assert entries["match"] == {1} != entries["ratio"]
 
 
+@pytest.mark.parametrize(
+    ("lane", "truncation", "draft_temperature"),
+    [
+        ("ratio", {}, 1.0),
+        ("ratio", {"top_k": 40}, 0.8),
+        ("ratio", {"top_p": 0.95}, 0.8),
+        ("ratio", {"min_p": 0.05}, 0.8),
+        ("match", {"top_p": 0.95}, 0.01),
+    ],
+)
+def test_a_request_that_truncates_gets_colder_drafts_in_the_ratio_lane(parts, lane, truncation, draft_temperature):
+    rig = build_rig(parts)
+    ask(rig, lane, **truncation)
+    rig.turns(3)
+    (lease,) = rig.wire.worker.peers[rig.wire.peer].leases.values()
+    assert lease.policy.temperature == draft_temperature
+
+
 def test_a_draft_temperature_of_its_own_reaches_the_worker_in_the_match_lane(parts: Parts) -> None:
     rig = build_rig(parts, draft_temperature=0.25)
     ask(rig, "match")
