@@ -158,7 +158,7 @@ static void matmul_tile(const matrix *weight, int64_t column, const activations 
 }
 
 /* Fewer tiles than this do not repay the unpacking of a strip. */
-#define MIN_STRIP_TILES 6
+#define MIN_STRIP_TILES 5
 
 /* Return the kernel of gemm_strips.h for this many rows of a matrix, or NULL if each tile is computed on its own. */
 INLINE strip_kernel *strip_kernel_for(const matrix *weight, int64_t row_count)
