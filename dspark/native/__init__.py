@@ -1,8 +1,8 @@
 """The compiled libraries, and the choice between C and numpy for the sampling kernels.
 
 The sampling library is built from ``rows.c`` and its neighbours, and ``kernels`` calls it. Without it, numpy gives
-equal results, except that a drafter's phrases are not read and no answers can be remembered. The choice is made once,
-when this package is imported.
+equal results, except that a drafter's n-gram corpus (its *phrases*) is not read and no answers can be remembered. The
+choice is made once, when this package is imported.
 """
 
 import ctypes

@@ -11,7 +11,11 @@
  * processes at most MATCHES_PER_ORDER matches for each n-gram order.
  *
  * No token id is used as an array index, and none outside the vocabulary becomes a candidate.
- * dspark/drafters/answers/recall.py owns all memory. rows.h defines "anchor", "chain" and "forced token". */
+ * dspark/drafters/answers/recall.py owns all memory.
+ *
+ * The *anchor* is a request's last committed token. A *chain* is the anchor followed by the draft tokens so far. A
+ * *forced token* is drafted with probability 1.
+ */
 
 #include <math.h>
 

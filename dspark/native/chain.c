@@ -1,11 +1,14 @@
 /* The drafting loop of one request in C, which avoids a return to Python for every draft token.
  *
  * dspark_chain() is the sampling loop, and mirrors Python's `ChainSampler`. dspark_block_predict() supplies it with the
- * logits of a DSpark drafter, and mirrors `BlockDrafter`. Those classes are the reference and the fallback. rows.h
- * defines the terms and conventions.
+ * logits of a DSpark drafter, and mirrors `BlockDrafter`. Those classes are the reference and the fallback.
  *
  * As in Python, the drafter never sees a random number, and a position's confidence is fixed before its token is
- * sampled. The verifier may cut a chain short by its confidences, which would otherwise bias the output. */
+ * sampled. The verifier may cut a chain short by its confidences, which would otherwise bias the output.
+ *
+ * The *anchor* is a request's last committed token. A *chain* is the anchor followed by the draft tokens so far. A
+ * *forced token* is drafted with probability 1. rows.h has the conventions.
+ */
 
 #include <math.h>
 

@@ -27,9 +27,9 @@ Uint64s = NDArray[np.uint64]
 # These mirror GROUP_SIZE and MAX_SHORT_ROW in rows.c, which checks its arguments against them again.
 _GROUP_SIZE = 32
 _MAX_SHORT_ROW = 1024
-_MAX_LENGTH = 2**31 - 1
+_MAX_LENGTH = 2**31 - 1  # The kernels return indices as int32.
 _MAX_MASS = 2**29
-_MAX_WEIGHT = 2**60
+_MAX_WEIGHT = 2**60  # the sum of a row's tickets
 
 _OBJECT_HEADER_BYTES = object.__basicsize__
 _word_at = c_size_t.from_address
@@ -123,6 +123,7 @@ def top(values: Array, k: int) -> tuple[Int64s, Int64s] | None:
         return None
     if length > _MAX_LENGTH:
         return None
+    # The scratch memory is three arrays. Each must hold the maxima of all groups, or the candidates from k groups.
     capacity = max(length // _GROUP_SIZE, k * (_GROUP_SIZE + 1))
     values = _contiguous(values)
     scratch = np.empty(3 * capacity, np.uint64)

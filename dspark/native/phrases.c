@@ -10,8 +10,11 @@
  * Training calls steps 1 and 2 through dspark_phrase_candidates(), so the MLP is fitted on the very same features. The
  * work is bounded by MAX_TEXT_TOKENS and MATCHES_PER_ORDER. A request's token outside the vocabulary matches nothing.
  *
- * dspark/drafters/blocks/phrases.py validates the corpus, builds its index and owns all memory. rows.h defines
- * "anchor", "chain" and "forced token". */
+ * dspark/drafters/blocks/phrases.py validates the corpus, builds its index and owns all memory.
+ *
+ * The *anchor* is a request's last committed token. A *chain* is the anchor followed by the draft tokens so far. A
+ * *forced token* is drafted with probability 1.
+ */
 
 #include <math.h>
 
@@ -24,7 +27,7 @@ enum {
     MIN_SHARE_DIVISOR = 16, /* a candidate from the corpus must follow at least 1/16 of an order's examined matches */
     TOPIC_TOKENS = 16,      /* how far back the context of a corpus match is compared with the request's text */
     MAX_TEXT_TOKENS = 4096, /* only the end of a longer text is searched */
-    MAX_CHAIN_TOKENS = 64,
+    MAX_CHAIN_TOKENS = 64,  /* a longer chain is not rescored */
     MAX_MATCH_TOKENS = 8,   /* a match in the text is not extended beyond this length */
     NETWORK_CANDIDATES = 3, /* the network's top tokens, which are always candidates */
     TEXT_CANDIDATES = 12,   /* the most further candidates from the text */
@@ -32,6 +35,7 @@ enum {
     FEATURES = 28, /* the MLP's input size */
     HIDDEN = 32,   /* the MLP's hidden size */
     OUTPUTS = 4,   /* the logit change for greedy and for sampled requests, then the confidence logit for each */
+    /* The middle term bounds the text's tokens: MATCHES_PER_ORDER, and at most MAX_MATCH_TOKENS longest matches. */
     MAX_CONTINUATIONS = NETWORK_CANDIDATES + 2 * MATCHES_PER_ORDER + ORDERS * MATCHES_PER_ORDER
 };
 /* Features take a logit relative to the largest one, and clamp it to this minimum. */

@@ -1,7 +1,7 @@
 /* Kernels for draft distributions: top-k, rounding to integer counts, validation and sampling.
  *
  * A drafter turns its logits into a row of counts, samples a token from it, and sends both to the verifier. The
- * verifier validates the row, and may repeat the sampling to check the token. rows.h defines the terms and conventions.
+ * verifier validates the row, and may repeat the sampling to check the token.
  *
  * Every function gives the same bits as the numpy code in apportionment.py, dyadic.py or dense.py of dspark/sampling/,
  * in one or two passes over the vocabulary instead of many. Its time is linear in the input for any values.
@@ -9,7 +9,11 @@
  * A float from a peer is untrusted. It is read once, and its bits are checked before it is converted. So no
  * conversion can overflow, and a thread that flushes subnormals to zero still refuses them.
  *
- * The callers are dspark/native/kernels.py and chain.c. */
+ * The callers are dspark/native/kernels.py and chain.c.
+ *
+ * A *row* is the distribution of one token. Its *counts* are integer probabilities that sum to 2**24. rows.h has the
+ * conventions.
+ */
 
 #include "rows.h"
 

@@ -1,5 +1,7 @@
 """The compiled pass of a decoder over packed weights (`dspark/native/step`): its functions and structures.
 
+*Packed* weights are rearranged at load time into the layout that the SIMD kernels read.
+
 Each class here mirrors the C structure of the same name, which `step.h` documents. Their empty `__slots__` make it an
 error to set a field that does not exist, which ctypes would otherwise accept without effect.
 
@@ -19,9 +21,10 @@ from dspark.process.hardware import topology
 
 INTERFACE = 30
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
-BLOCK = 32
+# These mirror the C constants of the same names.
+BLOCK = 32  # the inputs that share one scale
 MAX_HEAD_DIM = 512
-MAX_QUANT_NORM = 32000
+MAX_QUANT_NORM = 32000  # Two int16 vectors of at most this Euclidean norm have a dot product that fits int32.
 PANEL_COLUMNS = (8, 16, 16, 32, 32, 8, 8)  # `PANEL_COLUMNS` in the code of each of the INSTRUCTIONS
 INSTRUCTIONS = ("plain", "avx2", "avx_vnni", "avx512", "avx512_vnni", "neon_dotprod", "neon_i8mm")
 LIMIT_VARIABLE = "DSPARK_MAX_CPU_ISA"

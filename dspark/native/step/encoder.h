@@ -5,6 +5,8 @@
  * With AVX2 that is about as fast as Q8_0, which must scale after every block, and its error is 20 times smaller.
  *
  * All rows of all sequences share the matmuls. A row's bits depend only on its own sequence.
+ *
+ * A *row* is one token of the batch. A *column* is one output feature.
  */
 #ifndef DSPARK_STEP_ENCODER_H
 #define DSPARK_STEP_ENCODER_H

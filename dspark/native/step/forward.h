@@ -9,6 +9,9 @@
  *
  * A `run_*` function that returns an int returns 0 if the pass ends early, because the other ranks are lost or because
  * nothing needs the remaining results.
+ *
+ * A *row* is one token of the batch. A *segment* is one request's rows in the pass. A *tap* is a hidden state that is
+ * exported for a drafter.
  */
 #ifndef DSPARK_STEP_FORWARD_H
 #define DSPARK_STEP_FORWARD_H

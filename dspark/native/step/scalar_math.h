@@ -12,12 +12,14 @@
 #include <stdint.h>
 #include <string.h>
 
+/* Between these inputs, exp(x) is a normal double, so adding to its exponent field cannot wrap around. */
 #define MIN_EXP_INPUT -708.0
 #define MAX_EXP_INPUT 709.0
 #define LOG2_E 0x1.71547652b82fep+0
 /* The product of the first part with an exponent is exact, and the second is the rest of ln 2. */
 #define LN2_HIGH 0x1.62e42feep-1
 #define LN2_LOW 0x1.a39ef35793c76p-33
+/* Doubles near 1.5 * 2^52 are spaced 1 apart, so adding this rounds a number of either sign to an integer. */
 #define ROUNDING_SHIFT 0x1.8p+52
 #define SQRT_HALF 0x1.6a09e667f3bcdp-1
 

@@ -23,6 +23,7 @@ static int has_cpu_feature(const char *feature)
 /* Raise this whenever an argument or a structure changes its meaning. step_library.py refuses another version. */
 #define INTERFACE 30
 
+/* The instruction sets, in the order of INSTRUCTIONS in step_library.py. */
 enum { PLAIN, AVX2, AVX_VNNI, AVX512, VNNI, DOTPROD, I8MM };
 extern const kernel_table step_plain, step_avx2, step_avx_vnni, step_avx512, step_vnni, step_dotprod, step_i8mm;
 

@@ -1,5 +1,8 @@
 /* The attention kernel for a KV cache in fp32 or fp16. It computes softmax(Q @ K^T) @ V for one batch of queries and
  * one split of the sequence, with the float matmul kernels. layers/attention.h calls it and merges the splits.
+ *
+ * A *split* is KV_SPLIT consecutive positions of the sequence. A *partial* is a query's unnormalised result over one
+ * split.
  */
 #ifndef DSPARK_STEP_ATTENTION_ATTEND_FLOATS_H
 #define DSPARK_STEP_ATTENTION_ATTEND_FLOATS_H

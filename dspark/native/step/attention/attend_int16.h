@@ -4,6 +4,9 @@
  * Queries and softmax weights are quantised to int16 too. All scales are coarse enough that an int32 sum cannot
  * overflow over a whole head or split. So each sum is exact and is scaled only once, and a masked position adds zero. A
  * query's quants depend only on its own scores, so its bits do not depend on the other queries.
+ *
+ * A *split* is KV_SPLIT consecutive positions of the sequence. A *quant* is the integer that stands for a quantised
+ * value.
  */
 #ifndef DSPARK_STEP_ATTENTION_ATTEND_INT16_H
 #define DSPARK_STEP_ATTENTION_ATTEND_INT16_H
@@ -26,6 +29,7 @@
 
 /* The largest sum of a query's quantised softmax weights in one split, before rounding adds up to a half to each. */
 #define MAX_WEIGHT_TOTAL 520000
+/* The 8 allows for the three bits of the scale that kv_int16.h stores in each of a head's first two quants. */
 _Static_assert((MAX_WEIGHT_TOTAL + KV_SPLIT) * (int64_t)(MAX_VALUE_QUANT + 8) < INT32_MAX, "a sum of values must fit");
 
 static const integer_sums zero_sums;

@@ -7,6 +7,9 @@
  *
  * On x86, one operand of an int8 dot product must be unsigned. Keys are therefore stored with an offset, like Q8_0
  * weights. Values stay signed, because softmax weights are never negative.
+ *
+ * A *split* is KV_SPLIT consecutive positions of the sequence. A *quant* is the integer that stands for a quantised
+ * value.
  */
 #ifndef DSPARK_STEP_ATTENTION_ATTEND_INT8_H
 #define DSPARK_STEP_ATTENTION_ATTEND_INT8_H

@@ -3,6 +3,9 @@
  *
  *   store_int16_block  Quantise BLOCK inputs of one row into a tile's block, in the order that the kernel reads.
  *   gemm_kv_int16      Compute sums = initial + tile @ panel^T, for ROWS rows.
+ *
+ * A *tile* is up to TILE_ROWS queries that are multiplied at once. A *panel* is PANEL_COLUMNS positions of the keys or
+ * dimensions of the values, with one per SIMD lane.
  */
 #ifndef DSPARK_STEP_ATTENTION_GEMM_KV_INT16_H
 #define DSPARK_STEP_ATTENTION_GEMM_KV_INT16_H

@@ -30,6 +30,9 @@
  * Models with block-sparse attention read scattered positions, and so store keys and values row-major instead:
  *
  *   [capacity, head_dim]   | p0d0 p0d1 p0d2 ... | p1d0 p1d1 p1d2 ... | ...
+ *
+ * A *slot* is one request's part of the cache. A *panel* is PANEL_COLUMNS columns (output features), interleaved with
+ * one per SIMD lane.
  */
 #ifndef DSPARK_STEP_ATTENTION_KV_CACHE_H
 #define DSPARK_STEP_ATTENTION_KV_CACHE_H
@@ -167,7 +170,7 @@ static void store_key(const kv_head_view *kv, int64_t position, int64_t first_di
                              row_major_address(kv, kv->keys, position, first_dim));
         return;
     }
-    char converted[4 * MAX_HEAD_DIM];
+    char converted[4 * MAX_HEAD_DIM]; /* enough for fp32, the widest format */
     position = ring_index(kv, position);
     char *panel =
         kv->keys + (position / PANEL_COLUMNS * kv->head_dim + first_dim) * PANEL_COLUMNS * element_size(kv->format);
@@ -207,7 +210,7 @@ static void store_value(const kv_head_view *kv, int64_t position, int64_t first_
                              row_major_address(kv, kv->values, position, first_dim));
         return;
     }
-    char converted[4 * MAX_HEAD_DIM];
+    char converted[4 * MAX_HEAD_DIM]; /* enough for fp32, the widest format */
     const int element_bytes = element_size(kv->format);
     position = ring_index(kv, position);
     if (kv->format == FORMAT_KV_INT16) {

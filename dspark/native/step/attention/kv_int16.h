@@ -8,6 +8,8 @@
  *
  * Those two are rounded to the nearest integers that end in these bits. So a dot product uses them without masking, and
  * the KV cache needs no array of scales.
+ *
+ * A *quant* is the integer that stands for a quantised value.
  */
 #ifndef DSPARK_STEP_ATTENTION_KV_INT16_H
 #define DSPARK_STEP_ATTENTION_KV_INT16_H

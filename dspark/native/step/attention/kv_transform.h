@@ -10,6 +10,8 @@
  * A *centre* is the keys' bias after RoPE, averaged over a BLOCK of positions. It depends only on the position in the
  * sequence, and so takes no space in the cache. kv_transforms.py chooses the heads that have a transform, and computes
  * the centres of the first split. RoPE by a later split's first position turns those into the centres of that split.
+ *
+ * A *split* is KV_SPLIT consecutive positions of the sequence.
  */
 #ifndef DSPARK_STEP_ATTENTION_KV_TRANSFORM_H
 #define DSPARK_STEP_ATTENTION_KV_TRANSFORM_H

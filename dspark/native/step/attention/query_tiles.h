@@ -2,6 +2,9 @@
  *
  * Queries that use the same KV head, whether from grouped heads or from several tokens, form a *query batch*. Its tiles
  * take turns on each panel of keys or values while that is in the L1 cache, so the batch reads the KV cache only once.
+ *
+ * A *tile* is up to TILE_ROWS queries that are multiplied at once. A *panel* is PANEL_COLUMNS positions of the keys or
+ * dimensions of the values, with one per SIMD lane.
  */
 #ifndef DSPARK_STEP_ATTENTION_QUERY_TILES_H
 #define DSPARK_STEP_ATTENTION_QUERY_TILES_H

@@ -4,6 +4,9 @@
  * A *query batch* is queries of one request that share a KV head, and a *split* is KV_SPLIT positions of the sequence.
  * In prefill, a task is one batch with all its splits. In decoding there are too few batches, so a task is one split of
  * a batch, as in FlashDecoding. Both ways merge the same partial results in the same order, and give the same bits.
+ *
+ * A *stage* is a parallel step that all threads run, with a barrier after it. A *task* is the unit of work that a
+ * thread claims. A *segment* is one request's rows in the pass.
  */
 #ifndef DSPARK_STEP_LAYERS_ATTENTION_H
 #define DSPARK_STEP_LAYERS_ATTENTION_H

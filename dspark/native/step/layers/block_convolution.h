@@ -7,6 +7,8 @@
  *   out[t, i] = the sum over b of in[t - b, i] * (base[side, b, i] + projection(h[t])[side, b, i / group_size])
  *
  * No sum runs across features, so the bits do not depend on the vector width. Ranks cannot share such a layer.
+ *
+ * A *row* is one token of the batch. A *segment* is one request's rows in the pass.
  */
 #ifndef DSPARK_STEP_LAYERS_BLOCK_CONVOLUTION_H
 #define DSPARK_STEP_LAYERS_BLOCK_CONVOLUTION_H

@@ -11,6 +11,9 @@
  *
  * A state cannot be rolled back when draft tokens are rejected. So the cached state lags behind the sequence, and a
  * ring buffer keeps the inputs of the later positions, which the next pass replays. See dspark/models/rollback.py.
+ *
+ * A *stage* is a parallel step that all threads run, with a barrier after it. A *segment* is one request's rows in the
+ * pass. A *slot* is one request's part of the cache.
  */
 #ifndef DSPARK_STEP_LAYERS_DELTA_NET_H
 #define DSPARK_STEP_LAYERS_DELTA_NET_H

@@ -1,4 +1,7 @@
-/* The start of a forward pass: the token embedding, and the input projection of a multi-token prediction (MTP) head. */
+/* The start of a forward pass: the token embedding, and the input projection of a multi-token prediction (MTP) head.
+ *
+ * A *stage* is a parallel step that all threads run, with a barrier after it. A *row* is one token of the batch.
+ */
 #ifndef DSPARK_STEP_LAYERS_EMBEDDING_H
 #define DSPARK_STEP_LAYERS_EMBEDDING_H
 

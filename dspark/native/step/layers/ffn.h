@@ -3,6 +3,9 @@
  *
  * It takes two stages. The first fuses the gate and up projections with the activation and with the quantisation of the
  * result, and the second is the down projection.
+ *
+ * A *stage* is a parallel step that all threads run, with a barrier after it. A *tile* is up to TILE_ROWS rows (tokens)
+ * that are multiplied at once.
  */
 #ifndef DSPARK_STEP_LAYERS_FFN_H
 #define DSPARK_STEP_LAYERS_FFN_H
@@ -81,7 +84,7 @@ INLINE vec_f32 gated_activation(const network *net, vec_f32 gate, vec_f32 up)
     up = -vec_max(broadcast(-limit), -vec_max(broadcast(-limit), up));
     if (net->clamped_silu)
         return silu(gate) * up;
-    /* This is gpt-oss's variant. */
+    /* This is gpt-oss's variant, in which x * sigmoid(1.702 * x) approximates GELU. */
     return gate / (vec_exp(gate * -1.702f) + 1.0f) * (up + 1.0f);
 }
 

@@ -13,6 +13,8 @@
  *
  * `down` has few output features, so it is packed as one matrix per stream, whose results are summed afterwards. That
  * gives more threads work, and each quantises only the streams that it multiplies.
+ *
+ * A *stage* is a parallel step that all threads run, with a barrier after it. A *row* is one token of the batch.
  */
 #ifndef DSPARK_STEP_LAYERS_HYPER_CONNECTIONS_H
 #define DSPARK_STEP_LAYERS_HYPER_CONNECTIONS_H

@@ -8,6 +8,8 @@
  *
  * Only complete blocks are scored, and of equal scores the earlier block wins. The cache keeps every raw key, so that a
  * sequence can be rolled back or cut inside a block. The row that completes a block writes its key.
+ *
+ * A *stage* is a parallel step that all threads run, with a barrier after it. A *row* is one token of the batch.
  */
 #ifndef DSPARK_STEP_LAYERS_INDEXER_H
 #define DSPARK_STEP_LAYERS_INDEXER_H

@@ -1,5 +1,8 @@
 /* The end of a forward pass: the final norm, the LM head, the scale and soft cap of the logits, and the argmax for
  * greedy decoding.
+ *
+ * A *stage* is a parallel step that all threads run, with a barrier after it. A *row* is one token of the batch. A
+ * *column* is one output feature.
  */
 #ifndef DSPARK_STEP_LAYERS_LM_HEAD_H
 #define DSPARK_STEP_LAYERS_LM_HEAD_H

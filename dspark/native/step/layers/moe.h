@@ -8,6 +8,9 @@
  *
  * A *choice* is one pair of a row and a selected expert. Each choice has its own output buffer, and a row's outputs are
  * added in the order of its logits. So neither the other rows nor the threads change its bits.
+ *
+ * A *stage* is a parallel step that all threads run, with a barrier after it. A *row* is one token of the batch. A
+ * *tile* is up to TILE_ROWS rows (tokens) that are multiplied at once.
  */
 #ifndef DSPARK_STEP_LAYERS_MOE_H
 #define DSPARK_STEP_LAYERS_MOE_H

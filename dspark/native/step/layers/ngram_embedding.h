@@ -7,6 +7,9 @@
  *
  * Each slot caches the convolution's last inputs in a ring buffer. During this layer, `ctx->sublayer_output` holds the
  * values, and `ctx->projected` holds first the keys and then the convolution's inputs.
+ *
+ * A *stage* is a parallel step that all threads run, with a barrier after it. A *slot* is one request's part of the
+ * cache.
  */
 #ifndef DSPARK_STEP_LAYERS_NGRAM_EMBEDDING_H
 #define DSPARK_STEP_LAYERS_NGRAM_EMBEDDING_H

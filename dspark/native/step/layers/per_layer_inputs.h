@@ -2,6 +2,8 @@
  * for every layer, which depends on the token alone. After its FFN, each layer then computes:
  *
  *   residual += RMSNorm(per_layer_out(activation(per_layer_gate(residual)) * this layer's input))
+ *
+ * A *stage* is a parallel step that all threads run, with a barrier after it. A *row* is one token of the batch.
  */
 #ifndef DSPARK_STEP_LAYERS_PER_LAYER_INPUTS_H
 #define DSPARK_STEP_LAYERS_PER_LAYER_INPUTS_H

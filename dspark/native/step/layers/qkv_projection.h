@@ -1,5 +1,9 @@
 /* The first stage of an attention layer. It fuses the Q, K and V projections with the per-head norms, RoPE and the
  * writes to the KV cache. The queries go to `ctx->queries`, where attention.h or sparse_attention.h reads them.
+ *
+ * A *stage* is a parallel step that all threads run, with a barrier after it. A *tile* is up to TILE_ROWS rows (tokens)
+ * that are multiplied at once. A *panel* is PANEL_COLUMNS columns (output features), interleaved with one per SIMD
+ * lane.
  */
 #ifndef DSPARK_STEP_LAYERS_QKV_PROJECTION_H
 #define DSPARK_STEP_LAYERS_QKV_PROJECTION_H

@@ -1,4 +1,7 @@
-/* Adds the output of a sublayer (attention or the FFN) to the residual stream. */
+/* Adds the output of a sublayer (attention or the FFN) to the residual stream.
+ *
+ * A *stage* is a parallel step that all threads run, with a barrier after it. A *row* is one token of the batch.
+ */
 #ifndef DSPARK_STEP_LAYERS_RESIDUAL_H
 #define DSPARK_STEP_LAYERS_RESIDUAL_H
 

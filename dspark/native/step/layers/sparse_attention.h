@@ -8,6 +8,8 @@
  * A row's positions are listed in ascending order, and the list is cut into splits of SPARSE_KV_SPLIT entries, which
  * are merged as in attention/softmax.h. The list depends only on the row's own sequence, so its bits are the same in
  * any batch and with any number of threads.
+ *
+ * A *stage* is a parallel step that all threads run, with a barrier after it. A *row* is one token of the batch.
  */
 #ifndef DSPARK_STEP_LAYERS_SPARSE_ATTENTION_H
 #define DSPARK_STEP_LAYERS_SPARSE_ATTENTION_H

@@ -1,6 +1,9 @@
 /* The exact integer dot products of one block of weights with a tile of activations. `dot_block_part` is the entry
  * point, and gemm_quantized.h explains the parameters. The code here serves x86 and plain C, which broadcast each group
  * of activations. NEON has its own in block_dots_neon.h.
+ *
+ * A *block* is 32 inputs that share a scale. A *tile* is up to TILE_ROWS rows (tokens) that are multiplied at once. A
+ * *group* is the two or four inputs that one lane multiplies at once.
  */
 #ifndef DSPARK_STEP_MATMUL_BLOCK_DOTS_H
 #define DSPARK_STEP_MATMUL_BLOCK_DOTS_H

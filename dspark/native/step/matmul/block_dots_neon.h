@@ -5,6 +5,9 @@
  * SDOT takes a group from one lane of a row's register. SMMLA takes eight inputs of two rows and of two columns, and so
  * leaves the sums of rows r and r + 1 *zipped*: acc[r][v] has columns 0 and 1 of both, and acc[r + 1][v] columns 2 and
  * 3. An odd last row gets a partner whose sums are ignored.
+ *
+ * A *block* is 32 inputs that share a scale. A *tile* is up to TILE_ROWS rows (tokens) that are multiplied at once. A
+ * *group* is the two or four inputs that one lane multiplies at once.
  */
 #ifndef DSPARK_STEP_MATMUL_BLOCK_DOTS_NEON_H
 #define DSPARK_STEP_MATMUL_BLOCK_DOTS_NEON_H

@@ -3,6 +3,9 @@
  * Each function serves vector `v` (0 or 1) of a panel, with one column per lane. A *group* is the consecutive inputs
  * that fill a lane: four int8 if INT8 is set, and otherwise two int16. In the kernels, parameters in capitals are
  * constants.
+ *
+ * A *quant* is the integer that stands for a quantised value. A *panel* is PANEL_COLUMNS columns (output features),
+ * interleaved with one per SIMD lane.
  */
 #ifndef DSPARK_STEP_MATMUL_DECODE_WEIGHTS_H
 #define DSPARK_STEP_MATMUL_DECODE_WEIGHTS_H

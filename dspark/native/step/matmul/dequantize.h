@@ -1,5 +1,7 @@
 /* Reads one column of a packed matrix back as fp32, like ggml's get_rows. This is the embedding lookup, so a tied
  * embedding and LM head need only one packed copy.
+ *
+ * A *panel* is PANEL_COLUMNS columns (output features), interleaved with one per SIMD lane.
  */
 #ifndef DSPARK_STEP_MATMUL_DEQUANTIZE_H
 #define DSPARK_STEP_MATMUL_DEQUANTIZE_H

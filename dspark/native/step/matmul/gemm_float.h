@@ -3,6 +3,9 @@
  *
  * Parameters in capitals are constants after inlining. Each output is summed in the order of the inputs, so a row's
  * bits do not depend on the other rows.
+ *
+ * A *tile* is up to TILE_ROWS rows (tokens) that are multiplied at once. A *panel* is PANEL_COLUMNS columns (output
+ * features), interleaved with one per SIMD lane.
  */
 #ifndef DSPARK_STEP_MATMUL_GEMM_FLOAT_H
 #define DSPARK_STEP_MATMUL_GEMM_FLOAT_H

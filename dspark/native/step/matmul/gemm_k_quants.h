@@ -21,6 +21,8 @@
  *
  * Q6_K packs four groups into three words (see FOURTH_GROUP). On NEON, word w instead has q - 32 of group w in the top
  * six bits of its bytes, and below them bits 2w and 2w + 1 of the fourth group's q - 32.
+ *
+ * A *block* is 32 inputs that share a scale. A *group* is the two or four inputs that one lane multiplies at once.
  */
 #ifndef DSPARK_STEP_MATMUL_GEMM_K_QUANTS_H
 #define DSPARK_STEP_MATMUL_GEMM_K_QUANTS_H

@@ -6,6 +6,9 @@
  *   - Quants of less than 8 bits are unpacked to bytes once, instead of once for each tile.
  *   - The weights stay in the L1 cache, however long the panel is.
  *   - The next strip has the time of all tiles to arrive from memory, so no tile waits for it.
+ *
+ * A *tile* is up to TILE_ROWS rows (tokens) that are multiplied at once. A *panel* is PANEL_COLUMNS columns (output
+ * features), interleaved with one per SIMD lane.
  */
 #ifndef DSPARK_STEP_MATMUL_GEMM_STRIPS_H
 #define DSPARK_STEP_MATMUL_GEMM_STRIPS_H

@@ -5,6 +5,8 @@
  * they are, and applies the scale d and the zero point only once for all blocks under a header:
  *
  *   sum of d * (q - 1) * x  =  d * (sum of q * x  -  sum of x)
+ *
+ * A *block* is 32 inputs that share a scale. A *quant* is the integer that stands for a quantised value.
  */
 #ifndef DSPARK_STEP_MATMUL_GEMM_TERNARY_H
 #define DSPARK_STEP_MATMUL_GEMM_TERNARY_H

@@ -19,7 +19,9 @@
 #include "gguf_blocks.h"
 #include "weight_layout.h"
 
+/* The widest panel is that of AVX-512, with 32 columns. */
 #define MAX_PANEL_COLUMNS BLOCK
+/* A whole super-block is unpacked at once, because its blocks share a header. */
 #define BLOCKS_AT_ONCE (SUPER_BLOCK / BLOCK)
 
 /* One 32-bit word of each of four adjacent columns. Every x86-64 and ARM64 processor has vectors of this size. */

@@ -6,6 +6,9 @@
  *
  * Each quad of lanes (see simd/quads.h) works on a block of its own. The block's `groups` of four inputs are that quad
  * of eight vectors, and a result for the block fills the whole quad.
+ *
+ * A *tile* is up to TILE_ROWS rows (tokens) that are multiplied at once. A *block* is 32 inputs that share a scale. A
+ * *quant* is the integer that stands for a quantised value.
  */
 #ifndef DSPARK_STEP_MATMUL_QUANTIZE_ACTIVATIONS_H
 #define DSPARK_STEP_MATMUL_QUANTIZE_ACTIVATIONS_H
@@ -22,6 +25,8 @@
 #include "weight_layout.h"
 
 #define GROUPS_PER_BLOCK (BLOCK / 4)
+/* This sizes the stack buffer of one call. It must cover the rows of a tile, and the blocks of one KV split for
+ * attend_int8.h. */
 #define MAX_BLOCKS_AT_ONCE 16
 _Static_assert(TILE_ROWS <= MAX_BLOCKS_AT_ONCE, "the rows of a tile are quantised at once");
 

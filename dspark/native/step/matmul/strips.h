@@ -1,5 +1,8 @@
 /* What a kernel needs to multiply many tiles with one *strip* of a panel, which is SUPER_BLOCK of its inputs.
  * gemm_strips.h has the loops.
+ *
+ * A *tile* is up to TILE_ROWS rows (tokens) that are multiplied at once. A *panel* is PANEL_COLUMNS columns (output
+ * features), interleaved with one per SIMD lane.
  */
 #ifndef DSPARK_STEP_MATMUL_STRIPS_H
 #define DSPARK_STEP_MATMUL_STRIPS_H

@@ -6,6 +6,8 @@
  * here simply run their stage.
  *
  * Functions that return an int return 0 if the connection to the other ranks is lost, and otherwise 1.
+ *
+ * A *stage* is a parallel step that all threads run, with a barrier after it. A *row* is one token of the batch.
  */
 #ifndef DSPARK_STEP_RANKS_ALL_GATHER_H
 #define DSPARK_STEP_RANKS_ALL_GATHER_H

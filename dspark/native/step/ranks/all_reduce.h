@@ -12,6 +12,8 @@
  * off by only the last rounding, instead of those of all layers. Nothing passes from one row to another.
  *
  * Functions that return an int return 0 if the connection to the other ranks is lost, and otherwise 1.
+ *
+ * A *row* is one token of the batch. A *quant* is the integer that stands for a quantised value.
  */
 #ifndef DSPARK_STEP_RANKS_ALL_REDUCE_H
 #define DSPARK_STEP_RANKS_ALL_REDUCE_H
@@ -38,6 +40,7 @@
 _Static_assert(SLICE_ROWS % TILE_ROWS == 0, "a slice begins at a tile of the activations");
 
 #define BF16_NAN 0x7fc0
+/* The multiplier of the 64-bit FNV hash, with which the ranks check that they selected the same experts. */
 #define FNV_PRIME 0x100000001b3
 
 INLINE float read_scale(const char *block)

@@ -19,11 +19,13 @@
 #include "../common.h"
 #include "../threads/spin_wait.h"
 
+/* The size of each of a mailbox's two buffers. A longer message is sent in several chunks. */
 #define BUFFER_BYTES (128 << 10)
 /* A sleeping rank wakes this often to check whether its group has ended. */
 #define SLEEP_NS 20000000
 /* The most time that one turn of a wait counts, which is many times the longest sleep. */
 #define MAX_TURN_NS 1000000000
+/* A rank tries to move to a free core at most this often, because each move takes several system calls. */
 #define MIGRATION_INTERVAL_NS 2000000
 
 /* The values of `status`. */

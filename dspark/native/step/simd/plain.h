@@ -124,6 +124,7 @@ INLINE vec_f32 load_bf16(const void *src) { return (vec_f32)(load_u16_as_i32(src
 /* This is not inlined, because it is long and the matmul kernels call it in hundreds of places. */
 static __attribute__((noinline)) vec_i32 lookup_bytes(vec_i32 table, vec_i32 indices)
 {
+    /* The extra entry makes index 128 give zero, as it does in the byte shuffles of x86 and NEON. */
     uint8_t values[129], found[sizeof indices];
     memcpy(values, &table, sizeof table);
     values[128] = 0;

@@ -31,7 +31,8 @@ INLINE void exp_in_place(const int count, vec_f32 *x)
 {
     static const float coefficients[] = {1.3981999507e-3f, 8.3334519073e-3f, 4.1665795894e-2f, 1.6666665459e-1f,
                                          5.0000001201e-1f};
-    /* `shifted` holds n in its low bits. */
+    /* `shifted` holds n = round(x * log2(e)) in its low bits. ln 2 is split into 0.693359375 - 2.12194440e-4, because
+     * the first part has so few bits that its product with n is exact. */
     vec_f32 shifted[BLOCK / LANES], polynomial[BLOCK / LANES];
     UNROLLED for (int i = 0; i < count; i++)
         shifted[i] = x[i] * 1.44269504f + ROUNDING_MAGIC;

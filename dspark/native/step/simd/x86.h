@@ -32,7 +32,8 @@ INLINE half_vec_u16 load_two_eights(const void *first, const void *second)
 #define VNNI(name) _mm256_##name##_avx_epi32
 typedef __m256i native_int;
 typedef __m128i native_half;
-/* Combine all eight lanes of `v` in three shuffle steps. Every lane then holds the result. */
+/* Combine all eight lanes of `v` in three shuffle steps. Every lane then holds the result. The pattern 0x4e swaps
+ * the halves of four elements, and 0xb1 swaps neighbours. */
 #define REDUCE_LANES(v, combine)                                                                                       \
     v = combine(v, (__typeof__(v))_mm256_permute4x64_epi64((native_int)v, 0x4e));                                      \
     v = combine(v, (__typeof__(v))_mm256_shuffle_epi32((native_int)v, 0x4e));                                          \

@@ -7,6 +7,9 @@
  * A norm has a whole row on one thread, and rotates it at once (see input_norm.h). But several threads write each block
  * of attention's output and of the FFN's activations. They leave their results in fp32, and one more stage rotates and
  * quantises those.
+ *
+ * A *stage* is a parallel step that all threads run, with a barrier after it. A *tap* is a hidden state that is
+ * exported for a drafter.
  */
 #ifndef DSPARK_STEP_STAGES_HADAMARD_ROTATION_H
 #define DSPARK_STEP_STAGES_HADAMARD_ROTATION_H

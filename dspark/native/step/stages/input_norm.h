@@ -3,6 +3,9 @@
  * The driving thread describes the norm with `prepare_normed_input`, and the matmul's stage gets the result from
  * `normed_input`. Many rows are normed in parallel, in a stage of their own. Up to one tile, as in decoding, every
  * thread norms all rows for itself, which is faster than another barrier.
+ *
+ * A *stage* is a parallel step that all threads run, with a barrier after it. A *tile* is up to TILE_ROWS rows (tokens)
+ * that are multiplied at once.
  */
 #ifndef DSPARK_STEP_STAGES_INPUT_NORM_H
 #define DSPARK_STEP_STAGES_INPUT_NORM_H

@@ -1,5 +1,9 @@
 /* The multithreaded matmul of a stage, and the prefetching of the next stage's weights. Every thread of a stage calls
  * `matmul`, which runs the micro-kernels of matmul/matmul.h on the tiles that this thread claims.
+ *
+ * A *stage* is a parallel step that all threads run, with a barrier after it. A *tile* is up to TILE_ROWS rows (tokens)
+ * that are multiplied at once. A *panel* is PANEL_COLUMNS columns (output features), interleaved with one per SIMD
+ * lane.
  */
 #ifndef DSPARK_STEP_STAGES_PARALLEL_MATMUL_H
 #define DSPARK_STEP_STAGES_PARALLEL_MATMUL_H

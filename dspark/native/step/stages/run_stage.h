@@ -83,7 +83,8 @@ INLINE int threads_for_matmul(const thread_context *ctx, const matrix *weight)
     return threads_for_matmul_rows(ctx->max_threads, weight, ctx->pass->rows);
 }
 
-/* Return the thread count for a stage that works on the residual stream row by row. */
+/* Return the thread count for a stage that works on the residual stream row by row. Each value counts as 16
+ * bytes of work. */
 INLINE int threads_for_rows(const thread_context *ctx)
 {
     return (int)min_i64(ctx->pass->rows,

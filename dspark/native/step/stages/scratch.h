@@ -1,6 +1,8 @@
 /* Divides the scratch memory of a forward pass into the buffers of `thread_context`. context.h says what each holds.
  *
  * Layers reuse the buffers, so each is sized for its largest use.
+ *
+ * A *row* is one token of the batch. A *tile* is up to TILE_ROWS rows (tokens) that are multiplied at once.
  */
 #ifndef DSPARK_STEP_STAGES_SCRATCH_H
 #define DSPARK_STEP_STAGES_SCRATCH_H
@@ -25,7 +27,8 @@ static size_t alloc_thread_scratch(thread_context *ctx, void *base)
     if (ctx->net->expert_count || ctx->net->stream_count)
         ctx->gathered =
             alloc_activations_with_super_scales(&scratch, chunk_rows(ctx->net->hidden_size), ctx->net->hidden_size);
-    /* This size is an upper bound for a chunk or an expert batch of any matrix. */
+    /* This size is an upper bound for a chunk or an expert batch of any matrix. The 3 is the bytes per activation
+     * that `chunk_rows` allows, and the second term covers chunks and batches with more rows than that gives. */
     const int64_t max_rows = max_i64(chunk_rows(ctx->net->hidden_size), MAX_CHUNK_TILES * TILE_ROWS);
     const int64_t chunk_inputs = CHUNK_BYTES / 3 + max_rows * ctx->max_in_features;
     ctx->super_scales = ALLOC_ARRAY(&scratch, chunk_inputs / (TILE_ROWS * SUPER_BLOCK), super_block_scales);
@@ -35,7 +38,9 @@ static size_t alloc_thread_scratch(thread_context *ctx, void *base)
         ALLOC_ARRAY(&scratch, ceil_div(ctx->max_head_dim, PANEL_COLUMNS) * MAX_CHUNK_TILES, output_tile);
     const int64_t queries = ctx->net->sparse.layers ? ctx->net->heads : MAX_QUERY_BATCH;
     ctx->attention_scores = ALLOC_ARRAY(&scratch, queries * padded_stride(KV_SPLIT), float);
+    /* Each query needs two partial results: that of the splits merged so far, and that of the next split. */
     ctx->local_partials = arena_alloc(&scratch, 2 * queries * partial_bytes(ctx->max_head_dim));
+    /* Each of these rows holds a query, a key and a value. */
     ctx->delta_rows =
         ALLOC_ARRAY(&scratch, DELTA_ROWS * (2 * ctx->net->delta.key_dim + ctx->net->delta.value_dim), float);
     ctx->delta_state = ALLOC_ARRAY(&scratch, ctx->net->delta.key_dim * ctx->net->delta.value_dim, float);
@@ -52,6 +57,8 @@ static moe_routing alloc_routing(arena *scratch, const network *net, int64_t row
     routing.weights = ALLOC_ARRAY(scratch, choices, float);
     routing.sorted_choices = ALLOC_ARRAY(scratch, choices, int32_t);
     routing.expert_ends = ALLOC_ARRAY(scratch, net->expert_count, int32_t);
+    /* A choice is one pair of a row and an expert. An expert's batches are whole tiles except for its last one, so each
+     * used expert adds at most one short batch, and less than a tile of padding. */
     routing.batches = ALLOC_ARRAY(scratch, max_used_experts + choices / TILE_ROWS, expert_batch);
     routing.intermediate = alloc_activations(scratch, choices + max_used_experts * TILE_ROWS, expert_width);
     routing.outputs = ALLOC_ARRAY(scratch, choices * net->hidden_size, float);

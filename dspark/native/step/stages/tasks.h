@@ -4,6 +4,9 @@
  *
  * A *task* is a few output columns for one *chunk* of rows, which is about as many rows as fit in the L2 cache. Each
  * thread's queue starts with a contiguous share of the columns, and threads/work_stealing.h balances the rest.
+ *
+ * A *stage* is a parallel step that all threads run, with a barrier after it. A *tile* is up to TILE_ROWS rows (tokens)
+ * that are multiplied at once.
  */
 #ifndef DSPARK_STEP_STAGES_TASKS_H
 #define DSPARK_STEP_STAGES_TASKS_H

@@ -37,6 +37,7 @@ typedef struct worker_thread {
     struct worker_thread *next;
     pthread_t thread;
     int thread_index;
+    /* The padding keeps `claimed_job` on a cache line of its own, also where a line has 128 bytes. */
     char padding_before[128];
     _Atomic uint64_t claimed_job; /* the id of the last job in which any thread claimed this worker's share */
     char padding_after[128];
@@ -105,6 +106,7 @@ typedef struct {
 /* Pause for one iteration of a spin loop. Return 0 when it is time to sleep instead. */
 static int keep_spinning(spin_state *spin)
 {
+    /* Reading the clock is slow compared with a poll, so only every 64th iteration does it. */
     if (++spin->iterations % 64 == 0) {
         const int64_t now = now_ns();
         spin->start_ns = spin->start_ns ? spin->start_ns : now;
