@@ -23,6 +23,7 @@ _TOOL_USER = Model("granite-4.0-350m", "granite-350m-q8_0.gguf")
 _VISION = Model("SmolVLM-256M", "smolvlm-256m-q8_0.gguf")
 _EMBEDDER = Model("all-MiniLM-L6-v2", "minilm-f16.gguf")
 _RERANKER = Model("ms-marco-MiniLM-L6-v2", "ms-marco-f16.gguf")
+MODEL_FORMATS = "SmolLM3 and the MoE model are in Q4_K_M, the two MiniLMs are unquantised, and the others are in Q8_0."
 
 _IK = PeerSettings(IK.engine, IK)
 _IK_SHORT_NGRAMS = PeerSettings(

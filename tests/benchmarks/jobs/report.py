@@ -8,7 +8,7 @@ from pathlib import Path
 from dspark.bench.record import NOTABLE_CORES
 from dspark.errors import UserError
 from dspark.process.output import plots, tables
-from tests.benchmarks.jobs.catalogue import JOBS
+from tests.benchmarks.jobs.catalogue import JOBS, MODEL_FORMATS
 from tests.benchmarks.jobs.results import ArmResult, JobResult
 from tests.benchmarks.jobs.testbed import OTHER_BUILD, OWN, Job
 
@@ -122,7 +122,12 @@ def fill_page(page: Path, results: Results, picture: Path) -> str:
         f"Over {len(speedups)} jobs, dspark is {min(speedups):.2f} to {max(speedups):.2f} times as fast as the peer."
     )
     link = picture.resolve().relative_to(page.resolve().parent, walk_up=True).as_posix()
-    notes = [describe_run(results), _LEGEND, *(job.note for job, _ in _pair_with_jobs(results) if job.note)]
+    notes = [
+        describe_run(results),
+        _LEGEND,
+        MODEL_FORMATS,
+        *(job.note for job, _ in _pair_with_jobs(results) if job.note),
+    ]
     bullets = "\n".join(f"- {note}" for note in notes)
     paragraphs = (f"![{summary}]({link})", tables.as_markdown(list_rows(results)), bullets)
     return _GENERATED_PART.sub(lambda _: "\n" + "\n\n".join(paragraphs) + "\n\n", text)
