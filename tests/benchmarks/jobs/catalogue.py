@@ -37,7 +37,7 @@ _LLAMA_LONG_NGRAMS = PeerSettings(
     LLAMA,
     "--spec-type ngram-simple --spec-ngram-simple-size-n 4 --spec-ngram-simple-size-m 15",
 )
-_LLAMA_VISION = PeerSettings(LLAMA.engine, LLAMA, "--mmproj '{models}/mmproj-smolvlm-256m-f16.gguf'")
+_LLAMA_VISION = PeerSettings(LLAMA.engine, LLAMA, "-fa auto --mmproj '{models}/mmproj-smolvlm-256m-f16.gguf'")
 _MAPPING_PEERS = (
     PeerSettings(f"{IK.engine}, mapped", IK, "--no-warmup", tuned=False),
     PeerSettings(f"{LLAMA.engine}, mapped", LLAMA, "--no-warmup", tuned=False),
