@@ -28,7 +28,7 @@ Uint64s = NDArray[np.uint64]
 _GROUP_SIZE = 32
 _MAX_SHORT_ROW = 1024
 _MAX_LENGTH = 2**31 - 1  # The kernels return indices as int32.
-_MAX_MASS = 2**29
+_MAX_MASS = 2**29  # the largest `total_counts` that dspark_allocate_rows in rows.c takes
 _MAX_WEIGHT = 2**60  # the sum of a row's tickets
 
 _OBJECT_HEADER_BYTES = object.__basicsize__

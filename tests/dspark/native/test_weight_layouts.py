@@ -160,9 +160,8 @@ WITH_INTEGER_SCALES = {"Q4_K": read_q4_k_for_int8, "Q6_K": read_q6_k_for_int8}
 
 
 def test_every_layout_with_kernels_has_a_diagram():
-    assert set(
-        re.findall(r"(?:_LAYOUT\(X, | X\((?=\w+, 1)|\[FORMAT_(?!COUNT))([A-Z]\w+)", (MATMUL / "matmul.h").read_text())
-    ) == set(DIAGRAMS)
+    layout_with_kernel = r"(?:_LAYOUT\(X, | X\((?=\w+, 1)|\[FORMAT_(?=\w+\] = \{gemm))([A-Z]\w+)"
+    assert set(re.findall(layout_with_kernel, (MATMUL / "matmul.h").read_text())) == set(DIAGRAMS)
 
 
 @pytest.mark.parametrize("instructions", step_library.usable_instructions())
