@@ -50,7 +50,6 @@ _COMPUTING_PATHS = (
 )
 """The routes whose requests may take long. The others must not queue behind them for a socket."""
 _POST_PATHS = (*_COMPUTING_PATHS, "/v1/messages/count_tokens", "/tokenize", "/detokenize")
-_TOKEN_LENGTHS_PATH = "/ui/token-lengths"
 _COLLAPSED_SCHEME = re.compile(r"^(https?|hf):/(?!/)")
 """The start of a model's address in a path, which has lost a slash since surplus ones are ignored."""
 _AUTOLOAD_VALUES = {"true": True, "1": True, "false": False, "0": False}
@@ -83,8 +82,8 @@ def build_app(
     ]
     if has_page:
         routes += ui.page_routes(settings.max_body_bytes)
-        routes += [Route("/ui/state", gateway.forward_if_loaded), Route(_TOKEN_LENGTHS_PATH, gateway.forward_get)]
-    return guarded_app(routes, replace(settings, limited_get_paths=(*DESCRIBING_PATHS, _TOKEN_LENGTHS_PATH)))
+        routes.append(Route("/ui/state", gateway.forward_if_loaded))
+    return guarded_app(routes, replace(settings, limited_get_paths=DESCRIBING_PATHS))
 
 
 class _Forwarded(Response):

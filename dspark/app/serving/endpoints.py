@@ -375,7 +375,6 @@ def serve_endpoint(
         say(f"warning: {warning}")
     app.router.routes += ui.routes(
         bridge,
-        spark.tokenizer,
         spark.engine.trace,
         max_body_bytes=settings.max_body_bytes,
         page=endpoint.http.ui,

@@ -23,15 +23,7 @@ GENERATING_PATHS = ("/v1/chat/completions", "/v1/completions", "/v1/responses", 
 LANGUAGE_MODEL_PATHS = (
     *GENERATING_PATHS,
     *DECISION_PATHS,
-    *(
-        "/v1/messages/count_tokens",
-        "/detokenize",
-        "/tokenizer_info",
-        "/props",
-        "/trace",
-        "/ui/state",
-        "/ui/token-lengths",
-    ),
+    *("/v1/messages/count_tokens", "/detokenize", "/tokenizer_info", "/props", "/trace", "/ui/state"),
 )
 """The routes that only a language model has."""
 

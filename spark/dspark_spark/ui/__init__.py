@@ -4,7 +4,7 @@ The page's files are static and need no API key; all that it shows comes from ro
 policy lets it load nothing from another origin, and make no HTML of a string.
 """
 
-from functools import cache, partial
+from functools import partial
 
 import msgspec
 from starlette.requests import Request
@@ -12,7 +12,6 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from dspark.images.formats import MAX_FILE_BYTES
-from dspark.models.text.tokenizer import ChatTokenizer
 from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.monitoring import pool_view
 from dspark_spark.monitoring.round_trace import RoundTrace
@@ -32,7 +31,6 @@ _HEADERS = {
 
 def routes(
     engine: AsyncEngine,
-    tokenizer: ChatTokenizer,
     trace: RoundTrace,
     *,
     max_body_bytes: int,
@@ -52,15 +50,9 @@ def routes(
         speedup = pool_view.describe_speedup(facts)
         return _json({**served_model, "engine": facts, **machines, "speedup": speedup, "rounds": rounds})
 
-    @cache
-    def lengths() -> list[int]:
-        """Return each token's length in bytes, from which a client can find the drafted part of a chunk's text."""
-        return [len(tokenizer.decode_bytes([token])) for token in range(tokenizer.vocab_size)]
-
     served = [Route("/trace", trace_file)]
     if page:
-        served += page_routes(max_body_bytes)
-        served += [Route("/ui/state", state), Route("/ui/token-lengths", lambda request: _json(lengths()))]
+        served += [*page_routes(max_body_bytes), Route("/ui/state", state)]
     return served
 
 

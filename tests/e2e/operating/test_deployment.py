@@ -72,8 +72,8 @@ def test_check_tells_a_failure_from_a_wrong_option(deployment):
 
 
 def test_only_the_pages_static_files_need_no_key(deployment):
-    paths = (*ui.FILES, "/ui/state", "/ui/token-lengths", "/trace")
-    assert [httpx.get(deployment.url + path).status_code for path in paths] == [200] * len(ui.FILES) + [401] * 3
+    paths = (*ui.FILES, "/ui/state", "/trace")
+    assert [httpx.get(deployment.url + path).status_code for path in paths] == [200] * len(ui.FILES) + [401] * 2
     assert [deployment.client.get(path).status_code for path in paths] == [200] * len(paths)
 
 

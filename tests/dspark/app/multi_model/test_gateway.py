@@ -105,7 +105,7 @@ def test_every_route_of_a_single_server_is_there(server):
     single = build_app(ScriptedEngine(), ByteChatTokenizer(), ServerMetrics(0), EndpointSettings())
     paths = {route.path_format for route in single.routes if route.include_in_schema}
     assert paths - documented.keys() == {"/openapi.json", "/docs"}
-    for path in ("/props", "/tokenizer_info", "/ui/token-lengths", "/ui/state", "/trace", "/version", "/", "/docs"):
+    for path in ("/props", "/tokenizer_info", "/ui/state", "/trace", "/version", "/", "/docs"):
         answer = server.client.get(path, params={"model": "first"})
         assert (answer.status_code, answer.charset_encoding) == (200, "utf-8"), path
     assert server.client.get("/v1/models/first").json()["max_model_len"] == 2020
