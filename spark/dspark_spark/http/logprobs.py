@@ -23,9 +23,10 @@ class TextOffsets:
         self._count = 0
 
     def take(self, piece: bytes) -> int:
-        before = self._count
+        """Advance by a token's bytes, and return the character offset at which the token starts."""
+        start_offset = self._count
         self._count += len(self._decoder.decode(piece))
-        return before
+        return start_offset
 
     @property
     def end(self) -> int:
@@ -35,17 +36,20 @@ class TextOffsets:
 
 
 class PlacedLogprobs:
-    """One choice's logprobs, each kept until the parser knows which part of the answer its token's text is in."""
+    """One choice's logprobs, each kept until the parser knows which part of the answer its token's text is in.
 
-    def __init__(self, tokenizer: ServingTokenizer, shown: Mapping[int, bytes]) -> None:
+    `visible_specials` has the bytes of the special tokens that the output parser sees as text, by token id.
+    """
+
+    def __init__(self, tokenizer: ServingTokenizer, visible_specials: Mapping[int, bytes]) -> None:
         self._tokenizer = tokenizer
-        self._shown = shown
+        self._visible_specials = visible_specials
         self._offsets = TextOffsets()
         self._waiting: deque[tuple[int, int, TokenLogprob]] = deque()
 
     def add(self, entries: Sequence[TokenLogprob]) -> None:
         for entry in entries:
-            piece = self._shown.get(entry.token_id) or self._tokenizer.decode_bytes((entry.token_id,))
+            piece = self._visible_specials.get(entry.token_id) or self._tokenizer.decode_bytes((entry.token_id,))
             start = self._offsets.take(piece)
             # A token without text, such as EOS, goes with the character that would come next.
             self._waiting.append((start, max(start + 1, self._offsets.end), entry))
@@ -69,35 +73,47 @@ class LogprobShapes:
 
     def chat(self, entries: Sequence[TokenLogprob]) -> list[TokenEntry]:
         return [
-            TokenEntry(*self._named(one.token_id), one.logprob, [TopEntry(*self._named(i), p) for i, p in one.top])
-            for one in entries
+            TokenEntry(
+                *self._name_and_bytes(entry.token_id),
+                entry.logprob,
+                [TopEntry(*self._name_and_bytes(token), logprob) for token, logprob in entry.top],
+            )
+            for entry in entries
         ]
 
     def text(
-        self, ids: Sequence[int], entries: Sequence[TokenLogprob | None], top: int, offsets: list[int]
+        self, ids: Sequence[int], entries: Sequence[TokenLogprob | None], top_count: int, offsets: list[int]
     ) -> TextLogprobs:
-        """An entry is None for the first token of an echo. The taken token is always among the `top_logprobs`."""
+        """Format logprobs for /v1/completions. The sampled token is always among the `top_logprobs`.
+
+        An entry is None for the first token of an echoed prompt, which has no logprob.
+        """
         return TextLogprobs(
             text_offset=offsets,
-            tokens=[self._named(token)[0] for token in ids],
-            token_logprobs=[None if one is None else one.logprob for one in entries],
-            top_logprobs=[None if one is None else self._by_name(one, top) for one in entries],
+            tokens=[self._name_and_bytes(token)[0] for token in ids],
+            token_logprobs=[None if entry is None else entry.logprob for entry in entries],
+            top_logprobs=[None if entry is None else self._top_logprobs_by_name(entry, top_count) for entry in entries],
         )
 
-    def prompt(self, entries: Sequence[TokenLogprob], top: int) -> PromptLogprobs:
-        """vLLM's shape: for each position the prompt's own token, then the likeliest, by id."""
+    def prompt(self, entries: Sequence[TokenLogprob], top_count: int) -> PromptLogprobs:
+        """Format `prompt_logprobs` as vLLM does: at each position, the prompt's token and then the likeliest tokens."""
         positions: PromptLogprobs = [None]
-        for one in entries:
-            ranked = {one.token_id: (one.logprob, one.rank)}
-            ranked |= {token: (logprob, rank) for rank, (token, logprob) in enumerate(one.top[:top], 1)}
-            positions.append({str(i): RankedLogprob(*values, self._named(i)[0]) for i, values in ranked.items()})
+        for entry in entries:
+            ranked = {entry.token_id: (entry.logprob, entry.rank)}
+            ranked |= {token: (logprob, rank) for rank, (token, logprob) in enumerate(entry.top[:top_count], 1)}
+            positions.append(
+                {str(i): RankedLogprob(*values, self._name_and_bytes(i)[0]) for i, values in ranked.items()}
+            )
         return positions
 
-    def _by_name(self, one: TokenLogprob, top: int) -> dict[str, float]:
-        return {self._named(token)[0]: logprob for token, logprob in (*one.top[:top], (one.token_id, one.logprob))}
+    def _top_logprobs_by_name(self, entry: TokenLogprob, top_count: int) -> dict[str, float]:
+        return {
+            self._name_and_bytes(token)[0]: logprob
+            for token, logprob in (*entry.top[:top_count], (entry.token_id, entry.logprob))
+        }
 
-    def _named(self, token: int) -> tuple[str, list[int]]:
-        """The token's name and bytes. Parts of characters are named by their bytes, so that no two look alike."""
+    def _name_and_bytes(self, token: int) -> tuple[str, list[int]]:
+        """Return a token's name and bytes. A part of a character is named by its bytes, so that names are unique."""
         piece = self.tokenizer.decode_bytes((token,))
         try:
             name = piece.decode() or self.tokenizer.special_texts.get(token)
