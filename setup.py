@@ -30,6 +30,7 @@ PLATFORMS = {
 }
 """zig's target by a wheel's tag."""
 WITH_VECTORS = {"x86_64": "x86_64", "amd64": "x86_64", "aarch64": "aarch64", "arm64": "aarch64"}
+"""The architectures that have vector kernels: zig's name for each, by the name that the system reports."""
 BYTES_PER_COMPILER = 768 << 20
 """GCC takes about 400 MiB for one instruction set, and the rest of an installation runs beside it."""
 MEMORY_LIMIT_FILES = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
@@ -45,7 +46,10 @@ int main(void) { return 0; }
 
 
 def has_fit_compiler() -> bool:
-    """MSVC cannot compile the kernels. A Mac without its tools has a `cc` that opens a window."""
+    """Return whether the system's compiler can build the kernels.
+
+    MSVC cannot. On a Mac, the developer tools are checked first, because without them `cc` opens a window.
+    """
     if sys.platform == "win32":
         return False
     compiler = shlex.split(os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc")
@@ -53,13 +57,16 @@ def has_fit_compiler() -> bool:
         Path(folder, "probe.c").write_text(PROBE)
         commands = [["xcode-select", "-p"]] * (sys.platform == "darwin") + [[*compiler, "probe.c"]]
         try:
-            return not any(subprocess.run(one, cwd=folder, capture_output=True).returncode for one in commands)
+            return not any(subprocess.run(command, cwd=folder, capture_output=True).returncode for command in commands)
         except OSError:
             return False
 
 
 def zig_target() -> str | None:
-    """None for the system's compiler. Without a target zig would use all that this very processor has."""
+    """Return the target triple that zig builds for, or None to use the system's compiler.
+
+    Without a target, zig would use every instruction set extension of the build machine's processor.
+    """
     if TAG:
         return PLATFORMS[TAG]
     linux = "linux-gnu.2.17" if platform.libc_ver()[0] == "glibc" else "linux-musl"

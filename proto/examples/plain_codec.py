@@ -30,11 +30,12 @@ class Refused(Exception):
 
 
 def require(holds, code):
+    """Raise `Refused` with the error's name `code` unless the condition `holds`."""
     if not holds:
         raise Refused(code)
 
 
-# Fields: each check says whether a decoded value is right.
+# Field checks: `text` says whether a decoded value is valid, and the other functions build such a check.
 
 
 def uint(high, low=0):
@@ -146,7 +147,7 @@ def pack(values):
 
 
 def unpack(data):
-    """The one legal encoding, or NONCANONICAL: decode, encode again, compare."""
+    """Decode a control section. It is NONCANONICAL unless encoding the values again gives the same bytes."""
     try:
         values = msgpack.unpackb(data, max_array_len=128, max_map_len=0, max_ext_len=0)
     except Exception:
@@ -167,6 +168,7 @@ def checksum(kind, data):
 
 
 def encode(name, key, control, bodies=()):
+    """Return the frame of the message `name`. `key` is (slot, generation, round), and `control` lists its fields."""
     slot, generation, round_ = key
     packed = pack(control)
     padded = [body + bytes(aligned(len(body)) - len(body)) for body in bodies]
@@ -192,8 +194,9 @@ def read_prefix(frame):
     return NAMES[kind], (slot, generation, round_), (length, count, size, control_crc)
 
 
-def read_control(frame, name, rest):
-    length, count, size, control_crc = rest
+def read_control(frame, name, prefix_fields):
+    """Check and return the fields of the message `name`. `prefix_fields` is `read_prefix`'s last result."""
+    length, count, size, control_crc = prefix_fields
     require(len(frame) == aligned(48 + length) + size, "WRONG_SIZE")
     packed = frame[48 : 48 + length]
     require(crc32c(packed) == control_crc, "BAD_CONTROL_CRC")
@@ -206,10 +209,10 @@ def read_control(frame, name, rest):
     return control
 
 
-def read_bodies(frame, described):
+def read_bodies(frame, descriptors):
     """Yields each body of the descriptors when it is asked for, so that its shape is checked before its bytes."""
-    start = len(frame) - sum(aligned(one[4]) for one in described)
-    for *_, size, kind, expected in described:
+    start = len(frame) - sum(aligned(descriptor[4]) for descriptor in descriptors)
+    for *_, size, kind, expected in descriptors:
         body = frame[start : start + size]
         end = start + aligned(size)
         require(not any(frame[start + size : end]), "BAD_PADDING")
@@ -220,9 +223,9 @@ def read_bodies(frame, described):
 
 def decode(frame):
     """A whole frame: (name, key, control, bodies). Raises `Refused`."""
-    name, key, rest = read_prefix(frame)
-    control = read_control(frame, name, rest)
-    return name, key, control, list(read_bodies(frame, control[-1] if rest[1] else []))
+    name, key, prefix_fields = read_prefix(frame)
+    control = read_control(frame, name, prefix_fields)
+    return name, key, control, list(read_bodies(frame, control[-1] if prefix_fields[1] else []))
 
 
 def extend(digest, tokens):
@@ -244,36 +247,36 @@ def from_json(value):
     return [from_json(one) for one in value] if type(value) is list else value
 
 
-def answer(asked):
-    """What the codec pipe asks (docs/guides/implement-a-peer.md, step 2)."""
-    data = bytes.fromhex(asked.get("hex", ""))
-    operation = asked["op"]
+def answer(request):
+    """Return the reply to one request of the codec pipe (docs/guides/implement-a-peer.md, step 2)."""
+    data = bytes.fromhex(request.get("hex", ""))
+    operation = request["op"]
     if operation == "decode":
         name, key, control, bodies = decode(data)
         value = {"type": name, "key": key, "control": as_json(control), "bodies_hex": [body.hex() for body in bodies]}
         return {"ok": True, "value": value, "canonical_hex": encode(name, key, control, bodies).hex()}
     if operation == "encode":
-        bodies = [bytes.fromhex(body) for body in asked["bodies_hex"]]
-        frame = encode(asked["type"], asked["key"], from_json(asked["control"]), bodies)
+        bodies = [bytes.fromhex(body) for body in request["bodies_hex"]]
+        frame = encode(request["type"], request["key"], from_json(request["control"]), bodies)
         return {"ok": True, "canonical_hex": frame.hex()}
     if operation == "checksum":
-        kind = {row["name"]: row["id"] for row in REGISTRY["checksum"]}[asked["kind"]]
+        kind = {row["name"]: row["id"] for row in REGISTRY["checksum"]}[request["kind"]]
         return {"ok": True, "value": {"checksum_hex": checksum(kind, data).hex()}}
     if operation == "digest":
-        digest = extend(bytes.fromhex(asked.get("start_hex", "00" * 8)), asked["tokens"])
+        digest = extend(bytes.fromhex(request.get("start_hex", "00" * 8)), request["tokens"])
         return {"ok": True, "value": {"digest_hex": digest.hex()}}
     return {"unsupported": True}
 
 
 def pipe(source, sink):
-    """Length (u32) and JSON, in and out, until the input ends."""
+    """Answer requests until `source` ends. Each request and each reply is a length (u32) followed by JSON."""
     while len(length := source.read(4)) == 4:
         try:
-            found = answer(json.loads(source.read(int.from_bytes(length, "little"))))
+            reply = answer(json.loads(source.read(int.from_bytes(length, "little"))))
         except Refused as refusal:
             (scope,) = (row["scope"] for row in REGISTRY["error"] if row["name"] == str(refusal))
-            found = {"error_code": str(refusal), "scope": scope}
-        data = json.dumps(found).encode()
+            reply = {"error_code": str(refusal), "scope": scope}
+        data = json.dumps(reply).encode()
         sink.write(len(data).to_bytes(4, "little") + data)
         sink.flush()
 

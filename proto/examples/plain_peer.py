@@ -115,9 +115,11 @@ def shown(value):
 
 
 class Slot:
-    """One session's place. The context ends before position `end`, and `digest` covers it, None where tokens are not
-    known; `known` are the committed tokens from `end` on: the anchor, and what a commit added. `text` has
-    the context's tokens, as far as the verifier sends them.
+    """The drafter's state for one request (session).
+
+    The context ends before position `end`. `digest` is the hash of its tokens, or None if they are not known. `known`
+    holds the committed tokens from `end` on: the anchor, and what a commit added. `text` holds the context's tokens, as
+    far as the verifier sends them.
     """
 
     session = None
@@ -138,13 +140,13 @@ class Slot:
         self.committed = None
 
     def follow(self, accepted, token, position, ahead):
-        """Take in a commit, once; `ahead`: how far `position` may be from that of the token."""
+        """Apply a round's commit, once. `ahead` lists the allowed distances of `position` from `token`'s position."""
         require(self.committed is None and accepted <= len(self.drafted) > 0, "COMMIT_MISMATCH")
         require(position - (self.end + accepted + 1) in ahead, "COMMIT_MISMATCH")
         self.known = [*self.known[:1], *self.drafted[:accepted], token]
 
     def take(self, tokens):
-        """The tokens that a STEP brings, which begin with those that are known."""
+        """Store the tokens that a STEP brings, after checking that they agree with the `known` tokens."""
         require(tokens[: len(self.known)] == self.known[: len(tokens)], "DIGEST_MISMATCH")
         self.known = tokens
 
@@ -171,7 +173,10 @@ class Slot:
         return self.row(text[-1], vocab)
 
     def row(self, token, vocab):
-        """q of the token after `token`: [(id, count), ..], ids ascending, counts of total 2^24. Yours is a network."""
+        """Return the draft distribution q after `token`. A real drafter runs its model here.
+
+        The result is [(id, count), ..], with ascending ids, and counts that sum to 2^24.
+        """
         first = (token + 1) % vocab
         second = (token + 2) % vocab
         if not self.sampled or self.support == 1 or first == second:
@@ -265,25 +270,25 @@ class Peer:
         return encode("REJECT", NO_KEY, [*echo, CODES[code], *difference])
 
     def accept(self, versions, compat_hash, compat, epoch, serial, *rest, transcript=None):
-        ours = self.compat or compat
+        drafter_compat = self.compat or compat
         offered = rest[:7]
         difference = ["", "", ""]
         checksums, reply_bytes, capabilities = rest[7:]
         try:
             layers = unpack(self.compat)[5] if self.compat else [0]
-            spoken = {V2_2} if FINAL_NORM in layers else {V2_0, V2_1} if layers else {V2_1}
-            version = max(spoken.intersection(versions), default=None)
+            supported_versions = {V2_2} if FINAL_NORM in layers else {V2_0, V2_1} if layers else {V2_1}
+            version = max(supported_versions.intersection(versions), default=None)
             if version is None:
-                difference[1] = NEEDS.get(min(spoken), "")
+                difference[1] = NEEDS.get(min(supported_versions), "")
                 raise Refused("BAD_VERSION")
             require(compat_hash == hashlib.sha256(compat).digest(), "BAD_FIELD")
-            theirs = unpack(compat)
-            require(is_compat(theirs, version), "BAD_FIELD")
-            if compat != ours:
-                pairs = zip(COMPAT, unpack(ours), theirs, strict=True)
+            verifier_fields = unpack(compat)
+            require(is_compat(verifier_fields, version), "BAD_FIELD")
+            if compat != drafter_compat:
+                pairs = zip(COMPAT, unpack(drafter_compat), verifier_fields, strict=True)
                 difference = [shown(one) for one in next(pair for pair in pairs if pair[1] != pair[2])]
                 raise Refused("INCOMPATIBLE")
-            terms = dict(zip(COMPAT, unpack(ours), strict=True))
+            terms = dict(zip(COMPAT, unpack(drafter_compat), strict=True))
             width = max(8 * offered[2], 4 * terms["vocab_size"] if capabilities & 1 else 0)
             require(reply_bytes == offered[1] * (16 + width), "BAD_NEGOTIATION")
             require(checksums & 3, "NO_COMMON_CHECKSUM")
@@ -307,7 +312,7 @@ class Peer:
         return encode("ACCEPT", NO_KEY, [*accept, proof])
 
     def answer(self, name, control):
-        """PING, PONG, STATS and ERROR."""
+        """Handle PING, PONG, STATS and ERROR, and return the reply frames."""
         if name == "ERROR":
             self.counters[control[0]] += 1
             return []
@@ -315,9 +320,9 @@ class Peer:
         if name != "STATS":
             return [self.pong(control[1])] if name == "PING" else []
         require(not control[1], "UNEXPECTED_MESSAGE")
-        held = [slot for slot in self.slots if slot.session is not None]
+        open_slots = [slot for slot in self.slots if slot.session is not None]
         counters = [list(pair) for pair in sorted(self.counters.items())]
-        report = [self.epoch, 1, len(held), 0, sum(bool(slot.reply) for slot in held), 0, counters]
+        report = [self.epoch, 1, len(open_slots), 0, sum(bool(slot.reply) for slot in open_slots), 0, counters]
         return [encode("STATS", NO_KEY, report)]
 
     def pong(self, nonce):
@@ -327,7 +332,7 @@ class Peer:
     # The messages of a slot: section 7
 
     def admit(self, name, key):
-        """Section 11, from the prefix alone."""
+        """Return the slot that `key` names, after the checks of section 11, which need only the prefix."""
         require(key[0] < len(self.slots), "SLOT_OUT_OF_RANGE")
         slot = self.slots[key[0]]
         if name in NEW_GENERATION:
@@ -339,7 +344,7 @@ class Peer:
         return slot
 
     def own(self, slot, session, awake, free=False):
-        """The session of the message has the slot; `awake`: the slot must not wait for RESET."""
+        """Check that `session` owns the slot, unless `free` is set. With `awake`, the slot must not wait for RESET."""
         require(free or slot.session is not None, "SLOT_NOT_OPEN")
         require(free or session == slot.session, "WRONG_SESSION")
         require(not (awake and slot.dormant), "SLOT_NEEDS_RESET")
@@ -399,16 +404,16 @@ class Peer:
         slot.check_digest(position, digest)
         slot.committed = accepted, token
 
-    def step(self, key, frame, items, described):
+    def step(self, key, frame, items, descriptors):
         require(key == (tuple(items[0][1:4]) if len(items) == 1 else NO_KEY), "BAD_FIELD")
-        require(len(described) == (1 + self.both) * sum(item[13] > 0 for item in items), "BAD_DESCRIPTOR")
-        require(all(one[5] == self.checksum for one in described), "BAD_DESCRIPTOR")
-        left = iter(described)
+        require(len(descriptors) == (1 + self.both) * sum(item[13] > 0 for item in items), "BAD_DESCRIPTOR")
+        require(all(descriptor[5] == self.checksum for descriptor in descriptors), "BAD_DESCRIPTOR")
+        unread_descriptors = iter(descriptors)
         frames = []
-        start = len(frame) - sum(aligned(one[4]) for one in described)
+        start = len(frame) - sum(aligned(descriptor[4]) for descriptor in descriptors)
         for item in items:
-            taps = [next(left) for _ in range(1 + self.both)] if item[13] else []
-            end = start + sum(aligned(one[4]) for one in taps)
+            taps = [next(unread_descriptors) for _ in range(1 + self.both)] if item[13] else []
+            end = start + sum(aligned(descriptor[4]) for descriptor in taps)
             try:
                 frames += self.round(item, taps, frame[start:end])
             except Refused as refusal:  # a faulty item does not hurt the others
@@ -417,6 +422,7 @@ class Peer:
         return frames
 
     def round(self, item, taps, data):
+        """Draft for one item of a STEP, and return the reply frames. `taps` describes the bodies in `data`."""
         session, *key, anchor, position, digest, depth, lane, version, accepted, token, first, rows = item
         slot = self.admit("STEP", key)
         self.own(slot, session, awake=True)
@@ -451,13 +457,15 @@ class Peer:
     def reply(self, slot, key, echo, drafts):
         bodies = pack_rows(drafts, slot.support)
         depth = len(drafts)
-        kind = self.checksum
+        checksum_kind = self.checksum
         shapes = ([3, 0, depth, 16], [4, 3, depth, slot.support], [5, 2, depth, slot.support])
-        described = [[*s, len(b), kind, checksum(kind, b)] for s, b in zip(shapes, bodies, strict=True)]
+        described = [
+            [*s, len(b), checksum_kind, checksum(checksum_kind, b)] for s, b in zip(shapes, bodies, strict=True)
+        ]
         whole = b"".join(bodies)
-        rows = [slot.session, self.epoch, 0, depth, depth, slot.support, 1, described]
-        end = [slot.session, self.epoch, *echo, 0, depth, len(whole), checksum(kind, whole), 0]
-        return [encode("ROW", key, rows, bodies), encode("COMPLETION", key, end)]
+        row_fields = [slot.session, self.epoch, 0, depth, depth, slot.support, 1, described]
+        completion_fields = [slot.session, self.epoch, *echo, 0, depth, len(whole), checksum(checksum_kind, whole), 0]
+        return [encode("ROW", key, row_fields, bodies), encode("COMPLETION", key, completion_fields)]
 
 
 class OnlyVerifier:
@@ -473,14 +481,14 @@ class OnlyVerifier:
 def encrypt(socket, secret):
     """Section 14: CURVE, with both ends' keys derived from the secret. Keep the result, whose thread admits clients."""
     master = hashlib.scrypt(secret, salt=b"dspark2 shared secret", n=2**15, r=8, p=1, maxmem=2**26, dklen=32)
-    ours, theirs = (
+    drafter_key, verifier_key = (
         zmq.utils.z85.encode(hmac.digest(master, name, "sha256")) for name in (b"curve drafter", b"curve verifier")
     )
     gate = zmq.auth.thread.ThreadAuthenticator(socket.context)
     gate.start()
-    gate.configure_curve_callback(credentials_provider=OnlyVerifier(zmq.curve_public(theirs)))
+    gate.configure_curve_callback(credentials_provider=OnlyVerifier(zmq.curve_public(verifier_key)))
     socket.curve_server = True
-    socket.curve_secretkey = ours
+    socket.curve_secretkey = drafter_key
     return gate
 
 

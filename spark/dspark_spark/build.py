@@ -98,7 +98,11 @@ class SparkSettings:
 
 @dataclass(frozen=True, slots=True)
 class TargetLoading:
-    """A function that loads a verifier's target, and keeps what the verifier says about its ranks up to date."""
+    """A function that loads a verifier's target, and keeps what the verifier says about its ranks up to date.
+
+    `slot_tokens` is the most tokens that one request holds in the KV cache, drafts included. Each load updates `facts`
+    and `group_facts`, which `LoadedVerifier` shares.
+    """
 
     engine: ModelEngine
     slot_tokens: int
@@ -113,7 +117,7 @@ class TargetLoading:
     ) -> Target:
         """Load the whole target, or lead `group` in loading it. `engine` replaces the verifier's for this load.
 
-        `layers` are those of each stage of a `Pipeline`. By default, it divides them by speed and free memory.
+        `layers` has each pipeline stage's layers. By default, the pipeline divides them by speed and free memory.
         """
         engine = engine or self.engine
         self.forget_group()
@@ -193,12 +197,12 @@ def _open_weightless_parts(pair: ModelPair, settings: SparkSettings, prefix_file
     lookup = pair.lookup_settings(drafter is not None and settings.prompt_lookup and settings.engine.adaptive_depth)
     tokenizer = pair.tokenizer().with_template(settings.chat_template) if settings.chat_template else pair.tokenizer()
     answers = _open_answers(pair, settings, lookup)
-    files = None
+    prefix_files = None
     if settings.prefix_cache_dir is not None:
         capacity_bytes = int(settings.prefix_cache_dir_gib * 2**30)
-        files = PrefixFiles(settings.prefix_cache_dir.expanduser(), capacity_bytes, prefix_files_digest)
-    drafts, watch = _connect_drafters(settings, drafter, pair.outline, tokenizer) if drafter else (None, None)
-    return _WeightlessParts(tokenizer, drafter, lookup, answers, files, drafts, watch)
+        prefix_files = PrefixFiles(settings.prefix_cache_dir.expanduser(), capacity_bytes, prefix_files_digest)
+    draft_source, watch = _connect_drafters(settings, drafter, pair.outline, tokenizer) if drafter else (None, None)
+    return _WeightlessParts(tokenizer, drafter, lookup, answers, prefix_files, draft_source, watch)
 
 
 def check(pair: ModelPair, settings: SparkSettings) -> ChatTokenizer:
@@ -210,24 +214,33 @@ def check(pair: ModelPair, settings: SparkSettings) -> ChatTokenizer:
 
 def build(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
     """Load the verifier. A configuration that cannot work raises ModelConfigError before the weights are read."""
-    target = pair.engine
+    model_engine = pair.engine
     options = pair.engine.options
-    check_context(settings.engine.max_context, target.description.max_context)
-    weights_digest = target.source.weights_digest()  # before the load, which ends by checking the files against it
+    check_context(settings.engine.max_context, model_engine.description.max_context)
+    weights_digest = (
+        model_engine.source.weights_digest()
+    )  # before the load, which ends by checking the files against it
     parts = _open_weightless_parts(pair, settings, _digest_for_prefix_files(pair) if settings.prefix_cache_dir else "")
-    tokenizer, drafter, lookup, answers, files, drafts, watch = parts
+    tokenizer, drafter, lookup, answers, prefix_files, draft_source, watch = parts
     lookup_depth = lookup.depth if lookup and lookup.searches_request_text else 0
     depth = drafter.depth if drafter else lookup_depth
     slot_tokens = settings.engine.max_context + (drafter.depth if drafter else 0) + 1
     slots = settings.engine.slots
     cache_shape = CacheShape(slots, slot_tokens, settings.engine.kv_cache_tokens or slots * slot_tokens)
-    load_target = TargetLoading(target, slot_tokens, settings.tp_sampler, cache_shape, settings.cache_sizes)
+    load_target = TargetLoading(model_engine, slot_tokens, settings.tp_sampler, cache_shape, settings.cache_sizes)
     expected_times = _expect_times(pair, settings)  # after the load, this would read a GGUF's large header again
     model = load_target(settings.group, layers=settings.stage_layers)
     metrics = ServerMetrics(depth)
     engine_settings = _limit_to_measured_nodes(settings)
     core = Engine(
-        model, tokenizer, engine_settings, drafter, drafts, lookup_settings=lookup, answers=answers, files=files
+        model,
+        tokenizer,
+        engine_settings,
+        drafter,
+        draft_source,
+        lookup_settings=lookup,
+        answers=answers,
+        files=prefix_files,
     )
     if isinstance(settings.local_drafter, InProcessDrafter):
         try:
@@ -238,13 +251,13 @@ def build(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
     engine = EngineRunner(core, metrics, expected_times)
     facts = load_target.facts
     facts |= {
-        "target_identity": target.source.identity(),
+        "target_identity": model_engine.source.identity(),
         "weights_digest": weights_digest,
         **pair.digest_other_files(),
-        "engine": target.name,
-        "kernels": target.kernels,
+        "engine": model_engine.name,
+        "kernels": model_engine.kernels,
         "torch": packages.torch_version(),
-        "dtype": target.dtype,
+        "dtype": model_engine.dtype,
         "quantization": options.quantization,
         "kv_cache_dtype": options.kv_cache_dtype,
         "device": options.device,
@@ -253,14 +266,16 @@ def build(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
         "rejection_sample_method": drafter.rejection_sample_method if drafter else None,
         "max_context": core.max_context,
     }
-    optional = {"chat_template": tokenizer.template_source, "suppress_tokens": model.description.suppressed_ids}
-    optional["system_prompt"] = tokenizer.default_system_prompt
-    facts |= {name: hashlib.sha256(repr(value).encode()).hexdigest()[:12] for name, value in optional.items() if value}
+    hashed_facts = {"chat_template": tokenizer.template_source, "suppress_tokens": model.description.suppressed_ids}
+    hashed_facts["system_prompt"] = tokenizer.default_system_prompt
+    facts |= {
+        name: hashlib.sha256(repr(value).encode()).hexdigest()[:12] for name, value in hashed_facts.items() if value
+    }
     return LoadedVerifier(
         engine,
         tokenizer,
         metrics,
-        target.source.name,
+        model_engine.source.name,
         facts,
         load_target,
         watch,
@@ -317,10 +332,10 @@ def _digest_for_prefix_files(pair: ModelPair) -> str:
 
 
 def _connect_drafters(
-    settings: SparkSettings, drafter: ResolvedDrafter, source: TargetOutline, tokenizer: ChatTokenizer
+    settings: SparkSettings, drafter: ResolvedDrafter, target_outline: TargetOutline, tokenizer: ChatTokenizer
 ) -> tuple[DraftLink | DraftPool, WorkersWatch | MemberSync | None]:
     maker = MemberMaker(
-        source,
+        target_outline,
         tokenizer,
         drafter,
         settings.security,

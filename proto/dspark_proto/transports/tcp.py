@@ -61,9 +61,9 @@ class TcpClient:
         self._tls = renewed_context(endpoint, security, is_server=False)
         self._trusts_own_user_only = self._address.scheme == PLAIN_IPC and not security.has_secret
         self._mismatch = MismatchFinder(endpoint, security)
-        self._has_heard = False
+        self._has_received_frame = False
         """Whether a frame has come on the last connection."""
-        self._suspect_end: str | None = None
+        self._suspected_tls_mismatch: str | None = None
         """Why the last connection ended, if it was unencrypted and got no frame. The worker may then be encrypting."""
         self._dialer = Dialer(self._address)
         self._stream: Stream | None = None
@@ -71,13 +71,14 @@ class TcpClient:
         self._events = 0
         self._for_frames = BusyPoll(self._limits.spin_us)
         self._for_the_rest = BusyPoll(self._limits.spin_us)
+        """The busy polling for the rest of a frame that has arrived in part."""
         self._is_shut = False
 
     @property
     def trouble(self) -> str | None:
         """Why there is no connection, see ``ClientTransport``."""
         trouble = self._dialer.trouble
-        return self._mismatch.explain(trouble) if trouble and trouble == self._suspect_end else trouble
+        return self._mismatch.explain(trouble) if trouble and trouble == self._suspected_tls_mismatch else trouble
 
     @property
     def peer_certificate(self) -> bytes | None:
@@ -124,7 +125,7 @@ class TcpClient:
                 frames = stream.receive()
                 if frames:
                     self._dialer.settle()
-                    self._has_heard = True
+                    self._has_received_frame = True
                     return frames
                 busy_poll = self._for_the_rest
             if remaining_ms <= 0:
@@ -150,8 +151,8 @@ class TcpClient:
         if stream is not None and stream.is_closed:
             self._stream = None
             end = _explain_end(stream, self._address.scheme, is_server=False)
-            is_suspect = self._address.scheme == PLAIN_TCP and self._tls is None and not self._has_heard
-            self._suspect_end = end if is_suspect else None
+            is_suspect = self._address.scheme == PLAIN_TCP and self._tls is None and not self._has_received_frame
+            self._suspected_tls_mismatch = end if is_suspect else None
             self._dialer.retry_later(end)
         return self._stream
 
@@ -163,8 +164,8 @@ class TcpClient:
             connected.close()
             self._dialer.retry_later(_OTHER_USER)
             return
-        self._has_heard = False
-        buffer = FrameBuffer(self._limits.frame_bytes_max, lambda _: True, self._placed)
+        self._has_received_frame = False
+        buffer = FrameBuffer(self._limits.frame_bytes_max, lambda _: True, self._body_destination)
         try:
             self._stream = _make_stream(connected, buffer, self._limits, self._tls, self._address.host)
         except OSError as error:  # the connection has already ended
@@ -173,7 +174,7 @@ class TcpClient:
         self._waiting = poll()
         self._events = 0
 
-    def _placed(self, prefix: memoryview) -> memoryview | None:
+    def _body_destination(self, prefix: memoryview) -> memoryview | None:
         return None if self.place is None else self.place(prefix)
 
     def _wait(self, timeout_ms: float, busy_poll: BusyPoll) -> bool:
@@ -217,7 +218,7 @@ class TcpServer:
         self._waiting = poll()
         self._waiting.register(self._listener, POLLIN)
         self._peers: dict[bytes, _Peer] = {}
-        self._of_descriptor: dict[int, _Peer] = {}
+        self._peers_by_descriptor: dict[int, _Peer] = {}
         self._serial = 0
         self._receive_bytes = 0
         self._next_sweep_s = 0.0
@@ -242,12 +243,12 @@ class TcpServer:
         """Send ``frames`` to ``peer``, see ``ServerTransport``."""
         if not frames:
             return True
-        found = self._peers.get(peer)
-        if found is None:
+        connection = self._peers.get(peer)
+        if connection is None:
             return False
-        sent = found.stream.send(frames, timeout_ms)
-        self._update_polling(found)
-        return sent
+        is_sent = connection.stream.send(frames, timeout_ms)
+        self._update_polling(connection)
+        return is_sent
 
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
         """Frames that have arrived, see ``ServerTransport``."""
@@ -256,7 +257,9 @@ class TcpServer:
         while True:
             now = time.monotonic()
             arrived = self._turn(max(0.0, min((until - now) * 1000, _SWEEP_MS)), busy_poll)
-            self._sweep(now)  # only after reading, so that a frame that came while the caller was busy is in time
+            self._close_idle_peers(
+                now
+            )  # only after reading, so that a frame that came while the caller was busy is in time
             if arrived or time.monotonic() >= until:
                 return arrived
             busy_poll = self._for_the_rest
@@ -266,7 +269,7 @@ class TcpServer:
         for peer in list(self._peers.values()):
             peer.stream.close()
         self._peers.clear()
-        self._of_descriptor.clear()
+        self._peers_by_descriptor.clear()
         self._listener.close()
 
     def _turn(self, timeout_ms: float, busy_poll: BusyPoll) -> list[PeerFrame]:
@@ -274,7 +277,7 @@ class TcpServer:
         pending = [peer for peer in self._peers.values() if peer.stream.has_pending]
         arrived: list[PeerFrame] = []
         for descriptor, _ in busy_poll.wait(self._waiting.poll, 0 if pending else timeout_ms):
-            peer = self._of_descriptor.get(descriptor)
+            peer = self._peers_by_descriptor.get(descriptor)
             if peer is None:
                 self._accept()
             elif peer not in pending:
@@ -312,7 +315,7 @@ class TcpServer:
         del self._peers[peer.name]
         self._receive_bytes -= peer.stream.buffer.capacity
         # A closed socket does not know its descriptor any more.
-        del self._of_descriptor[peer.descriptor]
+        del self._peers_by_descriptor[peer.descriptor]
         self._waiting.unregister(peer.descriptor)
 
     def _accept(self) -> None:
@@ -325,7 +328,7 @@ class TcpServer:
                 self.on_refusal(host_of(accepted), "user", _OTHER_USER)
                 accepted.close()
                 continue
-            if len(self._peers) >= self._limits.connections_max or not self._grow(START_BYTES):
+            if len(self._peers) >= self._limits.connections_max or not self._reserve_receive_bytes(START_BYTES):
                 self.counters.too_many_connections += 1
                 accepted.close()
                 continue
@@ -341,20 +344,24 @@ class TcpServer:
         host = host_of(accepted)
         tune(accepted, UNREACHABLE_WORKER_S)
         stream = _make_stream(
-            accepted, FrameBuffer(self._limits.frame_bytes_max, self._grow), self._limits, self._tls, None
+            accepted,
+            FrameBuffer(self._limits.frame_bytes_max, self._reserve_receive_bytes),
+            self._limits,
+            self._tls,
+            None,
         )
         peer = _Peer(self._serial.to_bytes(8, "big"), host, stream, stream.socket.fileno(), time.monotonic())
-        self._peers[peer.name] = self._of_descriptor[peer.descriptor] = peer
+        self._peers[peer.name] = self._peers_by_descriptor[peer.descriptor] = peer
         self._waiting.register(peer.descriptor, peer.events)
 
-    def _grow(self, size: int) -> bool:
-        """Whether the connections may hold ``size`` more bytes of receive memory."""
+    def _reserve_receive_bytes(self, size: int) -> bool:
+        """Count ``size`` more bytes of receive memory as used, or return False if that would exceed the limit."""
         if self._receive_bytes + size > self._limits.receive_bytes_max:
             return False
         self._receive_bytes += size
         return True
 
-    def _sweep(self, now: float) -> None:
+    def _close_idle_peers(self, now: float) -> None:
         """Close the connections that have sent no frame for too long."""
         if now < self._next_sweep_s:
             return

@@ -16,9 +16,9 @@ COMMENT_APART: Final = re.compile(r"(?:^|\s)#.*")
 COMMENT_ANYWHERE: Final = re.compile(r"#.*")
 """The comment syntax for files whose values cannot contain ``#``."""
 
-_MARK: Final = "\ufeff"
+_BYTE_ORDER_MARK: Final = "\ufeff"
 _UTF_16_MARKS: Final = (b"\xff\xfe", b"\xfe\xff")
-_CONTROLS: Final = re.compile(r"[\x00-\x08\x0e-\x1f\x7f]")
+_CONTROL_CHARACTERS: Final = re.compile(r"[\x00-\x08\x0e-\x1f\x7f]")
 
 
 class TextFileError(ValueError):
@@ -50,7 +50,7 @@ def decode(raw: bytes, path: Path, *, verbatim: bool = False) -> str:
             f"{path}: line {line}: byte 0x{until_bad_byte[-1]:02x} is no UTF-8: save the text file as UTF-8"
         ) from None
     # Concatenated files have invisible marks inside too.
-    return text if verbatim else text.replace(_MARK, "")
+    return text if verbatim else text.replace(_BYTE_ORDER_MARK, "")
 
 
 def entries(raw: bytes, path: Path, comment: re.Pattern[str] = COMMENT_APART) -> list[SettingsLine]:
@@ -65,11 +65,11 @@ def plain_bytes(raw: bytes) -> bytes:
     Both ends must get the same bytes, whatever editor or shell wrote each file. Random bytes may begin like a byte
     order mark, so a secret counts as text only if all of it decodes.
     """
-    wide = raw.startswith(_UTF_16_MARKS)
+    is_utf16 = raw.startswith(_UTF_16_MARKS)
     try:
-        text = raw.decode("utf-16" if wide else "utf-8-sig")
+        text = raw.decode("utf-16" if is_utf16 else "utf-8-sig")
     except UnicodeDecodeError:
         return raw
-    if _CONTROLS.search(text) or (wide and not text.isascii()):
+    if _CONTROL_CHARACTERS.search(text) or (is_utf16 and not text.isascii()):
         return raw
     return text.replace("\r\n", "\n").replace("\r", "\n").encode("utf-8")

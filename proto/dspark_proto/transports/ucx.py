@@ -27,17 +27,17 @@ from .security import NO_SECURITY, Security, check_fits, check_listen
 from .ucx_link import UcxLink, UcxPeer
 from .ucx_meeting import Meeting
 
-_TURN_MS: Final = 500.0
+_CHECK_INTERVAL_MS: Final = 500.0
 """The longest sleep, and the interval at which the TCP sockets and timeouts are checked under constant traffic."""
 
 _SILENCE_S: Final = 2.0
 """If a worker answers no frame for this long after the meeting, UCX has probably not delivered the frame."""
 
-_OVER_RDMA: Final = (
+_RDMA_ADVICE: Final = (
     "check that UDP port 4791 is open for RoCE, and that the two ends' UCX_NET_DEVICES and UCX_IB_GID_INDEX name "
     "RDMA ports and GIDs that reach each other"
 )
-_OVER_TCP: Final = "check that both ends have the same UCX_TLS, and that the firewall admits UCX's own ports"
+_TCP_ADVICE: Final = "check that both ends have the same UCX_TLS, and that the firewall admits UCX's own ports"
 _UNREACHABLE: Final = "UCX has no way to it: give both ends the same UCX_TLS, and UCX_NET_DEVICES on one network"
 _TURNED_AWAY: Final = "it ends each new link at once: its log says why, such as a memlock that is too low"
 
@@ -62,25 +62,25 @@ class UcxClient:
         self._meeting: Meeting | None = None
         self._peer: UcxPeer | None = None
         self._descriptor = 0
-        self._meetings = 0
+        self._meeting_count = 0
         self._next_look_s = 0.0
         self._is_shut = self._is_answered = False
-        self._asked_s: float | None = None
+        self._first_send_s: float | None = None
 
     @property
     def trouble(self) -> str | None:
         """Why there is no connection, see ``ClientTransport``."""
-        return self._silence() or self._dialer.trouble
+        return self._explain_silence() or self._dialer.trouble
 
     @property
     def suspicion(self) -> str | None:
         """The ``trouble`` to come if a new link's first frame stays unanswered, for a caller with a shorter timeout."""
-        return self._no_path() if self._asked_s and not self._is_answered else None
+        return self._explain_no_path() if self._first_send_s and not self._is_answered else None
 
     @property
     def connection_id(self) -> int | None:
         """A positive number that is new for every connection, or None while frames cannot be sent."""
-        return self._meetings if self._peer and self._peer.endpoint is not None else None
+        return self._meeting_count if self._peer and self._peer.endpoint is not None else None
 
     @property
     def path(self) -> str:
@@ -97,7 +97,7 @@ class UcxClient:
             peer = self._advance()
             remaining_ms = max(0.0, (until - time.monotonic()) * 1000)
             if self._link and peer and peer.endpoint is not None:
-                self._asked_s = self._asked_s or time.monotonic()
+                self._first_send_s = self._first_send_s or time.monotonic()
                 return self._link.send(peer, frames, int(remaining_ms))
             if remaining_ms <= 0:
                 return False
@@ -108,7 +108,7 @@ class UcxClient:
         """Send ``frames`` if at most ``backlog_bytes`` are queued. Unlike ``send``, this never reconnects."""
         if not (self._link and self._peer and self._link.drains_to(self._peer, backlog_bytes, 0)):
             return False
-        self._asked_s = self._asked_s or time.monotonic()
+        self._first_send_s = self._first_send_s or time.monotonic()
         is_sent = self._link.send(self._peer, frames, 0)
         if not is_sent and not self._peer.sending:
             self._peer.is_broken = True  # no memory can be registered for the frames, so a retry would never succeed
@@ -153,7 +153,7 @@ class UcxClient:
     def _advance(self) -> UcxPeer | None:
         """Continue connecting if necessary, and return the worker's peer object, if there is one."""
         if self._link and self._meeting and self._peer:
-            self._attend(self._link, self._meeting, self._peer)
+            self._advance_link(self._link, self._meeting, self._peer)
         if self._meeting is None and (connected := self._dialer.advance()) is not None:
             self._meet(connected)
         return self._peer
@@ -165,18 +165,18 @@ class UcxClient:
             connected.close()
             self._dialer.retry_later(str(error))
             return
-        self._meetings += 1
+        self._meeting_count += 1
         self._descriptor = connected.fileno()
         link.watch(self._descriptor)
         self._meeting = Meeting(connected, link.address)
         self._peer = link.attach(self._meeting.tag)
 
-    def _attend(self, link: UcxLink, meeting: Meeting, peer: UcxPeer) -> None:
+    def _advance_link(self, link: UcxLink, meeting: Meeting, peer: UcxPeer) -> None:
         """Finish the meeting, or end a link that is lost. A silent TCP socket is read twice a second."""
         now = time.monotonic()
         if peer.endpoint is None or link.is_called or now >= self._next_look_s:
             link.is_called = False
-            self._next_look_s = now + _TURN_MS / 1000
+            self._next_look_s = now + _CHECK_INTERVAL_MS / 1000
             meeting.advance()
             if peer.endpoint is None and meeting.peer is not None and not meeting.is_closed:
                 link.connect(peer, meeting.peer)
@@ -186,7 +186,7 @@ class UcxClient:
         trouble = "the link's connection ended"
         is_fruitless = meeting.peer is not None and not self._is_answered
         if is_fruitless:
-            trouble = (self._silence() or _TURNED_AWAY) if meeting.is_closed else self._no_path()
+            trouble = (self._explain_silence() or _TURNED_AWAY) if meeting.is_closed else self._explain_no_path()
         self._drop()
         if is_fruitless:
             # Two UCX workers pair their endpoints by counting them. If only one end has created an endpoint this time,
@@ -194,12 +194,12 @@ class UcxClient:
             self._close_link()
         self._dialer.retry_later(trouble)
 
-    def _silence(self) -> str | None:
-        return self.suspicion if self._asked_s and time.monotonic() - self._asked_s > _SILENCE_S else None
+    def _explain_silence(self) -> str | None:
+        return self.suspicion if self._first_send_s and time.monotonic() - self._first_send_s > _SILENCE_S else None
 
-    def _no_path(self) -> str:
+    def _explain_no_path(self) -> str:
         path = self.path
-        return f"{NO_PATH}: {_OVER_RDMA if self._link and self._link.cards else _OVER_TCP}" + (
+        return f"{NO_PATH}: {_RDMA_ADVICE if self._link and self._link.cards else _TCP_ADVICE}" + (
             path and f"; this end uses {path}"
         )
 
@@ -208,7 +208,7 @@ class UcxClient:
             self._link.unwatch(self._descriptor)
             self._meeting.close()
             self._link.detach(self._peer)
-        self._meeting = self._peer = self._asked_s = None
+        self._meeting = self._peer = self._first_send_s = None
         self._is_answered = False
 
     def _close_link(self) -> None:
@@ -222,9 +222,9 @@ class UcxClient:
 
     def _wait(self, timeout_ms: float, busy_poll: BusyPoll) -> None:
         if self._link and self._meeting:
-            busy_poll.wait(self._link.look, min(timeout_ms, _TURN_MS))
+            busy_poll.wait(self._link.look, min(timeout_ms, _CHECK_INTERVAL_MS))
         else:
-            self._dialer.wait(min(timeout_ms, _TURN_MS))
+            self._dialer.wait(min(timeout_ms, _CHECK_INTERVAL_MS))
 
 
 class UcxServer:
@@ -252,7 +252,7 @@ class UcxServer:
         self._endpoint = str(Address(address.scheme, address.host, self._listener.getsockname()[1]))
         self._link.watch(self._listener.fileno())
         self._accepted: dict[bytes, _AcceptedLink] = {}
-        self._of_tag: dict[int, _AcceptedLink] = {}
+        self._accepted_by_tag: dict[int, _AcceptedLink] = {}
         self._serial = 0
         self._next_look_s = 0.0
         self._for_frames = BusyPoll(self._limits.spin_us)
@@ -281,7 +281,7 @@ class UcxServer:
             return False
         self._link.listen()
         if self._link.is_called:
-            self._look_around(time.monotonic())
+            self._check_sockets(time.monotonic())
         return not self._link.is_lost(accepted_link.peer) and self._link.send(accepted_link.peer, frames, timeout_ms)
 
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
@@ -289,17 +289,19 @@ class UcxServer:
         until = time.monotonic() + timeout_ms / 1000
         busy_poll = self._for_frames
         while self._listener.fileno() >= 0:
-            frames = [self._heard(self._of_tag[peer.tag], frame) for peer, frame in self._link.arrived()]
+            frames = [
+                self._record_frame(self._accepted_by_tag[peer.tag], frame) for peer, frame in self._link.arrived()
+            ]
             now = time.monotonic()
             if self._link.is_called or now >= self._next_look_s:
-                self._look_around(now)
+                self._check_sockets(now)
             remaining_ms = (until - now) * 1000
             if frames:
                 return frames
             if remaining_ms <= 0:
                 self._link.listen()
                 return frames
-            busy_poll.wait(self._link.look, min(remaining_ms, _TURN_MS))
+            busy_poll.wait(self._link.look, min(remaining_ms, _CHECK_INTERVAL_MS))
             busy_poll = self._for_the_rest
         return []
 
@@ -312,18 +314,18 @@ class UcxServer:
         self._listener.close()
         self._link.close()
 
-    def _heard(self, accepted_link: _AcceptedLink, frame: memoryview) -> PeerFrame:
+    def _record_frame(self, accepted_link: _AcceptedLink, frame: memoryview) -> PeerFrame:
         accepted_link.heard_s = time.monotonic()
         accepted_link.is_known = True
         return PeerFrame(accepted_link.name, frame)
 
-    def _look_around(self, now: float) -> None:
+    def _check_sockets(self, now: float) -> None:
         """Accept new TCP connections, advance the meetings, and check the timeouts."""
         self._link.is_called = False
-        self._next_look_s = now + _TURN_MS / 1000
+        self._next_look_s = now + _CHECK_INTERVAL_MS / 1000
         self._accept()
         for accepted_link in list(self._accepted.values()):
-            self._attend(accepted_link)
+            self._advance_link(accepted_link)
 
     def _accept(self) -> None:
         while True:
@@ -350,9 +352,9 @@ class UcxServer:
         self._serial += 1
         name = self._serial.to_bytes(8, "big")
         accepted_link = _AcceptedLink(name, meeting, descriptor, self._link.attach(meeting.tag), time.monotonic())
-        self._accepted[name] = self._of_tag[meeting.tag] = accepted_link
+        self._accepted[name] = self._accepted_by_tag[meeting.tag] = accepted_link
 
-    def _attend(self, accepted_link: _AcceptedLink) -> None:
+    def _advance_link(self, accepted_link: _AcceptedLink) -> None:
         """Finish the meeting, or end a link that is lost or has sent no frame for too long."""
         accepted_link.meeting.advance()
         if (
@@ -361,7 +363,9 @@ class UcxServer:
             and not accepted_link.meeting.is_closed
         ):
             try:
-                self._link.reserve(1 + sum(one.peer.endpoint is not None for one in self._accepted.values()))
+                self._link.reserve(
+                    1 + sum(other_link.peer.endpoint is not None for other_link in self._accepted.values())
+                )
             except TransportError as error:
                 self.on_refusal(host_of(accepted_link.meeting.socket), "memlock", str(error))
                 accepted_link.peer.is_broken = True
@@ -376,7 +380,7 @@ class UcxServer:
             self._forget(accepted_link)
 
     def _forget(self, accepted_link: _AcceptedLink) -> None:
-        del self._accepted[accepted_link.name], self._of_tag[accepted_link.meeting.tag]
+        del self._accepted[accepted_link.name], self._accepted_by_tag[accepted_link.meeting.tag]
         self._link.unwatch(accepted_link.descriptor)
         accepted_link.meeting.close()
         self._link.detach(accepted_link.peer)

@@ -31,8 +31,10 @@ OLDEST: Final = (1, 20)
 def loaded_file() -> str | None:
     """Return the path of the UCX library that this process has loaded, which is the wheel's or the system's."""
     maps = Path("/proc/self/maps")
-    found = re.search(r"/.*/libucp[^/\n]*\.so[.\d]*$", maps.read_text(), re.MULTILINE) if maps.exists() else None
-    return found[0] if found else None
+    library_match = (
+        re.search(r"/.*/libucp[^/\n]*\.so[.\d]*$", maps.read_text(), re.MULTILINE) if maps.exists() else None
+    )
+    return library_match[0] if library_match else None
 
 
 def _loaded_version(file: str) -> tuple[int, ...]:
@@ -57,11 +59,11 @@ def _environment_kept() -> Iterator[None]:
     ``ucxx`` sets them for GPU memory: a rendezvous from 8 KiB on, over a single device. They would pass for the user's
     settings, here and for every other use of UCX in this process and its children.
     """
-    before = set(os.environ)
+    original_names = set(os.environ)
     try:
         yield
     finally:
-        for name in set(os.environ) - before:
+        for name in set(os.environ) - original_names:
             if name.startswith("UCX_"):
                 del os.environ[name]
 
@@ -117,7 +119,7 @@ class _EndpointAttributes(ctypes.Structure):
     )
 
 
-_LANES: Final = 0b1000
+_LANES_FIELD_BIT: Final = 0b1000
 """The bit of ``field_mask`` that asks for an endpoint's transports."""
 _LANES_MAX: Final = 64
 
@@ -125,10 +127,10 @@ _LANES_MAX: Final = 64
 def lanes_of(endpoint: Any) -> list[tuple[str, str]]:
     """The transports that UCX has chosen for an endpoint that is alive, each with its device."""
     lanes = (_Lane * _LANES_MAX)()
-    found = _EndpointAttributes(_LANES, b"", lanes, _LANES_MAX, ctypes.sizeof(_Lane))
-    if _ucp.ucp_ep_query(ctypes.c_void_p(endpoint.handle), ctypes.byref(found)):
+    attributes = _EndpointAttributes(_LANES_FIELD_BIT, b"", lanes, _LANES_MAX, ctypes.sizeof(_Lane))
+    if _ucp.ucp_ep_query(ctypes.c_void_p(endpoint.handle), ctypes.byref(attributes)):
         return []
-    return [(lane.transport.decode(), lane.device.decode()) for lane in lanes[: found.count]]
+    return [(lane.transport.decode(), lane.device.decode()) for lane in lanes[: attributes.count]]
 
 
 def check_room(cards: int, more_bytes: int) -> None:
@@ -177,25 +179,25 @@ class Registration:
         """Grow the range to ``memory``, which must begin at the same address. Raises :class:`TransportError`."""
         start = ctypes.addressof(ctypes.c_char.from_buffer(memory))
         old_bytes = self._range.length
-        more = ctypes.c_void_p(start + old_bytes), ctypes.c_size_t(len(memory) - old_bytes)
-        check_room(self._cards, more[1].value + _SPARE_BYTES)
-        if _libc.mlock(*more):
-            refusal = _refusal(len(memory), os.strerror(ctypes.get_errno()))
+        added_range = ctypes.c_void_p(start + old_bytes), ctypes.c_size_t(len(memory) - old_bytes)
+        check_room(self._cards, added_range[1].value + _SPARE_BYTES)
+        if _libc.mlock(*added_range):
+            refusal = _explain_pin_failure(len(memory), os.strerror(ctypes.get_errno()))
             if self._needs_lock:
                 raise TransportError(refusal)
             logger.warning("%s; TCP goes on without, and RDMA would not", refusal)
-            ctypes.memset(more[0], 0, more[1].value)  # or a round would pay for each page's first use
-        wanted = _MapParameters(_ADDRESS_AND_LENGTH, start, len(memory))
-        if status := self._register(wanted):
-            _libc.munlock(*more)
+            ctypes.memset(added_range[0], 0, added_range[1].value)  # or a round would pay for each page's first use
+        new_range = _MapParameters(_ADDRESS_AND_LENGTH, start, len(memory))
+        if status := self._register(new_range):
+            _libc.munlock(*added_range)
             self.renew()  # the cache has dropped the shorter range for the failed one
-            raise TransportError(_refusal(len(memory), f"UCX's status {status}"))
-        self._range = wanted
+            raise TransportError(_explain_pin_failure(len(memory), f"UCX's status {status}"))
+        self._range = new_range
 
     def renew(self) -> None:
         """Register the range again if UCX has revoked it. Otherwise this is only a look into the cache."""
         if self._range.length and (status := self._register(self._range)):
-            refusal = _refusal(self._range.length, f"UCX's status {status}")
+            refusal = _explain_pin_failure(self._range.length, f"UCX's status {status}")
             logger.warning("%s; until then, rounds register what they use", refusal)
 
     def close(self) -> None:
@@ -204,16 +206,16 @@ class Registration:
         self._context = None
         self._range.length = 0
 
-    def _register(self, wanted: _MapParameters) -> int:
+    def _register(self, memory_range: _MapParameters) -> int:
         context = ctypes.c_void_p(self._context.handle)
         handle = ctypes.c_void_p()
-        status: int = _ucp.ucp_mem_map(context, ctypes.byref(wanted), ctypes.byref(handle))
+        status: int = _ucp.ucp_mem_map(context, ctypes.byref(memory_range), ctypes.byref(handle))
         if not status:
             _ucp.ucp_mem_unmap(context, handle)
         return status
 
 
-def _refusal(size: int, why: str) -> str:
+def _explain_pin_failure(size: int, why: str) -> str:
     what = f"ucx: {size >> 20} MiB of staging for one direction cannot be pinned ({why})"
     limit = memlock.limit_bytes()
     if limit is None:

@@ -43,7 +43,7 @@ _SETTLE_S: Final = 0.1
 _PROGRESS_MAX: Final = 4096
 """The most progress calls in a row. A UCX without memory reports progress for ever, and the caller has deadlines."""
 
-_OWN_BYTES: Final = 96 * 2**20
+_UCX_INTERNAL_BYTES: Final = 96 * 2**20
 """What UCX may pin on each card beside the staging. On Soft-RoCE it is 58 MiB; real cards have more transports."""
 
 _WARM_UP_BYTES: Final = (256, 2048, 8192, 32768)
@@ -68,7 +68,7 @@ any byte of a STEP moves, which pays off only with RDMA.
 _WITHOUT_CARDS: Final = {"tcp", "self", "shm", "sm", "mm", "posix", "sysv", "cma"}
 """Transports that work on memory that is not locked."""
 
-_WAITING_SHARE: Final = 2
+_WAITING_BYTES_FACTOR: Final = 2
 """A link ends if its waiting messages exceed this multiple of the receive memory."""
 
 _ANY_TAG: Final = ucx.UCXXTag(0), ucx.UCXXTagMask(0)
@@ -109,35 +109,38 @@ class UcxLink:
     """
 
     def __init__(self, limits: LinkLimits) -> None:
-        named = os.environ.get("UCX_TLS")
-        if not named:
+        ucx_tls = os.environ.get("UCX_TLS")
+        if not ucx_tls:
             raise TransportError(
                 "ucx: set UCX_TLS to the transports that may be used, for example rc,ud,self for RoCE or InfiniBand, "
                 "or tcp,self; unset, UCX would fall back to TCP in silence"
             )
         self._limits = limits
         self._peers: dict[int, UcxPeer] = {}
-        self._handed_out: list[memoryview] = []
+        self._delivered_blocks: list[memoryview] = []
         self._stray: list[tuple[BlockPool, UcxTransfer]] = []
+        """The abandoned transfers that UCX has not ended yet, each with the pool that its block returns to."""
         try:
-            context = ucx.UCXContext(_settings(named), (ucx.Feature.TAG, ucx.Feature.WAKEUP, ucx.Feature.RMA))
+            context = ucx.UCXContext(_settings(ucx_tls), (ucx.Feature.TAG, ucx.Feature.WAKEUP, ucx.Feature.RMA))
             self.cards: Final = cards_of(context)
-            check_room(self.cards, _OWN_BYTES + 2 * limits.staging_bytes)
+            check_room(self.cards, _UCX_INTERNAL_BYTES + 2 * limits.staging_bytes)
             self._worker = ucx.UCXWorker(context)
             self._worker.init_blocking_progress_mode()
             self.address: Final = bytes(self._worker.address)
             # Connect to this worker itself, since only that makes UCX refuse transports that cannot detect a dead peer.
-            itself = ucx.UCXAddress.create_from_buffer(self.address)
-            self._worker.create_endpoint_from_worker_address(itself, True).close_blocking(
+            own_address = ucx.UCXAddress.create_from_buffer(self.address)
+            self._worker.create_endpoint_from_worker_address(own_address, True).close_blocking(
                 _CLOSE_PERIOD_NS, _CLOSE_ATTEMPTS
             )
         except ucx.UCXError as error:
-            raise TransportError(_unfit(named, error)) from None
+            raise TransportError(_explain_unusable_transports(ucx_tls, error)) from None
         except OSError as error:
             raise TransportError(f"ucx: {error}: ucxx needs to write a file in /tmp") from None
-        needs_lock = not set(named.split(",")) <= _WITHOUT_CARDS
+        needs_lock = not set(ucx_tls.split(",")) <= _WITHOUT_CARDS
         self._registered = [Registration(context, needs_lock, self.cards) for _ in range(2)]
-        self._received, self._sent = (BlockPool(limits.receive_bytes_max, one.extend) for one in self._registered)
+        self._received, self._sent = (
+            BlockPool(limits.receive_bytes_max, registration.extend) for registration in self._registered
+        )
         try:
             self.reserve(1)
         except TransportError:
@@ -145,13 +148,13 @@ class UcxLink:
             raise
         self._descriptor: Final = self._worker.epoll_file_descriptor
         self._waiting = select.poll()
-        self._callers = select.poll()
+        self._socket_poller = select.poll()
         self._waiting.register(self._descriptor, select.POLLIN)
         self._wakers = {self._descriptor}
         self.is_called = False
-        """Whether a watched socket was readable or a link has broken, so that the owner must look.
+        """Whether a watched socket was readable or a link has broken.
 
-        The owner clears it.
+        The client or server that owns this object must then check its sockets and links, and clear this flag.
         """
 
     def reserve(self, links: int) -> None:
@@ -175,7 +178,7 @@ class UcxLink:
         for registration in self._registered:
             registration.close()
         self._worker = None
-        self._handed_out.clear()
+        self._delivered_blocks.clear()
         del self._received, self._sent
 
     def attach(self, tag: int) -> UcxPeer:
@@ -206,7 +209,7 @@ class UcxLink:
     def watch(self, descriptor: int) -> None:
         """Set ``is_called`` when this socket is found readable, until :meth:`unwatch`."""
         self._waiting.register(descriptor, select.POLLIN)
-        self._callers.register(descriptor, select.POLLIN)
+        self._socket_poller.register(descriptor, select.POLLIN)
 
     def wake_on(self, descriptor: int) -> None:
         """End the sleep of ``look`` whenever this descriptor is readable, without setting ``is_called``."""
@@ -217,7 +220,7 @@ class UcxLink:
     def unwatch(self, descriptor: int) -> None:
         """Forget a socket, at once when it has been closed."""
         self._waiting.unregister(descriptor)
-        self._callers.unregister(descriptor)
+        self._socket_poller.unregister(descriptor)
 
     def send(self, peer: UcxPeer, frames: Sequence[Buffer], timeout_ms: int) -> bool:
         """Start sending copies of ``frames``. Return False, and send nothing, without an endpoint or memory."""
@@ -279,9 +282,9 @@ class UcxLink:
 
     def arrived(self) -> list[tuple[UcxPeer, memoryview]]:
         """Return the received frames, in order for each link. This invalidates the frames of the previous call."""
-        for block in self._handed_out:
+        for block in self._delivered_blocks:
             self._received.give(block)
-        self._handed_out.clear()
+        self._delivered_blocks.clear()
         self._progress()
         self._probe()
         frames: list[tuple[UcxPeer, memoryview]] = []
@@ -300,20 +303,20 @@ class UcxLink:
 
     def _probe(self) -> None:
         """Queue each new message on its link. A message of an unknown link is received and discarded."""
-        while (found := self._worker.tag_probe(*_ANY_TAG, remove=True)).matched:
-            peer = self._peers.get(found.sender_tag.value)
-            if peer is None or peer.is_broken or found.length > self._limits.frame_bytes_max + HEAD_BYTES_MAX:
-                self._throw_away(found)
+        while (probed_message := self._worker.tag_probe(*_ANY_TAG, remove=True)).matched:
+            peer = self._peers.get(probed_message.sender_tag.value)
+            if peer is None or peer.is_broken or probed_message.length > self._limits.frame_bytes_max + HEAD_BYTES_MAX:
+                self._throw_away(probed_message)
                 if peer is not None:
                     peer.is_broken = True
             else:
-                peer.waiting.append(found)
-                peer.waiting_bytes += max(found.length, SMALLEST_BYTES)
-                peer.is_broken = peer.waiting_bytes > _WAITING_SHARE * self._limits.receive_bytes_max
+                peer.waiting.append(probed_message)
+                peer.waiting_bytes += max(probed_message.length, SMALLEST_BYTES)
+                peer.is_broken = peer.waiting_bytes > _WAITING_BYTES_FACTOR * self._limits.receive_bytes_max
         if any(transfer.request.completed for _, transfer in self._stray):
-            self._take_back()
+            self._free_abandoned_blocks()
 
-    def _take_back(self) -> None:
+    def _free_abandoned_blocks(self) -> None:
         """Free the blocks of abandoned transfers that have ended. UCX may have revoked the registration to end them."""
         stray = self._stray
         self._stray = []
@@ -325,8 +328,8 @@ class UcxLink:
         for registration in self._registered:
             registration.renew()
 
-    def _throw_away(self, found: Any) -> None:
-        transfer = self._start_receiving(found)
+    def _throw_away(self, probed_message: Any) -> None:
+        transfer = self._start_receiving(probed_message)
         if transfer is None:
             return
         if transfer.request.completed:
@@ -334,13 +337,13 @@ class UcxLink:
         else:
             self._stray.append((self._received, transfer))
 
-    def _start_receiving(self, found: Any, may_grow: bool = True) -> UcxTransfer | None:
+    def _start_receiving(self, probed_message: Any, may_grow: bool = True) -> UcxTransfer | None:
         """Receive a probed message into a block; None when there is no memory for it."""
-        block = self._received.take(found.length, may_grow)
+        block = self._received.take(probed_message.length, may_grow)
         if block is None:
             return None
-        request = self._worker.tag_recv_with_handle(Array(block[: max(1, found.length)]), found)
-        return UcxTransfer(request, block, found.length)
+        request = self._worker.tag_recv_with_handle(Array(block[: max(1, probed_message.length)]), probed_message)
+        return UcxTransfer(request, block, probed_message.length)
 
     def _receive(self, peer: UcxPeer) -> Iterator[memoryview]:
         """Start receiving the link's waiting messages, and yield the frames that are complete."""
@@ -350,7 +353,9 @@ class UcxLink:
             if transfer is None:
                 # Memory comes back only from frames that are in use or in flight. Without any, the wait would never
                 # end.
-                peer.is_broken = not (self._handed_out or any(one.receiving for one in self._peers.values()))
+                peer.is_broken = not (
+                    self._delivered_blocks or any(any_peer.receiving for any_peer in self._peers.values())
+                )
                 break
             peer.receiving.append(transfer)
             peer.waiting.popleft()
@@ -359,7 +364,7 @@ class UcxLink:
             self._progress()
         while not peer.is_broken and peer.receiving and peer.receiving[0].request.completed:
             transfer = peer.receiving.popleft()
-            self._handed_out.append(transfer.block)
+            self._delivered_blocks.append(transfer.block)
             message = transfer.block[: transfer.size].toreadonly()
             frames = frames_of(message, self._limits.frame_bytes_max) if _succeeded(transfer.request) else None
             peer.is_broken = frames is None
@@ -373,9 +378,9 @@ class UcxLink:
             peer.endpoint.close_blocking(_CLOSE_PERIOD_NS, _CLOSE_ATTEMPTS)
         self._stray += [(self._sent, transfer) for transfer in peer.sending]
         self._stray += [(self._received, transfer) for transfer in peer.receiving]
-        self._take_back()
-        for found in peer.waiting:
-            self._throw_away(found)
+        self._free_abandoned_blocks()
+        for probed_message in peer.waiting:
+            self._throw_away(probed_message)
 
     def is_lost(self, peer: UcxPeer) -> bool:
         """Whether the link has failed."""
@@ -390,13 +395,13 @@ class UcxLink:
             return bool(self._worker.progress_once())
         if not self._worker.arm():
             return True
-        found = self._waiting.poll(timeout_ms)
-        self.is_called |= any(descriptor not in self._wakers for descriptor, _ in found)
-        return bool(found)
+        ready_descriptors = self._waiting.poll(timeout_ms)
+        self.is_called |= any(descriptor not in self._wakers for descriptor, _ in ready_descriptors)
+        return bool(ready_descriptors)
 
     def listen(self) -> None:
         """Poll only the watched sockets, and update ``is_called``."""
-        self.is_called |= bool(self._callers.poll(0))
+        self.is_called |= bool(self._socket_poller.poll(0))
 
     @property
     def quarantined(self) -> int:
@@ -412,22 +417,22 @@ def _succeeded(request: Any) -> bool:
     return True
 
 
-def _settings(named: str) -> dict[str, str]:
+def _settings(ucx_tls: str) -> dict[str, str]:
     """Return the settings of a UCX context. The user's environment variables take precedence."""
-    names = set(named.split(","))
-    wanted = _TCP_SETTINGS if names <= {"tcp", "self"} else {}
+    names = set(ucx_tls.split(","))
+    defaults = _TCP_SETTINGS if names <= {"tcp", "self"} else {}
     if not all(name in _WITHOUT_CARDS or name.startswith("ud") for name in names) and has_verbs():
-        wanted = _RC_SETTINGS
+        defaults = _RC_SETTINGS
     # A setting here would also override a specific transport's variable, such as UCX_RC_MLX5_TIMEOUT.
-    given = {re.sub("^UCX_(RC_VERBS|RC_MLX5|DC_MLX5)_", "UCX_RC_", name) for name in os.environ}
-    return {"TLS": named, **{key: value for key, value in wanted.items() if f"UCX_{key}" not in given}}
+    user_variables = {re.sub("^UCX_(RC_VERBS|RC_MLX5|DC_MLX5)_", "UCX_RC_", name) for name in os.environ}
+    return {"TLS": ucx_tls, **{key: value for key, value in defaults.items() if f"UCX_{key}" not in user_variables}}
 
 
-def _unfit(named: str, error: Exception) -> str:
+def _explain_unusable_transports(ucx_tls: str, error: Exception) -> str:
     remedy = "name transports that this machine has and that notice a dead peer (rc, ud, dc, tcp; not shm alone)"
     if devices := os.environ.get("UCX_NET_DEVICES"):
         return (
-            f"ucx: UCX_TLS={named} on UCX_NET_DEVICES={devices}: {error}: name devices that are up and have these "
+            f"ucx: UCX_TLS={ucx_tls} on UCX_NET_DEVICES={devices}: {error}: name devices that are up and have these "
             f"transports, as `ucx_info -d` lists them (such as mlx5_0:1 for rc, and eth0 for tcp), and {remedy}"
         )
-    return f"ucx: UCX_TLS={named}: {error}: {remedy}"
+    return f"ucx: UCX_TLS={ucx_tls}: {error}: {remedy}"

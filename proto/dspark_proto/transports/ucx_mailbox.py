@@ -129,7 +129,7 @@ class Outbox:
         return True
 
     def put(self, connection_id: int, frames: Sequence[memoryview]) -> bool:
-        """Post a copy of one run of ``messages_of``, or return False if the staging or the pipe is full.
+        """Post a copy of ``frames``, one group from ``messages_of``. Return False if the staging or the pipe is full.
 
         Call ``drains_to`` first, which frees the blocks that have been read.
         """

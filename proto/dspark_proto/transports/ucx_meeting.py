@@ -55,7 +55,7 @@ class Meeting:
         self.tag: Final = secrets.randbits(64)
         """The tag that the other end's frames must carry."""
         self.peer: Introduction | None = None
-        self._heard = bytearray()
+        self._received_bytes = bytearray()
         message = Introduction(self.tag, address).encoded()
         try:
             # A new connection's send buffer has room for the whole message.
@@ -68,12 +68,12 @@ class Meeting:
         """Read the other end's introduction, or notice that the connection has ended."""
         try:
             while not self.is_closed:
-                piece = self.socket.recv(MEETING_BYTES + 1 - len(self._heard))
-                self._heard += piece
-                if not piece or len(self._heard) > MEETING_BYTES:
+                piece = self.socket.recv(MEETING_BYTES + 1 - len(self._received_bytes))
+                self._received_bytes += piece
+                if not piece or len(self._received_bytes) > MEETING_BYTES:
                     self.is_closed = True
-                elif len(self._heard) == MEETING_BYTES:
-                    self.peer = Introduction.decoded(self._heard)
+                elif len(self._received_bytes) == MEETING_BYTES:
+                    self.peer = Introduction.decoded(self._received_bytes)
                     if self.peer is None:
                         self.is_closed = True
         except BlockingIOError:

@@ -27,13 +27,13 @@ _HEADS: Final = tuple(Struct(f"<{count + 1}I") for count in range(FRAMES_MAX + 1
 
 def messages_of(frames: Sequence[memoryview]) -> Iterator[Sequence[memoryview]]:
     """Split ``frames``, of which there is at least one, into the groups that share a message."""
-    start = held = 0
+    start = group_bytes = 0
     for end, frame in enumerate(frames):
-        if end > start and (held + len(frame) > MESSAGE_BYTES or end - start == FRAMES_MAX):
+        if end > start and (group_bytes + len(frame) > MESSAGE_BYTES or end - start == FRAMES_MAX):
             yield frames[start:end]
             start = end
-            held = 0
-        held += len(frame)
+            group_bytes = 0
+        group_bytes += len(frame)
     yield frames[start:]
 
 

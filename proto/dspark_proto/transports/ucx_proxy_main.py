@@ -42,7 +42,7 @@ _PR_SET_PDEATHSIG: Final = 1
 
 
 class UcxProxyLoop:
-    """The proxy's loop."""
+    """Relays frames from ``inbox`` to the draft worker, and the worker's frames to ``outbox``."""
 
     def __init__(self, client: UcxClient, inbox: Inbox, outbox: Outbox) -> None:
         self._client = client
@@ -125,7 +125,7 @@ def attach_to_verifier(verifier_pid: int, *descriptors: int) -> tuple[Inbox, Out
 
 
 def main(endpoint: str, *numbers: str) -> None:
-    """Run the proxy of one link."""
+    """Run the proxy of one link. ``numbers`` are the verifier's process id and the mailboxes' file descriptors."""
     inbox, outbox = attach_to_verifier(*map(int, numbers))
     logging.getLogger("dspark_proto").addHandler(_LogForwarder(outbox))
     try:

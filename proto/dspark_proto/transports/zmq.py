@@ -43,8 +43,8 @@ The limit keeps one send from filling the queue.
 BURST_MESSAGES: Final = 64
 """Messages that one ``poll`` takes at most, so that a fast peer cannot starve the caller's deadlines."""
 
-_NOW: Final = int(zmq.NOBLOCK)
-_NOW_AND_MORE: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
+_NO_BLOCK: Final = int(zmq.NOBLOCK)
+_NO_BLOCK_SEND_MORE: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
 _EVENTS: Final = int(zmq.EVENTS)
 _READABLE: Final = int(zmq.POLLIN)
 """These flags are plain ints, because combining pyzmq's enums takes longer than the calls that they are for."""
@@ -86,17 +86,17 @@ def _close_sockets(poller: zmq.Poller) -> None:
 class _Link:
     """The socket options and the sending and receiving of multipart messages, which both ends share."""
 
-    def __init__(self, kind: int) -> None:
+    def __init__(self, socket_type: int) -> None:
         keep_message_memory()
         self._context = zmq.Context()
-        self._socket = self._context.socket(kind)
+        self._socket = self._context.socket(socket_type)
         self._gate: CurveGate | None = None
         self._poller = zmq.Poller()
         self._poller.register(self._socket, zmq.POLLIN)
         # A context that is collected in a cycle has lost track of its sockets, and would wait for them for ever.
         weakref.finalize(self, _close_sockets, self._poller).atexit = False
         self.on_refusal: OnRefusal = ignore_refusal
-        self._patience_ms = 0
+        self._receive_timeout_ms = 0
         self.dropped_messages = 0
         for option, value in (
             (zmq.LINGER, 0),
@@ -135,25 +135,25 @@ class _Link:
         begun = False
         try:
             for part in parts[:-1]:
-                send(part, _NOW_AND_MORE)
+                send(part, _NO_BLOCK_SEND_MORE)
                 begun = True
         except zmq.Again:
             # The peer left in the middle of the message. libzmq now silently discards parts up to a final part, so it
             # needs an empty final part, or it would discard the next message.
             if begun:
-                send(b"", _NOW)
+                send(b"", _NO_BLOCK)
             raise
-        send(parts[-1], _NOW)
+        send(parts[-1], _NO_BLOCK)
 
     def _receive_messages(self, timeout_ms: int) -> list[list[zmq.Frame]]:
         messages: list[list[zmq.Frame]] = []
-        flags = _NOW if self._gate or timeout_ms <= 0 else self._set_receive_timeout(timeout_ms)
+        flags = _NO_BLOCK if self._gate or timeout_ms <= 0 else self._set_receive_timeout(timeout_ms)
         if self._gate and not self._answer_until_ready(self._gate, timeout_ms):
             return messages
         try:
             messages.append(self._receive_parts(flags))
             while len(messages) < BURST_MESSAGES and int(self._socket.get(_EVENTS)) & _READABLE:
-                messages.append(self._receive_parts(_NOW))
+                messages.append(self._receive_parts(_NO_BLOCK))
         except zmq.Again:
             pass
         return messages
@@ -161,11 +161,11 @@ class _Link:
     def _set_receive_timeout(self, timeout_ms: int) -> int:
         """Set the receive timeout, and return the flags of a blocking call.
 
-        A separate poll slows a round by a third.
+        Waiting in the receive call avoids a separate poll, which would slow a round by a third.
         """
-        if timeout_ms != self._patience_ms:
+        if timeout_ms != self._receive_timeout_ms:
             self._socket.setsockopt(zmq.RCVTIMEO, timeout_ms)
-            self._patience_ms = timeout_ms
+            self._receive_timeout_ms = timeout_ms
         return 0
 
     def _answer_until_ready(self, gate: CurveGate, timeout_ms: int) -> bool:
@@ -184,7 +184,7 @@ class _Link:
         parts = [self._socket.recv(flags, copy=False)]
         count = 1
         while parts[-1].more:
-            part = self._socket.recv(_NOW, copy=False)
+            part = self._socket.recv(_NO_BLOCK, copy=False)
             count += 1
             parts[PARTS_MAX:] = [part]
         if count <= PARTS_MAX:
@@ -231,7 +231,7 @@ class ZmqClient(_Link):
             self._socket.setsockopt(zmq.CONNECT_TIMEOUT, _CONNECT_MS)
             self._set_address_family(is_ipv6_only(endpoint))
             self._socket.connect(endpoint)
-        self._stuck_s: float | None = None
+        self._sends_failing_since_s: float | None = None
 
     @property
     def trouble(self) -> str | None:
@@ -241,13 +241,13 @@ class ZmqClient(_Link):
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
         """Send ``frames`` in one or more messages, waiting up to ``timeout_ms`` for room for each."""
         if all(self._send_parts(run, timeout_ms) for run in _runs(frames)):
-            self._stuck_s = None
+            self._sends_failing_since_s = None
             return True
         now = time.monotonic()
-        if self._stuck_s is None:
-            self._stuck_s = now
-        elif now - self._stuck_s >= _RENEW_S:
-            self._stuck_s = now
+        if self._sends_failing_since_s is None:
+            self._sends_failing_since_s = now
+        elif now - self._sends_failing_since_s >= _RENEW_S:
+            self._sends_failing_since_s = now
             self._socket.disconnect(self.endpoint)
             self._monitor.read()  # drain its unbounded queue, even if nobody asks
             if self._keys is not None:
@@ -323,14 +323,14 @@ def _runs(frames: Sequence[Buffer]) -> Iterator[Sequence[Buffer]]:
     If the queue is full for one group, the later groups are not sent. Half a reply has no COMPLETION, so its round ends
     at the deadline, just as if nothing had been sent.
     """
-    share = max(LARGE_BYTES, sum(map(len, frames)) // RUNS_MAX)
-    start = held = 0
+    run_bytes_min = max(LARGE_BYTES, sum(map(len, frames)) // RUNS_MAX)
+    start = run_bytes = 0
     for end, frame in enumerate(frames, 1):
-        held += len(frame)
-        if end - start == PARTS_MAX - 1 or held >= share:
+        run_bytes += len(frame)
+        if end - start == PARTS_MAX - 1 or run_bytes >= run_bytes_min:
             yield frames[start:end]
             start = end
-            held = 0
+            run_bytes = 0
     if start < len(frames):
         yield frames[start:]
 

@@ -165,9 +165,9 @@ class VerifierConnection:
         """
         terms = self._handshake.require_complete()
         require(self.state is not VerifierState.DRAINING, ErrorCode.DRAINING, "OPEN", "use another worker")
-        target = self._slots.get(slot)
-        allowed = terms.takes_lane(lane, draft_temperature_micro)
-        require(allowed, ErrorCode.LANE_MISMATCH, "OPEN.lane", "not negotiated")
+        slot_entry = self._slots.get(slot)
+        is_lane_allowed = terms.takes_lane(lane, draft_temperature_micro)
+        require(is_lane_allowed, ErrorCode.LANE_MISMATCH, "OPEN.lane", "not negotiated")
         require(
             terms.takes(support),
             ErrorCode.SUPPORT_OUT_OF_RANGE,
@@ -188,7 +188,7 @@ class VerifierConnection:
             grammar_version,
             stop_version,
         )
-        return self._slots.open(target, message)
+        return self._slots.open(slot_entry, message)
 
     def context(
         self, slot: int, first_position: int, rows: int, taps: Buffer, token_ids: Buffer | None = None
@@ -223,21 +223,21 @@ class VerifierConnection:
     def reset(self, slot: int, cause: Cause, context_start: int = 0, start_digest: bytes = EMPTY_DIGEST) -> memoryview:
         """Start a new generation of the slot's session with an empty context at ``context_start``."""
         self._handshake.require_complete()
-        target = self._slots.held(slot, "RESET")
-        message = Reset(target.session, cause, context_start, start_digest)
-        return self._slots.renew(target, message, "reset", context_start)
+        slot_entry = self._slots.held(slot, "RESET")
+        message = Reset(slot_entry.session, cause, context_start, start_digest)
+        return self._slots.renew(slot_entry, message, "reset", context_start)
 
     def cancel(self, slot: int, cause: Cause) -> memoryview:
         """Stop the slot's round and kill its generation; the slot is dormant until ``reset`` or ``close``."""
         self._handshake.require_complete()
-        target = self._slots.held(slot, "CANCEL")
-        return self._slots.renew(target, Cancel(target.session, cause), "cancel", 0)
+        slot_entry = self._slots.held(slot, "CANCEL")
+        return self._slots.renew(slot_entry, Cancel(slot_entry.session, cause), "cancel", 0)
 
     def close(self, slot: int, cause: Cause = Cause.FINISHED) -> memoryview:
         """End the session's lease on the slot. The slot may be opened again at once."""
         self._handshake.require_complete()
-        target = self._slots.held(slot, "CLOSE")
-        return self._slots.renew(target, Close(target.session, cause), "close", 0)
+        slot_entry = self._slots.held(slot, "CLOSE")
+        return self._slots.renew(slot_entry, Close(slot_entry.session, cause), "close", 0)
 
     def ping(self, now_ns: int) -> memoryview:
         """A PING outside the automatic heartbeat."""
@@ -272,9 +272,9 @@ class VerifierConnection:
 
         A ``PlacedFrame`` must have its last body where :meth:`place` said. Otherwise it counts as lacking that body.
         """
-        written = None
+        placed_write = None
         if self._leases.write is not None or isinstance(frame, PlacedFrame):
-            written, frame = self._leases.written(frame)
+            placed_write, frame = self._leases.written(frame)
         shared = self._shared
         view = byte_view(frame)
         try:
@@ -283,7 +283,7 @@ class VerifierConnection:
             if shared.state not in VERIFIER_RECEIVES.get(prefix.type, ()):
                 raise RemoteProtocolError(ErrorCode.UNEXPECTED_MESSAGE, "prefix.type")
             if prefix.slot != SLOT_NONE:
-                return self._rounds.receive(prefix, view, written)
+                return self._rounds.receive(prefix, view, placed_write)
             if prefix.type in (MessageType.ROW, MessageType.COMPLETION):
                 raise RemoteProtocolError(ErrorCode.UNEXPECTED_MESSAGE, "prefix.slot")
             return self._on_message(shared.decode(prefix, view), now_ns)
@@ -292,7 +292,7 @@ class VerifierConnection:
             return []
 
     def _on_message(self, message: Message, now_ns: int) -> list[VerifierEvent]:  # noqa: C901 (one case per type)
-        """Hand a message that names no slot to its part."""
+        """Handle a message that concerns the whole connection, and return its events."""
         shared = self._shared
         if isinstance(message, Ping | Pong | Drain | Stats):
             shared.check_epoch(message.epoch)

@@ -90,30 +90,30 @@ class VerifierCredit:
                 "CONTEXT.token_ids",
                 "int32 [rows]",
             )
-        allowed = rows if is_bare else min(rows, self.limit - self.rows_sent)
+        allowed_rows = rows if is_bare else min(rows, self.limit - self.rows_sent)
         if terms.reads_tokens or is_bare:
             checked_tokens(tokens_view or b"", rows, terms, "CONTEXT")
         row_bytes = terms.tap_row_bytes if taps_view else TOKEN_BYTES
-        chunk = max(1, min(CONTEXT_CHUNK_ROWS_MAX, CONTEXT_CHUNK_BYTES // row_bytes))
+        rows_per_frame = max(1, min(CONTEXT_CHUNK_ROWS_MAX, CONTEXT_CHUNK_BYTES // row_bytes))
         frames = [
-            self._context_frame(slot, start, min(chunk, allowed - start), taps_view, tokens_view)
-            for start in range(0, allowed, chunk)
+            self._context_frame(slot, start, min(rows_per_frame, allowed_rows - start), taps_view, tokens_view)
+            for start in range(0, allowed_rows, rows_per_frame)
         ]
-        self.rows_sent += 0 if is_bare else allowed
-        slot.context_end += allowed
-        return ContextSend(tuple(frames), allowed)
+        self.rows_sent += 0 if is_bare else allowed_rows
+        slot.context_end += allowed_rows
+        return ContextSend(tuple(frames), allowed_rows)
 
     def _context_frame(
         self, slot: VerifierSlot, start: int, rows: int, taps: memoryview, token_ids: memoryview | None
     ) -> memoryview:
         terms = self._shared.terms()
-        width = terms.tap_row_bytes
+        row_bytes = terms.tap_row_bytes
         parts = []
         bodies = []
         if taps:
-            parts.append(taps[start * width : (start + rows) * width])
-            entries = width // DTYPE_BYTES[terms.tap_dtype]
-            bodies.append(describe(BodyKind.TAPS, terms.tap_dtype, rows, entries, parts[-1], terms.checksum))
+            parts.append(taps[start * row_bytes : (start + rows) * row_bytes])
+            values_per_row = row_bytes // DTYPE_BYTES[terms.tap_dtype]
+            bodies.append(describe(BodyKind.TAPS, terms.tap_dtype, rows, values_per_row, parts[-1], terms.checksum))
         if token_ids is not None:
             parts.append(token_ids[start * TOKEN_BYTES : (start + rows) * TOKEN_BYTES])
             bodies.append(describe(BodyKind.TOKENS, Dtype.INT32, rows, 1, parts[-1], terms.checksum))

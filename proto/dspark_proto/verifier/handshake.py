@@ -51,11 +51,15 @@ class VerifierHandshake:
 
     def start(self, now_ns: int, version: WireVersion | None, compatibility: Compatibility | None = None) -> memoryview:
         """Return the frame of a new HELLO. Answers to earlier HELLOs are stale from now on."""
-        own = self._shared.parameters
-        parameters = own if compatibility is None else replace(own, compatibility=compatibility)
+        configured_parameters = self._shared.parameters
+        parameters = (
+            configured_parameters
+            if compatibility is None
+            else replace(configured_parameters, compatibility=compatibility)
+        )
         version = version or parameters.versions[0]
-        known = version in parameters.versions
-        require(known, ErrorCode.BAD_VERSION, "HELLO.wire_versions", "not one of the parameters' versions")
+        is_known_version = version in parameters.versions
+        require(is_known_version, ErrorCode.BAD_VERSION, "HELLO.wire_versions", "not one of the parameters' versions")
         nonce = b"" if parameters.authentication is None else parameters.authentication.nonce()
         self.serial += 1
         self.deadline_ns = now_ns + HANDSHAKE_DEADLINE_MS * NANOSECONDS_PER_MS
@@ -102,11 +106,11 @@ class VerifierHandshake:
         """Handle a REJECT, which makes the connection idle again."""
         self._check_hello_echo(message.verifier_epoch, message.serial)
         self._shared.move("reject")
-        ours = message.verifier_value
+        verifier_value = message.verifier_value
         compatibility = self._shared.parameters.compatibility
         if message.code is ErrorCode.BAD_VERSION and compatibility.reads_tokens:
-            ours = VERIFIER_NEEDS_2_2 if compatibility.reads_final_norm else VERIFIER_NEEDS_2_1
-        return [Rejected(message.code, message.field, ours, message.drafter_value)]
+            verifier_value = VERIFIER_NEEDS_2_2 if compatibility.reads_final_norm else VERIFIER_NEEDS_2_1
+        return [Rejected(message.code, message.field, verifier_value, message.drafter_value)]
 
     def _check_hello_echo(self, epoch: int, serial: int) -> None:
         if (epoch, serial) != (self._shared.parameters.epoch, self.serial):

@@ -1,7 +1,7 @@
 """Keeps the verifier's reply buffers safe from a transport that receives directly into them (SPEC.md 11).
 
 Each round of drafting *leases* a block of preallocated memory, the *staging*. If the round fails while a transport may
-still write into its block, that is *quarantined*: it is not leased again until the write has ended.
+still write into its block, the block is *quarantined*: it is not leased again until the write has ended.
 """
 
 from collections.abc import Callable
@@ -26,10 +26,10 @@ class ReceiveLeases:
 
     def start(self, terms: Negotiated) -> None:
         """Allocate the staging, unless the old staging has the same sizes. Blocks in use outlive a reconnect."""
-        wanted = (terms.max_in_flight, terms.reply_bytes)
-        kept = self.staging
-        if kept is None or (len(kept.leases), len(kept.leases[0].storage)) != wanted:
-            self.staging = Staging(*wanted, self._allocate)
+        staging_shape = (terms.max_in_flight, terms.reply_bytes)
+        old_staging = self.staging
+        if old_staging is None or (len(old_staging.leases), len(old_staging.leases[0].storage)) != staging_shape:
+            self.staging = Staging(*staging_shape, self._allocate)
 
     def pool(self) -> Staging:
         """The staging of an accepted connection."""

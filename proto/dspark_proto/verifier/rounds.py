@@ -60,10 +60,10 @@ from ..states import SlotState, VerifierState
 from .leases import ReceiveLeases
 from .slot_table import VerifierSlotTable
 
-_DROPPED: Final = frozenset({ErrorCode.WRONG_EPOCH, ErrorCode.WRONG_SESSION, ErrorCode.DUPLICATE})
+_FRAME_ONLY_ERRORS: Final = frozenset({ErrorCode.WRONG_EPOCH, ErrorCode.WRONG_SESSION, ErrorCode.DUPLICATE})
 """Faults of a reply frame that only drop the frame; every other fault discards the whole proposal."""
 
-_FOR_A_SLOT: Final = frozenset({MessageType.ROW, MessageType.COMPLETION, MessageType.ERROR})
+_SLOT_MESSAGE_TYPES: Final = frozenset({MessageType.ROW, MessageType.COMPLETION, MessageType.ERROR})
 
 
 class VerifierRounds:
@@ -79,25 +79,25 @@ class VerifierRounds:
         slots = [self._table.get(item.slot) for item in items]
         if len(slots) > 1 and len({slot.index for slot in slots}) < len(slots):
             raise LocalProtocolError(ErrorCode.ROUND_UNRESOLVED, "STEP.items", "twice")
-        fresh = []
-        described: list[BodyDescriptor] = []
-        parts: list[Buffer] = []
+        new_rounds = []
+        all_descriptors: list[BodyDescriptor] = []
+        all_bodies: list[Buffer] = []
         for slot, item in zip(slots, items, strict=True):
             descriptors, bodies = _described_bodies(item, terms)
-            described += descriptors
-            parts += bodies
+            all_descriptors += descriptors
+            all_bodies += bodies
             if slot.state is SlotState.AWAITING and slot.is_retry(item, _checksums(descriptors)):
                 continue
             check_owner(slot, item.session, item.generation, "STEP")
             check_step(slot, item, terms)
-            fresh.append((slot, item, descriptors))
-        if len(parts) > BODY_COUNT_MAX:
+            new_rounds.append((slot, item, descriptors))
+        if len(all_bodies) > BODY_COUNT_MAX:
             raise LocalProtocolError(ErrorCode.BAD_FIELD, "STEP.items", f"at most {terms.step_items} with rows")
         pool = self._leases.pool()
-        require(pool.has_free(len(fresh)), ErrorCode.STAGING_EXHAUSTED, "STEP", "release consumed proposals")
-        frame = _step_frame(items, tuple(described), parts, out)
+        require(pool.has_free(len(new_rounds)), ErrorCode.STAGING_EXHAUSTED, "STEP", "release consumed proposals")
+        frame = _step_frame(items, tuple(all_descriptors), all_bodies, out)
         deadline_ns = now_ns + terms.step_deadline_ms * NANOSECONDS_PER_MS
-        for slot, item, descriptors in fresh:
+        for slot, item, descriptors in new_rounds:
             slot.start_round(item, _checksums(descriptors))
             layout = self._shared.layout(item.depth, slot.support)
             slot.lease = pool.take(slot.key, layout)
@@ -108,9 +108,9 @@ class VerifierRounds:
     def commit(self, slot: VerifierSlot, accepted_count: int, token: int, prefix_digest: bytes) -> memoryview:
         """Return the COMMIT frame of the slot's last round."""
         check_commit(slot, accepted_count, token, None)
-        last = slot.item
-        assert last is not None
-        position = last.anchor_position + accepted_count + 1
+        last_item = slot.item
+        assert last_item is not None
+        position = last_item.anchor_position + accepted_count + 1
         message = Commit(slot.session, accepted_count, token, position, prefix_digest)
         slot.move("commit", "COMMIT")
         slot.committed = True
@@ -149,7 +149,7 @@ class VerifierRounds:
             return self._on_slot_error(slot, prefix, message)
         except RemoteProtocolError as error:
             self._shared.count(error.code)
-            if error.code in _DROPPED or not self._answers(slot, prefix):
+            if error.code in _FRAME_ONLY_ERRORS or not self._answers(slot, prefix):
                 return []
             return [self._end_round(slot, error)]
 
@@ -167,7 +167,7 @@ class VerifierRounds:
 
     def _admit(self, prefix: Prefix) -> VerifierSlot:
         """Return the live slot that a reply's prefix names. Raises RemoteProtocolError if the reply is not expected."""
-        if prefix.type not in _FOR_A_SLOT:
+        if prefix.type not in _SLOT_MESSAGE_TYPES:
             raise RemoteProtocolError(ErrorCode.UNEXPECTED_MESSAGE, "prefix.slot")
         if self._shared.negotiated is None or prefix.slot >= self._shared.negotiated.max_slots:
             raise RemoteProtocolError(ErrorCode.SLOT_OUT_OF_RANGE, "prefix.slot")
@@ -178,10 +178,10 @@ class VerifierRounds:
             raise RemoteProtocolError(ErrorCode.SLOT_NOT_OPEN, "prefix.slot")
         if slot.generation != prefix.generation:
             raise RemoteProtocolError(ErrorCode.STALE_GENERATION, "prefix.generation")
-        answers = slot.state is SlotState.AWAITING and slot.round == prefix.round
-        if not answers and prefix.type is not MessageType.ERROR:
-            resolved = prefix.round == slot.round
-            raise RemoteProtocolError(ErrorCode.DUPLICATE if resolved else ErrorCode.STALE_ROUND, "prefix.round")
+        answers_round = slot.state is SlotState.AWAITING and slot.round == prefix.round
+        if not answers_round and prefix.type is not MessageType.ERROR:
+            is_resolved = prefix.round == slot.round
+            raise RemoteProtocolError(ErrorCode.DUPLICATE if is_resolved else ErrorCode.STALE_ROUND, "prefix.round")
         return slot
 
     @staticmethod
@@ -247,10 +247,10 @@ class VerifierRounds:
 
     def _time_out(self, slot: VerifierSlot) -> StepTimedOut:
         self._shared.count(ErrorCode.STEP_TIMED_OUT)
-        dead = slot.key
+        expired_key = slot.key
         self._table.kill_generation(slot)
-        slot.expired = dead
-        return StepTimedOut(slot.index, slot.session, dead.generation, slot.generation, dead.round)
+        slot.expired = expired_key
+        return StepTimedOut(slot.index, slot.session, expired_key.generation, slot.generation, expired_key.round)
 
 
 def step_room(items: Sequence[StepItem]) -> int:
@@ -278,16 +278,20 @@ def _described_bodies(item: StepItem, terms: Negotiated) -> tuple[list[BodyDescr
 
 
 def _checksums(descriptors: Sequence[BodyDescriptor]) -> bytes:
-    return descriptors[0].checksum if len(descriptors) == 1 else b"".join([one.checksum for one in descriptors])
+    return (
+        descriptors[0].checksum
+        if len(descriptors) == 1
+        else b"".join([descriptor.checksum for descriptor in descriptors])
+    )
 
 
 def _step_frame(
-    items: Sequence[StepItem], described: tuple[BodyDescriptor, ...], parts: list[Buffer], out: memoryview | None
+    items: Sequence[StepItem], descriptors: tuple[BodyDescriptor, ...], bodies: list[Buffer], out: memoryview | None
 ) -> memoryview:
     """Encode the STEP, into ``out`` if that is given."""
     key = Key(items[0].slot, items[0].generation, items[0].round) if len(items) == 1 else NO_KEY
-    message = Step(tuple(items), described)
-    return encode_frame(message, key, parts) if out is None else out[: encode_frame_into(out, message, key, parts)]
+    message = Step(tuple(items), descriptors)
+    return encode_frame(message, key, bodies) if out is None else out[: encode_frame_into(out, message, key, bodies)]
 
 
 def _status_code(status: int) -> ErrorCode:

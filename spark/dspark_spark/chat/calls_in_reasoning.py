@@ -46,7 +46,7 @@ class CallWatch:
     def after(self, text: str) -> tuple[CallWatch, list[tuple[bool, str]]]:
         """Consume `text`, and return the new state and spans, each with whether it may be part of a tool call.
 
-        A span that is not, even an empty one, shows that the spans before it were reasoning too.
+        A span outside a call, even an empty span, shows that the spans before it were reasoning too.
         """
         stage = self.stage
         rest = self.pending + text
@@ -54,12 +54,12 @@ class CallWatch:
         spans: list[tuple[bool, str]] = []
         while True:
             if stage is _Stage.OUTSIDE:
-                prose, found, rest = split_at_marker(rest, (marker,))
+                prose, found_marker, rest = split_at_marker(rest, (marker,))
                 spans.append((False, prose))
-                if not found:
+                if not found_marker:
                     break
                 stage = _Stage.HEAD
-                rest = found + rest
+                rest = found_marker + rest
             elif stage is _Stage.HEAD:
                 if self.head.match(rest[:_MAX_HEAD_BYTES]):
                     stage = _Stage.ARGUMENTS
@@ -70,15 +70,15 @@ class CallWatch:
                     stage = _Stage.OUTSIDE
                     rest = rest[len(marker) :]
             elif stage is _Stage.ARGUMENTS:
-                inner, found, rest = split_at_marker(rest, (self.end,)) if self.end else (rest, "", "")
-                spans.append((True, inner + found))
-                if not found:
+                arguments, found_marker, rest = split_at_marker(rest, (self.end,)) if self.end else (rest, "", "")
+                spans.append((True, arguments + found_marker))
+                if not found_marker:
                     break
                 stage = _Stage.AFTER_CALL
             else:
-                count = len(rest) - len(rest.lstrip("\n"))
-                spans.append((True, rest[:count]))
-                rest = rest[count:]
+                line_break_count = len(rest) - len(rest.lstrip("\n"))
+                spans.append((True, rest[:line_break_count]))
+                rest = rest[line_break_count:]
                 if len(rest) < len(marker) and marker.startswith(rest):
                     break
                 stage = _Stage.HEAD if rest.startswith(marker) else _Stage.OUTSIDE

@@ -72,34 +72,35 @@ class ChannelState:
                 spans += [(Phase.GAP, " ")] if rest[0] == " " else []
                 rest = rest.removeprefix(" ")
                 state = replace(state, drops_space=False)
-            sought = end + START if state.body else MESSAGE
-            before, marker, rest = split_at_marker(rest, (sought,), is_last and not state.body)
+            next_marker = end + START if state.body else MESSAGE
+            text_before, marker, rest = split_at_marker(rest, (next_marker,), is_last and not state.body)
             if state.body is not None:
-                spans += [(state.body, before), (Phase.GAP, marker)]
+                spans += [(state.body, text_before), (Phase.GAP, marker)]
                 if not marker and is_last:
                     return state, [*spans, (Phase.GAP if rest == end else state.body, rest)]
                 if not marker:
                     return replace(state, pending=rest), spans
-                # `<|start|>` stays at the head of the header, and shows that it is one.
+                # `<|start|>` stays in the unread text, so that what follows is recognized as a header.
                 spans[-1] = (Phase.GAP, end)
                 rest = START + rest
                 state = replace(state, body=None, pending="")
-            elif not any(word.startswith((before + marker + rest)[: len(word)]) for word in parser.first_words):
+            elif not any(word.startswith((text_before + marker + rest)[: len(word)]) for word in parser.first_words):
                 state = replace(state, body=Phase.ANSWER, answered=True)
-                rest = before + marker + rest
+                rest = text_before + marker + rest
             elif not marker:
-                return replace(state, pending=before + rest), [*spans, (Phase.GAP, before if is_last else "")]
-            elif self.constrained and (found := parser.call_start(before)) >= 0:
-                spans.append((Phase.GAP, before[:found]))
+                return replace(state, pending=text_before + rest), [*spans, (Phase.GAP, text_before if is_last else "")]
+            elif self.constrained and (call_index := parser.call_start(text_before)) >= 0:
+                spans.append((Phase.GAP, text_before[:call_index]))
                 state = IN_CALL
-                rest = before[found:] + marker + rest
+                rest = text_before[call_index:] + marker + rest
             else:
-                spans.append((Phase.GAP, before + marker))
-                state = state.after_header(before)
-        state, last = state.after(rest, is_last)
-        return state, spans + last
+                spans.append((Phase.GAP, text_before + marker))
+                state = state.after_header(text_before)
+        state, final_spans = state.after(rest, is_last)
+        return state, spans + final_spans
 
     def after_header(self, header: str) -> ParserState:
+        """Return the state in which the body of a message with this `header` is parsed."""
         header, space_count = _SPACE_IN_HEADER.subn("", header)
         state = replace(self, drops_space=space_count > 0)
         if not self.parser.is_for_user(header):
@@ -302,8 +303,8 @@ async def message_grammar(
     must_call = selection is not None and selection.required
     rules = parser.header_rules(adapter, selection, answer is not None)
     schemas = () if selection is None else await argument_schemas(adapter, selection)
-    first = await Constraint("tools", GrammarSpec("lark", "\n".join(rules), schemas=schemas)).compile(engine)
+    header_grammar = await Constraint("tools", GrammarSpec("lark", "\n".join(rules), schemas=schemas)).compile(engine)
     if start.phase is Phase.ANSWER and answer is not None and not must_call:
         return answer, SchemaGaps()
-    header_state = first if start.phase is Phase.START else None
-    return ChannelGrammar(parser, start, first, header_state, answer, must_call), first.gaps
+    header_state = header_grammar if start.phase is Phase.START else None
+    return ChannelGrammar(parser, start, header_grammar, header_state, answer, must_call), header_grammar.gaps

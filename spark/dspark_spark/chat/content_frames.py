@@ -127,24 +127,28 @@ class ContentState:
 
     def _step_in_content(self, text: str, is_last: bool) -> tuple[ParserState, Phase, int] | None:
         frame = self.frame
-        to_calls = None if self.call_marker is None else frame.before_calls + self.call_marker
-        markers = [to_calls, frame.close, *(frame.before_calls + part for part in self.further_parts)]
+        calls_marker = None if self.call_marker is None else frame.before_calls + self.call_marker
+        markers = [calls_marker, frame.close, *(frame.before_calls + part for part in self.further_parts)]
         if self.call_marker is None and not self.is_structured:
             # Without a grammar, the model may go on with further parts. Plain words among these markers stay text.
-            others = [frame.opening, *((self.reasoning.open, self.reasoning.close) if self.reasoning else ())]
-            markers += [one for one in others if is_cut_marker(one, one)]
-        sought = [marker for marker in markers if marker]
-        content, marker, rest = split_at_longest_marker(text, sought, is_last)
+            part_markers = [frame.opening, *((self.reasoning.open, self.reasoning.close) if self.reasoning else ())]
+            markers += [candidate for candidate in part_markers if is_cut_marker(candidate, candidate)]
+        stop_markers = [marker for marker in markers if marker]
+        content, marker, rest = split_at_longest_marker(text, stop_markers, is_last)
         if content:
             return replace(self, place=_Place.TEXT), Phase.ANSWER, len(content)
-        if marker == to_calls:
+        if marker == calls_marker:
             return IN_CALL, Phase.GAP, len(frame.before_calls)
         if marker:
-            reasons = self.reasoning is not None and marker.endswith(self.reasoning.open)
-            return replace(self, place=_Place.LATE_REASONING) if reasons else self, Phase.GAP, len(marker)
+            opens_reasoning = self.reasoning is not None and marker.endswith(self.reasoning.open)
+            return replace(self, place=_Place.LATE_REASONING) if opens_reasoning else self, Phase.GAP, len(marker)
         if not is_last:
             return None
-        return self, Phase.GAP if any(is_cut_marker(rest, one) for one in sought) else Phase.ANSWER, len(rest)
+        return (
+            self,
+            Phase.GAP if any(is_cut_marker(rest, candidate) for candidate in stop_markers) else Phase.ANSWER,
+            len(rest),
+        )
 
     def _step_structured(self, text: str, is_last: bool) -> tuple[ParserState, Phase, int] | None:
         """Pass on the text, except for a closing marker at its very end."""

@@ -65,6 +65,9 @@ class Conversation:
 
     The content of a message has a placeholder for each of the `image_parts`. `with_images` fills in `images`, which has
     the prepared image for each placeholder.
+
+    `selection` holds the tools and the tool choice. `continues` says that the answer continues the last message.
+    `add_special` lets the tokenizer add special tokens such as BOS.
     """
 
     messages: list[PlainMessage]
@@ -111,8 +114,12 @@ class Conversation:
 
     def ignored(self, adapter: TemplateAdapter) -> list[str]:
         """Return the fields that have no effect. The reasoning effort is not among them if this model supports it."""
-        path, effort = self.effort
-        return [one for one in self.ignored_fields if not (one == path and effort in adapter.switches.efforts)]
+        effort_path, effort = self.effort
+        return [
+            field_path
+            for field_path in self.ignored_fields
+            if not (field_path == effort_path and effort in adapter.switches.efforts)
+        ]
 
     def truncate_history(
         self, tokenizer: ServingTokenizer, adapter: TemplateAdapter, max_context: int, params: SamplingParams
@@ -125,32 +132,34 @@ class Conversation:
         """
         messages = self.messages
 
-        def since(start: int) -> Conversation:
+        def messages_from(start: int) -> Conversation:
             earlier = messages[:start]
             starts_with_user = messages[start]["role"] == "user"
-            question = [] if starts_with_user else [one for one in earlier if one["role"] == "user"][-1:]
-            system = [one for one in earlier if one["role"] == "system"]
+            question = [] if starts_with_user else [message for message in earlier if message["role"] == "user"][-1:]
+            system = [message for message in earlier if message["role"] == "system"]
             return replace(self, messages=[*system, *question, *messages[start:]])
 
         def length(start: int) -> int:
             try:
-                return len(since(start).render(tokenizer, adapter, TextLimit(max_context, self.param)).ids)
+                return len(messages_from(start).render(tokenizer, adapter, TextLimit(max_context, self.param)).ids)
             except ContextOverflowError:
                 return max_context
 
-        starts = [index for index, one in enumerate(messages) if one["role"] in ("user", "assistant")]
-        if not starts or (full_length := length(0)) <= max_prompt_tokens(params, max_context):
+        cut_indices = [index for index, message in enumerate(messages) if message["role"] in ("user", "assistant")]
+        if not cut_indices or (full_length := length(0)) <= max_prompt_tokens(params, max_context):
             return self
-        min_length = length(starts[-1])
+        min_length = length(cut_indices[-1])
         budget = max_prompt_tokens(params, max_context, min_length)
         if full_length <= budget:
             return self
-        first = bisect_left(starts, True, hi=len(starts) - 1, key=lambda start: length(start) <= budget)
-        shortest_wanted = budget - (budget - min_length) // 3
-        end = bisect_left(starts, True, lo=first + 1, key=lambda start: length(start) < shortest_wanted)
+        first = bisect_left(cut_indices, True, hi=len(cut_indices) - 1, key=lambda start: length(start) <= budget)
+        min_kept_tokens = budget - (budget - min_length) // 3
+        end = bisect_left(cut_indices, True, lo=first + 1, key=lambda start: length(start) < min_kept_tokens)
         # Cut at the index with the most trailing zero bits. That choice is stable while the range moves on by half its
         # length or more.
-        return since(starts[max(range(first, end), key=lambda number: number & -number or len(starts))])
+        return messages_from(
+            cut_indices[max(range(first, end), key=lambda number: number & -number or len(cut_indices))]
+        )
 
     def prompt(self, tokenizer: ServingTokenizer, adapter: TemplateAdapter, max_context: int) -> Ids:
         """Return the token ids of the whole prompt, also if they exceed the context somewhat. Raises ApiError 400."""
@@ -179,9 +188,11 @@ class Conversation:
         """
         assert adapter.reasoning_parser is not None
         *earlier, last = self.messages
-        asked = replace(self, messages=earlier, add_generation_prompt=True, continues=False, enable_reasoning=True)
-        opening = adapter.reasoning_parser.opening_after(asked.render(tokenizer, adapter, limit).ids)
-        return replace(asked, begun_reasoning=last | {APPENDED: opening})
+        without_last = replace(
+            self, messages=earlier, add_generation_prompt=True, continues=False, enable_reasoning=True
+        )
+        opening = adapter.reasoning_parser.opening_after(without_last.render(tokenizer, adapter, limit).ids)
+        return replace(without_last, begun_reasoning=last | {APPENDED: opening})
 
     def _place_documents(self, tokenizer: ServingTokenizer, adapter: TemplateAdapter) -> Conversation:
         """Return the conversation with its `documents` among the template's variables, or else in a message."""
@@ -232,18 +243,21 @@ class Conversation:
         messages, variables = adapter.for_template(messages, listed_tools, self.answer_schema if may_answer else None)
         variables |= adapter.switches.variables(self.enable_reasoning, self.effort[1], self.variables)
         messages = [*messages, self.begun_reasoning] if self.begun_reasoning else messages
-        others = [*variables.values(), *(one[key] for one in messages for key in _OTHER_PROMPT_KEYS if key in one)]
-        texts = [json.dumps(value, ensure_ascii=False) for value in others]
+        other_prompt_values = [
+            *variables.values(),
+            *(one[key] for one in messages for key in _OTHER_PROMPT_KEYS if key in one),
+        ]
+        texts = [json.dumps(value, ensure_ascii=False) for value in other_prompt_values]
         if not limit.truncated_side:
             texts += [message["content"] for message in messages]
         check_size(tokenizer, texts, limit.max_context, self.param)
         if self.continues or self.begun_reasoning:
             variables["continue_final_message"] = IN_REASONING if self.begun_reasoning else True
-        marks = (
+        image_markers = (
             [*self.images, adapter.image_support.marker] if self.images and adapter.image_support else [*self.images]
         )
         try:
-            with rendering_within(limit, marks):
+            with rendering_within(limit, image_markers):
                 prompt = self._encode(tokenizer, adapter, messages, variables)
         except (ValueError, RecursionError) as error:  # Hermes's template recurses for ever on a list of types
             raise _TemplateRefusedError(error) from None
@@ -345,15 +359,17 @@ def _parse_tool_choice(choice: ToolChoice | None) -> tuple[str, list[str | None]
     if choice is None or choice.type in ("auto", "none", "required"):
         return choice.type if choice else "auto", None
     if choice.type != "allowed_tools":
-        named = choice.function or choice.custom
-        return choice.type, [named.name if named else None]
+        tool_reference = choice.function or choice.custom
+        return choice.type, [tool_reference.name if tool_reference else None]
     allowed = require_field(choice.allowed_tools, "tool_choice.allowed_tools", "an object with mode and tools")
-    return allowed.mode, [named.name for tool in allowed.tools if (named := tool.function or tool.custom)]
+    return allowed.mode, [
+        tool_reference.name for tool in allowed.tools if (tool_reference := tool.function or tool.custom)
+    ]
 
 
 def _without_attribution(messages: list[PlainMessage]) -> list[PlainMessage]:
     first, *rest = messages
-    if first["role"] != "system" or not (found := _ATTRIBUTION.match(first["content"])):
+    if first["role"] != "system" or not (header_match := _ATTRIBUTION.match(first["content"])):
         return messages
-    text = first["content"][found.end() :]
+    text = first["content"][header_match.end() :]
     return [first | {"content": text}, *rest] if text or not rest else rest

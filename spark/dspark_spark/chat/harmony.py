@@ -49,16 +49,16 @@ class HarmonyReasoningParser(ChannelReasoningParser):
         self, state: ParserState, token: int, must_call: bool, names: Sequence[str]
     ) -> tuple[int, ...]:
         """Return the channel's name to force after the reasoning budget is spent, so that no more reasoning begins."""
-        name = self._commentary if must_call else self._final
+        channel_name_ids = self._commentary if must_call else self._final
         if not (isinstance(state, ChannelState) and state.pending.removesuffix(" ").endswith(CHANNEL)):
             return ()
         is_analysis = self.piece(token).removeprefix(" ").startswith("a")  # no other channel begins so
-        return name if token == name[0] or is_analysis else ()
+        return channel_name_ids if token == channel_name_ids[0] or is_analysis else ()
 
     def header_rules(self, adapter: TemplateAdapter, selection: ToolSelection | None, has_answer: bool) -> list[str]:
         must_call = selection is not None and selection.required
-        opens, channel, constrain, message, end = (f"<[{self.ids[text]}]>" for text in HARMONY.tokens)
-        role = f"{opens} / ?assistant/"
+        start_token, channel, constrain, message, end = (f"<[{self.ids[text]}]>" for text in HARMONY.tokens)
+        role = f"{start_token} / ?assistant/"
         headers = [f"{channel} / ?analysis/ {message}"]
         rules = [f'kind: (" " TYPE)? (" "? {constrain} / {{0,2}}/ TYPE)? {message}', f"TYPE: {_CONTENT_TYPE}"]
         if not must_call:
@@ -69,8 +69,11 @@ class HarmonyReasoningParser(ChannelReasoningParser):
             is_parallel = adapter.call_format.between is not None and selection.parallel is not False
             headers.append(f"call ({end} {role} call)*" if is_parallel else "call")
             # The model names the function after the channel, whereas its template names it before.
-            to = json.dumps(f" {_RECIPIENT}")
-            rules += [f"call: on {to} named_last | {to} named_first", f"on: {channel} (/ ?commentary/ | / ?analysis/)"]
+            recipient_literal = json.dumps(f" {_RECIPIENT}")
+            rules += [
+                f"call: on {recipient_literal} named_last | {recipient_literal} named_first",
+                f"on: {channel} (/ ?commentary/ | / ?analysis/)",
+            ]
             for rule, between in (("named_last", ""), ("named_first", "on")):
                 calls = (
                     f'{json.dumps(tool.name)} {between} kind " "? schema_{index}'

@@ -1,7 +1,7 @@
 """Gives images as content parts to the chat templates that take them.
 
 Such a template decides where an image stands and what surrounds it. It writes a marker, such as `<image>`, which is
-then replaced by the image's tokens. Any other template gets a `ImagePlaceholder` within the message's text.
+then replaced by the image's tokens. Any other template gets an `ImagePlaceholder` within the message's text.
 """
 
 import re
@@ -31,21 +31,21 @@ class ImageSupport:
     ) -> tuple[list[PlainMessage], list[str]]:
         """Return the messages with image parts where the template takes them, and the placeholder of each such part."""
         pattern = re.compile(f"({any_of(placeholders)})")
-        converted = []
-        replaced = []
+        converted_messages = []
+        replaced_placeholders = []
         for message in messages:
             if message["role"] not in self.roles or APPENDED in message or not pattern.search(message["content"]):
-                converted.append(message)
+                converted_messages.append(message)
                 continue
             parts = []
             for piece in filter(None, pattern.split(message["content"])):
                 if pattern.fullmatch(piece):
                     parts.append({"type": "image"})
-                    replaced.append(piece)
+                    replaced_placeholders.append(piece)
                 else:
                     parts.append({"type": "text", "text": piece})
-            converted.append(message | {"content": parts})
-        return converted, replaced
+            converted_messages.append(message | {"content": parts})
+        return converted_messages, replaced_placeholders
 
 
 def probe_image_support(render: Callable[..., str]) -> ImageSupport | None:
@@ -60,10 +60,10 @@ def probe_image_support(render: Callable[..., str]) -> ImageSupport | None:
 
 
 def _probe(render: Callable[..., str]) -> ImageSupport | None:
-    found = _MARKER_IN_SAMPLE.search(render({"role": "user", "content": _SAMPLE_PARTS}))
-    if found is None:
+    marker_match = _MARKER_IN_SAMPLE.search(render({"role": "user", "content": _SAMPLE_PARTS}))
+    if marker_match is None:
         return None
-    marker = found[1]
+    marker = marker_match[1]
     call = plain_call("a" * 9, SAMPLE_FUNCTION, {"x": 1})
     with_result = render(
         {"role": "user", "content": "hello"},

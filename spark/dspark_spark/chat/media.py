@@ -68,22 +68,22 @@ class MediaReader:
     def read(self, part: dict[str, Any], path: str, role: str) -> str:
         """Return the text that stands for `part`. Raises ApiError 400 if it is new and the model cannot take it."""
         preparation.count_parts()
-        kind = str(part.get("type"))
-        if self.image_refusal is None and kind in IMAGE_TYPES and role in _ROLES_WITH_IMAGES:
+        part_type = str(part.get("type"))
+        if self.image_refusal is None and part_type in IMAGE_TYPES and role in _ROLES_WITH_IMAGES:
             if len(self.images) == MAX_IMAGES:
                 message = f"{path}: a request may have {MAX_IMAGES} images; remove the oldest"
                 raise bad_request(message, path, "too_many_images")
             self.images.append(ImagePart(part, path, self.is_new))
             return self.images[-1].placeholder
-        if kind in _DOCUMENT_TYPES and (text := self._read_document(part, path, role)) is not None:
+        if part_type in _DOCUMENT_TYPES and (text := self._read_document(part, path, role)) is not None:
             return text
         if self.is_new:
-            raise self.refusal(kind, f"{path}.type")
+            raise self.refusal(part_type, f"{path}.type")
         self.ignored_fields.append(path)
-        if kind == "tool_reference" and isinstance(name := part.get("tool_name"), str):
+        if part_type == "tool_reference" and isinstance(name := part.get("tool_name"), str):
             return f"[The tool {clip(name)} can be called.]"
         readable = "text" if self.image_refusal else "text, and images from the user and from tools"
-        return f"[A part of the type {clip(kind)} was left out, because you can read only {readable}.]"
+        return f"[A part of the type {clip(part_type)} was left out, because you can read only {readable}.]"
 
     def read_attachments(self, message: MessageFields, path: str, role: str) -> str:
         """Return the text for the images that a message has beside its content. As in Ollama, it goes first.
@@ -132,19 +132,19 @@ class MediaReader:
                 texts.append(self.read(block, f"{path}.content[{index}]", role))
         return join_parts(text for text in texts if text and isinstance(text, str))
 
-    def refusal(self, kind: str, param: str) -> ApiError:
+    def refusal(self, part_type: str, param: str) -> ApiError:
         """Return the error for a part of this type. Each medium has many names, such as `video` and `video_url`."""
-        media = next((plural for word, plural in _MEDIA.items() if word in kind), None)
-        if kind == "document":
+        media = next((plural for word, plural in _MEDIA.items() if word in part_type), None)
+        if part_type == "document":
             remedy = "a document must be plain text; extract the text of a PDF, and send that"
         elif self.image_refusal is None:
             remedy = (
                 "only the messages of users and the results of tools can have images"
-                if kind in IMAGE_TYPES
-                else f"only text and image parts are supported, not {clip(kind)!r}"
+                if part_type in IMAGE_TYPES
+                else f"only text and image parts are supported, not {clip(part_type)!r}"
             )
         elif media is None:
-            remedy = f"only text parts are supported, not {clip(kind)!r}"
+            remedy = f"only text parts are supported, not {clip(part_type)!r}"
         else:
             reason = self.image_refusal if media == "images" else ONLY_TEXT_MODEL
             remedy = f"it takes no {media}, because {reason}"

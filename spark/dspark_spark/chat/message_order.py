@@ -39,8 +39,8 @@ def move_results_after_calls(messages: Messages) -> Messages:
 
 def merge_system_prompts(messages: Messages) -> Messages:
     """Merge the leading system messages into one."""
-    opening, rest = _split_system_prompt(messages)
-    return [{"role": "system", "content": _paragraphs(opening)}, *rest] if opening else rest
+    system_messages, rest = _split_system_prompt(messages)
+    return [{"role": "system", "content": _paragraphs(system_messages)}, *rest] if system_messages else rest
 
 
 def inline_later_system(messages: Messages) -> Messages:
@@ -48,7 +48,7 @@ def inline_later_system(messages: Messages) -> Messages:
 
     After a result, a separate turn would end the round of calls, and templates then rewrite the earlier turns.
     """
-    opening, rest = _split_system_prompt(messages)
+    system_messages, rest = _split_system_prompt(messages)
     turns: list[Messages] = []
     for message in rest:
         if message["role"] != "system":
@@ -57,31 +57,35 @@ def inline_later_system(messages: Messages) -> Messages:
             turns.append([_user(_FROM_SYSTEM + message["content"])])
         else:
             turns[-1].append(_user(_FROM_SYSTEM + message["content"]))
-    return opening + [turn[0] | {"content": _paragraphs(turn)} for turn in turns]
+    return system_messages + [turn[0] | {"content": _paragraphs(turn)} for turn in turns]
 
 
 def move_system_into_user(messages: Messages) -> Messages:
     """Move the system prompt to the start of the first user message."""
-    opening, rest = _split_system_prompt(messages)
+    system_messages, rest = _split_system_prompt(messages)
     count = 1 if rest and rest[0]["role"] == "user" else 0
-    return [_user(_paragraphs(opening + rest[:count])), *rest[count:]] if opening else rest
+    return [_user(_paragraphs(system_messages + rest[:count])), *rest[count:]] if system_messages else rest
 
 
 def start_with_user(messages: Messages) -> Messages:
     """Insert an empty user message if the conversation does not begin with one."""
-    opening, rest = _split_system_prompt(messages)
-    return messages if rest and rest[0]["role"] == "user" else [*opening, _user(""), *rest]
+    system_messages, rest = _split_system_prompt(messages)
+    return messages if rest and rest[0]["role"] == "user" else [*system_messages, _user(""), *rest]
 
 
 def move_content_after_calls(messages: Messages) -> Messages:
     """Move the content that accompanies tool calls into their first result, or else into a user message."""
     fixed = messages[:1]
-    for before, message in pairwise(messages):
+    for previous, message in pairwise(messages):
         turns = [message]
-        if _has_content_with_calls(before):
-            fixed[-1], words = _split_off_content(before)
+        if _has_content_with_calls(previous):
+            fixed[-1], content_message = _split_off_content(previous)
             is_result = message["role"] == "tool"
-            turns = [message | {"content": _paragraphs([words, message])}] if is_result else [words, message]
+            turns = (
+                [message | {"content": _paragraphs([content_message, message])}]
+                if is_result
+                else [content_message, message]
+            )
         fixed += turns
     if fixed and _has_content_with_calls(fixed[-1]):
         fixed[-1:] = _split_off_content(fixed[-1])
@@ -98,17 +102,21 @@ def _split_off_content(message: PlainMessage) -> tuple[PlainMessage, PlainMessag
 
 
 def move_past_content_after_calls(messages: Messages) -> Messages:
-    """Move such content only in finished rounds of calls, where templates drop it along with the reasoning."""
-    ends = [i for i, one in enumerate(messages) if one["role"] in ("user", "assistant") and "tool_calls" not in one]
-    past = ends[-1] + 1 if ends else 0
-    return move_content_after_calls(messages[:past]) + messages[past:]
+    """Apply `move_content_after_calls` only to finished rounds of calls, whose content some templates drop."""
+    round_ends = [
+        i
+        for i, message in enumerate(messages)
+        if message["role"] in ("user", "assistant") and "tool_calls" not in message
+    ]
+    finished_count = round_ends[-1] + 1 if round_ends else 0
+    return move_content_after_calls(messages[:finished_count]) + messages[finished_count:]
 
 
 def insert_missing_answer(messages: Messages) -> Messages:
     """Insert an answer where the user interrupts a round of calls. Mistral's newer templates refuse an empty one."""
     fixed = messages[:1]
-    for before, message in pairwise(messages):
-        if message["role"] == "user" and (before["role"] == "tool" or "tool_calls" in before):
+    for previous, message in pairwise(messages):
+        if message["role"] == "user" and (previous["role"] == "tool" or "tool_calls" in previous):
             fixed.append({"role": "assistant", "content": _NO_ANSWER})
         fixed.append(message)
     return fixed
@@ -151,7 +159,7 @@ def write_as_transcript(messages: Messages) -> Messages:
 
     A final answer stays a message of its own, because the request may continue it.
     """
-    opening, turns = _split_system_prompt(messages)
+    system_messages, turns = _split_system_prompt(messages)
     final_answer = []
     if turns and turns[-1]["role"] == "assistant" and "tool_calls" not in turns[-1]:
         final_answer.append(turns.pop())
@@ -159,7 +167,7 @@ def write_as_transcript(messages: Messages) -> Messages:
     for turn in turns:
         calls = [json.dumps(call["function"], ensure_ascii=False) for call in turn.get("tool_calls", ())]
         paragraphs.append(f"{turn['role'].capitalize()}: {lines([turn['content'], *calls])}")
-    return [*opening, _user("\n\n".join(paragraphs)), *final_answer]
+    return [*system_messages, _user("\n\n".join(paragraphs)), *final_answer]
 
 
 _SAMPLES: dict[OrderFix, tuple[str, ...]] = {
@@ -195,7 +203,7 @@ def extend_order_fixes(
     # Some fixes help only together, so add them until nothing is lost, and then take out those that were not needed.
     extended = order_fixes
     for added in _ALL_FIXES:
-        if added in extended or added is fill_empty_answers:  # that one is only for templates that refuse
+        if added in extended or added is fill_empty_answers:  # that fix is only for templates that refuse
             continue
         extended = tuple(fix for fix in _ALL_FIXES if fix is added or fix in extended)
         if not count_lost(extended):
@@ -252,8 +260,8 @@ def _sample(letters: str) -> Messages:
 
 def _split_system_prompt(messages: Messages) -> tuple[Messages, Messages]:
     """The system messages at the beginning, and the rest."""
-    opening = list(takewhile(lambda message: message["role"] == "system", messages))
-    return opening, messages[len(opening) :]
+    system_messages = list(takewhile(lambda message: message["role"] == "system", messages))
+    return system_messages, messages[len(system_messages) :]
 
 
 def _paragraphs(messages: Messages) -> str:

@@ -59,21 +59,23 @@ def _normalize_message(message: Message, path: str, media: MediaReader, is_stric
         raise unsupported_parameter(f"{path}.function_call")
     attachments = media.read_attachments(message, path, message.role)
     if message.role == "tool":
-        plain = plain_result(message.tool_call_id, message.content, f"{path}.content", media)
+        normalized = plain_result(message.tool_call_id, message.content, f"{path}.content", media)
     else:
         content = message.refusal if message.content is None else message.content
-        plain = plain_message(message.role, content, f"{path}.content", media, is_strict=is_strict and not attachments)
-    plain["content"] = attachments + plain["content"]
+        normalized = plain_message(
+            message.role, content, f"{path}.content", media, is_strict=is_strict and not attachments
+        )
+    normalized["content"] = attachments + normalized["content"]
     if message.tool_calls:
         if message.role != "assistant":
             raise bad_request(f"{path}.tool_calls: only assistant messages have calls", f"{path}.tool_calls")
-        plain["tool_calls"] = [
+        normalized["tool_calls"] = [
             _normalize_call(call, f"{path}.tool_calls[{i}]") for i, call in enumerate(message.tool_calls)
         ]
     # Clients send the same reasoning back under each name that they know.
-    if reasoning := lines(dict.fromkeys([message.reasoning, message.reasoning_content, plain.get(REASONING_KEY)])):
-        plain[REASONING_KEY] = reasoning
-    return plain
+    if reasoning := lines(dict.fromkeys([message.reasoning, message.reasoning_content, normalized.get(REASONING_KEY)])):
+        normalized[REASONING_KEY] = reasoning
+    return normalized
 
 
 def merge_adjacent(messages: Iterable[PlainMessage], roles: Container[str]) -> list[PlainMessage]:
@@ -166,9 +168,9 @@ def arguments_of(text: str | None) -> dict[str, Any]:
     Truncated JSON is parsed as far as it goes. Any other text that is not an object is kept as a string.
     """
     with suppress(ValueError):
-        whole = replace_lone_surrogates((text or "").strip().encode() or b"{}")
-        charge_embedded_json(whole)
-        values = from_json(whole, allow_inf_nan=False, allow_partial="trailing-strings")
+        json_bytes = replace_lone_surrogates((text or "").strip().encode() or b"{}")
+        charge_embedded_json(json_bytes)
+        values = from_json(json_bytes, allow_inf_nan=False, allow_partial="trailing-strings")
         if isinstance(values, dict):
             return values
     return {"arguments": text}

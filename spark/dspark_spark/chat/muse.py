@@ -20,8 +20,8 @@ from dspark_spark.requests.errors import bad_request
 from dspark_spark.requests.tokenizer import ServingTokenizer
 
 _TO = " to="
-_FOR_USER = ("user", "commentary")
-_NO_FUNCTIONS = ("self", *_FOR_USER)
+_USER_RECIPIENTS = ("user", "commentary")
+_RESERVED_RECIPIENTS = ("self", *_USER_RECIPIENTS)
 
 
 class MuseReasoningParser(ChannelReasoningParser):
@@ -34,10 +34,10 @@ class MuseReasoningParser(ChannelReasoningParser):
         super().__init__(tokenizer, MUSE, "<|eom|>")
 
     def call_start(self, header: str) -> int:
-        return -1 if _recipient(header) in _NO_FUNCTIONS else header.find(MUSE.markers[0])
+        return -1 if _recipient(header) in _RESERVED_RECIPIENTS else header.find(MUSE.markers[0])
 
     def is_for_user(self, header: str) -> bool:
-        return _recipient(header) in _FOR_USER
+        return _recipient(header) in _USER_RECIPIENTS
 
     def is_last(self, header: str, state: ChannelState) -> bool:
         return state.has_answer
@@ -52,30 +52,30 @@ class MuseReasoningParser(ChannelReasoningParser):
         if must_call or not isinstance(state, ChannelState) or "assistant" not in state.pending:
             return ()
         header = state.pending.partition("assistant")[2]
-        chosen = header + self.piece(token)
-        if not len(header) <= len(_TO) < len(chosen):
+        header_with_token = header + self.piece(token)
+        if not len(header) <= len(_TO) < len(header_with_token):
             return ()
-        rest = self._ids(f"{_TO}user"[len(header) :])
-        recipient = chosen[len(_TO) :]
+        ids_to_user = self._ids(f"{_TO}user"[len(header) :])
+        recipient = header_with_token[len(_TO) :]
         # `=s` is a token, and also begins `shell`.
         starts_reasoning = recipient == "self" or (
             "self".startswith(recipient) and not any(name.startswith(recipient) for name in names)
         )
-        return rest if token == rest[0] or starts_reasoning else ()
+        return ids_to_user if token == ids_to_user[0] or starts_reasoning else ()
 
     def header_rules(self, adapter: TemplateAdapter, selection: ToolSelection | None, has_answer: bool) -> list[str]:
         message = f"<[{self.ids[MESSAGE]}]>"
-        later = f'<[{self.ids[START]}]> "assistant"'
+        next_header_start = f'<[{self.ids[START]}]> "assistant"'
         for tool in selection.allowed if selection else ():
-            if tool.name in _NO_FUNCTIONS:
+            if tool.name in _RESERVED_RECIPIENTS:
                 path = f"{tool.path}.name"
                 raise bad_request(f"{path}: to this model {tool.name!r} names no function; rename it", path)
         rules = [] if selection is None else selection_rules(adapter, selection)
         if selection is not None and selection.required:
-            return [*rules, f'start: "{_TO}" ("self" {message} | calls) | {later} "{_TO}" calls']
-        names = ("self", "user") if has_answer else _NO_FUNCTIONS
+            return [*rules, f'start: "{_TO}" ("self" {message} | calls) | {next_header_start} "{_TO}" calls']
+        names = ("self", "user") if has_answer else _RESERVED_RECIPIENTS
         recipients = [*(f'"{name}" {message}' for name in names), *(["calls"] if selection else [])]
-        return [*rules, f'start: ({later})? ("{_TO}" ({" | ".join(recipients)}) | {message})']
+        return [*rules, f'start: ({next_header_start})? ("{_TO}" ({" | ".join(recipients)}) | {message})']
 
 
 def _recipient(header: str) -> str:

@@ -82,6 +82,7 @@ class OutputParser:
         return self._state.phase
 
     def read(self, delta: Delta) -> ParsedDelta:
+        """Parse the text of the engine's next delta, and advance the reasoning budget over its tokens."""
         for token in delta.token_ids if self._budget else ():
             self._budget = self._budget and self._budget.after(token)
             if self._budget and self._budget.cut_short:
@@ -95,12 +96,12 @@ class OutputParser:
         reasoning = ""
         content = ""
         pieces = []
-        for phase, span, ends in self._split(text, is_last, ends_turn):
+        for phase, span, is_last_span in self._split(text, is_last, ends_turn):
             self._answering |= phase in (Phase.ANSWER, Phase.CALL)
             if phase is self._call_phase:
-                plain_text, new = self.calls.push(span, ends)
+                plain_text, call_deltas = self.calls.push(span, is_last_span)
                 content += plain_text
-                pieces += new
+                pieces += call_deltas
             elif phase is Phase.ANSWER:
                 content += span
             elif not self._answering:
@@ -123,27 +124,27 @@ class OutputParser:
 
     def spans(self, text: str, is_last: bool) -> list[tuple[str, bool]]:
         """Consume `text` in place of `push`, and return its spans, each with whether stop strings apply to it."""
-        found = []
-        for phase, span, ends in self._split(text, is_last):
+        scoped_spans = []
+        for phase, span, is_last_span in self._split(text, is_last):
             may_have_calls = phase is self._call_phase
-            found += self.calls.spans(span, ends) if may_have_calls else [(span, phase is Phase.ANSWER)]
-        return found
+            scoped_spans += self.calls.spans(span, is_last_span) if may_have_calls else [(span, phase is Phase.ANSWER)]
+        return scoped_spans
 
     def _split(self, text: str, is_last: bool, ends_turn: bool = False) -> list[tuple[Phase, str, bool]]:
         """Split `text` into spans, each with its phase and whether it is the last of the output."""
         if self._state is ANSWER:
             return [(Phase.ANSWER, text, is_last)]
-        state, found = self._state.after(as_bytes(text), is_last and not ends_turn)
+        state, parsed_spans = self._state.after(as_bytes(text), is_last and not ends_turn)
         has_called = ends_turn and isinstance(state, MarkerState) and state.may_end_in_call
-        more: Spans = []
+        final_spans: Spans = []
         if has_called:
             state = ANSWER
-            more = [(Phase.ANSWER, "")]
+            final_spans = [(Phase.ANSWER, "")]
         elif ends_turn:
-            state, more = state.after("", True)
+            state, final_spans = state.after("", True)
         self._state = state
         spans = []
-        for phase, span in (*found, *more):
+        for phase, span in (*parsed_spans, *final_spans):
             self._open_call.append(span)
             if phase is not Phase.OPEN_CALL:
                 spans.append((phase, from_bytes("".join(self._open_call))))

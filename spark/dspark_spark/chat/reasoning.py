@@ -29,7 +29,7 @@ from dspark_spark.engine.api import GrammarError, GrammarState, SubstitutedToken
 from dspark_spark.requests.tokenizer import ServingTokenizer, spelled
 
 _GAP = "\n\n"
-_CUT = "\n"
+_BEFORE_FORCED_CLOSE = "\n"
 """The text before a forced closing marker. After a marker in mid-sentence, a model keeps reasoning in its answer."""
 _TAIL_TOKENS = 16
 
@@ -39,7 +39,8 @@ class ReasoningMarkers:
     """The markers around reasoning.
 
     `name` follows the opening marker. With `may_recur`, the markers may also occur in the answer. With `may_skip`, a
-    model that does not reason begins with the closing marker. `by_effort` has the pairs of other reasoning efforts.
+    model that does not reason begins with the closing marker. `by_effort` has the opening and closing markers of other
+    reasoning efforts.
     """
 
     opening: str
@@ -60,7 +61,7 @@ class ReasoningMarkers:
 
     @property
     def closes(self) -> tuple[str, ...]:
-        """The markers that end the reasoning. A model does not always take the one of its effort."""
+        """The markers that end the reasoning. A model does not always write the marker of its effort level."""
         return self.close, *(close for _, close in self.by_effort)
 
     @property
@@ -136,12 +137,12 @@ class MarkerState:
         breaks = self.breaks
         spans: Spans = []
         if phase is Phase.START:
-            lead = _line_breaks(rest, len(_GAP))
-            if start := next((marker for marker in markers.starts if rest.startswith(marker, lead)), None):
-                spans.append((phase, rest[: lead + len(start)]))
+            leading_breaks = _line_breaks(rest, len(_GAP))
+            if start := next((marker for marker in markers.starts if rest.startswith(marker, leading_breaks)), None):
+                spans.append((phase, rest[: leading_breaks + len(start)]))
                 phase = Phase.REASONING if start == markers.open else Phase.GAP
-                rest = rest[lead + len(start) :]
-            elif not is_last and any(marker.startswith(rest[lead:]) for marker in markers.starts):
+                rest = rest[leading_breaks + len(start) :]
+            elif not is_last and any(marker.startswith(rest[leading_breaks:]) for marker in markers.starts):
                 return MarkerState(phase, markers, rest, watch=self.watch, answer=self.answer), []
         if phase is Phase.REASONING:
             reasoning, close, rest = self._split_at_close(rest, is_last)
@@ -233,11 +234,13 @@ class ReasoningParser(ABC):
     ) -> None:
         self._tokenizer = tokenizer
         self.ends = list(tokenizer.eos_ids)
+        """The ids of the EOS tokens."""
         special = tokenizer.special_texts
         marker_ids = (token for marker in markers for token in tokenizer.encode(marker, False))
         self.special_markers = {token: special[token].encode() for token in marker_ids if token in special}
-        self._last_characters = {">", "]"}
         """The markers that are special tokens, which the detokenizer would otherwise skip."""
+        self._last_characters = {">", "]"}
+        """The characters with which a marker can end."""
         self._special_texts = {**(call_tokens or {}), **self.special_markers}
 
     @cached_property
@@ -286,7 +289,7 @@ class ReasoningParser(ABC):
         return self.initial_state((), None, constrained, calls).after(self.reasoning_opening)[0]
 
     def opening_after(self, prompt: Sequence[int]) -> list[str | int]:
-        """Return the texts and special tokens that open the reasoning after `prompt`, unless that has done so."""
+        """Return the texts and special tokens that open the reasoning after `prompt`, if it is not open yet."""
         if self.initial_state(prompt, None, False).phase is Phase.REASONING:
             return []
         ids = {text.decode(): token for token, text in self.special_markers.items()}
@@ -348,7 +351,7 @@ class MarkerReasoningParser(ReasoningParser):
         self.opening_marker = self._markers.opening
         self.reasoning_opening = self._markers.open
         self._masks: dict[tuple[str, bool], NDArray[np.bool_]] = {}
-        self._cut = self._ids(_CUT)
+        self._cut = self._ids(_BEFORE_FORCED_CLOSE)
 
     @cached_property
     def _close(self) -> tuple[int, ...]:
@@ -374,19 +377,19 @@ class MarkerReasoningParser(ReasoningParser):
         """The tokens that continue the output's first marker, by the prefix of it that has been generated."""
         pieces = self._pieces
         tokens: dict[str, list[int]] = {}
-        for whole in self._markers.starts:
-            ending = {token: piece for token, piece in enumerate(pieces) if whole[-1] in piece}
-            parts = {token: piece for token, piece in enumerate(pieces) if piece and piece in whole}
+        for marker in self._markers.starts:
+            ending_pieces = {token: piece for token, piece in enumerate(pieces) if marker[-1] in piece}
+            inner_pieces = {token: piece for token, piece in enumerate(pieces) if piece and piece in marker}
             # Where the model has a token for the marker or its first tag, it need not be able to spell it.
-            tag = found[0] if (found := TAG.match(whole)) else whole
-            unspelled = len(tag) if tag in pieces else 0
-            for size in range(len(whole)):
-                allowed = tokens.setdefault(whole[:size], [])
-                allowed += [token for token, piece in ending.items() if piece.startswith(whole[size:])]
+            tag = tag_match[0] if (tag_match := TAG.match(marker)) else marker
+            min_end_offset = len(tag) if tag in pieces else 0
+            for size in range(len(marker)):
+                allowed = tokens.setdefault(marker[:size], [])
+                allowed += [token for token, piece in ending_pieces.items() if piece.startswith(marker[size:])]
                 allowed += [
                     token
-                    for token, piece in parts.items()
-                    if whole.startswith(piece, size) and size + len(piece) >= unspelled
+                    for token, piece in inner_pieces.items()
+                    if marker.startswith(piece, size) and size + len(piece) >= min_end_offset
                 ]
         return tokens
 
@@ -455,6 +458,7 @@ class MarkerReasoningParser(ReasoningParser):
         return self._masks[key]
 
     def ids_of(self, pieces: str) -> Sequence[int]:
+        """Tokenize text that is encoded by `as_bytes`."""
         return self._ids(from_bytes(pieces))
 
     def before(self, start: ParserState, grammar: GrammarState) -> GrammarState:
@@ -503,18 +507,18 @@ class ReasoningGrammar:
     def _mask(self) -> NDArray[np.bool_]:
         state = self.state
         parser = self.parser
-        first = self.answer.allowed()
+        answer_mask = self.answer.allowed()
         if state.phase is Phase.REASONING:
-            mask = parser.reasoning_mask(state, first.size)
+            mask = parser.reasoning_mask(state, answer_mask.size)
             if state.may_end_in_call and not advance_grammar(self.call, parser.ends[:1]):
                 mask = mask.copy()
                 mask[parser.ends] = False
             return mask
         if state.phase is Phase.GAP:
-            mask = first.copy()
+            mask = answer_mask.copy()
             mask[list(parser.breaks)] = [_GAP[state.breaks :].startswith(piece) for piece in parser.breaks.values()]
             return mask
-        mask = np.zeros_like(first) if self.direct is None else self.direct.allowed().copy()
+        mask = np.zeros_like(answer_mask) if self.direct is None else self.direct.allowed().copy()
         mask[self._opening] = True
         return mask
 
@@ -545,7 +549,7 @@ class ReasoningGrammar:
         if all(phase is Phase.OPEN_CALL for phase, _ in spans):
             return advance_grammar(self.call, (token,))
         # The marker may have begun within a token.
-        call_spans = reversed(list(takewhile(lambda one: one[0] is Phase.OPEN_CALL, reversed(spans))))
+        call_spans = reversed(list(takewhile(lambda span: span[0] is Phase.OPEN_CALL, reversed(spans))))
         text = "".join(part for _, part in call_spans) + state.watch.pending + state.pending
         return advance_grammar(self.answer, self.parser.ids_of(text))
 
@@ -573,23 +577,23 @@ class ReasoningTokenCounter:
 
     def __init__(self, reasoning: RequestReasoning) -> None:
         self.count = 0
-        self._seen = self._before_call = 0
+        self._tokens_seen = self._tokens_before_call = 0
         self._parser = reasoning.parser
         self._state = reasoning.start
 
     def add(self, token_ids: Iterable[int]) -> None:
         for token in token_ids:
-            before = self._state.phase
-            if before not in (Phase.START, Phase.REASONING):
+            previous_phase = self._state.phase
+            if previous_phase not in (Phase.START, Phase.REASONING):
                 return
             in_call = isinstance(self._state, MarkerState) and self._state.in_call
             if in_call and token in self._parser.ends:
-                self.count = self._before_call
+                self.count = self._tokens_before_call
                 self._state = ANSWER
                 return
             self._state, spans = self._state.after(self._parser.piece(token))
             if not in_call or any(phase is Phase.REASONING for phase, _ in spans):
-                self._before_call = self._seen
-            self._seen += 1
-            if Phase.REASONING in (before, self._state.phase):
-                self.count = self._seen
+                self._tokens_before_call = self._tokens_seen
+            self._tokens_seen += 1
+            if Phase.REASONING in (previous_phase, self._state.phase):
+                self.count = self._tokens_seen

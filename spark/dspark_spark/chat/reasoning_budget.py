@@ -163,8 +163,8 @@ class ReopeningBan:
     def banned(self) -> Sequence[int]:
         if self.budget is not None:
             return ()
-        _, _, begun = split_at_marker(self.pending, (self.parser.opening_marker,))
-        return self.parser.completing_opening[begun]
+        _, _, marker_prefix = split_at_marker(self.pending, (self.parser.opening_marker,))
+        return self.parser.completing_opening[marker_prefix]
 
     def after(self, token: int) -> ReopeningBan | None:
         if self.budget is None:

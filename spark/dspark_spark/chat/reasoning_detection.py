@@ -49,11 +49,11 @@ def detect_reasoning_parser(
     switches = switches or ReasoningSwitches()
     template = tokenizer.template_source
     special = set(tokenizer.special_texts.values())
-    in_template = {text for text in special if text in template}
+    special_in_template = {text for text in special if text in template}
     # `--reasoning-parser none` does not turn the next three parsers off: tool calls cannot be read without them.
-    if "<|channel|>" in in_template and special.issuperset(HARMONY.tokens):
+    if "<|channel|>" in special_in_template and special.issuperset(HARMONY.tokens):
         return HarmonyReasoningParser(tokenizer)
-    if in_template.issuperset(MUSE.tokens):
+    if special_in_template.issuperset(MUSE.tokens):
         return MuseReasoningParser(tokenizer)
     if layout is not None and layout.frame is not None:
         markers = layout.reasoning and _with_markers_of_efforts(tokenizer, layout.reasoning, switches)
@@ -67,18 +67,18 @@ def detect_reasoning_parser(
         markers = _with_markers_of_efforts(tokenizer, markers, switches)
         return MarkerReasoningParser(tokenizer, markers, is_known_to_reason, call_tokens, is_derived=is_derived)
 
-    if in_template >= {GEMMA.opening, GEMMA.close}:
+    if special_in_template >= {GEMMA.opening, GEMMA.close}:
         return tag_parser(GEMMA)
     if parser_name is not None:
         return tag_parser(MISTRAL if parser_name == "mistral" else THINK)
-    usual = _usual_markers(template, in_template)
-    is_prompted = usual is not None and _prompts_reasoning(tokenizer, usual)
+    well_known_markers = _usual_markers(template, special_in_template)
+    is_prompted = well_known_markers is not None and _prompts_reasoning(tokenizer, well_known_markers)
     if layout is not None and layout.reasoning is not None and layout.keeps_reasoning:
-        is_derived = layout.reasoning != usual
+        is_derived = layout.reasoning != well_known_markers
         # The model writes the markers that its prompt asks for, even if an edited template writes history in others.
         if not (is_derived and is_prompted):
             return tag_parser(layout.reasoning, is_derived=is_derived)
-    return None if usual is None else tag_parser(usual, is_prompted or bool(switches.efforts))
+    return None if well_known_markers is None else tag_parser(well_known_markers, is_prompted or bool(switches.efforts))
 
 
 def _with_markers_of_efforts(
@@ -90,9 +90,9 @@ def _with_markers_of_efforts(
     efforts = (None, *{value: level for level, value in switches.efforts.items() if level != "none"}.values())
     switches = replace(switches, defaults=without_switches(switches.defaults))
     prompts = [rendered(tokenizer, _QUESTION, **switches.variables(True, level, {})) for level in efforts]
-    ends = [prompt.rpartition(_QUESTION["content"])[2].rstrip() for prompt in prompts]
-    headers = {end.removesuffix(markers.opening) for end in ends if end.endswith(markers.opening)}
-    tags = {end.removeprefix(header) for header in headers for end in ends if end.startswith(header)}
+    prompt_endings = [prompt.rpartition(_QUESTION["content"])[2].rstrip() for prompt in prompts]
+    headers = {end.removesuffix(markers.opening) for end in prompt_endings if end.endswith(markers.opening)}
+    tags = {end.removeprefix(header) for header in headers for end in prompt_endings if end.startswith(header)}
     openings = sorted(tag for tag in tags - {markers.opening, markers.close} if TAG.fullmatch(tag))
     # A closing marker differs from its opening marker in the first characters.
     pairs = ((opening, markers.close.replace(markers.opening[1:], opening[1:])) for opening in openings)
@@ -126,7 +126,7 @@ def has_unknown_reasoning_format(tokenizer: ServingTokenizer, reasoning_parser: 
     answer = {"role": "assistant", "content": "", **dict.fromkeys(REASONING_KEYS, word)}
     # Some templates keep reasoning only next to a tool call, and some refuse calls.
     for message in (answer | {"tool_calls": [call]}, answer):
-        _, found, after = rendered(tokenizer, _QUESTION, message, enable_thinking=True).partition(word)
-        if found:
-            return reasoning_parser is None or not after.lstrip().startswith(reasoning_parser.stray_markers)
+        _, rendered_word, text_after = rendered(tokenizer, _QUESTION, message, enable_thinking=True).partition(word)
+        if rendered_word:
+            return reasoning_parser is None or not text_after.lstrip().startswith(reasoning_parser.stray_markers)
     return False

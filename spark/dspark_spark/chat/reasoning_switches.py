@@ -69,21 +69,27 @@ class ReasoningSwitches:
     def variables(
         self, requested: bool | None, effort: str | None, request_variables: Mapping[str, Any]
     ) -> dict[str, Any]:
-        chosen = dict(self.defaults)
+        """Return the template variables for one request.
+
+        `requested` and `effort` come from its API fields, and `request_variables`, its own variables, override both.
+        """
+        template_variables = dict(self.defaults)
         enable_reasoning = self.is_enabled(requested, request_variables)
         if enable_reasoning is not None:
-            chosen |= {name: enable_reasoning for name in SWITCHES if name in self.names or name in chosen}
+            template_variables |= {
+                name: enable_reasoning for name in SWITCHES if name in self.names or name in template_variables
+            }
         if enable_reasoning is False:
-            chosen |= self.off_variables
+            template_variables |= self.off_variables
         level = "none" if enable_reasoning is False else effort
-        is_off_by_default = chosen.get(self.effort_name) in ("none", *_OFF_WORDS)
+        is_off_by_default = template_variables.get(self.effort_name) in ("none", *_OFF_WORDS)
         if self.efforts and (level or (enable_reasoning and is_off_by_default)):
-            chosen.pop(self.effort_name, None)  # the request overrides the server's default
-        if enable_reasoning and self.needs_effort and self.effort_name not in chosen:
+            template_variables.pop(self.effort_name, None)  # the request overrides the server's default
+        if enable_reasoning and self.needs_effort and self.effort_name not in template_variables:
             level = level or "medium"
         if level and level in self.efforts:
-            chosen[self.effort_name] = self.efforts[level]
-        return chosen | dict(request_variables)
+            template_variables[self.effort_name] = self.efforts[level]
+        return template_variables | dict(request_variables)
 
 
 def without_switches(variables: Mapping[str, Any]) -> dict[str, Any]:
@@ -99,8 +105,10 @@ def probe_switches(prompt: Callable[..., str], source: str) -> ReasoningSwitches
     them.
     """
     # Granite 3 has `thinking` too, which asks for an answer in tags. A switch changes how the answer begins.
-    has_second = "thinking" in source and prompt(thinking=True)[-_TAIL_CHARS:] != prompt(thinking=False)[-_TAIL_CHARS:]
-    names = SWITCHES if has_second else SWITCHES[:1]
+    has_thinking_switch = (
+        "thinking" in source and prompt(thinking=True)[-_TAIL_CHARS:] != prompt(thinking=False)[-_TAIL_CHARS:]
+    )
+    names = SWITCHES if has_thinking_switch else SWITCHES[:1]
     for effort_name in (name for name in _EFFORT_NAMES if name in source):
         if switches := _probe_efforts(prompt, source, names, effort_name):
             return switches
@@ -139,18 +147,26 @@ def _map_efforts(prompts: Mapping[str, str]) -> dict[str, str]:
         return {}
     fallback = prompts[_UNKNOWN_LEVEL]
     if _UNKNOWN_LEVEL in fallback:  # it repeats any word; gpt-oss and Muse have learned these
-        known = ["low", "medium", "high"]
+        known_levels = ["low", "medium", "high"]
     else:
-        known = [level for level in _EFFORT_LEVELS if prompts[level] not in ("", fallback)]
-    choices = list(known)
-    if fallback and _UNKNOWN_LEVEL not in fallback and (others := [one for one in _EFFORT_LEVELS if one not in known]):
+        known_levels = [level for level in _EFFORT_LEVELS if prompts[level] not in ("", fallback)]
+    choices = list(known_levels)
+    if (
+        fallback
+        and _UNKNOWN_LEVEL not in fallback
+        and (unknown_levels := [candidate for candidate in _EFFORT_LEVELS if candidate not in known_levels])
+    ):
         # All other words give the template's default. That is the level which its prompt names, or else a middle one.
-        named = [one for one in others if any(_count(one, fallback) > _count(one, prompts[level]) for level in known)]
-        known += named[:1]
-        choices.append(named[0] if named else _nearest("medium", others))
+        levels_in_prompt = [
+            candidate
+            for candidate in unknown_levels
+            if any(_count(candidate, fallback) > _count(candidate, prompts[level]) for level in known_levels)
+        ]
+        known_levels += levels_in_prompt[:1]
+        choices.append(levels_in_prompt[0] if levels_in_prompt else _nearest("medium", unknown_levels))
     with_reasoning = [level for level in choices if level != "none"] or choices
     nearest = {level: _nearest(level, choices if level == "none" else with_reasoning) for level in _EFFORT_LEVELS}
-    return {level: choice for level, choice in nearest.items() if choice in known}
+    return {level: choice for level, choice in nearest.items() if choice in known_levels}
 
 
 def _count(word: str, text: str) -> int:

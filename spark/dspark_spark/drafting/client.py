@@ -98,7 +98,7 @@ class DraftClient:
         self.reader = ReplyReader(link, drafter.config.vocab_size, audit_rate, fillers=self.reads_tokens)
         self.last_session = 0
         self._deferred_taps: dict[int, list[bytes]] = {}
-        self._held_back: set[int] = set()
+        self._held_back_slots: set[int] = set()
 
     def begin(
         self,
@@ -137,23 +137,23 @@ class DraftClient:
             self.contexts.begin(lease, computed, (limit_salt(salt, 0), owner))
         else:
             self.taps.begin(lease, computed, salt, owner)
-        self._held_back.add(slot)
+        self._held_back_slots.add(slot)
         if not held_back:
-            self._place(lease)
+            self._assign_worker(lease)
         return lease
 
-    def _place(self, lease: DraftLease) -> None:
+    def _assign_worker(self, lease: DraftLease) -> None:
         """Assign a held-back lease to a worker."""
-        if lease.slot in self._held_back:
-            self._held_back.remove(lease.slot)
+        if lease.slot in self._held_back_slots:
+            self._held_back_slots.remove(lease.slot)
             self.link.lease(lease)
 
     def is_held_back(self, lease: DraftLease) -> bool:
-        return lease.slot in self._held_back
+        return lease.slot in self._held_back_slots
 
     def depth_limit(self, lease: DraftLease) -> int:
         """Return the most drafts that may be asked for, or 0 while no worker is connected."""
-        if lease.slot in self._held_back:
+        if lease.slot in self._held_back_slots:
             return self.drafter.depth if self.link.up else 0
         return self.link.depth_limit(lease)
 
@@ -174,7 +174,7 @@ class DraftClient:
     def feed(self, lease: DraftLease) -> None:
         """Send the context that the lease's worker lacks, as far as the worker's flow-control credit allows."""
         if self.contexts.is_needed(lease):
-            self._place(lease)
+            self._assign_worker(lease)
             self.link.feed(lease)
 
     def defer_context(self, lease: DraftLease, taps: Taps) -> None:
@@ -208,7 +208,7 @@ class DraftClient:
             self._flush_deferred(lease)
             if self.taps is None:
                 self.contexts.extend(lease)
-            self._place(lease)
+            self._assign_worker(lease)
             if not self.reads_tokens and accepted is None:
                 # A STEP's taps come without token ids, which the worker knows only for tokens that it drafted.
                 self.link.feed(lease)
@@ -218,9 +218,9 @@ class DraftClient:
             leases.append(lease)
             anchor = lease.tokens[-1]
             position = len(lease.tokens) - 1
-            number = position if round_ is None else round_
+            round_number = position if round_ is None else round_
             depth = min(depth, self.link.depth_limit(lease))
-            asked[lease.slot] = DraftRequest(lease, number, anchor, position, depth, accepted, anchor)
+            asked[lease.slot] = DraftRequest(lease, round_number, anchor, position, depth, accepted, anchor)
         return PendingRound(asked, reasons, self.link.step(list(asked.values())) if asked else None)
 
     def collect(self, pending: PendingRound, *, rows: bool = True, tables: bool = False) -> RoundProposals:
@@ -240,8 +240,8 @@ class DraftClient:
         if self.taps is not None and self.taps.store.cache_limit:
             self._flush_deferred(lease)
         self._deferred_taps.pop(lease.slot, None)
-        if lease.slot in self._held_back:
-            self._held_back.remove(lease.slot)
+        if lease.slot in self._held_back_slots:
+            self._held_back_slots.remove(lease.slot)
         else:
             self.link.release(lease)
         self.contexts.end(lease)

@@ -86,8 +86,8 @@ def tap_positions(gib: float, drafter: ResolvedDrafter, slots: int) -> int:
     min_positions = (4 if drafter.config.draft_window else 2) * BLOCK * slots
     positions = int(gib * GIB) // row_bytes
     if positions < min_positions:
-        needed = math.ceil(1000 * min_positions * row_bytes / GIB) / 1000
-        raise UserError(f"tap_memory_gib {gib:g} is too little for {slots} requests: give at least {needed:g}")
+        needed_gib = math.ceil(1000 * min_positions * row_bytes / GIB) / 1000
+        raise UserError(f"tap_memory_gib {gib:g} is too little for {slots} requests: give at least {needed_gib:g}")
     return positions
 
 
@@ -97,22 +97,22 @@ def open_links(maker: MemberMaker, workers: Sequence[str] | Path) -> tuple[Draft
     Raises UserError for a file, address, secret or key that cannot be used.
     """
     if not isinstance(workers, Path):
-        with _named("--worker"):
+        with _errors_naming_option("--worker"):
             return _link_or_pool(_members(maker, workers)), None
     path = workers
     raw = workers_file.read(workers)
     option = f"--workers-file {path}:"
-    with _named(option):
+    with _errors_naming_option(option):
         members = _members_by_line(maker, workers_file.parse(raw, path), known={})
         pool = DraftPool(list(members.values()))
 
-    def apply(changed: Sequence[WorkerLine]) -> None:
+    def apply(new_lines: Sequence[WorkerLine]) -> None:
         nonlocal members
-        with _named(option):
-            wanted = _members_by_line(maker, changed, known=members)
-            pool.set_members(list(wanted.values()))
-        members = wanted
-        logger.info("%s %d workers", option, len(changed))
+        with _errors_naming_option(option):
+            new_members = _members_by_line(maker, new_lines, known=members)
+            pool.set_members(list(new_members.values()))
+        members = new_members
+        logger.info("%s %d workers", option, len(new_lines))
 
     def report(trouble: str | None) -> None:
         pool.trouble = trouble
@@ -130,8 +130,8 @@ def open_with_local_drafter(
 ) -> tuple[DraftLink | DraftPool, MemberSync | None]:
     """Open the links of `dspark serve`, which may have both a local drafter and remote ones.
 
-    `joined` returns the paired machines, and is None if none can join. Without other machines there is nothing to
-    choose, so rounds do not pay for a choice.
+    `named` holds the addresses given with `--worker`. `joined` returns the paired machines, and is None if no machine
+    can join. Without other machines there is nothing to choose, so rounds do not pay for a choice.
     """
 
     def member_at(endpoint: str) -> PoolMember:
@@ -143,7 +143,7 @@ def open_with_local_drafter(
     if local_drafter is not None and not named and joined is None:
         return _link_or_pool([replace(member_at(endpoint), place="own") for endpoint in local_drafter.endpoints]), None
     pool = DraftPool([], choice=DrafterChoice(has_local=local_drafter is not None, in_passes=maker.drafter.in_passes))
-    with _named("--worker"):
+    with _errors_naming_option("--worker"):
         return pool, MemberSync(pool, local_drafter, _members(maker, named), joined or tuple, member_at)
 
 
@@ -168,7 +168,7 @@ def _link_or_pool(members: Sequence[PoolMember]) -> DraftLink | DraftPool:
 
 
 @contextmanager
-def _named(option: str) -> Iterator[None]:
+def _errors_naming_option(option: str) -> Iterator[None]:
     """Turn a transport's error into a UserError that names the option at fault."""
     try:
         yield

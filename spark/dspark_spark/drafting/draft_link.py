@@ -342,7 +342,7 @@ class DraftLink:
             self._liveness.probe(now)
 
     def proposal_keys(self, request: DraftRequest) -> Keys:
-        """Return the RNG keys of the worker's draws for this STEP. OPEN and RESET sent it all but the round."""
+        """Return the RNG keys of the worker's draws for this STEP. OPEN and RESET fixed all but the round."""
         return Keys(request.lease.seed, generation=self._rounds.resets[request.lease.slot], round=request.round)
 
     def invalid(self, lease: DraftLease, reason: str, cause: str = "invalid_row") -> None:

@@ -86,13 +86,14 @@ class DraftPool:
         self._quarantine: set[int] = set()
         self._workers: list[PoolWorker] = []
         self._seats: dict[int, WorkerAssignment] = {}
-        self._asked: dict[int, DraftLink] = {}
+        """Each lease's assignment to a worker (its *seat*), by the engine's slot."""
+        self._last_link_by_slot: dict[int, DraftLink] = {}
         self._placements = itertools.count(1)
         self._last_placement: dict[str, int] = {}
         """The number of the last lease that went to each drafter."""
-        self._gone_drops: Counter[str] = Counter()
+        self._removed_workers_drops: Counter[str] = Counter()
         self._wanted: list[PoolWorker] = []
-        self._changing = threading.Lock()
+        self._members_lock = threading.Lock()
         self._changes: queue.SimpleQueue[list[PoolWorker]] = queue.SimpleQueue()
         self.set_members(members)
         self._apply_member_changes()
@@ -102,19 +103,19 @@ class DraftPool:
 
     def set_members(self, members: Sequence[PoolMember]) -> None:
         """Use exactly these workers, from the next `pump` on. Raises TransportError, and then nothing changes."""
-        with self._changing:
-            known = {worker.member.key: worker for worker in self._wanted}
-            wanted: list[PoolWorker] = []
+        with self._members_lock:
+            workers_by_key = {worker.member.key: worker for worker in self._wanted}
+            new_workers: list[PoolWorker] = []
             try:
                 for member in members:
-                    wanted.append(known.get(member.key) or self._worker(member))
+                    new_workers.append(workers_by_key.get(member.key) or self._worker(member))
             except Exception:
-                for worker in wanted:
-                    if worker.member.key not in known:
+                for worker in new_workers:
+                    if worker.member.key not in workers_by_key:
                         worker.link.close()
                 raise
-            self._wanted = wanted
-            self._changes.put(wanted)
+            self._wanted = new_workers
+            self._changes.put(new_workers)
 
     def _worker(self, member: PoolMember) -> PoolWorker:
         return PoolWorker(member, member.link(self._now_ns, self._quarantine, self._counts))
@@ -163,7 +164,7 @@ class DraftPool:
     @property
     def drops(self) -> Counter[str]:
         """Frames dropped by cause since start."""
-        total = Counter(self._gone_drops)
+        total = Counter(self._removed_workers_drops)
         for worker in self._workers:
             total.update(worker.link.drops)
         return total
@@ -184,10 +185,10 @@ class DraftPool:
         for worker in self._workers:
             worker.update_backoff(now)
         if self.choice is not None and self.choice.apply(self._workers, now):
-            for seat in self._seats.values():
-                seat.is_outdated = True
+            for assignment in self._seats.values():
+                assignment.is_outdated = True
         self._vacate_seats(now)
-        self._fill_seats(now)
+        self._assign_waiting_leases(now)
         self._close_removed_workers()
         for worker in self._workers:
             worker.link.tend()
@@ -203,20 +204,20 @@ class DraftPool:
     def _apply_member_changes(self) -> None:
         """Apply the changes that `set_members` has queued."""
         while not self._changes.empty():
-            wanted = self._changes.get()
+            new_workers = self._changes.get()
             for worker in self._workers:
-                worker.leaving = worker.leaving or worker not in wanted
-            self._workers += [worker for worker in wanted if worker not in self._workers]
+                worker.leaving = worker.leaving or worker not in new_workers
+            self._workers += [worker for worker in new_workers if worker not in self._workers]
 
     def _close_removed_workers(self) -> None:
         """Close the links of workers that are no members any more and whose rounds are over."""
-        for worker in [one for one in self._workers if one.leaving]:
+        for worker in [candidate for candidate in self._workers if candidate.leaving]:
             worker.link.retire()
             if worker.link.held:
                 continue
             self._workers.remove(worker)
             worker.link.journal.removed()
-            self._gone_drops.update(worker.link.drops)
+            self._removed_workers_drops.update(worker.link.drops)
             worker.link.close()
 
     def _publish_status(self) -> None:
@@ -227,14 +228,14 @@ class DraftPool:
 
     def lease(self, lease: DraftLease) -> None:
         """Take a lease for a request: at the least loaded worker now, or as soon as one has room."""
-        seat = self._seats[lease.slot] = WorkerAssignment(lease)
-        self._fill(seat, self._now_ns())
+        assignment = self._seats[lease.slot] = WorkerAssignment(lease)
+        self._assign_worker(assignment, self._now_ns())
 
     def release(self, lease: DraftLease) -> None:
-        """The request is over."""
-        seat = self._seats.pop(lease.slot, None)
-        if seat is not None and seat.worker is not None:
-            seat.worker.link.release(lease)
+        """Free the lease of a request that has ended."""
+        assignment = self._seats.pop(lease.slot, None)
+        if assignment is not None and assignment.worker is not None:
+            assignment.worker.link.release(lease)
 
     def feed(self, lease: DraftLease) -> None:
         """Send context rows ahead of the first STEP, as far as credit goes."""
@@ -248,84 +249,92 @@ class DraftPool:
             worker.link.pace(rows)
 
     def depth_limit(self, lease: DraftLease) -> int:
-        """Deepest proposal that the lease's worker takes; of a lease without one, that any worker takes."""
+        """Return the most drafts per round of the lease's worker, or the maximum over all workers if it has none."""
         worker = self._seats[lease.slot].worker
-        links = [one.link for one in (self._workers if worker is None else [worker])]
+        links = [candidate.link for candidate in (self._workers if worker is None else [worker])]
         return max((link.depth_limit(lease) for link in links), default=0)
 
     def refusal(self, lease: DraftLease, asked: Sequence[DraftLease]) -> str:
-        """Why no STEP may ask for this lease now, beside those `asked` already; empty when one may."""
-        seat = self._seats[lease.slot]
-        worker = seat.worker
+        """Return why this lease cannot join the `asked` leases in a STEP now, or "" if it can."""
+        assignment = self._seats[lease.slot]
+        worker = assignment.worker
         if worker is None:
             return "no_lease" if self.up else "worker_down"
-        why = worker.link.refusal(lease, [one for one in asked if self._seats[one.slot].worker is worker])
-        if why != "no_lease":
-            seat.idle_ns = None
-        elif seat.idle_ns is None:
-            seat.idle_ns = self._now_ns()
-        return why
+        reason = worker.link.refusal(
+            lease, [other_lease for other_lease in asked if self._seats[other_lease.slot].worker is worker]
+        )
+        if reason != "no_lease":
+            assignment.idle_ns = None
+        elif assignment.idle_ns is None:
+            assignment.idle_ns = self._now_ns()
+        return reason
 
     def _vacate_seats(self, now: int) -> None:
         """Take leases away from workers that cannot serve them any more."""
-        for seat in self._seats.values():
-            worker = seat.worker
-            if worker is None or worker.link.awaits(seat.lease):
+        for assignment in self._seats.values():
+            worker = assignment.worker
+            if worker is None or worker.link.awaits(assignment.lease):
                 continue
-            cause = self._reason_to_go(seat, worker, now)
+            cause = self._reason_to_go(assignment, worker, now)
             if cause:
-                worker.link.release(seat.lease)
-                seat.worker = None
-                seat.cause = cause
+                worker.link.release(assignment.lease)
+                assignment.worker = None
+                assignment.cause = cause
                 if cause in ("late", "refused"):
-                    seat.lease.worker_lost(now)
+                    assignment.lease.worker_lost(now)
 
-    def _reason_to_go(self, seat: WorkerAssignment, worker: PoolWorker, now: int) -> str:
+    def _reason_to_go(self, assignment: WorkerAssignment, worker: PoolWorker, now: int) -> str:
         """Why the lease must leave its worker; empty when it stays."""
         state = worker.state(now)
         if state in ("draining", "quarantined"):
             return state
         if not worker.link.up:
             return "worker_down"
-        lease = seat.lease
+        lease = assignment.lease
         if not lease.open and not worker.link.free_slots and self._least_loaded(lease, now, worker):
             return "refused"
         if (
-            seat.is_outdated
+            assignment.is_outdated
             and not worker.is_used
-            and (best := self._least_loaded(lease, now, worker))
-            and best.is_used
+            and (next_worker := self._least_loaded(lease, now, worker))
+            and next_worker.is_used
         ):
             return "chosen"
-        fails = lease.lost and lease.losses >= MOVE_LOSSES and now >= seat.move_ns
-        starves = seat.idle_ns is not None and now - seat.idle_ns >= SEED_S * NS
-        if not (fails or starves) or self._least_loaded(lease, now, worker) is None:
+        keeps_losing_rounds = lease.lost and lease.losses >= MOVE_LOSSES and now >= assignment.move_ns
+        lacks_context_too_long = assignment.idle_ns is not None and now - assignment.idle_ns >= SEED_S * NS
+        if not (keeps_losing_rounds or lacks_context_too_long) or self._least_loaded(lease, now, worker) is None:
             return ""
-        seat.move_ns = now + lease.pause_ns()
-        return "late" if starves or worker.late_rounds else "refused"
+        assignment.move_ns = now + lease.pause_ns()
+        return "late" if lacks_context_too_long or worker.late_rounds else "refused"
 
-    def _fill_seats(self, now: int) -> None:
-        """Place leases that wait for a worker, as many as one step may seed."""
-        rows = 0
-        for seat in self._seats.values():
-            length = seat.lease.known - seat.lease.start
-            if seat.worker is None and (rows == 0 or rows + length <= SEED_ROWS) and self._fill(seat, now):
-                rows += max(1, length)
+    def _assign_waiting_leases(self, now: int) -> None:
+        """Assign workers to the waiting leases, until their contexts add up to `SEED_ROWS` tokens."""
+        placed_tokens = 0
+        for assignment in self._seats.values():
+            context_tokens = assignment.lease.known - assignment.lease.start
+            if (
+                assignment.worker is None
+                and (placed_tokens == 0 or placed_tokens + context_tokens <= SEED_ROWS)
+                and self._assign_worker(assignment, now)
+            ):
+                placed_tokens += max(1, context_tokens)
 
-    def _fill(self, seat: WorkerAssignment, now: int) -> bool:
-        worker = self._least_loaded(seat.lease, now, seat.last if seat.cause in ("late", "refused") else None)
+    def _assign_worker(self, assignment: WorkerAssignment, now: int) -> bool:
+        worker = self._least_loaded(
+            assignment.lease, now, assignment.last if assignment.cause in ("late", "refused") else None
+        )
         if worker is None:
             return False
-        if seat.last not in (None, worker):
-            self.failovers[seat.cause] += 1
-        seat.worker = seat.last = worker
-        worker.link.lease(seat.lease)
+        if assignment.last not in (None, worker):
+            self.failovers[assignment.cause] += 1
+        assignment.worker = assignment.last = worker
+        worker.link.lease(assignment.lease)
         self._last_placement[worker.member.drafter] = next(self._placements)
-        if seat.cause == "chosen":  # it goes on without drafts, and does not wait for the drafter's prefill
-            seat.lease.ready_ns = now + seat.lease.prefill_grace_ns()
-        seat.cause = ""
-        seat.idle_ns = None
-        seat.is_outdated = False
+        if assignment.cause == "chosen":  # it goes on without drafts, and does not wait for the drafter's prefill
+            assignment.lease.ready_ns = now + assignment.lease.prefill_grace_ns()
+        assignment.cause = ""
+        assignment.idle_ns = None
+        assignment.is_outdated = False
         return True
 
     def _least_loaded(self, lease: DraftLease, now: int, excluded: PoolWorker | None) -> PoolWorker | None:
@@ -335,20 +344,20 @@ class DraftPool:
             last_placement = self._last_placement.get(worker.member.drafter, 0)
             return not worker.is_used, worker.load, last_placement, worker.expected_wait
 
-        able = [worker for worker in self._workers if worker is not excluded and worker.can_take(lease, now)]
-        return min(able, key=rank, default=None)
+        candidates = [worker for worker in self._workers if worker is not excluded and worker.can_take(lease, now)]
+        return min(candidates, key=rank, default=None)
 
     # -- rounds ------------------------------------------------------------------------------------------------
 
     def step(self, requests: Sequence[DraftRequest]) -> DraftRound:
-        """Ask each request's worker; `refusal` must have been empty for each. One round, whose links answer apart."""
+        """Send each worker a STEP for its requests, and return their common round. `refusal` must allow each one."""
         round_ = DraftRound(0, set())
         groups: dict[DraftLink, list[DraftRequest]] = {}
         for request in requests:
-            seat = self._seats[request.lease.slot]
-            assert seat.worker is not None
-            self._asked[request.lease.slot] = seat.worker.link
-            groups.setdefault(seat.worker.link, []).append(request)
+            assignment = self._seats[request.lease.slot]
+            assert assignment.worker is not None
+            self._last_link_by_slot[request.lease.slot] = assignment.worker.link
+            groups.setdefault(assignment.worker.link, []).append(request)
         for link, group in groups.items():
             link.step(group, round_)
         return round_
@@ -365,12 +374,12 @@ class DraftPool:
 
     def proposal_keys(self, request: DraftRequest) -> Keys:
         """The key under which the worker draws what the request's last STEP asked for."""
-        return self._asked[request.lease.slot].proposal_keys(request)
+        return self._last_link_by_slot[request.lease.slot].proposal_keys(request)
 
     def invalid(self, lease: DraftLease, reason: str, cause: str = "invalid_row") -> None:
         """Quarantine the worker that answered the lease's last round with content that is well-formed but wrong."""
-        self._asked[lease.slot].invalid(lease, reason, cause)
+        self._last_link_by_slot[lease.slot].invalid(lease, reason, cause)
 
     def distrusts(self, lease: DraftLease) -> bool:
         """Whether the worker process that the lease's last STEP went to has been quarantined since."""
-        return self._asked[lease.slot].distrusts(lease)
+        return self._last_link_by_slot[lease.slot].distrusts(lease)

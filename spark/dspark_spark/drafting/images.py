@@ -37,11 +37,11 @@ def add_images_to_salt(salt: Hashable, images: Iterable[tuple[int, bytes]]) -> H
     """Return the salt of a prompt with these images, each of which is given by its first position and its digest."""
     starts = []
     digests = []
-    running = hashlib.sha256()
+    running_hash = hashlib.sha256()
     for start, digest in images:
-        running.update(b"%d:%d:%b" % (start, len(digest), digest))
+        running_hash.update(b"%d:%d:%b" % (start, len(digest), digest))
         starts.append(start)
-        digests.append(running.digest())
+        digests.append(running_hash.digest())
     return ImageSalt(salt, tuple(starts), tuple(digests)) if starts else salt
 
 

@@ -166,16 +166,16 @@ class KeptContexts:
         self._apply_worker_limit(context)
         if self._tail is not None:
             self._release_before(context, (lease.known - self._tail) // BLOCK)
-        done = 0
-        total = len(taps[0])
-        while done < total:
+        done_rows = 0
+        total_rows = len(taps[0])
+        while done_rows < total_rows:
             if self._skips_unread and self.opening_end <= lease.known < context.needed_start:
-                unread_count = min(total - done, context.needed_start - lease.known)
+                unread_count = min(total_rows - done_rows, context.needed_start - lease.known)
                 self.skip(lease, unread_count)
-                done += unread_count
+                done_rows += unread_count
                 continue
             # Blocks are released one by one, so that a long chunk of a prompt never needs room for all its taps.
-            done += self._fill_block(context, taps, done)
+            done_rows += self._fill_block(context, taps, done_rows)
             if lease.start < context.needed_start:
                 self._release_before(context, min(context.needed_start, lease.known) // BLOCK)
             if self._draft_window is not None:

@@ -174,7 +174,7 @@ class DraftLease:
 
     @property
     def is_too_long(self) -> bool:
-        """Whether it gets no drafts, probably for its length: the worker's context is shorter, or takes it too long."""
+        """Whether the lease loses rounds with a long context, which the worker may not fit or prefill in time."""
         return self.losses > 0 and self.known - self.start >= LONG_CONTEXT
 
     def prefill_grace_ns(self) -> int:
@@ -192,6 +192,7 @@ class DraftRequest:
     """What one STEP asks: draft `depth` tokens after `anchor_token`, which sits at `anchor_position`.
 
     `accepted_count` counts the previous round's committed drafts, and is None if that round had no proposal.
+    `commit_token` is the correction or bonus token that followed those drafts.
     """
 
     lease: DraftLease

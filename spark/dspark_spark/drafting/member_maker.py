@@ -66,8 +66,8 @@ class MemberMaker:
         return [self._member(line) for line in lines]
 
     def _member(self, line: WorkerLine) -> PoolMember:
-        own = self.own if line.address == IN_PROCESS else None
-        config = self.drafter.config if own else self._checked_config(line)
+        in_process_drafter = self.own if line.address == IN_PROCESS else None
+        config = self.drafter.config if in_process_drafter else self._checked_config(line)
         compatibility = config.compatibility(self.source, tokenizer_hash(self.tokenizer))
         parameters = HelloParameters(
             compatibility,
@@ -80,9 +80,13 @@ class MemberMaker:
             dense_rows=self.drafter.dense,
             bare_tokens=True,
             versions=spoken_versions(compatibility, drafter=False, allow_v1=self.allow_v1),
-            authentication=None if own else self._authentication(line.address),
+            authentication=None if in_process_drafter else self._authentication(line.address),
         )
-        connect = own.connect if own else partial(open_isolated_client, line.address, self.security)
+        connect = (
+            in_process_drafter.connect
+            if in_process_drafter
+            else partial(open_isolated_client, line.address, self.security)
+        )
         return PoolMember(
             line.address, parameters, self.deadline_ms, connect, config.location.as_posix(), self.source.name
         )
@@ -97,11 +101,11 @@ class MemberMaker:
 
     def _other_config(self, directory: Path) -> DrafterSpec:
         config = kind_of(str(directory)).read(str(directory), self.source.config)
-        wanted = self.drafter.config.target_layer_ids
-        if config.target_layer_ids != wanted:
+        tapped_layers = self.drafter.config.target_layer_ids
+        if config.target_layer_ids != tapped_layers:
             raise UserError(
                 f"{directory}: it taps target layers {list(config.target_layer_ids)}, and this verifier keeps "
-                f"{list(wanted)}: start another verifier for it"
+                f"{list(tapped_layers)}: start another verifier for it"
             )
         if self.drafter.tap_streams:
             trained_on = guess_tap_streams(config, self.source)

@@ -2,7 +2,7 @@
 
 `draft_pool` uses them to decide which request goes to which worker. A *link* is the connection to a worker, which HELLO
 opens. A *lease* is one request's claim on a slot of a draft worker. A *round* asks for its draft tokens with a STEP
-message, and is *late* if it misses its deadline. The pool's *choice* is that between local and remote drafters.
+message, and is *late* if it misses its deadline. The pool's *choice* picks local or remote drafters.
 """
 
 import time
@@ -67,8 +67,8 @@ class PoolWorker:
     """A member with its link and health.
 
     A `leaving` worker is no longer a member, and is removed when its rounds are over. `is_used` is False if the pool's
-    choice prefers others. The worker then gets only the leases that those cannot take. `expected_wait` breaks ties
-    between equally loaded workers.
+    choice prefers others. The worker then gets only the leases that the preferred workers cannot take. `expected_wait`
+    breaks ties between equally loaded workers.
     """
 
     member: PoolMember
@@ -81,18 +81,18 @@ class PoolWorker:
 
     def update_backoff(self, now: int) -> None:
         """Back off exponentially after late rounds. The first answered round ends the backoff."""
-        late = self.late_rounds
+        previous_late_rounds = self.late_rounds
         self.late_rounds = self.link.health.late_rounds
         if self.late_rounds < LATE_ROUNDS:
             self.backoff_until_ns = 0
-        elif self.late_rounds > late:
+        elif self.late_rounds > previous_late_rounds:
             backoff_s = min(BACKOFF_MAX_S, BACKOFF_S * 2 ** min(16, self.late_rounds - LATE_ROUNDS))
             self.backoff_until_ns = now + int(backoff_s * NS)
 
     def can_take(self, lease: DraftLease, now: int) -> bool:
         """Return whether the worker is healthy, has a free slot, and supports the lease's sampling settings."""
-        fit = not self.leaving and now >= self.backoff_until_ns
-        return fit and self.link.free_slots > 0 and self.link.takes(lease)
+        is_healthy = not self.leaving and now >= self.backoff_until_ns
+        return is_healthy and self.link.free_slots > 0 and self.link.takes(lease)
 
     @property
     def load(self) -> float:

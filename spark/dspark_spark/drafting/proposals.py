@@ -54,6 +54,7 @@ class RowTable:
 
     @classmethod
     def of(cls, replies: dict[int, ProposalReady]) -> RowTable:
+        """Concatenate `replies`, which are keyed by slot and must all have the same support."""
         starts: dict[int, int] = {}
         tokens: list[int] = []
         entries: list[int] = []
@@ -65,8 +66,11 @@ class RowTable:
             entries += reply.entries
             ids += reply.ids
             q += reply.q
-        wide = (np.frombuffer(ids, "<i4").reshape(len(tokens), -1), np.frombuffer(q, "<f4").reshape(len(tokens), -1))
-        return cls(starts, np.array(tokens, np.int32), np.array(entries, np.int32), *wide)
+        ids_and_q = (
+            np.frombuffer(ids, "<i4").reshape(len(tokens), -1),
+            np.frombuffer(q, "<f4").reshape(len(tokens), -1),
+        )
+        return cls(starts, np.array(tokens, np.int32), np.array(entries, np.int32), *ids_and_q)
 
     def widened(self, support: int) -> tuple[Int32s, Float32s]:
         """Return ids and q as [rows, support], ready for a scatter: the padding repeats each row's first entry."""

@@ -61,7 +61,7 @@ class ReplyReader:
         With `keep_fillers`, a proposal that has any draft keeps its requested length. A filler's row is the
         distribution that it came from, so verifying it is exact.
         """
-        answers = RoundProposals()
+        result = RoundProposals()
         slowest_us = 0
         for slot, request in asked.items():
             reply = ready.pop(slot, None)
@@ -77,16 +77,16 @@ class ReplyReader:
                 keeps_length = keep_fillers and reply.confidences[0] > 0
                 if self._fillers and not keeps_length and 0 in reply.confidences:
                     proposal = proposal.cut(reply.confidences.index(0))
-                if not (rows and proposal.tokens) or self._passes_audit(request, proposal, answers):
-                    answers.proposals[slot] = proposal
-                    answers.confidences[slot] = reply.confidences
+                if not (rows and proposal.tokens) or self._passes_audit(request, proposal, result):
+                    result.proposals[slot] = proposal
+                    result.confidences[slot] = reply.confidences
             finally:
                 reply.lease.release()
-        answers.drafter_s = slowest_us / 1e6
+        result.drafter_s = slowest_us / 1e6
         if not self._audits_all:  # a worker that was found out may also have lied in draws that were not audited
-            for slot in [slot for slot in answers.proposals if self._link.distrusts(asked[slot].lease)]:
-                del answers.proposals[slot]
-        return answers
+            for slot in [slot for slot in result.proposals if self._link.distrusts(asked[slot].lease)]:
+                del result.proposals[slot]
+        return result
 
     def read_tables(self, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady]) -> RoundProposals:
         """Read sparse replies, checking all in one pass. If that fails, fall back to `read` to find the faulty one."""
@@ -95,32 +95,32 @@ class ReplyReader:
             if (reply := ready.get(slot)) is not None:
                 by_support.setdefault(reply.support, {})[slot] = reply
         tables = [RowTable.of(replies) for replies in by_support.values()]
-        sound = all(self._is_table_valid(table, asked, ready) for table in tables)
-        answers = self.read(asked, ready, rows=not sound)
-        answers.tables = tables
-        if sound:
-            drafts = sum([len(proposal.tokens) for proposal in answers.proposals.values()])
-            answers.audits_passed = self._audits.wants_of(drafts)
-        return answers
+        are_tables_valid = all(self._is_table_valid(table, asked, ready) for table in tables)
+        result = self.read(asked, ready, rows=not are_tables_valid)
+        result.tables = tables
+        if are_tables_valid:
+            draft_count = sum([len(proposal.tokens) for proposal in result.proposals.values()])
+            result.audits_passed = self._audits.wants_of(draft_count)
+        return result
 
     def _is_table_valid(self, table: RowTable, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady]) -> bool:
         chains = []
         for slot, start in table.starts.items():
             request = asked[slot]
             confidences = ready[slot].confidences
-            drafts = confidences.index(0) if self._fillers and 0 in confidences else len(confidences)
-            inputs = self._link.proposal_keys(request).inputs(Domain.PROPOSAL, request.anchor_position + 1)
-            chains.append((start, drafts, inputs))
+            draft_count = confidences.index(0) if self._fillers and 0 in confidences else len(confidences)
+            rng_inputs = self._link.proposal_keys(request).inputs(Domain.PROPOSAL, request.anchor_position + 1)
+            chains.append((start, draft_count, rng_inputs))
         return all_sound(table.tokens, table.entries, table.ids, table.q, self._vocab, chains)
 
-    def _passes_audit(self, request: DraftRequest, proposal: Proposal, answers: RoundProposals) -> bool:
+    def _passes_audit(self, request: DraftRequest, proposal: Proposal, result: RoundProposals) -> bool:
         """Whether the audited tokens are the draws of their rows."""
-        if type(proposal.rows) is CertainRows:  # they were compared with the tokens, and every number draws those
-            answers.audits_passed += self._audits.wants_of(len(proposal.tokens))
+        if type(proposal.rows) is CertainRows:  # each row has one token, already compared with the draft
+            result.audits_passed += self._audits.wants_of(len(proposal.tokens))
             return True
         report = audit_proposal(proposal, request.anchor_position, self._link.proposal_keys(request), self._audits)
-        answers.audits_passed += report.passed
+        result.audits_passed += report.passed
         if report.failure is not None:
-            answers.audits_failed += 1
+            result.audits_failed += 1
             self._link.invalid(request.lease, str(report.failure), "audit_failed")
         return report.failure is None

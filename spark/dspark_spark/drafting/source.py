@@ -93,7 +93,7 @@ class DraftSource(Protocol):
         """Return the most draft tokens that the lease's worker makes per round, or 0 while it has no worker."""
 
     def refusal(self, lease: DraftLease, asked: Sequence[DraftLease]) -> str:
-        """Return why this lease cannot join a STEP with those `asked` already, or "" if it can."""
+        """Return why this lease cannot join the `asked` leases in a STEP, or "" if it can."""
 
     def step(self, requests: Sequence[DraftRequest]) -> DraftRound:
         """Ask for all requests' proposals; `refusal` must have been empty for each."""

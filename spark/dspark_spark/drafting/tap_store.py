@@ -60,12 +60,12 @@ class TapStore:
         """Cache a full block under `key`, replacing an older block of that key."""
         if not self.cache_limit:
             return
-        older = self._by_key.get(key)
-        if older is not None:
-            del self._keys[older]
-            if older in self._idle:
-                del self._idle[older]
-                self._free.append(older)
+        older_block = self._by_key.get(key)
+        if older_block is not None:
+            del self._keys[older_block]
+            if older_block in self._idle:
+                del self._idle[older_block]
+                self._free.append(older_block)
         self._by_key[key] = block
         self._keys[block] = key
 
@@ -73,10 +73,12 @@ class TapStore:
         return self._by_key.get(key)
 
     def hold(self, block: int) -> None:
+        """Add a reference to `block`, which protects it from eviction."""
         self._holders[block] += 1
         self._idle.pop(block, None)
 
     def release(self, block: int) -> None:
+        """Drop a reference to `block`. After the last reference, it is freed unless it is cached under a key."""
         self._holders[block] -= 1
         if self._holders[block]:
             return
@@ -116,8 +118,8 @@ class PagedTaps:
         index, offset = divmod(positions.start - self.first_block * BLOCK, BLOCK)
         blocks = self.blocks[index : index + (offset + count - 1) // BLOCK + 1]
         if len(blocks) == 1 or blocks == list(range(blocks[0], blocks[0] + len(blocks))):
-            first = blocks[0] * BLOCK + offset
-            return rows[first : first + count]
+            first_row = blocks[0] * BLOCK + offset
+            return rows[first_row : first_row + count]
         return rows.take([blocks[i // BLOCK] * BLOCK + i % BLOCK for i in range(offset, offset + count)], axis=0)
 
     def drop(self, count: int) -> None:

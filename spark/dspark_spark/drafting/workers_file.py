@@ -63,17 +63,17 @@ def parse(raw: bytes, path: Path) -> tuple[WorkerLine, ...]:
         lines = entries(raw, path, COMMENT_ANYWHERE)
     except TextFileError as error:
         raise UserError(f"--workers-file {error}") from None
-    found: dict[str, WorkerLine] = {}
+    workers_by_address: dict[str, WorkerLine] = {}
     for line in lines:
         where = f"--workers-file {line.where}:"
-        typed, *directory = line.text.split(maxsplit=1)
-        if (address := completed(typed)) in found:
+        written_address, *directory = line.text.split(maxsplit=1)
+        if (address := completed(written_address)) in workers_by_address:
             raise UserError(f"{where} {address} is there twice: keep one of the lines")
         drafter = path.parent / Path(directory[0]).expanduser() if directory else None
-        found[address] = WorkerLine(address, drafter, where)
-    if len(found) > WORKERS_MAX:
-        raise UserError(f"--workers-file {path}: {len(found)} workers: name at most {WORKERS_MAX}")
-    return tuple(found.values())
+        workers_by_address[address] = WorkerLine(address, drafter, where)
+    if len(workers_by_address) > WORKERS_MAX:
+        raise UserError(f"--workers-file {path}: {len(workers_by_address)} workers: name at most {WORKERS_MAX}")
+    return tuple(workers_by_address.values())
 
 
 class WorkersWatch:
@@ -95,15 +95,15 @@ class WorkersWatch:
         self._path = path
         self._apply = apply
         self._report = report
-        self._seen: bytes | str = seen
-        self._found: bytes | str = seen
+        self._last_handled_read: bytes | str = seen
+        self._last_read: bytes | str = seen
         self._period_s = period_s
         self._trouble: str | None = None
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
-        """Look every `period_s` seconds, in a thread of its own."""
+        """Start a thread that reads the file every `period_s` seconds."""
         self._thread = threading.Thread(target=self._run, name="workers-file", daemon=True)
         self._thread.start()
 
@@ -120,26 +120,26 @@ class WorkersWatch:
     def look(self) -> None:
         """Read the file. If this read agrees with the previous read and is new, apply it or report its error."""
         try:
-            found: bytes | str = read(self._path)
+            content_or_error: bytes | str = read(self._path)
         except UserError as error:
-            found = str(error)
-        if found != self._found:
-            self._found = found  # perhaps half written
-        elif found != self._seen:
-            self._seen = found
-            self._take(found)
+            content_or_error = str(error)
+        if content_or_error != self._last_read:
+            self._last_read = content_or_error  # perhaps half written
+        elif content_or_error != self._last_handled_read:
+            self._last_handled_read = content_or_error
+            self._apply_read(content_or_error)
 
-    def _take(self, found: bytes | str) -> None:
+    def _apply_read(self, content_or_error: bytes | str) -> None:
         try:
-            if isinstance(found, str):
-                raise UserError(found)
-            self._apply(parse(found, self._path))
+            if isinstance(content_or_error, str):
+                raise UserError(content_or_error)
+            self._apply(parse(content_or_error, self._path))
         except UserError as error:
-            self._tell(str(error))
+            self._report_if_changed(str(error))
         else:
-            self._tell(None)
+            self._report_if_changed(None)
 
-    def _tell(self, trouble: str | None) -> None:
+    def _report_if_changed(self, trouble: str | None) -> None:
         if trouble != self._trouble:
             self._trouble = trouble
             self._report(trouble)

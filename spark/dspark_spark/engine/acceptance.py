@@ -49,23 +49,23 @@ class TargetRows:
             if index < self.dead_end:
                 return target_row(self._logits[index], self._policy, self._states.at(index))
         except (NothingLeftError, GrammarError) as error:
-            self._end_at(index, error)
+            self._mark_dead_end(index, error)
         return one_hot_tickets(self._logits[index].size, 0)
 
     def best(self) -> list[int]:
         """Return the edited argmax of each position, until one differs from its draft. Raises LogitsError."""
-        chosen: list[int] = []
+        argmax_tokens: list[int] = []
         for index, draft in enumerate([*self._drafts, None]):
             try:
-                chosen.append(greedy_token(self._logits[index], self._states.at(index)))
+                argmax_tokens.append(greedy_token(self._logits[index], self._states.at(index)))
             except (NothingLeftError, GrammarError) as error:
-                self._end_at(index, error)
+                self._mark_dead_end(index, error)
                 break
-            if chosen[-1] != draft:
+            if argmax_tokens[-1] != draft:
                 break
-        return chosen
+        return argmax_tokens
 
-    def _end_at(self, index: int, error: Exception) -> None:
+    def _mark_dead_end(self, index: int, error: Exception) -> None:
         if index == 0:
             raise error
         self.dead_end = index
@@ -81,8 +81,10 @@ def verify_proposal(
     """
     drafts = proposal.tokens
     if sequence.greedy:
-        best = argmax(logits, drafts) if sequence.edits is None else TargetRows(sequence, logits, drafts).best()
-        verdict = verify_greedy(best, drafts[: len(best) - 1])
+        argmax_tokens = (
+            argmax(logits, drafts) if sequence.edits is None else TargetRows(sequence, logits, drafts).best()
+        )
+        verdict = verify_greedy(argmax_tokens, drafts[: len(argmax_tokens) - 1])
         return verdict.accepted, verdict.token
     rows = TargetRows(sequence, logits, drafts)
     if sequence.lane is Lane.MATCH:
@@ -108,12 +110,12 @@ def argmax(logits: Logits, drafts: Tokens[int] = ()) -> list[int]:
 
     Raises LogitsError when one of these rows has no finite maximum.
     """
-    chosen: list[int] = []
+    argmax_tokens: list[int] = []
     for index, draft in enumerate([*drafts, None]):
         token = int(logits[index].argmax())  # numpy's argmax returns a NaN's index
         if not math.isfinite(logits.item(index, token)):
             raise LogitsError("the target's logits are not finite")
-        chosen.append(token)
+        argmax_tokens.append(token)
         if token != draft:
             break
-    return chosen
+    return argmax_tokens

@@ -98,7 +98,7 @@ class SamplingParams:
     logprobs: int | None = None
     """The number of likeliest tokens to report beside each generated token's logprob, or None for no logprobs."""
     prompt_logprobs: int | None = None
-    """The same for the tokens of the prompt."""
+    """The number of likeliest tokens to report beside each prompt token's logprob, or None for no prompt logprobs."""
     logprob_token_ids: tuple[int, ...] = ()
     """The tokens that `logprobs` reports in place of the likeliest ones."""
     include_stop_str_in_output: bool = False
@@ -118,7 +118,7 @@ class QueueState(Enum):
     WAITING = auto()
     """The scheduler has seen it, and has no room for it."""
     DRAINING = auto()
-    """The same in a server that has been told to stop."""
+    """The request waits in a server that has been told to stop."""
     RUNNING = auto()
 
 

@@ -39,13 +39,13 @@ class EngineBridge:
         self._open_requests: dict[asyncio.Queue[Delta], asyncio.AbstractEventLoop] = {}
         # One thread per pool, so that a burst of grammars takes at most one core per pool from the engine.
         self._compiling = ThreadPoolExecutor(1, "dspark-grammar")
-        self._compiling_many_tools = ThreadPoolExecutor(1, "dspark-many-tools")
+        self._many_tools_executor = ThreadPoolExecutor(1, "dspark-many-tools")
         self._compiler: GrammarCompiler | None = None
         self._compiler_lock = threading.Lock()
         self._queue_watch = QueueWatch()
         self._is_draining = False
         engine.on_delivered.append(self._follow_engine)
-        engine.on_delivered.append(self._wake)
+        engine.on_delivered.append(self._deliver_outboxes)
         engine.on_hang.append(self._end_requests)
 
     @property
@@ -87,10 +87,10 @@ class EngineBridge:
         definition = None if self._compiler is None else self._compiler.cached(spec)
         if definition is not None and definition.build_s < _QUICK_BUILD_S:
             return await asyncio.to_thread(definition.start_request)
-        thread = self._compiling if len(spec.schemas) < _MANY_TOOLS else self._compiling_many_tools
+        executor = self._compiling if len(spec.schemas) < _MANY_TOOLS else self._many_tools_executor
         is_abandoned = threading.Event()
         try:
-            return await asyncio.get_running_loop().run_in_executor(thread, self._compile, spec, is_abandoned)
+            return await asyncio.get_running_loop().run_in_executor(executor, self._compile, spec, is_abandoned)
         finally:
             is_abandoned.set()
 
@@ -114,7 +114,7 @@ class EngineBridge:
         if self._is_draining and core.disk_tier is not None:
             core.disk_tier.begin_drain()
 
-    def _wake(self) -> None:
+    def _deliver_outboxes(self) -> None:
         while self._outboxes:
             loop, outbox = self._outboxes.popitem()
             # The event loop may have closed, which must not kill the engine thread.

@@ -45,6 +45,7 @@ class ForwardBatch:
     """Each prefilling request with the length of its chunk."""
 
     def decode_rows(self) -> int:
+        """Return the number of rows of the decoding requests: their anchors and their drafts."""
         rows = 0
         for _, proposal in self.decoding:
             rows += width(proposal)
@@ -75,15 +76,15 @@ class ForwardBatch:
     def _keep_rows(self, row_count: int) -> None:
         """Shorten or take out the chunks after the first `row_count` rows, which a later step then computes."""
         rows_left = row_count - self.decode_rows()
-        kept = []
+        kept_chunks = []
         for sequence, chunk in self.prefilling:
             kept_tokens = min(chunk, rows_left)
             rows_left -= kept_tokens
             if kept_tokens < chunk == sequence.to_prefill:
                 sequence.round -= 1  # it samples nothing after all, and its text must not depend on the interruption
             if kept_tokens:
-                kept.append((sequence, kept_tokens))
-        self.prefilling = kept
+                kept_chunks.append((sequence, kept_tokens))
+        self.prefilling = kept_chunks
 
     def completing(self) -> list[Sequence]:
         """Return the requests whose chunk completes their prefill, so that they sample a token."""
@@ -127,14 +128,14 @@ class ForwardBatch:
     def logit_rows(self) -> list[int]:
         """Return the rows that need logits: decode rows, each completed prompt's last row, and scored prompt rows."""
         row = self.decode_rows()
-        wanted = list(range(row))
+        sampling_rows = list(range(row))
         if not self.prefilling:
-            return wanted
+            return sampling_rows
         for sequence, chunk in self.prefilling:
             row += chunk
             if chunk == sequence.to_prefill:
-                wanted.append(row - 1)
-        return wanted + [row for _, rows in self.scored() for row in rows]
+                sampling_rows.append(row - 1)
+        return sampling_rows + [row for _, rows in self.scored() for row in rows]
 
 
 def width(proposal: Proposal | None) -> int:

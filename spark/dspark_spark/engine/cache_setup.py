@@ -89,10 +89,10 @@ def _count_cacheable_taps(
     """Return the most tokens whose taps the prefix cache can hold, for the slots and the RAM tier together."""
     if not config.enabled:
         return 0
-    per_text = max_cached_taps(drafter.config, max_context, target.saves_states)
-    in_slots = config.slots * per_text
+    tokens_per_text = max_cached_taps(drafter.config, max_context, target.saves_states)
+    tokens_in_slots = config.slots * tokens_per_text
     if config.kv_cache_tokens:
-        in_slots = min(in_slots, config.kv_cache_tokens)
+        tokens_in_slots = min(tokens_in_slots, config.kv_cache_tokens)
     token_bytes = target.position_bytes + 2 * drafter.config.tap_width  # taps are bf16
-    in_ram_tier = min(config.ram_bytes // max(1, token_bytes), MAX_OFFLOADED_TEXTS * per_text)
-    return in_slots + in_ram_tier
+    tokens_in_ram_tier = min(config.ram_bytes // max(1, token_bytes), MAX_OFFLOADED_TEXTS * tokens_per_text)
+    return tokens_in_slots + tokens_in_ram_tier

@@ -32,7 +32,7 @@ HEAD = 64
 
 @dataclass(frozen=True)
 class DeviceRows(SplitLogits):
-    """A view of some `rows` of a pass's logits. All views share `heads`, which has those that were fetched so far."""
+    """A view of some `rows` of a pass's logits. All views share `heads`, the heads fetched so far, by row."""
 
     logits: DeviceLogits
     rows: range
@@ -50,47 +50,47 @@ class DeviceRows(SplitLogits):
         """Return the verdicts of the greedy requests. Fetch the logits of all others in one copy, for `acceptance`."""
         whole_rows: list[int] = []
         head_rows: list[int] = []
-        greedy = []
+        greedy_rounds = []
         for sequence, proposal, first_row in rounds:
             rows = self.rows[first_row : first_row + width(proposal)]
             if sequence.greedy:
-                greedy.append((sequence, list(proposal.tokens) if proposal else [], rows))
+                greedy_rounds.append((sequence, list(proposal.tokens) if proposal else [], rows))
             else:
                 whole_rows += rows
             if sequence.request.params.logprobs is not None or (sequence.greedy and sequence.edits):
                 head_rows += rows
         self.logits.fetch_rows(whole_rows)
         self._fetch_heads(head_rows)
-        return {sequence.slot: self._greedy(sequence, drafts, rows) for sequence, drafts, rows in greedy}
+        return {sequence.slot: self._verify_greedy(sequence, drafts, rows) for sequence, drafts, rows in greedy_rounds}
 
     def _fetch_heads(self, rows: abc.Sequence[int], count: int = HEAD) -> None:
         count = min(count, self.logits.vocab)
         if missing := [row for row in rows if row not in self.heads or len(self.heads[row].ids) < count]:
             self.heads.update(zip(missing, self.logits.top_k(missing, count), strict=True))
 
-    def _greedy(self, sequence: Sequence, drafts: list[int], rows: range) -> RoundVerdict | None:
+    def _verify_greedy(self, sequence: Sequence, drafts: list[int], rows: range) -> RoundVerdict | None:
         """Verify a greedy request. Return None if it fails, so that `acceptance` finds the error on whole rows."""
         if not all(math.isfinite(self.logits.peaks[row]) for row in rows):
             return None
         if sequence.edits is None:
             return verify_greedy([self.logits.best[row] for row in rows], drafts)
-        best: list[int] = []
+        argmax_tokens: list[int] = []
         try:
             states = BlockStates(sequence.edit_state(), drafts)
-            while best == drafts[: len(best)]:
-                best.append(self._edited_best(rows[len(best)], states.at(len(best))))
+            while argmax_tokens == drafts[: len(argmax_tokens)]:
+                argmax_tokens.append(self._edited_argmax(rows[len(argmax_tokens)], states.at(len(argmax_tokens))))
         except NothingLeftError, GrammarError:
             pass  # a dead end after a draft: the round ends with that draft, as in `acceptance`
         except LogitsError:
             return None
-        return verify_greedy(best, drafts[: len(best) - 1]) if best else None
+        return verify_greedy(argmax_tokens, drafts[: len(argmax_tokens) - 1]) if argmax_tokens else None
 
-    def _edited_best(self, row: int, state: EditState | None) -> int:
+    def _edited_argmax(self, row: int, state: EditState | None) -> int:
         head = self.heads[row]
-        bound = np.full(self.logits.vocab, head.values[-1])
-        bound[head.ids] = head.values
+        upper_bound_row = np.full(self.logits.vocab, head.values[-1])
+        upper_bound_row[head.ids] = head.values
         with suppress(LogitsError):  # a bias may carry the bound out of fp32, and not the true logit
-            if (token := greedy_token(bound, state)) in head.ids:
+            if (token := greedy_token(upper_bound_row, state)) in head.ids:
                 return token
         return greedy_token(self.logits.fetch_rows([row])[0], state)
 
@@ -99,17 +99,21 @@ class DeviceRows(SplitLogits):
         if not all(math.isfinite(self.logits.peaks[row]) for row in self.rows):
             raise LogitsError("the target's logits are not finite")
         self._fetch_heads(self.rows, max(HEAD, 2 * top))
-        known = [_standing(self.heads[row], token) for row, token in zip(self.rows, tokens, strict=True)]
-        standings = [s for s in known if s] if all(known) else self.logits.rank_tokens(self.rows, tokens)
+        head_standings = [_standing(self.heads[row], token) for row, token in zip(self.rows, tokens, strict=True)]
+        standings = (
+            [s for s in head_standings if s] if all(head_standings) else self.logits.rank_tokens(self.rows, tokens)
+        )
         scores = []
-        for row, token, (logit, above) in zip(self.rows, tokens, standings, strict=True):
+        for row, token, (logit, larger_count) in zip(self.rows, tokens, standings, strict=True):
             ids, values, mass = self.heads[row]
-            if top and len(ids) < self.logits.vocab and values[top - 1] == values[-1]:  # equals beyond the head
+            if top and len(ids) < self.logits.vocab and values[top - 1] == values[-1]:  # a tie may extend past the head
                 scores.append(reader.read(self.logits.fetch_rows([row])[0], token, top))
                 continue
-            total = float(values[0]) + math.log(mass)
-            best = ((ids.item(i), max(LOWEST, values.item(i) - total)) for i in np.lexsort((ids, -values))[:top])
-            scores.append(TokenLogprob(token, max(LOWEST, logit - total), 1 + above, tuple(best)))
+            log_sum_exp = float(values[0]) + math.log(mass)
+            top_logprobs = (
+                (ids.item(i), max(LOWEST, values.item(i) - log_sum_exp)) for i in np.lexsort((ids, -values))[:top]
+            )
+            scores.append(TokenLogprob(token, max(LOWEST, logit - log_sum_exp), 1 + larger_count, tuple(top_logprobs)))
         return tuple(scores)
 
 

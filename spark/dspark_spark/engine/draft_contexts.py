@@ -48,15 +48,15 @@ class DraftContexts:
         self.client = DraftClient(
             drafter, link, store, window=worker_limit, audit_rate=audit_rate, skips_unread=not recurrent
         )
-        self._caches = bool(cached_positions)
+        self._caches_taps = bool(cached_positions)
 
     def begin(self, sequence: Sequence, salt: Hashable = None) -> None:
         """Give the request a lease, if it wants drafts. What it has computed already gets its taps from the cache."""
         if sequence.request.speculate:
-            last = sequence.last_taps
+            partial_block_taps = sequence.last_taps
             text_tokens = sequence.text_tokens if self.client.taps is None else None
             text_start = 0 if text_tokens is None else len(sequence.tokens) - len(text_tokens)
-            if not self._caches:
+            if not self._caches_taps:
                 salt = self.client.last_session  # a unique salt: workers share nothing
             sequence.lease = self.client.begin(
                 sequence.slot,
@@ -64,13 +64,13 @@ class DraftContexts:
                 lane=sequence.lane,
                 temperature=self._draft_temperature(sequence),
                 seed=sequence.seed,
-                computed=sequence.computed - (0 if last is None else len(last)),
+                computed=sequence.computed - (0 if partial_block_taps is None else len(partial_block_taps)),
                 salt=sequence.images.salt_taps(salt),
                 held_back=True,
                 text_start=text_start,
             )
-            if last is not None:
-                self.extend(sequence, last)
+            if partial_block_taps is not None:
+                self.extend(sequence, partial_block_taps)
         sequence.last_taps = None
 
     def extend(self, sequence: Sequence, taps: Taps, *, send: bool = False) -> None:
@@ -98,7 +98,7 @@ class DraftContexts:
         taps = self.client.taps
         if lease is None or taps is None or not end % BLOCK:
             return None
-        self.client.context(lease, taps.store.rows[:0])  # takes up what was put aside
+        self.client.context(lease, taps.store.rows[:0])  # adding no taps flushes the deferred taps
         return taps.copy_partial_block(lease, end)
 
     def end(self, sequence: Sequence) -> None:
@@ -107,12 +107,12 @@ class DraftContexts:
 
     def _draft_temperature(self, sequence: Sequence) -> float:
         """Return the drafter's temperature. In the match mode, drafts guess the target's sample, so it is capped."""
-        wanted = self.client.drafter.draft_temperature
+        configured_temperature = self.client.drafter.draft_temperature
         policy = sequence.policy
         if sequence.lane is Lane.GREEDY:
             return 0.0
-        if wanted is not None:
-            return wanted
+        if configured_temperature is not None:
+            return configured_temperature
         if sequence.lane is Lane.MATCH:
             return min(policy.temperature, MATCH_DRAFT_TEMPERATURE)
         return TRUNCATED_TEMPERATURE_SHARE * policy.temperature if policy.truncates else policy.temperature

@@ -44,7 +44,7 @@ class DraftRounds:
     ) -> None:
         self._lookup_settings = lookup_settings
         # A drafter that reads tokens may stop early, so its drafts are counted on arrival.
-        self._counts_late = client is not None and client.reads_tokens
+        self._counts_drafts_on_arrival = client is not None and client.reads_tokens
         self.in_flight: list[GroupRound] = []
         self.backoff = SpeculationBackoff(self._is_verification_expensive)
         self._client = client
@@ -62,13 +62,13 @@ class DraftRounds:
         `joining` holds the requests that finish their prefill in this step. If their extra load will pause speculation,
         it is not started for just this round.
         """
-        limits = {}
+        depth_limits = {}
         lanes = []
-        everyone = ForwardBatch([], [])
+        whole_batch = ForwardBatch([], [])
         for sequence in decoding:
             limit = self._depth_limit(sequence)
-            limits[sequence.slot] = limit
-            everyone.decoding.append((sequence, None))
+            depth_limits[sequence.slot] = limit
+            whole_batch.decoding.append((sequence, None))
             if limit:
                 lanes.append(sequence.lane)
         requests = len(decoding) + len(joining)
@@ -82,14 +82,14 @@ class DraftRounds:
         # During a pause, two groups would only read the weights twice.
         groups = self._groups.choose(0 if self.backoff.is_paused else len(lanes))
         if groups == 1 and decoding and not self.in_flight:
-            return [self._ask(everyone, limits, tally)]
-        busy = {s.slot for round_ in self.in_flight for s, _ in round_.batch.decoding}
-        idle = [s for s in decoding if s.slot not in busy]
-        for members in next_groups(idle, len(busy), groups):
-            self.in_flight.append(self._ask(ForwardBatch([(s, None) for s in members], []), limits, tally))
-        count = 1 if groups == 2 else len(self.in_flight)
-        due = self.in_flight[:count]
-        self.in_flight = self.in_flight[count:]
+            return [self._ask(whole_batch, depth_limits, tally)]
+        busy_slots = {s.slot for round_ in self.in_flight for s, _ in round_.batch.decoding}
+        idle = [s for s in decoding if s.slot not in busy_slots]
+        for members in next_groups(idle, len(busy_slots), groups):
+            self.in_flight.append(self._ask(ForwardBatch([(s, None) for s in members], []), depth_limits, tally))
+        due_count = 1 if groups == 2 else len(self.in_flight)
+        due = self.in_flight[:due_count]
+        self.in_flight = self.in_flight[due_count:]
         return due
 
     def expects_drafts(self, running: list[Sequence]) -> bool:
@@ -127,12 +127,12 @@ class DraftRounds:
             deepest = max(deepest, depth)
             if depth and sequence.lease and sequence.lease.worker:
                 sequence.lease.worker.drafted += depth
-            if self._counts_late:
+            if self._counts_drafts_on_arrival:
                 tally.drafted += depth
                 sequence.counters.drafted += depth
                 if depth and self._planner is not None and sequence.lane is Lane.GREEDY and not round_.holds_size:
-                    asked = round_.asked[sequence.slot].depth
-                    self._planner.record_greedy_chain(asked, proposals[sequence.slot].confidences)
+                    asked_depth = round_.asked[sequence.slot].depth
+                    self._planner.record_greedy_chain(asked_depth, proposals[sequence.slot].confidences)
         return deepest
 
     def leave(self, sequence: Sequence, tally: StepTally) -> None:
@@ -151,35 +151,37 @@ class DraftRounds:
         """
         asks: list[Ask] = []
         reasons: dict[int, str] = {}
-        planned = self._plan(batch, limits)
-        lookup_drafts = {} if self.backoff.state is BackoffState.BARE else self._choose_lookup_drafts(batch, planned)
+        planned_depths = self._plan(batch, limits)
+        lookup_drafts = (
+            {} if self.backoff.state is BackoffState.BARE else self._choose_lookup_drafts(batch, planned_depths)
+        )
         lookup_drafts |= _list_grammar_drafts(batch)
         if lookup_drafts:
             self.backoff.record_lookup_draft()
             batch.decoding = [(sequence, lookup_drafts.get(sequence.slot)) for sequence, _ in batch.decoding]
-        elif self._planner is not None and all(planned.values()) and self._planner.leaves_depth_to_drafter():
-            planned = limits
+        elif self._planner is not None and all(planned_depths.values()) and self._planner.leaves_depth_to_drafter():
+            planned_depths = limits
         for sequence, lookup_draft in batch.decoding:
             sequence.round += 1
             if lookup_draft is not None:
                 tally.asked(len(lookup_draft.tokens))
                 sequence.counters.drafted += len(lookup_draft.tokens)
                 continue
-            if (depth := planned[sequence.slot]) and sequence.lease is not None:
+            if (depth := planned_depths[sequence.slot]) and sequence.lease is not None:
                 asks.append(Ask(sequence.lease, depth, sequence.last_accepted, sequence.round))
             else:
                 reasons[sequence.slot] = self._explain_no_drafts(sequence, limits[sequence.slot])
         pending = self._client.ask(asks) if self._client and asks else PendingRound({}, {}, None)
-        tokens = 0.0
+        expected_tokens = 0.0
         for sequence, _ in batch.decoding:
             depth = pending.asked[sequence.slot].depth if sequence.slot in pending.asked else 0
-            tokens += self._planner.expected_tokens(sequence.slot, depth) if self._planner else 1
+            expected_tokens += self._planner.expected_tokens(sequence.slot, depth) if self._planner else 1
             if depth:
-                counted = 0 if self._counts_late else depth
-                tally.asked(counted)
-                sequence.counters.drafted += counted
+                counted_drafts = 0 if self._counts_drafts_on_arrival else depth
+                tally.asked(counted_drafts)
+                sequence.counters.drafted += counted_drafts
                 sequence.last_accepted = None
-        round_ = GroupRound(batch, pending.asked, reasons | pending.reasons, pending.replies, tokens, None)
+        round_ = GroupRound(batch, pending.asked, reasons | pending.reasons, pending.replies, expected_tokens, None)
         if self._planner is not None and pending.asked:
             round_.holds_size = self._planner.holds_size(len(batch.decoding))
             round_.curve = None if round_.holds_size else self._planner.curve(len(batch.decoding))
@@ -224,8 +226,8 @@ class DraftRounds:
             return limits
         if self.backoff.is_paused:
             return dict.fromkeys(limits, 0)
-        wanted = {s.slot: (s.lane, 0 if self._is_too_late(s) else limits[s.slot]) for s, _ in batch.decoding}
-        return self._planner.plan(wanted, len(batch.decoding))
+        lanes_and_limits = {s.slot: (s.lane, 0 if self._is_too_late(s) else limits[s.slot]) for s, _ in batch.decoding}
+        return self._planner.plan(lanes_and_limits, len(batch.decoding))
 
     def _is_verification_expensive(self, requests: int) -> bool:
         return self._planner is not None and self._planner.is_verification_expensive(requests)

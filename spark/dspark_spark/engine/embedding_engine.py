@@ -89,9 +89,9 @@ class EmbeddingEngine:
         self._facts = facts
         self._metrics = metrics
         self._jobs: set[_Job] = set()
-        self._turns: deque[_Job] = deque()
+        self._job_rotation: deque[_Job] = deque()
         """The jobs that have unscheduled inputs, in the order of their next turns."""
-        self._held: deque[_Job] = deque()
+        self._held_jobs: deque[_Job] = deque()
         """The jobs that wait for room below `MAX_ACTIVE_INPUTS`."""
         self._scheduler: asyncio.Task[None] | None = None
         self._passes: queue.SimpleQueue[tuple[list[TokenSequence], Future[Vectors]] | None] = queue.SimpleQueue()
@@ -129,30 +129,32 @@ class EmbeddingEngine:
         job = _Job(inputs, asyncio.get_running_loop().create_future())
         self._jobs.add(job)
         if len(inputs) <= SMALL_REQUEST_INPUTS:
-            self._turns.append(job)
+            self._job_rotation.append(job)
         else:
-            self._held.append(job)
+            self._held_jobs.append(job)
         self._activate_held_jobs()
         try:
             return await job.result
         finally:
             self._jobs.remove(job)
-            if job in self._held:
-                self._held.remove(job)
+            if job in self._held_jobs:
+                self._held_jobs.remove(job)
             self._activate_held_jobs()
 
     def _activate_held_jobs(self) -> None:
         """Let held jobs take turns, in their order of arrival and as far as their vectors have room."""
-        active_inputs = sum(len(job.inputs) for job in self._jobs.difference(self._held))
-        while self._held and (not active_inputs or active_inputs + len(self._held[0].inputs) <= MAX_ACTIVE_INPUTS):
-            active_inputs += len(self._held[0].inputs)
-            self._turns.append(self._held.popleft())
+        active_inputs = sum(len(job.inputs) for job in self._jobs.difference(self._held_jobs))
+        while self._held_jobs and (
+            not active_inputs or active_inputs + len(self._held_jobs[0].inputs) <= MAX_ACTIVE_INPUTS
+        ):
+            active_inputs += len(self._held_jobs[0].inputs)
+            self._job_rotation.append(self._held_jobs.popleft())
         self._report_load()
-        if self._turns and (self._scheduler is None or self._scheduler.done()):
+        if self._job_rotation and (self._scheduler is None or self._scheduler.done()):
             self._scheduler = asyncio.create_task(self._schedule_passes())
 
     async def _schedule_passes(self) -> None:
-        while turns := self._take_turns():
+        while turns := self._choose_pass_inputs():
             self._report_load()
             try:
                 vectors = await self._run_pass([ids for _, ids in turns])
@@ -165,14 +167,14 @@ class EmbeddingEngine:
                 if len(job.vectors) == len(job.inputs) and not job.result.done():
                     job.result.set_result(np.stack(job.vectors))
 
-    def _take_turns(self) -> list[tuple[_Job, TokenSequence]]:
+    def _choose_pass_inputs(self) -> list[tuple[_Job, TokenSequence]]:
         """Choose the inputs of the next pass."""
         turns: list[tuple[_Job, TokenSequence]] = []
         token_count = 0
-        while self._turns and len(turns) < self._embedder.max_pass_inputs:
-            job = self._turns[0]
+        while self._job_rotation and len(turns) < self._embedder.max_pass_inputs:
+            job = self._job_rotation[0]
             if job.result.done():  # it has been cancelled, or has failed
-                self._turns.popleft()
+                self._job_rotation.popleft()
                 continue
             ids = job.inputs[job.scheduled_count]
             token_count += len(ids)
@@ -180,23 +182,23 @@ class EmbeddingEngine:
                 break
             turns.append((job, ids))
             job.scheduled_count += 1
-            self._turns.popleft()
+            self._job_rotation.popleft()
             if job.scheduled_count < len(job.inputs):
-                self._turns.append(job)
+                self._job_rotation.append(job)
         return turns
 
     async def _run_pass(self, inputs: list[TokenSequence]) -> Vectors:
-        computed: Future[Vectors] = Future()
-        self._passes.put((inputs, computed))
-        awaited = asyncio.wrap_future(computed)
+        pass_future: Future[Vectors] = Future()
+        self._passes.put((inputs, pass_future))
+        loop_future = asyncio.wrap_future(pass_future)
         try:
             while self.failure is None:  # a thread that hangs gives no result
-                await asyncio.wait([awaited], timeout=progress.TICK_S)
-                if awaited.done():
-                    return awaited.result()
+                await asyncio.wait([loop_future], timeout=progress.TICK_S)
+                if loop_future.done():
+                    return loop_future.result()
             raise self.failure
         finally:
-            awaited.cancel()  # a late result must not be sent to an event loop that has closed
+            loop_future.cancel()  # a late result must not be sent to an event loop that has closed
 
     def _fail_pass(self, jobs: Sequence[_Job], error: Exception) -> None:
         """End the requests of a pass that has run out of memory. After any other error, end the engine too."""
@@ -223,16 +225,16 @@ class EmbeddingEngine:
         with self._watchdog.watching(progress.read_deadline_s()):
             while True:
                 with self._watchdog.expecting(math.inf):  # an idle engine is not hung
-                    work = self._passes.get()
-                if work is None:
+                    queued_pass = self._passes.get()
+                if queued_pass is None:
                     return
-                inputs, computed = work
-                if not computed.set_running_or_notify_cancel():
+                inputs, pass_future = queued_pass
+                if not pass_future.set_running_or_notify_cancel():
                     continue
                 try:
-                    computed.set_result(self._compute(inputs))
+                    pass_future.set_result(self._compute(inputs))
                 except Exception as error:  # the scheduler decides what follows from it
-                    computed.set_exception(error)
+                    pass_future.set_exception(error)
 
     def _compute(self, inputs: list[TokenSequence]) -> Vectors:
         work = sum(estimate_chunk_work(len(ids)) for ids in inputs)

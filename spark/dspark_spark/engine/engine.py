@@ -25,7 +25,7 @@ Invariants:
 - Whether a draft is verified is decided without looking at it.
 - Every draw is keyed by (request seed, round, absolute position, domain), and a request's round advances in every step
   that samples for it. The *match* mode accepts only drafts that equal the target's own sample. Its key has no round, so
-    that speculation cannot change the text.
+  that speculation cannot change the text.
 - A failure inside one request, such as NaN logits, ends only that request.
 - Only ADMIT, VERIFY and JUDGE give the target work. So losing the target never leaves a commit half done.
 
@@ -175,7 +175,7 @@ class Engine:
             self.scheduler.list_requests,
             keeps_unused=settings.enable_prefix_caching,
         )
-        self._carried: hand_over.CarriedPrefixes | None = None
+        self._carried_prefixes: hand_over.CarriedPrefixes | None = None
         """The cached prefixes of the previous target, kept until the next target is attached."""
         self._prefill_tokens = 0
         self._prefill_s = 0.0
@@ -217,11 +217,14 @@ class Engine:
     @property
     def prefix_counts(self) -> PrefixCounts:
         """The prefix cache's counters. Totals include earlier targets."""
-        earlier = self._earlier_counts
+        earlier_counts = self._earlier_counts
         if not self.has_target:
-            return earlier
-        now = self.cache.counts()
-        return now._replace(restored=earlier.restored + now.restored, evicted=earlier.evicted + now.evicted)
+            return earlier_counts
+        current_counts = self.cache.counts()
+        return current_counts._replace(
+            restored=earlier_counts.restored + current_counts.restored,
+            evicted=earlier_counts.evicted + current_counts.evicted,
+        )
 
     @property
     def kv_cache_usage(self) -> float:
@@ -250,11 +253,11 @@ class Engine:
             logger.warning("--prefix-cache-dir is not used for now, because the machines lack the memory for a state")
             files = None
         self.disk_tier = DiskTier(files, model, cache, self.contexts) if files else None
-        if self._carried is not None:
-            for text in reversed(hand_over.put_in(self._carried, target, cache)):
+        if self._carried_prefixes is not None:
+            for text in reversed(hand_over.put_in(self._carried_prefixes, target, cache)):
                 if self.disk_tier is not None:
                     self.disk_tier.store(text)
-            self._carried = None
+            self._carried_prefixes = None
         self.model = model
         self.cache = cache
         self.scheduler.attach_cache(cache)
@@ -290,7 +293,7 @@ class Engine:
                 self.scheduler.suspend(sequence)
             self._tally.preemptions = preemptions  # that metric counts only preemptions by a full KV pool
             token_s = self._prefill_s / self._prefill_tokens if self._prefill_tokens else math.inf
-            self._carried = hand_over.take_out(self.model, self.cache, limits, running, token_s)
+            self._carried_prefixes = hand_over.take_out(self.model, self.cache, limits, running, token_s)
         if self.stage in (StepStage.VERIFY, StepStage.JUDGE):
             for _, proposal in self.current_step.batch.decoding:
                 if proposal is not None:
@@ -406,17 +409,19 @@ class Engine:
             proposals: dict[int, Proposal] = {}
             if round_.replies is not None and self.contexts is not None:
                 self.stopwatch.lap = "validate"
-                answers = self.contexts.client.reader.read(round_.asked, round_.replies.ready, round_.holds_size)
-                proposals = answers.proposals
-                step.drafter_s += answers.drafter_s
+                round_proposals = self.contexts.client.reader.read(
+                    round_.asked, round_.replies.ready, round_.holds_size
+                )
+                proposals = round_proposals.proposals
+                step.drafter_s += round_proposals.drafter_s
                 drafted_depth = self.rounds.count_arrived(round_, proposals, tally)
                 step.max_drafted_depth = max(step.max_drafted_depth, drafted_depth)
-                tally.audits_passed += answers.audits_passed
-                tally.audits_failed += answers.audits_failed
+                tally.audits_passed += round_proposals.audits_passed
+                tally.audits_failed += round_proposals.audits_failed
                 if round_.curve is not None:
-                    asked = {slot: request.depth for slot, request in round_.asked.items()}
+                    asked_depths = {slot: request.depth for slot, request in round_.asked.items()}
                     proposals = drop_useless_drafts(round_.batch, proposals)
-                    proposals = cut_proposals(round_.curve, round_.batch, proposals, asked)
+                    proposals = cut_proposals(round_.curve, round_.batch, proposals, asked_depths)
             for sequence, lookup_draft in round_.batch.decoding:
                 proposal = lookup_draft or proposals.get(sequence.slot)
                 step.batch.decoding.append((sequence, within_grammar(sequence, proposal)))
@@ -509,13 +514,13 @@ class Engine:
 
     def _submit(self, event: SubmitRequest) -> None:
         target = self.model.description
-        context = self.settings.max_context
+        max_context = self.settings.max_context
         try:
             sequence = new_sequence(
                 event.request,
                 self.tokenizer,
                 target.vocab_size,
-                context,
+                max_context,
                 self._lookup_settings,
                 target.suppressed_ids,
                 lay_out_images(event.request, target),
@@ -594,18 +599,18 @@ class Engine:
             drafts, accepted, outcome.token, outcome.logprobs, max_grammar_drafts, outcome.replaced_token
         )
         if proposal is not None:
-            delivered = min(accepted, len(sequence.tokens) - length_before)  # excludes drafts after a stop
+            delivered_drafts = min(accepted, len(sequence.tokens) - length_before)  # excludes drafts after a stop
             outcome.plain_steps = max(1, min(1 + outcome.saved_steps, len(sequence.tokens) - length_before))
-            sequence.counters.count_verified(len(proposal.tokens), delivered, from_lookup=proposal.from_lookup)
-            self._tally.count_verified(len(proposal.tokens), delivered, from_lookup=proposal.from_lookup)
+            sequence.counters.count_verified(len(proposal.tokens), delivered_drafts, from_lookup=proposal.from_lookup)
+            self._tally.count_verified(len(proposal.tokens), delivered_drafts, from_lookup=proposal.from_lookup)
             if not proposal.from_lookup and sequence.lease and sequence.lease.worker:
                 sequence.lease.worker.verified += len(proposal.tokens)
-                sequence.lease.worker.accepted += delivered
+                sequence.lease.worker.accepted += delivered_drafts
         if isinstance(delta, Delta) and delta.finish_reason is not None:
             if outcome.taps is not None:
                 # Keep all but the text's last token, as a request without drafts would.
-                committed = len(sequence.tokens) - length_before
-                self._keep_computed(outcome, length_before, max(0, min(accepted, committed - 1)))
+                committed_tokens = len(sequence.tokens) - length_before
+                self._keep_computed(outcome, length_before, max(0, min(accepted, committed_tokens - 1)))
             self._finish(sequence, delta)
             return
         self._keep_computed(outcome, length_before, accepted)

@@ -29,8 +29,8 @@ def estimate_work(batch: ForwardBatch) -> float:
 
 
 def estimate_segments_work(segments: Iterable[Segment]) -> float:
-    """Return the same for the segments of a micro-batch, which does not tell decoding from prefill."""
-    return sum(estimate_chunk_work(len(one.tokens), one.start) for one in segments)
+    """Return the work of a micro-batch, like `estimate_work`. Its segments do not tell decoding from prefill."""
+    return sum(estimate_chunk_work(len(segment.tokens), segment.start) for segment in segments)
 
 
 def estimate_chunk_work(chunk_tokens: int, earlier_tokens: int = 0) -> float:
@@ -61,7 +61,7 @@ class ExpectedTimes:
         self._passes[int(work).bit_length()] = (work, duration_s)
 
     def predict_pass_s(self, work: float) -> float:
-        """Return the time of a pass, from the measured one that is nearest in size. A smaller one takes as long."""
+        """Return the time of a pass, scaled up, but never down, from the measured pass that is nearest in size."""
         if not self._passes:
             return work * self._assumed_token_s
         size = int(work).bit_length()

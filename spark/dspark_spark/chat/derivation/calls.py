@@ -43,7 +43,7 @@ _EXAMPLE = {FUNCTIONS[0]: "function_name", "arg_a": "a_parameter", "arg_b": "ano
 
 
 def find_calls(sampler: TemplateSampleRenderer, layout: AnswerMarkers) -> tuple[CallSyntax, AnswerMarkers]:
-    """Return the syntax of calls, and `layout` with the way from its content to calls. Raises DerivationError."""
+    """Return the syntax of calls, and `layout` with its frame's `before_calls` set. Raises DerivationError."""
     notation, arguments = find_notation(sampler)
     frame = layout.frame
 
@@ -94,14 +94,14 @@ def _with_placeholders(markup: str) -> str:
 
 def _find_marker(sampler: TemplateSampleRenderer, head: str, frame: ContentFrame | None) -> str:
     """Return the beginning of `head` that shows that calls follow: up to its first tag that the frame does not have."""
-    fixed = PLACEHOLDER.split(head)[0]
+    literal_prefix = PLACEHOLDER.split(head)[0]
     marker = ""
-    for atom in sampler.atoms(fixed):
+    for atom in sampler.atoms(literal_prefix):
         marker += atom
         is_shared = frame is not None and (frame.opening.startswith(marker) or frame.close.startswith(marker))
         if sampler.is_tag(atom) and not is_shared:
             return marker
-    marker = fixed.rstrip()
+    marker = literal_prefix.rstrip()
     # After a marker for content, all other beginnings can be calls.
     trigger = frame.before_calls + marker if frame and frame.opening else marker
     if len(trigger) < _MIN_MARKER_CHARS:
@@ -130,9 +130,11 @@ def _may_occur_in_prose(sampler: TemplateSampleRenderer, marker: str, frame: Con
 
 def _find_before_calls(sampler: TemplateSampleRenderer, layout: AnswerMarkers, frame: ContentFrame, head: str) -> str:
     """Return the text between the content and the `head` of the first call."""
-    to_name, name, _ = sampler.turn(content=CONTENT, calls=_CALLS[:1]).partition(CONTENT)[2].partition(FUNCTIONS[0])
+    text_before_name, name, _ = (
+        sampler.turn(content=CONTENT, calls=_CALLS[:1]).partition(CONTENT)[2].partition(FUNCTIONS[0])
+    )
     if name:
-        return to_name.removesuffix(head).strip("\n")
+        return text_before_name.removesuffix(head).strip("\n")
     if not frame.opening:
         return ""
     # The template drops content next to calls. The model would end it as it ends its other parts.

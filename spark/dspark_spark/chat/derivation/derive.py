@@ -83,5 +83,5 @@ def _derive(tokenizer: ServingTokenizer, variables: Mapping[str, Any]) -> Derive
         function = {"name": tool.name, "description": tool.description, "parameters": tool.parameters}
         return sampler.as_text(sampler.render(None, tools=[{"type": "function", "function": function}]))
 
-    hidden = probe_hidden_features(listing) if lists_tools else frozenset()
-    return replace(without_calls, layout=layout, calls=calls, lists_tools=lists_tools, hidden=hidden)
+    hidden_schema_features = probe_hidden_features(listing) if lists_tools else frozenset()
+    return replace(without_calls, layout=layout, calls=calls, lists_tools=lists_tools, hidden=hidden_schema_features)

@@ -52,6 +52,7 @@ class Dialect:
     """Whether the template writes a call's id and not its name, so that the id must have the form `NAMING_ID`."""
 
     def rewrite(self, messages: list[PlainMessage]) -> list[PlainMessage]:
+        """Return `messages` in the shape that the template needs."""
         if self.has_name_in_id:
             messages = with_call_ids(messages, lambda call, index: NAMING_ID.format(call["function"]["name"], index))
         return [self._rewrite_one(message, index == len(messages)) for index, message in enumerate(messages, 1)]
@@ -112,6 +113,7 @@ class CallSyntax:
         return self.marker, self.before_arguments, key_start
 
     def as_format(self, frame: ContentFrame | None) -> ToolCallFormat:
+        """Convert this syntax to the format that the parser and the grammar use. `frame` is the content's frame."""
         # Mistral's models have seen no other ids, whether or not their templates check that.
         syntax = replace(self, short_ids=True) if self.marker == "[TOOL_CALLS]" else self
         last_tags = TAG.findall((self.notation.end if isinstance(self.notation, Tags) else "") + self.closing)
@@ -139,17 +141,17 @@ class CallSyntax:
             NUMBER: re.compile("[0-9]{1,6}"),
         }
         json_gap = r"(?<=[{\[,:])\s+|\s+(?=[{\[}\]])" if self.notation == "json" else "(?!)"
-        found: list[str | re.Pattern[str]] = []
+        converted_pieces: list[str | re.Pattern[str]] = []
         for index, part in enumerate(re.split(rf"({PLACEHOLDER.pattern}|{json_gap}|\n+)", markup)):
             if index % 2 == 0:
-                found += [part] if part else []
+                converted_pieces += [part] if part else []
             elif part in patterns:
-                found.append(patterns[part])
+                converted_pieces.append(patterns[part])
             elif pieces.BREAKS.fullmatch(part):
-                found.append(pieces.BREAKS)
+                converted_pieces.append(pieces.BREAKS)
             else:
-                found.append(pieces.GAP if pieces.GAP.fullmatch(part) else part)
-        return tuple(found)
+                converted_pieces.append(pieces.GAP if pieces.GAP.fullmatch(part) else part)
+        return tuple(converted_pieces)
 
 
 def _dsml_syntax(block: str) -> CallSyntax:
@@ -182,6 +184,7 @@ class DerivedFormat:
     calls: CallSyntax | None = None
     dialect: Dialect = field(default_factory=Dialect)
     lists_tools: bool = False
+    """Whether the template writes the request's tools into the prompt."""
     hidden: frozenset[str] = frozenset()
     """The JSON Schema features that the template leaves out."""
     off_variables: dict[str, str | int | bool] = field(default_factory=dict)

@@ -44,23 +44,23 @@ def without_reasoning(turn: str, markers: ReasoningMarkers | None) -> str:
 
 def find_off_variables(sampler: TemplateSampleRenderer) -> dict[str, str | int | bool]:
     """Return the variables that turn reasoning off, if the usual switches change nothing."""
-    usual = sampler.render(None)
-    if sampler.render(None, **OFF) != usual:
+    default_prompt = sampler.render(None)
+    if sampler.render(None, **OFF) != default_prompt:
         return {}
     switches = ({name: value} for name, value in OTHER_SWITCHES.items())
-    return next((switch for switch in switches if sampler.render(None, **switch) not in ((), usual)), {})
+    return next((switch for switch in switches if sampler.render(None, **switch) not in ((), default_prompt)), {})
 
 
 def _find_reasoning(sampler: TemplateSampleRenderer) -> ReasoningMarkers | None:
     """Return the markers around a thought. A template that never writes one may still name the usual markers."""
     source = sampler.tokenizer.template_source
-    usual = next((markers for markers in (THINK, MISTRAL, INNER) if markers.close in source), None)
+    well_known_markers = next((markers for markers in (THINK, MISTRAL, INNER) if markers.close in source), None)
     close = _find_close(sampler)
-    if not close or (usual is not None and close.startswith(usual.close)):
-        return usual
+    if not close or (well_known_markers is not None and close.startswith(well_known_markers.close)):
+        return well_known_markers
     opening = _find_opening(sampler, close)
     if not opening or opening.endswith(close):
-        return usual
+        return well_known_markers
     markers = ReasoningMarkers(opening, close)
     is_prompted = sampler.after_question().rstrip().endswith(opening)
     return replace(markers, may_skip=not is_prompted and sampler.turn(content=CONTENT).lstrip().startswith(close))
@@ -68,31 +68,41 @@ def _find_reasoning(sampler: TemplateSampleRenderer) -> ReasoningMarkers | None:
 
 def _find_close(sampler: TemplateSampleRenderer) -> str:
     """Return the text after a thought, without the markup that belongs to the content or the call after it."""
-    to_content, has_content, _ = sampler.turn(THOUGHT, CONTENT).partition(THOUGHT)[2].partition(CONTENT)
-    to_call = sampler.turn(THOUGHT, calls=_CALLS).partition(THOUGHT)[2].partition(FUNCTIONS[0])[0].strip()
-    to_content = to_content.strip() if has_content else ""
+    text_to_content, has_content, _ = sampler.turn(THOUGHT, CONTENT).partition(THOUGHT)[2].partition(CONTENT)
+    text_to_call = sampler.turn(THOUGHT, calls=_CALLS).partition(THOUGHT)[2].partition(FUNCTIONS[0])[0].strip()
+    text_to_content = text_to_content.strip() if has_content else ""
     content_opening = sampler.turn(content=CONTENT).partition(CONTENT)[0].strip()
-    if content_opening and content_opening != to_content and to_content.endswith(content_opening):
-        return to_content.removesuffix(content_opening).strip()
-    if to_content:
-        return sampler.common_prefix(to_content, to_call).strip() or to_content
-    return next(filter(sampler.is_tag, sampler.atoms(to_call)[:1]), "")
+    if content_opening and content_opening != text_to_content and text_to_content.endswith(content_opening):
+        return text_to_content.removesuffix(content_opening).strip()
+    if text_to_content:
+        return sampler.common_prefix(text_to_content, text_to_call).strip() or text_to_content
+    return next(filter(sampler.is_tag, sampler.atoms(text_to_call)[:1]), "")
 
 
 def _find_opening(sampler: TemplateSampleRenderer, close: str) -> str:
     """Return the shortest text before a thought that some prompt or answer without reasoning lacks."""
-    thoughtful = (sample_answer(THOUGHT, CONTENT), sample_answer(THOUGHT, calls=_CALLS))
-    written = next(text for text in map(sampler.after_question, thoughtful) if THOUGHT in text)
+    answers_with_thought = (sample_answer(THOUGHT, CONTENT), sample_answer(THOUGHT, calls=_CALLS))
+    rendered_answer = next(text for text in map(sampler.after_question, answers_with_thought) if THOUGHT in text)
     prompt = sampler.after_question()
     # Only the prompt has the opening marker in some templates. In others it has a whole, empty reasoning.
-    lead = max(written.partition(THOUGHT)[0].rstrip(), prompt.rstrip().removesuffix(close).rstrip(), key=len)
-    others = (prompt, sampler.after_question(None, **OFF), sampler.after_question(sample_answer(content=CONTENT)))
-    shared = [sampler.common_prefix(lead, other) for other in others]
-    before = max((prefix for prefix in shared if prefix != lead), key=len, default=None)
-    if before is None:
-        return next(filter(sampler.is_tag, sampler.atoms(lead)[-1:]), "")
-    before = min(before, sampler.header, key=len)  # all that the model writes before a thought is part of the marker
-    opening = lead[len(before) :]
-    last_shared = "".join(sampler.atoms(before)[-1:])
+    text_before_thought = max(
+        rendered_answer.partition(THOUGHT)[0].rstrip(), prompt.rstrip().removesuffix(close).rstrip(), key=len
+    )
+    texts_without_thought = (
+        prompt,
+        sampler.after_question(None, **OFF),
+        sampler.after_question(sample_answer(content=CONTENT)),
+    )
+    shared_prefixes = [sampler.common_prefix(text_before_thought, other) for other in texts_without_thought]
+    text_before_marker = max(
+        (prefix for prefix in shared_prefixes if prefix != text_before_thought), key=len, default=None
+    )
+    if text_before_marker is None:
+        return next(filter(sampler.is_tag, sampler.atoms(text_before_thought)[-1:]), "")
+    text_before_marker = min(
+        text_before_marker, sampler.header, key=len
+    )  # all that the model writes before a thought is part of the marker
+    opening = text_before_thought[len(text_before_marker) :]
+    last_shared = "".join(sampler.atoms(text_before_marker)[-1:])
     # A word can be the inside of a marker with several tags, such as `<|open|>think<|sep|>`.
     return last_shared + opening if opening[0].isalnum() and sampler.is_tag(last_shared) else opening.strip()

@@ -15,7 +15,7 @@ from dspark_spark.chat.derivation.description import DerivationError
 from dspark_spark.chat.derivation.samples import FUNCTIONS, TWO_TEXTS, VALUES, TemplateSampleRenderer
 from dspark_spark.engine.api import Notation
 
-_KINDS = {str: "string", int: "number", float: "number", bool: "boolean", list: "array", dict: "object"}
+_JSON_TYPE_NAMES = {str: "string", int: "number", float: "number", bool: "boolean", list: "array", dict: "object"}
 _PYTHON_CALL = re.compile(r"""\(\s*arg_a=(['"])Text7qa\1,\s*arg_b=(['"])Text7qb\2\s*\)""")
 _ELEMENTS = re.compile(
     r"(?P<prefix>\S{1,40})<arg_a>Text7qa(?P=prefix)</arg_a>(?P=prefix)<arg_b>Text7qb(?P=prefix)</arg_b>"
@@ -31,30 +31,30 @@ def find_notation(sampler: TemplateSampleRenderer) -> tuple[Notation, str]:
             value, end = json.JSONDecoder().raw_decode(text, brace.start())
             if value == TWO_TEXTS:
                 return "json", text[brace.start() : end]
-    if found := _PYTHON_CALL.search(text):
-        return "python", found[0]
-    if found := _ELEMENTS.search(text):
-        prefix = found["prefix"]
+    if arguments_match := _PYTHON_CALL.search(text):
+        return "python", arguments_match[0]
+    if arguments_match := _ELEMENTS.search(text):
+        prefix = arguments_match["prefix"]
         item = re.search(rf"<arg_f>{re.escape(prefix)}<(\w+)>Text7qc", sampler.turn(calls=[(FUNCTIONS[0], VALUES)]))
         if item is None:
             raise DerivationError("an array is not written as elements")
-        return Tags(f"{prefix}<", ">", prefix, found["end"], item_key=item[1]), found[0]
+        return Tags(f"{prefix}<", ">", prefix, arguments_match["end"], item_key=item[1]), arguments_match[0]
     return _find_tags(sampler, text)
 
 
 def _find_tags(sampler: TemplateSampleRenderer, text: str) -> tuple[Tags, str]:
     """Find the tags in a call, which is `NAME to_key KEY to_value VALUE to_next KEY to_value VALUE rest`."""
-    found = re.match(f".*{FUNCTIONS[0]}(.*?)arg_a(.+?)Text7qa(.+?)arg_b.+?Text7qb(.*)", text, re.DOTALL)
-    if found is None:
+    call_match = re.match(f".*{FUNCTIONS[0]}(.*?)arg_a(.+?)Text7qa(.+?)arg_b.+?Text7qb(.*)", text, re.DOTALL)
+    if call_match is None:
         raise DerivationError("the arguments are not written as keys and values after the name")
-    to_key, to_value, to_next, rest = found.groups()
+    to_key, to_value, to_next, rest = call_match.groups()
     without_arguments = sampler.turn(calls=[(FUNCTIONS[0], {})]).rpartition(FUNCTIONS[0])[2]
     after_name = sampler.common_prefix(to_key, without_arguments)
     # The tag of a key and the tag that ends the call may begin alike, so the text between two arguments decides.
     value_end = sampler.common_prefix(to_next, rest)
     key_start = to_key[len(after_name) :]
-    shared = _shared_beginning(sampler, after_name, value_end, key_start, to_next)
-    key_start = (shared + key_start).lstrip("\n")
+    shared_prefix = _shared_beginning(sampler, after_name, value_end, key_start, to_next)
+    key_start = (shared_prefix + key_start).lstrip("\n")
     value_end = to_next.removesuffix(key_start).rstrip("\n")
     end = _find_end(sampler, rest.removeprefix(value_end))
     if not (key_start and value_end and end and to_next.endswith(key_start)):
@@ -63,13 +63,16 @@ def _find_tags(sampler: TemplateSampleRenderer, text: str) -> tuple[Tags, str]:
         raise DerivationError("the last argument ends differently from the others")
     starts, has_python_values = _find_value_starts(sampler, value_end)
     key_end = sampler.common_prefix(*starts)
-    arguments = text[found.start(2) - len(key_start + "arg_a") : found.start(4) + rest.index(end, len(value_end))] + end
+    arguments = (
+        text[call_match.start(2) - len(key_start + "arg_a") : call_match.start(4) + rest.index(end, len(value_end))]
+        + end
+    )
     has_cdata = CDATA_START in sampler.turn(calls=[(FUNCTIONS[0], {"arg_a": "<&\n"})])
     if len(starts) > 1:
-        typed = tuple((start[len(key_end) :], tuple(sorted(kinds))) for start, kinds in starts.items())
-        if not key_end or not all(start for start, _ in typed):
+        kinds_by_start = tuple((start[len(key_end) :], tuple(sorted(kinds))) for start, kinds in starts.items())
+        if not key_end or not all(start for start, _ in kinds_by_start):
             raise DerivationError("the type of a value cannot be told from its beginning")
-        return Tags(key_start, key_end, value_end, end, "", typed, has_python_values, has_cdata), arguments
+        return Tags(key_start, key_end, value_end, end, "", kinds_by_start, has_python_values, has_cdata), arguments
     key_end, value_start = _split_between_tags(sampler, to_value)
     return Tags(key_start, key_end, value_end, end, value_start, (), has_python_values, has_cdata), arguments
 
@@ -98,13 +101,13 @@ def _find_value_starts(sampler: TemplateSampleRenderer, value_end: str) -> tuple
     starts: dict[str, set[str]] = {}
     has_python_values = False
     for key, value in VALUES.items():
-        written = text.partition(key)[2].partition(value_end)[0]
-        spelling = next((one for one in _spellings(value) if written.endswith(one)), None)
+        text_after_key = text.partition(key)[2].partition(value_end)[0]
+        spelling = next((candidate for candidate in _spellings(value) if text_after_key.endswith(candidate)), None)
         if spelling is None and value is None:
             continue  # templates leave a null out, or write nothing for it
         if spelling is None:
             raise DerivationError(f"the template writes {value!r} in an unknown way")
-        starts.setdefault(written.removesuffix(spelling), set()).add(_KINDS.get(type(value), "null"))
+        starts.setdefault(text_after_key.removesuffix(spelling), set()).add(_JSON_TYPE_NAMES.get(type(value), "null"))
         has_python_values |= isinstance(value, list | Mapping) and spelling == repr(value)
     return starts, has_python_values
 

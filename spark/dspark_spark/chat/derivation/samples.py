@@ -83,7 +83,10 @@ class TemplateSampleRenderer:
         self.as_text = cache(lambda ids: spelled(tokenizer, ids).decode("utf-8", "replace"))
 
     def render(self, answer: PlainMessage | None, **variables: Any) -> tuple[int, ...]:
-        """Return the ids of the question with `answer`, or else of its prompt. They are empty for a refusal."""
+        """Render the sample question with `answer`, or else with the generation prompt, and return the token ids.
+
+        The result is empty if the template refuses the sample.
+        """
         messages = [{"role": "user", "content": QUESTION}, *self.dialect.rewrite([answer] if answer else [])]
         variables = {**self._defaults, "tools": self.tools, **ON, **variables}
         key = json.dumps([messages, variables])
@@ -105,6 +108,7 @@ class TemplateSampleRenderer:
         return self._cache[key]
 
     def after_question(self, answer: PlainMessage | None = None, **variables: Any) -> str:
+        """Return the rendered text that follows the sample question: `answer`, or else the generation prompt."""
         return self.as_text(self.render(answer, **variables)).partition(QUESTION)[2]
 
     @cached_property
@@ -193,16 +197,18 @@ class TemplateSampleRenderer:
     def find_dialect(self) -> None:
         """Set `dialect` to the plainest one in which the template writes calls and reasoning."""
         call = sample_answer(calls=[(FUNCTIONS[0], TWO_TEXTS)])
-        chosen = self._find_shape_of_calls(Dialect(needs_reasoning=not self.render(sample_answer(content=CONTENT))))
-        self.dialect = chosen
+        best_dialect = self._find_shape_of_calls(
+            Dialect(needs_reasoning=not self.render(sample_answer(content=CONTENT)))
+        )
+        self.dialect = best_dialect
         text = self.after_question(call)
-        chosen = replace(chosen, has_name_in_id=CALL_IDS[0] in text and FUNCTIONS[0] not in text)
-        thoughtful = (sample_answer(THOUGHT, CONTENT), call | {REASONING_KEY: THOUGHT})
-        for key in (chosen.reasoning_key, *REASONING_KEYS):
-            self.dialect = replace(chosen, reasoning_key=key)
-            if any(THOUGHT in self.after_question(answer) for answer in thoughtful):
+        best_dialect = replace(best_dialect, has_name_in_id=CALL_IDS[0] in text and FUNCTIONS[0] not in text)
+        answers_with_thought = (sample_answer(THOUGHT, CONTENT), call | {REASONING_KEY: THOUGHT})
+        for key in (best_dialect.reasoning_key, *REASONING_KEYS):
+            self.dialect = replace(best_dialect, reasoning_key=key)
+            if any(THOUGHT in self.after_question(answer) for answer in answers_with_thought):
                 return
-        self.dialect = chosen
+        self.dialect = best_dialect
 
     def _find_shape_of_calls(self, plain: Dialect) -> Dialect:
         """Return the plainest variant of `plain` in which the template writes calls that have no words or thought."""
@@ -244,6 +250,7 @@ def _first_tokens(tokens: Sequence[SpelledToken], byte_count: int) -> list[Spell
 
 
 def sample_answer(thought: str = "", content: str = "", calls: Sequence[Call] = ()) -> PlainMessage:
+    """Return an assistant message with `thought` as its reasoning, and with `content` and `calls`."""
     answer: PlainMessage = {"role": "assistant", "content": content}
     if thought:
         answer[REASONING_KEY] = thought

@@ -47,11 +47,11 @@ def are_calls_right(sampler: TemplateSampleRenderer, layout: AnswerMarkers, call
         arguments |= {"query": "say \u00e9 & (a),\n  then {x}"}
     parameters = schema_of(arguments)
     sampler.tools = as_tools(_NAMES, parameters)
-    texts = "\0".join(call_format.literals)
-    special = [text for text in sampler.tokenizer.special_texts.values() if text.strip() and text in texts]
-    ids = {text: token for token, text in enumerate(special, grammar_check.FIRST_SPECIAL_ID)}
-    schema = Schema("", schema_text(parameters), False, True, None, call_format.notation, tuple(ids.items()))
-    kinds = dict.fromkeys(_NAMES, xml_wrapping.parameter_kinds(schema))
+    markup_text = "\0".join(call_format.literals)
+    special_texts = [text for text in sampler.tokenizer.special_texts.values() if text.strip() and text in markup_text]
+    special_ids = {text: token for token, text in enumerate(special_texts, grammar_check.FIRST_SPECIAL_ID)}
+    schema = Schema("", schema_text(parameters), False, True, None, call_format.notation, tuple(special_ids.items()))
+    parameter_types = dict.fromkeys(_NAMES, xml_wrapping.parameter_kinds(schema))
     calls = [(_NAMES[1], arguments), (_NAMES[0], {})]
     turns = [calls[:1], calls[1:]] if call_format.between is None else [calls, calls[::-1]]
     answers: list[tuple[str, str, Sequence[Call]]] = [
@@ -62,11 +62,16 @@ def are_calls_right(sampler: TemplateSampleRenderer, layout: AnswerMarkers, call
     # Many templates have no place for content before calls.
     if _NAMES[1] in sampler.turn("", _CONTENT, turns[0]).partition(_CONTENT)[2]:
         answers.append((_THOUGHT, _CONTENT, turns[0]))
-    if not all(_parses(sampler, layout, call_format, kinds, *answer) for answer in answers):
+    if not all(_parses(sampler, layout, call_format, parameter_types, *answer) for answer in answers):
         return False
-    rules = [*start_rules(call_format, ids, required=False), *call_rules(call_format, ids, _NAMES, parallel=True)]
+    rules = [
+        *start_rules(call_format, special_ids, required=False),
+        *call_rules(call_format, special_ids, _NAMES, parallel=True),
+    ]
     spec = GrammarSpec("lark", "\n".join(rules), schemas=(schema, schema))
-    return grammar_check.accepts(spec, len(ids), (_answer_tokens(sampler, layout, ids, *answer) for answer in answers))
+    return grammar_check.accepts(
+        spec, len(special_ids), (_answer_tokens(sampler, layout, special_ids, *answer) for answer in answers)
+    )
 
 
 def _parses(
@@ -119,14 +124,14 @@ def _answer_tokens(
 ) -> list[int]:
     """Return what follows an answer's reasoning, in the vocabulary of `grammar_check`."""
     turn = sampler.turn(thought, content, calls)
-    missing = len(without_reasoning(turn.replace(_THOUGHT, ""), layout.reasoning).encode())
+    remaining_bytes = len(without_reasoning(turn.replace(_THOUGHT, ""), layout.reasoning).encode())
     special_texts = sampler.tokenizer.special_texts
     tokens: list[int] = []
     for token, spelling in reversed(sampler.turn_tokens(thought, content, calls)):
-        if missing <= 0:
+        if remaining_bytes <= 0:
             break
-        piece = spelling[-missing:]
-        missing -= len(piece)
+        piece = spelling[-remaining_bytes:]
+        remaining_bytes -= len(piece)
         special_id = special_ids.get(special_texts.get(token, ""))
         tokens += reversed(piece) if special_id is None else [special_id]
     return tokens[::-1]

@@ -76,15 +76,15 @@ class GemmaReader:
             self._quoted = not self._quoted
             return ArgumentDelta(len(GEMMA_QUOTE), '"', is_markup=True)
         if self._quoted:
-            return _string_step(split_at_marker(text, (GEMMA_QUOTE,))[0])
+            return _string_delta(split_at_marker(text, (GEMMA_QUOTE,))[0])
         if (sign := text[0]) in "{}[],:":
             self._depth += {"{": 1, "}": -1}.get(sign, 0)
             self.complete = not self._depth
             return ArgumentDelta(1, f"{sign} " if sign in ",:" else sign, is_markup=True)
-        if (found := self._WORD.match(text)) is None:
+        if (word_match := self._WORD.match(text)) is None:
             return None
-        word = found[1]
-        is_key = found[2] == ":"
+        word = word_match[1]
+        is_key = word_match[2] == ":"
         return ArgumentDelta(len(word), _string(word) if is_key else xml_values.PYTHON_WORDS.get(word, word), is_key)
 
 
@@ -112,11 +112,11 @@ class PythonReader:
                 self._depth += 1 if sign in "([{" else -1
                 self.complete = not self._depth
             return ArgumentDelta(1, self._SIGNS.get(sign, sign), is_markup=True)
-        found = self._WORD.match(text)
-        if found is None or re.fullmatch(PYTHON_WORD, found[2]):
+        word_match = self._WORD.match(text)
+        if word_match is None or re.fullmatch(PYTHON_WORD, word_match[2]):
             return None
-        word = found[1]
-        is_key = found[2] == "="
+        word = word_match[1]
+        is_key = word_match[2] == "="
         return ArgumentDelta(len(word), _string(word) if is_key else xml_values.PYTHON_WORDS.get(word, word), is_key)
 
     def _read_string(self, text: str) -> ArgumentDelta | None:
@@ -124,11 +124,11 @@ class PythonReader:
             self._quote = ""
             return ArgumentDelta(1, '"', is_markup=True)
         if text[0] != "\\":
-            return _string_step(re.split(rf"[\\{self._quote}]", text, maxsplit=1)[0])
-        if (found := self._ESCAPE.match(text)) is None:
+            return _string_delta(re.split(rf"[\\{self._quote}]", text, maxsplit=1)[0])
+        if (escape_match := self._ESCAPE.match(text)) is None:
             return None
-        in_json = f"\\u00{found[1]}" if found[1] else found[0].replace("\\'", "'")
-        return ArgumentDelta(found.end(), in_json)
+        in_json = f"\\u00{escape_match[1]}" if escape_match[1] else escape_match[0].replace("\\'", "'")
+        return ArgumentDelta(escape_match.end(), in_json)
 
 
 class XmlReader:
@@ -141,67 +141,67 @@ class XmlReader:
         self.complete = False
         self._tags = tags
         self._parameters = parameters
-        self._opening = "{"
+        self._before_next_key = "{"
         self._kinds: frozenset[str] | None = None
-        self._streaming: str | None = None
+        self._streamed_type: str | None = None
         self._container: ArgumentReader | None = None
         self._finders = end_finders(tags)
         self._finder = self._finders.from_start
 
     def read(self, text: str) -> ArgumentDelta | None:
         if self._kinds is None:
-            return self._tag(text)
+            return self._read_tag(text)
         if self._container is not None and not self._container.complete:
             return self._container.read(text)  # its strings may spell the end of the value
-        if self._tags.has_cdata and not self._streaming and CDATA_START.startswith(text[: len(CDATA_START)]):
+        if self._tags.has_cdata and not self._streamed_type and CDATA_START.startswith(text[: len(CDATA_START)]):
             return self._open_cdata(text)
         return self._value(text, self._kinds)
 
     def _open_cdata(self, text: str) -> ArgumentDelta | None:
         if len(text) < len(CDATA_START):
             return None
-        self._streaming = "string"
+        self._streamed_type = "string"
         self._finder = self._finders.in_cdata
         return ArgumentDelta(len(CDATA_START), '"', is_markup=True)
 
     def _value(self, text: str, kinds: frozenset[str]) -> ArgumentDelta | None:
         value, end = self._finder.split(text)
-        if end is not None and not value and self._streaming:
-            closing = '"' if self._streaming == "string" else ""
+        if end is not None and not value and self._streamed_type:
+            closing = '"' if self._streamed_type == "string" else ""
             self._kinds = None
-            self._streaming = None
+            self._streamed_type = None
             self._finder = self._finders.from_start
             return ArgumentDelta(len(end), closing, is_markup=True)
-        if self._streaming:
-            return _string_step(value)
+        if self._streamed_type:
+            return _string_delta(value)
         if value and xml_values.is_string(value[0], kinds):
-            self._streaming = "string"
+            self._streamed_type = "string"
             self._finder = self._finders.in_value
             return ArgumentDelta(0, '"')
         if value[:1] in ("[", "{") and kinds != xml_values.ALL_KINDS:
-            self._streaming = "json"
+            self._streamed_type = "json"
             self._container = PythonReader() if self._tags.has_python_values else JsonReader()
             return self._container.read(text)
         if end is not None:
-            self._streaming = "json"
+            self._streamed_type = "json"
             return ArgumentDelta(len(value), xml_values.as_json(value, kinds))
         return None
 
-    def _tag(self, text: str) -> ArgumentDelta | None:
+    def _read_tag(self, text: str) -> ArgumentDelta | None:
         tags = self._tags
         # The value of a wrapper is the whole object of the arguments, so its own name and braces are left out.
         is_wrapped = self._parameters.is_wrapped
-        if found := re.match(pieces.as_regex((pieces.BREAKS, *tags.closing)), text):
+        if tag_match := re.match(pieces.as_regex((pieces.BREAKS, *tags.closing)), text):
             self.complete = True
-            closing = "{}" if self._opening == "{" else "}"
-            return ArgumentDelta(found.end(), "" if is_wrapped else closing, is_markup=True)
+            closing = "{}" if self._before_next_key == "{" else "}"
+            return ArgumentDelta(tag_match.end(), "" if is_wrapped else closing, is_markup=True)
         name, end, rest = text.partition(tags.key_start)[2].partition(tags.key_end)
         for start, kinds in tags.starts(self._parameters.of(name)) if end else ():
-            if found := re.match(pieces.as_regex(start), rest):
-                key = "" if is_wrapped else f"{self._opening}{_string(name)}: "
+            if tag_match := re.match(pieces.as_regex(start), rest):
+                key = "" if is_wrapped else f"{self._before_next_key}{_string(name)}: "
                 self._kinds = kinds
-                self._opening = ", "
-                return ArgumentDelta(len(text) - len(rest) + found.end(), key, is_markup=True)
+                self._before_next_key = ", "
+                return ArgumentDelta(len(text) - len(rest) + tag_match.end(), key, is_markup=True)
         return None
 
 
@@ -209,5 +209,5 @@ def _string(text: str) -> str:
     return json.dumps(text, ensure_ascii=False)
 
 
-def _string_step(part: str) -> ArgumentDelta | None:
+def _string_delta(part: str) -> ArgumentDelta | None:
     return ArgumentDelta(len(part), _string(part)[1:-1]) if part else None

@@ -26,7 +26,8 @@ def start_rules(
 ) -> list[str]:
     """Return the rules up to the marker. With `only_at_start`, the parser accepts no text before it.
 
-    `answer_rule` names the rule of an answer without calls, which is otherwise free text.
+    `required` says that the answer must be a call. `answer_rule` names the rule of an answer without calls, which is
+    otherwise free text.
     """
     lead = f"<[{special[call_format.lead]}]>? " if call_format.lead and call_format.lead in special else ""
     markers = " | ".join(pieces.as_lark((marker,), special) for marker in call_format.markers)
@@ -35,8 +36,8 @@ def start_rules(
         return _framed_rules(call_format, call_format.frame, special, calls, required, answer_rule)
     if required:
         # A word's token usually has a space before it.
-        before = f'({_BREAKS} | " ")' if call_format.markers[0][:1].isalpha() else _BREAKS
-        return [f"start: {'' if only_at_start or call_format.first_only else before} {calls}"]
+        leading_space = f'({_BREAKS} | " ")' if call_format.markers[0][:1].isalpha() else _BREAKS
+        return [f"start: {'' if only_at_start or call_format.first_only else leading_space} {calls}"]
     if answer_rule is not None:
         return [f"start: {calls} | {answer_rule}"]
     if call_format.first_only:
@@ -85,26 +86,29 @@ def _free_text_rules(
     line_markers: Sequence[str] = (),
 ) -> list[str]:
     """Return the rule `name` for free text. It may end with `close`, or with a marker and the rule `following`."""
-    parts = {marker: pieces.until_token(marker, special) for marker in (*markers, close)}
-    tokens = [marker for marker, (_, rest) in parts.items() if rest]
+    split_markers = {marker: pieces.until_token(marker, special) for marker in (*markers, close)}
+    token_markers = [marker for marker, (_, rest) in split_markers.items() if rest]
 
     def to_marker(text: str) -> str:
         line_start = rf'({text} "\n")? /[ \t]*/'
-        spelled = (marker for marker in markers if marker not in tokens)
-        options = (f"{line_start if one in line_markers else text} {json.dumps(one)}" for one in spelled)
+        text_markers = (marker for marker in markers if marker not in token_markers)
+        options = (
+            f"{line_start if text_marker in line_markers else text} {json.dumps(text_marker)}"
+            for text_marker in text_markers
+        )
         return f"to_marker[lazy]: {' | '.join(options)}"
 
-    if not tokens:
+    if not token_markers:
         return [f"{name}: ANY | to_marker {following}", to_marker("ANY"), _ANY]
-    # The parser could not tell such a token from its letters.
-    terminals = [_ANY, f"TEXT: /(?s:.+)/ & ~(ANY ({_any_of(tokens)}) ANY)"]
+    # The parser could not tell a marker's special token from the same letters in plain text, so those are forbidden.
+    terminals = [_ANY, f"TEXT: /(?s:.+)/ & ~(ANY ({_any_of(token_markers)}) ANY)"]
     alternatives = ["TEXT?"]
-    for number, marker in enumerate(tokens):
-        letters, rest = parts[marker]
+    for number, marker in enumerate(token_markers):
+        letters, rest = split_markers[marker]
         terminals += [f"BEFORE_{number}: TEXT? {json.dumps(letters)}"] if letters else []
         ending = f"{pieces.as_lark((rest,), special)} {following}" if marker in markers else _closing(rest, special)
         alternatives.append(f"{f'BEFORE_{number}' if letters else 'TEXT?'} {ending}")
-    if any(marker not in tokens for marker in markers):
+    if any(marker not in token_markers for marker in markers):
         alternatives.append(f"to_marker {following}")
         terminals.append(to_marker("TEXT?"))
     return [f"{name}: {' | '.join(alternatives)}", *terminals]
@@ -125,16 +129,16 @@ def call_rules(
 ) -> list[str]:
     """Return the rules of `calls`, which is all that follows the marker. `names` are the functions to choose from."""
     lark = partial(pieces.as_lark, special=special)
-    more = f"({lark(call_format.between)} call)*" if parallel and call_format.between is not None else ""
+    further_calls = f"({lark(call_format.between)} call)*" if parallel and call_format.between is not None else ""
     after_name = call_format.before_arguments
-    heads = (
+    call_heads = (
         lark((name, *(name if piece == SAME_NAME else piece for piece in after_name)))
         if SAME_NAME in after_name
         else f"{json.dumps(name)} behind_name"
         for name in names
     )
     return [
-        f"calls: {lark(call_format.opening)} call {more} {lark(call_format.closing)}",
-        "call: " + " | ".join(f"{head} schema_{index}" for index, head in enumerate(heads)),
+        f"calls: {lark(call_format.opening)} call {further_calls} {lark(call_format.closing)}",
+        "call: " + " | ".join(f"{head} schema_{index}" for index, head in enumerate(call_heads)),
         *([] if SAME_NAME in after_name else [f"behind_name: {lark(after_name)}"]),
     ]

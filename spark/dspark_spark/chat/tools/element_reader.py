@@ -34,7 +34,7 @@ class ElementReader:
     def __init__(self, tags: Tags, arguments: xml_values.ElementType) -> None:
         self.complete = False
         self._tags = tags
-        self._tag = re.compile(f"{re.escape(tags.value_end)}<(/?)([^>]*)>")
+        self._tag_pattern = re.compile(f"{re.escape(tags.value_end)}<(/?)([^>]*)>")
         self._open = [_Element(arguments)]
 
     def read(self, text: str) -> ArgumentDelta | None:
@@ -42,7 +42,7 @@ class ElementReader:
         value, prefix, _ = split_at_marker(text, (self._tags.value_end,))
         if value:
             return self._read_scalar(element, value, is_whole=bool(prefix))
-        if (tag := self._tag.match(text)) is None:
+        if (tag := self._tag_pattern.match(text)) is None:
             return None
         converted = self._close(element) if tag[1] else self._open_child(element, tag[2])
         return ArgumentDelta(tag.end(), converted, is_markup=True)

@@ -96,7 +96,8 @@ class ToolCallFormat:
     def any_marker(self) -> re.Pattern[str]:
         """The pattern of a marker that begins the calls. If a match has blanks too, a group holds the marker."""
         patterns = (
-            rf"^[ \t]*({re.escape(one)})" if one in self.line_markers else re.escape(one) for one in self.markers
+            rf"^[ \t]*({re.escape(marker)})" if marker in self.line_markers else re.escape(marker)
+            for marker in self.markers
         )
         return re.compile("|".join(patterns), re.MULTILINE)
 
@@ -114,10 +115,14 @@ class ToolCallFormat:
     @property
     def literals(self) -> set[str]:
         """The format's literal texts, which may contain special tokens."""
-        outer = (*self.markers, *self.opening, *self.before_arguments, *(self.between or ()), *self.closing)
-        inner = self.tags.literals if self.tags else ()
-        frame = (*astuple(self.frame), *self.further_parts) if self.frame else ()
-        return {piece for piece in (*outer, *inner, *frame, *self.tokens, self.lead) if isinstance(piece, str)}
+        call_pieces = (*self.markers, *self.opening, *self.before_arguments, *(self.between or ()), *self.closing)
+        argument_tags = self.tags.literals if self.tags else ()
+        frame_texts = (*astuple(self.frame), *self.further_parts) if self.frame else ()
+        return {
+            piece
+            for piece in (*call_pieces, *argument_tags, *frame_texts, *self.tokens, self.lead)
+            if isinstance(piece, str)
+        }
 
     def is_in(self, history: str, name: str) -> bool:
         """Whether the text has a call of this function, with 1 for its parameter `x`."""
@@ -141,25 +146,34 @@ def _key(name: str) -> Pieces:
     return _GAP, f'"{name}"', pieces.COLON
 
 
-_NAMED = (_GAP, "{", *_key("name"), '"')
-_ARGUMENTS = ('",', *_key("arguments"))
+_BEFORE_NAME = (_GAP, "{", *_key("name"), '"')
+_BEFORE_ARGUMENTS = ('",', *_key("arguments"))
 _ID = re.compile("[A-Za-z0-9]{9}")
 _ITEM_END = (re.compile(f'(?:, ?"id": ?"{_ID.pattern}")?'), _GAP, "}")
-_LIST = ((_GAP, "[", *_NAMED), _ARGUMENTS, (*_ITEM_END, ",", *_NAMED), (*_ITEM_END, _GAP, "]"))
-_CLOSED = ("</tool_call>", _BREAKS)
+_JSON_LIST_SYNTAX = (
+    (_GAP, "[", *_BEFORE_NAME),
+    _BEFORE_ARGUMENTS,
+    (*_ITEM_END, ",", *_BEFORE_NAME),
+    (*_ITEM_END, _GAP, "]"),
+)
+_CLOSING_TAG = ("</tool_call>", _BREAKS)
 _MUSE_END = (_BREAKS, "</atem:function_calls>")
 
 HERMES = ToolCallFormat(
     "hermes",
     markers=("<tool_call>",),
-    opening=_NAMED,
-    before_arguments=_ARGUMENTS,
-    between=(_GAP, "}", _GAP, *_CLOSED, "<tool_call>", *_NAMED),
-    closing=(_GAP, "}", _GAP, *_CLOSED),
+    opening=_BEFORE_NAME,
+    before_arguments=_BEFORE_ARGUMENTS,
+    between=(_GAP, "}", _GAP, *_CLOSING_TAG, "<tool_call>", *_BEFORE_NAME),
+    closing=(_GAP, "}", _GAP, *_CLOSING_TAG),
     end="</tool_call>",
 )
 GRANITE = ToolCallFormat(
-    "granite", ("<|tool_call|>", "<tool_call>"), *_LIST, line_markers=("<tool_call>",), tokens=("<|tool_call|>",)
+    "granite",
+    ("<|tool_call|>", "<tool_call>"),
+    *_JSON_LIST_SYNTAX,
+    line_markers=("<tool_call>",),
+    tokens=("<|tool_call|>",),
 )
 """Granite 3's. Its template names the first marker and writes no calls, and the models also spell the second."""
 LFM2 = ToolCallFormat(
@@ -232,7 +246,7 @@ FORMATS = (
         lead="<|python_tag|>",
     ),
     # The templates write an id after each call, which the models mostly leave out.
-    ToolCallFormat("mistral", ("[TOOL_CALLS]",), *_LIST, short_ids=True),
+    ToolCallFormat("mistral", ("[TOOL_CALLS]",), *_JSON_LIST_SYNTAX, short_ids=True),
     QWEN3_CODER,
     ToolCallFormat(
         "gemma4",

@@ -31,7 +31,7 @@ from dspark_spark.requests.structured import ANY_OBJECT, Constraint
 from dspark_spark.requests.tokenizer import ServingTokenizer, spelled
 
 _PROPERTY_KEYWORDS = {"$ref", "allOf", "anyOf", "oneOf", "required", "patternProperties", "minProperties"}
-_OPENINGS = (b'{"', b"{", b"[", b'"')
+_JSON_OPENINGS = (b'{"', b"{", b"[", b'"')
 
 
 async def call_grammar(
@@ -71,10 +71,10 @@ async def call_grammar(
         return grammar if opening is None else CallOrAnswer(grammar, opening), grammar.gaps
     if selection.required or call_format.first_only:
         return grammar, grammar.gaps
-    ends = (*call_format.triggers, *([frame.close] if frame and frame.close else []))
-    text = FreeText(tokenizer, tuple(marker.encode() for marker in ends), grammar, grammar)
-    text = text if call_format.line_markers else replace(text, mid_line=grammar)
-    return BeforeFreeText(text, frame.opening.encode()) if frame and frame.opening else text, grammar.gaps
+    text_end_markers = (*call_format.triggers, *([frame.close] if frame and frame.close else []))
+    free_text = FreeText(tokenizer, tuple(marker.encode() for marker in text_end_markers), grammar, grammar)
+    free_text = free_text if call_format.line_markers else replace(free_text, mid_line=grammar)
+    return BeforeFreeText(free_text, frame.opening.encode()) if frame and frame.opening else free_text, grammar.gaps
 
 
 async def argument_schemas(adapter: TemplateAdapter, selection: ToolSelection) -> tuple[Schema, ...]:
@@ -91,11 +91,16 @@ async def parameter_kinds(adapter: TemplateAdapter, selection: ToolSelection) ->
     )
 
 
-def _opening(tokenizer: ServingTokenizer, answer: GrammarState, either: GrammarState) -> int | None:
-    """Return the token that a JSON answer begins with, or None if its first token is already a value."""
-    by_text = {tokenizer.decode_bytes((i,)): i for i in np.flatnonzero(answer.allowed() & either.allowed()).tolist()}
-    only = list(by_text.values()) if len(by_text) == 1 else []
-    return next(iter([by_text[text] for text in _OPENINGS if text in by_text] + only), None)
+def _opening(tokenizer: ServingTokenizer, answer: GrammarState, call_or_answer: GrammarState) -> int | None:
+    """Return the token that a JSON answer begins with, or None if its first token is already a value.
+
+    `answer` is the grammar of the JSON alone, and `call_or_answer` allows both the JSON and tool calls.
+    """
+    ids_by_text = {
+        tokenizer.decode_bytes((i,)): i for i in np.flatnonzero(answer.allowed() & call_or_answer.allowed()).tolist()
+    }
+    sole_token = list(ids_by_text.values()) if len(ids_by_text) == 1 else []
+    return next(iter([ids_by_text[text] for text in _JSON_OPENINGS if text in ids_by_text] + sole_token), None)
 
 
 def _arguments(adapter: TemplateAdapter, tool: ToolDefinition) -> Schema:
@@ -137,7 +142,7 @@ class CallOrAnswer:
     def __init__(self, start: GrammarState, opening: int) -> None:
         self._start = start
         self._opening = opening
-        self._any = np.ones_like(start.allowed())
+        self._all_tokens_mask = np.ones_like(start.allowed())
 
     @property
     def costly(self) -> bool:
@@ -147,7 +152,7 @@ class CallOrAnswer:
         return True
 
     def allowed(self) -> NDArray[np.bool_]:
-        return self._any
+        return self._all_tokens_mask
 
     def after(self, token: int) -> GrammarState:
         start = self._start
@@ -207,7 +212,10 @@ class FreeText:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class BeforeFreeText:
-    """A grammar state before the marker that opens the content. `text` takes over after the `missing` bytes of that."""
+    """A grammar state before the marker that opens the content.
+
+    `missing` holds the marker's bytes that have not been generated yet. The state `text` takes over after them.
+    """
 
     text: FreeText
     missing: bytes

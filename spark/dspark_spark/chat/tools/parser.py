@@ -59,7 +59,7 @@ class ToolParser:
         if call_format is None:
             return self._take(len(self._pending)), []
         content = "" if self.in_calls else self._take_content(call_format, is_last)
-        return content, self._pieces(call_format) if self.in_calls else []
+        return content, self._read_calls(call_format) if self.in_calls else []
 
     def spans(self, text: str, is_last: bool) -> list[tuple[str, bool]]:
         """Consume `text` in place of `push`, and return its classified spans: True for content and arguments."""
@@ -75,11 +75,11 @@ class ToolParser:
     def _take_content(self, call_format: ToolCallFormat, is_last: bool) -> str:
         pending = self._pending
         # Content is released without its final white space, so the rest of a begun line is never at a line's start.
-        before = "." if self._has_content else ""
+        line_prefix = "." if self._has_content else ""
         find = call_format.any_marker.match if call_format.first_only else call_format.any_marker.search
-        if found := find(before + pending, len(before)):
+        if marker_match := find(line_prefix + pending, len(line_prefix)):
             self.in_calls = True
-            marker_start = found.start(found.lastindex or 0) - len(before)
+            marker_start = marker_match.start(marker_match.lastindex or 0) - len(line_prefix)
             content = self._take(len(pending[:marker_start].rstrip()))
             self._take(marker_start - len(content), is_markup=True)
             return content
@@ -95,8 +95,8 @@ class ToolParser:
         self._has_content |= bool(content)
         return content
 
-    def _pieces(self, call_format: ToolCallFormat) -> list[ToolCallDelta]:
-        pieces = []
+    def _read_calls(self, call_format: ToolCallFormat) -> list[ToolCallDelta]:
+        deltas = []
         while self._pending:
             is_first = not self.calls or self.calls[-1].complete
             if is_first:
@@ -107,14 +107,14 @@ class ToolParser:
                 self.calls.append(PartialToolCall(len(self.calls), head[1]))
                 self._reader = self._reader_of(call_format, head[1])
             call = self.calls[-1]
-            arguments = self._arguments()
+            arguments = self._read_arguments()
             call.arguments += arguments
             call.complete = self._reader.complete
             if arguments or is_first:
-                pieces.append(ToolCallDelta(call, arguments, is_first))
+                deltas.append(ToolCallDelta(call, arguments, is_first))
             if not call.complete:
                 break
-        return pieces
+        return deltas
 
     def _reader_of(self, call_format: ToolCallFormat, name: str) -> ArgumentReader:
         if (tags := call_format.tags) is not None:
@@ -124,7 +124,7 @@ class ToolParser:
             return PythonReader()
         return GemmaReader() if call_format.notation == "gemma" else JsonReader()
 
-    def _arguments(self) -> str:
+    def _read_arguments(self) -> str:
         parts = []
         while self._pending and not self._reader.complete and (step := self._reader.read(self._pending)):
             self._take(step.size, step.is_markup)

@@ -15,18 +15,18 @@ from dspark_spark.chat.tools.selection import ToolDefinition
 
 _PROBE_WORD = "sought_word_" * 5
 """The word to look for in a rendered sample. It is long, because gpt-oss's template omits only long array items."""
-_TEXT = {"type": "string"}
-_FIELD = {"type": "object", "properties": {_PROBE_WORD: _TEXT}}
+_STRING_SCHEMA = {"type": "string"}
+_PROBE_OBJECT_SCHEMA = {"type": "object", "properties": {_PROBE_WORD: _STRING_SCHEMA}}
 _SAMPLES: dict[str, dict[str, Any]] = {
     "reference": {"x": {"$ref": "#/$defs/y"}},
-    "optional": {"x": {"anyOf": [_FIELD, {"type": "null"}]}},
-    "union": {"x": {"oneOf": [_FIELD, _TEXT]}},
-    "object": {"x": _FIELD},
-    "items": {"x": {"type": "array", "items": _FIELD}},
-    "inner words": {"x": {"type": "object", "properties": {"y": _TEXT | {"description": _PROBE_WORD}}}},
-    "default": {"x": _TEXT | {"default": _PROBE_WORD}},
-    "keyword as name": {"description": _TEXT | {"description": _PROBE_WORD}},
-    "other": {"x": _TEXT | {"pattern": _PROBE_WORD}},
+    "optional": {"x": {"anyOf": [_PROBE_OBJECT_SCHEMA, {"type": "null"}]}},
+    "union": {"x": {"oneOf": [_PROBE_OBJECT_SCHEMA, _STRING_SCHEMA]}},
+    "object": {"x": _PROBE_OBJECT_SCHEMA},
+    "items": {"x": {"type": "array", "items": _PROBE_OBJECT_SCHEMA}},
+    "inner words": {"x": {"type": "object", "properties": {"y": _STRING_SCHEMA | {"description": _PROBE_WORD}}}},
+    "default": {"x": _STRING_SCHEMA | {"default": _PROBE_WORD}},
+    "keyword as name": {"description": _STRING_SCHEMA | {"description": _PROBE_WORD}},
+    "other": {"x": _STRING_SCHEMA | {"pattern": _PROBE_WORD}},
 }
 """Sample parameters for each schema feature that a template may omit."""
 _KEYWORDS_AS_NAMES = ("description", "type", "properties", "required", "nullable")
@@ -42,10 +42,10 @@ _DETAILS = "The parameters in detail, as JSON Schema: "
 def probe_hidden_features(listing: Callable[[ToolDefinition], str]) -> frozenset[str]:
     """Return the schema features that a template omits. `listing` renders a prompt that offers the given tool."""
 
-    def hides(kind: str) -> bool:
-        more = {"$defs": {"y": _FIELD}} if kind == "reference" else {}
+    def hides(feature: str) -> bool:
+        definitions = {"$defs": {"y": _PROBE_OBJECT_SCHEMA}} if feature == "reference" else {}
         return _PROBE_WORD not in listing(
-            ToolDefinition("f", "", {"type": "object", "properties": _SAMPLES[kind], **more})
+            ToolDefinition("f", "", {"type": "object", "properties": _SAMPLES[feature], **definitions})
         )
 
     return frozenset(filter(hides, _SAMPLES))
@@ -59,13 +59,13 @@ def rewrite_schema(tool: ToolDefinition, hidden: frozenset[str]) -> ToolDefiniti
     schema = inliner.inline(tool.parameters, ("#",))
     if not inliner.has_references:
         schema = {key: value for key, value in schema.items() if key not in _DEFINITIONS}
-    listed = schema.get("properties")
+    properties = schema.get("properties")
     details = {key: value for key, value in schema.items() if hidden & set(_features({key: value}, -1))}
-    if isinstance(listed, dict):
+    if isinstance(properties, dict):
         details["properties"] = {
-            name: _without_description(one) if name not in _KEYWORDS_AS_NAMES else one
-            for name, one in listed.items()
-            if hidden & set(_features({"properties": {name: one}}, 0))
+            name: _without_description(parameter) if name not in _KEYWORDS_AS_NAMES else parameter
+            for name, parameter in properties.items()
+            if hidden & set(_features({"properties": {name: parameter}}, 0))
         }
     details = {key: value for key, value in details.items() if value != {}}
     if details and inliner.has_references:
@@ -151,7 +151,7 @@ class _ReferenceInliner:
         """Return `schema` with its references inlined. `within` holds the references that are being expanded."""
         if not isinstance(schema, dict):
             return schema
-        node = {key: self._inner(key, value, within) for key, value in schema.items()}
+        node = {key: self._inline_subschemas(key, value, within) for key, value in schema.items()}
         if isinstance(reference := node.get("$ref"), str):
             target = self._target(reference) if reference not in within and len(within) < _MAX_REFERENCE_DEPTH else None
             self.has_references |= target is None
@@ -163,21 +163,23 @@ class _ReferenceInliner:
                 node = _merged(part, node)
         return _simplify(node)
 
-    def _inner(self, key: str, value: Any, within: tuple[str, ...]) -> Any:
+    def _inline_subschemas(self, key: str, value: Any, within: tuple[str, ...]) -> Any:
         if key == "properties" and isinstance(value, dict):
-            return {name: self.inline(one, within) for name, one in value.items()}
+            return {name: self.inline(subschema, within) for name, subschema in value.items()}
         if key in ("anyOf", "oneOf", "allOf", "prefixItems") and isinstance(value, list):
-            return [self.inline(one, within) for one in value]
+            return [self.inline(subschema, within) for subschema in value]
         return self.inline(value, within) if key in ("items", "additionalProperties") else value
 
     def _target(self, reference: str) -> dict[str, Any] | None:
-        found: Any = self._root
+        referenced_node: Any = self._root
         with suppress(LookupError, TypeError, ValueError):
             for step in unquote(reference).split("/")[1:]:
-                found = found[int(step) if isinstance(found, list) else step.replace("~1", "/").replace("~0", "~")]
-            if reference.startswith("#/") and isinstance(found, dict) and self._budget_chars > 0:
-                self._budget_chars -= len(json.dumps(found))
-                return found
+                referenced_node = referenced_node[
+                    int(step) if isinstance(referenced_node, list) else step.replace("~1", "/").replace("~0", "~")
+                ]
+            if reference.startswith("#/") and isinstance(referenced_node, dict) and self._budget_chars > 0:
+                self._budget_chars -= len(json.dumps(referenced_node))
+                return referenced_node
         return None
 
 
@@ -186,12 +188,12 @@ def _are_schemas(value: Any) -> bool:
 
 
 def _merged(part: dict[str, Any], node: dict[str, Any]) -> dict[str, Any]:
-    both = part | node
+    merged_schema = part | node
     if isinstance(part.get("properties"), dict) and isinstance(node.get("properties"), dict):
-        both["properties"] = part["properties"] | node["properties"]
+        merged_schema["properties"] = part["properties"] | node["properties"]
     if isinstance(part.get("required"), list) and isinstance(node.get("required"), list):
-        both["required"] = part["required"] + node["required"]
-    return both
+        merged_schema["required"] = part["required"] + node["required"]
+    return merged_schema
 
 
 def _simplify(schema: dict[str, Any]) -> dict[str, Any]:
@@ -199,15 +201,19 @@ def _simplify(schema: dict[str, Any]) -> dict[str, Any]:
     for key in ("anyOf", "oneOf"):
         if _are_schemas(schema.get(key)) and (key == "oneOf" or "oneOf" not in schema):
             options = schema.pop(key)
-            others = [one for one in options if one.get("type") != "null"] or options
-            schema |= {"nullable": True} if len(others) < len(options) else {}
-            schema = _merged(others[0], schema) if len(others) == 1 else schema | {"oneOf": others}
+            non_null_options = [one for one in options if one.get("type") != "null"] or options
+            schema |= {"nullable": True} if len(non_null_options) < len(options) else {}
+            schema = (
+                _merged(non_null_options[0], schema)
+                if len(non_null_options) == 1
+                else schema | {"oneOf": non_null_options}
+            )
     types = schema.get("type")
-    if isinstance(types, list) and len(named := [one for one in types if one != "null"]) == 1:
-        schema |= {"type": named[0]} | ({"nullable": True} if len(types) > 1 else {})
+    if isinstance(types, list) and len(non_null_types := [one for one in types if one != "null"]) == 1:
+        schema |= {"type": non_null_types[0]} | ({"nullable": True} if len(types) > 1 else {})
     if "const" in schema:
         schema["enum"] = [schema.pop("const")]
     values = schema.get("enum")
-    kinds = {_TYPES.get(type(one)) for one in values} if isinstance(values, list) else set()
-    implied = "object" if "properties" in schema else kinds.pop() if len(kinds) == 1 else None
-    return schema if implied is None else {"type": implied} | schema
+    enum_types = {_TYPES.get(type(one)) for one in values} if isinstance(values, list) else set()
+    implied_type = "object" if "properties" in schema else enum_types.pop() if len(enum_types) == 1 else None
+    return schema if implied_type is None else {"type": implied_type} | schema

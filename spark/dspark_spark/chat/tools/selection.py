@@ -42,7 +42,10 @@ class ToolDefinition:
 
 @dataclass(frozen=True, slots=True)
 class ToolSelection:
-    """A request's tools after applying `tool_choice`. The prompt lists `listed`, and the model may call `allowed`."""
+    """A request's tools after applying `tool_choice`. The prompt lists `listed`, and the model may call `allowed`.
+
+    `required` says that the answer must be a call. `parallel` allows several calls, and is None if not specified.
+    """
 
     listed: Sequence[ToolDefinition]
     allowed: Sequence[ToolDefinition]
@@ -78,16 +81,16 @@ class Toolbox:
 
     def add_custom(self, path: str, custom: CustomTool, namespace: str | None = None) -> None:
         """Add a custom tool. Its input is a JSON string, in which a regex can be enforced but a Lark grammar cannot."""
-        text: dict[str, Any] = {"type": "string"}
-        given = custom.format or {}
-        grammar = inner if isinstance(inner := given.get("grammar"), dict) else given
+        input_schema: dict[str, Any] = {"type": "string"}
+        input_format = custom.format or {}
+        grammar = inner if isinstance(inner := input_format.get("grammar"), dict) else input_format
         if isinstance(definition := grammar.get("definition"), str):
             if grammar.get("syntax") == "regex":
-                text["pattern"] = f"^(?:{definition})$"
+                input_schema["pattern"] = f"^(?:{definition})$"
             else:
-                text["description"] = f"A text of this grammar:\n{definition}"
+                input_schema["description"] = f"A text of this grammar:\n{definition}"
                 self.ignored_fields.append(f"{path}.format")
-        schema = {"type": "object", "properties": {CUSTOM_INPUT: text}, "required": [CUSTOM_INPUT]}
+        schema = {"type": "object", "properties": {CUSTOM_INPUT: input_schema}, "required": [CUSTOM_INPUT]}
         self._add(
             ToolDefinition(custom.name, custom.description or "", schema, False, path, "format", custom=True), namespace
         )
@@ -100,8 +103,8 @@ class Toolbox:
 
     def update(self, later: Toolbox) -> None:
         """Add tools that were defined later in the conversation. Of several with the same name, the last one wins."""
-        new = {tool.name: tool for tool in later.tools}
-        self.tools = [new.pop(tool.name, tool) for tool in self.tools] + list(new.values())
+        later_by_name = {tool.name: tool for tool in later.tools}
+        self.tools = [later_by_name.pop(tool.name, tool) for tool in self.tools] + list(later_by_name.values())
         self.ignored_fields += later.ignored_fields
 
     def select(self, mode: str, names: Sequence[str | None] | None, parallel: bool | None) -> ToolSelection | None:
@@ -110,18 +113,18 @@ class Toolbox:
         `mode` is "auto", "none" or "required", or else "function" or "custom" for exactly one call. `names` restricts
         the tools or namespaces that may be called, and None allows all.
         """
-        known: set[str | None] = set()
+        known_names: set[str | None] = set()
         for tool in self.tools:
-            if tool.name in known:
+            if tool.name in known_names:
                 raise bad_request(f"{tool.path}.name: {tool.name!r} is there twice; rename one", f"{tool.path}.name")
-            known.add(tool.name)
-        known |= {tool.namespace for tool in self.tools}
+            known_names.add(tool.name)
+        known_names |= {tool.namespace for tool in self.tools}
         for name in names or ():
-            if name is None or name not in known:
-                given = "" if name is None else f", not {clip(name)!r}"
-                raise bad_request(f"tool_choice: name one of the functions in tools{given}", "tool_choice")
-        chosen = set(names or ())
-        allowed = [tool for tool in self.tools if names is None or chosen & {tool.name, tool.namespace}]
+            if name is None or name not in known_names:
+                wrong_name_hint = "" if name is None else f", not {clip(name)!r}"
+                raise bad_request(f"tool_choice: name one of the functions in tools{wrong_name_hint}", "tool_choice")
+        chosen_names = set(names or ())
+        allowed = [tool for tool in self.tools if names is None or chosen_names & {tool.name, tool.namespace}]
         if mode in ("function", "custom"):
             return ToolSelection(self.tools, allowed, required=True, parallel=False)
         if mode == "required" and not allowed:

@@ -125,24 +125,25 @@ class TemplateAdapter:
         variables: dict[str, Any] = {"tools": []} if self.needs_tool_list else {}
         if not functions:
             return messages, variables
-        text = "" if answer is None else _IN_JSON.format(schema=_json(answer))
+        instructions = "" if answer is None else _IN_JSON.format(schema=_json(answer))
         appended: tuple[str | int, ...] = ()
         if self.lists_tools:
             tools = [
-                {"type": "function", "function": _function_spec(rewrite_schema(one, self.hidden))} for one in functions
+                {"type": "function", "function": _function_spec(rewrite_schema(function, self.hidden))}
+                for function in functions
             ]
             variables["tools"] = _defaults_as_text(tools) if call_format.name == HARMONY.name else tools
         else:
-            listing = _LISTING.format(tools="\n".join(_json(_function_spec(one)) for one in functions))
+            listing = _LISTING.format(tools="\n".join(_json(_function_spec(function)) for function in functions))
             if call_format.sample:
-                appended = (*_with_token_ids(call_format.sample, self.special), f"\n{text or _IN_WORDS}")
-                text = listing
+                appended = (*_with_token_ids(call_format.sample, self.special), f"\n{instructions or _IN_WORDS}")
+                instructions = listing
             else:
-                text = f"{listing}{_HERMES_EXAMPLE}\n{text or _IN_WORDS}"
-        if text and (messages[0]["role"] == "system" or move_system_into_user in order_fixes):
-            messages = [{**messages[0], "content": f"{messages[0]['content']}\n\n{text}"}, *messages[1:]]
-        elif text:
-            messages = [{"role": "system", "content": text}, *messages]
+                instructions = f"{listing}{_HERMES_EXAMPLE}\n{instructions or _IN_WORDS}"
+        if instructions and (messages[0]["role"] == "system" or move_system_into_user in order_fixes):
+            messages = [{**messages[0], "content": f"{messages[0]['content']}\n\n{instructions}"}, *messages[1:]]
+        elif instructions:
+            messages = [{"role": "system", "content": instructions}, *messages]
         if call_format is GRANITE and messages[0]["role"] == "system":
             appended = (
                 f"\n\n{_GRANITE_INSTRUCTIONS}",
@@ -196,9 +197,9 @@ def probe_template(tokenizer: ServingTokenizer, defaults: Mapping[str, Any] | No
     if _is_marker_for_lines(tokenizer, adapter):
         call_format = adapter.call_format
         adapter = replace(adapter, call_format=replace(call_format, line_markers=call_format.markers))
-    plain, with_tools = _order_fixes(tokenizer, adapter)
+    without_tools, with_tools = _order_fixes(tokenizer, adapter)
     image_support = probe_image_support(partial(rendered, tokenizer))
-    return replace(adapter, order_fixes=plain, order_fixes_with_tools=with_tools, image_support=image_support)
+    return replace(adapter, order_fixes=without_tools, order_fixes_with_tools=with_tools, image_support=image_support)
 
 
 def _is_marker_for_lines(tokenizer: ServingTokenizer, adapter: TemplateAdapter) -> bool:
@@ -218,16 +219,16 @@ def _is_marker_for_lines(tokenizer: ServingTokenizer, adapter: TemplateAdapter) 
 
 
 def _order_fixes(tokenizer: ServingTokenizer, adapter: TemplateAdapter) -> list[tuple[OrderFix, ...]]:
-    """Return the order fixes without and with tools. Those of a derived format are cached, as that format is."""
+    """Return the order fixes without and with tools. For a derived format, they are cached on disk."""
     if adapter.layout is None or adapter.has_unknown_format:
         return _probe_order_fixes(tokenizer, adapter)
     key = cache_key(tokenizer, adapter.probe_variables)
     if stored := derived_cache.load(_ORDER_CACHE_KIND, key):
         return [tuple(getattr(message_order, name) for name in names) for names in json.loads(stored)]
-    found = _probe_order_fixes(tokenizer, adapter)
-    names = [[fix.__name__ for fix in fixes] for fixes in found]
+    probed_fixes = _probe_order_fixes(tokenizer, adapter)
+    names = [[fix.__name__ for fix in fixes] for fixes in probed_fixes]
     derived_cache.store(_ORDER_CACHE_KIND, key, json.dumps(names).encode())
-    return found
+    return probed_fixes
 
 
 def _probe_order_fixes(tokenizer: ServingTokenizer, adapter: TemplateAdapter) -> list[tuple[OrderFix, ...]]:
@@ -272,44 +273,46 @@ def _detect_tool_format(tokenizer: ServingTokenizer, variables: Mapping[str, Any
     call = {"id": "a" * 9, "type": "function", "function": {"name": name, "arguments": {"x": 1, "y": ["z"]}}}
     call_message = {"role": "assistant", "content": "", "tool_calls": [call]}
     result = {"role": "tool", "content": "2", "tool_call_id": call["id"], "name": name}
-    listing = prompt(user, tools=tools)
+    prompt_with_tools = prompt(user, tools=tools)
     history = prompt(user, call_message, result, tools=tools)
     switches = probe_switches(partial(prompt, user), tokenizer.template_source)
-    plain = TemplateAdapter(alternates=not prompt(user, user), switches=switches, probe_variables=variables)
-    ids = {text: token for token, text in tokenizer.special_texts.items() if text.strip()}
+    base_adapter = TemplateAdapter(alternates=not prompt(user, user), switches=switches, probe_variables=variables)
+    special_ids = {text: token for token, text in tokenizer.special_texts.items() if text.strip()}
     # Of the templates with Qwen3-Coder's calls, only Qwen4's knows the effort "off".
     candidates = [QWEN4 if one is QWEN3_CODER and switches.off_effort == "off" else one for one in FORMATS]
-    named = [syntax.as_format(None) for syntax in NAMED_SYNTAXES.values() if syntax.marker in history]
-    for call_format in (*candidates, *named, GRANITE):
+    named_formats = [syntax.as_format(None) for syntax in NAMED_SYNTAXES.values() if syntax.marker in history]
+    for call_format in (*candidates, *named_formats, GRANITE):
         writes_calls = call_format.markers[0] in history and call_format.is_in(history, name)
-        is_known = writes_calls or (call_format is GRANITE and call_format.markers[0] in listing)
-        if name in listing and is_known and ids.keys() >= set(call_format.tokens):
+        is_known = writes_calls or (call_format is GRANITE and call_format.markers[0] in prompt_with_tools)
+        if name in prompt_with_tools and is_known and special_ids.keys() >= set(call_format.tokens):
             two_calls = call_message | {"tool_calls": [call, call]}
             is_parallel = call_format is HARMONY and PARALLEL_HARMONY.next_head.search(
                 prompt(user, two_calls, tools=tools).partition('"x"')[2]
             )
             return replace(
-                plain,
+                base_adapter,
                 call_format=PARALLEL_HARMONY if is_parallel else _with_values_as_in(history, call_format),
                 lists_tools=True,
                 writes_calls=writes_calls,
                 nests_results=call_format.notation == "gemma" and f"response:{name}" not in history,
-                special=_format_tokens(tokenizer, call_format, ids),
+                special=_format_tokens(tokenizer, call_format, special_ids),
                 hidden=probe_hidden_features(
                     lambda one: prompt(user, tools=[{"type": "function", "function": _function_spec(one)}])
                 ),
             )
     # SmolLM3's template asks for Hermes's format, and leaves calls out of the history.
-    if name in listing and '<tool_call>\n{"name"' in listing:
-        return replace(plain, lists_tools=True, special=_format_tokens(tokenizer, HERMES, ids))
+    if name in prompt_with_tools and '<tool_call>\n{"name"' in prompt_with_tools:
+        return replace(base_adapter, lists_tools=True, special=_format_tokens(tokenizer, HERMES, special_ids))
     knows_no_calls = "tool_calls" not in tokenizer.template_source
-    if name in listing and knows_no_calls and _is_token(tokenizer, LFM2.markers[0]):
-        return replace(plain, call_format=LFM2, lists_tools=True, special=_format_tokens(tokenizer, LFM2, ids))
+    if name in prompt_with_tools and knows_no_calls and _is_token(tokenizer, LFM2.markers[0]):
+        return replace(
+            base_adapter, call_format=LFM2, lists_tools=True, special=_format_tokens(tokenizer, LFM2, special_ids)
+        )
     # DeepSeek-R1's lists no tools, and writes only calls of a shape that the sample does not have.
     has_own_calls = not knows_no_calls and not HERMES.is_in(history, name)
-    if name not in listing and not has_own_calls:
-        return plain
-    return with_derived_format(tokenizer, replace(plain, has_unknown_format=True))
+    if name not in prompt_with_tools and not has_own_calls:
+        return base_adapter
+    return with_derived_format(tokenizer, replace(base_adapter, has_unknown_format=True))
 
 
 def _with_values_as_in(history: str, call_format: ToolCallFormat) -> ToolCallFormat:
@@ -368,11 +371,11 @@ def _format_tokens(
 ) -> dict[str, int]:
     """Return the ids of the tokens that the grammar must write by id, by their text."""
     texts = "\0".join(call_format.literals)
-    found = {text: token for text, token in special_ids.items() if text in texts}
+    ids_by_text = {text: token for text, token in special_ids.items() if text in texts}
     marker = call_format.markers[0]
     if call_format.marker_is_token and len(marker_ids := tokenizer.encode(marker, False)) == 1:
-        found[marker] = marker_ids[0]
-    return found
+        ids_by_text[marker] = marker_ids[0]
+    return ids_by_text
 
 
 def _function_spec(function: ToolDefinition) -> dict[str, Any]:
@@ -387,22 +390,22 @@ def _json(value: object) -> str:
 
 def _calls_as_text(messages: list[PlainMessage], after_results: str) -> list[PlainMessage]:
     """Write calls and results as text. Results and the next user message merge, since roles often must alternate."""
-    written: list[PlainMessage] = []
-    previous = ""
-    for message, following in zip_longest(messages, (message["role"] for message in messages[1:])):
+    rewritten: list[PlainMessage] = []
+    previous_role = ""
+    for message, next_role in zip_longest(messages, (message["role"] for message in messages[1:])):
         role = message["role"]
         text = message["content"]
         if role == "tool":
             role = "user"
             text = RETURNED + text
-            text += f"\n{after_results}" if after_results and following not in ("tool", "user") else ""
+            text += f"\n{after_results}" if after_results and next_role not in ("tool", "user") else ""
         calls = [f"<tool_call>\n{_json(call['function'])}\n</tool_call>" for call in message.get("tool_calls", ())]
-        before = written.pop()["content"] if previous == "tool" and role == "user" else ""
-        written.append({"role": role, "content": lines([before, text, *calls])})
+        earlier_results = rewritten.pop()["content"] if previous_role == "tool" and role == "user" else ""
+        rewritten.append({"role": role, "content": lines([earlier_results, text, *calls])})
         if REASONING_KEY in message:
-            written[-1][REASONING_KEY] = message[REASONING_KEY]
-        previous = message["role"]
-    return written
+            rewritten[-1][REASONING_KEY] = message[REASONING_KEY]
+        previous_role = message["role"]
+    return rewritten
 
 
 def _python_call(function: PlainMessage) -> str:
@@ -443,8 +446,8 @@ def _results_in_call_order(messages: list[PlainMessage]) -> list[PlainMessage]:
     ordered: list[PlainMessage] = []
     for is_result, run in groupby(messages, lambda message: message["role"] == "tool"):
         if is_result and ordered:
-            places = {call["id"]: place for place, call in enumerate(ordered[-1].get("tool_calls", ()))}
-            ordered += sorted(run, key=lambda result: places.get(result.get("tool_call_id"), math.inf))
+            call_index_by_id = {call["id"]: place for place, call in enumerate(ordered[-1].get("tool_calls", ()))}
+            ordered += sorted(run, key=lambda result: call_index_by_id.get(result.get("tool_call_id"), math.inf))
         else:
             ordered += run
     return ordered

@@ -33,14 +33,14 @@ class DrafterChoice:
 
     def apply(self, workers: Sequence[PoolWorker], now_ns: int) -> bool:
         """Mark the chosen workers as used, and return whether the choice has changed."""
-        up = {}
+        round_trips_ms = {}
         leaving = []
         for worker in workers:
             if worker.state(now_ns) in ("up", "late"):
-                up[_name(worker.link.health.totals)] = self._round_trip_ms(worker)
+                round_trips_ms[_name(worker.link.health.totals)] = self._round_trip_ms(worker)
             elif worker.link.state == "draining":
                 leaving.append(worker.member.address)
-        has_changed = self.rules.update(now_ns / NS, up, leaving)
+        has_changed = self.rules.update(now_ns / NS, round_trips_ms, leaving)
         for worker in workers:
             name = _name(worker.link.health.totals)
             worker.is_used = name in self.rules.used
@@ -49,8 +49,8 @@ class DrafterChoice:
 
     def _round_trip_ms(self, worker: PoolWorker) -> float | None:
         """Return the round-trip time. Prefer a paired machine's, which is measured even while the engine is busy."""
-        known = self.outside.get(worker.member.address)
-        return (known and known.round_trip_ms) or worker.link.health.round_trip_ms
+        machine_status = self.outside.get(worker.member.address)
+        return (machine_status and machine_status.round_trip_ms) or worker.link.health.round_trip_ms
 
     def record_wait(
         self, asked: Sequence[DraftLease], wait_s: float, target_s: float, depth: int, *, is_lost: bool

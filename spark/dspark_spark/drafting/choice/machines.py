@@ -76,10 +76,10 @@ class MemberSync:
         self._pool = pool
         self._choice = pool.choice
         self._local = local_drafter
-        self._named = named
-        self._joined = joined
+        self._fixed_members = named
+        self._list_paired_machines = joined
         self._member_at = member_at
-        self._listed: dict[str, PoolMember] = {}
+        self._members_by_address: dict[str, PoolMember] = {}
         self._is_local_stopped = False
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="drafting-machines", daemon=True)
@@ -105,8 +105,8 @@ class MemberSync:
 
     def sync(self) -> None:
         """Start or stop the local drafter as the rules ask, and update the pool's members."""
-        machines = [*self._sync_local_drafter(), *self._joined()]
-        listed = {
+        machines = [*self._sync_local_drafter(), *self._list_paired_machines()]
+        members_by_address = {
             machine.row.address: self._member_for(machine, machine.endpoint)
             for machine in machines
             if machine.endpoint is not None
@@ -115,20 +115,20 @@ class MemberSync:
         self._choice.rules.joined_for_speed = frozenset(
             machine.row.address for machine in machines if machine.joined_for_speed
         )
-        if listed != self._listed:
-            self._pool.set_members([*self._named, *listed.values()])
-            self._listed = listed
+        if members_by_address != self._members_by_address:
+            self._pool.set_members([*self._fixed_members, *members_by_address.values()])
+            self._members_by_address = members_by_address
         for machine in machines:
             if machine.on_verdict and (record := self._choice.rules.records.get(machine.row.address)):
                 machine.on_verdict(record.rejection_reason)
 
     def _member_for(self, machine: DraftingMachine, endpoint: str) -> PoolMember:
-        row = machine.row
-        member = self._listed.get(row.address)
+        status = machine.row
+        member = self._members_by_address.get(status.address)
         if member is not None:
             return member
         member = self._member_at(endpoint)
-        return replace(member, address=row.address, place=row.place, is_attended=True)
+        return replace(member, address=status.address, place=status.place, is_attended=True)
 
     def _sync_local_drafter(self) -> list[DraftingMachine]:
         """Start or stop the local drafter, and return its workers.
@@ -144,17 +144,17 @@ class MemberSync:
             self._is_local_stopped = False
             self._choice.freed_bytes = None
         elif not self._is_local_stopped and not any(self._is_member(endpoint) for endpoint in local.endpoints):
-            freed = local.stop()
+            freed_bytes = local.stop()
             self._is_local_stopped = True
-            self._choice.freed_bytes = freed
-            frees = f", which frees {freed / 2**20:.0f} MiB" if freed else ""
-            logger.info("stopped the local drafter%s", frees, extra=logs.event("own_ended"))
+            self._choice.freed_bytes = freed_bytes
+            freed_note = f", which frees {freed_bytes / 2**20:.0f} MiB" if freed_bytes else ""
+            logger.info("stopped the local drafter%s", freed_note, extra=logs.event("own_ended"))
         note = "It is starting." if is_wanted else "It is ended, since another machine drafts."
-        row = WorkerStatus("", "connecting" if is_wanted else "ended", 0, None, place="own", note=note)
+        status = WorkerStatus("", "connecting" if is_wanted else "ended", 0, None, place="own", note=note)
         return [
-            DraftingMachine(replace(row, address=endpoint), endpoint if is_wanted and local.is_ready else None)
+            DraftingMachine(replace(status, address=endpoint), endpoint if is_wanted and local.is_ready else None)
             for endpoint in local.endpoints
         ]
 
     def _is_member(self, address: str) -> bool:
-        return address in self._listed or any(row.address == address for row in self._pool.shown)
+        return address in self._members_by_address or any(row.address == address for row in self._pool.shown)

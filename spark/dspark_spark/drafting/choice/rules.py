@@ -215,7 +215,7 @@ class ChoiceRules:
         `up` maps the drafters that are available to their round-trip times in milliseconds. `leaving` lists the
         machines that have announced that they are shutting down.
         """
-        before = self.used, self.trial
+        previous_choice = self.used, self.trial
         remotes = {name: self._record_of(name) for name in up if name != LOCAL}
         for name, record in self.records.items():
             if name not in up:
@@ -235,20 +235,24 @@ class ChoiceRules:
             self._finish_trial_if_decided(self.trial, now_s, up)
         # If the machine on trial is measured and the trial goes on, it lacks only a measurement of the local drafter.
         needs_local = self.trial is not None and self.records[self.trial].waits.is_measured
-        kept = frozenset(name for name, record in remotes.items() if record.verdict == "kept")
+        kept_machines = frozenset(name for name, record in remotes.items() if record.verdict == "kept")
         lacks_baseline = self.wants_local and LOCAL in up and self._baseline_steps < BASELINE_STEPS
-        is_redundant = bool(kept) and not lacks_baseline
+        is_redundant = bool(kept_machines) and not lacks_baseline
         self._update_local_drafter(
-            now_s, leaving, is_needed=needs_local, has_remotes=bool(kept or self.trial), is_redundant=is_redundant
+            now_s,
+            leaving,
+            is_needed=needs_local,
+            has_remotes=bool(kept_machines or self.trial),
+            is_redundant=is_redundant,
         )
         if lacks_baseline and self.trial is None and self._remote_steps >= STEPS_BEFORE_BASELINE:
             self.used = frozenset([LOCAL])
         else:
-            self.used = self._choose_used(kept, frozenset(up), needs_local=needs_local)
-        if before != (self.used, self.trial):
+            self.used = self._choose_used(kept_machines, frozenset(up), needs_local=needs_local)
+        if previous_choice != (self.used, self.trial):
             self._draftless_steps = self._rounds = 0
             self.on_change()
-        return before[0] != self.used
+        return previous_choice[0] != self.used
 
     def _choose_used(self, kept: frozenset[str], up: frozenset[str], *, needs_local: bool) -> frozenset[str]:
         if self.trial is not None:
@@ -334,11 +338,11 @@ class ChoiceRules:
             # The baseline is measured once, so more steps would never remove the remaining doubt.
             _set_aside(name, record, f"with it answers were {shown_speedup:.2f} times as fast", now_s, round_trip_ms)
 
-    def _review_kept(self, name: str, first: int) -> None:
-        """Schedule a new trial for a kept machine if its waits from index `first` on are too long."""
+    def _review_kept(self, name: str, first_wait_index: int) -> None:
+        """Schedule a new trial for a kept machine if its waits from index `first_wait_index` on are too long."""
         record = self.records[name]
         if record.verdict == "kept" and self._local_waits.is_measured and len(record.waits.seen) > 1:
-            speedup = estimate_wait_speedup(self._local_waits.seen, list(record.waits.seen)[first:])
+            speedup = estimate_wait_speedup(self._local_waits.seen, list(record.waits.seen)[first_wait_index:])
             if speedup.upper_bound < self._min_kept_speedup(name):
                 record.verdict = "untried"
 
@@ -382,8 +386,8 @@ def _set_aside(name: str, record: MachineRecord, why: str, now_s: float, round_t
     record.round_trip_ms = round_trip_ms
     record.pause_s = min(LONGEST_RETRY_S, max(RETRY_S, 2 * record.pause_s))
     record.was_away = False
-    link = "" if round_trip_ms is None else f" (a round trip takes {round_trip_ms:.3g} ms)"
-    _record_rejection(name, record, why + link)
+    round_trip_note = "" if round_trip_ms is None else f" (a round trip takes {round_trip_ms:.3g} ms)"
+    _record_rejection(name, record, why + round_trip_note)
 
 
 def _record_rejection(name: str, record: MachineRecord, why: str) -> None:

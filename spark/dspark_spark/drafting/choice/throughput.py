@@ -62,6 +62,7 @@ class NoisyEstimate(NamedTuple):
     relative_error: float
 
     def bound(self, standard_errors: float) -> float:
+        """Return the value shifted by this many standard errors on a log scale. A negative count is a lower bound."""
         return self.value * exp(standard_errors * self.relative_error)
 
     def divided_by(self, other: NoisyEstimate) -> NoisyEstimate:
@@ -135,26 +136,26 @@ def _compare(subject: Steps, reference: Steps) -> NoisyEstimate | None:
     subject = subject[subject["is_neutral"] == 0]
     reference = reference[reference["is_neutral"] == 0]
     subject_rates = _rejection_rates(subject)
-    seen_rates = _rejection_rates(reference)
+    reference_rates = _rejection_rates(reference)
     has_drafts = subject["judged_drafts"].any() and reference["judged_drafts"].any()
-    wanted_rates = subject_rates if has_drafts else seen_rates
+    comparison_rates = subject_rates if has_drafts else reference_rates
 
     subject_time = _estimate_time_per_token(subject, subject_rates)
-    reference_time = _estimate_time_per_token(reference, wanted_rates)
+    reference_time = _estimate_time_per_token(reference, comparison_rates)
     if subject_time is None or reference_time is None:
         return None
     speedup = reference_time.value / subject_time.value
     relative_error = hypot(
         subject_time.relative_error,
         reference_time.relative_error,
-        EXTRAPOLATION_ERROR * (wanted_rates[0] - seen_rates[0]),
+        EXTRAPOLATION_ERROR * (comparison_rates[0] - reference_rates[0]),
     )
     if relative_error > 1:
         return None
     # Users also wait for the neutral steps, which dilute the speedup.
     affected_share = float(subject["step_s"].sum() / total_s)
-    overall = 1 + affected_share * (speedup - 1)
-    return NoisyEstimate(overall, relative_error * affected_share * speedup / overall)
+    overall_speedup = 1 + affected_share * (speedup - 1)
+    return NoisyEstimate(overall_speedup, relative_error * affected_share * speedup / overall_speedup)
 
 
 def _rejection_counts(steps: Steps) -> Floats:

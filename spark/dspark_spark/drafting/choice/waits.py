@@ -85,6 +85,7 @@ class DrafterRanking:
 
 
 def mean_share(waits: Sequence[DraftWait]) -> float:
+    """Return the mean wait, as a fraction of the target's time per step."""
     return fsum(wait.share for wait in waits) / len(waits)
 
 

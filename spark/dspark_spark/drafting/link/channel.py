@@ -57,8 +57,8 @@ class LinkChannel:
         self.health = LinkHealth(totals)
         self.journal = LinkLog(address, now_ns)
         self._connect = connect
-        self._flows = True
-        self._use(client)
+        self._took_last_chunk = True
+        self._set_transport(client)
 
     def send(self, frames: Sequence[memoryview]) -> bool:
         """Send the frames. On failure, bring the link down and return False, since both sides' states now differ."""
@@ -72,8 +72,8 @@ class LinkChannel:
         """Return whether more context may be sent now. Wait briefly only if the worker took the last chunk in time."""
         if self._backlog is None:
             return True
-        self._flows = self._backlog.drains_to(BULK_BYTES, _BULK_WAIT_MS if self._flows else 0)
-        return self._flows
+        self._took_last_chunk = self._backlog.drains_to(BULK_BYTES, _BULK_WAIT_MS if self._took_last_chunk else 0)
+        return self._took_last_chunk
 
     def tell(self, make: Callable[..., memoryview], *arguments: object) -> bool:
         """Build a frame with `make`, and send it. If either fails, bring the link down and return False."""
@@ -111,15 +111,15 @@ class LinkChannel:
             return
         with suppress(Exception):  # closing a broken transport may fail too
             self.client.close()
-        self._use(ReopeningTransport(self._connect, pause_s))
+        self._set_transport(ReopeningTransport(self._connect, pause_s))
 
     def take_client(self) -> None:
         """Switch to the reopened transport, if it is ready."""
         opened = self.client.taken() if isinstance(self.client, ReopeningTransport) else None
         if opened is not None:
-            self._use(opened)
+            self._set_transport(opened)
 
-    def _use(self, client: ClientTransport) -> None:
+    def _set_transport(self, client: ClientTransport) -> None:
         client.place = self.connection.place
         self.client: ClientTransport = client
         self._backlog = client if isinstance(client, HasBacklog) else None

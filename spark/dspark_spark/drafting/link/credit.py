@@ -33,14 +33,14 @@ class CreditWatch:
         self.kept = KeptTexts()
         self.starvations = 0  # new starts for lack of credit, with this worker process
         self.allowance: int | None = None  # rows that the engine lets go out, whatever the credit
-        self._starved_ns: int | None = None  # since when there has been too little
-        self._granted = 0  # rows granted since then
-        self._starves = False
+        self._short_of_credit_since_ns: int | None = None  # since when there has been too little
+        self._granted_rows = 0  # rows granted since then
+        self._must_end_link = False
 
     def reset(self) -> None:
         """Forget the lack of credit and the worker's cached texts, because the connection has ended."""
-        self._starved_ns = None
-        self._starves = False
+        self._short_of_credit_since_ns = None
+        self._must_end_link = False
         self.kept.forget()
 
     def pace(self, rows: int | None) -> None:
@@ -49,11 +49,11 @@ class CreditWatch:
 
     def granted(self, rows: int) -> None:
         """Record that the worker has raised its limit by `rows`."""
-        self._granted += rows
+        self._granted_rows += rows
 
     def check(self) -> None:
         """End the link if it has waited too long for credit."""
-        if self._starves:
+        if self._must_end_link:
             self.starvations += 1
             self._channel.down("no_credit")
 
@@ -64,36 +64,40 @@ class CreditWatch:
 
     def send(self, lease: DraftLease, keep: int) -> bool:
         """Send all but the last `keep` rows as CONTEXT. Return whether at most `keep` are left for the STEP."""
-        wire = lease.open_slot()
+        wire_slot = lease.open_slot()
         connection = self._channel.connection
-        if self._has_gap(lease, connection.context_end(wire)) and not self.restart(lease, Cause.REBALANCED):
+        if self._has_gap(lease, connection.context_end(wire_slot)) and not self.restart(lease, Cause.REBALANCED):
             return False
-        end = connection.context_end(wire)
-        tapped = min(max(lease.start, lease.resumed), lease.known)
-        opening = min(lease.opening_rows, tapped)
-        while lease.known - end > keep or end < tapped:
-            is_bare = opening <= end < tapped or self._takes_any_text()
+        end = connection.context_end(wire_slot)
+        taps_start = min(max(lease.start, lease.resumed), lease.known)
+        opening_end = min(lease.opening_rows, taps_start)
+        while lease.known - end > keep or end < taps_start:
+            is_bare = opening_end <= end < taps_start or self._takes_any_text()
             max_rows = CONTEXT_CHUNK_ROWS_MAX if is_bare else min(self._piece_rows, self.allowance or PIECE_ROWS)
-            stop = min(end + max_rows, opening if end < opening else tapped if end < tapped else lease.known)
+            chunk_end = min(
+                end + max_rows, opening_end if end < opening_end else taps_start if end < taps_start else lease.known
+            )
             if (self.allowance == 0 and not is_bare) or not self._channel.takes_bulk():
                 return False
             try:
-                taps = b"" if is_bare else lease.raw_taps(end, stop)
-                sent = connection.context(wire, end, stop - end, taps, lease.raw_tokens(end, stop))
+                taps = b"" if is_bare else lease.raw_taps(end, chunk_end)
+                context_send = connection.context(
+                    wire_slot, end, chunk_end - end, taps, lease.raw_tokens(end, chunk_end)
+                )
             except LocalProtocolError as error:
                 return self._channel.refused(error)
-            if not sent.rows:
-                return self._starve()
+            if not context_send.rows:
+                return self._note_no_credit()
             # One frame a message: a message has a bounded number of parts.
-            if not all(self._channel.send([frame]) for frame in sent.frames):
+            if not all(self._channel.send([frame]) for frame in context_send.frames):
                 return False
-            end += sent.rows
+            end += context_send.rows
             if is_bare:
                 continue
             if self.allowance is not None:
-                self.allowance -= sent.rows
+                self.allowance -= context_send.rows
             if lease.known - end <= keep:
-                self._starved_ns = None
+                self._short_of_credit_since_ns = None
         return True
 
     def origin(self, lease: DraftLease) -> tuple[int, bytes]:
@@ -126,18 +130,18 @@ class CreditWatch:
         terms = self._channel.connection.negotiated
         return terms is not None and terms.bare_tokens and not terms.reads_taps
 
-    def _starve(self) -> bool:
+    def _note_no_credit(self) -> bool:
         """Note that there is no credit, and whether that has lasted too long. Always False."""
         now = self._channel.now_ns()
         negotiated = self._channel.connection.negotiated
         assert negotiated is not None
-        if self._starved_ns is None:
-            self._starved_ns = now
-            self._granted = 0
+        if self._short_of_credit_since_ns is None:
+            self._short_of_credit_since_ns = now
+            self._granted_rows = 0
         patience_ms = SILENT_HEARTBEATS * negotiated.heartbeat_ms * 2 ** min(8, self.starvations)
-        if now - self._starved_ns <= patience_ms * NANOSECONDS_PER_MS:
+        if now - self._short_of_credit_since_ns <= patience_ms * NANOSECONDS_PER_MS:
             return False
         # `check` ends the link later: the engine is choosing the leases of a STEP now, and needs them to stay open.
-        self._starves = self._granted < negotiated.context_credit_rows
-        self._starved_ns = None
+        self._must_end_link = self._granted_rows < negotiated.context_credit_rows
+        self._short_of_credit_since_ns = None
         return False

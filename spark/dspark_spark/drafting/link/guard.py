@@ -33,15 +33,15 @@ def contained[Link: GuardedLink, **Given, Result](
 ) -> Callable[[Call[Link, Given, Result]], Call[Link, Given, Result]]:
     """Return a decorator for a link's method. After an exception it fails the link, and returns `otherwise`."""
 
-    def guard(act: Call[Link, Given, Result]) -> Call[Link, Given, Result]:
-        def guarded(link: Link, /, *arguments: Given.args, **named: Given.kwargs) -> Result:
+    def guard(method: Call[Link, Given, Result]) -> Call[Link, Given, Result]:
+        def guarded(link: Link, /, *arguments: Given.args, **keywords: Given.kwargs) -> Result:
             try:
-                return act(link, *arguments, **named)
+                return method(link, *arguments, **keywords)
             except Exception as error:  # no error of a link may reach the engine
                 link.fail(error)
                 return otherwise
 
-        update_wrapper(guarded, act)
+        update_wrapper(guarded, method)
         return guarded
 
     return guard

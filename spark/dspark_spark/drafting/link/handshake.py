@@ -42,7 +42,7 @@ class LinkHandshake:
         self.answered = True  # whether the worker has answered a round since its ACCEPT
         self._version = 0
         self._hellos_unanswered = self._connections_without_reply = self._quarantines = self._silent_hellos = 0
-        self._was_up = self._has_left = self._last_sent = self._introducing = self._is_refused = False
+        self._was_up = self._has_left = self._was_last_hello_sent = self._introducing = self._is_refused = False
 
     @property
     def state(self) -> WorkerState:
@@ -58,20 +58,20 @@ class LinkHandshake:
     def say_hello(self, now: int) -> None:
         """Send HELLO and plan the next one, after a pause: each HELLO makes the answer to the one before it stale."""
         version = self._channel.connection.parameters.versions[self._version]
-        sent = self._channel.client.send([self._channel.connection.hello(now, version)])
+        is_sent = self._channel.client.send([self._channel.connection.hello(now, version)])
         self.next_hello_ns = now + pause_ns(self._hellos_unanswered, RETRY_MAX_S)
-        if sent:
+        if is_sent:
             self._hellos_unanswered += 1
         self._introducing = self._has_left = False
-        self._note_trouble(sent)
+        self._note_trouble(is_sent)
 
-    def _note_trouble(self, sent: bool) -> None:
+    def _note_trouble(self, is_sent: bool) -> None:
         """Report why the worker is silent, except after the first HELLO that was sent, whose answer may yet come."""
-        self._silent_hellos = self._silent_hellos + 1 if sent == self._last_sent else 1
-        self._last_sent = sent
-        trouble = None if sent and self._silent_hellos == 1 else self._channel.trouble()
+        self._silent_hellos = self._silent_hellos + 1 if is_sent == self._was_last_hello_sent else 1
+        self._was_last_hello_sent = is_sent
+        trouble = None if is_sent and self._silent_hellos == 1 else self._channel.trouble()
         if self._silent_hellos > SILENT_HELLOS:
-            trouble = trouble or (NO_ANSWER if sent else NO_CONNECTION)
+            trouble = trouble or (NO_ANSWER if is_sent else NO_CONNECTION)
         if trouble is not None:
             self._is_refused = is_about_keys(trouble)
             self._channel.last_error = f"no connection to {self._channel.address}: {trouble}"
@@ -89,9 +89,11 @@ class LinkHandshake:
         reason = explain(event.code, event.field, event.local, event.peer, self._names)
         self._channel.last_error = f"the worker refused: {reason}"
         self._silent_hellos = 0
-        following = self._version + 1
-        if event.code is ErrorCode.BAD_VERSION and following < len(self._channel.connection.parameters.versions):
-            self._version = following
+        next_version_index = self._version + 1
+        if event.code is ErrorCode.BAD_VERSION and next_version_index < len(
+            self._channel.connection.parameters.versions
+        ):
+            self._version = next_version_index
             self.next_hello_ns = 0
         else:
             self._introduce(event)

@@ -40,7 +40,7 @@ class LinkLog:
         self._now_ns = now_ns
         self._epoch: int | None = None
         self._down_ns = self._logged_ns = now_ns()
-        self._obstacle = ""
+        self._last_connection_error = ""
         self.is_attended = False
         self.is_local = False
 
@@ -58,10 +58,10 @@ class LinkLog:
             cause = "reconnected" if terms.peer_epoch == self._epoch else "restarted"
             self._log(logging.INFO, "back", cause, f"is back after {self._down_s():.1f} s, {cause}: {offer}")
         self._epoch = terms.peer_epoch
-        self._obstacle = ""
+        self._last_connection_error = ""
 
     def ended(self, cause: str) -> None:
-        """A link that was up has gone down."""
+        """Log that a link that was up has gone down."""
         self._down_ns = self._now_ns()
         if cause == "draining":
             self._log(logging.INFO, "drained", cause, "is drained: its rounds are finished and its slots given back")
@@ -73,38 +73,40 @@ class LinkLog:
         self._log(logging.WARNING, "proxy_restart", cause, f"gets a new proxy in {pause_s:g} s: {explanation}")
 
     def removed(self) -> None:
-        """The pool has let the worker go."""
+        """Log that the worker was removed from the pool."""
         self._log(logging.INFO, "drained", "removed", "has left the pool: it is no longer listed")
 
     def refused(self, cause: str, explanation: str) -> None:
-        """The worker has refused a HELLO."""
-        self._log_obstacle("refused", cause, f"refused this verifier: {explanation}")
+        """Log that the worker has refused a HELLO."""
+        self._log_connection_error("refused", cause, f"refused this verifier: {explanation}")
 
     def unreachable(self, trouble: str) -> None:
-        """A HELLO could not be sent, or got no answer."""
-        self._log_obstacle("unreachable", trouble.partition(":")[0], f"is unreachable: {trouble}")
+        """Log that a HELLO could not be sent, or got no answer."""
+        self._log_connection_error("unreachable", trouble.partition(":")[0], f"is unreachable: {trouble}")
 
     def late(self, deadline_ms: int) -> None:
-        """A round has missed its deadline."""
+        """Log that a round has missed its deadline."""
         text = f"is late: no drafts within {deadline_ms} ms; if it is only slow, raise --draft-deadline-ms"
         self._log(logging.WARNING, "late", "deadline", text)
 
     def step_failed(self, cause: str) -> None:
-        """A round has ended without drafts, for another reason than time."""
-        likely = ""
+        """Log that a round has ended without drafts, for another reason than its deadline."""
+        likely_cause = ""
         if cause == "draft_failed":
-            likely = "; the request may be longer than its --max-context, or its --slots taken"
-        self._log(logging.WARNING, "step_failed", cause, f"gave no drafts for a round ({cause}): see its log{likely}")
+            likely_cause = "; the request may be longer than its --max-context, or its --slots taken"
+        self._log(
+            logging.WARNING, "step_failed", cause, f"gave no drafts for a round ({cause}): see its log{likely_cause}"
+        )
 
     def quarantined(self, cause: str, reason: str) -> None:
-        """The worker's process has sent invalid content for the first time."""
+        """Log that the worker's process has sent invalid content for the first time."""
         self._log(logging.ERROR, "quarantined", cause, f"is quarantined until it restarts: {reason}")
 
-    def _log_obstacle(self, event: str, cause: str, text: str) -> None:
+    def _log_connection_error(self, event: str, cause: str, text: str) -> None:
         """Log an error that every retry meets again: when it is new, and then every `REMIND_S`."""
-        is_new = text != self._obstacle
+        is_new = text != self._last_connection_error
         if is_new or self._now_ns() - self._logged_ns >= REMIND_S * NS:
-            self._obstacle = text
+            self._last_connection_error = text
             self._logged_ns = self._now_ns()
             self._log(logging.WARNING, event, cause, text if is_new else f"{text} (down for {self._down_s():.0f} s)")
 

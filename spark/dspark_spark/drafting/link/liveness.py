@@ -74,7 +74,7 @@ class LinkLiveness:
                 self._slots.full_at_net_opens = ping.net_opens if load_permille == FULL_PERMILLE else None
                 return
 
-    def wait_ms(self, until: int, now: int) -> int:
-        """Return how long the socket may be polled: to the deadline `until`, but not past the next heartbeat timer."""
-        timer = self._channel.connection.next_deadline_ns()
-        return max(0, math.ceil((min(until, timer or until) - now) / 1e6))
+    def wait_ms(self, until_ns: int, now_ns: int) -> int:
+        """Return how long the socket may be polled: up to `until_ns`, but not past the next heartbeat timer."""
+        next_timer_ns = self._channel.connection.next_deadline_ns()
+        return max(0, math.ceil((min(until_ns, next_timer_ns or until_ns) - now_ns) / 1e6))

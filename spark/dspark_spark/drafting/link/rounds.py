@@ -40,7 +40,7 @@ class LinkRounds:
         self.awaited: dict[int, DraftRound] = {}
         self.resets: dict[int, int] = {}
         self.asked_epochs: dict[int, int | None] = {}
-        self._late: set[DraftRound] = set()  # rounds in flight that `late_rounds` has counted
+        self._late_rounds_counted: set[DraftRound] = set()  # rounds in flight that `late_rounds` has counted
         self._step_memory = memoryview(b"")
 
     def ask(self, requests: Sequence[DraftRequest], round_: DraftRound) -> None:
@@ -49,10 +49,10 @@ class LinkRounds:
         now = self._channel.now_ns()
         round_.until_ns = max(round_.until_ns, now + self._deadline_ms * NANOSECONDS_PER_MS)
         self._liveness.probed_ns = now
-        fresh = [r for r in requests if self._await(r, round_)]
-        while fresh and self._channel.up and (terms := self._channel.connection.negotiated) is not None:
-            items = [self._item(r) for r in fresh[: terms.step_items]]
-            fresh = fresh[terms.step_items :]
+        unsent_requests = [request for request in requests if self._await(request, round_)]
+        while unsent_requests and self._channel.up and (terms := self._channel.connection.negotiated) is not None:
+            items = [self._item(request) for request in unsent_requests[: terms.step_items]]
+            unsent_requests = unsent_requests[terms.step_items :]
             self._channel.tell(self._channel.connection.step, items, now, self._memory_for(items))
 
     def serves(self, round_: DraftRound) -> bool:
@@ -93,8 +93,8 @@ class LinkRounds:
         """Count the wire slot's round as late. A round counts once, however many requests it has."""
         lease = self._slots.by_wire.get(wire)
         round_ = None if lease is None else self.awaited.get(lease.slot)
-        if round_ is not None and round_ not in self._late:
-            self._late.add(round_)
+        if round_ is not None and round_ not in self._late_rounds_counted:
+            self._late_rounds_counted.add(round_)
             self._channel.health.late_rounds += 1
             self._channel.journal.late(self._deadline_ms)
 
@@ -111,7 +111,7 @@ class LinkRounds:
         if round_ is not None:
             round_.waiting.discard(slot)
         if not self.awaited:
-            self._late.clear()
+            self._late_rounds_counted.clear()
         return round_
 
     def _await(self, request: DraftRequest, round_: DraftRound) -> bool:
@@ -132,16 +132,16 @@ class LinkRounds:
     def _item(self, request: DraftRequest) -> StepItem:
         lease = request.lease
         connection = self._channel.connection
-        wire = lease.open_slot()
-        end = connection.context_end(wire)
-        self.resets[lease.slot] = connection.reset_count(wire)
+        wire_slot = lease.open_slot()
+        context_end = connection.context_end(wire_slot)
+        self.resets[lease.slot] = connection.reset_count(wire_slot)
         self.asked_epochs[lease.slot] = self._channel.epoch()
         accepted = request.accepted_count if lease.replied else None
         lease.replied = False
         return StepItem(
             lease.session,
-            wire,
-            connection.generation(wire),
+            wire_slot,
+            connection.generation(wire_slot),
             request.round,
             request.anchor_token,
             request.anchor_position,
@@ -151,10 +151,10 @@ class LinkRounds:
             0,  # context_version
             NO_COMMIT if accepted is None else accepted,
             request.commit_token,
-            end,
-            lease.known - end,
-            lease.raw_taps(end),
-            lease.raw_tokens(end) if self._reads_tokens else b"",
+            context_end,
+            lease.known - context_end,
+            lease.raw_taps(context_end),
+            lease.raw_tokens(context_end) if self._reads_tokens else b"",
         )
 
     def _memory_for(self, items: Sequence[StepItem]) -> memoryview:

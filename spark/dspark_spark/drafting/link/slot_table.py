@@ -67,8 +67,8 @@ class LinkSlotTable:
         terms = self._channel.connection.negotiated
         if not self._channel.up or terms is None:
             return False
-        temperature = round(lease.temperature * MICRO)
-        return terms.takes(SupportPolicy(lease.support)) and terms.takes_lane(lease.lane, temperature)
+        temperature_micro = round(lease.temperature * MICRO)
+        return terms.takes(SupportPolicy(lease.support)) and terms.takes_lane(lease.lane, temperature_micro)
 
     def add(self, lease: DraftLease) -> None:
         """Take a lease for a request; it is opened at the worker as soon as the link is up."""
@@ -79,7 +79,7 @@ class LinkSlotTable:
     def remove(self, lease: DraftLease) -> None:
         """Close and forget the lease of a request that has ended."""
         self.leases.pop(lease.slot, None)
-        if lease.open and not lease.lost and self._resumes(lease):
+        if lease.open and not lease.lost and self._can_resume_from_cache(lease):
             self._credit.kept.note(lease)
         self.close(lease, Cause.FINISHED)
 
@@ -137,13 +137,13 @@ class LinkSlotTable:
         """Open the lease in the worker's lowest free slot, if there is one, and begin to send its context."""
         if not self.free_slots or lease.misfit:
             return
-        wire = next(slot for slot in range(self.capacity) if slot not in self.by_wire)
+        wire_slot = next(slot for slot in range(self.capacity) if slot not in self.by_wire)
         lease.replied = lease.restart = False
         lease.resumed = lease.drafted_at = lease.steps = 0
         start, start_digest = self._credit.origin(lease)
         try:
             frame = self._channel.connection.open(
-                wire,
+                wire_slot,
                 lease.session,
                 seed=lease.seed,
                 support=SupportPolicy(lease.support),
@@ -158,18 +158,18 @@ class LinkSlotTable:
             self._channel.last_error = str(error)
             lease.misfit = True
             return
-        lease.wire = wire
-        self.by_wire[wire] = lease
+        lease.wire = wire_slot
+        self.by_wire[wire_slot] = lease
         self.net_opens += 1
         lease.open = True
         terms = self._channel.connection.negotiated
         lease.is_length_limited = terms is not None and not terms.bare_tokens
-        if self._resumes(lease):
+        if self._can_resume_from_cache(lease):
             lease.resumed = self._credit.kept.take(lease, free_slots=self.capacity - len(self.by_wire))
         if self._channel.send([frame]):
             self._credit.feed(lease)
 
-    def _resumes(self, lease: DraftLease) -> bool:
+    def _can_resume_from_cache(self, lease: DraftLease) -> bool:
         terms = self._channel.connection.negotiated
         return lease.may_resume and not lease.start and terms is not None and terms.bare_tokens
 
@@ -183,7 +183,7 @@ class LinkSlotTable:
     def _renew(self, lease: DraftLease) -> None:
         """RESET the slot. After a second loss OPEN it anew: a worker that missed the first OPEN ignores RESET.
 
-        A lease that a full worker has never served may have found no room. It is closed, and waits for some.
+        A lease that a full worker has never served may have found no room. It is closed, and waits for room.
         """
         may_lack_room = self.is_worker_full and lease.wire not in self._served_wires
         if lease.losses < 2 and not may_lack_room:

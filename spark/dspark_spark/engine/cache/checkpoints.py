@@ -59,26 +59,26 @@ class CheckpointPolicy:
     can_save_states: bool
     """Whether the RAM tier is large enough for any state at all."""
 
-    def predict_branches(self, text: CachedText, matches: Matches, hit: int) -> list[int]:
+    def predict_branches(self, text: CachedText, matches: Matches, hit_tokens: int) -> list[int]:
         """Return the positions of a new prompt that should have a state at them, or shortly before."""
         if not self.can_save_states:
             return []
         length = text.prompt_length
         positions = message_ends(text.tokens[: length - 1], self.eos_ids)
-        new_message_start = max([hit, *positions[:-1]])
+        new_message_start = max([hit_tokens, *positions[:-1]])
         if length - new_message_start > LONG_MESSAGE_STRIDES * self.stride_tokens:
             positions.append(length - self.stride_tokens)
         # Another question about the last message's images must not compute them again.
         positions += text.images.list_cut_ends(new_message_start, length - 1)[-1:]
         if not self.cuts_anywhere:
             positions.append(length)  # otherwise a last message that ends shortly before a cut costs a whole chunk
-        closest = max(matches, key=lambda other: (matches[other], other.last_used), default=CachedText())
-        diverging_tokens = closest.prompt_length - text.branch_position
+        closest_text = max(matches, key=lambda other: (matches[other], other.last_used), default=CachedText())
+        diverging_tokens = closest_text.prompt_length - text.branch_position
         if diverging_tokens > BLOCK:
-            if text.branch_position - hit >= self.min_gain_tokens:  # two prompts branch here, so a third one may
+            if text.branch_position - hit_tokens >= self.min_gain_tokens:  # two prompts branch here, so a third one may
                 positions.append(text.branch_position)
             # What a client appends to its newest message only, such as a reminder, will be gone in the next turn too.
-            suffix = closest.tokens[text.branch_position + BLOCK : closest.prompt_length]
+            suffix = closest_text.tokens[text.branch_position + BLOCK : closest_text.prompt_length]
             if len(suffix) > BLOCK and text.tokens[:length][-len(suffix) :] == suffix:
                 positions.append(length - diverging_tokens)
         return [position for position in positions if 0 < position <= length]
@@ -101,18 +101,18 @@ class CheckpointPolicy:
         return spares
 
     def thin_out(self, positions: list[int], expected: set[int], length: int) -> set[int]:
-        """Return which of the states at these ascending `positions` stay. Those with an `expected` hit always do.
+        """Return which of the states at these ascending `positions` stay. States with an `expected` hit do.
 
         The gaps grow with their distance from the text's end. So there are few states, and an edit costs about as many
         tokens before it as come after it. The last state stays for a client that rewrites its last message, and the
         first for whoever shares the beginning.
         """
-        kept = positions[:1]
-        for position, following in pairwise(positions[1:]):
-            max_gap = max(SPARE_GAP_STRIDES * self.stride_tokens, length - following)
-            if position in expected or following - kept[-1] > max_gap:
-                kept.append(position)
-        return {*kept, *positions[-1:]}
+        kept_positions = positions[:1]
+        for position, next_position in pairwise(positions[1:]):
+            max_gap = max(SPARE_GAP_STRIDES * self.stride_tokens, length - next_position)
+            if position in expected or next_position - kept_positions[-1] > max_gap:
+                kept_positions.append(position)
+        return {*kept_positions, *positions[-1:]}
 
     def add_at_reasoning_end(self, sequence: Sequence, new_tokens: int) -> None:
         """Add a checkpoint at the end of the request's reasoning, if that is among its last `new_tokens`."""

@@ -56,7 +56,7 @@ class _Load:
     remaining: deque[PrefixFile]
     """The files that are left to restore, in order."""
     reads: deque[Future[Saved | None]] = field(default_factory=deque)
-    """The reads that have been started, which are those of the first remaining files."""
+    """The reads that have been started. They belong to the first files of `remaining`."""
     state: HostBuffer | None = None
     """The memory that the RAM tier has reserved for the recurrent state. The state is read first, since the rest is
     useless without it, and restored last."""
@@ -88,13 +88,13 @@ class DiskTier:
         self._contexts = contexts
         self._taps = contexts.client.taps if contexts else None
         tap_layers = " ".join(map(str, contexts.client.drafter.tap_layers)) if contexts else ""
-        earlier = None
+        earlier_layout_names = None
         if target.earlier_layout:
-            earlier = PrefixNames(files, target.earlier_layout, cache.hit_alignment, tap_layers)
-        self._names = PrefixNames(files, target.layout, cache.hit_alignment, tap_layers, earlier)
+            earlier_layout_names = PrefixNames(files, target.earlier_layout, cache.hit_alignment, tap_layers)
+        self._names = PrefixNames(files, target.layout, cache.hit_alignment, tap_layers, earlier_layout_names)
         # The writer overlooks the earlier files, so that a text which is used again gets files that fit every cut.
-        own_names = PrefixNames(files, target.layout, cache.hit_alignment, tap_layers)
-        self._writer = DiskWriter(files, own_names, model, cache, self._taps)
+        current_layout_names = PrefixNames(files, target.layout, cache.hit_alignment, tap_layers)
+        self._writer = DiskWriter(files, current_layout_names, model, cache, self._taps)
         self._loads: deque[_Load] = deque()
         self._just_copied = False
 
@@ -170,11 +170,11 @@ class DiskTier:
             state_files = [self._names.find_file(STATE, text, hit - BLOCK, hit)] if self._recurrent else []
             if state_files and state_files[0].end != hit:
                 continue
-            used = [file._replace(end=min(file.end, hit)) for file in (*tap_files, *kv_files) if file.start < hit]
-            used.sort(
+            hit_files = [file._replace(end=min(file.end, hit)) for file in (*tap_files, *kv_files) if file.start < hit]
+            hit_files.sort(
                 key=lambda file: file.start // TRANSFER_BLOCK
             )  # within a piece, the taps stay before the KV entries
-            return state_files + used
+            return state_files + hit_files
         return []
 
     def _list_hits(self, sequence: Sequence, end: int) -> Iterator[int]:

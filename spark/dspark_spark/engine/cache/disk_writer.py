@@ -82,7 +82,7 @@ class DiskWriter:
         self._cache = cache
         self._taps = taps
         self._recurrent = model.description.saves_states
-        self._storing: dict[CachedText, _StoreProgress] = {}
+        self._progress_by_text: dict[CachedText, _StoreProgress] = {}
         self._postponed: dict[CachedText, int] = {}
         """The texts with a state that waits for the shutdown, each with its time of last use."""
         self._state_interval = STATE_INTERVAL_TOKENS
@@ -90,31 +90,33 @@ class DiskWriter:
 
     def add_text(self, text: CachedText) -> None:
         """Start to store the text of a request that has just got its slot."""
-        self._storing[text] = _StoreProgress(time.time_ns())
+        self._progress_by_text[text] = _StoreProgress(time.time_ns())
         self._postponed = {other: used_ns for other, used_ns in self._postponed.items() if other.states}
 
     def begin_drain(self) -> None:
         """Make all states due, and store running answers as they grow."""
         self.is_draining = True
         self.stop_postponing()
-        for progress in self._storing.values():
+        for progress in self._progress_by_text.values():
             progress.is_paused = False
 
     def stop_postponing(self) -> None:
         """Make all states due, because the server is shutting down."""
         self._state_interval = 0
         for text, used_ns in reversed(self._postponed.items()):  # the time may not suffice for the oldest
-            self._storing[text] = _StoreProgress(used_ns)
+            self._progress_by_text[text] = _StoreProgress(used_ns)
 
     def store_piece(self) -> bool:
         """Start to write the next piece or state of some text. Return whether there was one."""
         self.has_work = False
         self._collect_writes()
         running = {text: sequence for sequence, text in self._cache.running.values()}
-        active = [text for text, progress in self._storing.items() if not (progress.is_paused and text in running)]
-        locations = self._cache.slots.locate_texts() if active else {}
-        for text in active:
-            progress = self._storing[text]
+        active_texts = [
+            text for text, progress in self._progress_by_text.items() if not (progress.is_paused and text in running)
+        ]
+        locations = self._cache.slots.locate_texts() if active_texts else {}
+        for text in active_texts:
+            progress = self._progress_by_text[text]
             goals = self._choose_goals(text, running.get(text)) if text in locations else {}
             if any(progress.stored_until[kind] < goal for kind, goal in goals.items()):
                 self.has_work = True
@@ -124,7 +126,7 @@ class DiskWriter:
                 progress.is_paused = running[text].decoding and not self.is_draining
             elif not self._is_writing_state():
                 self._rank_states(text, self._names.find_stored_states(text), progress.used_ns)
-                del self._storing[text]
+                del self._progress_by_text[text]
         return False
 
     def _collect_writes(self) -> None:
@@ -134,7 +136,7 @@ class DiskWriter:
             if write.state is not None:
                 self._cache.ram_tier.unpin_state(write.state)
             if not future.result():  # the pieces after a missing one would be useless
-                self._storing.pop(write.text, None)
+                self._progress_by_text.pop(write.text, None)
         if self._is_writing_state():
             self.has_work = True
 
@@ -204,33 +206,33 @@ class DiskWriter:
         """
         if self._is_writing_state():
             return False
-        stored = self._names.find_stored_states(text)
+        stored_states = self._names.find_stored_states(text)
         for position, buffer in sorted(self._find_storable_states(text).items()):
-            if position in stored or not progress.stored_until[STATE] < position <= goal:
+            if position in stored_states or not progress.stored_until[STATE] < position <= goal:
                 continue
-            if any(0 < position - other < self._state_interval for other in stored):
+            if any(0 < position - stored_position < self._state_interval for stored_position in stored_states):
                 self._postponed[text] = progress.used_ns
                 continue
             if not self._is_readable(buffer):
                 return False
             file = self._names.name_file(STATE, text, position - BLOCK, position)
             # This comes first, so that the write evicts what it supersedes instead of another text.
-            self._rank_states(text, stored | {position: file.name}, progress.used_ns)
+            self._rank_states(text, stored_states | {position: file.name}, progress.used_ns)
             progress.stored_until[STATE] = position
             return self._start_write(text, file, buffer, progress.used_ns)
         progress.stored_until[STATE] = goal
         return False
 
-    def _rank_states(self, text: CachedText, stored: dict[int, str], used_ns: int) -> None:
-        """Touch the `stored` states that serve the text's end or a predicted branch. The others are superseded."""
-        if not stored:
+    def _rank_states(self, text: CachedText, stored_states: dict[int, str], used_ns: int) -> None:
+        """Touch the `stored_states` that serve the text's end or a predicted branch. The others are superseded."""
+        if not stored_states:
             return
-        useful = {
-            max((position for position in stored if position <= branch), default=0)
+        useful_positions = {
+            max((position for position in stored_states if position <= branch), default=0)
             for branch in (*text.predicted_branches, text.cached_tokens)
         }
-        self._files.touch([name for position, name in stored.items() if position in useful], used_ns)
-        self._files.demote([name for position, name in stored.items() if position not in useful])
+        self._files.touch([name for position, name in stored_states.items() if position in useful_positions], used_ns)
+        self._files.demote([name for position, name in stored_states.items() if position not in useful_positions])
 
     def _is_being_written(self, file: PrefixFile) -> bool:
         return any(write.name.startswith(file.name) for write in self._writes.values())

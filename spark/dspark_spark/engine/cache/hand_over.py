@@ -4,9 +4,10 @@ A *text* is the prompt and the answer of one request, and a *slot* is one reques
 tier* holds texts that have lost their slots. *Taps* are the hidden states that a drafter reads. A target's *layout* is
 a fingerprint of all that decides the bytes of its KV entries.
 
-`take_out` copies them into the host's memory, in the format of the whole target. `put_in` indexes them in the next
-target's prefix cache. A text that had a slot gets one again, through the usual transfers between later steps. The
-others stay where they are, as buffers of the RAM tier. The taps need no copy, since their store outlasts the target.
+`take_out` copies the cached texts into the host's memory, in the format of the whole target. `put_in` indexes them in
+the next target's prefix cache. A text that had a slot gets a slot again, through the usual transfers between later
+steps. The other texts stay in the host's memory, as buffers of the RAM tier. The taps need no copy, since their store
+outlasts the target.
 
 Invariants:
 
@@ -15,7 +16,7 @@ Invariants:
 - A piece that several texts share is copied once.
 - A target that is lost meanwhile costs only the texts that have not been copied yet.
 
-Of a text's recurrent states or sliding windows, the last one passes, and those at which a hit is expected.
+A text keeps its last recurrent state or sliding window, and each earlier state at which a hit is expected.
 """
 
 import logging
@@ -151,9 +152,9 @@ def put_in(carried: CarriedPrefixes, target: ModelDescription, cache: PrefixCach
         if carried.texts:
             logger.info("the cached prefixes are dropped, because these machines compute other last bits")
         return []
-    cache.index.clock = max((one.text.last_used for one in carried.texts), default=0)
+    cache.index.clock = max((carried_text.text.last_used for carried_text in carried.texts), default=0)
     placer = _Placer(target, cache, carried.host_bytes)
-    placed = [text for one in carried.texts if (text := placer.place(one)) is not None]
+    placed = [text for carried_text in carried.texts if (text := placer.place(carried_text)) is not None]
     # Empty slots come first, and then the oldest texts.
     cache.slots.free = dict(sorted(cache.free.items(), key=lambda item: (item[1].kv_tokens > 0, item[1].last_used)))
     return placed
@@ -341,10 +342,10 @@ class _Placer:
     def place(self, carried: CarriedText) -> CachedText | None:
         """Index a text where it was before, or else in the other place. Return it, unless neither can hold it."""
         text = replace(carried.text, cached_tokens=0, tail_end=0, states={}, spare_checkpoints=set())
-        places = [self._put_in_slot, self._put_in_ram_tier]
+        placement_attempts = [self._put_in_slot, self._put_in_ram_tier]
         if not carried.had_slot:
-            places.reverse()
-        if not any(put(text, carried) for put in places):
+            placement_attempts.reverse()
+        if not any(put(text, carried) for put in placement_attempts):
             return None
         for state in carried.states:
             if state.position not in text.states:
@@ -353,12 +354,12 @@ class _Placer:
 
     def _count_spare_host_bytes(self, host_bytes: float) -> float:
         """Count the bytes of the RAM tier that may lie wholly on the host, which is planned for its share alone."""
-        share = self._target.host_cache_share
-        if share == 1:
+        host_share = self._target.host_cache_share
+        if host_share == 1:
             return math.inf
         cache_bytes = self._free_pool_tokens * self._target.position_bytes + self._cache.ram_tier.capacity_bytes
         cache_bytes += len(self._empty_slots) * self._target.slot_bytes
-        return max(0.0, host_bytes - share * cache_bytes) / (1 - share)
+        return max(0.0, host_bytes - host_share * cache_bytes) / (1 - host_share)
 
     def _put_in_slot(self, text: CachedText, carried: CarriedText) -> bool:
         max_tokens = int(min(self._free_pool_tokens, self._cache.slot_tokens))
@@ -374,12 +375,14 @@ class _Placer:
         transfers = self._cache.transfers
         earlier_count = len(transfers.pending)
         # Running requests resume sooner if they need not share the link with idle texts.
-        after = () if carried.is_running else tuple(self._urgent_transfers)
-        transfers.add_kv(HostBuffer(pieces=carried.pieces, is_foreign=True), slot, length, after)
+        awaited_transfers = () if carried.is_running else tuple(self._urgent_transfers)
+        transfers.add_kv(HostBuffer(pieces=carried.pieces, is_foreign=True), slot, length, awaited_transfers)
         if carried.states and not (carried.states[0].was_offloaded and self._offload_state(text, carried.states[0])):
-            last = carried.states[0]
-            transfers.add_state(HostBuffer(pieces={0: last.saved}, is_foreign=True), slot, last.position)
-            self._cache.index.attach_state(text, CachedState(last.position, slot, taps=last.taps), expects_hit=True)
+            last_state = carried.states[0]
+            transfers.add_state(HostBuffer(pieces={0: last_state.saved}, is_foreign=True), slot, last_state.position)
+            self._cache.index.attach_state(
+                text, CachedState(last_state.position, slot, taps=last_state.taps), expects_hit=True
+            )
         if carried.is_running:
             self._urgent_transfers += transfers.pending[earlier_count:]
         return True

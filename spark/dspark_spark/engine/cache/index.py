@@ -141,11 +141,11 @@ class CachedText:
         if other.salt != self.salt:
             return 0
         blocks = range(min(len(self.block_hashes), len(other.block_hashes)))
-        common = BLOCK * bisect_left(blocks, True, key=lambda i: self.block_hashes[i] != other.block_hashes[i])
-        if common >= self.images.end:
-            return common
-        image_ends = self.images.list_cut_ends(common, common + BLOCK - 1)
-        return max((end for end in image_ends if self.equals_between(other, common, end)), default=common)
+        common_tokens = BLOCK * bisect_left(blocks, True, key=lambda i: self.block_hashes[i] != other.block_hashes[i])
+        if common_tokens >= self.images.end:
+            return common_tokens
+        image_ends = self.images.list_cut_ends(common_tokens, common_tokens + BLOCK - 1)
+        return max((end for end in image_ends if self.equals_between(other, common_tokens, end)), default=common_tokens)
 
     def equals_between(self, other: CachedText, start: int, end: int) -> bool:
         """Return whether two texts that agree before `start` have the same tokens and images up to `end`."""
@@ -153,10 +153,12 @@ class CachedText:
             return False
         return self.images.identify_images(start, end) == other.images.identify_images(start, end)
 
-    def match_tail(self, other: CachedText, common: int) -> int:
-        """Return the common prefix to the token, given the `common` tokens that `match` has found."""
-        ends = range(common + 1, min(common + BLOCK, len(self.tokens) + 1))
-        return common + bisect_left(ends, True, key=lambda end: not self.equals_between(other, common, end))
+    def match_tail(self, other: CachedText, common_tokens: int) -> int:
+        """Return the common prefix to the token, given the `common_tokens` that `match` has found."""
+        ends = range(common_tokens + 1, min(common_tokens + BLOCK, len(self.tokens) + 1))
+        return common_tokens + bisect_left(
+            ends, True, key=lambda end: not self.equals_between(other, common_tokens, end)
+        )
 
     def find_state_position(self, limit: float) -> int:
         """Return the position of the last state at or before `limit`, or 0 if there is none."""
@@ -273,11 +275,13 @@ class PrefixIndex:
         The prompt's last state is worth the whole text. Every further turn starts there or later, so it must outlast
         the text's earlier states, and those of short side requests.
         """
-        expected = [state.position for state in text.states.values() if state.holders[text]]
-        gained_tokens = position - max((other for other in expected if other < position), default=0)
+        expected_positions = [state.position for state in text.states.values() if state.holders[text]]
+        gained_tokens = position - max(
+            (other_position for other_position in expected_positions if other_position < position), default=0
+        )
         if position > text.prompt_length:
             return gained_tokens
-        if any(position < other <= text.prompt_length for other in expected):
+        if any(position < other_position <= text.prompt_length for other_position in expected_positions):
             return EARLIER_STATE_WEIGHT * gained_tokens
         return max(gained_tokens, min(position, self.count_unique_tokens(text)))
 

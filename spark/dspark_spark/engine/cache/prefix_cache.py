@@ -15,7 +15,7 @@ The index changes at once, and the KV entries follow through `transfers`. The re
 stay. A text's age is the number of requests that have started since it ended.
 
 For a drafter with a window, only the windows' taps are cached, and a hit ends where a needed tap is missing. If only
-those of the first 32 tokens are gone, the drafter does without them.
+the taps of the first 32 tokens are gone, the drafter does without them.
 
 A request that scores its prompt first takes the logprobs that `score_cache` has, and its hit ends where they do.
 """
@@ -201,15 +201,15 @@ class PrefixCache:
         needed_tokens = {slot: len(sequence.tokens) for slot, (sequence, _) in self.running.items()}
         self.slots.evict_from_free_slots(needed_tokens)
         needed_tokens |= {slot: text.kv_tokens for slot, text in self.free.items()}
-        lost = self.transfers.advance([needed_tokens[slot] for slot in sorted(needed_tokens)], has_time)
-        for location in lost:
+        lost_locations = self.transfers.advance([needed_tokens[slot] for slot in sorted(needed_tokens)], has_time)
+        for location in lost_locations:
             if isinstance(location, HostBuffer):
                 self.ram_tier.evict_failed(location)
         for slot in list(self.free):
-            if slot in lost:
+            if slot in lost_locations:
                 self.index.remove(self.free[slot])
                 self.slots.mark_empty(slot)
-        return [sequence for slot, (sequence, _) in self.running.items() if slot in lost]
+        return [sequence for slot, (sequence, _) in self.running.items() if slot in lost_locations]
 
     def count_new_cells(self, sequence: Sequence, running: list[Sequence]) -> int:
         """Count the KV entries that a waiting request would add to those of these running ones, if it started now."""
@@ -231,7 +231,7 @@ class PrefixCache:
         """Return whether the request should wait for a running one that is about to compute more of its prompt.
 
         This is how the `n` choices of a call share one prefill. The running request must be at least as urgent, and
-        must keep the taps and the prompt logprobs that this one needs.
+        must keep the taps and the prompt logprobs that the waiting request needs.
         """
         leaders = [
             (leader, leader_text)
@@ -265,19 +265,25 @@ class PrefixCache:
 
     def _find_longest_hit(self, sequence: Sequence, text: CachedText, matches: Matches) -> PrefixHit:
         """Return the longest hit, without changing anything. A free slot wins a tie."""
-        longest = self._find_longest_kv_hit(sequence, matches)
-        if not longest.length:
+        longest_hit = self._find_longest_kv_hit(sequence, matches)
+        if not longest_hit.length:
             return PrefixHit(CachedText())
         if self.slots.hits_to_the_token(sequence):
             lengths = {
-                other: min(text.match_tail(other, common), other.kv_tokens, sequence.max_hit_tokens)
-                for other, common in matches.items()
-                if common >= longest.length
+                cached_text: min(
+                    text.match_tail(cached_text, common_tokens), cached_text.kv_tokens, sequence.max_hit_tokens
+                )
+                for cached_text, common_tokens in matches.items()
+                if common_tokens >= longest_hit.length
             }
-            source = max(lengths, key=lambda other: lengths[other])
+            source = max(lengths, key=lambda cached_text: lengths[cached_text])
             return PrefixHit(source, lengths[source])
-        sources = (other for other, common in matches.items() if min(common, other.cached_tokens) >= longest.length)
-        return longest._replace(source=next(sources))
+        sources = (
+            cached_text
+            for cached_text, common_tokens in matches.items()
+            if min(common_tokens, cached_text.cached_tokens) >= longest_hit.length
+        )
+        return longest_hit._replace(source=next(sources))
 
     def _find_longest_kv_hit(self, sequence: Sequence, matches: Matches) -> PrefixHit:
         """Return the longest hit that has its KV entries, whether or not it has a state.

@@ -17,7 +17,7 @@ Invariants:
 - A file appears whole, by a rename. It is not synced, since the checksum detects what a power cut leaves.
 - Servers that share the folder write under a lock on it, and read without one.
 - A write leaves a reserve of the disk free for other programs, whatever the capacity allows.
-- Files with other names than ours are left alone, and so are the user's files that happen to have such a name.
+- Files that are not named like prefix files are left alone, and so are the user's files that happen to be.
 
 At most 16,384 files are kept. After superseded states, the least recently used files are evicted, also at a quota. If
 that does not suffice, the server warns and stores nothing. A deleted folder is created again.
@@ -105,9 +105,9 @@ def decode(file: FileIO, max_bytes: int) -> Saved:
     if size != _file_bytes(sizes) or size > max_bytes:
         raise ValueError("it has the wrong size")
     data = allocate(size)
-    filled = file.seek(0)
-    while filled < size and (received := file.readinto(data[filled:].data)):
-        filled += received
+    filled_bytes = file.seek(0)
+    while filled_bytes < size and (read_bytes := file.readinto(data[filled_bytes:].data)):
+        filled_bytes += read_bytes
     if xxhash.xxh3_128_digest(data[:-_CHECKSUM_BYTES].data) != data[-_CHECKSUM_BYTES:].tobytes():
         raise ValueError("its checksum is wrong")
     arrays = []
@@ -148,7 +148,7 @@ class PrefixFiles:
         self._being_removed: set[str] = set()
         self._scan_lock = threading.Lock()
         self._closing = threading.Event()
-        self._warned = False
+        self._has_warned = False
         try:
             self._folder = system.PrivateFolder(path)
             self._path_of = self._folder.at
@@ -246,7 +246,7 @@ class PrefixFiles:
         """Hold the folder's write lock. A temporary file that exists by then was left by a process that has died."""
         deadline = time.monotonic() + LOCK_TIMEOUT_S
         while not system.try_lock(self._folder.lock):
-            if time.monotonic() > deadline or (self._closing.is_set() and self._warned):
+            if time.monotonic() > deadline or (self._closing.is_set() and self._has_warned):
                 raise OSError(errno.EAGAIN, "another server keeps it locked")
             time.sleep(0.005)
         try:
@@ -289,7 +289,7 @@ class PrefixFiles:
         except OSError as error:
             self._warn_once(error)
             return False
-        self._warned = False
+        self._has_warned = False
         return True
 
     def _evict_and_write(self, name: str, arrays: Saved, used_ns: int) -> bool:
@@ -400,9 +400,9 @@ class PrefixFiles:
                 last_ns = changed_ns
 
     def _warn_once(self, error: OSError) -> None:
-        if not self._warned:
+        if not self._has_warned:
             logger.warning("--prefix-cache-dir %s: %s: no prefix is stored until that ends", self.path, error.strerror)
-        self._warned = True
+        self._has_warned = True
 
 
 def _choose_secret_file(folder: system.PrivateFolder) -> str:

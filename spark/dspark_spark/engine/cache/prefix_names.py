@@ -44,8 +44,8 @@ class PrefixFile(NamedTuple):
 class PrefixNames:
     """Names the files of one target, and finds those that the folder has.
 
-    `layout` is that of the target's `ModelDescription`. `tap_layers` lists the layers that the drafter reads. The files
-    that have `earlier` names are found too, but none is named so.
+    `layout` is that of the target's `ModelDescription`. `tap_layers` lists the layers that the drafter reads. `earlier`
+    names the files of an earlier layout. Such files are found too, but new files never get their names.
     """
 
     def __init__(
@@ -68,18 +68,18 @@ class PrefixNames:
 
     def find_file(self, kind: str, text: CachedText, start: int, end: int) -> PrefixFile:
         """Return the stored file that matches most of these positions, cut to the match. On a miss it covers none."""
-        found = self._find_own_file(kind, text, start, end)
-        if found.end == end or self._earlier is None:
-            return found
-        return max(found, self._earlier.find_file(kind, text, start, end), key=lambda file: file.end)
+        stored_file = self._find_in_current_layout(kind, text, start, end)
+        if stored_file.end == end or self._earlier is None:
+            return stored_file
+        return max(stored_file, self._earlier.find_file(kind, text, start, end), key=lambda file: file.end)
 
-    def _find_own_file(self, kind: str, text: CachedText, start: int, end: int) -> PrefixFile:
-        found = self._match_name(self.name_file(kind, text, start, end))
-        for image_end in reversed(text.images.list_cut_ends(found.end, min(end, found.end + BLOCK) - 1)):
+    def _find_in_current_layout(self, kind: str, text: CachedText, start: int, end: int) -> PrefixFile:
+        stored_file = self._match_name(self.name_file(kind, text, start, end))
+        for image_end in reversed(text.images.list_cut_ends(stored_file.end, min(end, stored_file.end + BLOCK) - 1)):
             up_to_image = self._match_name(self.name_file(kind, text, start, image_end))
             if up_to_image.end == image_end:
                 return up_to_image
-        return found
+        return stored_file
 
     def find_chain(self, kind: str, text: CachedText, position: int, end: int) -> list[PrefixFile]:
         """Return stored files that cover the text without a gap, from `position` as far towards `end` as they go."""
@@ -90,13 +90,13 @@ class PrefixNames:
             # A file of taps starts where a drafter's context did, which may be at any block.
             starts = range(piece_start, position + 1, BLOCK) if kind == TAPS else [piece_start]
             candidates = (self.find_file(kind, text, start, piece_end) for start in starts)
-            best = max(candidates, key=lambda file: file.end if file.keys else 0)
-            if best.end <= position:
+            longest_file = max(candidates, key=lambda file: file.end if file.keys else 0)
+            if longest_file.end <= position:
                 break
-            chain.append(best)
-            if best.end % TRANSFER_BLOCK:
+            chain.append(longest_file)
+            if longest_file.end % TRANSFER_BLOCK:
                 break
-            position = best.end
+            position = longest_file.end
         return chain
 
     def find_stored_states(self, text: CachedText) -> dict[int, str]:
@@ -105,10 +105,10 @@ class PrefixNames:
         files = (self.find_file(STATE, text, start, start + BLOCK) for start in starts)
         return {file.end: file.name for file in files if file.keys}
 
-    def _match_name(self, wanted: PrefixFile) -> PrefixFile:
-        """Return the stored file whose name has most of the `wanted` keys, cut to those."""
-        name, common_characters = self._files.match(wanted.name)
-        hex_start = wanted.name.rindex("-") + 1
+    def _match_name(self, wanted_file: PrefixFile) -> PrefixFile:
+        """Return the stored file whose name has most of the keys of `wanted_file`, cut to the matching keys."""
+        name, common_characters = self._files.match(wanted_file.name)
+        hex_start = wanted_file.name.rindex("-") + 1
         key_count = max(0, common_characters - hex_start) // (2 * _KEY_BYTES_IN_NAME)
-        end = min(wanted.end, wanted.start + BLOCK * key_count)
-        return wanted._replace(end=end, name=name, keys=wanted.keys[: _KEY_BYTES * key_count])
+        end = min(wanted_file.end, wanted_file.start + BLOCK * key_count)
+        return wanted_file._replace(end=end, name=name, keys=wanted_file.keys[: _KEY_BYTES * key_count])

@@ -16,8 +16,8 @@ Invariants:
   time may pass from slot to slot, or the `n` choices of a call would each compute their prompt.
 - Nothing is evicted for the sake of something whose own eviction cost is lower.
 
-Of a text that is larger than the whole tier, only the beginning is offloaded. One with fewer than 64 unique tokens is
-not offloaded at all.
+Of a text that is larger than the whole tier, only the beginning is offloaded. A text with fewer than 64 unique tokens
+is not offloaded at all.
 """
 
 import math
@@ -103,7 +103,7 @@ class RamTier:
         size_bytes = self._model.description.state_bytes(position)
         if size_bytes > self.capacity_bytes:
             return not self.find_states_in_transit()
-        staying = self.find_states_in_transit()
+        staying_buffers = self.find_states_in_transit()
         staying_bytes = 0
         for entry, cost in self._list_eviction_costs(None).items():
             if cost <= position:
@@ -111,8 +111,8 @@ class RamTier:
             if isinstance(entry, ScoreCache):
                 staying_bytes += entry.used_bytes
             elif buffer := entry.buffer if isinstance(entry, CachedState) else self.buffers[entry]:
-                staying.add(buffer)
-        staying_bytes += sum(buffer.size_bytes for buffer in staying)
+                staying_buffers.add(buffer)
+        staying_bytes += sum(buffer.size_bytes for buffer in staying_buffers)
         return staying_bytes + size_bytes <= self.capacity_bytes
 
     def reserve_state(self, position: int) -> HostBuffer:
@@ -210,13 +210,13 @@ class RamTier:
         self.buffers[text] = buffer
         text.tail_end = 0
         # An evicted buffer keeps its memory while it is being restored. The new one may have to wait for that memory.
-        draining = {
+        evicted_bytes_by_transfer = {
             transfer: transfer.source.size_bytes
             for transfer in self._transfers.pending
             if isinstance(transfer.source, HostBuffer) and transfer.source.is_evicted
         }
-        must_wait = self.used_bytes + sum(draining.values()) > self.capacity_bytes
-        self._transfers.add_kv(slot, buffer, length, draining if must_wait else ())
+        must_wait = self.used_bytes + sum(evicted_bytes_by_transfer.values()) > self.capacity_bytes
+        self._transfers.add_kv(slot, buffer, length, evicted_bytes_by_transfer if must_wait else ())
 
     def _evict_until_fits(self, text: CachedText, pinned: CachedText | None) -> bool:
         """Evict cheaper entries until the text fits. Return whether it does."""

@@ -49,19 +49,19 @@ class ScoreCache:
             if len(entry) < (1 + top_count) * _PAIR.size:
                 break
             self._entries.move_to_end(key)
-            (rank, logprob), *top = islice(_PAIR.iter_unpack(entry), 1 + top_count)
-            logprobs.append(TokenLogprob(text.tokens[position], logprob, rank, tuple(top)))
+            (rank, logprob), *top_pairs = islice(_PAIR.iter_unpack(entry), 1 + top_count)
+            logprobs.append(TokenLogprob(text.tokens[position], logprob, rank, tuple(top_pairs)))
         return logprobs
 
     def store(self, text: CachedText, start: int, logprobs: Sequence[TokenLogprob]) -> None:
         """Keep the logprobs of the text's tokens from position `start`. An entry with more top tokens stays."""
-        for position, scored in enumerate(logprobs, start):
+        for position, token_logprob in enumerate(logprobs, start):
             key = text.hash_prefix(position + 1)
-            pairs = chain([(scored.rank, scored.logprob)], scored.top)
+            pairs = chain([(token_logprob.rank, token_logprob.logprob)], token_logprob.top)
             entry = b"".join(_PAIR.pack(*pair) for pair in pairs)
-            if (earlier := self._entries.pop(key, None)) is not None:
-                self.used_bytes -= ENTRY_OVERHEAD_BYTES + len(earlier)
-                entry = max(entry, earlier, key=len)
+            if (old_entry := self._entries.pop(key, None)) is not None:
+                self.used_bytes -= ENTRY_OVERHEAD_BYTES + len(old_entry)
+                entry = max(entry, old_entry, key=len)
             self._entries[key] = entry
             self.used_bytes += ENTRY_OVERHEAD_BYTES + len(entry)
         while self.used_bytes > self.capacity_bytes:

@@ -75,8 +75,10 @@ class CachedSlotTable:
             return
         for sequence, text in self.running.values():
             text.last_used = self._index.clock
-            reusable = sequence.computed if self._cuts_anywhere else min(sequence.computed, sequence.prompt_length)
-            length = round_down(reusable, self._hit_alignment)
+            reusable_tokens = (
+                sequence.computed if self._cuts_anywhere else min(sequence.computed, sequence.prompt_length)
+            )
+            length = round_down(reusable_tokens, self._hit_alignment)
             if length > text.cached_tokens:
                 self._index.insert(text, length)
             if self.hits_to_the_token(sequence):
@@ -104,13 +106,21 @@ class CachedSlotTable:
         if not self._transfers.pending:
             return matches
         locations = self.locate_texts()
-        backlog = {other: self._transfers.count_backlog(locations[other], writing=False) for other in matches}
-        hits = {other: self._index.longest_hit(other, common + BLOCK - 1) for other, common in matches.items()}
-        immediate_hit = max((hits[other] for other in matches if not backlog[other]), default=0)
+        backlog_tokens = {
+            cached_text: self._transfers.count_backlog(locations[cached_text], writing=False) for cached_text in matches
+        }
+        hits = {
+            cached_text: self._index.longest_hit(cached_text, common_tokens + BLOCK - 1)
+            for cached_text, common_tokens in matches.items()
+        }
+        immediate_hit = max(
+            (hits[cached_text] for cached_text in matches if not backlog_tokens[cached_text]), default=0
+        )
         return {
-            other: common
-            for other, common in matches.items()
-            if backlog[other] <= max(self._transfers.piece_tokens, COPIED_PER_COMPUTED * (hits[other] - immediate_hit))
+            cached_text: common_tokens
+            for cached_text, common_tokens in matches.items()
+            if backlog_tokens[cached_text]
+            <= max(self._transfers.piece_tokens, COPIED_PER_COMPUTED * (hits[cached_text] - immediate_hit))
         }
 
     def count_cells(self, running: list[Sequence]) -> int:
@@ -124,27 +134,29 @@ class CachedSlotTable:
         branches off near the end of the last one. A turn is outdated once two later ones have passed it by. Another
         conversation with the same beginning is different: it branches off where the text was cached already.
         """
-        for other in (*self.free.values(), *self._ram_tier.buffers):
-            common = text.match(other)
-            branches_near_end = other.prompt_length - common <= max(self._config.stride_tokens, common // 16)
-            shares_a_third = other.cached_tokens <= 3 * common
-            is_passed_twice = other.branch_position < common < text.branch_position
-            if other is not source and branches_near_end and shares_a_third and is_passed_twice:
-                if other in self._ram_tier.buffers:
-                    self._ram_tier.remove(other)
+        for cached_text in (*self.free.values(), *self._ram_tier.buffers):
+            common_tokens = text.match(cached_text)
+            branches_near_end = cached_text.prompt_length - common_tokens <= max(
+                self._config.stride_tokens, common_tokens // 16
+            )
+            shares_a_third = cached_text.cached_tokens <= 3 * common_tokens
+            is_passed_twice = cached_text.branch_position < common_tokens < text.branch_position
+            if cached_text is not source and branches_near_end and shares_a_third and is_passed_twice:
+                if cached_text in self._ram_tier.buffers:
+                    self._ram_tier.remove(cached_text)
                 else:
-                    self._index.remove(other)
-                    self.mark_empty(self.by_text()[other])
+                    self._index.remove(cached_text)
+                    self.mark_empty(self.by_text()[cached_text])
 
     def evict_from_free_slots(self, running_tokens: dict[int, int]) -> None:
         """Offload the texts of free slots, or else evict their ends, until they fit beside the `running_tokens`."""
-        while (excess := self._count_excess(running_tokens)) > 0:
+        while (excess_tokens := self._count_excess(running_tokens)) > 0:
             self.index_running()
-            occupied = [slot for slot, text in self.free.items() if text.kv_tokens]
-            idle = [slot for slot in occupied if not self._transfers.count_backlog(slot, writing=True)]
-            slot = self.find_cheapest_slot(idle or occupied)
+            occupied_slots = [slot for slot, text in self.free.items() if text.kv_tokens]
+            idle_slots = [slot for slot in occupied_slots if not self._transfers.count_backlog(slot, writing=True)]
+            slot = self.find_cheapest_slot(idle_slots or occupied_slots)
             text = self.free[slot]
-            keep_tokens = max(0, text.kv_tokens - int(excess))
+            keep_tokens = max(0, text.kv_tokens - int(excess_tokens))
             stride = self._config.stride_tokens  # evicting whole strides frees enough memory to last for a while
             keep_tokens = round_down(keep_tokens, max(self._hit_alignment, round_down(stride, BLOCK)))
             is_offloaded = self._ram_tier.insert(text, slot, keep_tokens=keep_tokens)

@@ -72,20 +72,20 @@ class StateCache(PrefixCache):
         """Return the longest hit that ends at a state."""
         max_hit = sequence.max_hit_tokens
         candidates = [
-            (other, state)
-            for other, common in matches.items()
-            for position, state in other.states.items()
+            (cached_text, state)
+            for cached_text, common_tokens in matches.items()
+            for position, state in cached_text.states.items()
             if position <= max_hit
-            and position < common + BLOCK
-            and text.equals_between(other, common, position)  # hashes cover only whole blocks
+            and position < common_tokens + BLOCK
+            and text.equals_between(cached_text, common_tokens, position)  # hashes cover only whole blocks
         ]
         candidates += self._find_transient_states(sequence, text, matches)
         if candidates and sequence.request.speculate and self._taps is not None:
-            longest = max(state.position for _, state in candidates)
+            longest_position = max(state.position for _, state in candidates)
             tokens_with_taps = self._taps.count_cached_tokens(
-                sequence.tokens[:longest], text.tap_salt, len(sequence.tokens)
+                sequence.tokens[:longest_position], text.tap_salt, len(sequence.tokens)
             )
-            candidates = [(other, state) for other, state in candidates if state.has_taps(tokens_with_taps)]
+            candidates = [(cached_text, state) for cached_text, state in candidates if state.has_taps(tokens_with_taps)]
         candidates.sort(key=lambda pair: (pair[1].position, matches[pair[0]]), reverse=True)
         hits = (PrefixHit(source, state.position, state, state.taps) for source, state in candidates)
         return next(
@@ -158,13 +158,13 @@ class StateCache(PrefixCache):
             # An evaluation's next prompt has another choice as its last token, and needs the logits before that.
             text.predicted_branches.append(max(0, text.prompt_length - 2))
         checkpoints = set()
-        expected = set()
+        expected_positions = set()
         for branch in text.predicted_branches:
             aligned = text.images.find_last_cut(branch, self.hit_alignment)
             if aligned > hit:
                 checkpoints.add(aligned)
             else:
-                expected.add(text.find_state_position(branch))
+                expected_positions.add(text.find_state_position(branch))
         spares = {
             text.images.find_last_cut(position, self.hit_alignment)
             for position in self._policy.place_spares(text.prompt_length, hit)
@@ -172,23 +172,25 @@ class StateCache(PrefixCache):
         text.spare_checkpoints = {position for position in spares - checkpoints if position > hit}
         sequence.checkpoints = sorted(checkpoints | text.spare_checkpoints)
         self._policy.add_next_in_answer(sequence)
-        return expected
+        return expected_positions
 
     def _prune_inherited_states(self, text: CachedText, expected: set[int], hit: int) -> None:
         """Keep the states at which a hit is `expected`, and a few spare ones. Detach the others."""
-        offloaded = sorted(position for position, state in text.states.items() if state.buffer is not None)
+        offloaded_positions = sorted(position for position, state in text.states.items() if state.buffer is not None)
         first_spare = min(text.states.keys() - expected, default=0)
-        spares = {hit, first_spare, *self._policy.thin_out(offloaded, expected, hit)}
+        spares = {hit, first_spare, *self._policy.thin_out(offloaded_positions, expected, hit)}
         for position, state in list(text.states.items()):
             if position in expected or position in spares:
                 self.index.attach_state(text, state, expects_hit=position in expected)
             else:
                 self.index.detach_state(text, state)
-        last = text.states.get(hit)
-        if last is not None and last.buffer is None:  # it exists only in a slot, where the next pass overwrites it
-            is_offloaded = hit in expected and self.ram_tier.insert_state(last)
+        hit_state = text.states.get(hit)
+        if (
+            hit_state is not None and hit_state.buffer is None
+        ):  # it exists only in a slot, where the next pass overwrites it
+            is_offloaded = hit in expected and self.ram_tier.insert_state(hit_state)
             if not is_offloaded:
-                self.index.remove_state(last)
+                self.index.remove_state(hit_state)
 
     def _save_state(self, sequence: Sequence, position: int) -> None:
         """Offload the request's state at a checkpoint, unless an equal one is in the RAM tier already.
@@ -200,10 +202,12 @@ class StateCache(PrefixCache):
         if is_spare and not self.ram_tier.state_fits(position):
             return
         taps = self._contexts.last_taps(sequence, position) if self._contexts else None
-        sharers = [
-            other for other, common in self.slots.match(text).items() if min(common, other.cached_tokens) >= position
+        texts_with_prefix = [
+            other
+            for other, common_tokens in self.slots.match(text).items()
+            if min(common_tokens, other.cached_tokens) >= position
         ]
-        equal_states = (other.states[position] for other in sharers if position in other.states)
+        equal_states = (other.states[position] for other in texts_with_prefix if position in other.states)
         state = next((equal for equal in equal_states if equal.buffer is not None), None)
         if state is None:
             state = CachedState(position, sequence.slot, taps=taps)
@@ -214,6 +218,6 @@ class StateCache(PrefixCache):
         if state.slot == sequence.slot:  # the next pass would overwrite the state before it is copied
             offloads = [transfer for transfer in self.transfers.pending if transfer.destination is state.buffer]
             self.transfers.block(state.slot, offloads)
-        for other in sharers:
+        for other in texts_with_prefix:
             if position not in other.states and other.cached_tokens >= position:  # it may just have been evicted
                 self.index.attach_state(other, state, expects_hit=False)

@@ -49,7 +49,7 @@ class HostBuffer:
     key: object = None
     """The key by which further requests find a temporary buffer that is not in the index."""
     is_foreign: bool = False
-    """Whether an earlier target has saved the pieces. If this one refuses them, they are lost like any others."""
+    """Whether an earlier target has saved the pieces. If the current target refuses them, they count as lost."""
 
 
 Location = int | HostBuffer
@@ -120,10 +120,10 @@ class TransferQueue:
 
     def add_kv(self, source: Location, destination: Location, length: int, after: Collection[KvTransfer] = ()) -> None:
         """Queue a transfer of the first `length` KV entries."""
-        linked = self.count_shareable(length) if isinstance(source, int) and isinstance(destination, int) else 0
-        if linked:
-            self.pending.append(KvTransfer(source, destination, [range(linked)], is_link=True))
-        starts = range(linked, length, self.piece_tokens)
+        linked_tokens = self.count_shareable(length) if isinstance(source, int) and isinstance(destination, int) else 0
+        if linked_tokens:
+            self.pending.append(KvTransfer(source, destination, [range(linked_tokens)], is_link=True))
+        starts = range(linked_tokens, length, self.piece_tokens)
         pieces = [range(start, min(start + self.piece_tokens, length)) for start in starts]
         # A slot is filled from its start. A text is offloaded from its end, so that each piece frees memory.
         if not isinstance(destination, HostBuffer):
@@ -249,31 +249,33 @@ class TransferQueue:
     def _free_unused(self, needed_tokens: list[int], max_tokens: int) -> int:
         """Free unused KV entries, in whole pieces, until the pool has no shortfall. Return how many were freed."""
         allocated = self._pool.allocated
-        freed = 0
-        while freed < max_tokens and (shortfall := self._pool.shortfall(needed_tokens)):
+        freed_tokens = 0
+        while freed_tokens < max_tokens and (shortfall := self._pool.shortfall(needed_tokens)):
             in_use = [max(needed, self._count_pinned(slot)) for slot, needed in enumerate(needed_tokens)]
             slot = max(range(len(in_use)), key=lambda slot: allocated[slot] - in_use[slot])
             if allocated[slot] <= in_use[slot]:
                 break
-            length = allocated[slot] - min(shortfall, max_tokens - freed)
+            length = allocated[slot] - min(shortfall, max_tokens - freed_tokens)
             length = max(in_use[slot], length - length % self.piece_tokens)
-            freed += allocated[slot] - length
+            freed_tokens += allocated[slot] - length
             self._pool.shrink(slot, length)
-        return freed
+        return freed_tokens
 
     def _count_pinned(self, slot: int) -> int:
         """Count the slot's leading KV entries that pending transfers rely on."""
-        pinned = 0
+        pinned_tokens = 0
         for transfer in self.pending:
             if not transfer.touches(slot):
                 continue
             if transfer.state_position is None:
-                pinned = max(pinned, transfer.pieces[0].stop, transfer.pieces[-1].stop)
+                pinned_tokens = max(pinned_tokens, transfer.pieces[0].stop, transfer.pieces[-1].stop)
             elif transfer.source == slot:
-                pinned = max(pinned, self._pool.allocated[slot])  # freeing any KV entry may destroy the slot's state
+                pinned_tokens = max(
+                    pinned_tokens, self._pool.allocated[slot]
+                )  # freeing any KV entry may destroy the slot's state
             else:
-                pinned = max(pinned, transfer.state_position)
-        return pinned
+                pinned_tokens = max(pinned_tokens, transfer.state_position)
+        return pinned_tokens
 
     def _find_pinning_transfers(self, needed_tokens: list[int]) -> list[KvTransfer]:
         """Return the transfers that keep their source slot from freeing memory which the pool is short of."""
@@ -324,23 +326,23 @@ class TransferQueue:
         destination = transfer.destination
         piece = transfer.pieces[-1]
         kv_cache = self._kv_cache
-        saving = cast(SavingTarget, self._model)
-        recurrent = cast(RecurrentTarget, self._model)
+        saving_target = cast(SavingTarget, self._model)
+        recurrent_target = cast(RecurrentTarget, self._model)
         if isinstance(destination, HostBuffer):
             assert isinstance(source, int)
             if transfer.state_position is None:
-                destination.pieces[piece.start] = saving.save_kv(kv_cache, source, piece.stop, start=piece.start)
+                destination.pieces[piece.start] = saving_target.save_kv(kv_cache, source, piece.stop, start=piece.start)
             else:
-                destination.pieces[0] = recurrent.save_state(kv_cache, source, transfer.state_position)
+                destination.pieces[0] = recurrent_target.save_state(kv_cache, source, transfer.state_position)
         elif isinstance(source, int):
             self._pool.grow(destination, piece.stop)
             self._model.copy_kv(kv_cache, source, destination, piece.stop, start=piece.start)
         elif transfer.state_position is None:
             self._pool.grow(destination, piece.stop)
-            saving.restore_kv(kv_cache, source.pieces[piece.start], destination, piece.stop, start=piece.start)
+            saving_target.restore_kv(kv_cache, source.pieces[piece.start], destination, piece.stop, start=piece.start)
             self.restored_tokens += len(piece)
         else:
-            recurrent.restore_state(kv_cache, source.pieces[0], destination)
+            recurrent_target.restore_state(kv_cache, source.pieces[0], destination)
         transfer.pieces.pop()
         transfer.last_served = next(self._piece_numbers)
         if not transfer.pieces:

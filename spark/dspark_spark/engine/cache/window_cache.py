@@ -51,25 +51,27 @@ class WindowCache(StateCache):
         model = cast(WindowTarget, self._model)
         slots = self.slots.by_text()
         max_hit = self._find_longest_kv_hit(sequence, matches).length
-        found = []
+        transient_states = []
         # A window may just have been copied, for example for another choice of the same call.
         copied_windows = {buffer.key: buffer for buffer in self.ram_tier.find_states_in_transit()}
-        for other, common in matches.items():
-            hit = self.align_hit(sequence, min(max_hit, common, other.cached_tokens))
+        for cached_text, common_tokens in matches.items():
+            hit = self.align_hit(sequence, min(max_hit, common_tokens, cached_text.cached_tokens))
             if not hit:
                 continue
-            taps = self.index.copy_last_taps(other, hit)
-            slot = slots.get(other)
+            taps = self.index.copy_last_taps(cached_text, hit)
+            slot = slots.get(cached_text)
             if (
                 slot is not None
                 and not self.transfers.count_backlog(slot, writing=False)
                 and hit in model.starts(self.kv_cache, slot)
             ):
-                found.append((other, CachedState(hit, slot, copied_windows.get((other, hit)), taps)))
-            for position, state in other.states.items():
+                transient_states.append(
+                    (cached_text, CachedState(hit, slot, copied_windows.get((cached_text, hit)), taps))
+                )
+            for position, state in cached_text.states.items():
                 if hit < position <= model.description.window and state.buffer is not None:
-                    found.append((other, CachedState(hit, state.slot, state.buffer, taps)))
-        return found
+                    transient_states.append((cached_text, CachedState(hit, state.slot, state.buffer, taps)))
+        return transient_states
 
     def _arrange_future_hit(self, leader: Sequence, leader_text: CachedText, hit: int) -> bool:
         """Set no checkpoint if the leader's ring will still hold the hit's window at the end of its prompt."""
