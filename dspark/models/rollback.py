@@ -3,7 +3,7 @@
 A *slot* is one request's part of the KV cache, and a *segment* is the new tokens of a slot in one forward pass.
 
 A recurrent state cannot forget a token. On dspark's engines it therefore lags behind the sequence: it has absorbed only
-the tokens before its position, and the engine keeps the inputs of the later ones. The next pass replays those inputs
+the tokens before its position, and the engine keeps the inputs of the later tokens. The next pass replays the inputs
 that its segment does not replace, so a rejected draft never reaches the state.
 
 A sliding window is treated as a state too. Its KV entries are in a ring buffer, where each new entry overwrites the
@@ -33,7 +33,8 @@ class StateAdvance(NamedTuple):
 class RollbackTracker:
     """The range of each slot. This is only bookkeeping, and the engine holds the states themselves.
 
-    `rollback` and `window` mean the same as in `ModelDescription`.
+    `rollback` is the most positions that a slot can be rolled back by. `window` is the sliding window of the layers
+    with a ring buffer, or 0 for a recurrent state. Both come from `ModelDescription`.
     """
 
     def __init__(self, slots: int, rollback: int = MAX_REPLAY_TOKENS, window: int = 0) -> None:

@@ -14,7 +14,7 @@ import numpy as np
 from dspark.models.config import DecoderConfig, ModelConfigError, RopeScaling, UnsupportedError, positive
 from dspark.native.portable_math import cos_and_sin, log, power
 
-_ORIGINAL = "original_max_position_embeddings"
+_ORIGINAL_CONTEXT_FIELD = "original_max_position_embeddings"
 _ZERO_FREQUENCY_DIVISOR = 1e20
 """The divisor from which a frequency counts as zero, because its tiny sines would give slow subnormal products."""
 
@@ -41,30 +41,30 @@ def configured(config: DecoderConfig, raw: Mapping[str, Any], *, partial: bool =
 
     With `partial`, the family rotates only the fraction of a head that `partial_rotary_factor` gives.
     """
-    stated = raw.get("rope_parameters") or {}
-    parameters = {**stated.get("full_attention", stated), **(raw.get("rope_scaling") or {})}
+    rope_parameters = raw.get("rope_parameters") or {}
+    parameters = {**rope_parameters.get("full_attention", rope_parameters), **(raw.get("rope_scaling") or {})}
     rope = {
-        _ORIGINAL: config.max_context,
+        _ORIGINAL_CONTEXT_FIELD: config.max_context,
         **raw,
         **{name: value for name, value in parameters.items() if value is not None},
     }
-    if raw.get(_ORIGINAL):
-        rope[_ORIGINAL] = raw[_ORIGINAL]
+    if raw.get(_ORIGINAL_CONTEXT_FIELD):
+        rope[_ORIGINAL_CONTEXT_FIELD] = raw[_ORIGINAL_CONTEXT_FIELD]
     config = replace(config, rope_theta=positive(rope, "rope_theta", config.rope_theta))
     # Older configs spell the field `type`.
-    kind = next(
+    rope_type = next(
         (parameters[field] for field in ("rope_type", "type") if parameters.get(field) not in (None, "default")), None
     )
-    if kind != "proportional" and (rope.get("partial_rotary_factor") or 1.0) != 1.0:
+    if rope_type != "proportional" and (rope.get("partial_rotary_factor") or 1.0) != 1.0:
         if not partial:
             raise UnsupportedError("partial_rotary_factor is not supported: only rotary embedding of whole heads is")
         # At least one, because 0 stands for a whole head.
         config = replace(config, rotary_dim=max(1, int(config.head_dim * positive(rope, "partial_rotary_factor"))))
-    if kind is None:
+    if rope_type is None:
         return config
-    if kind not in _SCALINGS:
-        raise UnsupportedError(f"rope_type {kind!r} is not supported: only {', '.join(_SCALINGS)} are")
-    return _SCALINGS[kind](config, rope)
+    if rope_type not in _SCALINGS:
+        raise UnsupportedError(f"rope_type {rope_type!r} is not supported: only {', '.join(_SCALINGS)} are")
+    return _SCALINGS[rope_type](config, rope)
 
 
 def scaled(config: DecoderConfig, divisors: np.ndarray, amplitude: float = 1.0) -> DecoderConfig:
@@ -82,10 +82,10 @@ def _frequencies(head_dim: int, theta: float) -> np.ndarray:
     return np.array([power(float(theta), -dim / head_dim) for dim in range(0, head_dim, 2)])
 
 
-def _blend(kept: np.ndarray, factor: float) -> np.ndarray:
-    """Return divisors that go from `factor`, where `kept` is 0 or less, to 1, where `kept` is 1 or more."""
-    share = kept.clip(0, 1)
-    return np.asarray(1 / (share + (1 - share) / factor))
+def _blend(unscaled_fraction: np.ndarray, factor: float) -> np.ndarray:
+    """Return a divisor for each frequency: it goes from `factor` to 1 as `unscaled_fraction` goes from 0 to 1."""
+    clipped_fraction = unscaled_fraction.clip(0, 1)
+    return np.asarray(1 / (clipped_fraction + (1 - clipped_fraction) / factor))
 
 
 def _linear(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
@@ -94,26 +94,28 @@ def _linear(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
 
 def _proportional(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
     """Apply the scaling in which only the highest frequencies rotate."""
-    turning = int(positive(rope, "partial_rotary_factor", 1) * config.head_dim // 2)
-    return scaled(config, np.where(np.arange(config.head_dim // 2) < turning, positive(rope, "factor", 1), np.inf))
+    rotating_pairs = int(positive(rope, "partial_rotary_factor", 1) * config.head_dim // 2)
+    return scaled(
+        config, np.where(np.arange(config.head_dim // 2) < rotating_pairs, positive(rope, "factor", 1), np.inf)
+    )
 
 
 def _llama3(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
     low = positive(rope, "low_freq_factor")
     high = positive(rope, "high_freq_factor")
-    turns = positive(rope, _ORIGINAL) * _frequencies(config.rotated_numbers, config.rope_theta) / math.tau
+    turns = positive(rope, _ORIGINAL_CONTEXT_FIELD) * _frequencies(config.rotated_numbers, config.rope_theta) / math.tau
     return scaled(config, _blend((turns - low) / max(high - low, 1e-9), positive(rope, "factor")))
 
 
 def _yarn(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
     if "short_factor" in rope:  # the first Phi-3 checkpoints call longrope by this name
         return _longrope(config, rope)
-    original = positive(rope, _ORIGINAL)
-    factor = positive(rope, "factor", config.max_context / original)
+    original_context = positive(rope, _ORIGINAL_CONTEXT_FIELD)
+    factor = positive(rope, "factor", config.max_context / original_context)
 
     def index(turns: float) -> float:
-        """Return the index of the frequency that makes so many rotations within the original context."""
-        return config.rotated_numbers * log(original / (turns * math.tau)) / (2 * log(config.rope_theta))
+        """Return the index of the frequency that makes `turns` rotations within the original context."""
+        return config.rotated_numbers * log(original_context / (turns * math.tau)) / (2 * log(config.rope_theta))
 
     def gain(weight: float) -> float:
         return 1 + 0.1 * weight * log(max(factor, 1))
@@ -125,19 +127,21 @@ def _yarn(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
         high = math.ceil(high)
     low = max(low, 0)
     high = min(high, config.rotated_numbers - 1)
-    kept = 1 - (np.arange(config.rotated_numbers // 2) - low) / (high - low or 0.001)
-    weighted = rope.get("mscale") and rope.get("mscale_all_dim")
-    amplitude = gain(rope["mscale"]) / gain(rope["mscale_all_dim"]) if weighted else gain(1)
-    longer = replace(config, max_context=max(config.max_context, int(original * factor)))
-    return scaled(longer, _blend(kept, factor), positive(rope, "attention_factor", amplitude))
+    unscaled_fraction = 1 - (np.arange(config.rotated_numbers // 2) - low) / (high - low or 0.001)
+    has_mscales = rope.get("mscale") and rope.get("mscale_all_dim")
+    amplitude = gain(rope["mscale"]) / gain(rope["mscale_all_dim"]) if has_mscales else gain(1)
+    extended_config = replace(config, max_context=max(config.max_context, int(original_context * factor)))
+    return scaled(extended_config, _blend(unscaled_fraction, factor), positive(rope, "attention_factor", amplitude))
 
 
 def _longrope(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
     """Apply LongRoPE within the original context. Beyond it, the model changes the angles of its cached keys too."""
-    original = positive(rope, _ORIGINAL)
-    factor = positive(rope, "factor", config.max_context / original)
-    amplitude = positive(rope, "attention_factor", math.sqrt(1 + log(max(factor, 1)) / log(original)))
-    return scaled(replace(config, max_context=int(original)), np.array(rope["short_factor"], np.float64), amplitude)
+    original_context = positive(rope, _ORIGINAL_CONTEXT_FIELD)
+    factor = positive(rope, "factor", config.max_context / original_context)
+    amplitude = positive(rope, "attention_factor", math.sqrt(1 + log(max(factor, 1)) / log(original_context)))
+    return scaled(
+        replace(config, max_context=int(original_context)), np.array(rope["short_factor"], np.float64), amplitude
+    )
 
 
 _SCALINGS: dict[str, Callable[[DecoderConfig, Mapping[str, Any]], DecoderConfig]] = {

@@ -32,8 +32,9 @@ class RemoteSaved(ABC):
 def pool_slack(slots: int, drafts: int, piece: int = TRANSFER_BLOCK) -> int:
     """Return how many positions a KV pool needs beyond `--kv-cache-tokens`, for rounds of up to `drafts` drafts.
 
-    Prompts need none, because they count in full from their admission. Each slot may hold one round's drafts. Running
-    requests may also grow by one block while the sequence that is evicted for them is still being offloaded.
+    Prompts need no slack, because they count in full from their admission. Each slot may hold one round's drafts.
+    Running requests may also grow by one block, of `piece` positions, while the sequence that is evicted for them is
+    still being offloaded.
     """
     return slots * drafts + piece
 

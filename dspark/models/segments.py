@@ -47,9 +47,10 @@ class ImageSpan:
 class TokenTree(NamedTuple):
     """Says that a slot's positions from `start` on hold a tree of continuations instead of one text.
 
-    `parents` has the position of the preceding token for each of them. A token attends to the text before `start`, to
-    its ancestors and to itself, and is rotated by its place in that text. Its logits are those of that text up to
-    rounding, except that a sliding window also counts the other branches. So trees serve drafters only.
+    `parents` has the position of each tree token's parent. A token attends only to its *path*: the text before
+    `start`, its ancestors and itself. RoPE rotates it by its position in that path. Up to rounding, its logits equal
+    the logits of the path alone, except that a sliding window also counts the other branches. So trees serve drafters
+    only.
     """
 
     start: int
@@ -79,7 +80,7 @@ class Segment:
     positions.
     """
     images: Sequence[ImageSpan] = ()
-    """All image spans of the sequence in ascending order, also those before and after this segment.
+    """All image spans of the sequence in ascending order, including spans before and after this segment.
 
     The target ignores the values of `tokens` within a span, which may lie outside the vocabulary. Only a target with
     `ModelDescription.takes_images` gets any.
@@ -160,7 +161,7 @@ class Target(Protocol):
     def copy_kv(self, cache: Any, source: int, slot: int, count: int, start: int = 0) -> None:
         """Copy the KV entries of the positions [start, count) from the slot `source` to `slot`.
 
-        `slot` keeps its earlier positions, and its later ones become invalid. `start` is a multiple of
+        `slot` keeps its earlier positions, and its later positions become invalid. `start` is a multiple of
         `saved.TRANSFER_BLOCK`. A long prefix can be copied in several calls, and other slots may run passes between
         them.
         """

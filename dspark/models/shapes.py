@@ -17,7 +17,7 @@ REMEDY = "fetch config and weights again"
 
 
 class Shaped(Protocol):
-    """A tensor of any library, or one that still lies in its file."""
+    """A tensor of any library, or a tensor that is still in its file."""
 
     @property
     def shape(self) -> Sequence[int]: ...
@@ -40,18 +40,20 @@ def target_shapes(config: DecoderConfig) -> dict[str, tuple[int, ...]]:
     return shapes if c.tied_embeddings else shapes | {"lm_head.weight": (c.vocab_size, d)}
 
 
-def _weights(shapes: Mapping[str, tuple[int, ...]], biased: Iterable[str] = ()) -> dict[str, tuple[int, ...]]:
+def _add_name_suffixes(shapes: Mapping[str, tuple[int, ...]], biased: Iterable[str] = ()) -> dict[str, tuple[int, ...]]:
     biases = {f"{name}.bias": shapes[name][:1] for name in biased if name in shapes}
     return {f"{name}.weight": shape for name, shape in shapes.items()} | biases
 
 
 def _layer_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
     if c.hyper_connections:
-        inputs = _mixer_shapes(c, "attention_mixer") | _mixer_shapes(c, "mlp_mixer")
+        input_shapes = _mixer_shapes(c, "attention_mixer") | _mixer_shapes(c, "mlp_mixer")
     else:
-        inputs = _weights({"input_layernorm": (c.hidden_size,), "post_attention_layernorm": (c.hidden_size,)})
-    attention = _attention_shapes(c, index) | _indexer_shapes(c, index)
-    return inputs | _ngram_shapes(c, index) | attention | _mlp_shapes(c, index) | _expert_shapes(c)
+        input_shapes = _add_name_suffixes(
+            {"input_layernorm": (c.hidden_size,), "post_attention_layernorm": (c.hidden_size,)}
+        )
+    attention_shapes = _attention_shapes(c, index) | _indexer_shapes(c, index)
+    return input_shapes | _ngram_shapes(c, index) | attention_shapes | _mlp_shapes(c, index) | _expert_shapes(c)
 
 
 def _mixer_shapes(c: DecoderConfig, mixer: str, *, injects: bool = True) -> dict[str, tuple[int, ...]]:
@@ -61,7 +63,7 @@ def _mixer_shapes(c: DecoderConfig, mixer: str, *, injects: bool = True) -> dict
     shapes: dict[str, tuple[int, ...]] = {"norm": (width,), "down": (rank, width), "up": (width, rank)}
     if injects:
         shapes["inject"] = (c.hyper_connections.streams, width)
-    return _weights({f"{mixer}.{name}": shape for name, shape in shapes.items()})
+    return _add_name_suffixes({f"{mixer}.{name}": shape for name, shape in shapes.items()})
 
 
 def _ngram_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
@@ -74,7 +76,7 @@ def _ngram_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
         "conv1d": (c.residual_width, c.ngrams.convolution),
         **dict.fromkeys(("key_norm", "query_norm", "conv_norm"), (c.residual_width,)),
     }
-    return _weights({f"ngrams.{name}": shape for name, shape in shapes.items()})
+    return _add_name_suffixes({f"ngrams.{name}": shape for name, shape in shapes.items()})
 
 
 def _indexer_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
@@ -87,7 +89,7 @@ def _indexer_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
         "q_norm": (head_dim,),
         "k_norm": (head_dim,),
     }
-    return _weights({f"indexer.{name}": shape for name, shape in shapes.items()})
+    return _add_name_suffixes({f"indexer.{name}": shape for name, shape in shapes.items()})
 
 
 def _attention_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
@@ -97,12 +99,12 @@ def _attention_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]
         return _delta_net_shapes(c.delta_net, d)
     q_rows = c.heads * layer.head_dim
     kv_rows = layer.kv_heads * layer.head_dim
-    keeps = layer.kv_source_layer == index
-    optional = {
-        "self_attn.k_proj": keeps and (kv_rows, d),
-        "self_attn.v_proj": keeps and not layer.values_from_keys and (kv_rows, d),
+    computes_kv = layer.kv_source_layer == index
+    optional_shapes = {
+        "self_attn.k_proj": computes_kv and (kv_rows, d),
+        "self_attn.v_proj": computes_kv and not layer.values_from_keys and (kv_rows, d),
         "self_attn.q_norm": c.qk_norm and (layer.head_dim,),
-        "self_attn.k_norm": c.qk_norm and keeps and (layer.head_dim,),
+        "self_attn.k_norm": c.qk_norm and computes_kv and (layer.head_dim,),
         "self_attn.gate_proj": c.attention_gate and (q_rows, d),
         "self_attn.sinks": c.sinks and (c.heads,),
         "attention_output_norm": c.output_norms and (d,),
@@ -111,7 +113,7 @@ def _attention_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]
     biased = [f"self_attn.{part}_proj" for part in "qkv"] if c.qkv_bias else []
     if c.output_bias:
         biased.append("self_attn.o_proj")
-    return _weights(shapes | {name: shape for name, shape in optional.items() if shape}, biased)
+    return _add_name_suffixes(shapes | {name: shape for name, shape in optional_shapes.items() if shape}, biased)
 
 
 def _delta_net_shapes(net: DeltaNet, d: int) -> dict[str, tuple[int, ...]]:
@@ -120,19 +122,19 @@ def _delta_net_shapes(net: DeltaNet, d: int) -> dict[str, tuple[int, ...]]:
     `in_proj_z` gives the output gate, `in_proj_b` the update's strength, and `in_proj_a` the `a` in the state's decay
     exp(decay * softplus(a + dt)). So `decay` is Hugging Face's -exp(A_log).
     """
-    values = net.value_heads * net.value_dim
+    value_width = net.value_heads * net.value_dim
     shapes: dict[str, tuple[int, ...]] = {
         "in_proj_qkv": (net.channels, d),
-        "in_proj_z": (values, d),
+        "in_proj_z": (value_width, d),
         "in_proj_b": (net.value_heads, d),
         "in_proj_a": (net.value_heads, d),
         "conv1d": (net.channels, net.convolution),
         "decay": (net.value_heads,),
         "dt": (net.value_heads,),
         "norm": (net.value_dim,),
-        "out_proj": (d, values),
+        "out_proj": (d, value_width),
     }
-    return _weights({f"linear_attn.{name}": shape for name, shape in shapes.items()})
+    return _add_name_suffixes({f"linear_attn.{name}": shape for name, shape in shapes.items()})
 
 
 def _mlp_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
@@ -147,7 +149,7 @@ def _mlp_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
         shapes["post_per_layer_input_norm"] = (d,)
     if c.layer_scalars:
         shapes["layer_scalar"] = (1,)
-    return _weights(shapes)
+    return _add_name_suffixes(shapes)
 
 
 def _expert_shapes(c: DecoderConfig) -> dict[str, tuple[int, ...]]:
@@ -155,11 +157,11 @@ def _expert_shapes(c: DecoderConfig) -> dict[str, tuple[int, ...]]:
     if (experts := c.experts) is None:
         return {}
     d = c.hidden_size
-    inner = experts.count * experts.width
+    stacked_rows = experts.count * experts.width
     shapes: dict[str, tuple[int, ...]] = {
         "mlp.router": (experts.count, d),
-        "mlp.experts.gate_proj": (inner, d),
-        "mlp.experts.up_proj": (inner, d),
+        "mlp.experts.gate_proj": (stacked_rows, d),
+        "mlp.experts.up_proj": (stacked_rows, d),
         "mlp.experts.down_proj": (experts.count * d, experts.width),
     }
     biased = list(shapes) if experts.biases else []
@@ -170,7 +172,7 @@ def _expert_shapes(c: DecoderConfig) -> dict[str, tuple[int, ...]]:
             ("router_norm", "experts_input_norm", "experts_output_norm", "shared_output_norm"), (d,)
         )
         shapes["mlp.expert_scales"] = (experts.count,)
-    return _weights(shapes, biased)
+    return _add_name_suffixes(shapes, biased)
 
 
 def check_target(config: DecoderConfig, weights: Mapping[str, Shaped]) -> None:
@@ -186,16 +188,16 @@ def mtp_shapes(config: DecoderConfig) -> dict[str, tuple[int, ...]]:
     """Return the shapes of a one-layer MTP head, without embedding and LM head, which are usually the target's."""
     d = config.hidden_size
     shapes = target_shapes(config)
-    join = _weights({"model.join": (d, 2 * d), "model.join_embedding_norm": (d,)})
+    join = _add_name_suffixes({"model.join": (d, 2 * d), "model.join_embedding_norm": (d,)})
     join["model.join_hidden_norm.weight"] = (config.residual_width,)
     return {name: shape for name, shape in shapes.items() if name not in _ENDS} | join
 
 
 def check_mtp(config: DecoderConfig, weights: Mapping[str, Shaped]) -> None:
     """Check the tensors of an MTP head as `check_target` checks a target's."""
-    ends = {name: (config.vocab_size, config.hidden_size) for name in _ENDS if name in weights}
+    embedding_and_head_shapes = {name: (config.vocab_size, config.hidden_size) for name in _ENDS if name in weights}
     try:
-        _check(mtp_shapes(config) | ends, weights)
+        _check(mtp_shapes(config) | embedding_and_head_shapes, weights)
     except ModelConfigError as error:
         raise ModelConfigError(f"the MTP head cannot be used, because {error}") from None
 

@@ -43,7 +43,7 @@ _ARGUMENTS = {
     "dspark_recall_path": (_POINTER, _SIZE, _SIZE, _REAL),
     "dspark_recall_mix": (_POINTER, _POINTER, _REAL, _POINTER, _SIZE),
 }
-# The interpreter lock is kept during a call. Calls are shorter than the interval at which threads switch, and one that
+# The interpreter lock is kept during a call. Calls are shorter than the interval at which threads switch. A call that
 # let go of the lock in the middle of a round could wait a whole interval to get it back.
 ROWS = NativeLibrarySpec("rows", INTERFACE, {name: (types, _SIZE) for name, types in _ARGUMENTS.items()}, ctypes.PyDLL)
 
@@ -80,9 +80,9 @@ def choice() -> LibraryChoice:
 def using(chosen: LibraryChoice) -> Iterator[None]:
     """Override the choice for the whole process during a `with` block. This is for tests and benchmarks."""
     global _choice
-    before = _choice
+    previous_choice = _choice
     _choice = chosen
     try:
         yield
     finally:
-        _choice = before
+        _choice = previous_choice

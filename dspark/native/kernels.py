@@ -114,7 +114,7 @@ def block_token(tickets: Int64s, ids: Int32s, weight: int, shares: Uint64s, unif
 def top(values: Array, k: int) -> tuple[Int64s, Int64s] | None:
     """Find the `k` largest entries in each row of `values`, float32[rows, n].
 
-    Returns their ascending indices, int64[rows, wanted], and how many of those are set, int64[rows]. Declines when
+    Returns their ascending indices, int64[rows, k], and the number of valid indices, int64[rows]. Declines when
     `k` is more than about a thirtieth of n, because numpy is then as fast.
     """
     library = native.choice().library
@@ -128,11 +128,18 @@ def top(values: Array, k: int) -> tuple[Int64s, Int64s] | None:
     values = _contiguous(values)
     scratch = np.empty(3 * capacity, np.uint64)
     indices = np.zeros((rows, k), np.int64)
-    found = np.empty(rows, np.int64)
+    found_counts = np.empty(rows, np.int64)
     refused = library.dspark_top_rows(
-        address_of(values), rows, length, k, address_of(scratch), capacity, address_of(indices), address_of(found)
+        address_of(values),
+        rows,
+        length,
+        k,
+        address_of(scratch),
+        capacity,
+        address_of(indices),
+        address_of(found_counts),
     )
-    return None if refused else (indices, found)
+    return None if refused else (indices, found_counts)
 
 
 def widest_sparse_row(length: int) -> int:
@@ -159,7 +166,7 @@ def sparse_row(logits: Array, temperature: float, k: int, ids: Int32s | None = N
     scratch = np.empty(3 * capacity, np.uint64)
     indices = np.empty(k, np.int32)
     counts = np.empty(k, np.int64)
-    kept = library.dspark_sparse_row(
+    entry_count = library.dspark_sparse_row(
         address_of(logits),
         length,
         temperature,
@@ -170,9 +177,9 @@ def sparse_row(logits: Array, temperature: float, k: int, ids: Int32s | None = N
         address_of(counts),
         None if ids is None else address_of(ids),
     )
-    if kept == k:
+    if entry_count == k:
         return indices, counts
-    return None if kept < 0 else (indices[:kept], counts[:kept])
+    return None if entry_count < 0 else (indices[:entry_count], counts[:entry_count])
 
 
 def allocate(weights: Array, mass: int) -> Int64s | None:
@@ -200,8 +207,8 @@ def drop_zeros(counts: Int64s) -> tuple[Int32s, Int64s] | None:
         return None
     counts = _contiguous(counts)
     indices = np.empty(counts.size, np.int32)
-    kept = library.dspark_drop_zeros(address_of(counts), counts.size, address_of(indices))
-    return indices[:kept], counts[:kept]
+    nonzero_count = library.dspark_drop_zeros(address_of(counts), counts.size, address_of(indices))
+    return indices[:nonzero_count], counts[:nonzero_count]
 
 
 def sparse_reply(
@@ -243,8 +250,10 @@ def dense_row(q: Array, vocab_size: int, token: int) -> tuple[Int32s, Int64s] | 
     q = _contiguous(q)
     ids = np.empty(vocab_size, np.int32)
     counts = np.empty(vocab_size, np.int64)
-    kept = library.dspark_dense_row(address_of(q), q.size, vocab_size, token, address_of(ids), address_of(counts))
-    return None if kept < 0 else (ids[:kept], counts[:kept])
+    nonzero_count = library.dspark_dense_row(
+        address_of(q), q.size, vocab_size, token, address_of(ids), address_of(counts)
+    )
+    return None if nonzero_count < 0 else (ids[:nonzero_count], counts[:nonzero_count])
 
 
 def write_dense_row(ids: Int32s, counts: Int64s, vocab_size: int, q_out: Array) -> bool:
@@ -299,22 +308,22 @@ def chains_repeat(
         return False
     ids = _contiguous(ids)
     counts = _contiguous(counts)
-    drawn = tokens.copy()
+    drawn_tokens = tokens.copy()
     ids_address = address_of(ids)
     counts_address = address_of(counts)
-    drawn_address = address_of(drawn)
-    for first, count, inputs in chains:
-        offset = first * support
-        if not 0 <= first <= first + count <= rows or library.dspark_repeat_draws(
+    drawn_address = address_of(drawn_tokens)
+    for first_row, row_count, inputs in chains:
+        offset = first_row * support
+        if not 0 <= first_row <= first_row + row_count <= rows or library.dspark_repeat_draws(
             ids_address + 4 * offset,
             counts_address + 8 * offset,
             support,
-            count,
+            row_count,
             pack("6I", *inputs),
-            drawn_address + 4 * first,
+            drawn_address + 4 * first_row,
         ):
             return False
-    return drawn.tobytes() == tokens.tobytes()
+    return drawn_tokens.tobytes() == tokens.tobytes()
 
 
 def _contiguous(array: Array) -> Array:

@@ -1,8 +1,9 @@
 """Finds and loads the compiled libraries. This is the one place that decides whether C is used.
 
 A library is in this folder, both in an editable install and in a wheel, with one of the interpreter's extension
-suffixes. One with another ABI version (`interface`) is refused, because after an update without a rebuild its arguments
-would mean something else. `DSPARK_NATIVE=0` in the environment disables all libraries. Nothing is ever built here.
+suffixes. A library with another ABI version (`interface`) is refused, because after an update without a rebuild its
+arguments would mean something else. `DSPARK_NATIVE=0` in the environment disables all libraries. Nothing is ever built
+here.
 """
 
 import ctypes

@@ -1,6 +1,6 @@
 """Elementary functions that give the same bits on every machine, for the numbers that decide a text.
 
-Those of `math` and NumPy do not: their last bits depend on the C library and on the processor's vector instructions.
+In `math` and NumPy, the last bits depend on the C library and on the processor's vector instructions.
 `exp`, `log` and `power` compute in decimal arithmetic, which is defined digit for digit, and take tens of microseconds.
 `cos_and_sin` serves whole arrays, with only the additions and multiplications that IEEE 754 rounds exactly.
 """

@@ -541,8 +541,10 @@ def padded(count: int) -> int:
 
 def threads() -> int:
     """Return the number of threads for a pass: what `dspark.app.serving.cores` has set, or else the default."""
-    wished = os.environ.get("OMP_NUM_THREADS", "")
-    return int(wished) if wished.isdigit() and int(wished) else topology.default_threads()
+    requested_threads = os.environ.get("OMP_NUM_THREADS", "")
+    return (
+        int(requested_threads) if requested_threads.isdigit() and int(requested_threads) else topology.default_threads()
+    )
 
 
 def usable_instructions() -> tuple[str, ...]:
@@ -563,8 +565,8 @@ def _list_sets_above_limit() -> tuple[str, ...]:
         return ()
     if limit not in INSTRUCTIONS:
         raise UserError(f"{LIMIT_VARIABLE}={limit} names no instruction set: give one of {', '.join(INSTRUCTIONS)}")
-    above = INSTRUCTIONS[INSTRUCTIONS.index(limit) + 1 :]
-    return tuple(name for name in above if name.startswith("avx")) if limit.startswith("avx") else above
+    later_sets = INSTRUCTIONS[INSTRUCTIONS.index(limit) + 1 :]
+    return tuple(name for name in later_sets if name.startswith("avx")) if limit.startswith("avx") else later_sets
 
 
 def read_limit() -> str:

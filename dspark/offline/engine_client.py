@@ -201,9 +201,9 @@ class EngineClient:
 
 
 def has_room(in_flight: Mapping[int, InFlight], request: InProcessRequest) -> bool:
-    """Return whether the request may be submitted beside those in flight."""
-    choices = request.choices + sum(one.choices for one in in_flight.values())
-    body_bytes = len(request.body) + sum(one.body_bytes for one in in_flight.values())
+    """Return whether the request may be submitted beside the requests in flight."""
+    choices = request.choices + sum(submitted.choices for submitted in in_flight.values())
+    body_bytes = len(request.body) + sum(submitted.body_bytes for submitted in in_flight.values())
     return choices <= MAX_CHOICES_IN_FLIGHT and body_bytes <= MAX_BYTES_IN_FLIGHT
 
 

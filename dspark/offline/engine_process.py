@@ -146,7 +146,7 @@ class PipeTransport:
 
 @functools.lru_cache(maxsize=2)
 def _with_chat_template(app: Any, template: str) -> ASGIApp:
-    """Return an application for the same engine, with another chat template. Raises UserError for an invalid one.
+    """Return an application for the same engine with another chat template. Raises UserError for a bad template.
 
     Over HTTP a request cannot bring a template, since that is a program. Here the caller owns the process.
     """
@@ -180,30 +180,30 @@ async def _call(app: ASGIApp, request: Mapping[str, Any]) -> dict[str, object]:
         "headers": headers,
         VALIDATE_ONLY: request["validate_only"],
     }
-    received: asyncio.Queue[Message] = asyncio.Queue()
-    received.put_nowait({"type": "http.request", "body": body})
-    sent: list[Message] = []
+    request_messages: asyncio.Queue[Message] = asyncio.Queue()
+    request_messages.put_nowait({"type": "http.request", "body": body})
+    response_messages: list[Message] = []
 
     async def send(message: Message) -> None:
-        sent.append(message)
+        response_messages.append(message)
 
-    await app(scope, received.get, send)
-    start, *parts = sent
+    await app(scope, request_messages.get, send)
+    response_start, *body_messages = response_messages
     return {
-        "status": start["status"],
-        "body": b"".join(part.get("body", b"") for part in parts).decode(),
-        "ignored": dict(start["headers"]).get(b"x-dspark-ignored-params", b"").decode(),
+        "status": response_start["status"],
+        "body": b"".join(part.get("body", b"") for part in body_messages).decode(),
+        "ignored": dict(response_start["headers"]).get(b"x-dspark-ignored-params", b"").decode(),
     }
 
 
 def to_arguments(options: Mapping[str, Any]) -> list[str]:
-    """Return the arguments of `dspark serve` for keyword options. An unknown one is left for the parser to explain."""
+    """Return the arguments of `dspark serve` for keyword options. The parser will explain an unknown option."""
     commands: Any = typer.main.get_command(cli.app)
-    declared = command_line.options_of(commands.get_command(None, "serve"))
+    declared_options = command_line.options_of(commands.get_command(None, "serve"))
     arguments: list[str] = []
     for name, value in options.items():
-        flag = aliases.canonical_flag(aliases.as_flag(name), declared) or aliases.as_flag(name)
-        option = declared.get(flag)
+        flag = aliases.canonical_flag(aliases.as_flag(name), declared_options) or aliases.as_flag(name)
+        option = declared_options.get(flag)
         if option is not None and option.is_flag and isinstance(value, bool):
             opposites = option.secondary_opts if flag in option.opts else option.opts
             arguments += [flag] if value else opposites[:1]

@@ -28,8 +28,9 @@ _SEED_BITS = 63
 class LLM:
     """A model with its drafter, loaded in a child process.
 
-    `model` and the keyword `options` are those of `dspark serve`, with `_` for `-`. `quiet` hides the engine's log.
-    `seed` makes a script repeatable, by giving each request that has no seed the next one of a fixed sequence.
+    `model` and the keyword `options` mean the same as in `dspark serve`, with `_` for `-`.
+    `quiet` hides the engine's log.
+    `seed` makes a script repeatable, by giving each request that has no seed the next seed of a fixed sequence.
 
     The constructor raises ValueError for a wrong model or option. The child ends with `close`, with a `with` block,
     when this object is garbage collected, or with the caller's process.
@@ -161,14 +162,14 @@ class LLM:
 def _params_for_each(params: Params, prompt_count: int) -> Sequence[SamplingParams]:
     if params is None or isinstance(params, SamplingParams):
         return [params or SamplingParams()] * prompt_count
-    listed = list(params)
-    if not all(isinstance(one, SamplingParams) for one in listed):
+    params_list = list(params)
+    if not all(isinstance(row_params, SamplingParams) for row_params in params_list):
         raise TypeError("sampling_params must be dspark's SamplingParams, or a list of them")
-    if len(listed) != prompt_count:
+    if len(params_list) != prompt_count:
         raise ValueError(
-            f"there are {prompt_count} prompts and {len(listed)} SamplingParams: give one, or one for each"
+            f"there are {prompt_count} prompts and {len(params_list)} SamplingParams: give one, or one for each"
         )
-    return listed
+    return params_list
 
 
 def _read_prompt(prompt: Any) -> dict[str, Any]:

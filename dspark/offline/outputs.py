@@ -77,7 +77,9 @@ def read_answer(answer: Mapping[str, Any], prompt: str | None, top_count: int) -
         request_id=answer["id"],
         prompt_token_ids=prompt_fields["prompt_token_ids"],
         outputs=[_read_choice(choice, top_count) for choice in answer["choices"]],
-        prompt_logprobs=None if prompt_logprobs is None else [_read_prompt_position(one) for one in prompt_logprobs],
+        prompt_logprobs=None
+        if prompt_logprobs is None
+        else [_read_prompt_position(position) for position in prompt_logprobs],
         num_cached_tokens=answer["usage"]["prompt_tokens_details"]["cached_tokens"],
         speculation=answer.get("speculation") or {},
     )
@@ -103,10 +105,10 @@ def _read_choice(choice: Mapping[str, Any], top_count: int) -> CompletionOutput:
     if logprobs := choice.get("logprobs"):
         output.logprobs = []
         output.cumulative_logprob = 0.0
-        for token, logprob, top in _positions(logprobs):
+        for token, logprob, top_logprobs in _positions(logprobs):
             if logprob is None:  # the first token of an echo
                 continue
-            ranked = enumerate(list(top.items())[:top_count], start=1)  # the chosen token may follow them
+            ranked = enumerate(list(top_logprobs.items())[:top_count], start=1)  # the chosen token may follow them
             position = {_token_id(token): Logprob(logprob)}
             position.update({_token_id(name): Logprob(value, rank) for rank, (name, value) in ranked})
             output.logprobs.append(position)

@@ -34,10 +34,10 @@ class StructuredOutputsParams:
 
     def to_request_field(self) -> dict[str, Any]:
         """Return the value of the request's field `structured_outputs`."""
-        given = _given_fields(self)
+        fields = _given_fields(self)
         if make_schema := getattr(self.json, "model_json_schema", None):
-            given["json"] = make_schema()
-        return given
+            fields["json"] = make_schema()
+        return fields
 
 
 @dataclass(kw_only=True)
@@ -83,19 +83,19 @@ class SamplingParams:
 
     def to_request_fields(self, *, is_chat: bool) -> dict[str, Any]:
         """Return the fields of a request to the chat route or the completions route."""
-        given = _given_fields(self)
-        given.pop("detokenize", None)
-        given.pop("spaces_between_special_tokens", None)
+        fields = _given_fields(self)
+        fields.pop("detokenize", None)
+        fields.pop("spaces_between_special_tokens", None)
         if self.max_tokens is None:
-            given["max_tokens"] = -1
+            fields["max_tokens"] = -1
         elif self.max_tokens == "auto":
-            del given["max_tokens"]
+            del fields["max_tokens"]
         if isinstance(self.structured_outputs, StructuredOutputsParams):
-            given["structured_outputs"] = self.structured_outputs.to_request_field()
+            fields["structured_outputs"] = self.structured_outputs.to_request_field()
         if is_chat and self.logprobs is not None:
-            given.update(logprobs=True, top_logprobs=self.logprobs)
-        extra_args = given.pop("extra_args", {})
-        return {**given, **extra_args}
+            fields.update(logprobs=True, top_logprobs=self.logprobs)
+        extra_args = fields.pop("extra_args", {})
+        return {**fields, **extra_args}
 
 
 def _given_fields(params: object) -> dict[str, Any]:

@@ -115,7 +115,7 @@ class RankConnection:
         self._write(ARRAY, step, data)
 
     def flush(self, except_last: int = 0) -> None:
-        """Wait until the socket has taken all frames, except for the last so many."""
+        """Wait until the socket has taken all frames, except for the last `except_last` frames."""
         while len(self._unsent) > except_last:
             self._wait(selectors.EVENT_WRITE)
             self._send_available()
@@ -149,13 +149,13 @@ class RankConnection:
         unsent = self._unsent
         while unsent:
             try:
-                count = self.socket.send(unsent[0])
+                sent_bytes = self.socket.send(unsent[0])
             except WOULD_BLOCK:
                 return
-            if count == len(unsent[0]):
+            if sent_bytes == len(unsent[0]):
                 unsent.popleft()
             else:
-                unsent[0] = memoryview(unsent[0])[count:]
+                unsent[0] = memoryview(unsent[0])[sent_bytes:]
 
     def _read_header(self, kind: bytes, step: int) -> int:
         self._read(self._header)
@@ -169,13 +169,13 @@ class RankConnection:
             if self._unsent:
                 self._send_available()
             try:
-                count = self.socket.recv_into(into)
+                received_bytes = self.socket.recv_into(into)
             except WOULD_BLOCK:
                 self._wait(selectors.EVENT_READ | (selectors.EVENT_WRITE if self._unsent else 0))
                 continue
-            if not count:
+            if not received_bytes:
                 raise ConnectionError("it closed the connection")
-            into = into[count:]
+            into = into[received_bytes:]
             self.on_receive()
 
     def _wait(self, events: int) -> None:

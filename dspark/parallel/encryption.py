@@ -19,7 +19,7 @@ from dspark_proto.transports.secret_keys import tls_context
 Protection = Literal["encrypted", "authenticated", "none"]
 
 OTHER_SECRET = "--secret-file: rank 0 has another secret: give all ranks the same"
-_SETTINGS: dict[Protection, str] = {
+_PROTECTION_PHRASES: dict[Protection, str] = {
     "encrypted": "encrypts with --secret-file",
     "authenticated": "has --secret-file with --private-network",
     "none": "has no secret",
@@ -58,10 +58,11 @@ class RankEncryption:
                 raise UserError(OTHER_SECRET) from None
             raise
 
-    def _compare(self, theirs: Protection) -> None:
-        if theirs != self._protection:
-            other = "the other rank" if self._is_leader else "rank 0"
+    def _compare(self, peer_protection: Protection) -> None:
+        if peer_protection != self._protection:
+            peer_name = "the other rank" if self._is_leader else "rank 0"
             raise UserError(
-                f"this rank {_SETTINGS[self._protection]}, and {other} {_SETTINGS[theirs]}: "
+                f"this rank {_PROTECTION_PHRASES[self._protection]}, "
+                f"and {peer_name} {_PROTECTION_PHRASES[peer_protection]}: "
                 "give all ranks the same --secret-file, and --private-network to all or to none"
             )

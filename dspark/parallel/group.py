@@ -122,15 +122,15 @@ class RankGroup:
             raise UserError(
                 "--distributed-backend shm needs the compiled library, and one /dev/shm with room for all: use auto"
             )
-        may_be_in_clear = is_local or private_network
+        allows_unencrypted = is_local or private_network
         if backend == "auto":
             # Ranks on one host need no torch, so a full /dev/shm must not make them ask for it.
-            prefers_tcp = self.size == 2 or not may_be_in_clear or (is_local and not packages.has("torch"))
-            on_cpus = "shm" if self._shared else "tcp" if prefers_tcp else "gloo"
-            backend = "nccl" if device.startswith("cuda") else on_cpus
+            prefers_tcp = self.size == 2 or not allows_unencrypted or (is_local and not packages.has("torch"))
+            cpu_backend = "shm" if self._shared else "tcp" if prefers_tcp else "gloo"
+            backend = "nccl" if device.startswith("cuda") else cpu_backend
         self.backend = backend
         if backend in ("gloo", "nccl"):
-            if not may_be_in_clear:
+            if not allows_unencrypted:
                 raise UserError(
                     f"{backend} cannot encrypt its traffic between hosts: if nobody else can read this network, give "
                     "all ranks --private-network, and otherwise --distributed-backend tcp, which is slower"
@@ -209,8 +209,8 @@ class RankGroup:
         """Yield the plans that rank 0 sends. Call this within `following`."""
         (leader,) = self.connections
         while True:
-            has_come = self._transfer(leader, lambda timeout_s, _step: leader.await_frame(timeout_s), _IDLE_S)
-            if has_come:
+            has_plan = self._transfer(leader, lambda timeout_s, _step: leader.await_frame(timeout_s), _IDLE_S)
+            if has_plan:
                 self._next_step()
                 yield self._transfer(leader, partial(leader.receive, limit=self.max_plan_bytes), decoder)
             elif self.leaving and not self.heartbeats.draining:
@@ -220,17 +220,20 @@ class RankGroup:
                 self.on_idle()
 
     def agree(self, values: NDArray[np.int64], what: str) -> None:
-        """End the group unless all ranks have rank 0's values."""
-        first, *others = self.all_gather(values).tolist()
-        for rank, theirs in enumerate(others, 1):
-            if theirs != first:
+        """End the group unless all ranks have rank 0's values. `what` names the values in the error message."""
+        leader_values, *follower_values = self.all_gather(values).tolist()
+        for rank, rank_values in enumerate(follower_values, 1):
+            if rank_values != leader_values:
                 self._break(rank, f"diverged in step {self.step}: it has another {what} than rank 0")
 
     def check(self) -> None:
         """Raise GroupBrokenError if the group has ended."""
         if self._shared is not None and (state := self._shared.state).status:
-            late = f"did not answer within {self.step_deadline_s:g} s"
-            self._break(state.at_fault, late if state.status == shared_memory.LATE else f"diverged in step {self.step}")
+            timeout_reason = f"did not answer within {self.step_deadline_s:g} s"
+            self._break(
+                state.at_fault,
+                timeout_reason if state.status == shared_memory.LATE else f"diverged in step {self.step}",
+            )
         if self.heartbeats.reason is not None:
             raise GroupBrokenError(self.heartbeats.reason)
 
@@ -278,13 +281,13 @@ class RankGroup:
 
     def _on_torch[Result](self, collective: Callable[[Any], Result], values: object) -> Result:
         self.on_torch_collective()
-        began = self.system.now_s()
+        began_s = self.system.now_s()
         if self._leading and self.backend == "nccl":  # the call only queues its work: the plan waits for it later
-            self.heartbeats.computing = began
+            self.heartbeats.computing = began_s
         try:
             return collective(values)
         except RuntimeError as error:
-            self.heartbeats.await_reason(timed_out=self.system.now_s() - began >= self.step_deadline_s)
+            self.heartbeats.await_reason(timed_out=self.system.now_s() - began_s >= self.step_deadline_s)
             self._break(self.rank, f"lost the others in {self.backend}: {error}")
 
     def _gather_over_tcp(self, parts: memoryview) -> None:
@@ -315,7 +318,7 @@ class RankGroup:
         self.traffic.sent_bytes += length
 
     def _swap(self, parts: memoryview) -> None:
-        """Complete the oldest posted exchange, or else a new one. Both directions travel at once."""
+        """Complete the oldest posted exchange, or else a new exchange. Both directions travel at once."""
         (connection,) = self.connections
         began_s = self.system.now_s()
         if not self._posted_count:
@@ -323,7 +326,8 @@ class RankGroup:
         length = len(parts) // 2
         self._transfer(connection, connection.receive_array, parts[:length] if self.rank else parts[length:])
         self._posted_count -= 1
-        # The peer needs this exchange's frame now. Waiting for later ones could deadlock, as it does not read them yet.
+        # The peer needs this exchange's frame now.
+        # Waiting for later frames could deadlock, because the peer does not read them yet.
         self._transfer(connection, lambda count, _step: connection.flush(except_last=count), self._posted_count)
         self.traffic.waited_s += self.system.now_s() - began_s
 
@@ -342,10 +346,10 @@ class RankGroup:
     # Failure.
 
     def _transfer[Result](
-        self, connection: RankConnection, transfer: Callable[[Any, int], Result], what: object
+        self, connection: RankConnection, transfer: Callable[[Any, int], Result], argument: object
     ) -> Result:
         try:
-            return transfer(what, self.step)
+            return transfer(argument, self.step)
         except OSError as error:
             self.blame(connection.peer, error, self.step)
 
@@ -354,11 +358,11 @@ class RankGroup:
         if isinstance(error, OutOfStepError):
             self._break(rank, f"diverged in step {step}: {error}")
         self.heartbeats.await_reason(timed_out=isinstance(error, TimeoutError))
-        late = f"did not answer within {self.heartbeats.silence_s:g} s"
-        self._break(rank, late if isinstance(error, TimeoutError) else f"is lost: {error}")
+        timeout_reason = f"did not answer within {self.heartbeats.silence_s:g} s"
+        self._break(rank, timeout_reason if isinstance(error, TimeoutError) else f"is lost: {error}")
 
-    def _break(self, rank: int, what: str) -> NoReturn:
-        self.heartbeats.end(f"{self.heartbeats.name(rank)} {what}", None if rank == self.rank else rank)
+    def _break(self, rank: int, reason: str) -> NoReturn:
+        self.heartbeats.end(f"{self.heartbeats.name(rank)} {reason}", None if rank == self.rank else rank)
         raise GroupBrokenError(self.heartbeats.reason) from None
 
     def _interrupt(self, _reason: str) -> None:

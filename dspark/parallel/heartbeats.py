@@ -15,13 +15,13 @@ from dspark.parallel.system import RankSystem
 
 STOPPED = "rank 0 was stopped"
 """The only reason for a group's end that is no failure."""
-_BEAT_S = 0.2
-_SILENT_AFTER_S = 5 * _BEAT_S
+_BEAT_INTERVAL_S = 0.2
+_SILENT_AFTER_S = 5 * _BEAT_INTERVAL_S
 _MAX_TURN_S = 1.0
 """The longest iteration of the watching loop. Any more time is taken as a pause of this process, not as silence."""
-_REASON_S = 0.5
+_REASON_WAIT_S = 0.5
 """The time for which a rank whose transfer has timed out waits to learn why the group ends."""
-_LATE_REASON_S = 5.0
+_LATE_REASON_WAIT_S = 5.0
 """The same wait after any other error of a transfer."""
 _BEAT = b"\n"
 _DRAINING_BEAT = b"\r"
@@ -99,7 +99,7 @@ class Heartbeats:
 
     def await_reason(self, *, timed_out: bool) -> None:
         """Wait for the heartbeats to name the rank at fault. They always reveal a stopped or dead rank."""
-        self.ended.wait(_REASON_S if timed_out else _LATE_REASON_S)
+        self.ended.wait(_REASON_WAIT_S if timed_out else _LATE_REASON_WAIT_S)
 
     def close(self) -> None:
         """Wait for the thread, and close the connections. Call `end` first."""
@@ -113,28 +113,28 @@ class Heartbeats:
                 connection.socket.send(data)
 
     def _watch(self) -> None:
-        due = 0.0
-        now = self._began_s
+        next_beat_s = 0.0
+        now_s = self._began_s
         with self._system.selector() as selector:
             for connection in self._connections:
                 selector.register(connection.socket, selectors.EVENT_READ, (connection, bytearray()))
             while self.reason is None:
                 # Read the clock before the sockets, so a rank that was itself paused sees the waiting heartbeats.
-                turn_start = now
-                now = self._system.now_s()
-                if now - turn_start > _MAX_TURN_S:
-                    self._discount_pause(now - turn_start - _MAX_TURN_S, now)
-                if now >= due:
+                turn_start_s = now_s
+                now_s = self._system.now_s()
+                if now_s - turn_start_s > _MAX_TURN_S:
+                    self._discount_pause(now_s - turn_start_s - _MAX_TURN_S, now_s)
+                if now_s >= next_beat_s:
                     self._send(_DRAINING_BEAT if self.draining else _BEAT)
-                    due = now + _BEAT_S
-                for key, _ in selector.select(due - now) or selector.select(0):
+                    next_beat_s = now_s + _BEAT_INTERVAL_S
+                for key, _ in selector.select(next_beat_s - now_s) or selector.select(0):
                     self._read(*key.data)
                 silence_s = self.silence_s
                 max_silence_s = max(silence_s, self.idle_silence_s)
-                for rank, heard in self._heard.items():
-                    if now - heard > max_silence_s:
+                for rank, last_heard_s in self._heard.items():
+                    if now_s - last_heard_s > max_silence_s:
                         self.end_for_silence(rank, max_silence_s)
-                if (since := self.computing) is not None and now - since > silence_s:
+                if (computing_since_s := self.computing) is not None and now_s - computing_since_s > silence_s:
                     self.end(
                         f"a collective did not end within {silence_s:g} s, though all ranks live: a GPU or a link hangs"
                     )

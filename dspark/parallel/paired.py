@@ -36,7 +36,11 @@ def form_ranks(
     load_deadline_s: float,
     step_deadline_s: float,
 ) -> RankGroup:
-    """Return one rank's view of two tensor-parallel ranks, which exchange partial sums in 16 bits."""
+    """Return one rank's view of two tensor-parallel ranks, which exchange partial sums in 16 bits.
+
+    `work` and `heartbeats` are the sockets to the other rank, `hosts` the ranks' host names, and `epoch` the group's
+    random id. `weights` gives the relative size of each rank's shard.
+    """
     membership = _list_members(rank, [(work, heartbeats)], hosts, epoch)
     silence_s = _allow_silence_s(step_deadline_s)
     group = RankGroup(
@@ -61,7 +65,8 @@ def form_stages(
 ) -> RankGroup:
     """Return one rank's view of a group of pipeline stages.
 
-    `sockets` has those for work and for heartbeats: on rank 0 to each other rank in order, and elsewhere to rank 0.
+    `sockets` has a (work, heartbeats) pair for each peer. Rank 0's peers are all other ranks in order. Every other
+    rank's only peer is rank 0.
     """
     membership = _list_members(rank, sockets, hosts, epoch)
     group = RankGroup(membership, load_deadline_s, step_deadline_s, load_silence_s=_allow_silence_s(step_deadline_s))

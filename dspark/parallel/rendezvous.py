@@ -110,7 +110,7 @@ def listen(address: str, port: int) -> socket.socket:
 
 
 def _listen_by_name(name: str, port: int) -> socket.socket:
-    """Listen on the address of `name`, or on all addresses if the name does not resolve to a usable one here.
+    """Listen on the address of `name`, or on all addresses if the name does not resolve to a usable address here.
 
     Other hosts may still resolve it: Debian maps its own name to 127.0.1.1, and a pod's name appears late.
     """
@@ -121,8 +121,10 @@ def _listen_by_name(name: str, port: int) -> socket.socket:
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             raise
-    both = socket.has_dualstack_ipv6()
-    return socket.create_server(("", port), family=socket.AF_INET6 if both else socket.AF_INET, dualstack_ipv6=both)
+    is_dual_stack = socket.has_dualstack_ipv6()
+    return socket.create_server(
+        ("", port), family=socket.AF_INET6 if is_dual_stack else socket.AF_INET, dualstack_ipv6=is_dual_stack
+    )
 
 
 def gather(listener: socket.socket, me: RankInfo, check: Callable[[], None] = lambda: None) -> Membership:
@@ -132,17 +134,19 @@ def gather(listener: socket.socket, me: RankInfo, check: Callable[[], None] = la
     """
     encryption = RankEncryption(me.rank, me.secret, encrypts=me.encrypts)
     epoch = secrets.token_hex(8)
-    until = time.monotonic() + me.deadline_s
+    give_up_at_s = time.monotonic() + me.deadline_s
     greeted: queue.SimpleQueue[tuple[RankConnection, _Hello]] = queue.SimpleQueue()
     arrived: _Arrived = {}
-    others = range(1, me.size)
+    other_ranks = range(1, me.size)
     listener.settimeout(_POLL_S)
     try:
-        while missing := [str(rank) for rank in others if (rank, False) not in arrived or (rank, True) not in arrived]:
+        while missing_ranks := [
+            str(rank) for rank in other_ranks if (rank, False) not in arrived or (rank, True) not in arrived
+        ]:
             check()
-            if time.monotonic() > until:
+            if time.monotonic() > give_up_at_s:
                 raise GroupBrokenError(
-                    f"rank {', '.join(missing)} did not join within {me.deadline_s:g} s: "
+                    f"rank {', '.join(missing_ranks)} did not join within {me.deadline_s:g} s: "
                     "compare --master-addr and --master-port on all nodes, or raise --join-deadline-s"
                 )
             with suppress(TimeoutError, ConnectionError):
@@ -159,11 +163,16 @@ def gather(listener: socket.socket, me: RankInfo, check: Callable[[], None] = la
         raise
     finally:
         listener.close()
-    hosts = [socket.gethostname(), *(arrived[rank, False][1].host for rank in others)]
+    hosts = [socket.gethostname(), *(arrived[rank, False][1].host for rank in other_ranks)]
     for connection, hello in arrived.values():
         with suppress(OSError):  # the heartbeats will report it
             connection.send(_Answer(_proof(me, 0, hello.nonce), hosts))
-    return Membership(0, epoch, hosts, *([arrived[rank, kind][0] for rank in others] for kind in (False, True)))
+    return Membership(
+        0,
+        epoch,
+        hosts,
+        *([arrived[rank, for_heartbeats][0] for rank in other_ranks] for for_heartbeats in (False, True)),
+    )
 
 
 def _greet(
@@ -198,12 +207,14 @@ def _greet(
 
 
 def _admit(connection: RankConnection, hello: _Hello, arrived: _Arrived, me: RankInfo) -> None:
-    for gone in [key for key, (earlier, _) in arrived.items() if _has_left(earlier)]:
-        arrived.pop(gone)[0].socket.close()
+    for stale_key in [key for key, (admitted_connection, _) in arrived.items() if _has_left(admitted_connection)]:
+        arrived.pop(stale_key)[0].socket.close()
     key = hello.rank, hello.for_heartbeats
     if key in arrived:
-        holder = arrived[key][1].host
-        _refuse(connection, UserError(f"--node-rank: {holder} is rank {hello.rank} already: give each node its own"))
+        holder_host = arrived[key][1].host
+        _refuse(
+            connection, UserError(f"--node-rank: {holder_host} is rank {hello.rank} already: give each node its own")
+        )
         return
     arrived[key] = connection, hello
     if (hello.rank, not hello.for_heartbeats) not in arrived:
@@ -240,12 +251,12 @@ def _proof(me: RankInfo, prover: int, nonce: bytes) -> bytes:
 def join(address: str, port: int, me: RankInfo) -> Membership:
     """Connect another rank to rank 0, retrying until the deadline. Raises the same errors as `gather`."""
     encryption = RankEncryption(me.rank, me.secret, encrypts=me.encrypts)
-    until = time.monotonic() + me.deadline_s
+    give_up_at_s = time.monotonic() + me.deadline_s
     while True:
         try:
-            return _apply(address, port, encryption, me, until)
+            return _apply(address, port, encryption, me, give_up_at_s)
         except OSError as error:
-            if time.monotonic() > until:
+            if time.monotonic() > give_up_at_s:
                 raise GroupBrokenError(
                     f"no group formed at {address} port {port} within {me.deadline_s:g} s ({error}): "
                     "start all ranks with the same --master-addr and --master-port, or raise --join-deadline-s"
@@ -253,7 +264,7 @@ def join(address: str, port: int, me: RankInfo) -> Membership:
             time.sleep(_RETRY_S)
 
 
-def _apply(address: str, port: int, encryption: RankEncryption, me: RankInfo, until: float) -> Membership:
+def _apply(address: str, port: int, encryption: RankEncryption, me: RankInfo, give_up_at_s: float) -> Membership:
     """Make one attempt to join: open both connections to rank 0, and wait for its answer on each."""
     nonce = secrets.token_bytes(16)
     connections = []
@@ -266,7 +277,7 @@ def _apply(address: str, port: int, encryption: RankEncryption, me: RankInfo, un
             connection.send(_Hello(me.rank, for_heartbeats, socket.gethostname(), me.facts, nonce, proof))
             connections.append(connection)
         for connection in connections:
-            connection.socket.settimeout(max(_RETRY_S, until - time.monotonic()))
+            connection.socket.settimeout(max(_RETRY_S, give_up_at_s - time.monotonic()))
             answer = connection.receive(Decoder(_Answer))
             if refusal := printable_line(answer.refusal):
                 raise (GroupBrokenError if answer.is_temporary else UserError)(refusal)

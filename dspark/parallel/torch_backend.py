@@ -1,6 +1,6 @@
 """Collectives on `torch.distributed`: NCCL for GPUs, gloo for CPUs.
 
-The process group is a private object instead of torch's default group, so a process can form a new one after a failure.
+The process group is a private object instead of torch's default group, so it can be formed anew after a failure.
 """
 
 import os
@@ -37,7 +37,7 @@ def torchrun_port(address: str, port: int, own: int | None, deadline_s: float) -
 class TorchBackend:
     """A process group of NCCL or gloo, whose methods raise RuntimeError if they fail.
 
-    `route` is an existing connection of the group. Its addresses are known to work, unlike that of the host's name.
+    `route` is an existing connection of the group. Its addresses are known to work, unlike the host name's address.
     `from_leader` broadcasts a number from rank 0.
     """
 

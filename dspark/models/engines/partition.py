@@ -22,7 +22,7 @@ from itertools import accumulate
 
 
 def part_of(count: int, rank: int, size: int, unit: int = 1) -> range:
-    """Return a rank's equal part of `count` things, in whole units.
+    """Return a rank's equal part of `count` items among `size` ranks, in multiples of `unit`.
 
     Rank 0 has other work too, and never gets a larger part.
     """
@@ -35,20 +35,22 @@ def divide(count: int, weights: Sequence[int], units: Sequence[int] = ()) -> lis
 
     The parts are multiples of the first of `units` that divides `count` and leaves no rank empty.
     """
-    size = len(weights)
-    unit = next((unit for unit in units if count % unit == 0 and count >= size * unit), 1)
+    rank_count = len(weights)
+    unit = next((unit for unit in units if count % unit == 0 and count >= rank_count * unit), 1)
     unit_count = count // unit
-    if len(set(weights)) == 1 or unit_count < size:
-        return [0, *(part_of(count, rank, size, unit).stop for rank in range(size))]
-    parts = [max(1, (unit_count - size) * weight // sum(weights)) for weight in weights]
-    while sum(parts) < unit_count:
-        soonest = min(reversed(range(size)), key=lambda rank: Fraction(parts[rank] + 1, weights[rank]))
-        parts[soonest] += 1
-    return [bound * unit for bound in accumulate(parts, initial=0)]
+    if len(set(weights)) == 1 or unit_count < rank_count:
+        return [0, *(part_of(count, rank, rank_count, unit).stop for rank in range(rank_count))]
+    units_by_rank = [max(1, (unit_count - rank_count) * weight // sum(weights)) for weight in weights]
+    while sum(units_by_rank) < unit_count:
+        earliest_finishing_rank = min(
+            reversed(range(rank_count)), key=lambda rank: Fraction(units_by_rank[rank] + 1, weights[rank])
+        )
+        units_by_rank[earliest_finishing_rank] += 1
+    return [bound * unit for bound in accumulate(units_by_rank, initial=0)]
 
 
 def divide_heads(heads: int, weights: Sequence[int], group_sizes: Sequence[int]) -> list[int]:
-    """Return the bounds of query heads, such that each rank has whole GQA groups, or a part of a single one.
+    """Return the bounds of query heads, such that each rank has whole GQA groups, or a part of a single group.
 
     `group_sizes` holds the query heads per KV head of each kind of layer, and each is a multiple of the next. With more
     ranks than groups, several ranks divide one group's queries, and each of them holds a copy of its KV head.

@@ -76,11 +76,11 @@ def _gpu_reason(source: TargetSource, options: ModelEngineOptions) -> str | None
 
 
 def _without_llama(options: ModelEngineOptions, name: str) -> ModelEngineOptions:
-    """Return the options without those that need llama.cpp, for a draft model that it cannot read."""
-    if given := options.needs_llama:
+    """Reset the options that need llama.cpp, for a draft model that llama.cpp cannot read."""
+    if llama_option := options.needs_llama:
         _warn_once(
-            f"the draft model {name} is a directory, which {LLAMA} does not read, so it runs without {given} and "
-            "that engine's other options: name a GGUF to use them"
+            f"the draft model {name} is a directory, which {LLAMA} does not read, so it runs without {llama_option} "
+            "and that engine's other options: name a GGUF to use them"
         )
         fields = ("n_gpu_layers", "n_cpu_moe", "cache_type_k", "cache_type_v")
         options = replace(options, **{field: getattr(ModelEngineOptions(), field) for field in fields})
@@ -126,9 +126,9 @@ def candidates(options: ModelEngineOptions, *, here: bool = True) -> list[str]:
 
 
 def _explain_lack_of_stages(options: ModelEngineOptions) -> str:
-    chosen = f"{LLAMA}, which {options.needs_llama} needs," if options.needs_llama else options.engine
+    engine_phrase = f"{LLAMA}, which {options.needs_llama} needs," if options.needs_llama else options.engine
     return (
-        f"--pipeline-parallel-size {options.pipeline_stages}: the engine {chosen} has no pipeline stages: "
+        f"--pipeline-parallel-size {options.pipeline_stages}: the engine {engine_phrase} has no pipeline stages: "
         "give 1, or use --engine packed on CPUs"
     )
 
@@ -161,7 +161,7 @@ def _advise_on_refusal(reason: str, source: TargetSource, options: ModelEngineOp
     could_use_llama = options.engine == AUTO and options.process_count == 1 and not options.needs_packed
     if not (could_use_llama and llama_install.is_missing() and llama_install.is_language_model(source)):
         return _explain_other_purpose(source) or reason
-    if "general.architecture" in reason:  # it lists all supported ones, which would hide the remedy
+    if "general.architecture" in reason:  # it lists all supported architectures, which would hide the remedy
         return f"{source.path}: {_explain_need_for_llama(architecture)}"
     return f"{reason}; the engine {LLAMA} may serve it, but {llama_install.obstacle()}"
 
@@ -337,8 +337,8 @@ def _answers[Answer](
 
 def _join_reasons(errors: Reasons) -> str:
     """Join the engines' refusals into one message, which names the engines only if their reasons differ."""
-    specific = {name: error for name, error in errors.items() if not isinstance(error, OutOfScopeError)}
-    reasons = {name: str(error) for name, error in (specific or errors).items()}
+    in_scope_errors = {name: error for name, error in errors.items() if not isinstance(error, OutOfScopeError)}
+    reasons = {name: str(error) for name, error in (in_scope_errors or errors).items()}
     engines_by_reason = {text: [name for name in reasons if reasons[name] == text] for text in reasons.values()}
     if len(engines_by_reason) == 1:
         return next(iter(engines_by_reason))

@@ -95,24 +95,28 @@ def check_ranks(config: Shareable, size: int) -> None:
 
     if size > 1 and isinstance(config, DrafterSizes) and config.selector:
         raise refusal("DFlash 2's selector_top_k needs the whole head on one rank")
-    if size > 1 and isinstance(config, DecoderConfig) and (unshared := _unshared(config, size)):
-        raise refusal(f"ranks cannot share a model with {unshared}")
+    if (
+        size > 1
+        and isinstance(config, DecoderConfig)
+        and (unshareable_features := _describe_unshareable_features(config, size))
+    ):
+        raise refusal(f"ranks cannot share a model with {unshareable_features}")
     if size > config.heads:
         reason = f"the model has {config.heads} attention heads, and each rank needs one"
         raise refusal(reason, f"give at most {config.heads}")
 
 
-def _unshared(config: DecoderConfig, size: int) -> str:
+def _describe_unshareable_features(config: DecoderConfig, size: int) -> str:
     """Return a phrase that lists the model's features which `size` ranks cannot share, or ""."""
     group_sizes = _group_sizes(config)
-    found = {
+    features = {
         "layers that share keys and values": config.reusing_layers,
         "an input for each layer": config.layer_input_size,
         "GQA groups that overlap from layer to layer": group_sizes[0] % group_sizes[-1],
         "fewer Gated DeltaNet key heads than ranks": config.delta_net and config.delta_net.key_heads < size,
         "a Hadamard rotation": config.hadamard_rotation,
     }
-    return " and ".join(what for what, present in found.items() if present)
+    return " and ".join(feature for feature, present in features.items() if present)
 
 
 def needs_compact(config: DecoderConfig | DrafterSizes) -> bool:
@@ -183,6 +187,7 @@ class RankShare:
     weights: tuple[int, ...]
     """The relative size of each rank's share."""
     compact: bool
+    """Whether the ranks use the compact exchange: two all-reduces per layer instead of four all-gathers."""
     whole_head: bool
     """Whether every rank has all of the LM head and the embedding."""
     vocab_bounds: tuple[int, ...]
@@ -199,7 +204,7 @@ class RankShare:
         compact: bool = False,
         weights: Sequence[int] | None = None,
     ) -> RankShare:
-        """Compute this rank's share, by default an equal one. Raises ModelConfigError as `check_ranks` does."""
+        """Compute this rank's share, by default an equal share. Raises ModelConfigError as `check_ranks` does."""
         check_ranks(config, ranks.size)
         weights = tuple(weights or [1] * ranks.size)
         if len(weights) != ranks.size or not all(isinstance(weight, int) and weight > 0 for weight in weights):
@@ -221,7 +226,7 @@ class RankShare:
     @property
     def heads(self) -> range:
         """The rank's query heads."""
-        return self._local(self._head_bounds())
+        return self._local_range(self._head_bounds())
 
     @property
     def kv_heads(self) -> range:
@@ -231,12 +236,12 @@ class RankShare:
     @property
     def mlp(self) -> range:
         """The rank's columns within the dense MLP or the shared expert."""
-        return self._local(self._column_bounds(self.config.intermediate_size, self.blocks.mlp))
+        return self._local_range(self._column_bounds(self.config.intermediate_size, self.blocks.mlp))
 
     @property
     def predicted(self) -> range:
         """The rank's rows of the LM head."""
-        return range(self.vocab_bounds[-1]) if self.whole_head else self._local(self.vocab_bounds)
+        return range(self.vocab_bounds[-1]) if self.whole_head else self._local_range(self.vocab_bounds)
 
     @property
     def embedded(self) -> range | None:
@@ -247,24 +252,28 @@ class RankShare:
     def bounds(self) -> list[list[int]]:
         """The `bounds` of a `rank_group` in step.h."""
         config = self.config
-        attended = [head * config.head_dim for head in self._head_bounds()]
-        return [attended, self._column_bounds(config.intermediate_size), self._column_bounds(config.hidden_size)]
+        attention_bounds = [head * config.head_dim for head in self._head_bounds()]
+        return [
+            attention_bounds,
+            self._column_bounds(config.intermediate_size),
+            self._column_bounds(config.hidden_size),
+        ]
 
     def sizes[Config: DecoderConfig | DrafterSizes](self, config: Config) -> Config:
         """Return the config of the smaller decoder that this rank computes."""
-        local: dict[str, Any] = {"heads": len(self.heads), "kv_heads": len(self.kv_heads)}
-        local["draft_vocab_size" if isinstance(config, DrafterSizes) else "vocab_size"] = len(self.predicted)
-        if isinstance(whole := self.config, DecoderConfig):
-            if whole.window_heads:
-                kv_heads, head_dim = whole.window_heads
-                local["window_heads"] = (len(self._local_kv_heads(kv_heads)), head_dim)
-            if experts := whole.experts:
-                local["experts"] = replace(experts, width=len(self._expert_columns(experts.width)))
-            if net := whole.delta_net:
+        local_sizes: dict[str, Any] = {"heads": len(self.heads), "kv_heads": len(self.kv_heads)}
+        local_sizes["draft_vocab_size" if isinstance(config, DrafterSizes) else "vocab_size"] = len(self.predicted)
+        if isinstance(whole_config := self.config, DecoderConfig):
+            if whole_config.window_heads:
+                kv_heads, head_dim = whole_config.window_heads
+                local_sizes["window_heads"] = (len(self._local_kv_heads(kv_heads)), head_dim)
+            if experts := whole_config.experts:
+                local_sizes["experts"] = replace(experts, width=len(self._expert_columns(experts.width)))
+            if net := whole_config.delta_net:
                 key_heads = len(self._key_heads(net))
                 value_heads = key_heads * net.value_heads // net.key_heads
-                local["delta_net"] = replace(net, key_heads=key_heads, value_heads=value_heads)
-        return replace(config, intermediate_size=len(self.mlp), **local)
+                local_sizes["delta_net"] = replace(net, key_heads=key_heads, value_heads=value_heads)
+        return replace(config, intermediate_size=len(self.mlp), **local_sizes)
 
     def packed(self, stored: Mapping[str, StoredTensor]) -> dict[str, StoredTensor]:
         """Return this rank's part of every tensor for the packed pass. Raises ModelConfigError unless `in_blocks`."""
@@ -273,31 +282,31 @@ class RankShare:
                 f"--tensor-parallel-size {self.ranks.size}: packed weights need {BLOCK} columns of every matrix for "
                 "each rank: give fewer ranks, or --dtype fp32"
             )
-        by_outputs = TensorCut(rows=[self._local(self._column_bounds(self.config.hidden_size))])
-        local = {}
-        for name, whole in stored.items():
+        output_cut = TensorCut(rows=[self._local_range(self._column_bounds(self.config.hidden_size))])
+        local_tensors = {}
+        for name, whole_tensor in stored.items():
             cut = self._cut(name)
-            local[name] = (by_outputs if cut.columns and not self.compact else cut).of_stored(whole)
+            local_tensors[name] = (output_cut if cut.columns and not self.compact else cut).of_stored(whole_tensor)
             if name.endswith("mlp.router.weight"):  # the one format that `moe_router_reproducibly` reads
-                local[name] = replace(whole, packed_kind=int(Kind.F32))
-        return local
+                local_tensors[name] = replace(whole_tensor, packed_kind=int(Kind.F32))
+        return local_tensors
 
     def tensor(self, name: str, tensor: Tensor) -> Tensor:
         """Return this rank's part for torch, copied so that the rest can be freed."""
         return self._cut(name).of_tensor(tensor)
 
     def stored(self, name: str, tensor: StoredTensor) -> StoredTensor:
-        """Return the same part as `tensor` does, of a tensor that is still in its file."""
+        """Return this rank's part of a tensor that is still in its file."""
         return self._cut(name).of_stored(tensor)
 
-    def _local(self, bounds: Sequence[int]) -> range:
+    def _local_range(self, bounds: Sequence[int]) -> range:
         return range(bounds[self.ranks.rank], bounds[self.ranks.rank + 1])
 
     def _column_bounds(self, width: int, block: int = BLOCK) -> list[int]:
         return divide(width, self.weights, [block, BLOCK])
 
     def _expert_columns(self, width: int) -> range:
-        return self._local(self._column_bounds(width, self.blocks.experts))
+        return self._local_range(self._column_bounds(width, self.blocks.experts))
 
     def _head_bounds(self) -> list[int]:
         heads = self.config.heads
@@ -309,14 +318,14 @@ class RankShare:
         return divide_heads(heads, self.weights, group_sizes)
 
     def _local_kv_heads(self, kv_heads: int) -> range:
-        """Return those of a layer's `kv_heads` that the rank's queries attend to."""
+        """Return the KV heads that the rank's queries attend to, in a layer with `kv_heads` KV heads."""
         group_size = self.config.heads // kv_heads
         return range(self.heads[0] // group_size, self.heads[-1] // group_size + 1)
 
     def _key_heads(self, net: DeltaNet) -> range:
         adjacent_columns = net.value_dim if net.tiled else net.value_dim * net.value_heads // net.key_heads
         aligned_heads = math.lcm(adjacent_columns, self.blocks.delta_net) // adjacent_columns
-        return self._local(divide(net.key_heads, self.weights, [aligned_heads]))
+        return self._local_range(divide(net.key_heads, self.weights, [aligned_heads]))
 
     def _cut(self, name: str) -> TensorCut:
         """Return what this rank keeps of a tensor, if the matrices that write the stream are cut by their inputs."""

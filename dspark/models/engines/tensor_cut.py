@@ -83,9 +83,11 @@ def _cut_columns(whole: StoredTensor, spans: Sequence[range]) -> StoredTensor:
 
     That happens only to narrow matrices.
     """
-    columns, block_bytes = block_sizes(whole.kind)
-    keeps_blocks = not any(span.start % columns or span.stop % columns for span in spans)
-    byte_spans = [range(span.start // columns * block_bytes, span.stop // columns * block_bytes) for span in spans]
+    block_width, block_bytes = block_sizes(whole.kind)
+    keeps_blocks = not any(span.start % block_width or span.stop % block_width for span in spans)
+    byte_spans = [
+        range(span.start // block_width * block_bytes, span.stop // block_width * block_bytes) for span in spans
+    ]
     rows = whole.shape[0]
     shape = (rows, sum(map(len, spans)))
     if keeps_blocks and len(spans) == 1 and not isinstance(whole.storage, StackedTensors):

@@ -38,12 +38,15 @@ _MODULES = (
 )
 
 FAMILIES: tuple[ModelFamily, ...] = tuple(import_module(f"{__name__}.{module}").FAMILY for module in _MODULES)
-_IN_DIRECTORIES = {name: one for one in FAMILIES for name in (one.architecture, *one.aliases, *one.wrappers)}
-_OF_WRAPPER = ("quantization_config", "image_token_id")
+_FAMILY_BY_HF_ARCHITECTURE = {
+    name: family for family in FAMILIES for name in (family.architecture, *family.aliases, *family.wrappers)
+}
+_WRAPPER_FIELDS = ("quantization_config", "image_token_id")
 """The fields that a text model needs, and that only its multimodal wrapper states."""
 
 
 def architecture_of(raw: Mapping[str, Any]) -> str:
+    """Return the first entry of a config.json's `architectures`, or "?" if it has none."""
     names = raw.get("architectures") or ["?"]
     return str(names[0]) if isinstance(names, list) else "?"
 
@@ -56,9 +59,9 @@ def of_directory(raw: Mapping[str, Any]) -> ModelFamily:
             f"architectures {architecture!r} is not computed by dspark's own engine: let vLLM serve it, with "
             f"`dspark worker` as its drafter (docs/guides/vllm.md); {_gguf_advice(raw)}"
         )
-    if architecture not in _IN_DIRECTORIES:
+    if architecture not in _FAMILY_BY_HF_ARCHITECTURE:
         raise UnsupportedError(f"architectures {architecture!r} is not supported in safetensors; {_gguf_advice(raw)}")
-    return _IN_DIRECTORIES[architecture]
+    return _FAMILY_BY_HF_ARCHITECTURE[architecture]
 
 
 def _gguf_advice(raw: Mapping[str, Any], *, is_only_quantized: bool = False) -> str:
@@ -66,7 +69,7 @@ def _gguf_advice(raw: Mapping[str, Any], *, is_only_quantized: bool = False) -> 
     if other_task := gguf_advice.advise_on_other_task(architecture_of(raw)):
         return other_task
     configs = [part for part in (raw, raw.get("text_config")) if isinstance(part, Mapping)]
-    family = _IN_DIRECTORIES.get(architecture_of(raw))
+    family = _FAMILY_BY_HF_ARCHITECTURE.get(architecture_of(raw))
     is_convertible = any(gguf_advice.is_convertible(architecture_of(config)) for config in configs)
     is_own_family = bool(family and family.gguf_architectures)
     # A family's GGUF needs llama.cpp too if the refused field changes its arithmetic, and not just its storage.
@@ -76,13 +79,13 @@ def _gguf_advice(raw: Mapping[str, Any], *, is_only_quantized: bool = False) -> 
 
 def defaults_of(raw: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the family's defaults for the fields that a config.json omits, or none for an unknown family."""
-    family = _IN_DIRECTORIES.get(architecture_of(raw))
+    family = _FAMILY_BY_HF_ARCHITECTURE.get(architecture_of(raw))
     return family.defaults if family else {}
 
 
 def is_wrapper(raw: Mapping[str, Any]) -> bool:
-    """Whether a config.json is that of a multimodal model around a text model of a known family."""
-    family = _IN_DIRECTORIES.get(architecture_of(raw))
+    """Whether a config.json describes a multimodal model around a text model of a known family."""
+    family = _FAMILY_BY_HF_ARCHITECTURE.get(architecture_of(raw))
     return family is not None and architecture_of(raw) in family.wrappers
 
 
@@ -98,8 +101,8 @@ def of_gguf(architecture: str) -> ModelFamily:
 
 def has_mtp(architecture: str) -> bool:
     """Return whether dspark runs the MTP head of this architecture, as config.json or a GGUF names it."""
-    in_gguf = (one for one in FAMILIES if architecture in one.gguf_architectures)
-    family = _IN_DIRECTORIES.get(architecture) or next(in_gguf, None)
+    gguf_families = (candidate for candidate in FAMILIES if architecture in candidate.gguf_architectures)
+    family = _FAMILY_BY_HF_ARCHITECTURE.get(architecture) or next(gguf_families, None)
     return family is not None and family.mtp
 
 
@@ -111,7 +114,7 @@ def from_hf(raw: Mapping[str, Any]) -> DecoderConfig:
 
 
 def check_modelopt_file(directory: Path, raw: Mapping[str, Any]) -> None:
-    """Refuse a quantisation that only ModelOpt's own file states, as `from_hf` does for that in config.json, `raw`."""
+    """Raise ModelConfigError if ModelOpt's hf_quant_config.json states an unsupported quantisation."""
     with _advising_a_gguf(raw):
         quantization_config.schemes_of_modelopt_file(directory)
 
@@ -127,10 +130,12 @@ def _advising_a_gguf(raw: Mapping[str, Any]) -> Iterator[None]:
 
 
 def _read(family: ModelFamily, raw: Mapping[str, Any]) -> DecoderConfig:
-    if (kind := family.wrappers.get(architecture_of(raw))) is None:
+    if (text_model_type := family.wrappers.get(architecture_of(raw))) is None:
         return family.read(raw)
-    if not isinstance(text := raw.get("text_config"), dict):
+    if not isinstance(text_config := raw.get("text_config"), dict):
         raise ModelConfigError("config.json lacks the field 'text_config': is this a complete model?")
-    if text.get("model_type", kind) != kind:
-        raise UnsupportedError(f"text_config.model_type {text['model_type']!r} is not supported: only {kind} is")
-    return family.read({field: raw.get(field) for field in _OF_WRAPPER} | text)
+    if text_config.get("model_type", text_model_type) != text_model_type:
+        raise UnsupportedError(
+            f"text_config.model_type {text_config['model_type']!r} is not supported: only {text_model_type} is"
+        )
+    return family.read({field: raw.get(field) for field in _WRAPPER_FIELDS} | text_config)

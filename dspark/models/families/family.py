@@ -1,7 +1,7 @@
 """Defines a model *family*, such as Llama or Qwen3, and reads the fields of config.json that all families share.
 
 A field that would change the arithmetic and is not implemented is refused by name: a model that loads and computes
-something else is worse than one that does not load.
+something else is worse than a model that does not load.
 """
 
 from collections.abc import Callable, Mapping
@@ -30,7 +30,7 @@ GGUF_EXPERTS = {
 }
 _WIDEST_WINDOW = 1 << 62
 """The cap on a sliding window. It acts like any wider window, and fits an integer of compiled code."""
-_REFUSED = {
+_REFUSED_FIELD_REMEDIES = {
     "attention_bias": "use a checkpoint without biases",
     "mlp_bias": "use a checkpoint without biases",
     "attn_logit_softcapping": "use a model without it",
@@ -72,7 +72,7 @@ class ModelFamily:
     gguf_architectures: tuple[str, ...] = ()
     """The values of a GGUF's `general.architecture`. It is empty if the converter writes another family's."""
     gguf_paired: bool = False
-    """Whether the converter makes neighbours of the rows of q and k that are rotated together."""
+    """Whether the converter reorders q and k, so that the two rows which RoPE rotates together are adjacent."""
     gguf_renamed: Mapping[str, str] = field(default_factory=dict)
     """The name in `shapes.py` of each GGUF tensor that other families lack or use otherwise, within a layer."""
     gguf_fields: Mapping[str, str] = field(default_factory=dict)
@@ -83,29 +83,33 @@ class ModelFamily:
     def read(self, stated: Fields) -> DecoderConfig:
         """Return the config that a config.json describes. Raises ModelConfigError that names the field."""
         raw = {**self.defaults, **stated}
-        for name, remedy in _REFUSED.items():
+        for name, remedy in _REFUSED_FIELD_REMEDIES.items():
             if raw.get(name) and name not in self.handled_fields:
                 raise UnsupportedError(f"{name} is not supported: {remedy}")
         if quantization_config.FIELD not in self.handled_fields:
             quantization_config.schemes_in(raw.get(quantization_config.FIELD))
-        name, computed = self.activation
-        if raw.get(name, computed) != computed:
-            raise UnsupportedError(f"{name} {raw[name]!r} is not supported: only {computed} is")
+        name, supported_activation = self.activation
+        if raw.get(name, supported_activation) != supported_activation:
+            raise UnsupportedError(f"{name} {raw[name]!r} is not supported: only {supported_activation} is")
         with fields_of("config.json"):
             return self.configure(rotary.configured(_sizes(raw), raw, partial=self.partial_rotation), raw)
 
 
 def windows(config: DecoderConfig, raw: Fields, slides: Callable[[int], bool]) -> tuple[int, ...]:
     """Read `DecoderConfig.windows`. Without `layer_types`, `slides` says whether a layer has a sliding window."""
-    kinds = raw.get("layer_types")
-    if kinds and (len(kinds) != config.layers or set(kinds) - {"full_attention", "sliding_attention"}):
+    layer_types = raw.get("layer_types")
+    if layer_types and (
+        len(layer_types) != config.layers or set(layer_types) - {"full_attention", "sliding_attention"}
+    ):
         raise ModelConfigError(f"layer_types must be full_attention or sliding_attention, {config.layers} times")
-    size = min(integer(raw, "sliding_window"), _WIDEST_WINDOW) if raw.get("sliding_window") else 0
-    if size < 0:
-        raise ModelConfigError(f"sliding_window {size} must be positive")
-    sliding = [kind == "sliding_attention" for kind in kinds] if kinds else map(slides, range(config.layers))
-    sizes = tuple(size if layer_slides else 0 for layer_slides in sliding)
-    return sizes if any(sizes) else ()
+    window_tokens = min(integer(raw, "sliding_window"), _WIDEST_WINDOW) if raw.get("sliding_window") else 0
+    if window_tokens < 0:
+        raise ModelConfigError(f"sliding_window {window_tokens} must be positive")
+    sliding = (
+        [kind == "sliding_attention" for kind in layer_types] if layer_types else map(slides, range(config.layers))
+    )
+    layer_windows = tuple(window_tokens if layer_slides else 0 for layer_slides in sliding)
+    return layer_windows if any(layer_windows) else ()
 
 
 def experts(

@@ -16,7 +16,7 @@ from dspark.models.config import DecoderConfig, UnsupportedError, integer, posit
 from dspark.models.families import gemma3
 from dspark.models.families.family import GGUF_EXPERTS, Fields, ModelFamily, experts
 
-_INPUT = "hidden_size_per_layer_input"
+_PER_LAYER_INPUT_FIELD = "hidden_size_per_layer_input"
 _ROPE = {
     "sliding_attention": {"rope_theta": 1e4},
     "full_attention": {"rope_type": "proportional", "partial_rotary_factor": 0.25, "rope_theta": 1e6},
@@ -28,14 +28,14 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
         raise UnsupportedError("use_bidirectional_attention is not supported: use a model that generates text")
     config = gemma3.configure(config, raw)
     config = replace(config, windows=(*config.windows[:-1], 0) if any(config.windows[:-1]) else ())
-    local = (config.kv_heads, config.head_dim)
+    window_heads = (config.kv_heads, config.head_dim)
     kv_heads, head_dim = _full_heads(config, raw)
-    unified = "unified" in raw.get("model_type", "")
+    is_unified = "unified" in raw.get("model_type", "")
     config = replace(
         config,
         kv_heads=kv_heads,
         head_dim=head_dim,
-        window_heads=local,
+        window_heads=window_heads,
         rope_scaling=None,
         query_scale=1.0,
         unscaled_scores=True,
@@ -43,7 +43,7 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
         values_from_keys=bool(raw.get("attention_k_eq_v")),
         reusing_layers=integer(raw, "num_kv_shared_layers"),
         reusing_mlp_factor=2 if raw.get("use_double_wide_mlp") else 1,
-        layer_input_size=0 if unified or not raw[_INPUT] else integer(raw, _INPUT),
+        layer_input_size=0 if is_unified or not raw[_PER_LAYER_INPUT_FIELD] else integer(raw, _PER_LAYER_INPUT_FIELD),
         layer_scalars=True,
         image_attention="window_layers" if raw.get("use_bidirectional_attention") else "causal",
         logit_cap=positive(raw, "final_logit_softcapping") if raw.get("final_logit_softcapping") else 0.0,
@@ -58,22 +58,23 @@ def _full_heads(config: DecoderConfig, raw: Fields) -> tuple[int, int]:
 
     Google's configs have two fields for them, whereas transformers saves the table `per_layer_config`.
     """
-    heads: dict[str, Any] = {"num_key_value_heads": config.kv_heads, "head_dim": config.head_dim}
+    head_fields: dict[str, Any] = {"num_key_value_heads": config.kv_heads, "head_dim": config.head_dim}
     if "per_layer_config" in raw:
-        table = {int(layer): fields for layer, fields in (raw["per_layer_config"] or {}).items()}
-        full = table.get(config.layers - 1, {})
-        if full.keys() - heads.keys() or any(
-            table.get(i, {}) != ({} if config.window(i) else full) for i in range(config.layers)
+        fields_by_layer = {int(layer): fields for layer, fields in (raw["per_layer_config"] or {}).items()}
+        full_attention_fields = fields_by_layer.get(config.layers - 1, {})
+        if full_attention_fields.keys() - head_fields.keys() or any(
+            fields_by_layer.get(i, {}) != ({} if config.window(i) else full_attention_fields)
+            for i in range(config.layers)
         ):
             raise UnsupportedError(
                 "per_layer_config is not supported, except for the heads of all full_attention layers"
             )
-        heads |= full
+        head_fields |= full_attention_fields
     else:
-        heads["head_dim"] = raw["global_head_dim"]
+        head_fields["head_dim"] = raw["global_head_dim"]
         if raw.get("attention_k_eq_v") and raw.get("num_global_key_value_heads"):
-            heads["num_key_value_heads"] = raw["num_global_key_value_heads"]
-    return integer(heads, "num_key_value_heads"), integer(heads, "head_dim")
+            head_fields["num_key_value_heads"] = raw["num_global_key_value_heads"]
+    return integer(head_fields, "num_key_value_heads"), integer(head_fields, "head_dim")
 
 
 def _gguf_implied(raw: Fields) -> Fields:
@@ -81,25 +82,27 @@ def _gguf_implied(raw: Fields) -> Fields:
 
     The last layer always has full attention.
     """
-    slides = raw["sliding_window_pattern"]
-    kv_heads, widths = (
+    sliding_flags = raw["sliding_window_pattern"]
+    kv_heads, mlp_widths = (
         value if isinstance(value, list) else [value]
         for value in (raw["num_key_value_heads"], raw["intermediate_size"])
     )
-    full = {"num_key_value_heads": kv_heads[-1], "head_dim": raw["head_dim"]}
+    full_attention_fields = {"num_key_value_heads": kv_heads[-1], "head_dim": raw["head_dim"]}
     return {
-        "layer_types": ["sliding_attention" if one else "full_attention" for one in slides],
+        "layer_types": ["sliding_attention" if is_sliding else "full_attention" for is_sliding in sliding_flags],
         "sliding_window_pattern": None,
         "head_dim": raw["window_head_dim"],
         "num_key_value_heads": kv_heads[0],
-        "per_layer_config": {layer: full for layer, one in enumerate(slides) if not one},
-        "attention_k_eq_v": f"blk.{slides.index(False)}.attn_v.weight" not in raw["tensors"],
-        "intermediate_size": widths[0],
-        "use_double_wide_mlp": widths[-1] != widths[0],
+        "per_layer_config": {
+            layer: full_attention_fields for layer, is_sliding in enumerate(sliding_flags) if not is_sliding
+        },
+        "attention_k_eq_v": f"blk.{sliding_flags.index(False)}.attn_v.weight" not in raw["tensors"],
+        "intermediate_size": mlp_widths[0],
+        "use_double_wide_mlp": mlp_widths[-1] != mlp_widths[0],
         "enable_moe_block": bool(raw.get("num_experts")),
         "rope_parameters": {},
         # The file does not say so, but only E2B and E4B, which have per-layer inputs, read an image causally.
-        "use_bidirectional_attention": None if raw.get(_INPUT) else "vision",
+        "use_bidirectional_attention": None if raw.get(_PER_LAYER_INPUT_FIELD) else "vision",
     }
 
 
@@ -119,7 +122,7 @@ FAMILY = ModelFamily(
         "sliding_window": 512,
         "num_kv_shared_layers": 0,
         "rope_parameters": _ROPE,
-        _INPUT: 256,
+        _PER_LAYER_INPUT_FIELD: 256,
     },
     activation=gemma3.FAMILY.activation,
     renamed={
@@ -157,7 +160,7 @@ FAMILY = ModelFamily(
         "expert_used_count": "top_k_experts",
         "attention.key_length_swa": "window_head_dim",
         "attention.shared_kv_layers": "num_kv_shared_layers",
-        "embedding_length_per_layer_input": _INPUT,
+        "embedding_length_per_layer_input": _PER_LAYER_INPUT_FIELD,
     },
     gguf_implied=_gguf_implied,
 )

@@ -8,7 +8,7 @@ import re
 
 from dspark.process.installation import packages
 
-_TASK = re.compile(r"(ForCausalLM|ForConditionalGeneration|LMHeadModel|Model)$")
+_TASK_SUFFIX = re.compile(r"(ForCausalLM|ForConditionalGeneration|LMHeadModel|Model)$")
 _NAMES = """
     Afmoe Apertus Arcee Arctic AudioFlamingo3 BaiChuan Baichuan BailingMoe BailingMoeV2 BailingMoeV3 BailingMoeV3VL
     Bamba Beam BitNet Bitnet Bloom Chameleon ChatGLM CodeShell CogVLM Cohere Cohere2 Cohere2Moe Dbrx DeciLM Deepseek
@@ -61,12 +61,13 @@ def advise_on_other_task(architecture: str) -> str | None:
 
 def is_convertible(architecture: str) -> bool:
     """Return whether llama.cpp's converter knows this entry of a config.json's `architectures`."""
-    return _TASK.sub("", architecture) in CONVERTIBLE
+    return _TASK_SUFFIX.sub("", architecture) in CONVERTIBLE
 
 
 def advice(*, has_gguf: bool, needs_llama: bool) -> str:
     """Return the clause that ends a refusal, with all the steps to a chat.
 
+    `has_gguf` says that the model can be converted to a GGUF.
     `needs_llama` says that dspark's own engines do not read the GGUF either.
     """
     if not has_gguf:

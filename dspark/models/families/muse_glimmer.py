@@ -57,22 +57,22 @@ def _find_unrotated_layers(config: DecoderConfig, raw: Fields) -> tuple[int, ...
 def _gguf_implied(raw: Fields) -> Fields:
     """Derive the layers' kinds as llama.cpp does, which counts from the first layer and rotates only in a window.
 
-    The converter gives the norms of queries and keys weights, and puts `qk_scale_factor` into the first of them.
+    The converter adds weights to the query and key norms, and folds `qk_scale_factor` into the query norm's weights.
     """
     for key, field in (("logit_scale", "output_multiplier"), ("attention.sliding_window", "sliding_window")):
         if not raw.get(field):
             raise ModelConfigError(f"the GGUF metadata lacks muse-glimmer.{key}")
-    slides = raw["sliding_window_pattern"]
-    if not isinstance(slides, list):
+    sliding_pattern = raw["sliding_window_pattern"]
+    if not isinstance(sliding_pattern, list):
         check_sizes(num_hidden_layers=raw["num_hidden_layers"])
-        interval = _FULL_ATTENTION_INTERVAL if slides is None else slides
-        slides = [interval == 0 or (layer + 1) % interval != 0 for layer in range(raw["num_hidden_layers"])]
+        interval = _FULL_ATTENTION_INTERVAL if sliding_pattern is None else sliding_pattern
+        sliding_pattern = [interval == 0 or (layer + 1) % interval != 0 for layer in range(raw["num_hidden_layers"])]
     rope_theta = positive(raw, "rope_theta", 1e4)
     logit_cap = raw["final_logit_softcapping"]
     return {
         "final_logit_softcapping": _LLAMA_CPP_LOGIT_CAP if logit_cap is None else logit_cap,
-        "layer_types": ["sliding_attention" if one else "full_attention" for one in slides],
-        "layer_rope_theta": [rope_theta if one else 0 for one in slides],
+        "layer_types": ["sliding_attention" if is_sliding else "full_attention" for is_sliding in sliding_pattern],
+        "layer_rope_theta": [rope_theta if is_sliding else 0 for is_sliding in sliding_pattern],
         "qk_norm_weights": True,
         "qk_scale_factor": 1.0,
     }

@@ -18,7 +18,7 @@ BlockSize = tuple[int, int]
 """The rows and columns of the weights that share one scale in FP8."""
 _MODELOPT_BLOCK_SIZE = (128, 128)
 """ModelOpt's algorithms with blocks imply this size."""
-_SUPPORTED = "dspark reads NVFP4 and FP8 (E4M3), with the quant_method modelopt, compressed-tensors or fp8"
+_SUPPORTED_FORMATS_TEXT = "dspark reads NVFP4 and FP8 (E4M3), with the quant_method modelopt, compressed-tensors or fp8"
 
 
 class QuantizationScheme(Enum):
@@ -45,20 +45,23 @@ _COMPRESSED_FORMATS = ("nvfp4-pack-quantized", "float-quantized", "naive-quantiz
 
 
 def schemes_in(stated: object, field: str = FIELD) -> set[QuantizationScheme]:
-    """Return the schemes that a `quantization_config` names. Raises ModelConfigError that names anything else."""
+    """Return the schemes that a `quantization_config` names. Raises ModelConfigError for an unsupported scheme.
+
+    `stated` is the parsed JSON value, and `field` is its name in error messages.
+    """
     if not stated:
         return set()
     stated = _as_object(stated, field)
     method = stated.get("quant_method")
     if method == "compressed-tensors":
-        return _of_compressed_tensors(stated, field)
+        return _read_compressed_tensors_schemes(stated, field)
     if method == "fp8":
-        return {_of_fp8(stated, field)}
+        return {_read_fp8_scheme(stated, field)}
     if str(method).startswith("modelopt") or (method is None and stated.keys() & {"quant_algo", "quantization"}):
-        return _of_modelopt(stated, field)
+        return _read_modelopt_schemes(stated, field)
     if method is None:
         raise UnsupportedQuantizationError(
-            f"{field} without a quant_method, as MLX writes it, is not supported: {_SUPPORTED}"
+            f"{field} without a quant_method, as MLX writes it, is not supported: {_SUPPORTED_FORMATS_TEXT}"
         )
     raise _refusal(f"{field}.quant_method", method)
 
@@ -66,7 +69,7 @@ def schemes_in(stated: object, field: str = FIELD) -> set[QuantizationScheme]:
 def schemes_of_modelopt_file(directory: Path) -> set[QuantizationScheme]:
     """Return the schemes that a checkpoint's `MODELOPT_FILE` names, if it has one. Raises ModelConfigError."""
     file = directory / MODELOPT_FILE
-    return _of_modelopt(read_json(file), MODELOPT_FILE) if file.is_file() else set()
+    return _read_modelopt_schemes(read_json(file), MODELOPT_FILE) if file.is_file() else set()
 
 
 def schemes_of_checkpoint(directory: Path) -> set[QuantizationScheme]:
@@ -93,15 +96,15 @@ def _find_block_sizes(stated: Mapping[str, Any]) -> Iterator[BlockSize]:
             yield _MODELOPT_BLOCK_SIZE
 
 
-def _of_fp8(stated: Mapping[str, Any], field: str) -> QuantizationScheme:
+def _read_fp8_scheme(stated: Mapping[str, Any], field: str) -> QuantizationScheme:
     if stated.get("fmt") not in (None, "e4m3", "float8_e4m3fn"):
         raise _refusal(f"{field}.fmt", stated["fmt"])
     if stated.get("weight_block_size") is None:
         return QuantizationScheme.FP8
-    return _of_blocks(stated["weight_block_size"], f"{field}.weight_block_size")
+    return _read_block_scheme(stated["weight_block_size"], f"{field}.weight_block_size")
 
 
-def _of_blocks(block_size: object, field: str) -> QuantizationScheme:
+def _read_block_scheme(block_size: object, field: str) -> QuantizationScheme:
     if _as_block_size(block_size) is None:
         raise UnsupportedQuantizationError(
             f"{field} {block_size!r} is not supported: it must be two sizes, as in [128, 128]"
@@ -116,25 +119,25 @@ def _as_block_size(stated: object) -> BlockSize | None:
     return None
 
 
-def _of_modelopt(stated: Mapping[str, Any], field: str) -> set[QuantizationScheme]:
+def _read_modelopt_schemes(stated: Mapping[str, Any], field: str) -> set[QuantizationScheme]:
     if encoding := stated.get("weight_scale_encoding"):  # the scales are compressed, in tensors of other names
         raise _refusal(f"{field}.weight_scale_encoding", encoding)
     if "quantization" in stated:
         field = f"{field}: quantization"
-        return _of_modelopt(_as_object(stated["quantization"], field), field)
+        return _read_modelopt_schemes(_as_object(stated["quantization"], field), field)
     if stated.get("quant_algo") is None:  # only the KV cache is quantised
         return set()
     if str(stated["quant_algo"]).upper() != "MIXED_PRECISION":
-        return {_of_modelopt_module(stated, field)}
+        return {_read_modelopt_module_scheme(stated, field)}
     modules = _as_object(stated.get("quantized_layers", {}), f"{field}.quantized_layers")
     return {
-        _of_modelopt_module(module, f"{field}.quantized_layers[{name!r}]")
+        _read_modelopt_module_scheme(module, f"{field}.quantized_layers[{name!r}]")
         for name, module in modules.items()
         if not name.startswith(_OUTSIDE_TEXT_MODEL)
     }
 
 
-def _of_modelopt_module(stated: object, field: str) -> QuantizationScheme:
+def _read_modelopt_module_scheme(stated: object, field: str) -> QuantizationScheme:
     stated = _as_object(stated, field)
     algorithm = stated.get("quant_algo")
     if (scheme := _MODELOPT_ALGORITHMS.get(str(algorithm).upper())) is None:  # vLLM also takes either case
@@ -144,7 +147,7 @@ def _of_modelopt_module(stated: object, field: str) -> QuantizationScheme:
     return scheme
 
 
-def _of_compressed_tensors(stated: Mapping[str, Any], field: str) -> set[QuantizationScheme]:
+def _read_compressed_tensors_schemes(stated: Mapping[str, Any], field: str) -> set[QuantizationScheme]:
     if stated.get("transform_config"):  # its rotations are folded into the weights, and some must be undone at run time
         raise UnsupportedQuantizationError(
             f"{field}.transform_config is not supported: dspark applies none of its rotations"
@@ -158,7 +161,7 @@ def _of_compressed_tensors(stated: Mapping[str, Any], field: str) -> set[Quantiz
         group_field = f"{field}.config_groups[{name!r}]"
         _check_format(_as_object(group, group_field), group_field)
         if group.get("weights"):
-            schemes.add(_of_compressed_weights(group["weights"], f"{group_field}.weights"))
+            schemes.add(_read_compressed_weights_scheme(group["weights"], f"{group_field}.weights"))
     return schemes
 
 
@@ -167,7 +170,7 @@ def _check_format(stated: Mapping[str, Any], field: str) -> None:
         raise _refusal(f"{field}.format", stated["format"])
 
 
-def _of_compressed_weights(stated: object, field: str) -> QuantizationScheme:
+def _read_compressed_weights_scheme(stated: object, field: str) -> QuantizationScheme:
     match _as_object(stated, field):
         case {"symmetric": False}:
             raise _refusal(f"{field}.symmetric", value=False)
@@ -178,7 +181,7 @@ def _of_compressed_weights(stated: object, field: str) -> QuantizationScheme:
         case {"type": "float", "num_bits": 8, "strategy": "channel"}:
             return QuantizationScheme.FP8_PER_ROW
         case {"type": "float", "num_bits": 8, "strategy": "block"} as weights:
-            return _of_blocks(weights.get("block_structure"), f"{field}.block_structure")
+            return _read_block_scheme(weights.get("block_structure"), f"{field}.block_structure")
         case other:
             raise _refusal(field, {key: other.get(key) for key in ("type", "num_bits", "strategy", "group_size")})
 
@@ -190,4 +193,4 @@ def _as_object(value: object, field: str) -> Mapping[str, Any]:
 
 
 def _refusal(field: str, value: object) -> ModelConfigError:
-    return UnsupportedQuantizationError(f"{field} {value!r} is not supported: {_SUPPORTED}")
+    return UnsupportedQuantizationError(f"{field} {value!r} is not supported: {_SUPPORTED_FORMATS_TEXT}")

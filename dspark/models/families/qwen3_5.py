@@ -53,7 +53,7 @@ def _mrope_section(raw: Fields) -> tuple[int, ...]:
 
 
 def recurrent_layers(layers: int, raw: Fields) -> tuple[int, ...]:
-    """Return those of a model's `layers` that have a Gated DeltaNet."""
+    """Return the indices of the Gated DeltaNet layers, in a model with `layers` layers."""
     if (kinds := raw.get("layer_types")) is None:
         interval = integer(raw, "full_attention_interval")
         check_sizes(full_attention_interval=interval)
@@ -72,11 +72,11 @@ def gguf_implied(raw: Fields) -> Fields:
     """
     heads = integer(raw, "linear_num_value_heads")
     check_sizes(linear_num_value_heads=heads)
-    found = {"linear_value_head_dim": integer(raw, "inner_size") // heads, "tiled_value_heads": True}
+    implied_fields = {"linear_value_head_dim": integer(raw, "inner_size") // heads, "tiled_value_heads": True}
     if "recurrent_layers" not in raw:
-        return found
-    recurrent = raw["recurrent_layers"][: raw["num_hidden_layers"]]
-    return {**found, "layer_types": [_LINEAR if one else _FULL for one in recurrent]}
+        return implied_fields
+    recurrent_flags = raw["recurrent_layers"][: raw["num_hidden_layers"]]
+    return {**implied_fields, "layer_types": [_LINEAR if is_recurrent else _FULL for is_recurrent in recurrent_flags]}
 
 
 FAMILY = ModelFamily(

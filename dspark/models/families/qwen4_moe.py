@@ -87,7 +87,7 @@ def _ngrams(config: DecoderConfig, raw: Fields) -> NgramConfig | None:
         heads_per_size=heads_per_size,
         head_dim=width // heads,
         convolution=integer(raw, "ple_conv_kernel_size"),
-        # Of several ids, transformers takes the first. llama.cpp's converter takes the last, and a GGUF has only that.
+        # Of several ids, transformers takes the first. llama.cpp's converter takes the last, the only id in a GGUF.
         end_id=end_ids[0],
         image_id=integer(raw, "image_token_id") if raw.get("image_token_id") else end_ids[0],
     )
@@ -97,8 +97,8 @@ def _gguf_implied(raw: Fields) -> Fields:
     """Derive the remaining fields. No size falls back on transformers' default, which the published models override."""
     has_table = bool(raw.get("ple_layers"))
     for key, field in _GGUF_FIELDS.items():
-        is_of_table = key.startswith(("ple.", "embedding_length"))
-        if field not in raw and key not in _GGUF_OPTIONAL and (has_table or not is_of_table):
+        is_table_key = key.startswith(("ple.", "embedding_length"))
+        if field not in raw and key not in _GGUF_OPTIONAL and (has_table or not is_table_key):
             raise ModelConfigError(f"the GGUF metadata lacks qwen4exp.{key}")
     implied = {**qwen3_5.gguf_implied(raw), "output_gate_type": "sigmoid"}
     implied["indexer_compress_ratio"] = _block_tokens({**FAMILY.defaults, **raw, **implied})
@@ -114,18 +114,18 @@ def _block_tokens(raw: Fields) -> int:
     """Return the indexer's block size, which a GGUF states for each layer."""
     layers = integer(raw, "num_hidden_layers")
     check_sizes(num_hidden_layers=layers)
-    stated = raw["compress_ratios"]
-    ratios = stated if isinstance(stated, list) else [stated] * layers
+    stated_ratios = raw["compress_ratios"]
+    ratios = stated_ratios if isinstance(stated_ratios, list) else [stated_ratios] * layers
     recurrent_layers = qwen3_5.recurrent_layers(layers, raw)
-    of_attention = {ratios[layer] for layer in range(layers) if layer not in recurrent_layers}
-    if 0 in of_attention:
+    attention_ratios = {ratios[layer] for layer in range(layers) if layer not in recurrent_layers}
+    if 0 in attention_ratios:
         raise BrokenConversionError(
             "qwen4exp.attention.compress_ratios is 0 for a layer with attention, as llama.cpp's converter writes it "
             "when transformers respells layer_types: use another GGUF of this model, or its safetensors"
         )
-    if len(of_attention) > 1:
+    if len(attention_ratios) > 1:
         raise UnsupportedError(f"qwen4exp.attention.compress_ratios {ratios} is not supported: only one block size is")
-    return int(of_attention.pop())
+    return int(attention_ratios.pop())
 
 
 FAMILY = replace(
@@ -139,7 +139,7 @@ FAMILY = replace(
     },
     defaults={
         **qwen4.FAMILY.defaults,
-        "intermediate_size": 1,  # its configs have none, and `configure` replaces this one
+        "intermediate_size": 1,  # its configs have none, and `configure` replaces this placeholder
         "norm_topk_prob": True,
         "indexer_n_heads": 4,
         "ngram_size": 3,

@@ -21,7 +21,7 @@ from dspark.native.step_library import BLOCK, MAX_HEAD_DIM
 
 GGUF_ARCHITECTURE = "bert"
 """The architecture of RoBERTa's GGUFs too."""
-_CLASS = re.compile(r"(Bert|Roberta|XLMRoberta|Camembert)(Model|ForMaskedLM|ForSequenceClassification)")
+_ENCODER_ARCHITECTURE = re.compile(r"(Bert|Roberta|XLMRoberta|Camembert)(Model|ForMaskedLM|ForSequenceClassification)")
 _GGUF_STEMS = {
     "embeddings.word_embeddings": "token_embd",
     "embeddings.position_embeddings": "position_embd",
@@ -52,7 +52,7 @@ _SIZE_KEYS = {
     "layer_norm_eps": "attention.layer_norm_epsilon",
 }
 """The GGUF's key for each field of config.json."""
-_COMPUTED_VALUES = {"hidden_act": "gelu", "position_embedding_type": "absolute", "is_decoder": False}
+_SUPPORTED_VALUES = {"hidden_act": "gelu", "position_embedding_type": "absolute", "is_decoder": False}
 _MAX_LAYERS = 1 << 12
 
 
@@ -72,15 +72,15 @@ class EncoderConfig:
 
 
 def is_encoder(raw: Mapping[str, Any]) -> bool:
-    """Return whether a config.json is that of an encoder of these families."""
-    return bool(_CLASS.fullmatch(families.architecture_of(raw)))
+    """Return whether a config.json describes a BERT or RoBERTa encoder."""
+    return bool(_ENCODER_ARCHITECTURE.fullmatch(families.architecture_of(raw)))
 
 
 def read_config(raw: Mapping[str, Any]) -> EncoderConfig:
     """Read a config.json. Raises ModelConfigError."""
-    for field, computed in _COMPUTED_VALUES.items():
-        if (value := raw.get(field) or computed) != computed:
-            raise ModelConfigError(f"{field} {value!r} is not supported in an encoder, only {computed!r} is")
+    for field, supported_value in _SUPPORTED_VALUES.items():
+        if (value := raw.get(field) or supported_value) != supported_value:
+            raise ModelConfigError(f"{field} {value!r} is not supported in an encoder, only {supported_value!r} is")
     architecture = families.architecture_of(raw)
     has_classifier = architecture.endswith("ForSequenceClassification")
     with fields_of("config.json"):

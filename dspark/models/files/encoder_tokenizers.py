@@ -1,6 +1,6 @@
 """The tokenizers of embedding models and cross-encoders, from tokenizer.json or from a GGUF's vocabulary.
 
-llama.cpp has a WordPiece tokenizer too, but it normalises differently from the one with which these models were
+llama.cpp has a WordPiece tokenizer too, but it normalises differently from the tokenizer with which these models were
 trained. It keeps only the first letter of a Korean syllable, for example.
 """
 
@@ -38,7 +38,7 @@ class EncoderTokenizer:
         self.max_token_bytes = _NORMALIZED_BYTES * max((len(token.encode()) for token in vocabulary), default=1)
 
     def encode(self, text: str, add_special: bool) -> list[int]:
-        """Return the text's token ids. `add_special` adds those such as [CLS] and [SEP]."""
+        """Return the text's token ids. `add_special` adds special tokens such as [CLS] and [SEP]."""
         # Unlike `encode`, the call for batches releases the GIL.
         ids: list[int] = self._tokenizer.encode_batch_fast([text], add_special_tokens=add_special)[0].ids
         return ids
@@ -72,7 +72,7 @@ def from_directory(folder: Path, *, lowercases: bool) -> EncoderTokenizer:
 
 
 def _apply_class(tokenizer: Tokenizer, config: Mapping[str, Any]) -> None:
-    """Let tokenizer_config.json override tokenizer.json as it does in transformers. Published ones disagree."""
+    """Let tokenizer_config.json override tokenizer.json as it does in transformers. The two files can disagree."""
     class_name = str(config.get("tokenizer_class")).removesuffix("Fast")
     if class_name == "BertTokenizer" and isinstance(tokenizer.model, models.WordPiece):
         strip_accents = config.get("strip_accents")

@@ -22,11 +22,11 @@ from dspark.models.files.safetensors_file import RawTensor
 from dspark.models.files.small_floats import interleave_nibbles
 from dspark.models.files.stored_tensor import StackedTensors, StoredTensor, as_floats, from_floats
 
-_ONE_EXPERT = re.compile(r"(.+\.experts)\.(\d{1,9})\.(\w+\.weight)")
+_SINGLE_EXPERT_NAME = re.compile(r"(.+\.experts)\.(\d{1,9})\.(\w+\.weight)")
 _FLOATS = (Kind.F32, Kind.F16, Kind.BF16)
 
 
-def _matrices(tensor: StoredTensor) -> Callable[[int], np.ndarray]:
+def _expert_reader(tensor: StoredTensor) -> Callable[[int], np.ndarray]:
     if isinstance(tensor.storage, StackedTensors):
         return tensor.storage.matrix
     return tensor.storage.reshape(*tensor.shape[:2], -1).__getitem__
@@ -43,7 +43,7 @@ def joined(tensor: StoredTensor, count: int, outputs: slice = slice(None)) -> St
         return from_floats(as_floats(tensor).reshape(tensor.shape)[:, outputs].flatten())
     rows = len(range(tensor.shape[1])[outputs])
     shape = (count * rows, tensor.shape[2])
-    matrix = _matrices(tensor)
+    matrix = _expert_reader(tensor)
     if tensor.factors is not None:
         tensor = replace(tensor, factors=tensor.factors.reshape(count, -1)[:, outputs].reshape(-1))
     if rows == tensor.shape[1] and not isinstance(tensor.storage, StackedTensors):
@@ -56,26 +56,26 @@ def outputs_first(tensor: StoredTensor) -> StoredTensor:
     if len(tensor.shape) != 3 or tensor.kind not in _FLOATS:
         return tensor
     count, inputs, outputs = tensor.shape
-    matrix = _matrices(tensor)
-    item = np.uint32 if tensor.kind == Kind.F32 else np.uint16
+    matrix = _expert_reader(tensor)
+    element_dtype = np.uint32 if tensor.kind == Kind.F32 else np.uint16
 
     def transposed(index: int) -> np.ndarray:
         with read_once(data := matrix(index)):
-            return data.view(item).T.copy().view(np.uint8)
+            return data.view(element_dtype).T.copy().view(np.uint8)
 
     return replace(tensor, storage=StackedTensors(count, outputs, transposed), shape=(count, outputs, inputs))
 
 
 def stacked(tensors: Mapping[str, StoredTensor]) -> dict[str, StoredTensor]:
     """Return the tensors, with `experts.0.NAME`, `experts.1.NAME` and so on stacked into `experts.NAME`."""
-    found: dict[str, StoredTensor] = {}
-    apart: dict[str, dict[int, StoredTensor]] = {}
+    other_tensors: dict[str, StoredTensor] = {}
+    experts_by_name: dict[str, dict[int, StoredTensor]] = {}
     for name, tensor in tensors.items():
-        if match := _ONE_EXPERT.fullmatch(name):
-            apart.setdefault(f"{match[1]}.{match[3]}", {})[int(match[2])] = tensor
+        if match := _SINGLE_EXPERT_NAME.fullmatch(name):
+            experts_by_name.setdefault(f"{match[1]}.{match[3]}", {})[int(match[2])] = tensor
         else:
-            found[name] = tensor
-    return found | {name: _stack(name, experts) for name, experts in apart.items()}
+            other_tensors[name] = tensor
+    return other_tensors | {name: _stack(name, experts) for name, experts in experts_by_name.items()}
 
 
 def _stack(name: str, experts: Mapping[int, StoredTensor]) -> StoredTensor:
@@ -93,7 +93,7 @@ def _stack(name: str, experts: Mapping[int, StoredTensor]) -> StoredTensor:
     count = len(experts)
     outputs, inputs = experts[0].shape
     factors = [factors for index in range(count) if (factors := experts[index].factors) is not None]
-    # FP8 experts are all converted to one 16-bit format, so if one needs bf16's range, all get it.
+    # FP8 experts are all converted to one 16-bit format, so if any expert needs bf16's range, all get bf16.
     needs_bf16 = any(expert.packed_kind == Kind.BF16 for expert in experts.values())
     return replace(
         experts[0],
@@ -110,15 +110,15 @@ def from_mxfp4(name: str, parts: Sequence[RawTensor]) -> StoredTensor:
     `parts` are `NAME_blocks` [experts, outputs, blocks, 16] and `NAME_scales`.
     """
     blocks, scales = parts
-    in_bytes = blocks.dtype == "U8" and scales.dtype in ("U8", "F8_E8M0") and blocks.data.size
-    if not in_bytes or len(scales.shape) != 3 or blocks.shape != (*scales.shape, 16):
+    has_byte_dtypes = blocks.dtype == "U8" and scales.dtype in ("U8", "F8_E8M0") and blocks.data.size
+    if not has_byte_dtypes or len(scales.shape) != 3 or blocks.shape != (*scales.shape, 16):
         raise ModelConfigError(f"{name}_blocks and {name}_scales are no MXFP4 matrices: fetch the weights again")
-    count, outputs, length = scales.shape
+    count, outputs, blocks_per_row = scales.shape
 
     def matrix(index: int) -> np.ndarray:
         return mxfp4_rows(blocks.data[index], scales.data[index]).reshape(outputs, -1)
 
-    return StoredTensor(int(Kind.MXFP4), StackedTensors(count, outputs, matrix), (count, outputs, length * 32))
+    return StoredTensor(int(Kind.MXFP4), StackedTensors(count, outputs, matrix), (count, outputs, blocks_per_row * 32))
 
 
 def mxfp4_rows(codes: np.ndarray, scales: np.ndarray) -> np.ndarray:

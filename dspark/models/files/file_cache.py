@@ -24,7 +24,7 @@ from dspark.process.files.shared_files import put_bytes
 _CLOCK_TICK_S = 0.02
 """An upper bound on the step in which a kernel advances the times of files."""
 _COARSE_CLOCK_TICK_S = 2.0
-"""The same for a file system that stores whole seconds."""
+"""An upper bound on the step of file times in a file system that stores whole seconds."""
 
 _in_memory: dict[str, str] = {}
 """The entries that this process has computed, in case the folder cannot be written."""

@@ -14,9 +14,9 @@ from dspark.models.config import DecoderConfig, ModelConfigError, fields_of, num
 from dspark.models.families.family import Fields, ModelFamily
 from dspark.models.files import gguf_keys
 
-_FREQUENCIES = "rope_freqs.weight"
-_SHORT = "rope_factors_short.weight"
-ROPE_TENSORS = frozenset({_FREQUENCIES, _SHORT, "rope_factors_long.weight"})
+_ROPE_FREQUENCIES_TENSOR = "rope_freqs.weight"
+_SHORT_FACTORS_TENSOR = "rope_factors_short.weight"
+ROPE_TENSORS = frozenset({_ROPE_FREQUENCIES_TENSOR, _SHORT_FACTORS_TENSOR, "rope_factors_long.weight"})
 """The tensors that hold RoPE's scaling factors, and so are configuration rather than weights."""
 
 _REQUIRED = {
@@ -36,8 +36,13 @@ _OPTIONAL = {
     "attn_logit_softcapping": "attn_logit_softcapping",
     "final_logit_softcapping": "final_logit_softcapping",
 }
-_BY_LAYER = ("feed_forward_length", "expert_feed_forward_length", "attention.head_count", "attention.head_count_kv")
-_SCALING = {
+_PER_LAYER_KEYS = (
+    "feed_forward_length",
+    "expert_feed_forward_length",
+    "attention.head_count",
+    "attention.head_count_kv",
+)
+_ROPE_SCALING_FIELDS = {
     "type": "rope_type",
     "factor": "factor",
     "original_context_length": "original_max_position_embeddings",
@@ -54,7 +59,10 @@ def read(family: ModelFamily, prefix: str, metadata: Fields, tensors: Mapping[st
     `metadata` holds the keys that begin with `prefix`, the architecture's name, with that prefix removed.
     """
     # Some converters give a list for all layers although they are alike.
-    metadata = {key: value[0] if key in _BY_LAYER and _alike(value) else value for key, value in metadata.items()}
+    metadata = {
+        key: value[0] if key in _PER_LAYER_KEYS and _is_uniform_list(value) else value
+        for key, value in metadata.items()
+    }
     if "expert_feed_forward_length" in metadata:  # a model whose layers all have experts may state no other width
         metadata = {"feed_forward_length": metadata["expert_feed_forward_length"], **metadata}
     _check_supported(prefix, metadata, tensors)
@@ -65,11 +73,11 @@ def read(family: ModelFamily, prefix: str, metadata: Fields, tensors: Mapping[st
         raw["num_hidden_layers"] -= metadata.get("nextn_predict_layers", 0)
     elif metadata.get("nextn_predict_layers"):
         raise ModelConfigError(f"{prefix}nextn_predict_layers is not supported in this architecture")
-    rotated = metadata.get("rope.dimension_count", head_dim)
+    rotary_dim = metadata.get("rope.dimension_count", head_dim)
     if family.partial_rotation:
         # The half keeps `head_dim * factor` from being rounded down to one less.
-        raw["partial_rotary_factor"] = 1 if rotated == head_dim else (rotated + 0.5) / head_dim
-    elif rotated != head_dim:
+        raw["partial_rotary_factor"] = 1 if rotary_dim == head_dim else (rotary_dim + 0.5) / head_dim
+    elif rotary_dim != head_dim:
         raise ModelConfigError(f"{prefix}rope.dimension_count is not {head_dim}: only whole heads are rotated")
     raw |= {
         "head_dim": head_dim,
@@ -78,14 +86,20 @@ def read(family: ModelFamily, prefix: str, metadata: Fields, tensors: Mapping[st
         "original_max_position_embeddings": metadata.get("rope.scaling.original_context_length"),
         "rope_scaling": read_rope_scaling(metadata, prefix),
     }
-    if _SHORT in tensors:
+    if _SHORT_FACTORS_TENSOR in tensors:
         if raw["rope_scaling"].get("rope_type") == "linear":
-            raise ModelConfigError(f"{prefix}rope.scaling.factor is not supported beside the tensor {_SHORT}")
-        raw["rope_scaling"] = {"rope_type": "longrope", "short_factor": tensors[_SHORT].data, "attention_factor": 1}
+            raise ModelConfigError(
+                f"{prefix}rope.scaling.factor is not supported beside the tensor {_SHORT_FACTORS_TENSOR}"
+            )
+        raw["rope_scaling"] = {
+            "rope_type": "longrope",
+            "short_factor": tensors[_SHORT_FACTORS_TENSOR].data,
+            "attention_factor": 1,
+        }
     config = family.read({**raw, **(family.gguf_implied({**raw, "tensors": tensors}) if family.gguf_implied else {})})
     gguf_keys.check(prefix, metadata, config)
-    if _FREQUENCIES in tensors:
-        config = rotary.scaled(config, tensors[_FREQUENCIES].data)
+    if _ROPE_FREQUENCIES_TENSOR in tensors:
+        config = rotary.scaled(config, tensors[_ROPE_FREQUENCIES_TENSOR].data)
     amplitude = number(float, f"{prefix}rope.scaling.attn_factor", metadata.get("rope.scaling.attn_factor", 1))
     return config if amplitude == 1 else rotary.scaled(config, np.ones(config.rotated_numbers // 2), amplitude)
 
@@ -101,7 +115,7 @@ def _check_supported(prefix: str, metadata: Fields, tensors: Mapping[str, gguf.R
         raise ModelConfigError(f"{prefix}attention.causal false is not supported: use a model that generates text")
 
 
-def _alike(value: object) -> bool:
+def _is_uniform_list(value: object) -> bool:
     return isinstance(value, list) and len(set(value)) == 1
 
 
@@ -111,9 +125,9 @@ def read_rope_scaling(metadata: Fields, prefix: str) -> Fields:
     for key, value in metadata.items():
         group, _, name = key.rpartition(".")
         if group == "rope.scaling" and name not in ("finetuned", "attn_factor"):
-            if name not in _SCALING:
+            if name not in _ROPE_SCALING_FIELDS:
                 raise ModelConfigError(f"{prefix}{key} is not supported: use the model's Hugging Face directory")
-            rope[_SCALING[name]] = value
+            rope[_ROPE_SCALING_FIELDS[name]] = value
     if rope["rope_type"] == "none" or rope["factor"] in (None, 0, 1):
         return {}
     return {"original_max_position_embeddings": metadata["context_length"], **rope}

@@ -30,7 +30,7 @@ _MAX_HEADER_BYTES = 1 << 28
 _MAX_DIMENSIONS = 4
 _LEADING_BYTES = 1 << 16
 _PREFIX = struct.Struct("<4sIQQ")
-_length = struct.Struct("<Q").unpack_from
+_unpack_length = struct.Struct("<Q").unpack_from
 _TYPES = {
     r"general\.architecture|tokenizer\.chat_template|tokenizer\.ggml\.(model|pre)": "text",
     r"split\.(tensors\.)?count|tokenizer\.ggml\.\w+_token_id": "integer",
@@ -39,7 +39,7 @@ _TYPES = {
     r"tokenizer\.ggml\.scores": "list of float or list of integer",
 }
 """The value types that GGUF prescribes in every architecture, by a pattern of keys."""
-_WORDS = {
+_TYPE_NAMES = {
     _Type.ARRAY: "list of",
     _Type.STRING: "text",
     _Type.FLOAT32: "float",
@@ -85,11 +85,11 @@ class _Reader(gguf.GGUFReader):
     def _push_field(self, field: gguf.ReaderField, skip_sum: bool = False) -> int:
         if field.name in self.fields:
             raise ValueError(f"it has the key {field.name!r} twice")
-        found = " ".join(_WORDS.get(kind, "integer") for kind in field.types)
-        for keys, wanted in _TYPES.items():
-            if re.fullmatch(keys, field.name) and found not in wanted.split(" or "):
-                raise ValueError(f"{field.name} has the type {found}, not {wanted}")
-        if field.name.endswith("_token_id") and found == "integer" and field.contents() in (-1, (1 << 32) - 1):
+        actual_type = " ".join(_TYPE_NAMES.get(kind, "integer") for kind in field.types)
+        for key_pattern, allowed_types in _TYPES.items():
+            if re.fullmatch(key_pattern, field.name) and actual_type not in allowed_types.split(" or "):
+                raise ValueError(f"{field.name} has the type {actual_type}, not {allowed_types}")
+        if field.name.endswith("_token_id") and actual_type == "integer" and field.contents() in (-1, (1 << 32) - 1):
             return 0  # how some converters say that there is no such token
         return int(super()._push_field(field, skip_sum))
 
@@ -126,22 +126,26 @@ class _Reader(gguf.GGUFReader):
             if int(start_offs) + int(offset) + size > self._end:
                 raise ValueError(f"{field.name} lies outside it")
             spans.append((int(offset), int(offset) + size, field.name))
-        for (_, end, before), (begin, _, name) in pairwise(sorted(spans)):
+        for (_, end, previous_name), (begin, _, name) in pairwise(sorted(spans)):
             if begin < end:
-                raise ValueError(f"{name} shares bytes with {before}")
+                raise ValueError(f"{name} shares bytes with {previous_name}")
         super()._build_tensors(start_offs, [field for field in fields if field.parts[-2][0] in gguf.GGML_QUANT_SIZES])
         self.tensors += [
-            self._newer(start_offs, one) for one in fields if one.parts[-2][0] not in gguf.GGML_QUANT_SIZES
+            self._build_newer_tensor(start_offs, tensor_field)
+            for tensor_field in fields
+            if tensor_field.parts[-2][0] not in gguf.GGML_QUANT_SIZES
         ]
 
-    def _newer(self, start: int, field: gguf.ReaderField) -> gguf.ReaderTensor:
+    def _build_newer_tensor(self, start: int, field: gguf.ReaderField) -> gguf.ReaderTensor:
         """Build a tensor in a format that the `gguf` library does not know."""
         *_, dimensions, (kind,), (offset,) = field.parts
         shape = tuple(dimensions[::-1].tolist())
-        place = int(start) + int(offset)
-        data = self._get(place, np.uint8, stored_bytes(int(kind), shape) or 0).reshape(*shape[:-1], -1)
-        named: Any = NewerFormat(int(kind))
-        return gguf.ReaderTensor(field.name, named, dimensions, math.prod(shape), data.size, place, data, field)
+        data_offset = int(start) + int(offset)
+        data = self._get(data_offset, np.uint8, stored_bytes(int(kind), shape) or 0).reshape(*shape[:-1], -1)
+        tensor_format: Any = NewerFormat(int(kind))
+        return gguf.ReaderTensor(
+            field.name, tensor_format, dimensions, math.prod(shape), data.size, data_offset, data, field
+        )
 
     def _get(self, offset: int, dtype: npt.DTypeLike, count: int = 1, override_order: Any = None) -> npt.NDArray[Any]:
         if int(offset) + int(count) * np.dtype(dtype).itemsize > self._end:
@@ -177,7 +181,7 @@ def _end_of_strings(data: memoryview, begin: int, count: int) -> int:
     """Return the offset after `count` length-prefixed strings. Raises ValueError if the file ends first."""
     with suppress(struct.error, OverflowError):
         for _ in range(count):
-            begin += 8 + _length(data, begin)[0]
+            begin += 8 + _unpack_length(data, begin)[0]
         if begin <= len(data):
             return begin
     raise _CutOffError("it ends in the middle of a list")
@@ -189,7 +193,7 @@ def _strings(data: bytes) -> list[str]:
     size = len(data)
     while end < size:
         begin = end + 8
-        end = begin + _length(data, end)[0]
+        end = begin + _unpack_length(data, end)[0]
         items.append(data[begin:end].decode())
     return items
 
@@ -237,9 +241,11 @@ def read_leading_metadata(path: Path) -> dict[str, Any]:
     with _explaining_failure(path):
         fields = _LeadingReader(path.with_name(gguf_files(path.name)[0])).fields
         # A description need not be in UTF-8 for the model to run.
-        single = {key: field for key, field in fields.items() if field.types[0] not in (_Type.ARRAY, _Type.STRING)}
-        single |= {key: fields[key] for key in fields.keys() & {"general.architecture", "general.type"}}
-        return {key: field.contents() for key, field in single.items()}
+        scalar_fields = {
+            key: field for key, field in fields.items() if field.types[0] not in (_Type.ARRAY, _Type.STRING)
+        }
+        scalar_fields |= {key: fields[key] for key in fields.keys() & {"general.architecture", "general.type"}}
+        return {key: field.contents() for key, field in scalar_fields.items()}
 
 
 def places_in_header(path: Path, known: int) -> dict[str, tuple[int, int]] | None:
@@ -248,7 +254,7 @@ def places_in_header(path: Path, known: int) -> dict[str, tuple[int, int]] | Non
     The result is empty for a damaged file, and `GgufContainer` reports the damage.
     """
     try:
-        return {one.name: (one.data_offset, int(one.n_bytes)) for one in _Reader(path, known).tensors}
+        return {tensor.name: (tensor.data_offset, int(tensor.n_bytes)) for tensor in _Reader(path, known).tensors}
     except _CutOffError:
         return None if known < min(path.stat().st_size, _MAX_HEADER_BYTES) else {}
     except ValueError:
@@ -265,13 +271,15 @@ class GgufContainer:
         self.path = path
         parts = [_read(part) for part in gguf_paths(path)]
         self._reader = parts[0]
-        listed = [tensor for part in parts for tensor in part.tensors]
-        self.tensors = {tensor.name: tensor for tensor in listed}
+        all_tensors = [tensor for part in parts for tensor in part.tensors]
+        self.tensors = {tensor.name: tensor for tensor in all_tensors}
         if (count := self.optional("split.count", 0) or 1) != len(parts):
             raise ModelConfigError(
                 f"{path}: split.count is {count}: its parts must have their names, NAME-00001-of-{count:05}.gguf and on"
             )
-        if count > 1 and not len(self.tensors) == len(listed) == self.optional("split.tensors.count", len(listed)):
+        if count > 1 and not len(self.tensors) == len(all_tensors) == self.optional(
+            "split.tensors.count", len(all_tensors)
+        ):
             raise ModelConfigError(f"{path}: the parts do not hold each tensor once: fetch all of them again")
 
     def header_digest(self) -> bytes:
@@ -314,9 +322,9 @@ class GgufContainer:
 
     def stored(self, name: str) -> StoredTensor:
         """Return a tensor, with shape [rows, columns]. Raises ModelConfigError if its format cannot be dequantized."""
-        found = self.unchecked(name)
-        check_format(f"{self.path}: {name}", found.kind)
-        return found
+        tensor = self.unchecked(name)
+        check_format(f"{self.path}: {name}", tensor.kind)
+        return tensor
 
     def unchecked(self, name: str) -> StoredTensor:
         """Return a tensor as `stored` does, but in any format."""

@@ -1,6 +1,6 @@
 """Recognises the GGUFs that generate no text: embedding models, rerankers, image encoders and LoRA adapters.
 
-dspark serves the embedding models. For the others, this module words an error that says what the file is.
+dspark serves the embedding models. For the other files, this module writes an error that says what the file is.
 """
 
 from collections.abc import Callable
@@ -84,8 +84,10 @@ def describe_false_embedding_model(file: GgufContainer) -> str | None:
 
 def _has_classifier(file: GgufContainer) -> bool:
     """Return whether a model ends in scores. A square `cls.weight` is a pooler, which embedding models may keep."""
-    first = file.tensors.get("cls.weight")
-    return "cls.output.weight" in file.tensors or (first is not None and first.n_elements != first.shape[0] ** 2)
+    cls_weight = file.tensors.get("cls.weight")
+    return "cls.output.weight" in file.tensors or (
+        cls_weight is not None and cls_weight.n_elements != cls_weight.shape[0] ** 2
+    )
 
 
 def _is_adapter(read_value: ReadValue) -> bool:

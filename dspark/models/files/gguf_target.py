@@ -44,7 +44,7 @@ def _load_vocabulary(key: bytes) -> _Vocabulary | None:
 
 @dataclass
 class GgufSource:
-    """A GGUF file, or any part of a split one."""
+    """A GGUF file, or any part of a split GGUF."""
 
     name: str
     path: Path

@@ -42,19 +42,19 @@ _ROTATABLE = re.compile(
     r"(output|blk\.\d+\.(attn_(q|k|v|qkv|gate|output)|ffn_(gate|up|gate_up|down)(_exps|_shexp)?|ssm_out))\.weight"
 )
 _PACKED_ARCHITECTURES = ("llama", "qwen3", "qwen35")
-"""The dense architectures among those for which llama.cpp defines the rotation."""
+"""The dense architectures for which llama.cpp defines the rotation."""
 _READERS_OF_ONE_NORM = (("attn_q", "attn_k", "attn_v"), ("attn_qkv", "attn_gate"), ("ffn_gate", "ffn_up"))
 _CHUNK_ROWS = 1024
 """The rows that are restored at once, because the temporary arrays are several times the size of their result."""
 
 
 def is_rotated(container: GgufContainer) -> bool:
-    """Return whether a GGUF has any key of the rotation, including one of a later version."""
+    """Return whether a GGUF has any key of the rotation, including a key of a later version."""
     return bool(container.keys_under(PREFIX))
 
 
 def check_key_names(container: GgufContainer, *, allows_unknown: bool = False) -> None:
-    """Refuse the keys that llama.cpp would silently ignore: unknown ones, and all if the version is missing."""
+    """Refuse the keys that llama.cpp would silently ignore: unknown keys, and all keys if the version is missing."""
     for key in container.keys_under(PREFIX):
         if key.removeprefix(PREFIX) not in _KNOWN_KEYS and not allows_unknown:
             raise ModelConfigError(
@@ -71,43 +71,45 @@ def read(container: GgufContainer) -> dict[str, HadamardRotation]:
     if not is_rotated(container):
         return {}
     check_key_names(container)
-    keys = _DEFAULTS | container.under(PREFIX)
+    metadata = _DEFAULTS | container.under(PREFIX)
     for key, supported_values in _SUPPORTED_VALUES.items():
-        if keys[key] not in supported_values:
-            raise ModelConfigError(f"{PREFIX}{key} is not supported with the value {keys[key]!r}")
-    widths = {name: int(container.tensors[name].shape[0]) for name in _list_rotated_matrices(keys, container.tensors)}
-    block_size = keys["block_size"]
+        if metadata[key] not in supported_values:
+            raise ModelConfigError(f"{PREFIX}{key} is not supported with the value {metadata[key]!r}")
+    widths = {
+        name: int(container.tensors[name].shape[0]) for name in _list_rotated_matrices(metadata, container.tensors)
+    }
+    block_size = metadata["block_size"]
     is_power_of_two = type(block_size) is int and block_size > 0 and block_size.bit_count() == 1
     if not is_power_of_two or any(width % block_size for width in widths.values()):
         raise _invalid("block_size", f"is {block_size!r}, and must be a power of two that divides every input width")
-    signs = _read_signs(keys, set(widths.values()))
+    signs = _read_signs(metadata, set(widths.values()))
     return {
-        name: HadamardRotation(block_size, signs[width], bool(keys["gdn_v_grouped"]) and ".ssm_out." in name)
+        name: HadamardRotation(block_size, signs[width], bool(metadata["gdn_v_grouped"]) and ".ssm_out." in name)
         for name, width in widths.items()
     }
 
 
-def _list_rotated_matrices(keys: Mapping[str, Any], tensors: Collection[str]) -> list[str]:
-    names = keys["weight_names"]
+def _list_rotated_matrices(metadata: Mapping[str, Any], tensors: Collection[str]) -> list[str]:
+    names = metadata["weight_names"]
     if not names or len(set(names)) != len(names):
         raise _invalid("weight_names", "is empty, or has a name twice")
     for name in names:
         if name not in tensors or not _ROTATABLE.fullmatch(name):
             raise _invalid("weight_names", f"has {name!r}, which is missing or cannot be rotated")
-    has_rotated_tied_head = _EMBEDDING in keys["inverse_weight_names"] and _LM_HEAD not in tensors
-    if keys["tied_output"] != has_rotated_tied_head:
+    has_rotated_tied_head = _EMBEDDING in metadata["inverse_weight_names"] and _LM_HEAD not in tensors
+    if metadata["tied_output"] != has_rotated_tied_head:
         raise _invalid("tied_output", "must be true exactly if a rotated embedding is also the LM head")
-    if keys["version"] != (2 if has_rotated_tied_head else 1):
+    if metadata["version"] != (2 if has_rotated_tied_head else 1):
         raise _invalid("version", "must be 2 with tied_output, and 1 without")
-    return [*names, *keys["inverse_weight_names"]]
+    return [*names, *metadata["inverse_weight_names"]]
 
 
-def _read_signs(keys: Mapping[str, Any], needed_widths: set[int]) -> dict[int, NDArray[np.float32]]:
+def _read_signs(metadata: Mapping[str, Any], needed_widths: set[int]) -> dict[int, NDArray[np.float32]]:
     """Return the signs for each input width. All matrices of one width share them."""
-    if keys["sign_mode"] == "identity":
+    if metadata["sign_mode"] == "identity":
         return {width: np.ones(width, np.float32) for width in needed_widths}
-    widths = keys["sign_widths"]
-    values = keys["sign_values"]
+    widths = metadata["sign_widths"]
+    values = metadata["sign_values"]
     if not needed_widths <= set(widths) or len(set(widths)) != len(widths) or min(widths) <= 0:
         raise _invalid("sign_widths", f"must have each of the input widths {sorted(needed_widths)} once")
     if len(values) != sum(widths) or not set(values) <= {-1, 1}:
@@ -128,9 +130,9 @@ def check_packed_support(architecture: str, rotated_names: Collection[str], tens
     for name in rotated_names:
         block, _, role = name.removesuffix(".weight").rpartition(".")
         readers = next((roles for roles in _READERS_OF_ONE_NORM if role in roles), ())
-        for other in (f"{block}.{reader}.weight" for reader in readers):
-            if other in tensors and other not in rotated_names:
-                raise ModelConfigError(f"{PREFIX}weight_names is not supported with {name} but without {other}")
+        for sibling_name in (f"{block}.{reader}.weight" for reader in readers):
+            if sibling_name in tensors and sibling_name not in rotated_names:
+                raise ModelConfigError(f"{PREFIX}weight_names is not supported with {name} but without {sibling_name}")
 
 
 def as_unrotated_floats(matrix: StoredTensor, dtype: DTypeLike) -> np.ndarray:

@@ -46,15 +46,20 @@ class _Tensor(NamedTuple):
 
 
 def find_in_checkpoint(tensors: Mapping[str, RawTensor], *, has_plain_norms: bool) -> str:
-    """Describe the first hole in safetensors, or return an empty string. Some families store norms minus one."""
-    return _find((_Tensor(name, one.shape, one.data.reshape(-1)) for name, one in tensors.items()), has_plain_norms)
+    """Describe the first hole in safetensors, or return an empty string.
+
+    `has_plain_norms` is false for a family that stores its norm weights minus one, so that a norm may be all zeros.
+    """
+    return _find(
+        (_Tensor(name, tensor.shape, tensor.data.reshape(-1)) for name, tensor in tensors.items()), has_plain_norms
+    )
 
 
 def find_in_gguf(file: GgufContainer) -> str:
     """Describe the first hole in a GGUF, or return an empty string."""
     tensors = (
-        _Tensor(name, tuple(one.shape[::-1].tolist()), one.data.reshape(-1).view(np.uint8))
-        for name, one in file.tensors.items()
+        _Tensor(name, tuple(tensor.shape[::-1].tolist()), tensor.data.reshape(-1).view(np.uint8))
+        for name, tensor in file.tensors.items()
     )
     return _find(tensors, has_plain_norms=True)
 
@@ -78,11 +83,11 @@ def _find_runs(data: np.ndarray) -> Iterator[range]:
     """Yield the runs of zeros that have at least `MIN_RUN_BYTES`."""
     blocks = data[: data.size - data.size % _BLOCK_BYTES].reshape(-1, _BLOCK_BYTES)
     run_end = 0
-    for first in range(0, len(blocks), _BLOCKS_PER_READ):
-        piece = blocks[first : first + _BLOCKS_PER_READ]
+    for first_block in range(0, len(blocks), _BLOCKS_PER_READ):
+        piece = blocks[first_block : first_block + _BLOCKS_PER_READ]
         with read_once(piece):
-            suspects = first + np.flatnonzero(~piece[:, :_PROBE_BYTES].any(axis=1))
-        for offset in (suspects * _BLOCK_BYTES).tolist():
+            zero_probe_blocks = first_block + np.flatnonzero(~piece[:, :_PROBE_BYTES].any(axis=1))
+        for offset in (zero_probe_blocks * _BLOCK_BYTES).tolist():
             if offset >= run_end:
                 run_end = offset + _count_leading_zeros(data[offset:])
                 run = range(offset - _count_leading_zeros(data[:offset][::-1]), run_end)

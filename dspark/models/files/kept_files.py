@@ -3,7 +3,7 @@
 A server reads its files again when its ranks change, when it restarts a drafter, and for each paired machine. By
 then a file may have been moved, deleted or replaced, and reading the path would mix two models.
 
-So the server holds the files open, and whoever reads them asks `locate` for the path. That is the original one as long
+So the server holds the files open, and whoever reads them asks `locate` for the path. That is the original path as long
 as it leads to the same files. Otherwise it is a *stand-in*: a temporary folder in which the open files have their old
 names. A stand-in is an ordinary model, so llama.cpp and child processes read it unchanged.
 
@@ -39,7 +39,7 @@ from dspark.models.files.weight_files import gguf_files, visible_files, weight_f
 logger = logging.getLogger(__name__)
 
 
-_DESCRIPTIONS = ("*.json", "*.jinja", "*.xz", "tokenizer*/*.json", "tokenizer*/*.jinja", "[0-9]_*/*")
+_METADATA_FILE_PATTERNS = ("*.json", "*.jinja", "*.xz", "tokenizer*/*.json", "tokenizer*/*.jinja", "[0-9]_*/*")
 """The patterns of a model's files other than its weights."""
 _MAX_COPIED_BYTES = 1 << 20
 """The size up to which such a file is kept in memory. Users edit these in place, which must not stop a server."""
@@ -57,7 +57,7 @@ class _KeptFile:
         self._version = FileVersion.of(self._file.fileno() if has_weights else path)
         """The latest version that is known to have the kept content."""
         self._overwritten_version: FileVersion | None = None
-        """The latest version that is known not to have it."""
+        """The latest version that is known not to have the kept content."""
         self._digest: str | None = None
         self._lock = threading.Lock()
         """Lets one thread read a new version, while the others wait for its verdict."""
@@ -132,7 +132,7 @@ class _KeptModel:
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
         self.weight_files = [_KeptFile(file, has_weights=True, resources=resources) for file in self._weight_paths]
         self.files = list(self.weight_files)
-        for pattern in _DESCRIPTIONS if self._is_folder else ():
+        for pattern in _METADATA_FILE_PATTERNS if self._is_folder else ():
             for file in filter(os.path.isfile, visible_files(path, pattern)):
                 with suppress(OSError):  # the model may not need a file that cannot be read
                     self.files.append(_KeptFile(file, has_weights=False, resources=resources))
@@ -194,7 +194,7 @@ class _KeptModel:
 
 @dataclass(frozen=True, slots=True)
 class _KeptName:
-    """The user's name of a kept model. A tag, a link or a folder of GGUFs may come to stand for another one."""
+    """The user's name of a kept model. A tag, a link or a folder of GGUFs may come to stand for another model."""
 
     path: Path
     resolve: Callable[[], Path | None]
@@ -206,7 +206,7 @@ class _KeptName:
 
 _resources: ExitStack | None = None
 _models: dict[Path, _KeptModel] = {}
-"""The kept models, by their own absolute paths and by those of their files."""
+"""The kept models, by the absolute path of each model and of each of its files."""
 _names: dict[str, _KeptName] = {}
 _working_folder = ""
 """The working directory at the start of `keeping`. It may be moved or deleted along with a model."""
@@ -232,7 +232,7 @@ def keep(path: Path, name: str | None = None, resolve: Callable[[], Path | None]
     """Keep a model's folder or a GGUF, which must be whole.
 
     `name` is what the user calls it, and `resolve` returns the path that this name stands for at that moment.
-    A model that is kept already stays as it is. One that cannot be read is left to its loader, which explains that.
+    A model that is kept already stays as it is. An unreadable model is left to its loader, which explains the error.
     """
     path = _make_absolute(path)
     if _resources is None or not (os.path.isdir(path) or os.path.isfile(path)):

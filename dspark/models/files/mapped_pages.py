@@ -32,25 +32,25 @@ def read_once(*arrays: np.ndarray) -> Iterator[None]:
         _release(data)
 
 
-def _read_ahead(data: np.ndarray, beyond: int) -> None:
-    """Prefetch a mapped array and the `beyond` bytes after it, without waiting. Ignore an array that is not mapped."""
-    if (found := _mapped(data, mmap.PAGESIZE)) is None:
+def _read_ahead(data: np.ndarray, extra_bytes: int) -> None:
+    """Prefetch a mapped array and `extra_bytes` after it, without waiting. Ignore an array that is not mapped."""
+    if (mapped_range := _find_mapped_range(data, mmap.PAGESIZE)) is None:
         return
-    memory, base, begin, end = found
-    requested = _requested_chunks.setdefault(memory, set())
-    for offset in range(begin - begin % _CHUNK_BYTES, min(end + beyond, len(memory)), _CHUNK_BYTES):
-        if offset not in requested:
-            requested.add(offset)
+    memory, base, begin, end = mapped_range
+    requested_offsets = _requested_chunks.setdefault(memory, set())
+    for offset in range(begin - begin % _CHUNK_BYTES, min(end + extra_bytes, len(memory)), _CHUNK_BYTES):
+        if offset not in requested_offsets:
+            requested_offsets.add(offset)
             system.read_ahead(memory, base, offset, min(offset + _CHUNK_BYTES, len(memory)))
 
 
 def _release(data: np.ndarray) -> None:
     """Unmap the pages around a mapped array from this process. A later read faults them in again."""
-    if (found := _mapped(data, _PAGE_TABLE_BYTES)) is not None:
-        system.release_pages(*found)
+    if (mapped_range := _find_mapped_range(data, _PAGE_TABLE_BYTES)) is not None:
+        system.release_pages(*mapped_range)
 
 
-def _mapped(data: np.ndarray, unit: int) -> tuple[mmap.mmap, int, int, int] | None:
+def _find_mapped_range(data: np.ndarray, unit: int) -> tuple[mmap.mmap, int, int, int] | None:
     """Return an array's read-only mapping, that mapping's address, and the array's offsets, widened to `unit` bytes.
 
     Return None for other memory. Releasing the pages of a writable mapping would lose their contents.

@@ -137,12 +137,16 @@ def checkpoint_prefix(ngrams: NgramConfig) -> str:
 def in_checkpoint(ngrams: NgramConfig, located: Mapping[str, tuple[Path, RawTensor]]) -> NgramTable:
     """Open the table among all tensors of a Hugging Face directory. Raises ModelConfigError."""
     prefix = checkpoint_prefix(ngrams)
-    unread = {name.removeprefix(prefix): found for name, found in located.items() if name.startswith(prefix)}
+    unread_tensors = {
+        name.removeprefix(prefix): file_and_tensor
+        for name, file_and_tensor in located.items()
+        if name.startswith(prefix)
+    }
 
     def take(name: str) -> tuple[Path, RawTensor]:
-        if name not in unread:
+        if name not in unread_tensors:
             raise ModelConfigError(f"the checkpoint lacks the tensor {prefix}{name}: {REMEDY}")
-        return unread.pop(name)
+        return unread_tensors.pop(name)
 
     def take_integers(name: str) -> list[int]:
         file, tensor = take(name)
@@ -162,11 +166,11 @@ def in_checkpoint(ngrams: NgramConfig, located: Mapping[str, tuple[Path, RawTens
         head_offsets=take_integers("ngram_heads_offsets"),
     )
     # The shards join in numeric order, whereas files list shard_10 before shard_2.
-    shard_count = sum(1 for name in unread if _SHARD.fullmatch(name))
+    shard_count = sum(1 for name in unread_tensors if _SHARD.fullmatch(name))
     shard_names = [f"ngram_embedding.shard_{index}.weight" for index in range(shard_count)]
     shards = [take_floats(name) for name in shard_names or ["ngram_embedding.weight"]]
     scale_name = "ngram_embedding.weight_scale"
-    scale = take_floats(scale_name) if scale_name in unread else None
-    for name in unread:
+    scale = take_floats(scale_name) if scale_name in unread_tensors else None
+    for name in unread_tensors:
         raise ModelConfigError(f"the checkpoint has the tensor {prefix}{name}, which the config does not imply")
     return NgramTable(ngrams, constants, shards, _scale(scale, prefix + scale_name))

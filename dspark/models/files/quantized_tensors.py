@@ -68,13 +68,14 @@ _IGNORED_PARTS = frozenset(
     | {"activation_scale", "input_global_scale", "kv_scale", "prob_scale", "k_bias", "v_bias"}
 )
 """The constants for quantising activations and the KV cache, for which dspark has its own formats."""
-_DAMAGED = "download it again"
-_OTHER_FILE = "name the model in bf16 that it was made from, or a GGUF of it, as in ORG/NAME-GGUF:Q4_K_M"
+_DAMAGE_REMEDY = "download it again"
+_UNSUPPORTED_REMEDY = "name the model in bf16 that it was made from, or a GGUF of it, as in ORG/NAME-GGUF:Q4_K_M"
 
 
 def read_all(located: Located, *, with_factors: bool = True) -> dict[str, StoredTensor]:
-    """Convert a checkpoint's tensors. A quantised module's become one, `MODULE.weight`. Raises ModelConfigError.
+    """Convert a checkpoint's tensors. Raises ModelConfigError.
 
+    The codes and scales of a quantised module become a single tensor, `MODULE.weight`.
     Without `with_factors`, an FP8 matrix always comes with its scale applied.
     """
     quantized_modules = {
@@ -113,13 +114,13 @@ def weight_name(name: str) -> str:
 
 
 def tensors_of(weight: str, names: Container[str]) -> list[str]:
-    """Return those of a checkpoint's `names` that `read_all` needs for the tensor `MODULE.weight`."""
+    """Return the entries of a checkpoint's `names` that `read_all` needs for `weight`, which is `MODULE.weight`."""
     module = weight.removesuffix("weight")
     return [module + part for part in ("weight", *sorted(_QUANTIZED_PARTS)) if module + part in names]
 
 
 def is_known_part(name: str) -> bool:
-    """Return whether a name is that of codes or scales which `read_all` reads or ignores."""
+    """Return whether a tensor name belongs to codes or scales that `read_all` reads or ignores."""
     part = name.rpartition(".")[2]
     return part in _IGNORED_PARTS or (part in _QUANTIZED_PARTS and part not in _REFUSED_PARTS)
 
@@ -179,12 +180,12 @@ class _Module:
         if tensor_scale_part == _DIVISOR and factor[0]:  # a zero is refused when rows are read
             factor = 1 / factor
 
-        def read_rows(wanted: slice) -> np.ndarray:
-            with read_once(scales.data[wanted], codes.data[wanted]):
-                if scales.data[wanted].max() >= FP8_NAN:
+        def read_rows(row_slice: slice) -> np.ndarray:
+            with read_once(scales.data[row_slice], codes.data[row_slice]):
+                if scales.data[row_slice].max() >= FP8_NAN:
                     raise self._damaged(_SCALE, "has a scale that is negative or NaN")
-                self._check_zero_scales(tensor_scale_part, factor, codes.data[wanted])
-                return small_floats.nvfp4_rows(codes.data[wanted], scales.data[wanted])
+                self._check_zero_scales(tensor_scale_part, factor, codes.data[row_slice])
+                return small_floats.nvfp4_rows(codes.data[row_slice], scales.data[row_slice])
 
         storage = StackedTensors.of_rows(rows, read_rows)
         factors = np.broadcast_to(factor, rows)
@@ -204,18 +205,18 @@ class _Module:
         grid = self._read_grid(scale_part, rows, columns)
         keeps_factors = with_factors and grid.scales.size == 1 and len(codes.shape) == 2
 
-        def read_rows(wanted: slice) -> np.ndarray:
-            with read_once(wanted_codes := codes.data[wanted]):
-                magnitudes = wanted_codes & FP8_NAN
+        def read_rows(row_slice: slice) -> np.ndarray:
+            with read_once(row_codes := codes.data[row_slice]):
+                magnitudes = row_codes & FP8_NAN
                 if magnitudes.max() == FP8_NAN:
                     raise self._damaged(codes_part, "has a weight that is NaN")
-                scales = grid.expand(range(rows)[wanted], columns)
+                scales = grid.expand(range(rows)[row_slice], columns)
                 self._check_zero_scales(scale_part, scales, magnitudes)
                 # Every byte is a valid index, and "wrap" halves the time by not checking that.
                 if keeps_factors:
-                    halves: NDArray[np.float16] = small_floats.FP8_VALUES_IN_F16.take(wanted_codes, mode="wrap")
+                    halves: NDArray[np.float16] = small_floats.FP8_VALUES_IN_F16.take(row_codes, mode="wrap")
                     return halves.view(np.uint8)
-                products: NDArray[np.float32] = small_floats.FP8_VALUES.take(wanted_codes, mode="wrap")
+                products: NDArray[np.float32] = small_floats.FP8_VALUES.take(row_codes, mode="wrap")
                 products *= scales
                 return products.view(np.uint8)
 
@@ -262,13 +263,15 @@ class _Module:
             present_part, (file, present) = next(iter(self.parts.items()))
             raise ModelConfigError(
                 f"{file}: {self.name}.{present_part} is stored as {present.dtype}, and the checkpoint lacks "
-                f"{self.name}.{part}, which belongs to it: {_DAMAGED}"
+                f"{self.name}.{part}, which belongs to it: {_DAMAGE_REMEDY}"
             )
         return self.parts[part][1]
 
     def _damaged(self, part: str, fault: str) -> ModelConfigError:
-        return ModelConfigError(f"{self.parts[part][0]}: {self.name}.{part} {fault}: {_DAMAGED}")
+        return ModelConfigError(f"{self.parts[part][0]}: {self.name}.{part} {fault}: {_DAMAGE_REMEDY}")
 
     def _unsupported(self, part: str, fact: str) -> UnsupportedFormatError:
         file = self.parts[part][0]
-        return UnsupportedFormatError(f"{file}: {self.name}.{part} {fact}, which is not supported: {_OTHER_FILE}")
+        return UnsupportedFormatError(
+            f"{file}: {self.name}.{part} {fact}, which is not supported: {_UNSUPPORTED_REMEDY}"
+        )

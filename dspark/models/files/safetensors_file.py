@@ -21,7 +21,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.files.stored_tensor import StoredTensor
 
 _KINDS = {"F32": Kind.F32, "F16": Kind.F16, "BF16": Kind.BF16}
-_CODED = {kind.name: kind for kind in (Kind.Q8_0, Kind.Q4_0)}
+_QUANTIZED_FORMATS = {kind.name: kind for kind in (Kind.Q8_0, Kind.Q4_0)}
 """The formats of dspark's quantised drafters, which store a matrix as GGUF blocks in NAME:Q8_0 or NAME:Q4_0."""
 _INTEGERS: dict[str, type[np.integer[Any]]] = {"I64": np.int64, "I32": np.int32}
 _MAX_HEADER_BYTES = 100_000_000
@@ -85,7 +85,7 @@ def raw(file: Path) -> dict[str, RawTensor]:
 
 
 def stored(file: Path, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
-    """Yield every tensor, or those in `only`, with its name. Raises ModelConfigError as `as_stored` does."""
+    """Yield every tensor, or each tensor in `only`, with its name. Raises ModelConfigError as `as_stored` does."""
     tensors = raw(file)
     if lacking := sorted((only or set()) - tensors.keys()):
         raise ModelConfigError(f"{file} lacks the tensor {lacking[0]}: download it again")
@@ -96,15 +96,15 @@ def stored(file: Path, only: frozenset[str] | None = None) -> Iterator[tuple[str
 
 def as_stored(file: Path, name: str, tensor: RawTensor) -> tuple[str, StoredTensor]:
     """Convert one raw tensor to the name and tensor that `stored` yields."""
-    matrix, _, code = name.partition(":")
+    matrix_name, _, format_suffix = name.partition(":")
     if not tensor.data.size:
         raise ModelConfigError(f"{file}: {name} is empty: download it again")
-    if code in _CODED and tensor.dtype == "U8":
-        numbers, block_bytes = gguf.GGML_QUANT_SIZES[_CODED[code]]
+    if format_suffix in _QUANTIZED_FORMATS and tensor.dtype == "U8":
+        block_weights, block_bytes = gguf.GGML_QUANT_SIZES[_QUANTIZED_FORMATS[format_suffix]]
         if len(tensor.shape) != 2 or tensor.shape[1] % block_bytes:
             raise ModelConfigError(f"{file}: {name} is no matrix of whole blocks: download it again")
-        shape = tensor.shape[0], tensor.shape[1] // block_bytes * numbers
-        return matrix, StoredTensor(int(_CODED[code]), tensor.data, shape)
+        shape = tensor.shape[0], tensor.shape[1] // block_bytes * block_weights
+        return matrix_name, StoredTensor(int(_QUANTIZED_FORMATS[format_suffix]), tensor.data, shape)
     if tensor.dtype == "F64":
         return name, RawTensor("F32", tensor.shape, tensor.data.view("<f8").astype("<f4").view(np.uint8)).floats()
     if tensor.dtype not in FLOATS:
@@ -114,11 +114,16 @@ def as_stored(file: Path, name: str, tensor: RawTensor) -> tuple[str, StoredTens
 
 def write(file: Path, tensors: Mapping[str, StoredTensor | RawTensor]) -> None:
     """Write tensors with their bytes unchanged. A `StoredTensor` must hold floats."""
-    raws = {name: one if isinstance(one, RawTensor) else RawTensor.of(one) for name, one in tensors.items()}
-    raws = dict(sorted(raws.items(), key=lambda item: -_ITEM_BYTES.get(item[1].dtype, 8)))  # so that all are aligned
+    raw_tensors = {
+        name: given_tensor if isinstance(given_tensor, RawTensor) else RawTensor.of(given_tensor)
+        for name, given_tensor in tensors.items()
+    }
+    raw_tensors = dict(
+        sorted(raw_tensors.items(), key=lambda item: -_ITEM_BYTES.get(item[1].dtype, 8))
+    )  # so that all are aligned
     header = {}
     end = 0
-    for name, tensor in raws.items():
+    for name, tensor in raw_tensors.items():
         begin = end
         end += tensor.data.nbytes
         header[name] = {"dtype": tensor.dtype, "shape": tensor.shape, "data_offsets": [begin, end]}
@@ -126,7 +131,7 @@ def write(file: Path, tensors: Mapping[str, StoredTensor | RawTensor]) -> None:
     text += b" " * (-len(text) % 8)
     with file.open("wb") as out:
         out.write(len(text).to_bytes(8, "little") + text)
-        for tensor in raws.values():
+        for tensor in raw_tensors.values():
             tensor.data.tofile(out)
 
 
@@ -139,9 +144,11 @@ def places(file: Path) -> dict[str, tuple[int, int]]:
     """Return the offset and the length of each tensor in the file, in bytes."""
     tensors = raw(file)  # checks the header
     with file.open("rb") as stream:
-        length = header_bytes(stream.read(8))
-        header = json.loads(stream.read(length - 8))
-    return {name: (length + header[name]["data_offsets"][0], one.data.nbytes) for name, one in tensors.items()}
+        data_start = header_bytes(stream.read(8))
+        header = json.loads(stream.read(data_start - 8))
+    return {
+        name: (data_start + header[name]["data_offsets"][0], tensor.data.nbytes) for name, tensor in tensors.items()
+    }
 
 
 def integers(file: Path, name: str) -> np.ndarray | None:
@@ -165,21 +172,21 @@ def header_bytes(start: bytes) -> int:
 
 def parsed(content: np.ndarray) -> dict[str, RawTensor]:
     """Return the tensors in a file's bytes. Raises ValueError if a tensor overlaps another, or has the wrong size."""
-    length = int.from_bytes(content[:8].tobytes(), "little")
-    if length > min(len(content) - 8, _MAX_HEADER_BYTES):
+    json_bytes = int.from_bytes(content[:8].tobytes(), "little")
+    if json_bytes > min(len(content) - 8, _MAX_HEADER_BYTES):
         raise ValueError("its header is cut off")
     try:
-        header = json.loads(content[8 : 8 + length].tobytes())
+        header = json.loads(content[8 : 8 + json_bytes].tobytes())
     except ValueError, RecursionError:
         header = None
     if not isinstance(header, dict):
         raise ValueError("its header is no JSON object")
     header.pop("__metadata__", None)
-    tensors = {name: _tensor(name, entry, content[8 + length :]) for name, entry in header.items()}
+    tensors = {name: _tensor(name, entry, content[8 + json_bytes :]) for name, entry in header.items()}
     spans = sorted((*header[name]["data_offsets"], name) for name, tensor in tensors.items() if tensor.data.size)
-    for (_, end, before), (begin, _, name) in pairwise(spans):
+    for (_, end, previous_name), (begin, _, name) in pairwise(spans):
         if begin < end:
-            raise ValueError(f"{name} shares bytes with {before}")
+            raise ValueError(f"{name} shares bytes with {previous_name}")
     return tensors
 
 

@@ -53,20 +53,20 @@ class ScatteredRows:
 
     def gather(self, indices: NDArray[np.int64]) -> NDArray[np.uint8]:
         """Return a copy of these rows. The disk gets the requests for all of them before the first is waited for."""
-        distinct, places = np.unique(indices, return_inverse=True)
-        shard_numbers = np.searchsorted(self._first_rows, distinct, side="right") - 1
-        rows_in_shard = distinct - self._first_rows[shard_numbers]
+        distinct_rows, result_order = np.unique(indices, return_inverse=True)
+        shard_numbers = np.searchsorted(self._first_rows, distinct_rows, side="right") - 1
+        rows_in_shard = distinct_rows - self._first_rows[shard_numbers]
         if not self._files:
             pairs = zip(shard_numbers.tolist(), rows_in_shard.tolist(), strict=True)
             stacked: NDArray[np.uint8] = np.stack([self._shards[number][row] for number, row in pairs])
-            return stacked[places]
-        size = self._row_bytes
-        offsets = (self._file_offsets[shard_numbers] + rows_in_shard * size).tolist()
+            return stacked[result_order]
+        row_bytes = self._row_bytes
+        offsets = (self._file_offsets[shard_numbers] + rows_in_shard * row_bytes).tolist()
         reads = [(self._files[number], offset) for number, offset in zip(shard_numbers.tolist(), offsets, strict=True)]
         for file, offset in reads:
-            file.request(offset, size)
-        data = b"".join([file.read(offset, size) for file, offset in reads])
-        return np.frombuffer(data, np.uint8).reshape(-1, size)[places]
+            file.request(offset, row_bytes)
+        data = b"".join([file.read(offset, row_bytes) for file, offset in reads])
+        return np.frombuffer(data, np.uint8).reshape(-1, row_bytes)[result_order]
 
 
 def _open_files(shards: Sequence[np.ndarray]) -> list[_File]:

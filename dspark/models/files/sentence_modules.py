@@ -35,7 +35,7 @@ _IS_TANH = {"torch.nn.modules.activation.Tanh": True, "torch.nn.modules.linear.I
 _KNOWN_TRANSFORMER_KEYS = frozenset(
     ("max_seq_length", "do_lower_case", "modality_config", "transformer_task", "module_output_name", "unpad_inputs")
 )
-"""The Transformer module's settings that are obeyed, checked or without effect. Any other may change the vectors."""
+"""The Transformer module's settings that are obeyed, checked or without effect. Other keys may change the vectors."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class DenseLayer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SentenceModules:
-    """What happens around a model's network. The defaults are those of a model without any such files."""
+    """What happens around a model's network. The defaults apply to a model without sentence-transformers' files."""
 
     pooling: str | None = None
     dense_layers: tuple[DenseLayer, ...] = ()
@@ -79,22 +79,22 @@ def has_pooling(folder: Path) -> bool:
 
 def read(folder: Path, hidden_size: int) -> SentenceModules:
     """Read a checkpoint's files. Raises ModelConfigError."""
-    transformer = _read_optional(folder / TRANSFORMER_FILE)
-    max_tokens = _read_max_tokens(folder, transformer)
-    lowercases = bool(transformer.get("do_lower_case"))
+    transformer_config = _read_optional(folder / TRANSFORMER_FILE)
+    max_tokens = _read_max_tokens(folder, transformer_config)
+    lowercases = bool(transformer_config.get("do_lower_case"))
     modules = _list_modules(folder)
     _check_model_config(folder / SETTINGS_FILE, is_pooled=len(modules) > 1)
-    _check_transformer_config(folder / TRANSFORMER_FILE, transformer, is_pooled=len(modules) > 1)
-    kinds = [kind for kind, _ in modules]
-    if kinds in ([], ["Transformer"]):
+    _check_transformer_config(folder / TRANSFORMER_FILE, transformer_config, is_pooled=len(modules) > 1)
+    class_names = [kind for kind, _ in modules]
+    if class_names in ([], ["Transformer"]):
         return SentenceModules(max_tokens=max_tokens, lowercases=lowercases)
-    is_normalized = kinds[-1] == "Normalize"
+    is_normalized = class_names[-1] == "Normalize"
     dense_modules = modules[2 : -1 if is_normalized else None]
-    has_known_start = kinds[:2] == ["Transformer", "Pooling"] and modules[0][1] == folder
+    has_known_start = class_names[:2] == ["Transformer", "Pooling"] and modules[0][1] == folder
     if not has_known_start or any(kind != "Dense" for kind, _ in dense_modules):
         raise ModelConfigError(
-            f"{folder / MODULES} lists {', '.join(kinds)}, and dspark computes only a Transformer in the model's own "
-            "folder, Pooling, any Dense layers and Normalize, in that order: take another model"
+            f"{folder / MODULES} lists {', '.join(class_names)}, and dspark computes only a Transformer in the "
+            "model's own folder, Pooling, any Dense layers and Normalize, in that order: take another model"
         )
     dense_layers = tuple(_read_dense_layer(path) for _, path in dense_modules)
     width = hidden_size

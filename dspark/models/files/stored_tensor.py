@@ -69,10 +69,12 @@ class StackedTensors:
 
         return cls(row_count // piece_rows, piece_rows, read_piece)
 
-    def __getitem__(self, wanted: slice) -> np.ndarray:
-        begin, end, _ = wanted.indices(self.count * self.rows)
-        firsts = range(begin - begin % self.rows, end, self.rows)
-        parts = [self.matrix(at // self.rows)[max(begin - at, 0) : end - at] for at in firsts]
+    def __getitem__(self, row_slice: slice) -> np.ndarray:
+        begin, end, _ = row_slice.indices(self.count * self.rows)
+        first_rows = range(begin - begin % self.rows, end, self.rows)
+        parts = [
+            self.matrix(first_row // self.rows)[max(begin - first_row, 0) : end - first_row] for first_row in first_rows
+        ]
         with read_once(*parts):
             return np.concatenate(parts)
 
@@ -97,7 +99,7 @@ class StoredTensor:
     packed_kind: int | None = None
     """The format to convert the matrix to when it is packed, or None to keep `kind`."""
     factors: np.ndarray | None = None
-    """The scale factor of each row of a matrix in NVFP4, or of one in FP8 that is widened to fp16.
+    """The scale factor of each row of a matrix in NVFP4, or of an FP8 matrix that is widened to fp16.
 
     It is the same for all rows of one matrix of the file, so it changes only from one expert to the next.
     """
@@ -109,8 +111,8 @@ class StoredTensor:
     def __post_init__(self) -> None:
         if isinstance(data := self.storage, StackedTensors):  # its rows are checked when they are read
             return
-        in_rows = len(self.shape) != 2 or data.shape[:-1] == self.shape[:1]
-        if data.dtype != np.uint8 or data.size != stored_bytes(self.kind, self.shape) or not in_rows:
+        has_matching_rows = len(self.shape) != 2 or data.shape[:-1] == self.shape[:1]
+        if data.dtype != np.uint8 or data.size != stored_bytes(self.kind, self.shape) or not has_matching_rows:
             raise ModelConfigError(
                 f"{data.dtype} {list(data.shape)} is no tensor {list(self.shape)} in GGUF format {self.kind}"
             )
@@ -134,16 +136,16 @@ class StoredTensor:
         return replace(self, storage=data, shape=(len(data), self.shape[1]), factors=factors)
 
     def lazy_rows(self, rows: slice) -> StoredTensor:
-        """Return consecutive rows as `rows` does, but without reading those of a stack yet."""
+        """Return consecutive rows as `rows` does, but without reading a `StackedTensors` yet."""
         stack = self.storage
         if not isinstance(stack, StackedTensors) or len(self.shape) != 2 or rows == slice(None):
             return self.rows(rows)
-        kept = range(self.shape[0])[rows]
+        row_range = range(self.shape[0])[rows]
         storage = StackedTensors.of_rows(
-            len(kept), lambda part: stack[kept.start + part.start : kept.start + part.stop]
+            len(row_range), lambda part: stack[row_range.start + part.start : row_range.start + part.stop]
         )
         factors = None if self.factors is None else self.factors[rows]
-        return replace(self, storage=storage, shape=(len(kept), self.shape[1]), factors=factors)
+        return replace(self, storage=storage, shape=(len(row_range), self.shape[1]), factors=factors)
 
 
 def format_name(kind: int) -> str:
@@ -158,22 +160,22 @@ def block_sizes(kind: int) -> tuple[int, int]:
 
 def stored_bytes(kind: int, shape: tuple[int, ...]) -> int | None:
     """Return the size of a tensor in a GGUF format, or None if that is unknown or a row is not whole blocks."""
-    numbers, block_bytes = _BLOCKS.get(kind, (0, 0))
-    if not numbers or (shape[-1] if shape else 1) % numbers:
+    block_weights, block_bytes = _BLOCKS.get(kind, (0, 0))
+    if not block_weights or (shape[-1] if shape else 1) % block_weights:
         return None
-    return math.prod(shape) // numbers * block_bytes
+    return math.prod(shape) // block_weights * block_bytes
 
 
 def check_format(name: str, kind: int) -> None:
     """Raise ModelConfigError unless `as_floats` can read this format."""
-    if not _has_floats(kind):
+    if not _can_dequantize(kind):
         raise ModelConfigError(
             f"{name} is stored in GGUF format {kind}, which is not supported: use a Q8_0 or Q4_K_M file"
         )
 
 
 @cache
-def _has_floats(kind: int) -> bool:
+def _can_dequantize(kind: int) -> bool:
     try:
         _dequantize(np.zeros(_BLOCKS[kind][1], np.uint8), kind)
     except NotImplementedError, ValueError:
@@ -192,8 +194,8 @@ def as_floats(tensor: StoredTensor) -> np.ndarray:
     """Dequantise the whole tensor to fp32. This is meant for norms, and for a few rows at a time."""
     # Join up to 32 rows, because `gguf` loops over 16 rows at a time, and a norm may be 1,000 rows of one number.
     data = tensor.data
-    joined = math.gcd(math.prod(data.shape[:-1]), 32) * data.shape[-1]
-    values = _dequantize(data.reshape(-1, joined), tensor.kind)
+    joined_row_bytes = math.gcd(math.prod(data.shape[:-1]), 32) * data.shape[-1]
+    values = _dequantize(data.reshape(-1, joined_row_bytes), tensor.kind)
     floats: np.ndarray = values.astype(np.float32).reshape(*data.shape[:-1], -1)
     return floats if tensor.factors is None else floats * tensor.factors[:, None]
 

@@ -48,7 +48,7 @@ _KV_TENSORS = ("self_attn.k_proj", "self_attn.v_proj", "self_attn.k_norm")
 """The tensors that a layer does not need if it reuses an earlier layer's keys and values."""
 _WITHOUT_GATE = "_without_gate"
 """A family with gated attention adds this to the name of its query projection if the gate is a tensor of its own."""
-_ALL = slice(None)
+_ALL_ROWS = slice(None)
 
 
 def unwrapped(name: str) -> str | None:
@@ -60,29 +60,34 @@ def unwrapped(name: str) -> str | None:
 def parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[str, Part]:
     """Return the network's tensors that one tensor of a file holds.
 
-    `renamed` maps the family's names, both those within a layer and those outside the layers.
+    `renamed` maps the family's tensor names to the engines' names, both within a layer and outside the layers.
     """
     match = _IN_LAYER.fullmatch(name)
     if match is None or int(match[1]) >= config.layers or not (match[3] or match[2] in renamed):
-        return {renamed.get(name, name): _rows(_ALL)}
+        return {renamed.get(name, name): _rows(_ALL_ROWS)}
     layer = int(match[1])
     stem = renamed.get(match[2], match[2])
-    kind = match[3] or "weight"
+    suffix = match[3] or "weight"
     if stem.endswith(".bias"):
-        stem, kind = stem.rsplit(".", 1)
+        stem, suffix = stem.rsplit(".", 1)
     if stem == "linear_attn.dt":  # a GGUF calls it a bias
-        kind = "weight"
+        suffix = "weight"
     if stem in _KV_TENSORS and config.layer(layer).kv_source_layer != layer:  # published, and never read
         return {}
-    return {f"model.layers.{layer}.{part_name}.{kind}": part for part_name, part in _split(stem, config, layer).items()}
+    return {
+        f"model.layers.{layer}.{part_name}.{suffix}": part for part_name, part in _split(stem, config, layer).items()
+    }
 
 
 def gguf_parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[str, Part]:
     """Return what `parts` does, for a tensor of a GGUF."""
-    found = parts(name, config, {**OUTSIDE_LAYERS, **_GGUF_LAYER, **renamed})
+    parts_by_name = parts(name, config, {**OUTSIDE_LAYERS, **_GGUF_LAYER, **renamed})
     if config.hyper_connections:
-        return {part_name: _flatten if part_name.endswith("norm.weight") else part for part_name, part in found.items()}
-    return found
+        return {
+            part_name: _flatten if part_name.endswith("norm.weight") else part
+            for part_name, part in parts_by_name.items()
+        }
+    return parts_by_name
 
 
 def _flatten(norm: StoredTensor) -> StoredTensor:
@@ -92,19 +97,22 @@ def _flatten(norm: StoredTensor) -> StoredTensor:
 
 def _split(stem: str, config: DecoderConfig, layer: int) -> dict[str, Part]:
     sizes = config.layer(layer)
-    if config.delta_net and config.is_recurrent(layer) and (found := _of_delta_net(stem, config.delta_net)):
-        return {f"linear_attn.{name}": part for name, part in found.items()}
-    if found := _of_qwen4(stem, config):
-        return found
+    if config.delta_net and config.is_recurrent(layer) and (special_parts := _split_delta_net(stem, config.delta_net)):
+        return {f"linear_attn.{name}": part for name, part in special_parts.items()}
+    if special_parts := _split_qwen4(stem, config):
+        return special_parts
     has_gate_rows = config.attention_gate and not stem.endswith(_WITHOUT_GATE)
     stem = stem.removesuffix(_WITHOUT_GATE)
     if stem == "self_attn.qkv_proj":
-        k = config.heads * sizes.head_dim * (2 if has_gate_rows else 1)
-        v = k + sizes.kv_heads * sizes.head_dim
-        keys_and_values = {"self_attn.k_proj": _rows(slice(k, v)), "self_attn.v_proj": _rows(slice(v, None))}
-        return _of_queries(config, slice(k), has_gate_rows=has_gate_rows) | keys_and_values
+        key_start = config.heads * sizes.head_dim * (2 if has_gate_rows else 1)
+        value_start = key_start + sizes.kv_heads * sizes.head_dim
+        keys_and_values = {
+            "self_attn.k_proj": _rows(slice(key_start, value_start)),
+            "self_attn.v_proj": _rows(slice(value_start, None)),
+        }
+        return _split_queries(config, slice(key_start), has_gate_rows=has_gate_rows) | keys_and_values
     if stem == "self_attn.q_proj":
-        return _of_queries(config, _ALL, has_gate_rows=has_gate_rows)
+        return _split_queries(config, _ALL_ROWS, has_gate_rows=has_gate_rows)
     if stem == "mlp.gate_up_proj":
         width = sizes.intermediate_size
         return {"mlp.gate_proj": _rows(slice(width)), "mlp.up_proj": _rows(slice(width, None))}
@@ -113,49 +121,56 @@ def _split(stem: str, config: DecoderConfig, layer: int) -> dict[str, Part]:
     if config.experts and stem.startswith("mlp.experts."):
         count = config.experts.count
         width = config.experts.width
-        both = {
+        halves_by_layout = {
             "gate_up_proj": (slice(width), slice(width, None)),
             "alternating": (slice(0, None, 2), slice(1, None, 2)),
         }
-        halves = both.get(stem.removeprefix("mlp.experts."))
-        rows = {"mlp.experts.gate_proj": halves[0], "mlp.experts.up_proj": halves[1]} if halves else {stem: _ALL}
+        halves = halves_by_layout.get(stem.removeprefix("mlp.experts."))
+        rows = {"mlp.experts.gate_proj": halves[0], "mlp.experts.up_proj": halves[1]} if halves else {stem: _ALL_ROWS}
         return {name: partial(expert_tensors.joined, count=count, outputs=outputs) for name, outputs in rows.items()}
-    return {stem: _rows(_ALL)}
+    return {stem: _rows(_ALL_ROWS)}
 
 
-def _of_queries(config: DecoderConfig, rows: slice, *, has_gate_rows: bool) -> dict[str, Part]:
-    """Split the query projection. With `has_gate_rows`, each head's query rows are followed by those of its gate."""
+def _split_queries(config: DecoderConfig, rows: slice, *, has_gate_rows: bool) -> dict[str, Part]:
+    """Split the query projection. With `has_gate_rows`, each head's query rows are followed by its gate rows."""
     if not has_gate_rows:
         return {"self_attn.q_proj": _rows(rows)}
     heads = config.heads
-    size = config.head_dim
+    head_dim = config.head_dim
 
-    def half(which: int, whole: StoredTensor) -> StoredTensor:
-        both = whole.lazy_rows(rows)
-        if len(both.shape) != 2 or both.shape[0] != 2 * heads * size:
+    def half(half_index: int, whole: StoredTensor) -> StoredTensor:
+        queries_and_gates = whole.lazy_rows(rows)
+        if len(queries_and_gates.shape) != 2 or queries_and_gates.shape[0] != 2 * heads * head_dim:
             # Rows for the queries alone would pass as queries and as gate.
             raise ModelConfigError(
-                f"q_proj has shape {both.shape}, the config implies {2 * heads * size} rows for queries and gate: "
-                "fetch config and weights again"
+                f"q_proj has shape {queries_and_gates.shape}, the config implies {2 * heads * head_dim} rows "
+                "for queries and gate: fetch config and weights again"
             )
 
         def read_head(head: int) -> np.ndarray:
-            first_row = (2 * head + which) * size
-            return both.storage[first_row : first_row + size]
+            first_row = (2 * head + half_index) * head_dim
+            return queries_and_gates.storage[first_row : first_row + head_dim]
 
-        factors = None if both.factors is None else both.factors.reshape(heads, 2, size)[:, which].reshape(-1)
+        factors = (
+            None
+            if queries_and_gates.factors is None
+            else queries_and_gates.factors.reshape(heads, 2, head_dim)[:, half_index].reshape(-1)
+        )
         return replace(
-            both, storage=StackedTensors(heads, size, read_head), shape=(heads * size, both.shape[1]), factors=factors
+            queries_and_gates,
+            storage=StackedTensors(heads, head_dim, read_head),
+            shape=(heads * head_dim, queries_and_gates.shape[1]),
+            factors=factors,
         )
 
     return {"self_attn.q_proj": partial(half, 0), "self_attn.gate_proj": partial(half, 1)}
 
 
-def _of_delta_net(stem: str, net: DeltaNet) -> dict[str, Part]:
+def _split_delta_net(stem: str, net: DeltaNet) -> dict[str, Part]:
     """Split or convert a tensor of a DeltaNet layer. The result is empty if it needs no change."""
     match stem.removeprefix("linear_attn."):
         case "self_attn.qkv_proj":
-            return {"in_proj_qkv": _rows(_ALL)}
+            return {"in_proj_qkv": _rows(_ALL_ROWS)}
         case "qkv_and_z":
             return {"in_proj_qkv": _rows(slice(net.channels)), "in_proj_z": _rows(slice(net.channels, None))}
         case "b_and_a":
@@ -167,7 +182,7 @@ def _of_delta_net(stem: str, net: DeltaNet) -> dict[str, Part]:
     return {}
 
 
-def _of_qwen4(stem: str, config: DecoderConfig) -> dict[str, Part]:
+def _split_qwen4(stem: str, config: DecoderConfig) -> dict[str, Part]:
     """Split or convert a tensor that only Qwen4 has. The result is empty if the tensor needs no change."""
     module, _, part = stem.rpartition(".")
     if config.hyper_connections and part == "down_inject":

@@ -33,7 +33,7 @@ _LONGEST_NAME = 255
 
 
 def visible_files(directory: Path, pattern: str) -> list[Path]:
-    """Return the sorted paths that match a pattern, without hidden ones and without those in unreadable folders.
+    """Return the sorted paths that match a pattern, without hidden files and files in unreadable folders.
 
     On exFAT and network disks, macOS puts a hidden `._NAME` beside each file, which `Path.glob` takes for weights.
     """
@@ -50,7 +50,7 @@ def _is_hidden(relative_path: PurePath) -> bool:
 def is_gguf(path: Path) -> bool:
     """Return whether a file is a GGUF, by its first bytes, since Ollama's files have no suffix.
 
-    A file with the suffix always counts, so that a damaged one is reported as a damaged GGUF.
+    A file with the suffix always counts, so that a damaged file is reported as a damaged GGUF.
     """
     if not path.is_file() or path.suffix == ".gguf":
         return path.is_file()
@@ -68,18 +68,18 @@ def gguf_files(name: str) -> list[str]:
 
 def shards(directory: Path) -> list[str]:
     """Return the files that the index names, even if they are missing. Raises ModelConfigError."""
-    places = read_json(directory / INDEX).get("weight_map", {})
-    if not isinstance(places, dict) or not all(map(_is_name, places.values())):
+    file_by_tensor = read_json(directory / INDEX).get("weight_map", {})
+    if not isinstance(file_by_tensor, dict) or not all(map(_is_name, file_by_tensor.values())):
         raise ModelConfigError(f"{directory / INDEX}: weight_map does not name a file for each tensor: fetch it again")
-    return sorted(set(places.values()))
+    return sorted(set(file_by_tensor.values()))
 
 
 def for_text(directory: Path, names: list[str]) -> list[str]:
-    """Return those of the weight files that hold more than a vision tower. Raises ModelConfigError."""
+    """Return the weight files among `names` that hold more than a vision tower. Raises ModelConfigError."""
     if len(names) < 2 or not (directory / INDEX).is_file() or names != shards(directory):
         return names
-    places = read_json(directory / INDEX)["weight_map"]
-    return sorted({file for tensor, file in places.items() if not tensor.startswith(TOWER_PREFIX)}) or names
+    file_by_tensor = read_json(directory / INDEX)["weight_map"]
+    return sorted({file for tensor, file in file_by_tensor.items() if not tensor.startswith(TOWER_PREFIX)}) or names
 
 
 def _is_name(name: object) -> bool:
@@ -106,8 +106,8 @@ def weight_files(directory: Path) -> list[Path]:
     """
     if (directory / INDEX).is_file() or is_single_in_cache(directory):
         names = listed_weights(directory)
-        needed = for_text(directory, names)
-        files = [directory / name for name in names if name in needed or (directory / name).is_file()]
+        required_names = for_text(directory, names)
+        files = [directory / name for name in names if name in required_names or (directory / name).is_file()]
     else:
         files = visible_files(directory, "*.safetensors")
     if not files:

@@ -53,15 +53,15 @@ class ChatRenderer:
         """Render the template, and cover the control tokens that clients have spelled out. Raises ChatTemplateError."""
         if self.template is None:
             raise ChatTemplateError(NO_TEMPLATE)
-        covered = [self.control.cover_message(message) for message in chat.messages]
-        for message in covered:
+        covered_messages = [self.control.cover_message(message) for message in chat.messages]
+        for message in covered_messages:
             for part in message.pop("appended", ()):
                 message["content"] += self.special_texts[part] if isinstance(part, int) else part
             if message.pop("has_null_content", False):
                 message["content"] = None
         variables = {name: self.control.cover(value) for name, value in chat.variables.items()}
         try:
-            return reveal_tags(self.template.render(covered, chat.add_generation_prompt, **variables))
+            return reveal_tags(self.template.render(covered_messages, chat.add_generation_prompt, **variables))
         except ChatTemplateError as error:
             raise ChatTemplateError(self.control.uncover(str(error))) from None
 

@@ -29,7 +29,7 @@ from dspark.errors import UserError
 
 IN_REASONING = "reasoning"
 """A value of `continue_final_message`: the last message's content and reasoning follow the generation prompt."""
-_AROUND_RESULTS = (("<tool_response>",), ("</tool_response>",))
+_TOOL_RESPONSE_TAG_ARGS = (("<tool_response>",), ("</tool_response>",))
 _ESCAPED_IN_ASCII_JSON = re.compile("[^\x00-\x7e]")
 
 fixed_time: ContextVar[datetime | None] = ContextVar("fixed_time", default=None)
@@ -76,31 +76,37 @@ class ChatTemplate:
         return "functions" in self.source and re.search(r"\btools\b", self.source) is None
 
     def render(self, messages: list[dict[str, Any]], add_generation_prompt: bool, **more: Any) -> str:
-        """Return the prompt. `tools` and `documents` are None unless `more` has them. Raises ChatTemplateError."""
+        """Render the messages to a prompt. Raises ChatTemplateError.
+
+        `more` holds further template variables. `tools` and `documents` are None unless `more` has them.
+        """
         if self.fault:
             raise ChatTemplateError(f"the model's chat template is {self.fault}")
         continued = more.pop("continue_final_message", False)
         if continued == IN_REASONING:
-            *earlier, last = messages
-            return f"{self.render(earlier, True, **more)}{last['content']}{last['reasoning_content']}"
+            *earlier_messages, last_message = messages
+            prompt = self.render(earlier_messages, True, **more)
+            return f"{prompt}{last_message['content']}{last_message['reasoning_content']}"
         if continued:
-            return self._unfinished(messages, more)
-        seen = {"tools": None, "documents": None, **self.special_tokens, **more}
+            return self._render_unfinished(messages, more)
+        variables = {"tools": None, "documents": None, **self.special_tokens, **more}
         if self._wants_tools_as_text:
-            functions = json.dumps(seen["tools"] or [], ensure_ascii=False)
-            seen = {"functions": functions, "datetime": _format_now("%b %d %Y")} | seen
+            functions = json.dumps(variables["tools"] or [], ensure_ascii=False)
+            variables = {"functions": functions, "datetime": _format_now("%b %d %Y")} | variables
         try:
-            return self._template.render(messages=messages, add_generation_prompt=add_generation_prompt, **seen)
+            return self._template.render(messages=messages, add_generation_prompt=add_generation_prompt, **variables)
         except (TemplateError, TypeError, IndexError) as error:  # a field of another type, or an empty list's `pop`
             raise ChatTemplateError(str(error)) from None
 
-    def _unfinished(self, messages: list[dict[str, Any]], more: dict[str, Any]) -> str:
+    def _render_unfinished(self, messages: list[dict[str, Any]], variables: dict[str, Any]) -> str:
         """Render up to the end of the last message's content, which a marker locates in any template's output."""
-        *earlier, last = messages
+        *earlier_messages, last_message = messages
         marker = uuid.uuid4().hex
-        marked = self.render([*earlier, {**last, "content": last["content"] + marker}], False, **more)
-        text, found, _ = marked.partition(marker)
-        if not found:
+        marked_prompt = self.render(
+            [*earlier_messages, {**last_message, "content": last_message["content"] + marker}], False, **variables
+        )
+        text, found_marker, _ = marked_prompt.partition(marker)
+        if not found_marker:
             raise ChatTemplateError("it leaves out the final message's text, so that cannot be continued")
         return text
 
@@ -120,7 +126,9 @@ class _OwnList(list[Any]):
 
 
 def _namespace(*args: Any, **values: Any) -> Namespace:
-    return Namespace(*args, **{name: _OwnList(one) if isinstance(one, list) else one for name, one in values.items()})
+    return Namespace(
+        *args, **{name: _OwnList(value) if isinstance(value, list) else value for name, value in values.items()}
+    )
 
 
 class _Sandbox(ImmutableSandboxedEnvironment):
@@ -140,7 +148,7 @@ class _Sandbox(ImmutableSandboxedEnvironment):
         deadline = cpu_deadline.get()
         if deadline is not None and time.thread_time() > deadline:
             raise TimeoutError
-        if args in _AROUND_RESULTS and isinstance(text := getattr(function, "__self__", None), str):
+        if args in _TOOL_RESPONSE_TAG_ARGS and isinstance(text := getattr(function, "__self__", None), str):
             name = function.__name__
             function = getattr(self.uncover(text), name) if name in ("startswith", "endswith") else function
         return super().call(context, function, *args, **kwargs)
@@ -176,10 +184,10 @@ def _to_json(
     value = list(value) if isinstance(value, Iterator) else value
     text = json.dumps(value, ensure_ascii=False, indent=indent, separators=separators, sort_keys=sort_keys)
 
-    def escape(found: re.Match[str]) -> str:
+    def escape(match: re.Match[str]) -> str:
         # A placeholder must not be escaped, or its code would reach the prompt. If its original character needs an
         # escape, that escape is safe without a placeholder.
-        character = uncover(found[0])
-        return json.dumps(character)[1:-1] if _ESCAPED_IN_ASCII_JSON.match(character) else found[0]
+        character = uncover(match[0])
+        return json.dumps(character)[1:-1] if _ESCAPED_IN_ASCII_JSON.match(character) else match[0]
 
     return _ESCAPED_IN_ASCII_JSON.sub(escape, text) if ensure_ascii else text

@@ -32,14 +32,14 @@ HTML_TAG = re.compile(
 
 
 def find_markers(tokens: Iterable[str], template: str, named: Iterable[object]) -> set[str]:
-    """Return the markers among a vocabulary's user-defined tokens: those that steer a model, such as `<think>`.
+    """Return the markers among a vocabulary's user-defined tokens. A marker steers a model, as `<think>` does.
 
-    The others are ordinary text, which the model has only ever seen as these tokens: runs of spaces, or Gemma's HTML
-    tags. A tag such as `<s>` is a marker if the template writes it, directly or as one of the `named` tokens.
+    The other tokens are ordinary text, which the model has only ever seen as these tokens: runs of spaces, or Gemma's
+    HTML tags. A tag such as `<s>` is a marker if the template writes it, directly or as one of the `named` tokens.
     """
-    written = " ".join([template, *map(str, named)])
+    template_text = " ".join([template, *map(str, named)])
     bracketed = filter(_BRACKETED.fullmatch, tokens)
-    return {text for text in bracketed if not HTML_TAG.fullmatch(text) or text in written}
+    return {text for text in bracketed if not HTML_TAG.fullmatch(text) or text in template_text}
 
 
 class _CoveredText(str):
@@ -49,29 +49,29 @@ class _CoveredText(str):
 
     def __repr__(self) -> str:
         escaped = super().__repr__()
-        return _ESCAPED_BACKSLASH_OR_COVER.sub(lambda found: chr(int(found[1], 16)) if found[1] else found[0], escaped)
+        return _ESCAPED_BACKSLASH_OR_COVER.sub(lambda match: chr(int(match[1], 16)) if match[1] else match[0], escaped)
 
 
 class ControlText:
     """Covers and uncovers control tokens in messages.
 
-    `special` are the tokenizer's special tokens, and `flagless` the markers that lack the flag "special". The latter
-    include some models' turn markers, and some that models write into visible text, so they are covered only in the
-    messages of users and tools.
+    `special` are the tokenizer's special tokens, and `flagless` the markers that lack the flag "special".
+    The flagless markers include some models' turn markers, but also markers that models write into visible text. So
+    they are covered only in the messages of users and tools.
     """
 
     def __init__(self, special: Iterable[str], flagless: Iterable[str] = ()) -> None:
-        always = {token for token in special if token.strip()}
+        special_tokens = {token for token in special if token.strip()}
         self.flagless = sorted(flagless)
-        everything = always | set(self.flagless)
-        self._special = re.compile(any_of(always))
-        self._all = re.compile(any_of(everything))
+        all_tokens = special_tokens | set(self.flagless)
+        self._special = re.compile(any_of(special_tokens))
+        self._all = re.compile(any_of(all_tokens))
         # A token may also form where two texts are joined, so a token's beginning at the end of a text is covered too.
-        # Tokens that begin with a letter or digit are exempt, since any text may end with one.
-        starts = [token for token in everything if not token[0].isalnum()]
-        self._beginnings = {token[:length] for token in starts for length in range(1, len(token))}
-        self._longest = max(map(len, self._beginnings), default=0)
-        characters = sorted(set("".join(everything)))[: _LAST_COVER - _FIRST_COVER + 1]
+        # Tokens that begin with a letter or digit are exempt, since any text may end with a letter or digit.
+        symbol_tokens = [token for token in all_tokens if not token[0].isalnum()]
+        self._token_prefixes = {token[:length] for token in symbol_tokens for length in range(1, len(token))}
+        self._longest = max(map(len, self._token_prefixes), default=0)
+        characters = sorted(set("".join(all_tokens)))[: _LAST_COVER - _FIRST_COVER + 1]
         self._cover = {ord(character): _FIRST_COVER + n for n, character in enumerate(characters)}
         self._uncover = {cover: character for character, cover in self._cover.items()}
         self._uncover[ord(_HIDDEN_BRACKET)] = ord("<")
@@ -93,7 +93,7 @@ class ControlText:
 
     def _covered(self, value: Any, pattern: re.Pattern[str]) -> Any:
         if isinstance(value, str):
-            text = self._covered_end(pattern.sub(lambda found: found[0].translate(self._cover), value))
+            text = self._cover_trailing_prefix(pattern.sub(lambda match: match[0].translate(self._cover), value))
             return _CoveredText(text) if has_covers(text) else text
         if isinstance(value, Mapping):
             return {self._covered(key, pattern): self._covered(item, pattern) for key, item in value.items()}
@@ -101,12 +101,12 @@ class ControlText:
             return [self._covered(item, pattern) for item in value]
         return value
 
-    def _covered_end(self, text: str) -> str:
+    def _cover_trailing_prefix(self, text: str) -> str:
         """Cover the beginning of a control token at the end of the text. Trailing whitespace is ignored."""
         end = len(text.rstrip())
         for length in range(min(end, self._longest), 0, -1):
             piece = text[end - length : end]
-            if piece in self._beginnings:
+            if piece in self._token_prefixes:
                 return text[: end - length] + piece.translate(self._cover) + text[end:]
         return text
 

@@ -79,19 +79,21 @@ def build(meta: GgufTokenizer) -> Tokenizer:
         tokenizer.normalizer = normalizers.Sequence([normalizers.NFC(), *later_steps])
     # GGUFs make the markers of Gemma 4 and gpt-oss ordinary text, for llama.cpp's parsers. The original tokenizers have
     # them as special tokens, which a message cannot inject.
-    visible = _added(meta, TokenType.USER_DEFINED)
-    markers = {token.content for token in visible} if meta.model == "gemma4" else _HARMONY
+    user_defined_tokens = _added(meta, TokenType.USER_DEFINED)
+    markers = {token.content for token in user_defined_tokens} if meta.model == "gemma4" else _HARMONY
     tokenizer.add_special_tokens(_added(meta, TokenType.CONTROL, TokenType.UNKNOWN))
-    tokenizer.add_special_tokens([token for token in visible if token.content in markers])
+    tokenizer.add_special_tokens([token for token in user_defined_tokens if token.content in markers])
     # These stay visible in the output, as the markers around a model's reasoning do.
-    tokenizer.add_tokens([token for token in visible if token.content not in markers])
+    tokenizer.add_tokens([token for token in user_defined_tokens if token.content not in markers])
     add_bos = (meta.model != "gpt2" or split_of(meta.pre).adds_bos) if meta.add_bos is None else meta.add_bos
     add_bos = add_bos or meta.model == "gemma4"  # its early GGUFs wrongly say no, and llama.cpp overrules them too
-    before = [("bos", meta.bos_id)] if add_bos and meta.bos_id is not None else []
-    after = [("eos", meta.eos_id)] if meta.add_eos else []
-    if before or after:
-        order = " ".join([*dict(before), "$A", *dict(after)])
-        tokenizer.post_processor = processors.TemplateProcessing(single=order, special_tokens=[*before, *after])
+    leading_tokens = [("bos", meta.bos_id)] if add_bos and meta.bos_id is not None else []
+    trailing_tokens = [("eos", meta.eos_id)] if meta.add_eos else []
+    if leading_tokens or trailing_tokens:
+        order = " ".join([*dict(leading_tokens), "$A", *dict(trailing_tokens)])
+        tokenizer.post_processor = processors.TemplateProcessing(
+            single=order, special_tokens=[*leading_tokens, *trailing_tokens]
+        )
     return tokenizer
 
 
@@ -105,18 +107,18 @@ def _check(meta: GgufTokenizer) -> None:
 
 
 def end_ids(meta: GgufTokenizer) -> tuple[int, ...]:
-    """Return the tokens that end generation: those that the file names, and then the well-known ones.
+    """Return the tokens that end generation: first the file's end tokens, and then well-known end tokens.
 
     A GGUF has no generation_config.json, which would list them all. The unknown token never counts. Neither does
     `<|end|>` in gpt-oss and Solar, where it ends only one message of a turn.
     """
-    unknown = meta.other_tokens.get("unk_token")
+    unknown_id = meta.other_tokens.get("unk_token")
     texts = set(meta.tokens)
-    ends = _USUAL_ENDS - {"<|end|>"} if texts >= _HARMONY else _USUAL_ENDS
+    end_texts = _USUAL_ENDS - {"<|end|>"} if texts >= _HARMONY else _USUAL_ENDS
     if texts >= _SOLAR_ENDS:
-        ends = (ends - {"<|end|>"}) | _SOLAR_ENDS
-    usual = (token for token, text in enumerate(meta.tokens) if text in ends and token != unknown)
-    return (meta.eos_id, *meta.other_eos_ids, *usual)
+        end_texts = (end_texts - {"<|end|>"}) | _SOLAR_ENDS
+    well_known_ids = (token for token, text in enumerate(meta.tokens) if text in end_texts and token != unknown_id)
+    return (meta.eos_id, *meta.other_eos_ids, *well_known_ids)
 
 
 def _added(meta: GgufTokenizer, *kinds: TokenType) -> list[AddedToken]:
@@ -132,19 +134,19 @@ def _added(meta: GgufTokenizer, *kinds: TokenType) -> list[AddedToken]:
 def _byte_level(meta: GgufTokenizer) -> Tokenizer:
     split = split_of(meta.pre)
     # SmolLM3 has Llama 3's vocabulary, some of whose tokens no merges lead to, under a name that does not say so.
-    tokenizer = _merging(meta, ignore_merges=split.whole_pieces or meta.architecture == "smollm3")
+    tokenizer = _build_bpe(meta, ignore_merges=split.whole_pieces or meta.architecture == "smollm3")
     tokenizer.pre_tokenizer = split.pre_tokenizer()
     return tokenizer
 
 
 def _gemma4(meta: GgufTokenizer) -> Tokenizer:
     """Build Gemma 4's tokenizer, which is BPE on SentencePiece's alphabet, without a pre-tokenizer."""
-    tokenizer = _merging(meta, byte_fallback=True)
+    tokenizer = _build_bpe(meta, byte_fallback=True)
     tokenizer.normalizer = normalizers.Replace(" ", SPACE)
     return tokenizer
 
 
-def _merging(meta: GgufTokenizer, ignore_merges: bool = False, byte_fallback: bool = False) -> Tokenizer:
+def _build_bpe(meta: GgufTokenizer, ignore_merges: bool = False, byte_fallback: bool = False) -> Tokenizer:
     merges = [merge.partition(" ")[::2] for merge in meta.merges]
     vocabulary = {text: token for token, text in enumerate(meta.tokens)}
     # Checking every merge is slow, and the library does so too. But it panics if one is longer than every token.

@@ -14,7 +14,7 @@ _CLOSING = r"</(?:\w+:)?think>"
 _TAG = f"(?:{_OPENING}|{_CLOSING})"
 """Some families put a prefix before the word, as in `<seed:think>`."""
 _PUNCTUATION = r"[,;)\]}\u2019\u201d\u3001\u3002\u300b\u300d\u300f\u3011\uff09\uff0c]|[.:!?](?!\S)"
-"""The marks that no answer begins with, including those of Chinese and Japanese."""
+"""The marks that no answer begins with, including Chinese and Japanese punctuation."""
 _SENTENCE_GOES_ON = rf"""["'`*]{{0,2}}(?:{_PUNCTUATION})|(?:["'`]|``|\*\*)(?!\S)| [a-z]"""
 _MENTION = rf"(?<=[^\n]){_CLOSING}(?:{_SENTENCE_GOES_ON})|(?<![!-~])`{_CLOSING}`"
 """The second form is code in a script without spaces, where a letter follows the backtick."""
@@ -74,7 +74,7 @@ def join_answers(texts: Sequence[str]) -> str:
 
 
 def _join_blocks(blocks: Sequence[str]) -> str:
-    """Return one block of reasoning with the thoughts of all. It ends as the last one does."""
+    """Return one block of reasoning with the thoughts of all blocks. It ends as the last block does."""
     if len(blocks) == 1:
         return blocks[0]
     thoughts = [_LEADING_OPENING.sub("", block.rpartition("</")[0]) for block in blocks]

@@ -20,7 +20,7 @@ RERANKER_FILES = (LOGIT_SCORE_FILE, SETTINGS_FILE, TRANSFORMER_FILE)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Readout:
-    """How a model gives scores. The default is that of a chat model, which answers in words."""
+    """How a model gives scores. The defaults describe a chat model, which answers in words."""
 
     relevance_token_ids: tuple[int, int] | None = None
     """A reranker's tokens for a relevant and for an irrelevant document."""

@@ -22,7 +22,7 @@ def _words(max_digits: int, letters: str = r"\p{L}") -> str:
 
 
 def _cased_words(max_digits: int, ending: str = "") -> str:
-    """Return a pattern like that of `_words`, in which a capital after a small letter begins a new piece."""
+    """Return a pattern as `_words` does, but in which a capital after a small letter begins a new piece."""
     words = f"{_LEAD}{_UPPER}*{_LOWER}+{ending}|{_LEAD}{_UPPER}+{_LOWER}*{ending}"
     return rf"{words}|\p{{N}}{{1,{max_digits}}}| ?[^\s\p{{L}}\p{{N}}]+[\r\n/]*|{_SPACES}"
 

@@ -37,14 +37,16 @@ _PROBE = "Hello w\u00f6rld,\n  2024 \u4f60\u597d"
 def _byte_alphabet() -> dict[int, int]:
     """Return GPT-2's mapping from the characters of byte-level BPE to bytes, as a table for `str.translate`.
 
-    Characters below 256 that stand for no byte become one that no byte can be.
+    Characters below 256 that stand for no byte map to U+FFFF, which cannot be mistaken for a byte.
     """
     printable = [*range(33, 127), *range(161, 173), *range(174, 256)]
-    spare = [b for b in range(256) if b not in printable]
-    return dict.fromkeys(spare, 0xFFFF) | {b: b for b in printable} | {256 + n: b for n, b in enumerate(spare)}
+    unprintable = [b for b in range(256) if b not in printable]
+    return (
+        dict.fromkeys(unprintable, 0xFFFF) | {b: b for b in printable} | {256 + n: b for n, b in enumerate(unprintable)}
+    )
 
 
-_BYTES = _byte_alphabet()
+_BYTE_BY_CHARACTER = _byte_alphabet()
 
 
 class ChatTokenizer:
@@ -55,7 +57,7 @@ class ChatTokenizer:
     """
 
     default_system_prompt = ""
-    """The system prompt of a chat that begins without one, if the model has one outside its template."""
+    """The system prompt of a chat that has no system message, if the model defines it outside its template."""
     readout = CHAT_READOUT
 
     def __init__(
@@ -94,24 +96,26 @@ class ChatTokenizer:
 
     def ending_at(self, eos_ids: Sequence[int]) -> ChatTokenizer:
         """Return a copy with these additional end-of-sequence tokens."""
-        other = copy(self)
-        other.eos_ids = tuple(dict.fromkeys((*self.eos_ids, *eos_ids)))
-        return other
+        tokenizer = copy(self)
+        tokenizer.eos_ids = tuple(dict.fromkeys((*self.eos_ids, *eos_ids)))
+        return tokenizer
 
     def with_system_prompt(self, text: str) -> ChatTokenizer:
         """Return the same tokenizer with another `default_system_prompt`."""
-        other = copy(self)
-        other.default_system_prompt = text
-        return other
+        tokenizer = copy(self)
+        tokenizer.default_system_prompt = text
+        return tokenizer
 
     def with_template(self, template: str) -> ChatTokenizer:
         """Return a tokenizer with the same vocabulary and another chat template. Raises ModelConfigError."""
-        ends = (*self.eos_ids, *_turn_ends(self._tokenizer, template))
-        named = self.named_tokens
+        eos_ids = (*self.eos_ids, *_turn_ends(self._tokenizer, template))
+        named_tokens = self.named_tokens
         digest = self.file_digest
-        other = ChatTokenizer(self._tokenizer, template, special_tokens=named, eos_ids=ends, file_digest=digest)
-        other.readout = self.readout
-        return other.with_system_prompt(self.default_system_prompt)
+        tokenizer = ChatTokenizer(
+            self._tokenizer, template, special_tokens=named_tokens, eos_ids=eos_ids, file_digest=digest
+        )
+        tokenizer.readout = self.readout
+        return tokenizer.with_system_prompt(self.default_system_prompt)
 
     def _piece(self, token: int, text: str | None) -> bytes:
         if token in self._added:
@@ -121,7 +125,7 @@ class ChatTokenizer:
         if self._sentencepiece:
             return _BYTE_PIECES.get(text) or text.replace(gguf_vocabulary.SPACE, " ").encode()
         try:
-            return text.encode() if token in self._added else text.translate(_BYTES).encode("latin-1")
+            return text.encode() if token in self._added else text.translate(_BYTE_BY_CHARACTER).encode("latin-1")
         except UnicodeEncodeError:  # not every character stands for a byte
             return text.encode()
 
@@ -139,7 +143,7 @@ class ChatTokenizer:
         return self._encode_rendered(mark + self._control.cover(text))
 
     def word_splitter_json(self) -> str | None:
-        """Return a serialized tokenizer without a vocabulary, whose tokens are this one's words and added tokens."""
+        """Return a serialized tokenizer without a vocabulary, which splits a text into words and added tokens."""
         splitter = Tokenizer(models.WordLevel({"": 0}, unk_token=""))
         if self._tokenizer.pre_tokenizer is not None:
             splitter.pre_tokenizer = self._tokenizer.pre_tokenizer
@@ -174,7 +178,7 @@ class ChatTokenizer:
     ) -> list[int]:
         """Encode a conversation. Only the template can write control tokens, and in a message they are plain text.
 
-        For a template that leaves some out, a message may have `appended`: texts and ids that follow its content.
+        If the template omits some control tokens, a message may have `appended`: texts and ids after its content.
         With `has_null_content`, the template sees None in place of the content.
         Raises ChatTemplateError.
         """
@@ -196,7 +200,7 @@ class ChatTokenizer:
     ) -> list[int]:
         """Encode a conversation as `encode_chat` does, but give each placeholder in its text the caller's id.
 
-        The texts between placeholders are encoded separately, as llama.cpp encodes those between images.
+        The texts between placeholders are encoded separately, as llama.cpp encodes the texts between images.
         """
         text = self._render_covered(messages, add_generation_prompt, kwargs)
         ids: list[int] = []
@@ -224,27 +228,33 @@ class ChatTokenizer:
 
     def _encode_covered(self, text: str) -> list[int]:
         """Encode a text with covered control tokens. Each stretch between real control tokens is encoded as plain."""
-        found = self._tokenizer.encode_batch([blank_covers(text)], add_special_tokens=False)[0]
-        tokens = found.ids  # each access copies
+        encoding = self._tokenizer.encode_batch([blank_covers(text)], add_special_tokens=False)[0]
+        tokens = encoding.ids  # each access copies
         ids: list[int] = []
-        start = 0
-        first = 0
-        for index, (token, (left, right)) in enumerate(zip(tokens, found.offsets, strict=True)):
+        stretch_start_char = 0
+        stretch_start_token = 0
+        for index, (token, (token_start_char, token_end_char)) in enumerate(zip(tokens, encoding.offsets, strict=True)):
             if token in self._added:
-                ids += self._stretch(text[start:left], tokens[first:index], start == 0)
+                ids += self._encode_stretch(
+                    text[stretch_start_char:token_start_char],
+                    tokens[stretch_start_token:index],
+                    stretch_start_char == 0,
+                )
                 ids.append(token)
-                start = right
-                first = index + 1
-        return ids + self._stretch(text[start:], tokens[first:], start == 0)
+                stretch_start_char = token_end_char
+                stretch_start_token = index + 1
+        return ids + self._encode_stretch(
+            text[stretch_start_char:], tokens[stretch_start_token:], stretch_start_char == 0
+        )
 
-    def _stretch(self, text: str, ids: list[int], at_start: bool) -> list[int]:
+    def _encode_stretch(self, text: str, ids: list[int], at_start: bool) -> list[int]:
         return _encode(self._plain[at_start], self._control.uncover(text), False) if has_covers(text) else ids
 
     def _with_special(self, ids: list[int]) -> list[int]:
         """Add the tokens that the tokenizer puts around a text, such as BOS."""
         sample = self._tokenizer.encode("a", add_special_tokens=True)
-        inner = sample.special_tokens_mask.index(0)
-        return [*sample.ids[:inner], *ids, *sample.ids[inner + sample.special_tokens_mask.count(0) :]]
+        text_start = sample.special_tokens_mask.index(0)
+        return [*sample.ids[:text_start], *ids, *sample.ids[text_start + sample.special_tokens_mask.count(0) :]]
 
 
 def _encode(tokenizer: Tokenizer, text: str, add_special: bool) -> list[int]:
@@ -275,16 +285,16 @@ def _turn_ends(tokenizer: Tokenizer, template: str, *named: str) -> list[int]:
 
 def from_gguf(meta: GgufTokenizer, pieces: list[bytes] | None = None) -> ChatTokenizer:
     """Build a tokenizer from GGUF metadata. Raises ModelConfigError for an unsupported kind of vocabulary."""
-    named = {"bos_token": meta.bos_id, "eos_token": meta.eos_id, **meta.other_tokens}
-    chat = ChatTokenizer(
+    ids_by_name = {"bos_token": meta.bos_id, "eos_token": meta.eos_id, **meta.other_tokens}
+    chat_tokenizer = ChatTokenizer(
         gguf_vocabulary.build(meta),
         meta.chat_template,
-        special_tokens={name: meta.tokens[token] for name, token in named.items() if token is not None},
+        special_tokens={name: meta.tokens[token] for name, token in ids_by_name.items() if token is not None},
         eos_ids=gguf_vocabulary.end_ids(meta),
         pieces=pieces,
     )
-    chat.readout = meta.readout
-    return chat
+    chat_tokenizer.readout = meta.readout
+    return chat_tokenizer
 
 
 def from_directory(path: Path, eos_ids: Sequence[int]) -> ChatTokenizer:
@@ -293,22 +303,22 @@ def from_directory(path: Path, eos_ids: Sequence[int]) -> ChatTokenizer:
     file = path / "tokenizer.json"
     digest = None
     template = chat_template(path, config)
-    named = special_tokens(config)
+    named_tokens = special_tokens(config)
     if not file.is_file() and (path / tekken.FILE).is_file():
         file = path / tekken.FILE
-        tokenizer, template, named = tekken.converted(file, template)
+        tokenizer, template, named_tokens = tekken.converted(file, template)
         digest = hashlib.sha256(file.read_bytes()).digest()
     else:
         tokenizer = stored_tokenizer(path)
-    turn_end_ids = _turn_ends(tokenizer, template, named.get("eos_token", ""))
-    chat = ChatTokenizer(
-        tokenizer, template, special_tokens=named, eos_ids=(*eos_ids, *turn_end_ids), file_digest=digest
+    turn_end_ids = _turn_ends(tokenizer, template, named_tokens.get("eos_token", ""))
+    chat_tokenizer = ChatTokenizer(
+        tokenizer, template, special_tokens=named_tokens, eos_ids=(*eos_ids, *turn_end_ids), file_digest=digest
     )
-    chat.readout = read_readout(path, chat.vocab_size)
+    chat_tokenizer.readout = read_readout(path, chat_tokenizer.vocab_size)
     # SentencePiece puts a space before a text.
-    if chat.decode(chat.encode(_PROBE)).removeprefix(" ") != _PROBE:
+    if chat_tokenizer.decode(chat_tokenizer.encode(_PROBE)).removeprefix(" ") != _PROBE:
         raise ModelConfigError(
             f"{file} does not give text back byte for byte: "
             "only byte-level BPE and SentencePiece BPE with byte_fallback are supported"
         )
-    return chat
+    return chat_tokenizer

@@ -18,7 +18,7 @@ _SLOW_TOKENIZER_FILES = ("tokenizer.model", "spiece.model", "vocab.json", "vocab
 def tokenizer_file(directory: Path, name: str) -> Path:
     """Return the path of one of the tokenizer's files, which need not exist.
 
-    If only `COMPAT_FOLDER` has a tokenizer.json, the files there take precedence over those at the top.
+    If only `COMPAT_FOLDER` has a tokenizer.json, its files take precedence over the files in `directory` itself.
     """
     uses_compat = not (directory / "tokenizer.json").is_file() and (directory / COMPAT_TOKENIZER).is_file()
     compat_file = directory / COMPAT_FOLDER / name
@@ -77,25 +77,27 @@ def chat_template(directory: Path, config: dict[str, Any]) -> str:
     )
     if isinstance(template, str):
         return template
-    named = {entry.get("name"): entry.get("template") for entry in template if isinstance(entry, dict)}
-    if not isinstance(named.get(_DEFAULT), str):
+    templates_by_name = {entry.get("name"): entry.get("template") for entry in template if isinstance(entry, dict)}
+    if not isinstance(templates_by_name.get(_DEFAULT), str):
         raise ModelConfigError(
             f"tokenizer_config.json: chat_template is a list without a template named '{_DEFAULT}': rename one of them"
         )
-    return str(named[_DEFAULT])
+    return str(templates_by_name[_DEFAULT])
 
 
 def special_tokens(config: dict[str, Any]) -> dict[str, Any]:
-    """Return the special tokens that templates use by name, such as `bos_token`, and the additional ones."""
+    """Return the special tokens that templates use by name, such as `bos_token`, and `additional_special_tokens`."""
     extra = config.get("extra_special_tokens")
-    named = {**config, **extra} if isinstance(extra, dict) else config
-    found: dict[str, Any] = {
-        name: token_text(value) for name, value in named.items() if name.endswith("_token") and token_text(value)
+    merged_config = {**config, **extra} if isinstance(extra, dict) else config
+    tokens_by_name: dict[str, Any] = {
+        name: token_text(value)
+        for name, value in merged_config.items()
+        if name.endswith("_token") and token_text(value)
     }
     additional = config.get("additional_special_tokens") or (extra if isinstance(extra, list) else None)
     if additional:
-        found["additional_special_tokens"] = [token_text(token) for token in additional]
-    return found
+        tokens_by_name["additional_special_tokens"] = [token_text(token) for token in additional]
+    return tokens_by_name
 
 
 def token_text(value: Any) -> str:

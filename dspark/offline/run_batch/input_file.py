@@ -32,7 +32,7 @@ class BatchLine:
 
     number: int
     custom_id: CustomId | None = None
-    """The line's id, or None if it has no valid one, or an earlier line has the same."""
+    """The line's id, or None if the id is missing, invalid, or taken by an earlier line."""
     path: str = ""
     body: str = ""
     choices: int = 1

@@ -49,14 +49,14 @@ class BatchFileJob:
         self._output = output
         self._pending_ids: set[CustomId] = set()
         self._skipped_count = 0
-        answered = output.read_answered()
+        answered_digests = output.read_answered()
         for line in source.read_lines():
             self.line_count += 1
             if line.custom_id is None:
                 continue
-            if line.custom_id not in answered:
+            if line.custom_id not in answered_digests:
                 self._pending_ids.add(line.custom_id)
-            elif answered[line.custom_id] in (line.digest, None):
+            elif answered_digests[line.custom_id] in (line.digest, None):
                 self._skipped_count += 1
             else:
                 raise UserError(
@@ -84,8 +84,10 @@ class BatchFileJob:
     def summarize(self) -> list[str]:
         """Return the lines that say how far the batch has come."""
         answered_count = self._skipped_count + self._ended_count - self.failed_count
-        earlier = f", {self._skipped_count:,} of them by earlier runs" if self._skipped_count else ""
-        lines = [f"{self._output.path}: {answered_count:,} of {self.line_count:,} lines are answered{earlier}"]
+        earlier_runs_phrase = f", {self._skipped_count:,} of them by earlier runs" if self._skipped_count else ""
+        lines = [
+            f"{self._output.path}: {answered_count:,} of {self.line_count:,} lines are answered{earlier_runs_phrase}"
+        ]
         if self._ignored_fields:
             lines.append(f"warning: these parameters had no effect: {', '.join(sorted(self._ignored_fields))}")
         if self.failed_count or self.left_count:

@@ -1,9 +1,9 @@
-"""Appends the replies of `dspark run-batch` to its output, and reads those of earlier runs so that a run can resume.
+"""Appends the replies of `dspark run-batch` to its output, and reads earlier runs' replies so that a run can resume.
 
 Invariants:
 
 - A reply is handed to the operating system as soon as it ends, so a killed run loses at most half a line.
-- A successful reply is never removed. Only a half-written last line is, and the errors of retried requests.
+- A successful reply is never removed. Only a half-written last line and retried requests' errors are removed.
 - A file with anything but replies is refused before it is changed.
 """
 
@@ -59,7 +59,10 @@ class OutputFile:
             return {reply.custom_id: reply.digest for reply in replies if reply.custom_id is not None}
 
     def prepare(self, pending_ids: Collection[CustomId]) -> None:
-        """Remove half a last line, and the errors that this run will replace: those of `pending_ids` or of no id."""
+        """Remove a half-written last line, and the errors that this run will replace.
+
+        These are the errors of `pending_ids`, and dspark's errors for input lines without an id.
+        """
 
         def is_outdated(reply: _StoredReply | None) -> bool:
             if reply is None or reply.is_success:

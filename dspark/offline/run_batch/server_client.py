@@ -56,19 +56,19 @@ class ServerClient:
     def exchange(
         self, requests: Iterable[tuple[int, InProcessRequest]], on_reply: Callable[[int, InProcessReply], None]
     ) -> None:
-        """Send the requests as there is room, and call `on_reply` with each one's key and reply. Raises UserError."""
+        """Send the requests as there is room, and call `on_reply` with each key and reply. Raises UserError."""
         in_flight: dict[int, InFlight] = {}
-        ended: queue.SimpleQueue[tuple[int, InProcessReply | Exception]] = queue.SimpleQueue()
+        outcomes: queue.SimpleQueue[tuple[int, InProcessReply | Exception]] = queue.SimpleQueue()
 
         def run(key: int, request: InProcessRequest) -> None:
             try:
-                ended.put((key, self._send_until_answered(request)))
+                outcomes.put((key, self._send_until_answered(request)))
             except Exception as error:  # the caller's thread raises it
-                ended.put((key, error))
+                outcomes.put((key, error))
 
         def deliver_next() -> None:
             try:
-                key, outcome = ended.get(timeout=SIGNAL_POLL_INTERVAL_S)
+                key, outcome = outcomes.get(timeout=SIGNAL_POLL_INTERVAL_S)
             except queue.Empty:
                 return
             if isinstance(outcome, Exception):
@@ -78,7 +78,7 @@ class ServerClient:
 
         self._last_reply_s = time.monotonic()
         for key, request in requests:
-            while in_flight and not (ended.empty() and has_room(in_flight, request)):
+            while in_flight and not (outcomes.empty() and has_room(in_flight, request)):
                 deliver_next()
             in_flight[key] = InFlight(key, request.choices, len(request.body))
             threading.Thread(target=run, args=(key, request), name="dspark-batch", daemon=True).start()
@@ -88,15 +88,15 @@ class ServerClient:
     def _send_until_answered(self, request: InProcessRequest) -> InProcessReply:
         delay_s = FIRST_RETRY_DELAY_S
         first_failure_s = None
-        own_failures = 0
+        healthy_server_failures = 0
         while True:
             try:
                 reply = self._send(request, REPLY_TIMEOUT_S)
             except (OSError, HTTPException) as error:
                 reply = _make_error_reply(HTTPStatus.BAD_GATEWAY, f"the connection has failed: {error}")
             if reply.status in _RETRIED_STATUSES and reply.status not in _BUSY_STATUSES and self._is_healthy():
-                own_failures += 1
-            if reply.status not in _RETRIED_STATUSES or own_failures == MAX_OWN_FAILURES:
+                healthy_server_failures += 1
+            if reply.status not in _RETRIED_STATUSES or healthy_server_failures == MAX_OWN_FAILURES:
                 self._last_reply_s = time.monotonic()
                 return reply
             failure = reply.error_message

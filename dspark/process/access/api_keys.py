@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 KEY_VARIABLE = "VLLM_API_KEY"
 MISSING_GRACE_S = 2.0
 """The time for which the keys of a missing file still hold, so that an editor can replace it."""
-_HASHED = "sha256:"
+_HASH_PREFIX = "sha256:"
 _OPTION = "--api-key-file"
 _LABEL = re.compile(r".*\s.*|.*:|\[.*\]|\W+")
 """A line whose form shows that it is a heading, a label or a rule: `API keys`, `alice:`, `[team]` or `-----`."""
@@ -99,7 +99,7 @@ def _is_public(path: Path) -> bool:
 def _read_valid_keys(path: Path) -> tuple[list[str], list[UserError]]:
     """Return the keys of a server's file that are safe to accept, and what is wrong with the others."""
     keys, errors = _select_keys(_read_lines(path))
-    hashes = [key for key in keys if key.startswith(_HASHED)]
+    hashes = [key for key in keys if key.startswith(_HASH_PREFIX)]
     if hashes != keys and _is_public(path):
         remedy = f"run `chmod o-r {path}`, or store only their hashes"
         return hashes, [*errors, UserError(f"{_OPTION} {path}: all users can read its keys: {remedy}")]
@@ -112,7 +112,7 @@ def key_to_send(path: Path) -> str:
     keys, _ = _select_keys(lines)
     # A line that looks like a label comes last, and can still be right: the server may have its hash.
     for key in [*keys, *(line.text for line in lines)]:
-        if not key.startswith(_HASHED):
+        if not key.startswith(_HASH_PREFIX):
             return key
     raise UserError(f"--api-key-file {path}: it has only hashes, and a client needs the key itself")
 
@@ -124,8 +124,8 @@ def check_api_key(key: str, where: str = "--api-key") -> None:
     """
     if not key.strip():
         raise UserError(f"{where}: the key is empty: give one, or leave the option out")
-    if key.startswith(_HASHED) and not re.fullmatch("[0-9a-fA-F]{64}", key.strip().removeprefix(_HASHED)):
-        raise UserError(f"{where}: write 64 hex digits after {_HASHED}, and nothing else")
+    if key.startswith(_HASH_PREFIX) and not re.fullmatch("[0-9a-fA-F]{64}", key.strip().removeprefix(_HASH_PREFIX)):
+        raise UserError(f"{where}: write 64 hex digits after {_HASH_PREFIX}, and nothing else")
 
 
 def read_key_variable() -> str | None:
@@ -139,7 +139,7 @@ def read_key_variable() -> str | None:
 def read_key_variable_to_send() -> str | None:
     """Return the key in vLLM's variable for a client, or None if it has none, or only a hash."""
     key = os.environ.get(KEY_VARIABLE, "").strip()
-    return key if key and not key.startswith(_HASHED) else None
+    return key if key and not key.startswith(_HASH_PREFIX) else None
 
 
 def digest(key: bytes) -> bytes:
@@ -149,7 +149,7 @@ def digest(key: bytes) -> bytes:
 def key_digests(keys: Iterable[str]) -> tuple[bytes, ...]:
     """Return the SHA-256 digest of each key. The keys must have passed `check_api_key`."""
     return tuple(
-        bytes.fromhex(key.removeprefix(_HASHED)) if key.startswith(_HASHED) else digest(key.strip().encode())
+        bytes.fromhex(key.removeprefix(_HASH_PREFIX)) if key.startswith(_HASH_PREFIX) else digest(key.strip().encode())
         for key in keys
     )
 

@@ -38,34 +38,37 @@ def not_after(der: bytes) -> datetime:
 
 def _elements(der: bytes) -> list[tuple[int, bytes]]:
     """Return the tag and the body of each of several consecutive DER elements."""
-    found = []
+    elements = []
     while der:
         tag, size = der[:2]
         start = 2
         if size & 0x80:  # the long form: the low bits count the bytes of the length
             start += size & 0x7F
             size = int.from_bytes(der[2:start])
-        found.append((tag, der[start : start + size]))
+        elements.append((tag, der[start : start + size]))
         der = der[start + size :]
-    return found
+    return elements
 
 
 def earliest_expiry(files: TlsFiles) -> tuple[datetime, Path] | None:
     """Return the earliest expiry among this side's certificates and authorities, and the file that has it."""
-    ends: list[tuple[datetime, Path]] = []
+    expiries: list[tuple[datetime, Path]] = []
     for path in (files.certificate, files.ca):
         with suppress(OSError, ValueError, IndexError):  # the transport reports files that cannot be used
-            ends += [(not_after(base64.b64decode(body)), path) for body in _PEM.findall(path.read_bytes())]
-    return min(ends, default=None)
+            expiries += [(not_after(base64.b64decode(body)), path) for body in _PEM.findall(path.read_bytes())]
+    return min(expiries, default=None)
 
 
 def warning(end: datetime, whose: object) -> str | None:
-    """Return a warning for the operator if a certificate expires soon or has expired, and otherwise None."""
-    left = end - datetime.now(UTC)
-    if left > NOTICE:
+    """Return a warning for the operator if a certificate expires soon or has expired, and otherwise None.
+
+    `end` is the time of its expiry, and `whose` names its owner or its file.
+    """
+    time_left = end - datetime.now(UTC)
+    if time_left > NOTICE:
         return None
-    ends = "ends" if left > timedelta() else "ended"
-    return f"the certificate of {whose} {ends} on {end:%Y-%m-%d %H:%M} UTC: replace its file; no restart is needed"
+    verb = "ends" if time_left > timedelta() else "ended"
+    return f"the certificate of {whose} {verb} on {end:%Y-%m-%d %H:%M} UTC: replace its file; no restart is needed"
 
 
 @contextmanager
@@ -80,9 +83,9 @@ def watch_expiry(files: TlsFiles | None, alarms: Alarms) -> Iterator[None]:
     stop = threading.Event()
 
     def check() -> None:
-        if found := earliest_expiry(files):
-            gauge.set(found[0].timestamp())
-            alarms.set(ALARM, warning(*found))
+        if expiry := earliest_expiry(files):
+            gauge.set(expiry[0].timestamp())
+            alarms.set(ALARM, warning(*expiry))
 
     def check_periodically() -> None:
         while not stop.wait(CHECK_INTERVAL_S):

@@ -45,7 +45,7 @@ _REMEDIES = {
 _TARGET_FIELDS = ("vocab_size", "target_identity", "tokenizer_hash", "tap_width")
 _DRAFTER_FIELDS = ("token_map_hash", "draft_identity", "tap_layers", "tap_dtype", "draft_layout")
 _SAME_DRAFTER = "give both the same --drafter"
-_SHOWN = REMARK_AFTER
+_SHOWN_DIGEST_CHARS = REMARK_AFTER
 """The number of characters of a digest that a message shows."""
 _WHOLE_FILES = "digest-whole-files:"
 """The marker in a digest that covers every byte of the weights, and not only each file's beginning and end."""
@@ -111,14 +111,14 @@ def explain_to_worker(
     if not sent_remark.startswith(_OTHER_TARGET):
         return explain(code, found.field, found.local, found.peer, names, same_target=bool(sent_remark))
     if peer_name == names.target:
-        return _other_target(peer_name, names)
-    name = (
+        return _explain_other_target(peer_name, names)
+    peer_target = (
         _DEFAULT_TARGETS.get(peer_identity)
         or peer_name
-        or f"another (digest {peer_identity[:_SHOWN]}; its log names it)"
+        or f"another (digest {peer_identity[:_SHOWN_DIGEST_CHARS]}; its log names it)"
     )
-    ours = sent_remark.removeprefix(_OTHER_TARGET)
-    return f"its target is {name}, and this worker's is {ours}: give both the same --target"
+    our_target = sent_remark.removeprefix(_OTHER_TARGET)
+    return f"its target is {peer_target}, and this worker's is {our_target}: give both the same --target"
 
 
 def explain(code: ErrorCode, field: str, here: str, there: str, names: ModelNames, same_target: bool = False) -> str:
@@ -130,45 +130,49 @@ def explain(code: ErrorCode, field: str, here: str, there: str, names: ModelName
     if here not in (DRAFTER_NEEDS_2_1, DRAFTER_NEEDS_2_2):
         here, _, worker_remark = here.partition(REMARK)
     if worker_remark.startswith(_OTHER_TARGET):
-        return _other_target(worker_remark.removeprefix(_OTHER_TARGET), names)
-    if code is ErrorCode.BAD_VERSION and (remedy := _other_kind(here, there, names)):
+        return _explain_other_target(worker_remark.removeprefix(_OTHER_TARGET), names)
+    if code is ErrorCode.BAD_VERSION and (remedy := _explain_other_kind(here, there, names)):
         return remedy
     if code in _REMEDIES:
         return _REMEDIES[code]
     if (_WHOLE_FILES in here) != (_WHOLE_FILES in there):
         return "only one end has --digest-whole-files: give it to both or to neither"
     if field in _DRAFTER_FIELDS and (worker_remark or same_target):
-        return _other_drafter(worker_remark or _SAME_TARGET, names)
+        return _explain_other_drafter(worker_remark or _SAME_TARGET, names)
     if field in _TARGET_FIELDS:
         remedy = f"its target is not {names.target or 'ours'}: give both the same --target"
     elif field in _DRAFTER_FIELDS:
-        remedy = _other_drafter("", names)
+        remedy = _explain_other_drafter("", names)
     else:
         remedy = "their terms differ: run the same release on both"
-    values = f" is {here[:_SHOWN] or 'none'} here, {there[:_SHOWN] or 'none'} there" if here or there else ""
+    values = (
+        f" is {here[:_SHOWN_DIGEST_CHARS] or 'none'} here, {there[:_SHOWN_DIGEST_CHARS] or 'none'} there"
+        if here or there
+        else ""
+    )
     return f"{remedy} ({code.counter}: {field}{values})"
 
 
-def _other_target(theirs: str, names: ModelNames) -> str:
-    if theirs == names.target:
-        return f"both call their target {theirs}, but the files differ: give both the same files as --target"
-    return f"its target is {theirs}, and ours is {names.target or 'another'}: give both the same --target"
+def _explain_other_target(peer_target: str, names: ModelNames) -> str:
+    if peer_target == names.target:
+        return f"both call their target {peer_target}, but the files differ: give both the same files as --target"
+    return f"its target is {peer_target}, and ours is {names.target or 'another'}: give both the same --target"
 
 
-def _other_drafter(worker_remark: str, names: ModelNames) -> str:
-    ours = names.drafter or "ours"
-    theirs = worker_remark.removeprefix(_SAME_TARGET)
+def _explain_other_drafter(worker_remark: str, names: ModelNames) -> str:
+    our_drafter = names.drafter or "ours"
+    peer_drafter = worker_remark.removeprefix(_SAME_TARGET)
     if worker_remark:
-        difference = f"{theirs}, and not {ours}" if theirs else f"not {ours}"
+        difference = f"{peer_drafter}, and not {our_drafter}" if peer_drafter else f"not {our_drafter}"
         return f"the target is the same, but its drafter is {difference}: {_SAME_DRAFTER}"
     # A worker of an earlier release, or of another make, does not say whether the targets agree.
     target = names.target or "ours"
-    return f"its drafter is not {ours}: see first that its --target is {target} too, and if so, {_SAME_DRAFTER}"
+    return f"its drafter is not {our_drafter}: see first that its --target is {target} too, and if so, {_SAME_DRAFTER}"
 
 
-def _other_kind(here: str, there: str, names: ModelNames) -> str:
+def _explain_other_kind(here: str, there: str, names: ModelNames) -> str:
     """Explain a version mismatch that comes from one end's kind of drafter needing protocol 2.1 or 2.2, if any."""
-    ours = names.drafter or "ours"
+    our_drafter = names.drafter or "ours"
     for needs, kind, other_end in (
         (VERIFIER_NEEDS_2_2, "an MTP head", "worker"),
         (DRAFTER_NEEDS_2_2, "an MTP head", "verifier"),
@@ -181,8 +185,8 @@ def _other_kind(here: str, there: str, names: ModelNames) -> str:
                 f"{_SAME_DRAFTER}; if they have it, upgrade the {other_end}"
             )
     # `there` begins with the version that the peer needs (REQ-TOK-3 and REQ-FIN-3 in SPEC.md).
-    theirs = {"2.1": "a draft model", "2.2": "an MTP head"}.get(there[:3])
-    return f"its drafter is {theirs}, and {ours} is of another kind: {_SAME_DRAFTER}" if theirs else ""
+    peer_kind = {"2.1": "a draft model", "2.2": "an MTP head"}.get(there[:3])
+    return f"its drafter is {peer_kind}, and {our_drafter} is of another kind: {_SAME_DRAFTER}" if peer_kind else ""
 
 
 def is_about_keys(trouble: str) -> bool:

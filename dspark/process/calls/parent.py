@@ -54,7 +54,7 @@ class BystanderError(ChildError):
 class ChildProcess:
     """A child that is started at its first use, and again after it has ended. Any thread may use it.
 
-    `list_arguments` is called for each start. The other parameters are those of `ChildConnection`.
+    `list_arguments` is called for each start. The other parameters go to `ChildConnection`.
     """
 
     def __init__(
@@ -156,10 +156,10 @@ class ChildConnection:
             self._pending[number] = future
             self._unwritten_calls.put((header_line, payload))
         del payload, header_line  # the traceback of an error would keep them until the next garbage collection
-        waited = progress.StallTimer(time.monotonic())
+        wait_timer = progress.StallTimer(time.monotonic())
         while not wait([future], min(SIGNAL_POLL_INTERVAL_S, timeout_s)).done:
-            waited.sample(time.monotonic(), None)
-            if waited.duration_s >= timeout_s:
+            wait_timer.sample(time.monotonic(), None)
+            if wait_timer.duration_s >= timeout_s:
                 self._give_up(number, timeout_s)
             else:
                 while_waiting()
@@ -215,12 +215,14 @@ class ChildConnection:
         with self._lock:
             futures = self._stop_taking_calls()
         last_log_line = next(filter(None, reversed(list(child.tail))), "")
-        ended = ChildEndedError(self._title, child.explain_end(), child.process.returncode, last_log_line)
+        ended_error = ChildEndedError(self._title, child.explain_end(), child.process.returncode, last_log_line)
         for future in futures:
-            if ended.exit_status == link.OTHER_VERSION_STATUS:  # no call has caused this, and none is worth repeating
+            if (
+                ended_error.exit_status == link.OTHER_VERSION_STATUS
+            ):  # no call has caused this, and none is worth repeating
                 future.set_exception(ChildError(f"{self._title} cannot be started: {link.OTHER_VERSION}"))
             else:
-                future.set_exception(BystanderError(str(ended)) if len(futures) > 1 else ended)
+                future.set_exception(BystanderError(str(ended_error)) if len(futures) > 1 else ended_error)
 
     def _deliver(self, header: dict[str, Any], payload: bytes) -> None:
         with self._lock:
@@ -232,10 +234,10 @@ class ChildConnection:
         else:
             future.set_result(CallReply(header["value"], payload))
 
-    def _rebuild_error(self, described: Mapping[str, Any]) -> Exception:
+    def _rebuild_error(self, error_fields: Mapping[str, Any]) -> Exception:
         for error_type in self._expected_errors:
-            if error_type.__name__ in described["types"]:
-                return error_type(described["text"])
-        error = ChildError(f"{self._title} has failed with {described['repr']}")
-        error.add_note(described["traceback"])
+            if error_type.__name__ in error_fields["types"]:
+                return error_type(error_fields["text"])
+        error = ChildError(f"{self._title} has failed with {error_fields['repr']}")
+        error.add_note(error_fields["traceback"])
         return error

@@ -229,23 +229,23 @@ class Child:
 
     def _watch(self) -> None:
         """Enforce the deadlines until the child exits, and then report its end."""
-        silence = progress.StallTimer(time.monotonic())
-        loading = progress.StallTimer(time.monotonic())
+        silence_timer = progress.StallTimer(time.monotonic())
+        load_timer = progress.StallTimer(time.monotonic())
         cpu_s = 0.0
         while not self._has_exited.wait(progress.TICK_S) and time.monotonic() < self._give_up_at_s:
             now_s = time.monotonic()
             is_ready = self.ready_message is not None
             # An import or a load may hold the GIL and delay heartbeats. So CPU time then counts as progress too.
             is_loading = self._is_loading or not is_ready
-            if is_loading and self.expects_heartbeats and silence.duration_s > progress.MAX_TICK_S:
+            if is_loading and self.expects_heartbeats and silence_timer.duration_s > progress.MAX_TICK_S:
                 cpu_s = _measure_cpu_s(self.pid)
             # While a blocked log holds up the link's reader, heartbeats wait in the pipe.
             is_listening = self.expects_heartbeats and not self._is_delivering
-            silence.sample(now_s, (self._message_count, cpu_s) if is_listening else now_s)
-            loading.sample(now_s, None)
-            if silence.duration_s > self.progress_deadline_s:
+            silence_timer.sample(now_s, (self._message_count, cpu_s) if is_listening else now_s)
+            load_timer.sample(now_s, None)
+            if silence_timer.duration_s > self.progress_deadline_s:
                 self.hang = f"it was frozen for {self.progress_deadline_s:g} s, and was killed"
-            elif not is_ready and loading.duration_s > self._load_deadline_s:
+            elif not is_ready and load_timer.duration_s > self._load_deadline_s:
                 self.hang = f"it did not load within {self._load_deadline_s:g} s, and was killed"
             if self.hang or now_s >= self._kill_at_s:
                 self.kill()

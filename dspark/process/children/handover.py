@@ -29,7 +29,7 @@ _RELAY_PROGRAM = "import sys; sys.stdout.buffer.write(sys.stdin.buffer.read())"
 
 
 def start_child(command: Sequence[str], files: Mapping[str, SettingsFile], **options: Any) -> Child:
-    """Start a dspark process that inherits `files`. The `options` are those of `Child`.
+    """Start a dspark process that inherits `files`. The `options` go to `Child`.
 
     With `stdin=subprocess.PIPE`, the child's standard input stays open for the caller. Otherwise it is empty.
     """

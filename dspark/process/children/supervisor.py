@@ -61,7 +61,7 @@ class Supervisor:
             threading.Thread(target=self._supervise, args=arguments, name="dspark-supervisor", daemon=True).start()
 
     def stop_restarting(self) -> Child | None:
-        """Start no further child, and return the last one."""
+        """Start no further child, and return the latest child."""
         with self._spawn_lock:
             self._stopping.set()
         return self.child

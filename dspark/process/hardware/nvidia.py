@@ -9,7 +9,7 @@ from typing import Any
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 CudaVersion = tuple[int, int]
 TIMEOUT_S = 60.0
-"""The longest wait for nvidia-smi. It takes seconds to wake several GPUs, and hangs on a failed one."""
+"""The longest wait for nvidia-smi. It takes seconds to wake several GPUs, and hangs on a failed GPU."""
 
 
 def list_gpus() -> list[dict[str, Any]]:

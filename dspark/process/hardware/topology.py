@@ -51,9 +51,9 @@ def cores() -> list[PhysicalCore]:
     allowed = system.allowed_cpus()
     if records := system.core_records():
         return parse_windows_cores(records, allowed)
-    if physical := system.sysctl("hw.physicalcpu"):  # macOS gives only counts, so the CPU numbers are made up
-        fast = _count_fast_mac_cores() or physical
-        return [PhysicalCore((number,), speed=1 if number < fast else 0) for number in range(physical)]
+    if core_count := system.sysctl("hw.physicalcpu"):  # macOS gives only counts, so the CPU numbers are made up
+        fast_core_count = _count_fast_mac_cores() or core_count
+        return [PhysicalCore((number,), speed=1 if number < fast_core_count else 0) for number in range(core_count)]
     return read_linux_cores(Path("/sys/devices"), allowed)
 
 
@@ -71,25 +71,28 @@ def _count_fast_mac_cores() -> int:
 
 
 def fastest(candidates: Collection[PhysicalCore]) -> list[PhysicalCore]:
-    best = max(core.speed for core in candidates)
-    return [core for core in candidates if core.speed >= MIN_RELATIVE_SPEED * best]
+    """Return the cores that have at least `MIN_RELATIVE_SPEED` times the fastest core's speed."""
+    max_speed = max(core.speed for core in candidates)
+    return [core for core in candidates if core.speed >= MIN_RELATIVE_SPEED * max_speed]
 
 
 def read_linux_cores(devices: Path, allowed: Collection[int]) -> list[PhysicalCore]:
     """Read the cores from sysfs. Without information there, each CPU counts as a core, and all are equally fast."""
     folders = {cpu: devices / f"system/cpu/cpu{cpu}" for cpu in sorted(allowed)}
     # Intel's efficiency cores can clock nearly as high as the others, so its list of performance cores comes first.
-    performance = _read_numbers(devices / "cpu_core/cpus")
-    speeds: list[float] = [1 if cpu in performance else 0 for cpu in folders]
+    performance_cpus = _read_numbers(devices / "cpu_core/cpus")
+    speeds: list[float] = [1 if cpu in performance_cpus else 0 for cpu in folders]
     for name in ("cpu_capacity", "cpufreq/cpuinfo_max_freq"):
-        stated = [max(_read_numbers(folder / name), default=0) for folder in folders.values()]
-        if len(set(speeds)) == 1 and all(stated):
-            speeds = list(stated)
-    found: dict[int, PhysicalCore] = {}
+        stated_speeds = [max(_read_numbers(folder / name), default=0) for folder in folders.values()]
+        if len(set(speeds)) == 1 and all(stated_speeds):
+            speeds = list(stated_speeds)
+    cores_by_first_cpu: dict[int, PhysicalCore] = {}
     for (cpu, folder), speed in zip(folders.items(), speeds, strict=True):
-        first = min(_read_numbers(folder / "topology/thread_siblings_list"), default=cpu)
-        found[first] = PhysicalCore((*found.get(first, PhysicalCore(())).cpus, cpu), speed)
-    return list(found.values())
+        first_cpu = min(_read_numbers(folder / "topology/thread_siblings_list"), default=cpu)
+        cores_by_first_cpu[first_cpu] = PhysicalCore(
+            (*cores_by_first_cpu.get(first_cpu, PhysicalCore(())).cpus, cpu), speed
+        )
+    return list(cores_by_first_cpu.values())
 
 
 def _read_numbers(file: Path) -> list[int]:
@@ -105,18 +108,18 @@ def parse_windows_cores(records: bytes, allowed: Collection[int]) -> list[Physic
 
     The affinity `allowed` covers only one group of 64 CPUs, so it is applied only if it excludes some of them.
     """
-    found = []
+    all_cores = []
     offset = 0
     while offset < len(records):
         # Size, EfficiencyClass (higher is faster), and the Mask and Group of the first GROUP_AFFINITY.
         size, efficiency_class, mask, group = struct.unpack_from("<4xIxB22xQH", records, offset)
         cpus = tuple(64 * group + bit for bit in range(64) if mask >> bit & 1)
-        found.append(PhysicalCore(cpus, speed=2**efficiency_class))
+        all_cores.append(PhysicalCore(cpus, speed=2**efficiency_class))
         offset += size
-    if len(allowed) >= sum(cpu < 64 for core in found for cpu in core.cpus):
-        return found
-    within = (core._replace(cpus=tuple(cpu for cpu in core.cpus if cpu in allowed)) for core in found)
-    return [core for core in within if core.cpus]
+    if len(allowed) >= sum(cpu < 64 for core in all_cores for cpu in core.cpus):
+        return all_cores
+    allowed_cores = (core._replace(cpus=tuple(cpu for cpu in core.cpus if cpu in allowed)) for core in all_cores)
+    return [core for core in allowed_cores if core.cpus]
 
 
 def cpu_quota(membership_file: Path = Path("/proc/self/cgroup"), root: Path = Path("/sys/fs/cgroup")) -> int | None:

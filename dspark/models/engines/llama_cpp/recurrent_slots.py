@@ -59,7 +59,10 @@ class _Sequence:
 
 
 class RecurrentSlots(LlamaKvSlots):
-    """Slots with a recurrent state each, which can be rolled back by up to `rollback` positions."""
+    """Slots with a recurrent state each, which can be rolled back by up to `rollback` positions.
+
+    `slots` is the number of slots, and `length` the most positions in each.
+    """
 
     _trailing_arrays = 1  # the tokens
 
@@ -75,10 +78,10 @@ class RecurrentSlots(LlamaKvSlots):
 
         The tokens before that floor get a pass of their own only if a checkpoint has to be taken after them.
         """
-        before_checkpoints = []
+        chunks_before_checkpoints = []
         slots_to_checkpoint = []
-        after_checkpoints = []
-        with_snapshots = []
+        chunks_after_checkpoints = []
+        chunks_with_snapshots = []
         first_index = 0
         advances = self._tracker.plan(segments)
         for segment, (_, promised_floor) in zip(segments, advances, strict=True):
@@ -99,26 +102,30 @@ class RecurrentSlots(LlamaKvSlots):
             self._images[slot] = images.without_embeddings_before(promised_floor - self._rollback)
             rollback_floor = images.next_boundary(promised_floor)
             tokens = sequence.tokens[state_position:]
-            whole = SlotChunk(slot, state_position, tokens, first_index, start - state_position, images)
+            whole_chunk = SlotChunk(slot, state_position, tokens, first_index, start - state_position, images)
             end = len(sequence.tokens)
-            split = self._last_pass_start(state_position, start, rollback_floor, end)
-            if split > state_position:
-                before_checkpoints.append(whole.part(0, split - state_position))
-            last = whole.part(split - state_position, end - state_position)
-            if self.context.snapshots and split < rollback_floor < end and not images.overlapping(split, end):
-                with_snapshots.append((last, rollback_floor))
+            last_pass_start = self._last_pass_start(state_position, start, rollback_floor, end)
+            if last_pass_start > state_position:
+                chunks_before_checkpoints.append(whole_chunk.part(0, last_pass_start - state_position))
+            last_chunk = whole_chunk.part(last_pass_start - state_position, end - state_position)
+            if (
+                self.context.snapshots
+                and last_pass_start < rollback_floor < end
+                and not images.overlapping(last_pass_start, end)
+            ):
+                chunks_with_snapshots.append((last_chunk, rollback_floor))
             else:
-                after_checkpoints.append(last)
-                has_checkpoint = sequence.checkpoint is not None and sequence.checkpoint.position == split
-                if split <= rollback_floor < end and not has_checkpoint:
+                chunks_after_checkpoints.append(last_chunk)
+                has_checkpoint = sequence.checkpoint is not None and sequence.checkpoint.position == last_pass_start
+                if last_pass_start <= rollback_floor < end and not has_checkpoint:
                     slots_to_checkpoint.append(slot)
             first_index += len(segment.tokens)
 
-        self._run(passes, before_checkpoints)
+        self._run(passes, chunks_before_checkpoints)
         for slot in slots_to_checkpoint:
             self._sequences[slot].checkpoint = self._take_checkpoint(slot)
-        self._run(passes, after_checkpoints)
-        for chunk, rollback_floor in with_snapshots:
+        self._run(passes, chunks_after_checkpoints)
+        for chunk, rollback_floor in chunks_with_snapshots:
             self._run(passes, [chunk])
             self._sequences[chunk.slot].snapshot_floor = rollback_floor
         self._tracker.commit(segments, advances)

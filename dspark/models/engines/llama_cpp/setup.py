@@ -34,6 +34,7 @@ class LlamaLoadSettings:
     gpu_layers: int = 0
     """The number of layers to offload. A negative number means all."""
     tensor_split: tuple[float, ...] = ()
+    """The proportion of the model that each device gets."""
     cpu_experts: int = 0
     """The number of leading layers whose MoE experts stay on the CPU."""
     key_type: str = "f16"
@@ -62,7 +63,7 @@ class LlamaLoadSettings:
 
     @classmethod
     def of(cls, options: ModelEngineOptions, threads: int = 1) -> LlamaLoadSettings:
-        """Build the setup for `options`. `threads` applies unless they give a number. Raises ModelConfigError."""
+        """Build the settings for `options`. `threads` is the default for `options.threads`. Raises ModelConfigError."""
         types = {"--cache-type-k": options.cache_type_k, "--cache-type-v": options.cache_type_v}
         for option, name in types.items():
             if name not in CACHE_TYPES:

@@ -35,7 +35,7 @@ class SlotImages:
     has_mrope: bool = False
 
     def translate(self, position: int) -> int:
-        """Return llama.cpp's position for one of dspark's. Within a span, that is the position of the whole span."""
+        """Convert a dspark position to llama.cpp's. With M-RoPE, all tokens of a span get the same position."""
         if not (self.has_mrope and self.spans):
             return position
         return int(rotary_positions(self.spans, position, position + 1)[0, 0])
@@ -74,8 +74,10 @@ class SlotImages:
         """Return the images for a segment from `start` on. Earlier spans keep their embeddings, for a replay."""
         if not (spans or self.spans):
             return self
-        kept = {span.start: span for span in self.spans if span.end <= start and span.embeddings is not None}
-        return replace(self, spans=[kept.get(span.start, span) for span in spans])
+        earlier_spans_by_start = {
+            span.start: span for span in self.spans if span.end <= start and span.embeddings is not None
+        }
+        return replace(self, spans=[earlier_spans_by_start.get(span.start, span) for span in spans])
 
     def without_embeddings_before(self, position: int) -> SlotImages:
         """Return the images without the embeddings of the spans that end at or before `position`."""

@@ -23,7 +23,7 @@ from dspark.models.segments import Segment
 MAX_TIMING_LENGTH = 16
 """The slot length up to which a KV cache gets no scratch sequence.
 
-Such short slots serve for timing passes, and have no prefix to save. The sequence would cost further recurrent states.
+Slots this short only time passes, and have no prefix to save. A scratch sequence would cost more recurrent states.
 """
 
 

@@ -50,7 +50,10 @@ class LlamaCppTarget:
         self._recurrent_slots = recurrent_slots
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> LlamaKvSlots:
-        """Create a KV cache, which allocates all its memory at once. Raises ModelConfigError."""
+        """Create a KV cache, which allocates all its memory at once. Raises ModelConfigError.
+
+        It has `slots` slots of up to `length` positions. `pool` limits the positions of all slots together.
+        """
         model = self.model
         description = self.description
         window = 0 if model.recurrent else model.window  # a recurrent model's saved state includes its window
@@ -167,9 +170,9 @@ class LlamaCppTarget:
         for span in segment.images:
             if span.end <= start or span.start >= end:
                 continue
-            shape = (span.end - span.start, self.model.input_size)
-            if span.embeddings is None or span.embeddings.shape != shape:
-                raise ValueError(f"the image at position {span.start} needs embeddings of the shape {shape}")
+            embeddings_shape = (span.end - span.start, self.model.input_size)
+            if span.embeddings is None or span.embeddings.shape != embeddings_shape:
+                raise ValueError(f"the image at position {span.start} needs embeddings of the shape {embeddings_shape}")
             if self.description.needs_whole_image_spans and (span.start < start or span.end > end):
                 raise ValueError(f"the positions {start} to {end} cut the image at position {span.start}")
             for position in range(max(span.start, start), min(span.end, end)):

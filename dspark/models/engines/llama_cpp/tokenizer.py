@@ -52,19 +52,19 @@ class LlamaCppTokenizer(ChatTokenizer):
         for token in self.special_texts:
             self.pieces[token] = b""
         self.named_tokens = {name: vocabulary.spelling(token) for name, token in vocabulary.named_ids.items()}
-        eos = [vocabulary.named_ids["eos_token"]] if "eos_token" in vocabulary.named_ids else []
-        self.eos_ids = tuple(dict.fromkeys([*eos, *(token for token, _ in vocabulary.end_tokens())]))
-        user_defined = self._spellings(TokenAttribute.USER_DEFINED)
+        named_eos_ids = [vocabulary.named_ids["eos_token"]] if "eos_token" in vocabulary.named_ids else []
+        self.eos_ids = tuple(dict.fromkeys([*named_eos_ids, *(token for token, _ in vocabulary.end_tokens())]))
+        user_defined_texts = self._spellings(TokenAttribute.USER_DEFINED)
         template = template or vocabulary.template
         self.template_source = template
         self.has_chat_template = bool(template)
-        markers = find_markers(user_defined.values(), template, self.named_tokens.values())
-        visible = {token: text for token, text in user_defined.items() if text in markers}
+        markers = find_markers(user_defined_texts.values(), template, self.named_tokens.values())
+        visible_markers = {token: text for token, text in user_defined_texts.items() if text in markers}
         self._control = ControlText(self.special_texts.values(), markers)
         self._template = ChatTemplate(template, self.named_tokens, self._control.uncover) if template else None
-        self._marker_ids = {text: token for token, text in (self.special_texts | visible).items() if text}
+        self._marker_ids = {text: token for token, text in (self.special_texts | visible_markers).items() if text}
         self._any_marker = re.compile(f"({any_of(self._marker_ids)})")
-        self._visible_marker = re.compile(f"(?={any_of(visible.values())})")
+        self._visible_marker = re.compile(f"(?={any_of(visible_markers.values())})")
         self._dummy_prefixes: dict[str, list[int]] = {}
         if self._adds_space(vocabulary.tokenize("a")):
             self._dummy_prefixes = {prefix: vocabulary.tokenize(prefix) for prefix in _DUMMY_PREFIXES}
@@ -74,9 +74,9 @@ class LlamaCppTokenizer(ChatTokenizer):
         self._adds_space_after_markers = self._adds_space(ids_after_marker)
 
     def with_template(self, template: str) -> ChatTokenizer:
-        other = LlamaCppTokenizer(self._vocabulary, template, needs_nfc=self._needs_nfc).ending_at(self.eos_ids)
-        other.readout = self.readout
-        return other.with_system_prompt(self.default_system_prompt)
+        tokenizer = LlamaCppTokenizer(self._vocabulary, template, needs_nfc=self._needs_nfc).ending_at(self.eos_ids)
+        tokenizer.readout = self.readout
+        return tokenizer.with_system_prompt(self.default_system_prompt)
 
     def encode(self, text: str, add_special: bool = False) -> list[int]:
         ids = self._encode_covered(text)
@@ -88,15 +88,15 @@ class LlamaCppTokenizer(ChatTokenizer):
     def _encode_covered(self, text: str) -> list[int]:
         parts = self._any_marker.split(text)
         ids = list[int]()
-        markers = [self._marker_ids[marker] for marker in parts[1::2]]
-        for index, plain in enumerate(parts[::2]):
-            next_marker = markers[index : index + 1]
-            if index and self._attributes[markers[index - 1]] & TokenAttribute.RSTRIP:
-                plain = plain.lstrip(_WHITESPACE)
+        marker_ids = [self._marker_ids[marker] for marker in parts[1::2]]
+        for index, plain_text in enumerate(parts[::2]):
+            next_marker = marker_ids[index : index + 1]
+            if index and self._attributes[marker_ids[index - 1]] & TokenAttribute.RSTRIP:
+                plain_text = plain_text.lstrip(_WHITESPACE)
             if next_marker and self._attributes[next_marker[0]] & TokenAttribute.LSTRIP:
-                plain = plain.rstrip(_WHITESPACE)
+                plain_text = plain_text.rstrip(_WHITESPACE)
             is_start = index == 0 or self._adds_space_after_markers
-            ids += self._encode_plain(self._control.uncover(plain), is_start)
+            ids += self._encode_plain(self._control.uncover(plain_text), is_start)
             ids += next_marker
         return ids
 
@@ -104,7 +104,7 @@ class LlamaCppTokenizer(ChatTokenizer):
         return [*self._vocabulary.prefix_ids, *ids, *self._vocabulary.suffix_ids]
 
     def _encode_plain(self, text: str, is_start: bool) -> list[int]:
-        """Encode text so that it gives no marker, by splitting each one that llama.cpp would recognise.
+        """Encode text so that it gives no marker, by splitting each marker that llama.cpp would recognise.
 
         With `is_start`, the vocabulary may add its leading space.
         """

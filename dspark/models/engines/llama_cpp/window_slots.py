@@ -46,7 +46,7 @@ class RingContext(LlamaContext):
         self._rollback = description.rollback or 0
         micro_batch_tokens = model.setup.micro_batch_tokens
         # llama.cpp allocates one micro-batch of cells beside the windows. An image that cannot be cut may need all of
-        # them, so it is told of a larger micro-batch, which also covers the other slots' cells for rollback.
+        # them. So llama.cpp is given a larger micro-batch, which also covers the other slots' cells for rollback.
         needs_whole_batch = model.setup.with_images and model.setup.has_bidirectional_images
         spare_cells = micro_batch_tokens + ((slots - 1) * self._rollback if needs_whole_batch else 0)
         # So many tokens must fit one pass when all other slots are full, including their cells for rollback.
@@ -104,11 +104,11 @@ class RingContext(LlamaContext):
         Sharing scans every cell of the KV cache, so it is done only once per window. That is enough both for a sliding
         window and for chunked attention.
         """
-        first = self._unpin_unneeded(slot, self.tracker.ring_floor(end))
+        first_needed_position = self._unpin_unneeded(slot, self.tracker.ring_floor(end))
         window = self._description.window
         pinned_end = self._pinned_end[slot]
         if end // window > pinned_end // window:
-            self.share(slot, self._slots + slot, max(first, pinned_end), end)
+            self.share(slot, self._slots + slot, max(first_needed_position, pinned_end), end)
             self._pinned_end[slot] = end
 
     def truncate(self, sequence: int, length: int = 0) -> bool:
@@ -126,9 +126,9 @@ class RingContext(LlamaContext):
 
     def _unpin_unneeded(self, slot: int, start: int) -> int:
         """Unpin the cells that no segment from `start` on attends to, and return the first position that stays."""
-        first = max(start - self._description.window, 0)
-        self.forget_before(self._slots + slot, first)
-        return first
+        first_needed_position = max(start - self._description.window, 0)
+        self.forget_before(self._slots + slot, first_needed_position)
+        return first_needed_position
 
 
 class WindowSlots(LlamaKvSlots):

@@ -70,16 +70,16 @@ def even_attention(cache: KVCache, slots: Tensor, positions: Tensor, span: int) 
     if not cache.split_keys.unused_because:
         return SplitAttention(cache, runs)
     # Gathering slots into a copy triples their memory traffic. So from a third of all slots on, read all in place.
-    among = slots if 3 * requests < cache.slots else None
+    gathered_slots = slots if 3 * requests < cache.slots else None
     columns = torch.arange(width, device=slots.device).repeat(requests)
-    return BatchedAttention(cache, runs.slots, runs.latest, span, columns=columns, width=width, among=among)
+    return BatchedAttention(cache, runs.slots, runs.latest, span, columns=columns, width=width, among=gathered_slots)
 
 
 class LaidOut(NamedTuple):
     """The inputs of a pass on the device, with its tokens reordered block by block.
 
-    `places` holds the new index of every token, and `wanted` the new index of each token with logits. `more`
-    holds the caller's further tables.
+    `ids` are the token ids. `places` holds the new index of every token, and `wanted` the new index of each token with
+    logits. `more` holds the extra arrays that the caller gave to `lay_out`.
     """
 
     ids: Tensor
@@ -97,34 +97,45 @@ def lay_out(
     staging: DeviceStaging,
     more: Sequence[np.ndarray] = (),
 ) -> LaidOut:
-    """Group the segments into blocks, and send all inputs of the pass to the device in one upload."""
+    """Group the segments into blocks, and send all inputs of the pass to the device in one upload.
+
+    `logit_rows` are the indices of the tokens that need logits, or None for all. `more` are extra arrays to upload.
+    """
     for segment in (segment for segment in segments if segment.slot in cache.spoiled):
         cache.clear(segment.slot, slice(segment.start, None))
         cache.spoiled.remove(segment.slot)
-    splits = not cache.split_keys.unused_because
-    blocks = blocks_of(segments, padded=not splits)
-    firsts = np.cumsum([0, *(len(segment.tokens) for segment in segments)])
-    order = np.concatenate([np.arange(firsts[n], firsts[n + 1]) for block in blocks for n in block.segments])
-    table = np.array([(t, s.slot, s.start + i, i) for s in segments for i, t in enumerate(s.tokens)])[order].T
-    back = order.argsort()
-    borders = [np.cumsum([0, *(len(segments[n].tokens) for n in block.segments)]) for block in blocks]
-    (ids, slots, positions, columns), places, wanted, *rest = staging.upload(
-        table, back, back if logit_rows is None else back[list(logit_rows)], *borders, *more
+    uses_flash_decoding = not cache.split_keys.unused_because
+    blocks = blocks_of(segments, padded=not uses_flash_decoding)
+    segment_offsets = np.cumsum([0, *(len(segment.tokens) for segment in segments)])
+    order = np.concatenate(
+        [np.arange(segment_offsets[n], segment_offsets[n + 1]) for block in blocks for n in block.segments]
+    )
+    token_table = np.array([(t, s.slot, s.start + i, i) for s in segments for i, t in enumerate(s.tokens)])[order].T
+    inverse_order = order.argsort()
+    offsets_by_block = [np.cumsum([0, *(len(segments[n].tokens) for n in block.segments)]) for block in blocks]
+    (ids, slots, positions, columns), places, logit_indices, *uploaded_tables = staging.upload(
+        token_table,
+        inverse_order,
+        inverse_order if logit_rows is None else inverse_order[list(logit_rows)],
+        *offsets_by_block,
+        *more,
     )
     parts: list[tuple[slice, Attention]] = []
     rows = slice(0)
-    for block, on_host, on_device in zip(blocks, borders, rest[: len(borders)], strict=True):
-        rows = slice(rows.stop, rows.stop + int(on_host[-1]))
+    for block, host_offsets, device_offsets in zip(
+        blocks, offsets_by_block, uploaded_tables[: len(offsets_by_block)], strict=True
+    ):
+        rows = slice(rows.stop, rows.stop + int(host_offsets[-1]))
         coordinates = slots[rows], positions[rows]
-        if splits:
+        if uses_flash_decoding:
             parts.append(
-                (rows, SplitAttention(cache, RequestTokenRuns(*coordinates, on_device, block.width, block.span)))
+                (rows, SplitAttention(cache, RequestTokenRuns(*coordinates, device_offsets, block.width, block.span)))
             )
         elif len(block.segments) == 1:  # no padding is needed, and a single token needs no mask
             parts.append((rows, RaggedAttention(cache, [segments[block.segments[0]]])))
         else:
-            padded = BatchedAttention(
+            padded_attention = BatchedAttention(
                 cache, *coordinates, block.span, columns=columns[rows], width=block.width, among=block.among
             )
-            parts.append((rows, padded))
-    return LaidOut(ids, positions, _Blockwise(parts), places, wanted, rest[len(borders) :])
+            parts.append((rows, padded_attention))
+    return LaidOut(ids, positions, _Blockwise(parts), places, logit_indices, uploaded_tables[len(offsets_by_block) :])

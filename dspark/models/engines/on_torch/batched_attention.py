@@ -40,7 +40,7 @@ class BatchedAttention:
         span: a bound above every position.
         columns: an int64 below `width` that tells the tokens of one slot apart, or None if each slot has one token.
         among: the slots that are read, which include all of `slots`, or None for the whole KV cache. As a tensor, it
-            has the slot of every `width` tokens. Those slots are then copied out, which suits a few that lie far apart.
+            has the slot of every `width` tokens. These slots are then copied, which suits a few slots far apart.
     """
 
     def __init__(
@@ -70,20 +70,27 @@ class BatchedAttention:
             self._batch_indices = rows // width
         self._columns = torch.zeros_like(slots) if columns is None else columns
         # A padding query repeats token 0, because a query without any visible key would give NaN.
-        sources = torch.zeros(len(among), width, dtype=torch.int64, device=device)
-        sources[self._batch_indices, self._columns] = rows
-        self._sources = sources[:, None, None]
+        token_of_query = torch.zeros(len(among), width, dtype=torch.int64, device=device)
+        token_of_query[self._batch_indices, self._columns] = rows
+        self._sources = token_of_query[:, None, None]
         self._heads = torch.arange(cache.heads, device=device)
-        latest = positions[sources]
+        query_positions = positions[token_of_query]
         self._masks = {
-            kind: self._mask(latest.repeat(1, kind.group)[:, None, :, None], kind.window) for kind in set(cache.kinds)
+            kind: self._mask(query_positions.repeat(1, kind.group)[:, None, :, None], kind.window)
+            for kind in set(cache.kinds)
         }
 
-    def _mask(self, latest: Tensor, window: int) -> Tensor:
+    def _mask(self, query_positions: Tensor, window: int) -> Tensor:
         """Return the mask to add to the scores. It has their dtype, or every layer would convert it."""
-        places = torch.arange(-(-self._span // MASK_ALIGNMENT) * MASK_ALIGNMENT, device=latest.device)
-        hidden = (places > latest) | (places <= latest - window) if window else places > latest
-        return torch.zeros_like(hidden, dtype=self._cache.dtype).masked_fill_(hidden, -torch.inf)[..., : self._span]
+        key_positions = torch.arange(-(-self._span // MASK_ALIGNMENT) * MASK_ALIGNMENT, device=query_positions.device)
+        is_masked = (
+            (key_positions > query_positions) | (key_positions <= query_positions - window)
+            if window
+            else key_positions > query_positions
+        )
+        return torch.zeros_like(is_masked, dtype=self._cache.dtype).masked_fill_(is_masked, -torch.inf)[
+            ..., : self._span
+        ]
 
     def __call__(self, layer: int, q: Tensor, new: tuple[Tensor, Tensor] | None, sinks: Tensor | None) -> Tensor:
         keys = self._cache.keys[layer]
@@ -115,9 +122,11 @@ class AttentionBatch:
 
     @property
     def cost(self) -> int:
+        """The estimated cost of the call, in KV positions read."""
         return CALL_COST_POSITIONS + len(self.among) * -(-self.width // TILE_TOKENS) * self.span
 
     def joined(self, later: AttentionBatch) -> AttentionBatch:
+        """Return the batch that covers this batch and `later`, whose slots come after this batch's slots."""
         among = range(self.among.start, later.among.stop)
         return AttentionBatch(
             self.segments + later.segments, among, max(self.width, later.width), max(self.span, later.span)
@@ -126,15 +135,19 @@ class AttentionBatch:
 
 def blocks_of(segments: Sequence[Segment], *, padded: bool = True) -> list[AttentionBatch]:
     """Group the segments into one call for decoding and one for prefill, or more if padding costs more than a call."""
-    short: list[AttentionBatch] = []
-    long: list[AttentionBatch] = []
-    for number, segment in sorted(enumerate(segments), key=lambda numbered: numbered[1].slot):
+    decode_batches: list[AttentionBatch] = []
+    prefill_batches: list[AttentionBatch] = []
+    for segment_index, segment in sorted(enumerate(segments), key=lambda numbered: numbered[1].slot):
         width = len(segment.tokens)
-        single = AttentionBatch((number,), range(segment.slot, segment.slot + 1), width, segment.start + width)
-        blocks = short if width <= MAX_DECODE_TOKENS else long
-        apart = not blocks or segment.slot in blocks[-1].among
-        if apart or (padded and blocks[-1].joined(single).cost > blocks[-1].cost + single.cost):
-            blocks.append(single)
+        segment_batch = AttentionBatch(
+            (segment_index,), range(segment.slot, segment.slot + 1), width, segment.start + width
+        )
+        batches = decode_batches if width <= MAX_DECODE_TOKENS else prefill_batches
+        needs_new_batch = not batches or segment.slot in batches[-1].among
+        if needs_new_batch or (
+            padded and batches[-1].joined(segment_batch).cost > batches[-1].cost + segment_batch.cost
+        ):
+            batches.append(segment_batch)
         else:
-            blocks[-1] = blocks[-1].joined(single)
-    return short + long
+            batches[-1] = batches[-1].joined(segment_batch)
+    return decode_batches + prefill_batches

@@ -103,9 +103,11 @@ class TargetModel:
         self._rope = RopeTable(
             config.rotated_numbers, config.rope_theta, length, self.device, dtype, config.rope_scaling
         )
-        theta = config.window_rope_theta
-        _, size = config.window_heads or (0, config.head_dim)
-        self._window_rope = RopeTable(size, theta, length, self.device, dtype) if theta else None
+        window_theta = config.window_rope_theta
+        _, window_head_dim = config.window_heads or (0, config.head_dim)
+        self._window_rope = (
+            RopeTable(window_head_dim, window_theta, length, self.device, dtype) if window_theta else None
+        )
         ranks = share.ranks if share else None
         self._layers: list[DecoderLayer] = []
         self._hyper_layers: list[HyperLayer] = []
@@ -172,11 +174,13 @@ class TargetModel:
         recurrence: Recurrence | None,
     ) -> tuple[Tensor, Tensor | None, Tensor]:
         """Run the tokens in the order of their attention blocks, and return the results in the caller's order."""
-        laid = lay_out(cache, segments, logit_rows, self.staging, recurrence.tables if recurrence else ())
+        device_inputs = lay_out(cache, segments, logit_rows, self.staging, recurrence.tables if recurrence else ())
         if recurrence:
-            recurrence.place(laid.more, laid.places)
-        x, taps = self.run_layers(laid.ids, laid.positions, laid.attention, tap_layers, recurrence)
-        return x[laid.wanted], None if taps is None else taps[laid.places], x.isfinite().all()
+            recurrence.place(device_inputs.more, device_inputs.places)
+        x, taps = self.run_layers(
+            device_inputs.ids, device_inputs.positions, device_inputs.attention, tap_layers, recurrence
+        )
+        return x[device_inputs.wanted], None if taps is None else taps[device_inputs.places], x.isfinite().all()
 
     def _run_streams(
         self,
@@ -186,11 +190,11 @@ class TargetModel:
         logit_rows: Sequence[int] | None,
         recurrence: Recurrence | None,
     ) -> tuple[Tensor, Tensor | None]:
-        """Run a model with several residual streams. Return those of the tokens with logits, and the taps."""
+        """Run a model with several residual streams. Return the streams of the tokens with logits, and the taps."""
         tokens = np.array([(token, s.start + i) for s in segments for i, token in enumerate(s.tokens)], np.int64).T
-        wanted_rows = np.arange(tokens.shape[1]) if logit_rows is None else np.array(logit_rows, np.int64)
-        (ids, positions), wanted, ngram_embeddings, *tables = self.staging.upload(
-            tokens, wanted_rows, self._embed_ngrams(cache, segments), *(recurrence.tables if recurrence else ())
+        host_logit_indices = np.arange(tokens.shape[1]) if logit_rows is None else np.array(logit_rows, np.int64)
+        (ids, positions), logit_indices, ngram_embeddings, *tables = self.staging.upload(
+            tokens, host_logit_indices, self._embed_ngrams(cache, segments), *(recurrence.tables if recurrence else ())
         )
         if recurrence:
             recurrence.place(tables)
@@ -207,7 +211,7 @@ class TargetModel:
             taps.append(self._norm(streams))
         if FINAL_NORM in tap_layers:
             taps.append(streams)
-        return streams[wanted], torch.cat([tap.to(torch.bfloat16) for tap in taps], dim=-1) if taps else None
+        return streams[logit_indices], torch.cat([tap.to(torch.bfloat16) for tap in taps], dim=-1) if taps else None
 
     def _average(self, streams: Tensor) -> Tensor:
         return streams.reshape(len(streams), -1, self.config.hidden_size).mean(1, dtype=torch.float32)
@@ -248,7 +252,9 @@ class TargetModel:
         return x, torch.cat(taps, dim=-1) if taps else None
 
     def _embedded(self, ids: Tensor) -> Tensor:
-        if self._share is None or (held := self._share.embedded) is None:
+        if self._share is None or (local_ids := self._share.embedded) is None:
             return self.embed[ids]
-        nearest = ids.clamp(held.start, held.stop - 1)
-        return self._share.ranks.sum_tensor(self.embed[nearest - held.start].masked_fill_((nearest != ids)[:, None], 0))
+        clamped_ids = ids.clamp(local_ids.start, local_ids.stop - 1)
+        return self._share.ranks.sum_tensor(
+            self.embed[clamped_ids - local_ids.start].masked_fill_((clamped_ids != ids)[:, None], 0)
+        )

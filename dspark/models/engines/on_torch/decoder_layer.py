@@ -54,11 +54,11 @@ class SelfAttention:
             qk = rotate(qk, *angles)
         if sizes.query_scale != 1:
             qk[:, :heads] *= sizes.query_scale
-        new = None
+        new_kv = None
         if self._computes_kv:
             v = qkv[:, -sizes.kv_heads :]  # without a value projection, this is the output of the key projection
-            new = qk[:, heads:], v if self._v_norm is None else self._v_norm(v)
-        attended = attention(self._index, qk[:, :heads], new, self._sinks)
+            new_kv = qk[:, heads:], v if self._v_norm is None else self._v_norm(v)
+        attended = attention(self._index, qk[:, :heads], new_kv, self._sinks)
         return self._out(attended if self._gate is None else attended * sigmoid(self._gate(normed)))
 
 
@@ -83,8 +83,8 @@ class DecoderLayer:
     ) -> None:
         self._ranks = ranks
         self._residual_scale = config.residual_scale
-        net = config.delta_net if config.is_recurrent(index) else None
-        self._mixer = DeltaLayer(net, index, weights) if net else SelfAttention(config, index, weights)
+        delta_net = config.delta_net if config.is_recurrent(index) else None
+        self._mixer = DeltaLayer(delta_net, index, weights) if delta_net else SelfAttention(config, index, weights)
         self._feed_forward = (Mlp if config.experts is None else MoeLayer)(config, weights, ranks)
         self._output_norms = (
             weights.norm("attention_output_norm", config.output_norm_eps),
@@ -107,13 +107,13 @@ class DecoderLayer:
             mixed = self._mixer(x, recurrence)
         else:
             mixed = self._mixer(x, angles, attention)
-        x = self._added(x, all_reduce(mixed, self._ranks), self._output_norms[0])
-        x = self._added(x, self._feed_forward(x), self._output_norms[1])
+        x = self._add_residual(x, all_reduce(mixed, self._ranks), self._output_norms[0])
+        x = self._add_residual(x, self._feed_forward(x), self._output_norms[1])
         if self._per_layer_input is not None and layer_input is not None:
             x = x + self._per_layer_input(x, layer_input)
         return x if self._scalar is None else x * self._scalar
 
-    def _added(self, x: Tensor, output: Tensor, norm: Callable[[Tensor], Tensor]) -> Tensor:
+    def _add_residual(self, x: Tensor, output: Tensor, norm: Callable[[Tensor], Tensor]) -> Tensor:
         # Avoid `add(alpha=)`, whose last bit on a CPU depends on an element's place in the batch.
         change = norm(output)
         return x + (change if self._residual_scale == 1 else change * self._residual_scale)

@@ -49,17 +49,21 @@ def stepwise(state: Tensor, rows: DeltaRuleRows) -> Tensor:
 
 
 def chunked(state: Tensor, rows: DeltaRuleRows, taken: Tensor | None = None) -> tuple[Tensor, Tensor]:
-    """Return the outputs and the new states. Only the states go from chunk to chunk, and the rest is done at once.
+    """Return the outputs and the new states. Only the state update is sequential from chunk to chunk.
 
-    `taken` [sequences, 1, tokens, 1] is 1 for the tokens that the new states absorb. It is 0 for the later ones, which
+    `taken` [sequences, 1, tokens, 1] is 1 for the tokens that the new states absorb. It is 0 for later tokens, which
     must be among the last `CHUNK`.
     """
-    count = rows.q.shape[2]
-    size = min(count, CHUNK)
+    token_count = rows.q.shape[2]
+    chunk_tokens = min(token_count, CHUNK)
 
     def in_chunks(part: Tensor) -> Tensor:
         """Reshape the tokens into chunks. The padding of zeros changes no state, and goes before the first token."""
-        return torch.unflatten(F.pad(part, (0, 0, -count % size, 0)) if count % size else part, 2, (-1, size))
+        return torch.unflatten(
+            F.pad(part, (0, 0, -token_count % chunk_tokens, 0)) if token_count % chunk_tokens else part,
+            2,
+            (-1, chunk_tokens),
+        )
 
     q, k, v, decay, rate = map(in_chunks, rows)
     log_decay = decay.cumsum(3)
@@ -84,4 +88,4 @@ def chunked(state: Tensor, rows: DeltaRuleRows, taken: Tensor | None = None) -> 
         corrections = from_values[:, :, chunk] - from_state[:, :, chunk] @ state
         outputs.append(q[:, :, chunk] @ state + scores[:, :, chunk] @ corrections)
         state = state * state_decay[:, :, chunk] + k[:, :, chunk].mT @ corrections
-    return (outputs[0] if len(outputs) == 1 else torch.cat(outputs, 2)[:, :, -count:]), state
+    return (outputs[0] if len(outputs) == 1 else torch.cat(outputs, 2)[:, :, -token_count:]), state

@@ -28,48 +28,50 @@ class TorchLogits(DeviceLogits):
         self, logits: Tensor, peaks: Logits, best: list[int], small: DeviceStaging, large: DeviceStaging
     ) -> None:
         self._logits = logits
-        self._small = small
-        self._large = large
+        self._top_k_staging = small
+        self._row_staging = large
         self.vocab = logits.shape[1]
         self.peaks = peaks
         self.best = best
-        self._fetched: dict[int, tuple[Logits, int]] = {}
+        self._fetched_rows: dict[int, tuple[Logits, int]] = {}
 
     @torch.inference_mode()
     def ban(self, ids: np.ndarray, *, has_best: bool) -> None:
-        self._logits.index_fill_(1, self._small.upload(ids)[0], -torch.inf)
+        self._logits.index_fill_(1, self._top_k_staging.upload(ids)[0], -torch.inf)
         if has_best:
             peaks, best = self._logits.max(-1)
-            found = self._small.download(peaks.float(), best)
-            self.peaks, self.best = found[0].copy(), found[1].tolist()
+            host_arrays = self._top_k_staging.download(peaks.float(), best)
+            self.peaks, self.best = host_arrays[0].copy(), host_arrays[1].tolist()
 
     @torch.inference_mode()
     def fetch_rows(self, rows: Sequence[int]) -> Logits:
-        if missing := [row for row in rows if row not in self._fetched]:
-            found = self._logits[self._large.upload(np.array(missing))[0]].float()
-            # The staging buffer holds the first rows that were asked for; later ones are rare, and get new memory.
-            arrays = found.cpu().numpy() if self._fetched else self._large.download(found)[0]
-            self._fetched.update((row, (arrays, place)) for place, row in enumerate(missing))
+        if missing_rows := [row for row in rows if row not in self._fetched_rows]:
+            row_logits = self._logits[self._row_staging.upload(np.array(missing_rows))[0]].float()
+            # The staging buffer holds the first rows that were asked for; later rows are rare, and get new memory.
+            arrays = row_logits.cpu().numpy() if self._fetched_rows else self._row_staging.download(row_logits)[0]
+            self._fetched_rows.update((row, (arrays, index)) for index, row in enumerate(missing_rows))
         if not rows:
             return np.empty((0, self.vocab), np.float32)
-        places = [self._fetched[row] for row in rows]
-        arrays, first = places[0]
-        if all(array is arrays and place == first + i for i, (array, place) in enumerate(places)):
-            return arrays[first : first + len(rows)]
-        return np.stack([array[place] for array, place in places])
+        locations = [self._fetched_rows[row] for row in rows]
+        arrays, first_index = locations[0]
+        if all(array is arrays and index == first_index + i for i, (array, index) in enumerate(locations)):
+            return arrays[first_index : first_index + len(rows)]
+        return np.stack([array[index] for array, index in locations])
 
     @torch.inference_mode()
     def top_k(self, rows: Sequence[int], count: int) -> list[TopLogits]:
-        found = self._logits[self._small.upload(np.array(rows))[0]].float()
-        values, ids = found.topk(min(count, self.vocab))
-        masses = found.sub_(values[:, :1]).exp_().sum(-1)
-        arrays = (array.copy() for array in self._small.download(ids, values, masses))
+        row_logits = self._logits[self._top_k_staging.upload(np.array(rows))[0]].float()
+        values, ids = row_logits.topk(min(count, self.vocab))
+        softmax_denominators = row_logits.sub_(values[:, :1]).exp_().sum(-1)
+        arrays = (array.copy() for array in self._top_k_staging.download(ids, values, softmax_denominators))
         return [TopLogits(*parts) for parts in zip(*arrays, strict=True)]
 
     @torch.inference_mode()
     def rank_tokens(self, rows: Sequence[int], tokens: Sequence[int]) -> list[tuple[float, int]]:
-        chosen, ids = self._small.upload(np.array(rows), np.array(tokens))
-        found = self._logits[chosen]
-        token_logits = found.gather(1, ids[:, None])
-        values, above = self._small.download(token_logits[:, 0].float(), (found > token_logits).sum(-1))
-        return list(zip(values.tolist(), above.tolist(), strict=True))
+        row_indices, ids = self._top_k_staging.upload(np.array(rows), np.array(tokens))
+        row_logits = self._logits[row_indices]
+        token_logits = row_logits.gather(1, ids[:, None])
+        values, larger_counts = self._top_k_staging.download(
+            token_logits[:, 0].float(), (row_logits > token_logits).sum(-1)
+        )
+        return list(zip(values.tolist(), larger_counts.tolist(), strict=True))

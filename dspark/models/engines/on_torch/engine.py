@@ -60,8 +60,12 @@ class TorchEngine(DecoderEngine):
 
     def weight_bytes(self) -> float:
         shapes = target_shapes(self.source.config)
-        coded = {name: stored_bytes(t.kind, t.shape) for name, t in self.source.stored() if stays_coded(name, t)}
-        return sum(coded.get(name) or self._number_bytes * math.prod(shape) for name, shape in shapes.items())
+        fp4_bytes_by_name = {
+            name: stored_bytes(t.kind, t.shape) for name, t in self.source.stored() if stays_coded(name, t)
+        }
+        return sum(
+            fp4_bytes_by_name.get(name) or self._number_bytes * math.prod(shape) for name, shape in shapes.items()
+        )
 
     def _load(self, positions: int | None, share: RankShare | None) -> Target:
         from dspark.models.engines.on_torch.target import TorchTarget

@@ -42,6 +42,7 @@ class Mlp:
         return all_reduce(self.of_normed(self.norm(x)), self._ranks)
 
     def of_normed(self, h: Tensor) -> Tensor:
+        """Apply the MLP to an input that is already normed. The result is not all-reduced."""
         gate, up = self._gate_up(h).chunk(2, dim=-1)
         return self._down(activated(gate, self._gelu) * up)
 
@@ -65,19 +66,19 @@ class MoeLayer:
         self._sum = _routed_sum(experts, config.gelu, weights)
 
     def __call__(self, x: Tensor) -> Tensor:
-        h = routed = scored = self._norm(x)
+        h = expert_input = router_input = self._norm(x)
         if self._experts.own_norms:
-            routed = self._input_norm(x)
-            scored = self._router_norm(x) * x.shape[1] ** -0.5
-        total = self._sum(routed, *self._route(scored)).to(x.dtype)
+            expert_input = self._input_norm(x)
+            router_input = self._router_norm(x) * x.shape[1] ** -0.5
+        routed_output = self._sum(expert_input, *self._route(router_input)).to(x.dtype)
         if self._shared is None:
-            return self._output_norm(all_reduce(total, self._ranks))
-        shared = self._shared.of_normed(h)
+            return self._output_norm(all_reduce(routed_output, self._ranks))
+        shared_output = self._shared.of_normed(h)
         if not self._experts.own_norms:
-            return all_reduce(total + self._gate_shared(shared, h), self._ranks)
+            return all_reduce(routed_output + self._gate_shared(shared_output, h), self._ranks)
         if self._ranks is not None:  # a norm needs the whole sum, so both sums travel
-            total, shared = self._ranks.all_reduce(torch.cat([total, shared])).chunk(2)
-        return self._output_norm(total) + self._gate_shared(self._shared_norm(shared), h)
+            routed_output, shared_output = self._ranks.all_reduce(torch.cat([routed_output, shared_output])).chunk(2)
+        return self._output_norm(routed_output) + self._gate_shared(self._shared_norm(shared_output), h)
 
     def _gate_shared(self, shared: Tensor, h: Tensor) -> Tensor:
         return shared if self._shared_gate is None else shared * activations.sigmoid(self._shared_gate(h))
@@ -85,22 +86,22 @@ class MoeLayer:
     def _route(self, h: Tensor) -> tuple[Tensor, Tensor]:
         """Return the experts [tokens, active] that each token is routed to, and their weights in fp32."""
         scores = self._router(h).float()
-        best, chosen = scores.topk(self._experts.active)
+        top_scores, chosen = scores.topk(self._experts.active)
         if self._ranks is not None:
             chosen = _take_choice_of_rank_0(chosen, self._experts.count, self._ranks)
-            best = scores.gather(1, chosen)
-        shares = scores.softmax(1).gather(1, chosen) if self._experts.softmax_of_all else best.softmax(1)
-        return chosen, shares if self._scales is None else shares * self._scales[chosen]
+            top_scores = scores.gather(1, chosen)
+        routing_weights = scores.softmax(1).gather(1, chosen) if self._experts.softmax_of_all else top_scores.softmax(1)
+        return chosen, routing_weights if self._scales is None else routing_weights * self._scales[chosen]
 
 
 def _take_choice_of_rank_0(chosen: Tensor, expert_count: int, ranks: NetworkRanks) -> Tensor:
     """Return the experts that rank 0 has chosen, without waiting for a GPU.
 
-    Each rank has a slice of every expert, so all must run the same ones. But the last bit of a router's score depends
-    on the hardware, and can decide a near tie. Whatever arrives is clamped, because it will index the weights.
+    Each rank has a slice of every expert, so all must run the same experts. But the last bit of a router's score
+    depends on the hardware, and can decide a near tie. The received ids are clamped, since they index the weights.
     """
-    numbers = chosen.float() if ranks.rank == 0 else torch.zeros_like(chosen, dtype=torch.float32)
-    return ranks.sum_tensor(numbers).long().clamp(0, expert_count - 1)
+    expert_ids = chosen.float() if ranks.rank == 0 else torch.zeros_like(chosen, dtype=torch.float32)
+    return ranks.sum_tensor(expert_ids).long().clamp(0, expert_count - 1)
 
 
 def _routed_sum(experts: MoeConfig, gelu: bool, weights: LayerWeights) -> RoutedSum:

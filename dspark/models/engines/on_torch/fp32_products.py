@@ -55,11 +55,11 @@ class PanelWeight:
         openmp = torch_threads()
         if x.numel() * width <= _FEW_PRODUCTS:
             openmp.threads = 1
-        work = step_library.MatmulArgs(
+        matmul_args = step_library.MatmulArgs(
             self._matrix, x.data_ptr(), None, y.data_ptr(), rows=rows, openmp=ctypes.pointer(openmp)
         )
-        _thread_state.scratch.lend(work, len(_thread_state.scratch.array))
+        _thread_state.scratch.lend(matmul_args, len(_thread_state.scratch.array))
         # The kernel returns 0, or the size of the larger scratch buffer that it needs.
-        while needed := self._panels.native.dspark_step_matmul(self._panels.code, work, openmp.threads):
-            _thread_state.scratch.lend(work, needed)
+        while scratch_bytes := self._panels.native.dspark_step_matmul(self._panels.code, matmul_args, openmp.threads):
+            _thread_state.scratch.lend(matmul_args, scratch_bytes)
         return y if width == self.out_features else y[..., : self.out_features].contiguous()

@@ -56,10 +56,10 @@ class HyperConnectionMixer:
     def read(self, streams: Tensor) -> tuple[Tensor, Tensor]:
         """Return the mixed input, and the write gates [tokens, streams] for `inject`."""
         normed = self._norm(streams)
-        low = self._down(normed.flatten(1)) / self._streams
-        read_gates = sigmoid(self._up(silu(low[:, : self._rank])))
+        down_output = self._down(normed.flatten(1)) / self._streams
+        read_gates = sigmoid(self._up(silu(down_output[:, : self._rank])))
         gated = read_gates.view_as(normed) * normed
-        return reduce(torch.add, gated.unbind(1)) / self._streams, 2 * sigmoid(low[:, self._rank :])
+        return reduce(torch.add, gated.unbind(1)) / self._streams, 2 * sigmoid(down_output[:, self._rank :])
 
 
 def inject(streams: Tensor, output: Tensor, write_gates: Tensor) -> Tensor:

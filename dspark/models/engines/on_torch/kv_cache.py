@@ -45,30 +45,33 @@ class KVCache:
         if config.indexer:
             padding = -length % _INDEX_ALIGNMENT
         layers = [config.layer(index) for index in range(config.layers)]
-        alike = defaultdict(list)
+        layers_by_shape = defaultdict(list)
         for index in sorted({layer.kv_source_layer for layer in layers if layer.kv_heads}):
-            alike[layers[index].kv_heads, layers[index].head_dim].append(index)
+            layers_by_shape[layers[index].kv_heads, layers[index].head_dim].append(index)
         # One tensor for all layers of a shape, so that a prefix is copied in few launches.
         self._buffers = [
             torch.zeros(2 * len(indices), slots, kv_heads, length + padding, head_dim, device=device, dtype=dtype)
-            for (kv_heads, head_dim), indices in alike.items()
+            for (kv_heads, head_dim), indices in layers_by_shape.items()
         ]
         pairs = (pair for entries in self._buffers for pair in torch.unflatten(entries, 0, (-1, 2)))
-        kept = dict(zip(itertools.chain(*alike.values()), pairs, strict=True))
-        nothing = self._buffers[0][:2, :, :0]
+        kv_by_layer = dict(zip(itertools.chain(*layers_by_shape.values()), pairs, strict=True))
+        empty_kv = self._buffers[0][:2, :, :0]
         self.keys, self.values = (
-            [kept.get(layer.kv_source_layer, nothing)[part] for layer in layers] for part in range(2)
+            [kv_by_layer.get(layer.kv_source_layer, empty_kv)[part] for layer in layers] for part in range(2)
         )
         self._index_keys: dict[int, tuple[Tensor, Tensor]] = {}
         if indexer := config.indexer:
-            # Each position holds an equal part of its block's key, so a range of positions has its complete blocks'.
+            # Each position holds an equal part of its block's key.
+            # So copying a range of positions also copies the keys of the complete blocks in that range.
             raw_keys, block_keys = (
-                torch.zeros(len(kept), slots, 1, length + padding, width, device=device, dtype=dtype)
+                torch.zeros(len(kv_by_layer), slots, 1, length + padding, width, device=device, dtype=dtype)
                 for width in (indexer.head_dim, indexer.head_dim // indexer.block_tokens)
             )
             self._buffers += [raw_keys, block_keys]
-            by_block = block_keys.view(len(kept), slots, -1, indexer.head_dim)
-            self._index_keys = {layer: (raw_keys[number, :, 0], by_block[number]) for number, layer in enumerate(kept)}
+            by_block = block_keys.view(len(kv_by_layer), slots, -1, indexer.head_dim)
+            self._index_keys = {
+                layer: (raw_keys[number, :, 0], by_block[number]) for number, layer in enumerate(kv_by_layer)
+            }
         self.slots = slots
         self.length = length
         self.heads = config.heads
@@ -82,7 +85,7 @@ class KVCache:
         self.kinds = [
             AttentionLayerKind(layer.window, config.heads // (layer.kv_heads or config.kv_heads)) for layer in layers
         ]
-        self.split_keys = SplitKeys(config.heads, [pair[0] for pair in kept.values()])
+        self.split_keys = SplitKeys(config.heads, [pair[0] for pair in kv_by_layer.values()])
         self.recurrent = RecurrentCache(config, slots, device) if config.delta_net else None
         """The states of the recurrent layers. A slot loses them when it gets another sequence's KV entries."""
 
@@ -97,6 +100,7 @@ class KVCache:
             self.keys[layer][slots, :, positions], self.values[layer][slots, :, positions] = new
 
     def copy(self, source: int, slot: int, count: int, start: int = 0) -> None:
+        """Copy the positions [start, count) from the slot `source` to `slot`."""
         saved.check_range(start, count, self.length)
         if self.recurrent:
             self.recurrent.forget(slot)
@@ -109,6 +113,7 @@ class KVCache:
         return sum(entries[:, 0, :, :count].nbytes for entries in self._buffers)
 
     def save(self, slot: int, count: int, start: int = 0) -> Saved:
+        """Copy the positions [start, count) of a slot to host memory."""
         saved.check_range(start, count, self.length)
         return [
             saved.encode_header(start, count, slot in self.spoiled),
@@ -116,12 +121,13 @@ class KVCache:
         ]
 
     def restore(self, copy: Saved, slot: int, count: int, start: int = 0) -> None:
-        first, end, spoiled = saved.decode_header(copy, 3)
+        """Load the positions [start, count) of a slot from `copy`, which `save` returned."""
+        saved_start, saved_end, spoiled = saved.decode_header(copy, 3)
         saved.check_range(start, count, self.length)
-        saved.check_saved_range(first, end, start, count)
+        saved.check_saved_range(saved_start, saved_end, start, count)
         destinations = self._layer_views(slot, start, count)
         parts = host_copies.shaped(
-            copy[1], [(len(entries), end - start, entries.shape[2]) for entries in destinations], self.dtype
+            copy[1], [(len(entries), saved_end - start, entries.shape[2]) for entries in destinations], self.dtype
         )
         if self.recurrent:
             self.recurrent.forget(slot)

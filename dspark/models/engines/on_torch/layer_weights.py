@@ -68,9 +68,9 @@ class LayerWeights:
     def stack(self, name: str, count: int) -> StackedExpertMatrix:
         """Return one matrix of each of `count` experts, with their scales and biases."""
         scales, bias = (self._optional(f"{name}.{part}") for part in ("scales", "bias"))
-        others = (None if rows is None else rows.view(count, -1, *rows.shape[1:]) for rows in (scales, bias))
+        scales_and_bias = (None if rows is None else rows.view(count, -1, *rows.shape[1:]) for rows in (scales, bias))
         matrices = self.take(name)
-        return StackedExpertMatrix(matrices.reshape(count, -1, matrices.shape[1]), *others)
+        return StackedExpertMatrix(matrices.reshape(count, -1, matrices.shape[1]), *scales_and_bias)
 
     def _optional(self, name: str) -> Tensor | None:
         return self._placed.pop(self._prefix + name, None)

@@ -52,8 +52,8 @@ def read_weights(
     check_unrotated(source)
     if only is None:
         check_target(source.config, dict(source.stored()))  # before rows are reordered or cut
-    for name, whole in source.stored(only):
-        stored = share.stored(name, whole) if share else whole
+    for name, unsharded in source.stored(only):
+        stored = share.stored(name, unsharded) if share else unsharded
         if keep_codes and stays_coded(name, stored):
             # An MXFP4 block of 32 weights has 17 bytes.
             yield name, torch.from_numpy(stored.data.copy()).view(stored.shape[0], -1, 17)
@@ -70,7 +70,7 @@ def load_tensors(
 ) -> dict[str, Tensor]:
     """Load a drafter's weights to a device. A tied LM head shares the embedding's memory, unless ranks cut it."""
     prepare_device(device)
-    tied = share is None and {EMBED, HEAD} <= stored.keys() and _same(stored[EMBED], stored[HEAD])
+    tied = share is None and {EMBED, HEAD} <= stored.keys() and _are_equal_tensors(stored[EMBED], stored[HEAD])
     weights = {}
     for name in (name for name in stored if not (tied and name == HEAD)):
         tensor = share.tensor(name, as_tensor(stored[name])) if share else as_tensor(stored[name])
@@ -78,10 +78,13 @@ def load_tensors(
     return weights | {HEAD: weights[EMBED]} if tied else weights
 
 
-def _same(one: StoredTensor, other: StoredTensor) -> bool:
-    alike = (one.kind, one.data.shape) == (other.kind, other.data.shape) and one.factors is other.factors
+def _are_equal_tensors(first: StoredTensor, second: StoredTensor) -> bool:
+    has_same_format = (first.kind, first.data.shape) == (
+        second.kind,
+        second.data.shape,
+    ) and first.factors is second.factors
     # Compare row by row, since different matrices usually differ in the first row.
-    return alike and all(map(np.array_equal, one.data, other.data, strict=True))
+    return has_same_format and all(map(np.array_equal, first.data, second.data, strict=True))
 
 
 def load_target(

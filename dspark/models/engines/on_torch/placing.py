@@ -12,7 +12,7 @@ from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_torch.fp4_experts import codes_and_scales
 from dspark.models.shapes import check_target, target_shapes
 
-_JOINED = {
+_FUSED_MODULES = {
     "self_attn.qkv_proj": ("self_attn.q_proj", "self_attn.k_proj", "self_attn.v_proj"),
     "mlp.gate_up_proj": ("mlp.gate_proj", "mlp.up_proj"),
     "linear_attn.in_proj": tuple(f"linear_attn.in_proj_{part}" for part in ("qkv", "b", "a", "z")),
@@ -21,7 +21,7 @@ _JOINED = {
     "indexer.qk_proj": ("indexer.q_proj", "indexer.k_proj"),
 }
 """The parts of each fused matrix, in the order of its rows."""
-_IN_FP32 = (
+_FP32_MODULES = (
     *(f"linear_attn.{name}" for name in ("conv1d", "decay", "dt", "norm")),
     *(f"ngrams.{name}" for name in ("conv1d", "key_norm", "query_norm", "conv_norm")),
 )
@@ -49,24 +49,30 @@ def joined_weights(
     prepare_device(device)
     shapes = target_shapes(config)
     placed = {}
-    seen = {}
+    meta_tensors = {}
     for name, tensor in tensors:
-        coded = tensor.dtype is torch.uint8
-        seen[name] = torch.empty((len(tensor), 32 * tensor.shape[1]) if coded else tensor.shape, device="meta")
-        if shapes.get(name) != seen[name].shape:  # a redundant tensor, or one that `check_target` refuses below
+        is_mxfp4 = tensor.dtype is torch.uint8
+        meta_tensors[name] = torch.empty(
+            (len(tensor), 32 * tensor.shape[1]) if is_mxfp4 else tensor.shape, device="meta"
+        )
+        if shapes.get(name) != meta_tensors[name].shape:  # a redundant tensor, or one that `check_target` refuses below
             continue
-        if coded:
+        if is_mxfp4:
             parts = (torch.from_numpy(part).to(device) for part in codes_and_scales(tensor.numpy()))
             placed[name], placed[name.replace(".weight", ".scales")] = parts
             continue
         module = ".".join(name.split(".")[-3:-1])
-        whole = next((whole for whole, joins in _JOINED.items() if module in joins), None)
-        if whole is None:
-            placed[name] = tensor.to(device=device, dtype=torch.float32 if module in _IN_FP32 else dtype)
+        fused_module = next(
+            (fused_module for fused_module, part_modules in _FUSED_MODULES.items() if module in part_modules), None
+        )
+        if fused_module is None:
+            placed[name] = tensor.to(device=device, dtype=torch.float32 if module in _FP32_MODULES else dtype)
             continue
-        rows = [shapes.get(name.replace(module, part), (0,))[0] for part in _JOINED[whole]]
-        if (joined := name.replace(module, whole)) not in placed:
-            placed[joined] = torch.empty(sum(rows), *tensor.shape[1:], device=device, dtype=dtype)
-        torch.split(placed[joined], rows)[_JOINED[whole].index(module)].copy_(tensor.detach())
-    check_target(config, seen)
+        part_row_counts = [shapes.get(name.replace(module, part), (0,))[0] for part in _FUSED_MODULES[fused_module]]
+        if (fused_name := name.replace(module, fused_module)) not in placed:
+            placed[fused_name] = torch.empty(sum(part_row_counts), *tensor.shape[1:], device=device, dtype=dtype)
+        torch.split(placed[fused_name], part_row_counts)[_FUSED_MODULES[fused_module].index(module)].copy_(
+            tensor.detach()
+        )
+    check_target(config, meta_tensors)
     return placed

@@ -33,16 +33,16 @@ class RaggedAttention:
         """Return the mask that `attend_together` adds to the scores, or None if the tokens attend one by one."""
         n = len(segment.tokens)
         cache = self._cache
-        slides = 0 < window < segment.start + n
-        if _keeps_bits(cache, segment) or (n == 1 and not slides):
+        exceeds_window = 0 < window < segment.start + n
+        if _needs_bit_exact_drafts(cache, segment) or (n == 1 and not exceeds_window):
             return None
         end = segment.start + n
         device = cache.device
         padding = 0 if device.type == "cpu" else -end % MASK_ALIGNMENT
         mask = torch.ones(n, end + padding, dtype=torch.bool, device=device).tril(segment.start)
-        mask = mask.triu(segment.start - window + 1) if slides else mask
-        added = torch.zeros_like(mask, dtype=cache.dtype).masked_fill_(~mask, -torch.inf)
-        return added.repeat(group, 1)[:, :end]
+        mask = mask.triu(segment.start - window + 1) if exceeds_window else mask
+        additive_mask = torch.zeros_like(mask, dtype=cache.dtype).masked_fill_(~mask, -torch.inf)
+        return additive_mask.repeat(group, 1)[:, :end]
 
     def __call__(self, layer: int, q: Tensor, new: tuple[Tensor, Tensor] | None, sinks: Tensor | None) -> Tensor:
         outputs = []
@@ -67,7 +67,7 @@ class RaggedAttention:
         return (outputs[0] if len(outputs) == 1 else torch.cat(outputs)).flatten(1)
 
 
-def _keeps_bits(cache: KVCache, segment: Segment) -> bool:
+def _needs_bit_exact_drafts(cache: KVCache, segment: Segment) -> bool:
     """Return whether the segment may verify drafts, on a device where that must not change a token's bits."""
     may_verify = segment.start > 0 and len(segment.tokens) <= STEPWISE_ROWS
     return may_verify and cache.device.type == "cpu" and cache.dtype is torch.float32
@@ -75,7 +75,7 @@ def _keeps_bits(cache: KVCache, segment: Segment) -> bool:
 
 def attends_one_by_one(cache: KVCache, segment: Segment) -> bool:
     """Return whether each token of the segment makes an attention call of its own, in a layer without a window."""
-    return len(segment.tokens) == 1 or _keeps_bits(cache, segment)
+    return len(segment.tokens) == 1 or _needs_bit_exact_drafts(cache, segment)
 
 
 def _attend_one_by_one(q: Tensor, keys: Tensor, values: Tensor, window: int, sinks: Tensor | None) -> list[Tensor]:
@@ -86,9 +86,12 @@ def _attend_one_by_one(q: Tensor, keys: Tensor, values: Tensor, window: int, sin
     """
     outputs = []
     for end, query in enumerate(torch.split(q, 1), keys.shape[2] - len(q) + 1):
-        count = min(window or end, end)
-        seen = keys.narrow(2, end - count, count), values.narrow(2, end - count, count)
-        outputs.append(attend_masked(query.clone() if query.device.type == "cpu" else query, *seen, None, sinks))
+        visible_positions = min(window or end, end)
+        visible_kv = (
+            keys.narrow(2, end - visible_positions, visible_positions),
+            values.narrow(2, end - visible_positions, visible_positions),
+        )
+        outputs.append(attend_masked(query.clone() if query.device.type == "cpu" else query, *visible_kv, None, sinks))
     return outputs
 
 

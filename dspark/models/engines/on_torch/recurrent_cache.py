@@ -78,6 +78,7 @@ class RecurrentCache:
         return stretches
 
     def finish(self, segments: Sequence[Segment], stretches: Sequence[RecurrentSegmentWork]) -> None:
+        """Record that a pass has succeeded. `stretches` is what `begin` returned for the segments."""
         if self.ngram_context:
             self.ngram_context.commit(segments)
         for stretch in stretches:
@@ -104,8 +105,8 @@ class RecurrentCache:
             ring = self.ngram_context.rings[slot]
             (ring[:],) = saved.split_arrays(copy[2], [(ring.shape, ring.dtype)])
         self.forget(slot)
-        for numbers, part in zip(destinations, parts, strict=True):
-            numbers.copy_(part)
+        for destination, part in zip(destinations, parts, strict=True):
+            destination.copy_(part)
         self._tracker.reset(slot, state_position, position)
 
     def _parts(self, slot: int) -> list[Tensor]:

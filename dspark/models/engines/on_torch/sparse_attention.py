@@ -45,19 +45,21 @@ class BlockIndexer:
         return SparseAttention(self._indexer, cache, segments, queries)
 
     def _store(self, cache: KVCache, segment: Segment, new_keys: Tensor) -> None:
-        """Store raw keys, and the key of each block that they complete. That replaces any key from rejected drafts."""
+        """Store raw keys, and the key of each block that they complete. Keys from rejected drafts are overwritten."""
         block_tokens = self._indexer.block_tokens
         raw_keys, block_keys = cache.index_keys(self._layer, segment.slot)
         end = segment.start + len(new_keys)
         raw_keys[segment.start : end] = new_keys
-        blocks = slice(segment.start // block_tokens, end // block_tokens)
-        if blocks.start == blocks.stop:
+        completed_blocks = slice(segment.start // block_tokens, end // block_tokens)
+        if completed_blocks.start == completed_blocks.stop:
             return
-        members = torch.unflatten(raw_keys, 0, (-1, block_tokens))[blocks].float()
-        means = reduce(torch.add, members.unbind(1)) / block_tokens
-        first_positions = torch.arange(blocks.start, blocks.stop, device=cache.device) * block_tokens
+        raw_keys_by_block = torch.unflatten(raw_keys, 0, (-1, block_tokens))[completed_blocks].float()
+        means = reduce(torch.add, raw_keys_by_block.unbind(1)) / block_tokens
+        first_positions = (
+            torch.arange(completed_blocks.start, completed_blocks.stop, device=cache.device) * block_tokens
+        )
         normed = self._k_norm(means.to(cache.dtype))
-        block_keys[blocks] = rotate(normed[:, None], *self._rope.at(first_positions))[:, 0]
+        block_keys[completed_blocks] = rotate(normed[:, None], *self._rope.at(first_positions))[:, 0]
 
 
 class SparseAttention:
@@ -87,9 +89,15 @@ class SparseAttention:
             _, block_keys = cache.index_keys(layer, segment.slot)
             if attends_one_by_one(cache, segment):
                 for position, row in enumerate(range(rows.start, rows.stop), segment.start):
-                    seen = self._visible_positions(self._index_queries[row : row + 1], block_keys, position)
+                    visible_positions = self._visible_positions(
+                        self._index_queries[row : row + 1], block_keys, position
+                    )
                     query = q[row : row + 1].clone()  # the last bit of a product depends on its input's alignment
-                    outputs.append(attend_masked(query, keys[:, :, seen], values[:, :, seen], None, sinks))
+                    outputs.append(
+                        attend_masked(
+                            query, keys[:, :, visible_positions], values[:, :, visible_positions], None, sinks
+                        )
+                    )
             else:
                 mask = self._mask(self._index_queries[rows], block_keys, segment.start).repeat(q.shape[2], 1)
                 outputs.append(attend_together(q[rows], keys, values, mask, sinks))
@@ -103,9 +111,9 @@ class SparseAttention:
             return slice(position + 1)
         scores = _scores(query.clone(), block_keys[:complete_blocks])
         blocks = best_blocks(scores, self._indexer.budget_blocks)[0].sort().values
-        selected = blocks[:, None] * block_tokens + torch.arange(block_tokens, device=query.device)
-        tail = torch.arange(complete_blocks * block_tokens, position + 1, device=query.device)
-        return torch.cat([selected.flatten(), tail])
+        selected_positions = blocks[:, None] * block_tokens + torch.arange(block_tokens, device=query.device)
+        tail_positions = torch.arange(complete_blocks * block_tokens, position + 1, device=query.device)
+        return torch.cat([selected_positions.flatten(), tail_positions])
 
     def _mask(self, queries: Tensor, block_keys: Tensor, start: int) -> Tensor:
         """Return what is added to the attention scores of the tokens from `start` on, as [tokens, positions]."""

@@ -88,16 +88,21 @@ def merge_parts(
     for step in range(0, parts, AT_ONCE):
         part_indices = step + tl.arange(0, AT_ONCE)
         at = output_index * parts + part_indices
-        shares = tl.exp(tl.load(peaks + at, part_indices < parts, -1e30) - peak)
-        found = tl.load(masses + at, part_indices < parts, 0.0)
-        written = (found != 0)[:, None] & (dims < HEAD_DIM)[None, :]
-        total += tl.sum(tl.load(sums + at[:, None] * HEAD_DIM + dims[None, :], written, 0.0) * shares[:, None], 0)
-        mass += tl.sum(found * shares)
+        part_scales = tl.exp(tl.load(peaks + at, part_indices < parts, -1e30) - peak)
+        part_masses = tl.load(masses + at, part_indices < parts, 0.0)
+        is_written = (part_masses != 0)[:, None] & (dims < HEAD_DIM)[None, :]
+        total += tl.sum(
+            tl.load(sums + at[:, None] * HEAD_DIM + dims[None, :], is_written, 0.0) * part_scales[:, None], 0
+        )
+        mass += tl.sum(part_masses * part_scales)
     tl.store(out + output_index * HEAD_DIM + dims, total / mass, dims < HEAD_DIM)
 
 
 def sizes(kv_heads: int, group: int, head_dim: int, number_bytes: int, width: int) -> dict[str, int]:
-    """Return the constants of `attend_to_parts`. Large heads get small tiles, to fit registers and shared memory."""
+    """Return the constants of `attend_to_parts`. Large heads get small tiles, to fit registers and shared memory.
+
+    `number_bytes` is the size of one query element, and `width` the most tokens of a request.
+    """
     wide = max(16, triton.next_power_of_2(head_dim))
     max_tile = max(16, min(64, (1 << 14) // (wide * number_bytes)))
     tiles = {"QUERIES": max(16, min(max_tile, triton.next_power_of_2(width * group))), "KEYS": max_tile}
@@ -105,6 +110,7 @@ def sizes(kv_heads: int, group: int, head_dim: int, number_bytes: int, width: in
 
 
 def merge_sizes(head_dim: int, wide: int) -> dict[str, int]:
+    """Return the constants of `merge_parts`. `wide` is the `WIDE` that `sizes` returns."""
     return {"HEAD_DIM": head_dim, "WIDE": wide, "MAX_PARTS": MAX_PARTS, "AT_ONCE": 8}
 
 
@@ -113,9 +119,9 @@ def division(programs: int, key_count: int, queries: int, keys: int) -> tuple[in
 
     A tile is `queries` by `keys`, and each part takes `programs` programs.
     """
-    parts = max(1, min(MAX_PARTS, PROGRAMS // programs, key_count // (KEYS_A_QUERY * queries)))
-    part = triton.cdiv(key_count, parts * keys) * keys
-    return triton.cdiv(key_count, part), part
+    part_count = max(1, min(MAX_PARTS, PROGRAMS // programs, key_count // (KEYS_A_QUERY * queries)))
+    keys_per_part = triton.cdiv(key_count, part_count * keys) * keys
+    return triton.cdiv(key_count, keys_per_part), keys_per_part
 
 
 # The wrapper shows this call to torch function modes, which record or count the calls of a pass.
@@ -128,17 +134,34 @@ def attend(
     rows, heads, head_dim = q.shape
     _, kv_heads, length, _ = keys.shape
     slots, latest, bounds, width, span = runs
-    fixed = sizes(kv_heads, heads // kv_heads, head_dim, q.element_size(), width)
-    tiles = kv_heads * triton.cdiv(width * fixed["GROUP"], fixed["QUERIES"])
+    constants = sizes(kv_heads, heads // kv_heads, head_dim, q.element_size(), width)
+    tiles = kv_heads * triton.cdiv(width * constants["GROUP"], constants["QUERIES"])
     requests = len(bounds) - 1
     window = min(window or span, span)
-    parts, part = division(tiles * requests, min(span, window + width - 1), fixed["QUERIES"], fixed["KEYS"])
-    peaks, masses, sums = (q.new_empty((rows, heads, parts, n), dtype=torch.float32) for n in (1, 1, head_dim))
+    part_count, keys_per_part = division(
+        tiles * requests, min(span, window + width - 1), constants["QUERIES"], constants["KEYS"]
+    )
+    peaks, masses, sums = (q.new_empty((rows, heads, part_count, n), dtype=torch.float32) for n in (1, 1, head_dim))
     out = q.new_empty((rows, heads * head_dim))
     with torch.cuda.device(q.device):  # Triton launches on the current one
-        given = q, keys, values, slots, latest, bounds, sums, peaks, masses, q.stride(0), length, window, part, scale
-        attend_to_parts[tiles, parts, requests](*given, **fixed, **OPTIONS)
+        kernel_args = (
+            q,
+            keys,
+            values,
+            slots,
+            latest,
+            bounds,
+            sums,
+            peaks,
+            masses,
+            q.stride(0),
+            length,
+            window,
+            keys_per_part,
+            scale,
+        )
+        attend_to_parts[tiles, part_count, requests](*kernel_args, **constants, **OPTIONS)
         merge_parts[rows, heads](
-            sums, peaks, masses, sinks, out, parts, **merge_sizes(head_dim, fixed["WIDE"]), **OPTIONS
+            sums, peaks, masses, sinks, out, part_count, **merge_sizes(head_dim, constants["WIDE"]), **OPTIONS
         )
     return out

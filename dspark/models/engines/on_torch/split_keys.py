@@ -53,10 +53,10 @@ class SplitKeys:
         if not caches[0].is_cuda:
             return
         self._no_sinks = caches[0].new_full((heads,), -torch.inf, dtype=torch.float32)
-        otherwise = "attention does not split the keys, so long contexts leave most of the card idle"
-        for like in {(keys.shape[1], keys.shape[3]): keys for keys in caches}.values():
-            trial = _Trial(heads, like)
-            self.unused_because = objection(trial.on_kernels, trial.with_masks, otherwise)
+        fallback_warning = "attention does not split the keys, so long contexts leave most of the card idle"
+        for example_keys in {(keys.shape[1], keys.shape[3]): keys for keys in caches}.values():
+            trial = _Trial(heads, example_keys)
+            self.unused_because = objection(trial.on_kernels, trial.with_masks, fallback_warning)
             if self.unused_because:
                 return
 
@@ -72,8 +72,8 @@ class SplitKeys:
         scale: float | None = None,
     ) -> Tensor:
         """Map q [tokens, heads, head_dim] to [tokens, heads * head_dim]. A CUDA graph can capture the call."""
-        packed = q if q.stride()[1:] == (q.shape[2], 1) else q.contiguous()
-        return _attend(packed, keys, values, self._no_sinks if sinks is None else sinks, runs, window, scale)
+        dense_q = q if q.stride()[1:] == (q.shape[2], 1) else q.contiguous()
+        return _attend(dense_q, keys, values, self._no_sinks if sinks is None else sinks, runs, window, scale)
 
 
 def _attend(
@@ -88,28 +88,30 @@ def _attend(
 class _Trial:
     """A random request, which is run with every tile size so that no later call has to compile a kernel."""
 
-    def __init__(self, heads: int, like: Tensor) -> None:
-        _, kv_heads, _, head_dim = like.shape
+    def __init__(self, heads: int, example_keys: Tensor) -> None:
+        _, kv_heads, _, head_dim = example_keys.shape
         self._group = heads // kv_heads
         random = torch.Generator().manual_seed(0)
         self._widths = sorted({max(1, queries // self._group) for queries in (16, 32, 64)})
         shapes = (self._widths[-1], heads, head_dim), *2 * [(1, kv_heads, _TRIAL_KEYS, head_dim)]
-        self._q, self._keys, self._values = (torch.randn(shape, generator=random).to(like) for shape in shapes)
-        self._sinks = torch.linspace(0, 6, heads, device=like.device)
-        self._latest = torch.arange(_TRIAL_KEYS - len(self._q), _TRIAL_KEYS, device=like.device)
+        self._q, self._keys, self._values = (torch.randn(shape, generator=random).to(example_keys) for shape in shapes)
+        self._sinks = torch.linspace(0, 6, heads, device=example_keys.device)
+        self._latest = torch.arange(_TRIAL_KEYS - len(self._q), _TRIAL_KEYS, device=example_keys.device)
 
     def on_kernels(self) -> Tensor:
         calls = (
             RequestTokenRuns.even(self._latest.new_zeros(1), self._latest[None, :n], _TRIAL_KEYS) for n in self._widths
         )
-        held = self._keys, self._values, self._sinks
-        return torch.cat([_attend(self._q[: runs.width], *held, runs, 0, None) for runs in calls])
+        kv_and_sinks = self._keys, self._values, self._sinks
+        return torch.cat([_attend(self._q[: runs.width], *kv_and_sinks, runs, 0, None) for runs in calls])
 
     def with_masks(self) -> Tensor:
         """Compute the reference for `on_kernels` with torch's attention, in which each token is a request."""
         q = self._q
-        hidden = torch.arange(_TRIAL_KEYS, device=self._q.device) > self._latest[:, None, None, None]
-        mask = q.new_zeros(hidden.shape).masked_fill_(hidden, -torch.inf)
-        held = (rows.expand(len(q), -1, -1, -1) for rows in (self._keys, self._values))
-        out = attend_masked(torch.unflatten(q, 1, (-1, self._group)), next(held), next(held), mask, self._sinks)
+        is_masked = torch.arange(_TRIAL_KEYS, device=self._q.device) > self._latest[:, None, None, None]
+        mask = q.new_zeros(is_masked.shape).masked_fill_(is_masked, -torch.inf)
+        expanded_kv = (rows.expand(len(q), -1, -1, -1) for rows in (self._keys, self._values))
+        out = attend_masked(
+            torch.unflatten(q, 1, (-1, self._group)), next(expanded_kv), next(expanded_kv), mask, self._sinks
+        )
         return torch.cat([out[:width].flatten(1) for width in self._widths])

@@ -42,7 +42,7 @@ class DeviceStaging:
         self._grows = grows
         self._is_gpu = self.device.type != "cpu"
         self._uploading = False
-        self._allocate_up(up)
+        self._allocate_upload_buffers(up)
         self._down = self._host(down if self._is_gpu else 0)
 
     @torch.inference_mode(False)  # a tensor from inference mode could not be written outside it
@@ -50,14 +50,16 @@ class DeviceStaging:
         return torch.empty(size, dtype=torch.uint8, pin_memory=self._is_gpu and size > 0)
 
     @torch.inference_mode(False)
-    def _allocate_up(self, size: int) -> None:
+    def _allocate_upload_buffers(self, size: int) -> None:
         self._up = self._host(size)
-        self._up_on_device = torch.empty(size, dtype=torch.uint8, device=self.device) if self._is_gpu else self._up
+        self._device_upload_buffer = (
+            torch.empty(size, dtype=torch.uint8, device=self.device) if self._is_gpu else self._up
+        )
 
-    def _larger(self, needed: int, present: int) -> int:
+    def _grown_size(self, needed_bytes: int, buffer_bytes: int) -> int:
         if not self._grows:
-            raise ValueError(f"a copy of {needed} bytes does not fit a staging buffer of {present}")
-        return 2 * needed
+            raise ValueError(f"a copy of {needed_bytes} bytes does not fit a staging buffer of {buffer_bytes}")
+        return 2 * needed_bytes
 
     def upload(self, *arrays: NDArray[Any]) -> list[Tensor]:
         """Return the arrays on the device, valid until the next upload. Pass bf16 as int16, and `view` the result."""
@@ -65,15 +67,15 @@ class DeviceStaging:
             self._wait()
         size = aligned_bytes(*(array.nbytes for array in arrays))
         if size > len(self._up):
-            self._allocate_up(self._larger(size, len(self._up)))
+            self._allocate_upload_buffers(self._grown_size(size, len(self._up)))
         host = self._up.numpy()
         tensors = []
         for array, span in zip(arrays, _spans(array.nbytes for array in arrays), strict=True):
             staged = host[span].view(array.dtype).reshape(array.shape)
             staged[...] = array
-            tensors.append(self._up_on_device[span].view(torch.from_numpy(staged).dtype).view(array.shape))
+            tensors.append(self._device_upload_buffer[span].view(torch.from_numpy(staged).dtype).view(array.shape))
         if self._is_gpu:
-            self._up_on_device[:size].copy_(self._up[:size], non_blocking=True)
+            self._device_upload_buffer[:size].copy_(self._up[:size], non_blocking=True)
             self._uploading = True
         return tensors
 
@@ -90,7 +92,7 @@ class DeviceStaging:
         """Start copying tensors to the host. The returned tensors are valid once the caller has synchronised."""
         size = aligned_bytes(*(tensor.nbytes for tensor in tensors))
         if size > len(self._down):
-            self._down = self._host(self._larger(size, len(self._down)))
+            self._down = self._host(self._grown_size(size, len(self._down)))
         return tuple(
             self._down[span].view(tensor.dtype).view(tensor.shape).copy_(tensor, non_blocking=True)
             for tensor, span in zip(tensors, _spans(tensor.nbytes for tensor in tensors), strict=True)

@@ -101,14 +101,18 @@ class TorchTarget:
         if self._threads is not None and torch.get_num_threads() != self._threads:
             torch.set_num_threads(self._threads)
         result = self.network.forward(cache, segments, tap_layers=tap_layers, logit_rows=logit_rows)
-        rows = sum(len(segment.tokens) for segment in segments)
-        wanted = result.logits.max(-1) if self._keeps_logits else (result.logits.float(),)
-        taps = result.logits.new_empty(rows, 0, dtype=torch.bfloat16) if result.taps is None else result.taps
-        checks = () if result.finite is None else (result.finite,)
-        logits, *others = self.network.staging.download(wanted[0].float(), taps, *wanted[1:], *checks)
-        if checks and not others[-1]:
+        token_count = sum(len(segment.tokens) for segment in segments)
+        logit_outputs = result.logits.max(-1) if self._keeps_logits else (result.logits.float(),)
+        taps = result.logits.new_empty(token_count, 0, dtype=torch.bfloat16) if result.taps is None else result.taps
+        finite_flags = () if result.finite is None else (result.finite,)
+        logits, *other_arrays = self.network.staging.download(
+            logit_outputs[0].float(), taps, *logit_outputs[1:], *finite_flags
+        )
+        if finite_flags and not other_arrays[-1]:
             cache.spoiled.update(segment.slot for segment in segments)
         if self._keeps_logits:
-            kept = TorchLogits(result.logits, logits, others[1].tolist(), self._top_k_staging, self._row_staging)
-            logits = cast(Logits, kept)
-        return ForwardResult(logits, others[0])
+            device_logits = TorchLogits(
+                result.logits, logits, other_arrays[1].tolist(), self._top_k_staging, self._row_staging
+            )
+            logits = cast(Logits, device_logits)
+        return ForwardResult(logits, other_arrays[0])

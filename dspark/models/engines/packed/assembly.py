@@ -83,53 +83,60 @@ class NetworkBuilder:
         self._stored = {}
 
     def network(self, names: CheckpointTensorNames, positions: int, rings: bool = False) -> Network:
-        """Build the network. Its vocabulary size is the number of rows of the LM head."""
-        c = self._config
-        layers = (DecoderLayer * c.layers)()
+        """Build the network. Its vocabulary size is the number of rows of the LM head.
+
+        `positions` is the maximum context length. With `rings`, sliding-window layers keep their KV in ring buffers.
+        """
+        config = self._config
+        layers = (DecoderLayer * config.layers)()
         self._kept.append(layers)
-        network = Network(layers=layers, layer_count=c.layers, max_positions=positions)
-        angles = window_angles = self.rotations.add(c.rotated_numbers, c.rope_theta, c.rope_scaling, positions)
-        if c.window_rope_theta and c.windows:
-            head_dim = c.window_heads[1] if c.window_heads else c.head_dim
-            window_angles = self.rotations.add(head_dim, c.window_rope_theta, None, positions)
+        network = Network(layers=layers, layer_count=config.layers, max_positions=positions)
+        angles = window_angles = self.rotations.add(
+            config.rotated_numbers, config.rope_theta, config.rope_scaling, positions
+        )
+        if config.window_rope_theta and config.windows:
+            head_dim = config.window_heads[1] if config.window_heads else config.head_dim
+            window_angles = self.rotations.add(head_dim, config.window_rope_theta, None, positions)
         # KV heads and key elements so far: first of the full-length layers, then of the layers with ring buffers.
-        kept = [(0, 0), (0, 0)]
+        kv_totals = [(0, 0), (0, 0)]
         for index, layer in enumerate(layers):
             self._fill_layer(layer, index, f"{names.layers}{index}.")
-            if index not in c.unrotated_layers:
+            if index not in config.unrotated_layers:
                 layer.cosine, layer.sine, layer.rotary_dim = window_angles if layer.window else angles
-            layer.bidirectional_images = c.image_attention == "all_layers" or (
-                c.image_attention == "window_layers" and layer.window > 0
+            layer.bidirectional_images = config.image_attention == "all_layers" or (
+                config.image_attention == "window_layers" and layer.window > 0
             )
             layer.in_ring = rings and layer.window > 0
-            if (keeper := c.layer(index).kv_source_layer) != index:
-                layer.kv_head_offset = layers[keeper].kv_head_offset
-                layer.kv_element_offset = layers[keeper].kv_element_offset
+            if (kv_source_layer := config.layer(index).kv_source_layer) != index:
+                layer.kv_head_offset = layers[kv_source_layer].kv_head_offset
+                layer.kv_element_offset = layers[kv_source_layer].kv_element_offset
             else:
-                heads, elements = kept[layer.in_ring]
+                heads, elements = kv_totals[layer.in_ring]
                 layer.kv_head_offset = heads
                 layer.kv_element_offset = elements
-                kept[layer.in_ring] = heads + layer.kv_heads, elements + layer.kv_heads * layer.head_dim
-        (network.full_kv_heads, network.full_kv_elements), (network.ring_kv_heads, network.ring_kv_elements) = kept
+                kv_totals[layer.in_ring] = heads + layer.kv_heads, elements + layer.kv_heads * layer.head_dim
+        (network.full_kv_heads, network.full_kv_elements), (network.ring_kv_heads, network.ring_kv_elements) = kv_totals
         self._fill_ends(network, names)
         for field in ("heads", "gelu", "embedding_scale", "residual_scale", "logit_scale", "logit_cap"):
-            setattr(network, field, getattr(c, field))
-        network.hidden_size = c.hidden_size
-        network.epsilon = c.rms_eps
-        network.output_norm_epsilon = c.output_norm_eps or c.rms_eps
-        network.embedding_norm = self._keep(np.ones(c.hidden_size)) if c.embedding_norm else None
-        if experts := c.experts:
+            setattr(network, field, getattr(config, field))
+        network.hidden_size = config.hidden_size
+        network.epsilon = config.rms_eps
+        network.output_norm_epsilon = config.output_norm_eps or config.rms_eps
+        network.embedding_norm = self._store_fp32_copy(np.ones(config.hidden_size)) if config.embedding_norm else None
+        if experts := config.experts:
             network.expert_count = experts.count
             network.active_experts = experts.active
             network.softmax_of_all = experts.softmax_of_all
             network.swiglu_limit = experts.limit
-        if net := c.delta_net:
-            heads = (net.key_heads, net.value_heads, net.key_dim, net.value_dim)
-            network.delta = DeltaSizes(len(net.layers), *heads, net.convolution, net.tiled, net.sigmoid_gate)
-        if c.ngrams:
-            self._fill_ngrams(network, c.ngrams, f"{names.layers}{c.ngrams.layer}.ngrams.")
-        if c.indexer:
-            self._fill_indexers(network, c.indexer, names.layers)
+        if delta_net := config.delta_net:
+            heads = (delta_net.key_heads, delta_net.value_heads, delta_net.key_dim, delta_net.value_dim)
+            network.delta = DeltaSizes(
+                len(delta_net.layers), *heads, delta_net.convolution, delta_net.tiled, delta_net.sigmoid_gate
+            )
+        if config.ngrams:
+            self._fill_ngrams(network, config.ngrams, f"{names.layers}{config.ngrams.layer}.ngrams.")
+        if config.indexer:
+            self._fill_indexers(network, config.indexer, names.layers)
         return network
 
     def vector(self, name: str, head_dim: int = 0) -> int:
@@ -141,16 +148,17 @@ class NetworkBuilder:
         value = as_floats(tensor).reshape(-1)
         if head_dim and not tensor.paired:
             value = in_pairs(value, head_dim, self._config.rotary_dim)
-        return self._keep(value)
+        return self._store_fp32_copy(value)
 
-    def _keep(self, values: np.ndarray) -> int:
+    def _store_fp32_copy(self, values: np.ndarray) -> int:
         """Keep an fp32 copy alive, and return its address. It is padded with zeros to whole panels."""
-        kept = np.zeros(padded(values.size), np.float32)
-        kept[: values.size] = values.reshape(-1)
-        self._kept.append(kept)
-        return int(kept.ctypes.data)
+        padded_copy = np.zeros(padded(values.size), np.float32)
+        padded_copy[: values.size] = values.reshape(-1)
+        self._kept.append(padded_copy)
+        return int(padded_copy.ctypes.data)
 
     def _fill_ends(self, network: Network, names: CheckpointTensorNames) -> None:
+        """Fill the fields outside the layers, such as the embedding, the final norm and the LM head."""
         if connections := self._config.hyper_connections:
             network.stream_count = connections.streams
         if names.head not in self._stored:  # of several pipeline stages, only the last has these tensors
@@ -172,43 +180,45 @@ class NetworkBuilder:
             network.per_layer_inputs_norm = self.vector("model.per_layer_projection_norm.weight")
 
     def _fill_layer(self, layer: DecoderLayer, index: int, prefix: str) -> None:
-        c = self._config
+        config = self._config
         sizes = self._config.layer(index)
         for field in ("window", "kv_heads", "head_dim", "query_scale"):
             setattr(layer, field, getattr(sizes, field))
         self._fill_vectors(layer, prefix, _VECTORS)
         self._fill_vectors(layer, prefix, {name: f"self_attn.{name}" for name in ("q_norm", "k_norm")}, sizes.head_dim)
-        if c.weightless_qk_norm:
-            layer.q_norm = layer.k_norm = self._keep(np.ones(sizes.head_dim))
-        layer.v_norm = self._keep(np.ones(sizes.head_dim)) if c.value_norm else None
-        layer.output_scale = as_floats(self._stored[f"{prefix}layer_scalar.weight"]).item() if c.layer_scalars else 1
+        if config.weightless_qk_norm:
+            layer.q_norm = layer.k_norm = self._store_fp32_copy(np.ones(sizes.head_dim))
+        layer.v_norm = self._store_fp32_copy(np.ones(sizes.head_dim)) if config.value_norm else None
+        layer.output_scale = (
+            as_floats(self._stored[f"{prefix}layer_scalar.weight"]).item() if config.layer_scalars else 1
+        )
         for field, name in _MATRICES.items():
             if f"{prefix}{name}.weight" in self._stored:
-                heads = {"q": c.heads, "k": sizes.kv_heads}.get(field, 0)
+                heads = {"q": config.heads, "k": sizes.kv_heads}.get(field, 0)
                 setattr(layer, field, self._matrix(prefix + name, field, heads))
-        if c.hyper_connections:
+        if config.hyper_connections:
             layer.attention_mixer = self._mixer(f"{prefix}attention_mixer")
             layer.ffn_mixer = self._mixer(f"{prefix}mlp_mixer")
-        if c.delta_net and c.is_recurrent(index):
-            self._fill_delta_rule(layer, c.delta_net.layers.index(index), f"{prefix}linear_attn.")
-        if c.experts:
+        if config.delta_net and config.is_recurrent(index):
+            self._fill_delta_rule(layer, config.delta_net.layers.index(index), f"{prefix}linear_attn.")
+        if config.experts:
             experts = layer.experts
             experts.router_norm = experts.input_norm = layer.ffn_norm
             self._fill_vectors(experts, prefix, _EXPERT_VECTORS)
-            if c.experts.own_norms:
+            if config.experts.own_norms:
                 weight = as_floats(self._stored[f"{prefix}router_norm.weight"])
-                experts.router_norm = self._keep(weight * c.hidden_size**-0.5)
+                experts.router_norm = self._store_fp32_copy(weight * config.hidden_size**-0.5)
             experts.router = self._matrix(f"{prefix}mlp.router", "router")
             for field, name in _MLP.items():
                 setattr(experts, field, self._matrix(f"{prefix}mlp.experts.{name}", field))
 
-    def _fill_delta_rule(self, layer: DecoderLayer, number: int, prefix: str) -> None:
+    def _fill_delta_rule(self, layer: DecoderLayer, cache_index: int, prefix: str) -> None:
         delta = layer.delta
         for field in ("qkv", "z", "b", "a"):
             setattr(delta, field, self._matrix(f"{prefix}in_proj_{field}", field))
         self._fill_vectors(delta, prefix, {name: name for name in ("decay", "dt", "norm")})
-        delta.convolution = self._keep(as_floats(self._stored[f"{prefix}conv1d.weight"]).T)
-        delta.cache_index = number
+        delta.convolution = self._store_fp32_copy(as_floats(self._stored[f"{prefix}conv1d.weight"]).T)
+        delta.cache_index = cache_index
         layer.out = self._matrix(f"{prefix}out_proj", "out")
         if rotation := self._stored[f"{prefix}out_proj.weight"].rotation:
             delta.groups_value_heads = rotation.groups_value_heads
@@ -225,7 +235,7 @@ class NetworkBuilder:
         ngrams.value = self._matrix(f"{prefix}value_proj", "ngrams")
         norms = {"key_norm": "key_norm", "query_norm": "query_norm", "convolution_norm": "conv_norm"}
         self._fill_vectors(ngrams, prefix, norms)
-        ngrams.convolution = self._keep(as_floats(self._stored[f"{prefix}conv1d.weight"]).T)
+        ngrams.convolution = self._store_fp32_copy(as_floats(self._stored[f"{prefix}conv1d.weight"]).T)
         ngrams.layer = sizes.layer
         ngrams.kernel_size = sizes.convolution
         ngrams.dilation = sizes.size
@@ -242,10 +252,12 @@ class NetworkBuilder:
             self._fill_vectors(indexer, prefix, {"q_norm": "q_norm", "k_norm": "k_norm"}, sizes.head_dim)
             indexer.cache_index = number
 
-    def _fill_vectors(self, into: ctypes.Structure, prefix: str, names: Mapping[str, str], head_dim: int = 0) -> None:
+    def _fill_vectors(
+        self, structure: ctypes.Structure, prefix: str, names: Mapping[str, str], head_dim: int = 0
+    ) -> None:
         for field, name in names.items():
             if f"{prefix}{name}.weight" in self._stored:
-                setattr(into, field, self.vector(f"{prefix}{name}.weight", head_dim))
+                setattr(structure, field, self.vector(f"{prefix}{name}.weight", head_dim))
 
     def _matrix(self, name: str, field: str, heads: int = 0) -> Matrix:
         matrix = self._pack(f"{name}.weight", heads, narrow=field in self._narrow)

@@ -51,9 +51,9 @@ class PackedCache:
             self.states = PackedStates(config, slots, self.description, columns)
             self.ngram_context = self.states.ngram_context
         elif window:
-            ring = min(padded(window + config.ring_spare_tokens), self.length)
+            ring_positions = min(padded(window + config.ring_spare_tokens), self.length)
             layers = config.kv_layers(True, in_rings=True)
-            rows = PackedKvRows(layers, slots, ring, number_bytes, columns, has_signed_keys=has_signed_keys)
+            rows = PackedKvRows(layers, slots, ring_positions, number_bytes, columns, has_signed_keys=has_signed_keys)
             rows.description.is_int16 = is_int16
             self.states = PackedRings(rows, slots, self.length, window, config.ring_spare_tokens)
             self.description.rings = ctypes.addressof(rows.description)
@@ -67,7 +67,9 @@ class PackedCache:
     def copy_rows(self, source: int, slot: int, count: int, start: int = 0) -> None:
         """Copy the KV entries [start, count) between slots, as `Target.copy_kv` describes."""
         saved.check_range(start, count, self.length)
-        for destination, original in zip(*(self._rows.views(one, start, count) for one in (slot, source)), strict=True):
+        for destination, original in zip(
+            *(self._rows.views(slot_index, start, count) for slot_index in (slot, source)), strict=True
+        ):
             destination[...] = original
         self._lose_state(slot)
 
@@ -80,10 +82,10 @@ class PackedCache:
         return [saved.encode_header(start, count), self._rows.save(slot, start, count)]
 
     def restore_rows(self, copy: Saved, slot: int, count: int, start: int = 0) -> None:
-        first, end = saved.decode_header(copy, 2)
+        saved_start, saved_end = saved.decode_header(copy, 2)
         saved.check_range(start, count, self.length)
-        saved.check_saved_range(first, end, start, count)
-        self._rows.restore(copy[1], slot, start, count, end)
+        saved.check_saved_range(saved_start, saved_end, start, count)
+        self._rows.restore(copy[1], slot, start, count, saved_end)
         self._lose_state(slot)
 
     def free_slot(self, slot: int, keep: int = 0) -> None:

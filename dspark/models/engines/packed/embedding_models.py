@@ -51,7 +51,7 @@ _ACTIVATION_BYTES_PER_HIDDEN_UNIT = 90
 _KV_BYTES = 2
 
 type _ComputeStates = Callable[[Sequence[TokenSequence]], Sequence[Floats]]
-"""A function that returns the last hidden states of each input. It may leave out those that are not pooled."""
+"""A function that returns the last hidden states of each input. It may leave out tokens that are not pooled."""
 
 
 def plan(source: TargetSource, options: ModelEngineOptions, context_limit: int) -> EmbeddingModel:
@@ -159,7 +159,7 @@ class _PackedModel[Config: (EncoderConfig, DecoderConfig)](EmbeddingModel):
         def finish(states: Floats) -> Floats:
             vector: Floats = states.mean(axis=0) if pooling == "mean" else states[0 if pooling == "CLS" else -1]
             for (weight, bias), has_tanh in dense_layers:
-                # BLAS would start threads of its own, which compete with those of the next pass.
+                # BLAS would start threads of its own, which compete with the threads of the next pass.
                 vector = np.einsum("oi,i->o", weight, vector) + bias
                 vector = np.tanh(vector) if has_tanh else vector
             return vector
@@ -286,15 +286,17 @@ class _DecoderStates:
     def compute(self, inputs: Sequence[TokenSequence]) -> list[Floats]:
         # Longer inputs get the lower slots, so that most slots never touch much memory.
         order = sorted(range(len(inputs)), key=lambda index: -len(inputs[index]))
-        texts = [inputs[index].ids.tolist() for index in order]
-        parts: list[list[Floats]] = [[] for _ in inputs]
-        for start in range(0, len(texts[0]), self._pass_tokens):
-            chunks = [text[start : start + self._pass_tokens] for text in texts if len(text) > start]
+        token_lists = [inputs[index].ids.tolist() for index in order]
+        states_by_input: list[list[Floats]] = [[] for _ in inputs]
+        for start in range(0, len(token_lists[0]), self._pass_tokens):
+            chunks = [text[start : start + self._pass_tokens] for text in token_lists if len(text) > start]
             segments = [Segment(slot, start, chunk, start + len(chunk)) for slot, chunk in enumerate(chunks)]
             first_rows = accumulate(map(len, chunks), initial=0)
-            rows = [range(begin, end)[self._pooled] for begin, end in pairwise(first_rows)]
-            result = self._target.forward(self._cache, segments, logit_rows=[row for part in rows for row in part])
-            ends = list(accumulate(map(len, rows)))
+            pooled_rows = [range(begin, end)[self._pooled] for begin, end in pairwise(first_rows)]
+            result = self._target.forward(
+                self._cache, segments, logit_rows=[row for part in pooled_rows for row in part]
+            )
+            ends = list(accumulate(map(len, pooled_rows)))
             for slot, states in enumerate(np.split(result.hidden.copy(), ends[:-1])):
-                parts[order[slot]].append(states)
-        return [np.concatenate(part) for part in parts]
+                states_by_input[order[slot]].append(states)
+        return [np.concatenate(part) for part in states_by_input]

@@ -57,8 +57,8 @@ class PackedEncoder:
 
         words = tensors["token_embd.weight"]
         with read_once(words.data):
-            self._words = replace(words, storage=words.data.copy())
-        self._positions = _read_floats(tensors, "position_embd.weight")
+            self._token_embeddings = replace(words, storage=words.data.copy())
+        self._position_embeddings = _read_floats(tensors, "position_embd.weight")
         self._token_types = np.zeros((1, config.hidden_size), np.float32)
         if "token_types.weight" in tensors:
             self._token_types = _read_floats(tensors, "token_types.weight").reshape(-1, config.hidden_size)
@@ -83,7 +83,7 @@ class PackedEncoder:
         spans = list(pairwise(first_rows.tolist()))
         ids = np.concatenate([sequence.ids for sequence in inputs])
         states = self._states.take(len(ids) * self._config.hidden_size).reshape(len(ids), -1)
-        states[:] = as_floats(StoredTensor(self._words.kind, self._words.data[ids], states.shape))
+        states[:] = as_floats(StoredTensor(self._token_embeddings.kind, self._token_embeddings.data[ids], states.shape))
         for sequence, (begin, end) in zip(inputs, spans, strict=True):
             self._add_types_and_positions(sequence, states[begin:end])
 
@@ -104,10 +104,10 @@ class PackedEncoder:
         # A model with a single token type gives it to both texts.
         states[first_length:] += self._token_types[:2][-1]
         if (padding_id := self._config.padding_id) is None:
-            states += self._positions[: len(sequence)]
+            states += self._position_embeddings[: len(sequence)]
         else:  # RoBERTa counts positions from its padding id on, and skips padding tokens
             is_counted = sequence.ids != padding_id
-            states += self._positions[padding_id + np.where(is_counted, np.cumsum(is_counted), 0)]
+            states += self._position_embeddings[padding_id + np.where(is_counted, np.cumsum(is_counted), 0)]
 
 
 def _read_floats(tensors: Mapping[str, StoredTensor], name: str) -> Floats:
@@ -148,7 +148,7 @@ class _Packer:
         )
 
     def pack_norm(self, stem: str) -> step_library.LayerNorm:
-        return step_library.LayerNorm(*map(self._keep, self._read_affine(stem)))
+        return step_library.LayerNorm(*map(self._store_vector, self._read_affine(stem)))
 
     def _read_affine(self, stem: str) -> tuple[Floats, Floats]:
         """Return the weight and the bias of a matrix or a norm."""
@@ -167,10 +167,10 @@ class _Packer:
         panels = self._panels[self._packed_count : self._packed_count + quants.size]
         panels.view(np.int32)[:] = pairs.transpose(0, 2, 1).reshape(-1)
         self._packed_count += quants.size
-        addresses = (panels.ctypes.data, self._keep(scales), self._keep(bias))
+        addresses = (panels.ctypes.data, self._store_vector(scales), self._store_vector(bias))
         return step_library.Int16Matrix(*addresses, out_features, in_features)
 
-    def _keep(self, vector: Floats) -> int:
+    def _store_vector(self, vector: Floats) -> int:
         """Keep a vector alive, and return its address."""
         self._vectors.append(np.ascontiguousarray(vector, np.float32))
         return self._vectors[-1].ctypes.data

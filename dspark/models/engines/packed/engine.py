@@ -35,7 +35,7 @@ _KV_FORMATS_BY_BYTES = {1: "int8", 2: "f16", 4: "fp32"}
 
 
 def _prefers_int16_kv(config: DecoderConfig, options: ModelEngineOptions) -> bool:
-    """Return whether the KV cache holds 16-bit integers instead of fp16. Block-sparse attention cannot read those."""
+    """Return whether the KV cache holds 16-bit integers instead of fp16. Block-sparse attention needs floats."""
     is_default = options.dtype == PACKED and options.kv_cache_dtype == AUTO
     return is_default and not config.indexer
 
@@ -107,10 +107,11 @@ class PackedEngine(DecoderEngine):
     @staticmethod
     def check_options(options: ModelEngineOptions) -> None:
         if options.pipeline_stages > 1 and (options.device != "cpu" or options.dtype == "bf16"):
-            other = "--dtype bf16" if options.device == "cpu" else f"--device {options.device}"
+            conflicting_option = "--dtype bf16" if options.device == "cpu" else f"--device {options.device}"
             raise ModelConfigError(
-                f"--pipeline-parallel-size {options.pipeline_stages} does not go with {other}, because only the engine "
-                f"{PACKED} has pipeline stages: leave one of them out, or use --tensor-parallel-size"
+                f"--pipeline-parallel-size {options.pipeline_stages} does not go with {conflicting_option}, "
+                f"because only the engine {PACKED} has pipeline stages: "
+                "leave one of them out, or use --tensor-parallel-size"
             )
         DecoderEngine.check_options(options)
         if options.device != "cpu":
@@ -131,8 +132,8 @@ class PackedEngine(DecoderEngine):
             weight_bytes[layer_ranges.find_layer(name)] += _count_packed_bytes(tensor)
         layers = []
         for index, products in enumerate(layer_ranges.count_products(config)):
-            alone = layer_ranges.slice_config(config, range(index, index + 1))
-            cache = ModelDescription.of_decoder(alone, self._kv_bytes, compiled=True, positions=positions)
+            layer_config = layer_ranges.slice_config(config, range(index, index + 1))
+            cache = ModelDescription.of_decoder(layer_config, self._kv_bytes, compiled=True, positions=positions)
             layers.append(LayerCost(products, weight_bytes[index], cache.position_bytes, cache.slot_bytes))
         return ModelCosts(layers, ends=LayerCost(config.vocab_size * config.hidden_size, weight_bytes[None]))
 
@@ -151,10 +152,10 @@ class PackedEngine(DecoderEngine):
             return cast(PackedStage, self._finish_load(stage, suppressed))
 
     def join_stages(self, last: PackedStage, cut: Sequence[range], layouts: Sequence[str]) -> SavedLayers | None:
-        """Return the converter between the saved bytes of pipeline stages and those of the whole target.
+        """Return the converter between the pipeline stages' saved KV entries and the whole target's format.
 
-        `layouts` are those of the stages before `last`. The result is None if any of them computes other bits than
-        this machine would, as one of an earlier release may.
+        `cut` holds the layers of each stage, and `layouts` the layout of each stage before `last`. The result is None
+        if any stage computes other bits than this machine would, as a stage on an earlier release may.
         """
         all_layouts = [*layouts, last.description.layout]
         # The whole target has KV transforms if any of its layers has.
@@ -175,7 +176,7 @@ class PackedEngine(DecoderEngine):
         A draft model in floats is always quantised. Eight bits halve its pass, and can change acceptance but not the
         output.
         """
-        if self.options.role == "draft model" and all(quantize.in_floats(one) for _, one in self.source.stored()):
+        if self.options.role == "draft model" and all(quantize.in_floats(tensor) for _, tensor in self.source.stored()):
             return self.options.draft_quantization
         return self.options.quantization
 

@@ -24,8 +24,9 @@ class ImageInputArrays:
     """The arrays behind `image_inputs` of step.h, which must stay alive during the pass. Each has a row per token."""
 
     tokens: list[int]
-    """The tokens of all segments, with `PADDING_TOKEN` for those of images."""
+    """The tokens of all segments, with `PADDING_TOKEN` in place of each image token."""
     image_ends: np.ndarray
+    """The position at which each token's image ends, or 0 for a text token."""
     embeddings: np.ndarray
     angles: np.ndarray | None
     """The cosines and the sines, or None for a model without M-RoPE."""
@@ -34,14 +35,14 @@ class ImageInputArrays:
 
     def describe(self) -> step_library.ImageInputs:
         """Return the structure that the compiled pass reads."""
-        described = step_library.ImageInputs(self.image_ends.ctypes.data, self.embeddings.ctypes.data)
+        structure = step_library.ImageInputs(self.image_ends.ctypes.data, self.embeddings.ctypes.data)
         if self.angles is not None:
-            described.cosine = self.angles[0].ctypes.data
-            described.sine = self.angles[1].ctypes.data
+            structure.cosine = self.angles[0].ctypes.data
+            structure.sine = self.angles[1].ctypes.data
         if self.block_angles is not None:
-            described.block_cosine = self.block_angles[0].ctypes.data
-            described.block_sine = self.block_angles[1].ctypes.data
-        return described
+            structure.block_cosine = self.block_angles[0].ctypes.data
+            structure.block_sine = self.block_angles[1].ctypes.data
+        return structure
 
 
 def gather_image_inputs(

@@ -33,7 +33,7 @@ _OUTLIER_RATIO = 10
 SmolLM2, SmolLM3 and Granite 3.1 reach ratios of 3 to 8.
 """
 _CENTRING_RATIO = 2
-"""Centring slows attention, so it is only for a bias whose norm is this many times that of the rest of a key."""
+"""Centring slows attention, so it is used only if the bias's norm exceeds the unbiased key's norm by this factor."""
 
 
 class KvTransforms:
@@ -65,7 +65,7 @@ class KvTransforms:
         self.head_count += 1
         bias_square = np.square(bias).sum(axis=1)
         if np.sqrt(bias_square.sum()) <= _CENTRING_RATIO * np.sqrt(variance.sum()):
-            return KvTransform(self._keep(_channel_scales(variance + bias_square)))
+            return KvTransform(self._store_fp32_copy(_channel_scales(variance + bias_square)))
         cosine, sine = cos_and_sin(np.outer(np.arange(_KV_SPLIT), frequencies))
         first, second = bias.T
         rotated = np.stack([first * cosine - second * sine, first * sine + second * cosine], axis=2)
@@ -73,19 +73,19 @@ class KvTransforms:
         # Where RoPE turns fast, much of the bias remains after centring.
         scales = _channel_scales(variance + blocks[0].var(axis=0).sum(axis=1))
         centres = blocks.mean(axis=1).reshape(len(blocks), -1)
-        return KvTransform(self._keep(scales), self._keep(centres / scales))
+        return KvTransform(self._store_fp32_copy(scales), self._store_fp32_copy(centres / scales))
 
-    def _keep(self, values: np.ndarray) -> int:
-        kept = values.astype(np.float32)
-        self._kept.append(kept)
-        return int(kept.ctypes.data)
+    def _store_fp32_copy(self, values: np.ndarray) -> int:
+        fp32_copy = values.astype(np.float32)
+        self._kept.append(fp32_copy)
+        return int(fp32_copy.ctypes.data)
 
 
 def _estimate_keys(layer: DecoderLayer, panels: Panels, config: DecoderConfig) -> tuple[np.ndarray, np.ndarray]:
     """Return the variance of a layer's keys on random inputs as [KV heads, RoPE pairs], and their bias.
 
-    The bias has two numbers for each pair. One that cannot be centred counts as variance: a norm makes it vary, and
-    the kernels of block-sparse attention know no centres.
+    The bias has two numbers for each pair. A bias that cannot be centred counts as variance. That happens with a key
+    norm, which makes the bias vary, and with block-sparse attention, whose kernels support no centres.
     """
     inputs = _random_signs(layer.k.in_features)
     if layer.input_norm:
@@ -108,9 +108,10 @@ def _has_outliers(variance: np.ndarray) -> bool:
 
 
 def _channel_scales(mean_square: np.ndarray) -> np.ndarray:
-    """Return the divisors that shrink the larger pairs to the median. A pair has one, so that it commutes with RoPE.
+    """Return the divisors that shrink the larger RoPE pairs to the median.
 
-    Smaller pairs are not enlarged, because real inputs can make them much larger than random ones do.
+    Both channels of a pair get the same divisor, so that the division commutes with RoPE.
+    Smaller pairs are not enlarged, because real inputs can make them much larger than random inputs do.
     """
     median = np.median(mean_square)
     ratios = mean_square / median if median > 0 else np.ones_like(mean_square)

@@ -21,7 +21,7 @@ from dspark.native.step_library import BLOCK
 
 
 def rearranged(stored: Mapping[str, StoredTensor], streams: int) -> dict[str, StoredTensor]:
-    """Return all tensors, with those of mixers as `mixer` in step.h describes them. Matrices are not read yet."""
+    """Return all tensors, with the mixers' tensors in the layout of `mixer` in step.h. Matrices are not read yet."""
     tensors = dict(stored)
     for name, tensor in stored.items():
         if name.endswith("mixer.down.weight"):
@@ -34,7 +34,7 @@ def rearranged(stored: Mapping[str, StoredTensor], streams: int) -> dict[str, St
 
 
 def _stack_by_stream(down: StoredTensor, streams: int) -> StoredTensor:
-    """Cut the inputs into those of each stream, and put these matrices one below the other."""
+    """Split the input columns by stream, and stack the resulting matrices one below the other."""
     rank, width = down.shape
     hidden = width // streams
     parts = [TensorCut(columns=[range(first, first + hidden)]).of_stored(down) for first in range(0, width, hidden)]

@@ -70,9 +70,9 @@ def obstacle(config: DecoderConfig) -> str | None:
     """Return why the packed engine cannot run this model, or None if it can."""
     if not packed_network.is_supported(config):
         return "the native pass needs the compiled library and sizes that are multiples of 32"
-    used = {field.name for field in fields(config) if getattr(config, field.name) != field.default}
-    if lacking := sorted(used - _IMPLEMENTED):
-        return f"the native pass does not compute its {', '.join(lacking)}"
+    used_fields = {field.name for field in fields(config) if getattr(config, field.name) != field.default}
+    if unsupported_fields := sorted(used_fields - _IMPLEMENTED):
+        return f"the native pass does not compute its {', '.join(unsupported_fields)}"
     if config.hyper_connections and config.hyper_connections.rank > config.hidden_size:
         return "the native pass needs an hc_lowrank of at most hidden_size"
     return None

@@ -66,12 +66,14 @@ class PackedNetwork:
 
     Args:
         stored: the tensors of the checkpoint.
+        positions: the maximum context length.
         rings: whether sliding-window layers keep only their window, in ring buffers.
         narrow: the projections, and "head", whose input activations may have 8 bits instead of 16.
         instructions: one of `step_library.usable_instructions()`.
         threads: the threads of a pass, by default `step_library.threads()`.
         share: the part of a larger network that `config` and `stored` describe.
         ngram_table: the table of a config with `ngrams`.
+        memory: memory for the packed weights, if it was allocated in advance.
     """
 
     def __init__(
@@ -99,15 +101,17 @@ class PackedNetwork:
         self.threads = threads or step_library.threads()
         self.thread_tuner: ThreadTuner | None = None
         self.panels = Panels(stored, instructions, memory)
-        self._assembly = NetworkBuilder(config, stored, self.panels, narrow)
+        self._builder = NetworkBuilder(config, stored, self.panels, narrow)
         self._int32_arguments = AlignedBuffer(np.int32)
         self._places = AlignedBuffer(np.int64)
+        """Six numbers for each segment: slot, start, first row, token count, and the two of its `StateAdvance`."""
         self._scratch = AlignedBuffer(np.uint8)
         self._taps = AlignedBuffer(np.uint16)
         self._logits = AlignedBuffer(np.float32)
         self._hidden = AlignedBuffer(np.float32)
         self._streams = AlignedBuffer(np.float32)
         self._work = step_library.PassArgs()
+        """The arguments of the C pass, which every pass reuses."""
         self._images: ImageInputArrays | None = None
         self._share = share
         if share is not None:
@@ -124,18 +128,18 @@ class PackedNetwork:
                 quant_bytes=compact_code_bytes(config, narrow=has_narrow_products) if share.compact else 0,
             )
             self._work.group = ctypes.pointer(group)
-        self._network = self._assembly.network(names, positions, rings)
+        self._network = self._builder.network(names, positions, rings)
         self.layers: list[step_library.DecoderLayer] = [self._network.layers[index] for index in range(config.layers)]
         """The layers' C structures, in which a DSpark or DFlash drafter sets further fields."""
 
     def add_kv_transforms(self) -> bool:
         """Prepare the network for 8-bit KV caches, and for no others. Return whether any KV head needs a transform."""
-        self._kv_transforms = KvTransforms(self.config, self._network, self.panels, self._assembly.rotations)
+        self._kv_transforms = KvTransforms(self.config, self._network, self.panels, self._builder.rotations)
         return self._kv_transforms.head_count > 0
 
     def forget_file(self) -> None:
         """Release the file's tensors, once all weights are packed."""
-        self._assembly.forget_file()
+        self._builder.forget_file()
         self.panels.forget_file()
 
     def restrict_logits(self, ids: np.ndarray) -> None:
@@ -165,55 +169,55 @@ class PackedNetwork:
         With `best`, the pass also finds their argmaxes. For an MTP head, `before` is the hidden state that goes with
         each token, as fp32 [tokens, `residual_width`]. It may be the `residual` of the last pass.
         """
-        work = self._work
+        pass_args = self._work
         self._place(cache, [(s.slot, s.start, len(s.tokens)) for s in segments])
         tokens = self._take_inputs(segments)
         tree = TreeInputArrays(segments) if any(segment.tree for segment in segments) else None
-        work.tree = ctypes.pointer(tree.description) if tree else None
+        pass_args.tree = ctypes.pointer(tree.description) if tree else None
         rows = len(tokens)
         hidden_size = self.config.hidden_size
         residual_width = self.config.residual_width
-        vocabulary = self._network.vocab_size
+        vocab_size = self._network.vocab_size
         if self._network.mtp_projection.out_features:
             if before is None or before.shape != (rows, residual_width):
                 raise ValueError(f"an MTP head needs a hidden state of {residual_width} for each of the {rows} rows")
             before = np.ascontiguousarray(before, np.float32)
-            work.mtp_hidden = kernels.address_of(before)
-        wanted = range(rows) if logit_rows is None else logit_rows
-        if self._share is not None and (held := self._share.embedded) is not None:
-            tokens = [token - held.start if token in held else -1 for token in tokens]
+            pass_args.mtp_hidden = kernels.address_of(before)
+        logit_indices = range(rows) if logit_rows is None else logit_rows
+        if self._share is not None and (local_ids := self._share.embedded) is not None:
+            tokens = [token - local_ids.start if token in local_ids else -1 for token in tokens]
         elif min(tokens) < 0 or max(tokens) >= self.config.vocab_size:
             raise ValueError("a token id is outside the vocabulary")
-        if wanted and not 0 <= min(wanted) <= max(wanted) < rows:
+        if logit_indices and not 0 <= min(logit_indices) <= max(logit_indices) < rows:
             raise ValueError(f"logits are asked of a row outside the {rows} of the pass")
-        numbers = [*tokens, *wanted, *tap_layers]
-        count = len(wanted)
-        given = len(numbers)
-        buffer = self._int32_arguments.take(given + count)
-        buffer[:given] = numbers
-        width = padded(vocabulary)
-        first = self._int32_arguments.address
+        int32_inputs = [*tokens, *logit_indices, *tap_layers]
+        logit_count = len(logit_indices)
+        input_count = len(int32_inputs)
+        buffer = self._int32_arguments.take(input_count + logit_count)
+        buffer[:input_count] = int32_inputs
+        padded_vocab_size = padded(vocab_size)
+        base_address = self._int32_arguments.address
         tapped_layers = map(layer_of_tap, tap_layers)
         taps_width = sum(hidden_size if layer < self.config.layers else residual_width for layer in tapped_layers)
         taps = self._taps.take(rows * taps_width).reshape(rows, -1)
-        logits = self._logits.take(count * width).reshape(count, width)
-        hidden = self._hidden.take(count * hidden_size).reshape(count, hidden_size)
+        logits = self._logits.take(logit_count * padded_vocab_size).reshape(logit_count, padded_vocab_size)
+        hidden = self._hidden.take(logit_count * hidden_size).reshape(logit_count, hidden_size)
         residual = hidden
         if self.config.hyper_connections and before is not None:
-            residual = self._streams.take(count * residual_width).reshape(count, residual_width)
-            work.streams = self._streams.address
+            residual = self._streams.take(logit_count * residual_width).reshape(logit_count, residual_width)
+            pass_args.streams = self._streams.address
         # Token ids, logit rows, tap layers and argmaxes lie one after the other, in int32.
-        work.tokens = first
-        work.logit_rows = first + 4 * rows
-        work.tap_layers = first + 4 * (rows + count)
-        work.taps = self._taps.address
-        work.logits = self._logits.address
-        work.last_hidden = self._hidden.address
-        work.tap_count = len(tap_layers)
-        work.logit_count = count
-        work.argmax_tokens = first + 4 * given if best else None
+        pass_args.tokens = base_address
+        pass_args.logit_rows = base_address + 4 * rows
+        pass_args.tap_layers = base_address + 4 * (rows + logit_count)
+        pass_args.taps = self._taps.address
+        pass_args.logits = self._logits.address
+        pass_args.last_hidden = self._hidden.address
+        pass_args.tap_count = len(tap_layers)
+        pass_args.logit_count = logit_count
+        pass_args.argmax_tokens = base_address + 4 * input_count if best else None
         if self.thread_tuner is not None and rows >= MIN_LARGE_BATCH_TOKENS:
-            shape = BatchShape(rows, pass_costs.estimate_work(self.config, self._network, segments, count))
+            shape = BatchShape(rows, pass_costs.estimate_work(self.config, self._network, segments, logit_count))
             self.thread_tuner.run(shape, lambda threads: self._compute(cache, segments, threads))
         else:
             self._compute(cache, segments, self.threads)
@@ -222,7 +226,7 @@ class PackedNetwork:
             if self.config.experts:
                 self._share.ranks.agree(self._routing_digest, "choice of experts")
         return PassResult(
-            logits[:, :vocabulary], taps, hidden, residual, best=buffer[given:].tolist() if best else None
+            logits[:, :vocab_size], taps, hidden, residual, best=buffer[input_count:].tolist() if best else None
         )
 
     def connect_residual(self, given: np.ndarray | None, output: np.ndarray | None) -> None:
@@ -235,17 +239,17 @@ class PackedNetwork:
 
     def embed(self, cache: PackedCache, segments: Sequence[Segment]) -> np.ndarray:
         """Return the input of the first layer for all tokens and images, as fp32 [tokens, hidden]."""
-        work = self._work
+        pass_args = self._work
         self._place(cache, [(s.slot, s.start, len(s.tokens)) for s in segments])
-        embedded = np.empty((work.rows, self.config.hidden_size), np.float32)
+        embedded = np.empty((pass_args.rows, self.config.hidden_size), np.float32)
         self.connect_residual(None, embedded)
         tokens = self._take_inputs(segments)
         if min(tokens) < 0 or max(tokens) >= self.config.vocab_size:
             raise ValueError("a token id is outside the vocabulary")
         self._int32_arguments.take(len(tokens))[:] = tokens
-        work.tokens = self._int32_arguments.address
-        work.tap_count = 0
-        work.logit_count = 0
+        pass_args.tokens = self._int32_arguments.address
+        pass_args.tap_count = 0
+        pass_args.logit_count = 0
         without_layers = step_library.Network(
             embedding=self._network.embedding,
             hidden_size=self._network.hidden_size,
@@ -254,8 +258,8 @@ class PackedNetwork:
             epsilon=self._network.epsilon,
         )
         run = self.panels.native.dspark_step_pass
-        while needed := run(self.panels.code, without_layers, cache.description, work, None, self.threads):
-            self._scratch.lend(work, needed)
+        while scratch_bytes := run(self.panels.code, without_layers, cache.description, pass_args, None, self.threads):
+            self._scratch.lend(pass_args, scratch_bytes)
         return embedded
 
     def extend(
@@ -269,7 +273,7 @@ class PackedNetwork:
         """Compute the keys and values of `places` (slot, start, count) from the target's taps.
 
         `taps` is [tokens, taps * d], in bf16 as uint16. `fc` projects them to hidden states, and `norm` is the address
-        of the weights that those are normed with.
+        of the weights that these hidden states are normed with.
         """
         self._place(cache, places)
         if len(taps) != self._work.rows:
@@ -295,7 +299,7 @@ class PackedNetwork:
         return size
 
     def read_bytes(self, size: int) -> None:
-        """Read `size` bytes of the panels and compute nothing. At their end it starts again."""
+        """Read `size` bytes of the panels and compute nothing. The read wraps around at the end of the panels."""
         for start in range(0, size, self.panels.size):
             self.panels.native.dspark_step_benchmark_read(
                 self.panels.base, min(size - start, self.panels.size), self.threads
@@ -323,31 +327,31 @@ class PackedNetwork:
 
     def vector(self, name: str) -> int:
         """Return the address of a vector's fp32 copy, which lives as long as this network."""
-        return self._assembly.vector(name)
+        return self._builder.vector(name)
 
-    def _place(self, cache: PackedCache, places: Sequence[tuple[int, int, int]]) -> None:
+    def _place(self, cache: PackedCache, segment_ranges: Sequence[tuple[int, int, int]]) -> None:
         """Validate each segment's (slot, start, count), and write it into the arguments of the C pass."""
         max_positions = min(cache.length, self.positions)
         rows = 0
         fields: list[int] = []
-        for slot, start, count in places:
+        for slot, start, count in segment_ranges:
             if not (0 <= slot < cache.slots and start >= 0 and count and start + count <= max_positions):
                 raise ValueError(f"slot {slot}, positions {start} to {start + count} do not fit the cache")
-            self._assembly.rotations.fill_to(start + count)
+            self._builder.rotations.fill_to(start + count)
             if MUST_COMMIT:
                 cache.commit_memory(slot, start + count)
             fields += (slot, start, rows, count, 0, 0)
             rows += count
         self._places.take(len(fields))[:] = fields
         self._work.segments = self._places.address
-        self._work.segment_count = len(places)
+        self._work.segment_count = len(segment_ranges)
         self._work.rows = rows
 
     def _take_inputs(self, segments: Sequence[Segment]) -> list[int]:
         """Hand the segments' images to the pass, if there are any, and return the token ids that it should read."""
         if any(segment.images for segment in segments):
             is_embedded = bool(self._work.residual_input)
-            self._images = gather_image_inputs(self.config, segments, self._assembly.rotations, is_embedded=is_embedded)
+            self._images = gather_image_inputs(self.config, segments, self._builder.rotations, is_embedded=is_embedded)
             self._work.images = ctypes.pointer(self._images.describe())
             return self._images.tokens
         if self._images is not None:
@@ -369,8 +373,8 @@ class PackedNetwork:
         if cache.ngram_context:
             cache.ngram_context.commit(segments)
 
-    def _call(self, cache: PackedCache, tapped: step_library.TapInputs | None, threads: int) -> None:
+    def _call(self, cache: PackedCache, tap_inputs: step_library.TapInputs | None, threads: int) -> None:
         run = self.panels.native.dspark_step_pass
-        work = self._work
-        while needed := run(self.panels.code, self._network, cache.description, work, tapped, threads):
-            self._scratch.lend(work, needed)
+        pass_args = self._work
+        while scratch_bytes := run(self.panels.code, self._network, cache.description, pass_args, tap_inputs, threads):
+            self._scratch.lend(pass_args, scratch_bytes)

@@ -43,10 +43,10 @@ def matrices_per_token(network: step_library.Network) -> Iterator[tuple[step_lib
 
 def dense_matrices(network: step_library.Network) -> list[step_library.Matrix]:
     """Return the matrices that every pass reads whole, which are all but the routed experts."""
-    whole = [network.lm_head, network.per_layer_projection, network.mtp_projection]
-    whole += [network.last_mixer.down, network.last_mixer.up, network.ngrams.key, network.ngrams.value]
+    matrices = [network.lm_head, network.per_layer_projection, network.mtp_projection]
+    matrices += [network.last_mixer.down, network.last_mixer.up, network.ngrams.key, network.ngrams.value]
     for layer in network.layers[: network.layer_count]:
-        whole += [
+        matrices += [
             layer.q,
             layer.k,
             layer.v,
@@ -57,7 +57,7 @@ def dense_matrices(network: step_library.Network) -> list[step_library.Matrix]:
             layer.per_layer_gate,
             layer.per_layer_out,
         ]
-        whole += [
+        matrices += [
             layer.experts.router,
             layer.attention_gate,
             layer.delta.qkv,
@@ -65,7 +65,7 @@ def dense_matrices(network: step_library.Network) -> list[step_library.Matrix]:
             layer.delta.b,
             layer.delta.a,
         ]
-        whole += [layer.indexer.q, layer.indexer.k]
+        matrices += [layer.indexer.q, layer.indexer.k]
         for mixer in (layer.attention_mixer, layer.ffn_mixer):
-            whole += [mixer.down, mixer.up]
-    return whole
+            matrices += [mixer.down, mixer.up]
+    return matrices

@@ -19,16 +19,18 @@ from dspark.native import step_library
 NONE = "none"
 FIVE_BITS = "int5"
 """A quantisation for draft models only, which covers embedding and LM head too."""
-_LAYERS = {"int8": Kind.Q8_0, "int4": Kind.Q4_1}
-_OUTSIDE_LAYERS = Kind.Q8_0
+_LAYER_FORMATS = {"int8": Kind.Q8_0, "int4": Kind.Q4_1}
+_EMBEDDING_FORMAT = Kind.Q8_0
 """The format of embedding and LM head, which would lose the most in 4 bits."""
-_KEPT = tuple(f"{name}.weight" for name in ("mlp.router", "conv1d", "in_proj_a", "in_proj_b", "mixer.inject"))
+_UNQUANTIZED_SUFFIXES = tuple(
+    f"{name}.weight" for name in ("mlp.router", "conv1d", "in_proj_a", "in_proj_b", "mixer.inject")
+)
 """The small matrices that are never quantised.
 
-A rounded router would choose other experts, and the errors of the others would add up in a recurrent state or in the
-residual streams.
+A rounded router would choose other experts. The errors of the other matrices would add up in a recurrent state or in
+the residual streams.
 """
-_FLOATS = frozenset({Kind.F32, Kind.F16, Kind.BF16})
+_FLOAT_FORMATS = frozenset({Kind.F32, Kind.F16, Kind.BF16})
 _NATIVE_BITS: dict[int, int] = {Kind.Q8_0: 8, Kind.Q5_1: 5, Kind.Q4_1: 4}
 """The formats that the compiled library makes from bf16, with the bits of their quants."""
 _CHUNK_WEIGHTS = 1 << 22
@@ -41,7 +43,7 @@ def quantized(stored: Iterable[tuple[str, StoredTensor]], quantization: str) -> 
     already, because the errors would add up.
     """
     for name, tensor in stored:
-        if len(tensor.shape) != 2 or quantization == NONE or name.endswith(_KEPT):
+        if len(tensor.shape) != 2 or quantization == NONE or name.endswith(_UNQUANTIZED_SUFFIXES):
             yield name, tensor
             continue
         if not in_floats(tensor):
@@ -56,11 +58,11 @@ def _choose_format(name: str, quantization: str) -> Kind:
     if quantization == FIVE_BITS:
         # For its size, the value projection adds several times as much error as the other matrices.
         return Kind.Q8_0 if name.endswith("v_proj.weight") else Kind.Q5_1
-    return _LAYERS[quantization] if name.startswith("model.layers.") else _OUTSIDE_LAYERS
+    return _LAYER_FORMATS[quantization] if name.startswith("model.layers.") else _EMBEDDING_FORMAT
 
 
 def expanded(stored: Iterable[tuple[str, StoredTensor]]) -> Iterator[tuple[str, StoredTensor]]:
-    """Yield the tensors for `--dtype fp32`, with the quantised ones marked to become fp32.
+    """Yield the tensors for `--dtype fp32`, with quantised tensors marked to become fp32.
 
     Tensors in fp16 or bf16 stay, because the kernels widen them without loss.
     """
@@ -70,12 +72,12 @@ def expanded(stored: Iterable[tuple[str, StoredTensor]]) -> Iterator[tuple[str, 
 
 def in_floats(tensor: StoredTensor) -> bool:
     """Return whether the tensor is stored in floats, and so can be quantised."""
-    return tensor.kind in _FLOATS
+    return tensor.kind in _FLOAT_FORMATS
 
 
 def is_quantized(tensor: StoredTensor) -> bool:
-    """Return whether it will have integer codes once it is packed."""
-    return (tensor.kind if tensor.packed_kind is None else tensor.packed_kind) not in _FLOATS
+    """Return whether the tensor will have integer codes once it is packed."""
+    return (tensor.kind if tensor.packed_kind is None else tensor.packed_kind) not in _FLOAT_FORMATS
 
 
 def rows_in(tensor: StoredTensor, kind: int) -> np.ndarray:
@@ -84,18 +86,18 @@ def rows_in(tensor: StoredTensor, kind: int) -> np.ndarray:
     native = step_library.library()
     if native and tensor.kind == Kind.BF16 and kind in _NATIVE_BITS and inputs % step_library.BLOCK == 0:
         data = np.ascontiguousarray(tensor.data)
-        count = data.size // 2 // step_library.BLOCK
+        block_count = data.size // 2 // step_library.BLOCK
         _, block_bytes = gguf.GGML_QUANT_SIZES[Kind(kind)]
-        blocks = np.empty((count, block_bytes), np.uint8)
-        scales = np.empty((count, 1 if kind == Kind.Q8_0 else 2), np.float32)
+        blocks = np.empty((block_count, block_bytes), np.uint8)
+        scales = np.empty((block_count, 1 if kind == Kind.Q8_0 else 2), np.float32)
         addresses = (array.ctypes.data for array in (data, blocks, scales))
-        native.dspark_step_quantize(*addresses, count, _NATIVE_BITS[kind], step_library.threads())
+        native.dspark_step_quantize(*addresses, block_count, _NATIVE_BITS[kind], step_library.threads())
         for field, values in enumerate(scales.T):
             blocks.view(np.float16)[:, field] = values
         return blocks.reshape(rows, -1)
     if (tensor.kind, kind) == (Kind.F32, Kind.F16) and tensor.factors is None:  # this saves two copies for FP8
         return tensor.data.view(np.float32).astype(np.float16).view(np.uint8)
     # Convert in pieces, because an LM head in fp32 can be as large as all layers in 4 bits.
-    step = max(1, _CHUNK_WEIGHTS // inputs)
-    pieces = (tensor.rows(slice(first, first + step)) for first in range(0, rows, step))
+    rows_per_piece = max(1, _CHUNK_WEIGHTS // inputs)
+    pieces = (tensor.rows(slice(first, first + rows_per_piece)) for first in range(0, rows, rows_per_piece))
     return np.concatenate([gguf.quantize(as_floats(piece), Kind(kind)).view(np.uint8) for piece in pieces])

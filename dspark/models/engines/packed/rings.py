@@ -28,6 +28,7 @@ class PackedRings:
         self._spare_tokens = spare_tokens
 
     def save(self, slot: int, position: int) -> Saved:
+        """Copy the slot's window that ends at `position`."""
         self.tracker.state_position(slot, position)
         first = max(position - self._window, 0)
         return [saved.encode_header(first, position, self._window), self.rows.save(slot, first, position)]

@@ -67,28 +67,30 @@ class PackedKvRows:
         self._columns = columns
         self._unit_positions = indexer.block_tokens if indexer else columns
         self._saved_unit_positions = indexer.block_tokens if indexer else SAVED_COLUMNS
-        self._has_other_panels = not indexer and columns != SAVED_COLUMNS
+        self._needs_panel_conversion = not indexer and columns != SAVED_COLUMNS
         self._lacks_key_offset = has_signed_keys and number_bytes == 1 and not indexer
-        size = slots * length * number_bytes * sum(layer.kv_heads * layer.head_dim for layer in layers)
-        whole = slots * length * kv_bytes_per_token(layers, number_bytes)
+        key_bytes = slots * length * number_bytes * sum(layer.kv_heads * layer.head_dim for layer in layers)
+        kv_bytes = slots * length * kv_bytes_per_token(layers, number_bytes)
         index_dtype = np.dtype(f"u{max(2, number_bytes)}")
         index_shapes = _index_shapes(indexer, layers, slots, length) if indexer else []
         index_bytes = sum(math.prod(shape) * index_dtype.itemsize for shape in index_shapes)
-        self._memory = sparse_memory(max(whole + index_bytes, 1))
-        first = address_of(self._memory)
-        scales_at = first + 2 * size if number_bytes == 1 else None
-        self.description = step_library.KvCache(first, first + size, scales_at, slots, length, number_bytes)
-        keys, values, scales = np.split(np.frombuffer(self._memory, "B", whole), [size, 2 * size])
+        self._memory = sparse_memory(max(kv_bytes + index_bytes, 1))
+        base_address = address_of(self._memory)
+        scales_address = base_address + 2 * key_bytes if number_bytes == 1 else None
+        self.description = step_library.KvCache(
+            base_address, base_address + key_bytes, scales_address, slots, length, number_bytes
+        )
+        keys, values, scales = np.split(np.frombuffer(self._memory, "B", kv_bytes), [key_bytes, 2 * key_bytes])
         keys, values = (part.view(f"u{number_bytes}").reshape(slots, -1) for part in (keys, values))
         parts: list[np.ndarray] = []  # each [slots, stripes, length, ...]
-        for head_dim, alike in groupby(layers, lambda layer: layer.head_dim):
-            view, keys = np.split(keys, [sum(layer.kv_heads for layer in alike) * length * head_dim], axis=1)
+        for head_dim, same_dim_layers in groupby(layers, lambda layer: layer.head_dim):
+            view, keys = np.split(keys, [sum(layer.kv_heads for layer in same_dim_layers) * length * head_dim], axis=1)
             parts.append(view.reshape(slots, -1, length, head_dim))
         self._key_part_count = sum(1 for part in parts if part.size)
         value_stripe = layers[0].head_dim if indexer else columns
         parts += [values.reshape(slots, -1, length, value_stripe), scales.view("f4").reshape(slots, -1, length)]
         if indexer:
-            index_memory = np.frombuffer(self._memory, np.uint8, index_bytes, offset=whole)
+            index_memory = np.frombuffer(self._memory, np.uint8, index_bytes, offset=kv_bytes)
             raw_keys, block_keys = saved.split_arrays(index_memory, [(shape, index_dtype) for shape in index_shapes])
             self.description.raw_index_keys = raw_keys.ctypes.data
             self.description.block_keys = block_keys.ctypes.data
@@ -101,13 +103,17 @@ class PackedKvRows:
 
         On a system with `MUST_COMMIT`, no position may be touched before that.
         """
-        if (done := self._committed[slot]) < min(end, self.length):
+        if (committed_positions := self._committed[slot]) < min(end, self.length):
             end = min(end + -end % _COMMITTED_AT_ONCE, self.length)
             for part in self._parts:
-                first = part[slot].ctypes.data - address_of(self._memory)
-                stripe, position = part.strides[1:3]
-                for begin in range(first, first + part[slot].nbytes, stripe):
-                    commit(self._memory, begin + done * position, (end - done) * position)
+                slot_offset = part[slot].ctypes.data - address_of(self._memory)
+                stripe_bytes, position_bytes = part.strides[1:3]
+                for stripe_offset in range(slot_offset, slot_offset + part[slot].nbytes, stripe_bytes):
+                    commit(
+                        self._memory,
+                        stripe_offset + committed_positions * position_bytes,
+                        (end - committed_positions) * position_bytes,
+                    )
             self._committed[slot] = end
 
     def views(self, slot: int, start: int, end: int) -> list[np.ndarray]:
@@ -143,16 +149,16 @@ class PackedKvRows:
         return count * sum(part[0, :, 0].nbytes for part in self._parts)
 
     def free(self, slot: int, keep: int = 0) -> None:
-        """Free the pages after the first `keep` positions. A page shared with those, or with another slot, stays."""
+        """Free the pages after the first `keep` positions. A page that holds a kept position or another slot stays."""
         kept_positions = _count_padded(0, keep, self._unit_positions)
         self._committed[slot] = min(self._committed[slot], kept_positions)
         for part in self._parts:
             rows = part[slot]
-            kept = kept_positions * part.strides[2]
-            first = rows.ctypes.data - address_of(self._memory)
-            size = rows[0].nbytes if keep else rows.nbytes
-            for begin in range(first, first + rows.nbytes, size):
-                decommit(self._memory, begin + kept, size - kept)
+            kept_bytes = kept_positions * part.strides[2]
+            slot_offset = rows.ctypes.data - address_of(self._memory)
+            run_bytes = rows[0].nbytes if keep else rows.nbytes
+            for run_offset in range(slot_offset, slot_offset + rows.nbytes, run_bytes):
+                decommit(self._memory, run_offset + kept_bytes, run_bytes - kept_bytes)
 
     def _list_spans(self, start: int, end: int, unit_positions: int) -> list[range]:
         """Return where the positions [start, end) lie, in whole units. There are two spans if a ring buffer wraps."""
@@ -178,9 +184,9 @@ class PackedKvRows:
         offset = 0
         for span in filter(None, self._list_spans(start, end, self._saved_unit_positions)):
             for index, (part, copy) in enumerate(zip(self._parts, copies, strict=True)):
-                if self._has_other_panels and index < self._key_part_count:
+                if self._needs_panel_conversion and index < self._key_part_count:
                     pairs += self._pair_keys(part[slot], span, copy, offset)
-                elif self._has_other_panels and index == self._key_part_count:
+                elif self._needs_panel_conversion and index == self._key_part_count:
                     pairs += self._pair_values(part[slot], span, copy, offset)
                 else:
                     pairs.append((part[slot, :, span.start : span.stop], copy[:, offset : offset + len(span)]))
@@ -188,7 +194,7 @@ class PackedKvRows:
         return pairs
 
     def _pair_keys(self, keys: np.ndarray, span: range, copy: np.ndarray, offset: int) -> ViewPairs:
-        """Pair a span of keys with the saved ones from position `offset` on. A panel's columns are positions."""
+        """Pair a span of keys with the saved keys from position `offset` on. A panel's columns are positions."""
         heads, _, head_dim = keys.shape
         inputs = head_dim // self._group_size
         panels = self._view_panels(keys, inputs, self._columns)
@@ -203,7 +209,7 @@ class PackedKvRows:
         )
 
     def _pair_values(self, values: np.ndarray, span: range, copy: np.ndarray, offset: int) -> ViewPairs:
-        """Do the same for values, whose panels have the heads' dimensions as columns, and positions as inputs."""
+        """Pair a span of values with the saved values. A panel's columns are head dimensions, its inputs positions."""
         group_size = self._group_size
         panels = self._view_panels(values, self.length // group_size, self._columns)
         saved_panels = self._view_panels(copy, copy.shape[1] // group_size, SAVED_COLUMNS)

@@ -1,4 +1,4 @@
-"""Joins the KV entries and states that pipeline stages have saved into those of the whole target, and splits them.
+"""Converts saved KV entries and states between the pipeline stages' separate parts and the whole target's format.
 
 The prefix cache offloads (*saves*) them to host memory or disk. A *cut* is the range of layers of each pipeline stage,
 and a *share* is what one stage has saved: a header and an array of bytes.
@@ -31,7 +31,7 @@ _TOKEN_BYTES = 4
 class SavedLayers:
     """The sections of each pipeline stage of one cut, in the order of the layers.
 
-    `layout` is that of the whole target's `ModelDescription`, and `window` too. `number_bytes` is the size of one
+    `layout` and `window` come from the whole target's `ModelDescription`. `number_bytes` is the size of one
     element of the KV cache. With `is_state`, the methods take a recurrent state or a sliding window instead of KV
     entries.
     """
@@ -45,17 +45,17 @@ class SavedLayers:
         self._window = window
 
     def join(self, shares: Sequence[Saved], *, is_state: bool) -> Saved:
-        """Return what the whole target would have saved. The last share's header counts.
+        """Return what the whole target would have saved. It gets the last share's header.
 
         Raises ValueError unless `fits` holds for each share.
         """
         sizes = self._list_sizes(shares[-1], is_state)
-        sections = [saved.split(data, own) for (_, data), own in zip(shares, sizes, strict=True)]
-        in_order = [part for section in zip(*sections, strict=True) for part in section]
-        return [shares[-1][0], saved.concatenate(in_order)]
+        sections = [saved.split(data, stage_sizes) for (_, data), stage_sizes in zip(shares, sizes, strict=True)]
+        ordered_parts = [part for section in zip(*sections, strict=True) for part in section]
+        return [shares[-1][0], saved.concatenate(ordered_parts)]
 
     def fits(self, index: int, share: Saved, last_share: Saved, *, is_state: bool) -> bool:
-        """Return whether the pipeline stage `index` may have saved `share` when the last one saved `last_share`."""
+        """Return whether the pipeline stage `index` may have saved `share` when the last stage saved `last_share`."""
         if len(share) != len(last_share) or not np.array_equal(share[0], last_share[0]):
             return False
         return share[1].nbytes == sum(self._list_sizes(last_share, is_state)[index])

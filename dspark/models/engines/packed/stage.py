@@ -42,12 +42,14 @@ class PackedStage(PackedTarget):
         self.layers = layers
         self.is_last = layers.stop == config.layers
         self.whole = replace(self.description, computes_trees=False)
-        own = ModelDescription.of_decoder(self.config, self.kv_bytes, compiled=True, positions=self._network.positions)
+        stage_description = ModelDescription.of_decoder(
+            self.config, self.kv_bytes, compiled=True, positions=self._network.positions
+        )
         self.description = replace(
             self.whole,
-            position_bytes=own.position_bytes,
-            slot_bytes=own.slot_bytes,
-            saved_state_bytes=own.saved_state_bytes,
+            position_bytes=stage_description.position_bytes,
+            slot_bytes=stage_description.slot_bytes,
+            saved_state_bytes=stage_description.saved_state_bytes,
         )
         self._output = AlignedBuffer(np.float32)
 
@@ -57,7 +59,7 @@ class PackedStage(PackedTarget):
         return self.config.residual_width if self.layers.start else self.config.hidden_size
 
     def embed(self, cache: PackedCache, segments: Sequence[Segment]) -> np.ndarray:
-        """Return the input of the first pipeline stage, as [tokens, hidden]. Only the last one has the embedding."""
+        """Return the input of the first pipeline stage, as [tokens, hidden]. Only the last stage has the embedding."""
         if not self.is_last:
             raise ValueError("only the last pipeline stage has the embedding")
         return self._network.embed(cache, segments)
@@ -73,8 +75,8 @@ class PackedStage(PackedTarget):
     ) -> PassResult:
         """Run these layers on `residual`, which is fp32 [tokens, `input_width`]. Images need no embeddings here.
 
-        `tap_layers` count in the whole model, and the result has those that `layer_ranges.select_taps` names. The last
-        pipeline stage returns logits. Any other returns the next one's input as its result's `residual`.
+        `tap_layers` are layer indices in the whole model. The result has the taps that `layer_ranges.select_taps`
+        names. The last pipeline stage returns logits. Every other stage returns the next stage's input as `residual`.
         """
         row_count = sum(len(segment.tokens) for segment in segments)
         if residual is None or residual.shape != (row_count, self.input_width):
@@ -86,12 +88,12 @@ class PackedStage(PackedTarget):
             residual = np.tile(residual, width // self.input_width)
         residual = np.require(residual, np.float32, ["C_CONTIGUOUS", "ALIGNED"])
         output = None if self.is_last else self._output.take(row_count * width).reshape(row_count, width)
-        own_taps = layer_ranges.select_taps(self.whole.layers, self.layers, tap_layers)
+        stage_taps = layer_ranges.select_taps(self.whole.layers, self.layers, tap_layers)
         self._network.connect_residual(residual, output)
         result = self._network.run(
             cache,
             segments,
-            tap_layers=[tap - self.layers.start for tap in own_taps],
+            tap_layers=[tap - self.layers.start for tap in stage_taps],
             logit_rows=logit_rows if self.is_last else (),
             best=self.is_last,
         )

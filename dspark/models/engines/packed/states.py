@@ -37,8 +37,8 @@ class PackedStates:
         inputs = self._allocate_ring(into.delta_ring_rows, layers * (net.channels + 2 * net.value_heads))
         into.delta_states = self._states.ctypes.data
         into.delta_inputs = inputs.ctypes.data
-        # Each ring is [slots, rows, ...] and has a position at position % rows. It holds what a segment may have to
-        # replay, and as many positions before those as a convolution or the n-gram hash reaches back.
+        # Each ring is [slots, rows, ...], and stores a position in the row position % rows. It holds the positions that
+        # a segment may have to replay, and the earlier positions that a convolution or the n-gram hash reads.
         self._rings = [inputs]
         self.ngram_context: NgramContext | None = None
         if ngrams := config.ngrams:
@@ -64,13 +64,13 @@ class PackedStates:
     def restore(self, copy: Saved, slot: int) -> None:
         state_position, position = saved.decode_header(copy, 2)
         self.tracker.check_saved(state_position, position)
-        needed = [(ring, _needed_rows(ring, state_position, position)) for ring in self._rings]
+        rings_with_rows = [(ring, _needed_rows(ring, state_position, position)) for ring in self._rings]
         layouts = [(self._states.shape[1:], self._states.dtype)]
-        layouts += [((len(rows), *ring.shape[2:]), ring.dtype) for ring, rows in needed]
+        layouts += [((len(rows), *ring.shape[2:]), ring.dtype) for ring, rows in rings_with_rows]
         saved_states, *ring_parts = saved.split_arrays(copy[1], layouts)
         for view, saved_view in self._pair_states(slot, saved_states):
             view[...] = saved_view
-        for (ring, rows), part in zip(needed, ring_parts, strict=True):
+        for (ring, rows), part in zip(rings_with_rows, ring_parts, strict=True):
             ring[slot, rows] = part
         self.tracker.reset(slot, state_position, position)
 
@@ -102,5 +102,5 @@ class PackedStates:
 def _needed_rows(ring: np.ndarray, state_position: int, position: int) -> np.ndarray:
     """Return the rows of a ring that a segment may read if it starts between `state_position` and `position`."""
     rows: int = ring.shape[1]
-    reach = rows - MAX_REPLAY_TOKENS
-    return np.arange(max(0, state_position - reach), position) % rows
+    history_positions = rows - MAX_REPLAY_TOKENS
+    return np.arange(max(0, state_position - history_positions), position) % rows

@@ -59,9 +59,10 @@ class PackedTarget:
         threads: the threads of a pass, by default `step_library.threads()`.
         kv_bytes: the size of one element of the KV cache.
         int16_kv: keep keys and values of two bytes in integers instead of fp16. A model with an indexer cannot.
-        share: the part that this rank holds and computes. `config` and the logits are then those of the part.
+        share: the part that this rank holds and computes. `config` and the logits then cover only that part.
         ngram_table: the source's table, which a config with `ngrams` needs.
-        layers: the only layers to pack, for the subclass `PackedStage`. `config` is then that of these layers.
+        layers: the only layers to pack, for the subclass `PackedStage`. `config` then describes only these layers.
+        memory: memory for the packed weights, if it was allocated in advance.
     """
 
     def __init__(
@@ -206,7 +207,7 @@ class PackedTarget:
     ) -> PassResult:
         """Run all segments, in several native passes if one is too long for the ring buffers."""
         if isinstance(rings := cache.states, PackedRings) and any(
-            len(one.tokens) > self.config.ring_spare_tokens for one in segments
+            len(segment.tokens) > self.config.ring_spare_tokens for segment in segments
         ):
             rings.tracker.plan(segments)  # this raises for a bad segment before the first pass changes anything
             return self._run_passes(cache, rings.passes(segments), tap_layers, logit_rows)
@@ -215,19 +216,19 @@ class PackedTarget:
     def _run_passes(
         self, cache: PackedCache, passes: list[list[Segment]], taps: Sequence[int], logit_rows: Sequence[int] | None
     ) -> PassResult:
-        """Run several passes, and join their results. Each pass overwrites the last one's, so they are copied."""
-        ends = list(accumulate((sum(len(one.tokens) for one in segments) for segments in passes), initial=0))
-        wanted = np.arange(ends[-1]) if logit_rows is None else np.array(logit_rows, np.int64)
-        if not ((wanted >= 0) & (wanted < ends[-1])).all():
-            raise ValueError(f"logits are asked of a row outside the {ends[-1]} of the pass")
-        parts = []
-        places = []
-        for segments, (first, end) in zip(passes, pairwise(ends), strict=True):
-            places.append(np.flatnonzero((wanted >= first) & (wanted < end)))
-            rows = (wanted[places[-1]] - first).tolist()
+        """Run several passes, and join their results. Each result is copied, since the next pass overwrites it."""
+        pass_bounds = list(accumulate((sum(len(one.tokens) for one in segments) for segments in passes), initial=0))
+        logit_indices = np.arange(pass_bounds[-1]) if logit_rows is None else np.array(logit_rows, np.int64)
+        if not ((logit_indices >= 0) & (logit_indices < pass_bounds[-1])).all():
+            raise ValueError(f"logits are asked of a row outside the {pass_bounds[-1]} of the pass")
+        pass_outputs = []
+        logit_orders = []
+        for segments, (first, end) in zip(passes, pairwise(pass_bounds), strict=True):
+            logit_orders.append(np.flatnonzero((logit_indices >= first) & (logit_indices < end)))
+            rows = (logit_indices[logit_orders[-1]] - first).tolist()
             one = self._network.run(cache, segments, tap_layers=taps, logit_rows=rows, best=True)
-            parts.append((one.logits.copy(), one.taps.copy(), one.hidden.copy(), np.array(one.best, np.int64)))
-        logits, tapped, hidden, best = map(np.concatenate, zip(*parts, strict=True))
-        order = np.argsort(np.concatenate(places))
+            pass_outputs.append((one.logits.copy(), one.taps.copy(), one.hidden.copy(), np.array(one.best, np.int64)))
+        logits, all_taps, hidden, argmax_ids = map(np.concatenate, zip(*pass_outputs, strict=True))
+        order = np.argsort(np.concatenate(logit_orders))
         hidden = hidden[order]
-        return PassResult(logits[order], tapped, hidden, residual=hidden, best=best[order].tolist())
+        return PassResult(logits[order], all_taps, hidden, residual=hidden, best=argmax_ids[order].tolist())

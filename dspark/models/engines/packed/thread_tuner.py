@@ -27,9 +27,9 @@ MIN_SPEEDUP = 1.05
 KEPT_TRIALS = 3
 """The number of latest trials whose median decides, so that one disturbed pass does not."""
 KEPT_PASSES = 8
-"""The number of latest passes among which a trial looks for a similar one."""
+"""The number of latest passes among which a trial looks for a pass of a similar shape."""
 TRIAL_BACKOFF = 4
-"""The factor by which the interval between trials grows whenever one confirms the choice."""
+"""The factor by which the interval between trials grows whenever a trial confirms the choice."""
 MAX_TRIAL_INTERVAL_PASSES = 64
 """The most passes between two trials. A trial that takes twice as long as a pass then costs 1.5 % of the time."""
 MAX_SHAPE_RATIO = 1.3
@@ -62,7 +62,7 @@ class ThreadTuner:
         self._all_threads = all_threads
         self._clock = clock
         self.chosen_threads = all_threads
-        self._passes: deque[_TimedPass] = deque(maxlen=KEPT_PASSES)  # those since the last trial, newest first
+        self._passes: deque[_TimedPass] = deque(maxlen=KEPT_PASSES)  # since the last trial, newest first
         self._speedups: deque[float] = deque(maxlen=KEPT_TRIALS)  # of all threads over the fast ones
         self._trial_interval_passes = 1
         self._passes_since_trial = 0
@@ -90,7 +90,7 @@ class ThreadTuner:
         return shape.work / (self._clock() - started_s)
 
     def _record_trial(self, speedup: float) -> None:
-        """Choose the threads again, and schedule the next trial. It follows soon if this one was a surprise."""
+        """Choose the threads again, and schedule the next trial. It comes soon if `speedup` opposes the choice."""
         if self._threads_for(speedup) == self.chosen_threads:
             self._trial_interval_passes = min(TRIAL_BACKOFF * self._trial_interval_passes, MAX_TRIAL_INTERVAL_PASSES)
         else:

@@ -131,7 +131,7 @@ class Panels:
         """Pack one matrix.
 
         `heads` is its number of RoPE heads, which are reordered by `in_pairs` if need be. With `narrow`, its
-        activations may have 8 bits.
+        activations may have 8 bits. `rotated` is the number of elements of a head that RoPE rotates, or 0 for all.
         """
         tensor = self._stored[name]
         kind = packed_kind(tensor)
@@ -151,21 +151,23 @@ class Panels:
     def _pack_in_pieces(
         self, matrix: step_library.Matrix, tensor: StoredTensor, packer: int, heads: int, rotated: int
     ) -> bool:
-        """Fill `matrix` with the packer of this number. Return False as soon as that would change a weight."""
+        """Fill `matrix` in the format with the id `packer`. Return False as soon as that would change a weight."""
         rows, inputs = tensor.shape
         kind = packed_kind(tensor)
-        head = rows // heads if heads and not tensor.paired else 1
-        unit = math.lcm(head, step_library.BLOCK)  # whole heads and whole panels
-        if isinstance(tensor.storage, StackedTensors) and tensor.storage.rows % unit == 0:
-            unit = tensor.storage.rows  # an expert that two pieces share would be converted twice
-        step = unit * max(1, _PIECE_BYTES // max(packed_bytes(one, (unit, inputs)) for one in (kind, tensor.kind)))
+        head_rows = rows // heads if heads and not tensor.paired else 1
+        unit_rows = math.lcm(head_rows, step_library.BLOCK)  # whole heads and whole panels
+        if isinstance(tensor.storage, StackedTensors) and tensor.storage.rows % unit_rows == 0:
+            unit_rows = tensor.storage.rows  # an expert that two pieces share would be converted twice
+        rows_per_piece = unit_rows * max(
+            1, _PIECE_BYTES // max(packed_bytes(format_id, (unit_rows, inputs)) for format_id in (kind, tensor.kind))
+        )
         matrix.out_features = 0
-        for first in range(0, rows or 1, step):
-            piece = tensor.rows(slice(first, first + step))
+        for first in range(0, rows or 1, rows_per_piece):
+            piece = tensor.rows(slice(first, first + rows_per_piece))
             with read_once(piece.data):
                 data = piece.data if kind == piece.kind else rows_in(piece, kind)
-                if head > 1:
-                    data = in_pairs(data, head, rotated)
+                if head_rows > 1:
+                    data = in_pairs(data, head_rows, rotated)
                 data = np.ascontiguousarray(data)
                 if packer == _Q2_0_MERGED and not _has_equal_scales_in_pairs(data):
                     return False
@@ -191,9 +193,9 @@ class Panels:
         x = np.ascontiguousarray(x, np.float32)
         out = np.empty((len(x), padded(weight.out_features)), np.float32)
         scratch = AlignedBuffer(np.uint8)
-        work = step_library.MatmulArgs(weight, x.ctypes.data, None, out.ctypes.data, rows=len(x))
-        while needed := self.native.dspark_step_matmul(self.code, work, threads):
-            scratch.lend(work, needed)
+        matmul_args = step_library.MatmulArgs(weight, x.ctypes.data, None, out.ctypes.data, rows=len(x))
+        while scratch_bytes := self.native.dspark_step_matmul(self.code, matmul_args, threads):
+            scratch.lend(matmul_args, scratch_bytes)
         return out[:, : weight.out_features]
 
 
@@ -221,26 +223,29 @@ def packed_bytes(kind: int, shape: tuple[int, ...]) -> int:
     only its weights tell whether half of its scales can be dropped.
     """
     native = step_library.library()
-    floats = 4 * math.prod(shape)
+    fp32_bytes = 4 * math.prod(shape)
     if native is None or len(shape) < 2:
-        return floats
-    return int(native.dspark_step_matrix_bytes(kind, math.prod(shape[:-1]), shape[-1])) or floats
+        return fp32_bytes
+    return int(native.dspark_step_matrix_bytes(kind, math.prod(shape[:-1]), shape[-1])) or fp32_bytes
 
 
 def packed_kind(tensor: StoredTensor) -> int:
+    """Return the GGUF format that the tensor has once it is packed."""
     return tensor.kind if tensor.packed_kind is None else tensor.packed_kind
 
 
 @cache
 def best_instructions() -> str:
-    """Return the fastest instruction set whose products agree with the plain ones on this processor."""
-    plain, *others = step_library.usable_instructions()
-    wanted = _known_products(plain)
-    correct = (name for name in reversed(others) if np.allclose(_known_products(name), wanted, atol=0.1))
-    best = next(correct, plain)
-    if best == I8MM and step_library.read_limit() != I8MM and DOTPROD in correct:
+    """Return the fastest instruction set whose products agree with the plain kernels' on this processor."""
+    plain, *simd_sets = step_library.usable_instructions()
+    reference_products = _known_products(plain)
+    correct_sets = (
+        name for name in reversed(simd_sets) if np.allclose(_known_products(name), reference_products, atol=0.1)
+    )
+    fastest_set = next(correct_sets, plain)
+    if fastest_set == I8MM and step_library.read_limit() != I8MM and DOTPROD in correct_sets:
         return choose_arm_instructions(_prepare_timed_matmul)
-    return best
+    return fastest_set
 
 
 def _prepare_timed_matmul(instructions: str) -> Callable[[], np.ndarray]:

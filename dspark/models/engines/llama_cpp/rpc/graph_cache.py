@@ -3,8 +3,9 @@
 This is a part of the proxy that dspark puts between llama.cpp's RPC client and each server (`proxy.py`).
 
 llama.cpp's client sends a graph with a new `uid` whenever the batch's shape changes, which drafts cause all the time.
-The server keeps up to 1,024 of them, at about 1 MiB each for 30 layers, and no memory plan counts that. But a graph
-overwrites one with the same `uid`. So the proxy renumbers the graphs into a few *slots*, which it reuses in LRU order.
+The server keeps up to 1,024 of them, at about 1 MiB each for 30 layers, and no memory plan counts that. But a new graph
+overwrites a stored graph with the same `uid`. So the proxy renumbers the graphs into a few *slots*, which it reuses in
+LRU order.
 
 The client may still ask to recompute a graph that has lost its slot. The proxy then sends it again, from a compressed
 copy.

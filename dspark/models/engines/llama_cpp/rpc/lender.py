@@ -62,9 +62,9 @@ class Lender:
 
     def connect(self) -> socket.socket:
         """Start serving a new stream, and return the host's end without waiting for the server."""
-        near, far = socket.socketpair()
-        self.accept(far)
-        return near
+        host_end, lender_end = socket.socketpair()
+        self.accept(lender_end)
+        return host_end
 
     def accept(self, stream: socket.socket) -> None:
         """End the previous stream, and serve this one in a new thread."""
@@ -75,7 +75,7 @@ class Lender:
         thread.start()
 
     def close(self) -> None:
-        """End the current stream, and wait briefly for its server. That ends with this process at the latest."""
+        """End the current stream, and wait briefly for its server, which ends with this process at the latest."""
         if thread := self._hang_up():
             thread.join(5)
 
@@ -96,12 +96,12 @@ class Lender:
             try:
                 with (
                     system.prevent_idle_sleep("it holds layers of a model for another machine"),
-                    _start_server(self._settings) as (connected, is_ram),
+                    _start_server(self._settings) as (server_socket, is_ram),
                 ):
-                    sockets.append(connected)
-                    connected.settimeout(REPLY_TIMEOUT_S)  # a hanging server must not keep the memory forever
+                    sockets.append(server_socket)
+                    server_socket.settimeout(REPLY_TIMEOUT_S)  # a hanging server must not keep the memory forever
                     logger.info("lending this machine's %s", "memory" if is_ram else "GPU")
-                    _Relay(RpcChannel(stream), RpcChannel(connected), is_ram, self._open_tensor_cache()).run()
+                    _Relay(RpcChannel(stream), RpcChannel(server_socket), is_ram, self._open_tensor_cache()).run()
             except OSError as error:
                 logger.error("lending has failed: %s", error)
             else:
@@ -141,16 +141,16 @@ def _start_server(settings: LenderSettings) -> Iterator[tuple[socket.socket, boo
         try:
             output = device_kind = process.stdout.readline().strip()
             while device_kind in ("gpu", RAM) and process.poll() is None:
-                with socket.socket() as connected:
-                    if connected.connect_ex(address):
+                with socket.socket() as server_socket:
+                    if server_socket.connect_ex(address):
                         time.sleep(0.02)
                         continue
-                    print("{}:{}".format(*connected.getsockname()), file=process.stdin, flush=True)
+                    print("{}:{}".format(*server_socket.getsockname()), file=process.stdin, flush=True)
                     # Until the child confirms the connection, the port may belong to another user's program.
                     output = process.stdout.readline().strip()
                     if output == child.ADMITTED:
                         watchdog.cancel()
-                        yield connected, device_kind == RAM
+                        yield server_socket, device_kind == RAM
                         return
                     break
             else:
@@ -224,7 +224,7 @@ class _Relay:
             self._host.flush()
 
     def _forward(self, command: int, size: int) -> None:
-        """Forward a request that has no reply. Store its data if those are weights that have missed the cache."""
+        """Forward a request that has no reply. If it carries weights that missed the cache, store them."""
         self._server.write(wire.REQUEST_HEADER.pack(command, size))
         chunks = self._host.read_chunks(size)
         tensor_hash = self._missed_hash

@@ -64,7 +64,7 @@ class RpcProxy:
         self._is_closed = False
         self._graphs_by_device: defaultdict[bytes, GraphCache] = defaultdict(lambda: GraphCache(self._server))
         self._unfetched_outputs: dict[bytes, list[bytes]] = {}
-        """The requests for the outputs of each device's last graph, until the client asks for one of them."""
+        """The requests for the outputs of each device's last graph, until the client asks for an output."""
         self._prefetched: dict[tuple[int, int, int], bytes] = {}
         try:
             connected.settimeout(hello_timeout_s)
@@ -102,16 +102,22 @@ class RpcProxy:
         hello = self._server.call(RpcCommand.HELLO, wire.NO_CONN_CAPS)[:4]
         *version, flags = hello
         if tuple(version) != wire.PROTO_VERSION:
-            remote, local = ("{}.{}.{}".format(*numbers) for numbers in (version, wire.PROTO_VERSION))
-            raise ConnectionError(f"it speaks version {remote} of RPC, and this llama.cpp {local}: install the same")
-        (count,) = wire.U32.unpack(self._server.call(RpcCommand.DEVICE_COUNT))
+            remote_version, local_version = ("{}.{}.{}".format(*numbers) for numbers in (version, wire.PROTO_VERSION))
+            raise ConnectionError(
+                f"it speaks version {remote_version} of RPC, and this llama.cpp {local_version}: install the same"
+            )
+        (device_count,) = wire.U32.unpack(self._server.call(RpcCommand.DEVICE_COUNT))
         devices = []
-        if not 0 < count <= MAX_DEVICES:
-            raise ConnectionError(f"it has {count} devices")
-        for number in range(count):
-            free, total = wire.U64_PAIR.unpack(self._server.call(RpcCommand.GET_DEVICE_MEMORY, wire.U32.pack(number)))
-            name = self.name if count == 1 else f"{self.name}/{number}"
-            devices.append(EngineDevice(name, self.name, RAM if flags & wire.IS_RAM else "gpu", free, total, RPC))
+        if not 0 < device_count <= MAX_DEVICES:
+            raise ConnectionError(f"it has {device_count} devices")
+        for number in range(device_count):
+            free_bytes, total_bytes = wire.U64_PAIR.unpack(
+                self._server.call(RpcCommand.GET_DEVICE_MEMORY, wire.U32.pack(number))
+            )
+            name = self.name if device_count == 1 else f"{self.name}/{number}"
+            devices.append(
+                EngineDevice(name, self.name, RAM if flags & wire.IS_RAM else "gpu", free_bytes, total_bytes, RPC)
+            )
         return hello, devices
 
     def _run(self) -> None:
@@ -126,17 +132,17 @@ class RpcProxy:
                         if _is_from_this_process(connected):
                             self._serve(RpcChannel(connected))
 
-    def _has_input(self, local: socket.socket, timeout_s: float = 60.0) -> bool:
-        """Wait for input on `local`, and return whether there is some.
+    def _has_input(self, local_socket: socket.socket, timeout_s: float = 60.0) -> bool:
+        """Wait for input on `local_socket`, and return whether there is some.
 
         The server is watched meanwhile. It never sends anything unasked, so input from it means that it is lost.
         """
-        watched = [local] if self.loss_reason else [local, self._server.socket]
-        ready = wire.wait_readable(*watched, timeout_s=timeout_s)
+        watched_sockets = [local_socket] if self.loss_reason else [local_socket, self._server.socket]
+        ready = wire.wait_readable(*watched_sockets, timeout_s=timeout_s)
         if self._server.socket in ready:
             self._unless_lost(self._server.read, 1)
             self._mark_lost("it has sent data without a request")
-        return local in ready
+        return local_socket in ready
 
     def _serve(self, client: RpcChannel) -> None:
         """Handle the requests of one connection. Its end raises OSError."""
@@ -207,22 +213,22 @@ class RpcProxy:
     def _get_tensor(self, body: bytes) -> bytes:
         """Return the data of a GET_TENSOR.
 
-        The first such request after a graph fetches all its outputs, such as logits and taps, in one round trip.
+        The first GET_TENSOR after a graph fetches all of the graph's outputs, such as logits, in one round trip.
         """
-        wanted = wire.requested_range(body)
-        if wanted not in self._prefetched:
+        requested_range = wire.requested_range(body)
+        if requested_range not in self._prefetched:
             requests = {
                 wire.requested_range(request): request
                 for outputs in self._unfetched_outputs.values()
                 for request in outputs
             }
-            requests[wanted] = body
+            requests[requested_range] = body
             self._unfetched_outputs.clear()
             for request in requests.values():
                 self._server.send_request(RpcCommand.GET_TENSOR, request)
             for buffer, address, size in requests:
                 self._prefetched[buffer, address, size] = self._server.read_reply(size)
-        return self._prefetched.pop(wanted)
+        return self._prefetched.pop(requested_range)
 
     def _unless_lost[Result](self, call: Callable[..., Result], *arguments: object) -> Result | None:
         """Call a function that talks to the server. Return None if the server is lost, before or during the call."""

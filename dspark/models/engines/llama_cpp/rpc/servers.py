@@ -96,7 +96,7 @@ def connected_names() -> list[str]:
 def close_all(keep: Collection[str] = ()) -> None:
     """Close the proxies of all servers except those in `keep`.
 
-    That includes healthy ones: a server keeps count of its client's graphs, so a new client needs a new connection.
+    Healthy proxies are closed too: a server tracks its client's graphs, so a new client needs a new connection.
     """
     with _lock:
         for name in _proxies.keys() - set(keep):
@@ -115,10 +115,10 @@ def loading(proxies: Sequence[RpcProxy]) -> Iterator[Callable[[float], bool]]:
     from dspark.process.output.styled_console import StyledConsole
 
     console = StyledConsole(stderr=True)
-    sent_before = [proxy.sent_bytes for proxy in proxies]
+    initial_sent_bytes_by_proxy = [proxy.sent_bytes for proxy in proxies]
     columns = progress.TextColumn("{task.description}", markup=False), progress.BarColumn(None)
-    counts = progress.TaskProgressColumn(), progress.TimeRemainingColumn()
-    bar = progress.Progress(*columns, *counts, console=console, transient=True, disable=not console.is_terminal)
+    number_columns = progress.TaskProgressColumn(), progress.TimeRemainingColumn()
+    bar = progress.Progress(*columns, *number_columns, console=console, transient=True, disable=not console.is_terminal)
     task = bar.add_task(f"weights for {' and '.join(proxy.name for proxy in proxies)}", total=1)
 
     def on_progress(fraction: float) -> bool:
@@ -136,6 +136,6 @@ def loading(proxies: Sequence[RpcProxy]) -> Iterator[Callable[[float], bool]]:
         for proxy in proxies:
             if proxy.loss_reason:  # this is the cause of any other error
                 raise GroupBrokenError(proxy.loss_reason) from None
-    for proxy, sent in zip(proxies, sent_before, strict=True):
-        sent_mb = (proxy.sent_bytes - sent) / 1e6
+    for proxy, initial_sent_bytes in zip(proxies, initial_sent_bytes_by_proxy, strict=True):
+        sent_mb = (proxy.sent_bytes - initial_sent_bytes) / 1e6
         logger.info("%s has its weights; %s MB had to be sent", proxy.title, f"{sent_mb:,.1f}")

@@ -88,27 +88,27 @@ class TensorCache:
         partial_file = self._folder / f"{tensor_hash.hex()}.{os.getpid()}.part"
         digest = hashlib.sha256()
         unwritten_bytes = size
-        opened = None
+        output_file = None
         with suppress(OSError):
-            opened = partial_file.open("wb", buffering=0) if self._evict_for(size) else None
+            output_file = partial_file.open("wb", buffering=0) if self._evict_for(size) else None
         try:
             for chunk in chunks:
-                if opened is not None:
+                if output_file is not None:
                     digest.update(chunk)
                     with suppress(OSError):
-                        unwritten_bytes -= opened.write(chunk)
+                        unwritten_bytes -= output_file.write(chunk)
                 yield chunk
-            if opened is not None and not unwritten_bytes:
+            if output_file is not None and not unwritten_bytes:
                 with suppress(OSError):
-                    os.fsync(opened.fileno())
-                    self._used_bytes += opened.tell()
-                    opened.close()
+                    os.fsync(output_file.fileno())
+                    self._used_bytes += output_file.tell()
+                    output_file.close()
                     file = self._folder / f"{tensor_hash.hex()}.{digest.hexdigest()}.tensor"
                     self._files_by_hash[tensor_hash.hex()] = partial_file.replace(file)
         finally:
-            if opened is not None:
+            if output_file is not None:
                 with suppress(OSError):
-                    opened.close()
+                    output_file.close()
                     partial_file.unlink()
 
     def _evict_for(self, size: int) -> bool:

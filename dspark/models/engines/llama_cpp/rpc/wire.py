@@ -25,7 +25,7 @@ PROTO_VERSION = (10, 0, 2)
 """The major, minor and patch version in ggml-rpc.h.
 
 Unlike llama.cpp, dspark requires the same patch version too. It changes with the list of ggml's operations, which
-travel as numbers, so another one could compute something else without an error.
+travel as numbers, so a server of another patch version could compute something else without an error.
 """
 GRAPH_CACHE_MAX = 1024
 """The number of graphs of one device at which the client and the server forget them all."""
@@ -146,7 +146,7 @@ def graph_key(body: Buffer) -> bytes:
 
 
 def graph_device(body: Buffer) -> bytes:
-    """Return the `device` alone."""
+    """Return the `device` that the bodies of GRAPH_COMPUTE and GRAPH_RECOMPUTE begin with."""
     return bytes(body[: U32.size])
 
 
@@ -177,7 +177,7 @@ def requested_range(body: Buffer) -> tuple[int, int, int]:
 
 
 def wait_readable(*sockets: socket.socket, timeout_s: float = 60.0) -> list[socket.socket]:
-    """Wait until a socket has input or the time is up, and return those that have input.
+    """Wait until a socket has input or the time is up, and return the sockets that have input.
 
     This uses `poll`, because `select` refuses the high descriptors of a process with many clients.
     """

@@ -21,7 +21,7 @@ RoutedSum = Callable[[Tensor, Tensor, Tensor], Tensor]
 class CodedExperts:
     """The experts of a layer. Each computes `w2 @ (silu(min(w1 @ x, limit)) * clip(w3 @ x, -limit, limit))`.
 
-    `matrices` are those of the experts `first`, `first + 1` and so on, which this process holds. With `narrow`,
+    `matrices` are the weights of the experts `first`, `first + 1` and so on, which this process holds. With `narrow`,
     compiled code on a CPU rounds activations to 8 bits instead of 16.
     """
 
@@ -34,18 +34,18 @@ class CodedExperts:
         dtype: torch.dtype,
         narrow: bool = False,
     ) -> None:
-        held = [[(as_bytes(codes), as_bytes(scales)) for codes, scales in expert] for expert in matrices]
-        self._width = _width(held)
+        local_experts = [[(as_bytes(codes), as_bytes(scales)) for codes, scales in expert] for expert in matrices]
+        self._width = _width(local_experts)
         self._dtype = dtype
         self._sum: RoutedSum
         if torch.device(device).type != "cpu":
-            self._sum = on_gpu(experts_on_torch.stacked(held, device), first, Gating(limit), dtype)
+            self._sum = on_gpu(experts_on_torch.stacked(local_experts, device), first, Gating(limit), dtype)
         elif on_cpu.takes_experts():
-            self._sum = on_cpu.ExpertSum(held, first, limit, narrow)
+            self._sum = on_cpu.ExpertSum(local_experts, first, limit, narrow)
         else:
             self._sum = experts_on_torch.OneByOne(
-                lambda matrix, expert, x: x.float() @ decode_fp4(*held[expert][matrix]).T,
-                range(first, first + len(held)),
+                lambda matrix, expert, x: x.float() @ decode_fp4(*local_experts[expert][matrix]).T,
+                range(first, first + len(local_experts)),
                 Gating(limit),
             )
 
@@ -63,31 +63,41 @@ class CodedExperts:
 
 def on_gpu(matrices: Stacked, first: int, gating: Gating, dtype: torch.dtype) -> RoutedSum:
     """Return the Triton implementation if it compiles for this GPU and agrees with plain torch, else plain torch."""
-    plain = experts_on_torch.DenseGpuExperts(matrices, first, gating)
+    torch_experts = experts_on_torch.DenseGpuExperts(matrices, first, gating)
     codes = matrices[0].weights
-    width = matrices[2].weights.shape[1]
-    x = torch.arange(2 * width, device=codes.device).reshape(2, width).sin().to(dtype)
-    trial = x, torch.tensor([[first], [first + len(codes) - 1]], device=codes.device), x.new_ones((2, 1))
+    hidden_size = matrices[2].weights.shape[1]
+    x = torch.arange(2 * hidden_size, device=codes.device).reshape(2, hidden_size).sin().to(dtype)
+    trial_inputs = x, torch.tensor([[first], [first + len(codes) - 1]], device=codes.device), x.new_ones((2, 1))
 
     def kernels() -> RoutedSum:
         from dspark.models.engines.on_torch.coded import on_triton
 
         return on_triton.ExpertSum(matrices, first, gating)
 
-    otherwise = "the experts run on plain torch, which takes many times as long"
-    return plain if objection(lambda: kernels()(*trial), lambda: plain(*trial), otherwise) else kernels()
+    fallback_warning = "the experts run on plain torch, which takes many times as long"
+    return (
+        torch_experts
+        if objection(lambda: kernels()(*trial_inputs), lambda: torch_experts(*trial_inputs), fallback_warning)
+        else kernels()
+    )
 
 
-def _width(held: Sequence[Expert]) -> int:
+def _width(local_experts: Sequence[Expert]) -> int:
     """Return the hidden size, after checking every shape, because compiled code trusts them."""
-    if not held:
+    if not local_experts:
         raise ValueError("a process must hold at least one expert")
-    inner = len(held[0][0][0])
-    width = len(held[0][2][0])
-    for number, expert in enumerate(held):
+    intermediate_size = len(local_experts[0][0][0])
+    hidden_size = len(local_experts[0][2][0])
+    for number, expert in enumerate(local_experts):
         for codes, scales in expert:
             check_fp4(codes, scales)
         shapes = [(len(scales), scales.shape[1] * FP4_BLOCK) for _, scales in expert]
-        if shapes != (wanted := [(inner, width), (inner, width), (width, inner)]):
-            raise ValueError(f"w1, w3 and w2 of held expert {number} are {shapes}, not {wanted}")
-    return width
+        if shapes != (
+            expected_shapes := [
+                (intermediate_size, hidden_size),
+                (intermediate_size, hidden_size),
+                (hidden_size, intermediate_size),
+            ]
+        ):
+            raise ValueError(f"w1, w3 and w2 of held expert {number} are {shapes}, not {expected_shapes}")
+    return hidden_size

@@ -60,14 +60,14 @@ Stacked = Sequence[StackedExpertMatrix]
 """The three projections: gate (w1), up (w3) and down (w2)."""
 
 
-def stacked(held: Sequence[Expert], device: torch.device | str) -> Stacked:
+def stacked(experts: Sequence[Expert], device: torch.device | str) -> Stacked:
     """Upload the experts to a device, still quantised. They pass through the host's memory one matrix at a time."""
 
     def stack(matrix: int, part: int) -> Tensor:
-        whole = torch.empty((len(held), *held[0][matrix][part].shape), dtype=torch.uint8, device=device)
-        for number, expert in enumerate(held):
-            whole[number].copy_(as_tensor(expert[matrix][part]))
-        return whole
+        stacked_part = torch.empty((len(experts), *experts[0][matrix][part].shape), dtype=torch.uint8, device=device)
+        for number, expert in enumerate(experts):
+            stacked_part[number].copy_(as_tensor(expert[matrix][part]))
+        return stacked_part
 
     return [StackedExpertMatrix(stack(matrix, 0), stack(matrix, 1)) for matrix in range(3)]
 
@@ -75,8 +75,8 @@ def stacked(held: Sequence[Expert], device: torch.device | str) -> Stacked:
 class OneByOne:
     """MoE for a CPU: each chosen expert runs on the tokens that chose it, and results are added in expert order.
 
-    `product(matrix, expert, x)` multiplies by gate (0), up (1) or down (2) of one of the experts `held`, counted from
-    0.
+    `held` are the ids of the experts in this process. `product(matrix, expert, x)` multiplies `x` by the gate (0),
+    up (1) or down (2) matrix of the expert `held[expert]`.
     """
 
     def __init__(self, product: Callable[[int, int, Tensor], Tensor], held: range, gating: Gating) -> None:
@@ -86,12 +86,14 @@ class OneByOne:
 
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
         total = torch.zeros(x.shape)
-        for number in sorted(set(chosen.flatten().tolist()).intersection(self._held)):
-            rows, places = torch.where(chosen == number)
+        for expert_id in sorted(set(chosen.flatten().tolist()).intersection(self._held)):
+            rows, top_k_indices = torch.where(chosen == expert_id)
             inputs = x[rows]
-            expert = number - self._held.start
+            expert = expert_id - self._held.start
             activations = self._gating(self._product(0, expert, inputs), self._product(1, expert, inputs))
-            total.index_add_(0, rows, self._product(2, expert, activations) * weights[rows, places, None].float())
+            total.index_add_(
+                0, rows, self._product(2, expert, activations) * weights[rows, top_k_indices, None].float()
+            )
         return total
 
 
@@ -105,25 +107,26 @@ class DenseGpuExperts:
         self._matrices = matrices
         self._gating = gating
         gate, _, down = (stack.weights for stack in matrices)
-        self._numbers = torch.arange(first, first + len(gate), device=gate.device)
+        self._expert_ids = torch.arange(first, first + len(gate), device=gate.device)
         self._experts_per_piece = max(1, _DEQUANTISED_WEIGHTS // (gate.shape[1] * down.shape[1]))
 
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
-        hits = chosen == self._numbers[:, None, None]
-        count = len(self._numbers)
-        routing_weights = (hits * weights.float()).sum(2, keepdim=True)
-        pieces: Sequence[Tensor | slice]
-        if chosen.numel() < count:
-            pieces = torch.split(
-                hits.flatten(1).sum(1).topk(chosen.numel()).indices.sort().values, self._experts_per_piece
+        is_chosen = chosen == self._expert_ids[:, None, None]
+        expert_count = len(self._expert_ids)
+        routing_weights = (is_chosen * weights.float()).sum(2, keepdim=True)
+        expert_groups: Sequence[Tensor | slice]
+        if chosen.numel() < expert_count:
+            expert_groups = torch.split(
+                is_chosen.flatten(1).sum(1).topk(chosen.numel()).indices.sort().values, self._experts_per_piece
             )
         else:  # all experts run, and slices avoid the copy that a gather would make
-            pieces = [
-                slice(start, start + self._experts_per_piece) for start in range(0, count, self._experts_per_piece)
+            expert_groups = [
+                slice(start, start + self._experts_per_piece)
+                for start in range(0, expert_count, self._experts_per_piece)
             ]
         total = torch.zeros(x.shape, device=x.device)
         gate, up, down = self._matrices
-        for experts in pieces:
+        for experts in expert_groups:
             activations = self._gating(gate.product(x, experts), up.product(x, experts))
             total += (down.product(activations, experts) * routing_weights[experts]).sum(0)
         return total

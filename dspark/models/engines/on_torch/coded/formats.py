@@ -32,8 +32,8 @@ def decode_fp8(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor, tile: in
 def decode_fp4(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor) -> Tensor:
     """Return fp32 [..., out, in], from codes [..., out, in / 2] and scales [..., out, in / 32]."""
     check_fp4(weight, scale)
-    both = as_tensor(weight)
-    codes = torch.stack((both & 15, both >> 4), -1).to(torch.int16)
+    code_pairs = as_tensor(weight)
+    codes = torch.stack((code_pairs & 15, code_pairs >> 4), -1).to(torch.int16)
     # Placed in an fp16 across the border of exponent and mantissa, the three low bits give 2^-14 times the value.
     values = ((codes & 7) << 9 | (codes & 8) << 12).view(torch.float16).float().mul_(2.0**14)
     return values.reshape(*scale.shape, FP4_BLOCK).mul_(_powers(as_tensor(scale))[..., None]).flatten(-2)
@@ -44,9 +44,9 @@ def decode_bf16(bits: np.ndarray) -> Tensor:
 
 
 def check_fp8(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor, tile: int) -> None:
-    wanted = [-(-size // tile) for size in weight.shape]
-    if weight.ndim != 2 or list(scale.shape) != wanted:
-        raise ValueError(f"FP8 codes {list(weight.shape)} need scales {wanted}, not {list(scale.shape)}")
+    expected_shape = [-(-size // tile) for size in weight.shape]
+    if weight.ndim != 2 or list(scale.shape) != expected_shape:
+        raise ValueError(f"FP8 codes {list(weight.shape)} need scales {expected_shape}, not {list(scale.shape)}")
 
 
 def check_fp4(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor) -> None:
@@ -56,8 +56,8 @@ def check_fp4(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor) -> None:
 
 def as_bytes(stored: np.ndarray) -> np.ndarray:
     """View an array as uint8. It is copied only if its rows are not contiguous."""
-    whole_rows = stored.strides[-1] == stored.itemsize
-    return (np.asarray(stored) if whole_rows else np.ascontiguousarray(stored)).view(np.uint8)
+    has_contiguous_rows = stored.strides[-1] == stored.itemsize
+    return (np.asarray(stored) if has_contiguous_rows else np.ascontiguousarray(stored)).view(np.uint8)
 
 
 def as_tensor(stored: np.ndarray | Tensor) -> Tensor:
@@ -66,6 +66,7 @@ def as_tensor(stored: np.ndarray | Tensor) -> Tensor:
 
 
 def _powers(scale: Tensor) -> Tensor:
+    """Convert scale bytes to the fp32 powers of two that they stand for."""
     # 0 stands for 2^-127, which is a subnormal float, and 255 for NaN.
     exponent = scale.int()
     return (exponent << 23 | ((exponent == 0) | (exponent == 255)).int() << 22).view(torch.float32)

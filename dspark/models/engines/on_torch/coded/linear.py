@@ -57,13 +57,13 @@ def bf16_linear(bits: np.ndarray, device: torch.device | str, dtype: torch.dtype
 
 
 def _on_torch(
-    decoded: Callable[[slice], Tensor], outputs: int, inputs: int, device: torch.device | str, dtype: torch.dtype
+    decode_rows: Callable[[slice], Tensor], outputs: int, inputs: int, device: torch.device | str, dtype: torch.dtype
 ) -> Product:
-    step = max(1, _PIECE // inputs // FP8_TILE) * FP8_TILE
-    pieces = [slice(start, start + step) for start in range(0, outputs, step)]
+    rows_per_piece = max(1, _PIECE // inputs // FP8_TILE) * FP8_TILE
+    pieces = [slice(start, start + rows_per_piece) for start in range(0, outputs, rows_per_piece)]
     if torch.device(device).type == "cpu":
-        return lambda x: torch.cat([F.linear(x, decoded(rows).to(dtype)) for rows in pieces], -1)
+        return lambda x: torch.cat([F.linear(x, decode_rows(rows).to(dtype)) for rows in pieces], -1)
     weight = torch.empty((outputs, inputs), dtype=dtype, device=device)
     for rows in pieces:
-        weight[rows].copy_(decoded(rows).to(dtype))
+        weight[rows].copy_(decode_rows(rows).to(dtype))
     return lambda x: F.linear(x, weight)

@@ -26,11 +26,12 @@ _MATRICES = "gate", "up", "down"
 
 
 def takes(inputs: int) -> bool:
-    """Return whether `CodedCpuProduct` supports so many inputs. `row_major_matrix` in step.h has the rule."""
+    """Return whether `CodedCpuProduct` supports this input width. `row_major_matrix` in step.h has the rule."""
     return step_library.library() is not None and inputs % 128 == 0
 
 
 def takes_experts() -> bool:
+    """Return whether `ExpertSum` can run, which needs the compiled library."""
     return step_library.library() is not None
 
 
@@ -61,10 +62,10 @@ class CodedCpuProduct:
             raise ValueError(f"x is {list(x.shape)} on {x.device}, wanted [..., {self._inputs}] on the CPU")
         floats = x.float().contiguous()
         y = floats.new_empty((*x.shape[:-1], self._outputs))
-        product = step_library.RowMajorMatmulArgs(
+        matmul_args = step_library.RowMajorMatmulArgs(
             self._matrix, self._outputs, self._inputs, floats.data_ptr(), y.data_ptr(), x.numel() // self._inputs
         )
-        self._native.dspark_step_row_major_matmul(self._code, product, torch_threads())
+        self._native.dspark_step_row_major_matmul(self._code, matmul_args, torch_threads())
         return y.to(x.dtype)
 
 
@@ -83,15 +84,15 @@ class ExpertSum:
         self._panels.forget_file()
 
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
-        given = [x.float().contiguous(), weights.float().contiguous(), chosen.long().contiguous()]
-        y = torch.empty_like(given[0])
+        inputs = [x.float().contiguous(), weights.float().contiguous(), chosen.long().contiguous()]
+        y = torch.empty_like(inputs[0])
         args = self._args
         panels = self._panels
-        args.x, args.weights, args.chosen, args.y = (tensor.data_ptr() for tensor in (*given, y))
+        args.x, args.weights, args.chosen, args.y = (tensor.data_ptr() for tensor in (*inputs, y))
         args.rows, args.k = chosen.shape
         # The kernel returns 0, or the size of the larger scratch buffer that it needs.
-        while needed := panels.native.dspark_step_experts(panels.code, self._experts, args, torch_threads()):
-            self._scratch.lend(args, needed)
+        while scratch_bytes := panels.native.dspark_step_experts(panels.code, self._experts, args, torch_threads()):
+            self._scratch.lend(args, scratch_bytes)
         return y
 
 

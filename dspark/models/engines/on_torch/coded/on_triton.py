@@ -111,16 +111,20 @@ def sizes(inputs: int, outputs: int) -> dict[str, int]:
 @torch.overrides.wrap_torch_function(lambda x, *others: (x,))
 def _parts(x: Tensor, weights: Tensor, choices: Tensor, bounds: Tensor, matrices: Stacked, gating: Gating) -> Tensor:
     gate, up, down = matrices
-    count, inner, _ = gate[0].shape
+    expert_count, intermediate_size, _ = gate[0].shape
     rows, k = weights.shape
-    width = x.shape[1]
-    between = x.new_empty((rows * k, inner))
-    parts = x.new_zeros((rows, k, width), dtype=torch.float32)
-    first = sizes(width, inner) | OPTIONS
-    second = sizes(inner, width) | OPTIONS
+    hidden_size = x.shape[1]
+    activations = x.new_empty((rows * k, intermediate_size))
+    parts = x.new_zeros((rows, k, hidden_size), dtype=torch.float32)
+    expand_options = sizes(hidden_size, intermediate_size) | OPTIONS
+    contract_options = sizes(intermediate_size, hidden_size) | OPTIONS
     with torch.cuda.device(x.device):  # Triton launches on the current one
-        expand[inner // first["BAND"], count](x, between, choices, bounds, *gate, *up, *map(float, gating), k, **first)
-        contract[width // second["BAND"], count](between, parts, choices, bounds, *down, weights, **second)
+        expand[intermediate_size // expand_options["BAND"], expert_count](
+            x, activations, choices, bounds, *gate, *up, *map(float, gating), k, **expand_options
+        )
+        contract[hidden_size // contract_options["BAND"], expert_count](
+            activations, parts, choices, bounds, *down, weights, **contract_options
+        )
     return parts
 
 
