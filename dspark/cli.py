@@ -8,8 +8,8 @@ import sys
 from collections.abc import Callable
 
 
-def _leave_process_1() -> None:
-    """Go on in a child of the container's first process."""
+def _leave_pid_1() -> None:
+    """Fork and continue in the child, so that dspark does not run as a container's PID 1."""
     # The kernel would drop a SIGTERM that arrives during the import below.
     handler = signal.signal(signal.SIGTERM, lambda number, frame: os._exit(128 + number))
     from dspark import system
@@ -33,7 +33,7 @@ def main() -> None:
     """Import the command line and run it."""
     # The child comes here again if it replaces its program. `dspark.system.init_process` has set its variable.
     if os.getpid() == 1 or "_DSPARK_CHILD_OF_INIT" in os.environ:
-        _leave_process_1()
+        _leave_pid_1()
     # During the imports there is nothing to clean up, so Ctrl-C may end the process at once, without a traceback.
     handler = signal.getsignal(signal.SIGINT)
     if handler is signal.default_int_handler:

@@ -99,7 +99,7 @@ def _check_arms(speculative: str, *, has_delays: bool, joined: bool, against: bo
 
 
 def _changed_options(values: dict[str, tuple[object, object]]) -> list[str]:
-    """Return the words for those options, each with its value and its default, that differ from the default."""
+    """Return the arguments for the options that differ from their default. `values` holds (value, default)."""
     return [word for option, (value, default) in values.items() if value != default for word in (option, str(value))]
 
 
@@ -162,8 +162,10 @@ def bench_spec(
         from dspark.bench import traffic, traffic_report
 
         if any((case, link_ms, joined, plot, against, whole_text, prompt_set is not PromptSet.SELF)):
-            others = "--case, --prompt-set, --link-ms, --joined, --plot, --against and --whole-text"
-            raise typer.BadParameter(f"it is a comparison of its own: leave out {others}", param_hint="--requests")
+            conflicting_options = "--case, --prompt-set, --link-ms, --joined, --plot, --against and --whole-text"
+            raise typer.BadParameter(
+                f"it is a comparison of its own: leave out {conflicting_options}", param_hint="--requests"
+            )
         values: dict[str, tuple[object, object]] = {
             "--device": (device, "cpu"),
             "--dtype": (dtype, "auto"),
@@ -197,8 +199,8 @@ def bench_spec(
     if plot:
         plots.check_output(plot, "--plot")
     _check_arms(speculative, has_delays=bool(delays_ms), joined=joined, against=bool(against), whole_text=whole_text)
-    every_role = ["--device", device, "--dtype", dtype, "--copy" if copy else "--no-copy"]
-    depth = "--adaptive-depth" if adaptive_depth else "--fixed-depth"
+    shared_arguments = ["--device", device, "--dtype", dtype, "--copy" if copy else "--no-copy"]
+    depth_option = "--adaptive-depth" if adaptive_depth else "--fixed-depth"
     options = speculation.BenchOptions(
         target,
         speculative,
@@ -208,10 +210,16 @@ def bench_spec(
         cases or speculation.CASES,
         repetitions,
         max_context or CONTEXT_TOKENS,
-        arguments=[*every_role, "--quantization", quantization, depth, *split_options(serve_args, "--serve-args")],
+        arguments=[
+            *shared_arguments,
+            "--quantization",
+            quantization,
+            depth_option,
+            *split_options(serve_args, "--serve-args"),
+        ],
         local_arguments=["--threads", str(threads)] if threads else [],
         delays_ms=delays_ms,
-        worker_arguments=[*every_role, *([] if adaptive_depth else ["--stop-below", "0"])],
+        worker_arguments=[*shared_arguments, *([] if adaptive_depth else ["--stop-below", "0"])],
         whole_text=whole_text,
     )
     if against:

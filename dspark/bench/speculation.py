@@ -44,7 +44,7 @@ CASES = (BenchCase("t0", 1), BenchCase("t1", 1, temperature=1.0))
 
 @dataclass(frozen=True, slots=True)
 class BenchOptions:
-    """The options of `dspark bench spec`. `target` and `speculative` are those of `dspark serve`.
+    """The options of `dspark bench spec`. `target` and `speculative` (a JSON config) go to `dspark serve`.
 
     A case with one request is measured `prompts` times. The others take much longer, and are measured `repetitions`
     times. `arguments` go to every verifier, `local_arguments` only to `dspark serve`, and `worker_arguments` to remote
@@ -67,6 +67,7 @@ class BenchOptions:
 
     @property
     def capacity(self) -> ComparedCapacity:
+        """The number of concurrent requests and the context length that suffice for every case."""
         chat_lengths = (case.history + QUESTION_TOKENS + self.max_tokens for case in self.cases if case.history)
         prefill_lengths = (case.prefill + WARM_UP_TOKENS for case in self.cases)
         agent_lengths = (case.source_tokens + case.answer_tokens for case in self.cases)
@@ -82,6 +83,7 @@ class BenchOptions:
 
     @property
     def facts(self) -> dict[str, object]:
+        """The options that are recorded in the result."""
         sizes = {"prompt_set": self.prompt_set, "prompts": self.prompts, "max_tokens": self.max_tokens}
         return {"speculative_config": self.speculative, **sizes}
 
@@ -102,25 +104,29 @@ class BenchOptions:
 def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
     """Run the benchmark, and return the result, whose keys `speculation_report` lists."""
     arguments = [*options.verifier_arguments, *options.local_arguments]
-    local = DsparkServer("dspark serve", options.target, options.speculative, options.capacity, arguments)
+    local_server = DsparkServer("dspark serve", options.target, options.speculative, options.capacity, arguments)
     arms = [
-        BenchArm(ALONE, local, TARGET_ONLY),
-        BenchArm(SPECULATIVE, local),
-        BenchArm("with prediction", local, predicts=True),
+        BenchArm(ALONE, local_server, TARGET_ONLY),
+        BenchArm(SPECULATIVE, local_server),
+        BenchArm("with prediction", local_server, predicts=True),
     ]
     if options.whole_text:
         config = json.dumps({**json.loads(options.speculative), "draft_reach": 0})
-        whole = DsparkServer("dspark serve, draft_reach 0", options.target, config, options.capacity, arguments)
-        arms.append(BenchArm(WHOLE_TEXT, whole, versus=SPECULATIVE))
+        whole_text_server = DsparkServer(
+            "dspark serve, draft_reach 0", options.target, config, options.capacity, arguments
+        )
+        arms.append(BenchArm(WHOLE_TEXT, whole_text_server, versus=SPECULATIVE))
     if options.delays_ms:
         arms += _remote_arms(options)
     with BenchRunner(log) as runner:
         runner.start(*(arm.server for arm in arms))
-        facts = local.facts()
-        prompts = options.prompts_for(local)
+        facts = local_server.facts()
+        prompts = options.prompts_for(local_server)
         for case in options.cases:
-            count = min(options.prompts, len(prompts.texts(case))) if case.one_by_one else options.repetitions
-            runner.measure(case, arms, prompts, count)
+            repetition_count = (
+                min(options.prompts, len(prompts.texts(case))) if case.one_by_one else options.repetitions
+            )
+            runner.measure(case, arms, prompts, repetition_count)
     versus = {arm.name: arm.versus for arm in arms if arm.versus}
     return {**facts, **options.facts, **result_of(runner.record, versus)}
 
@@ -142,16 +148,16 @@ def _remote_arms(options: BenchOptions) -> list[BenchArm]:
 
     sequential = pair("off")
     ahead = pair("on")
-    share = f"on {len(cores.target)} of {len(cores.target) + len(cores.worker)} cores"
-    alone = f"alone {share}"
-    local = f"local {share}"
-    served = options.target, options.speculative, options.capacity, options.verifier_arguments
+    cores_label = f"on {len(cores.target)} of {len(cores.target) + len(cores.worker)} cores"
+    alone_name = f"alone {cores_label}"
+    local_name = f"local {cores_label}"
+    server_args = options.target, options.speculative, options.capacity, options.verifier_arguments
     arms = [
-        BenchArm(alone, sequential, TARGET_ONLY),
-        BenchArm(local, ServerOnShare(f"dspark serve {share}", *served, cores), versus=alone),
+        BenchArm(alone_name, sequential, TARGET_ONLY),
+        BenchArm(local_name, ServerOnShare(f"dspark serve {cores_label}", *server_args, cores), versus=alone_name),
     ]
-    for ms in options.delays_ms:
-        name = f"remote, {ms:g} ms"
-        arms.append(BenchArm(name, sequential, prepare=partial(sequential.delay, ms), versus=local))
-        arms.append(BenchArm(f"ahead, {ms:g} ms", ahead, prepare=partial(ahead.delay, ms), versus=name))
+    for delay_ms in options.delays_ms:
+        name = f"remote, {delay_ms:g} ms"
+        arms.append(BenchArm(name, sequential, prepare=partial(sequential.delay, delay_ms), versus=local_name))
+        arms.append(BenchArm(f"ahead, {delay_ms:g} ms", ahead, prepare=partial(ahead.delay, delay_ms), versus=name))
     return arms

@@ -57,8 +57,8 @@ _LINE = "{:24}{:>8}{:>9}{:>14}{:>10}{:>9}{:>17}{:>9}{:>7}  {}".format
 def result_of(record: BenchRecord, versus: Mapping[str, str]) -> dict[str, Any]:
     """Return the measured part of the result object. `versus` gives some arms a second baseline besides `ALONE`."""
     arms = {
-        case: {name: _figures(name, of_case, versus.get(name)) for name in of_case}
-        for case, of_case in record.repetitions.items()
+        case: {name: _arm_figures(name, repetitions_by_arm, versus.get(name)) for name in repetitions_by_arm}
+        for case, repetitions_by_arm in record.repetitions.items()
     }
     result: dict[str, Any] = {}
     for case, figures in arms.items():
@@ -72,9 +72,11 @@ def result_of(record: BenchRecord, versus: Mapping[str, str]) -> dict[str, Any]:
     return {**result, "arms": arms, **record.shared_keys()}
 
 
-def _figures(name: str, of_case: Mapping[str, Sequence[Repetition]], versus: str | None) -> dict[str, Any]:
-    repetitions = of_case[name]
-    alone = of_case[ALONE]
+def _arm_figures(
+    name: str, repetitions_by_arm: Mapping[str, Sequence[Repetition]], versus: str | None
+) -> dict[str, Any]:
+    repetitions = repetitions_by_arm[name]
+    alone = repetitions_by_arm[ALONE]
     speedups = ratios(repetitions, alone, "rate")
     figures = {
         "tok_s": round(_pooled_rate(repetitions), 2),
@@ -85,15 +87,18 @@ def _figures(name: str, of_case: Mapping[str, Sequence[Repetition]], versus: str
         "decode_speedup": median(ratios(repetitions, alone, "decode_rate")),
         "ttft_ms": round(1000 * statistics.median(repetition.first_s for repetition in repetitions), 1),
         "ttft_ratio": median(ratios(repetitions, alone, "first_s")),
-        **_drafts(repetitions),
+        **_speculation_figures(repetitions),
     }
     if versus:
         figures["versus"] = {
             "arm": versus,
-            "speedup_median": median(ratios(repetitions, of_case[versus], "rate")),
-            "decode_speedup": median(ratios(repetitions, of_case[versus], "decode_rate")),
+            "speedup_median": median(ratios(repetitions, repetitions_by_arm[versus], "rate")),
+            "decode_speedup": median(ratios(repetitions, repetitions_by_arm[versus], "decode_rate")),
             "tokens_per_step": pooled_ratio(
-                *([(t.decoded, t.steps) for t in one] for one in (repetitions, of_case[versus]))
+                *(
+                    [(run.decoded, run.steps) for run in arm_repetitions]
+                    for arm_repetitions in (repetitions, repetitions_by_arm[versus])
+                )
             ),
         }
     return figures
@@ -105,8 +110,8 @@ def _pooled_rate(repetitions: Sequence[Repetition]) -> float:
     )
 
 
-def _drafts(repetitions: Sequence[Repetition]) -> dict[str, Any]:
-    """What the answers and the server's metrics say of speculation."""
+def _speculation_figures(repetitions: Sequence[Repetition]) -> dict[str, Any]:
+    """Return an arm's speculation figures, from its answers and from the server's metrics."""
     answers = [answer for repetition in repetitions for answer in repetition.answers]
     totals = {
         key: sum(repetition.speculation_total(key) for repetition in repetitions) for key in (*DRAFT_COUNTS, "rounds")
@@ -134,8 +139,8 @@ def _drafts(repetitions: Sequence[Repetition]) -> dict[str, Any]:
 def _stages_ms(increases: MetricsReading) -> dict[str, float]:
     """Mean milliseconds of each stage per pass of the target; `total` is their sum."""
     passes = max(1, increases.total("round_stage_seconds_count", stage="verify"))
-    found = ((_STAGE.match(series), seconds) for series, seconds in increases.series.items())
-    stages = {stage[1]: round(1000 * seconds / passes, 3) for stage, seconds in found if stage}
+    stage_matches = ((_STAGE.match(series), seconds) for series, seconds in increases.series.items())
+    stages = {stage[1]: round(1000 * seconds / passes, 3) for stage, seconds in stage_matches if stage}
     return {**stages, "total": round(sum(stages.values()), 3)}
 
 
@@ -166,9 +171,9 @@ def as_table(result: Mapping[str, Any]) -> str:
 def _row(name: str, figures: Mapping[str, Any]) -> str:
     notes = []
     if versus := figures.get("versus"):
-        whole = shown(versus["speedup_median"])
-        decode = shown(versus["decode_speedup"])
-        notes.append(f"over '{versus['arm']}' {whole}, after the first {decode}")
+        overall_speedup = shown(versus["speedup_median"])
+        decode_speedup = shown(versus["decode_speedup"])
+        notes.append(f"over '{versus['arm']}' {overall_speedup}, after the first {decode_speedup}")
         if drafter_ms := figures["round_ms"].get("drafter"):
             notes.append(f"drafter {drafter_ms:.1f} ms, pass {figures['round_ms']['verify']:.1f} ms")
     if figures["ahead_hit_share"] is not None:

@@ -59,39 +59,39 @@ def ask_together(
     ask_one: Callable[[Body], TimedCompletion], bodies: Sequence[Body], streams: int
 ) -> tuple[float, list[TimedCompletion], list[str]]:
     """Send the requests over `streams` concurrent streams. Return the total seconds, the answers and the failures."""
-    found: list[TimedCompletion | str] = ["a request ended without an answer"] * len(bodies)
-    waiting = iter(range(len(bodies)))
+    outcomes: list[TimedCompletion | str] = ["a request ended without an answer"] * len(bodies)
+    unsent_indices = iter(range(len(bodies)))
 
     def work() -> None:
-        for index in waiting:
+        for index in unsent_indices:
             try:
-                found[index] = ask_one(bodies[index])
+                outcomes[index] = ask_one(bodies[index])
             except RequestFailed as error:
-                found[index] = str(error)
+                outcomes[index] = str(error)
 
     # Daemons: an interrupt of the benchmark does not wait for answers.
     threads = [threading.Thread(target=work, daemon=True) for _ in range(streams)]
-    began = time.perf_counter()
+    began_s = time.perf_counter()
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    seconds = time.perf_counter() - began
+    seconds = time.perf_counter() - began_s
     return (
         seconds,
-        [one for one in found if isinstance(one, TimedCompletion)],
-        [one for one in found if isinstance(one, str)],
+        [outcome for outcome in outcomes if isinstance(outcome, TimedCompletion)],
+        [outcome for outcome in outcomes if isinstance(outcome, str)],
     )
 
 
 def ask(url: str, body: Body) -> TimedCompletion:
-    """One completion, or one chat where `body` has messages, streamed. Raises RequestFailed."""
+    """Stream and time a completion, or a chat if `body` has messages. Raises RequestFailed."""
     pieces: list[tuple[float, bytes]] = []
-    began = time.perf_counter()
+    began_s = time.perf_counter()
     with _stream(url, body) as response:
         while piece := response.read1(65536):
             pieces.append((time.perf_counter(), piece))
-    return _read(began, pieces)
+    return _read(began_s, pieces)
 
 
 def abandon(url: str, body: Body) -> None:
@@ -116,16 +116,16 @@ def _response(url: str, path: str, body: Body | None, timeout_s: float) -> Itera
         raise RequestFailed(f"{path}: {type(error).__name__}: {error}") from None
 
 
-def _read(began: float, pieces: Sequence[tuple[float, bytes]]) -> TimedCompletion:
-    """The times and counts of a stream whose pieces came at these times."""
+def _read(began_s: float, pieces: Sequence[tuple[float, bytes]]) -> TimedCompletion:
+    """Parse a response that was requested at `began_s`. `pieces` holds each chunk's arrival time and bytes."""
     text = b"".join(piece for _, piece in pieces)
-    rest = b""
+    unparsed_bytes = b""
     arrivals = []
-    for at, piece in pieces:
-        rest = (rest + piece).replace(b"\r\n", b"\n")
-        if any(_has_token(event) for event in _events(rest)):
-            arrivals.append(at)
-        rest = rest.rpartition(b"\n\n")[2]
+    for arrival_s, piece in pieces:
+        unparsed_bytes = (unparsed_bytes + piece).replace(b"\r\n", b"\n")
+        if any(_has_token(event) for event in _events(unparsed_bytes)):
+            arrivals.append(arrival_s)
+        unparsed_bytes = unparsed_bytes.rpartition(b"\n\n")[2]
     events = _events(text)
     usage = next((event["usage"] for event in reversed(events) if event.get("usage")), None)
     failure = next((event["error"] for event in events if "error" in event), None)
@@ -133,8 +133,8 @@ def _read(began: float, pieces: Sequence[tuple[float, bytes]]) -> TimedCompletio
         raise RequestFailed(f"the stream ended without its tokens and usage: {failure or text[-500:]!r}")
     choices = [choice for event in events for choice in event.get("choices") or ()]
     return TimedCompletion(
-        first_s=arrivals[0] - began,
-        total_s=pieces[-1][0] - began,
+        first_s=arrivals[0] - began_s,
+        total_s=pieces[-1][0] - began_s,
         prompt_tokens=usage["prompt_tokens"],
         completion_tokens=usage["completion_tokens"],
         cached_tokens=(usage.get("prompt_tokens_details") or {}).get("cached_tokens", 0),
@@ -143,7 +143,7 @@ def _read(began: float, pieces: Sequence[tuple[float, bytes]]) -> TimedCompletio
         predicted_tokens=(usage.get("completion_tokens_details") or {}).get("accepted_prediction_tokens", 0),
         speculation=events[-1].get("speculation") or {},
         token_ids=tuple(token for choice in choices for token in choice.get("dspark", {}).get("token_ids", ())),
-        began_s=began,
+        began_s=began_s,
     )
 
 
@@ -155,7 +155,7 @@ def _events(text: bytes) -> list[dict[str, Any]]:
 
 
 def _has_token(event: Mapping[str, Any]) -> bool:
-    """Text, or the end of a choice whose only token shows none."""
+    """Return whether an event carries a token: it has text, or ends a choice whose only token has no text."""
     return any(_text(choice) or choice.get("finish_reason") for choice in event.get("choices") or ())
 
 

@@ -73,8 +73,9 @@ class TrafficOptions:
         return "" if hub.canonical_name(self.target) == DEFAULT_TARGET else self.target
 
     def serve_command(self, speculative: str, remembers: bool = False) -> str:
-        named = [self.served_name] if self.served_name else []
-        words = ["dspark", "serve", *named, *self.arguments]
+        """Return the shell command that serves with the config `speculative`, and `remembers` answers if asked."""
+        model_arguments = [self.served_name] if self.served_name else []
+        words = ["dspark", "serve", *model_arguments, *self.arguments]
         if self.max_context:
             words += ["--max-context", str(self.max_context)]
         if speculative != DEFAULT_SPECULATIVE:
@@ -106,10 +107,12 @@ def run(options: TrafficOptions, log: Callable[[str], None]) -> dict[str, Any]:
         if (option := word.partition("=")[0].replace("_", "-")) in _REMEMBERING_OPTIONS:
             raise UserError(f"--serve-args {option}: leave it out, since each drafter is measured with and without it")
     file = read_request_file(options.file, OPTION)
-    measured = distinct_first_requests(file.held_out)[: options.prompts]
-    earlier = distinct_first_requests(file.others)[: EARLIER_PER_MEASURED * options.prompts]
-    summary = f"{len(measured):,} of {file.record_count:,} requests are measured{file.findings.describe_counts()}"
-    if not earlier:
+    measured_requests = distinct_first_requests(file.held_out)[: options.prompts]
+    earlier_requests = distinct_first_requests(file.others)[: EARLIER_PER_MEASURED * options.prompts]
+    summary = (
+        f"{len(measured_requests):,} of {file.record_count:,} requests are measured{file.findings.describe_counts()}"
+    )
+    if not earlier_requests:
         shortage = f"{OPTION} {options.file}: at least two different requests are needed, since one is held out"
         raise UserError("\n".join([shortage, *file.findings.describe_problems()]))
     for line in (summary, *file.findings.describe_problems()):
@@ -119,7 +122,7 @@ def run(options: TrafficOptions, log: Callable[[str], None]) -> dict[str, Any]:
     if not options.served_name:
         log("they run as `dspark serve` without a model's name, which has dspark's settings for this model")
     with BenchRunner(log) as runner:
-        comparison = _Comparison(options, runner, measured, earlier, log)
+        comparison = _Comparison(options, runner, measured_requests, earlier_requests, log)
         figures = {choice.name: comparison.measure(choice) for choice in choices}
     alone = {"speedup": 1.0, "error": 0.0, "remembered": 0, "command": options.serve_command(NO_DRAFTS)}
     figures = {TARGET_ALONE: alone, **figures}
@@ -147,7 +150,7 @@ def _list_choices(options: TrafficOptions) -> list[_Choice]:
 
 
 class _Comparison:
-    """Measures choices on the same requests. One that a server refuses is noted in `refusals`, and not sent again."""
+    """Measures choices on the same requests. A refused request is noted in `refusals`, and not sent again."""
 
     def __init__(
         self,
@@ -160,8 +163,8 @@ class _Comparison:
         self.refusals = RequestFileFindings()
         self._options = options
         self._runner = runner
-        self._measured = measured
-        self._earlier = earlier
+        self._measured_requests = measured
+        self._earlier_requests = earlier
         self._log = log
         self._refused: set[ApiRequest] = set()
         self._default_max_tokens: int | None = None
@@ -182,14 +185,14 @@ class _Comparison:
         self._inspect(server)
         remembered_count = self._answer_earlier(drafting) if choice.remembers else 0
         for arm in (drafting, alone):
-            self._send(arm, self._earlier[0], WARM_UP_TOKENS)
+            self._send(arm, self._earlier_requests[0], WARM_UP_TOKENS)
         server.wait_until_idle()
         pairs = []
-        for number, request in enumerate(self._measured):
-            timings = {arm.name: self._time(arm, request) for arm in order_arms([drafting, alone], number)}
+        for number, request in enumerate(self._measured_requests):
+            timings = {arm.name: self._time_answer(arm, request) for arm in order_arms([drafting, alone], number)}
             if (with_drafts := timings[drafting.name]) and (without_drafts := timings[alone.name]):
                 pairs.append((with_drafts, without_drafts))
-            self._log(f"{choice.name}: request {number + 1}/{len(self._measured)}")
+            self._log(f"{choice.name}: request {number + 1}/{len(self._measured_requests)}")
         self._runner.stop(server)
         command = options.serve_command(choice.speculative, choice.remembers)
         return {**self._summarize(pairs), "remembered": remembered_count, "command": command}
@@ -206,8 +209,8 @@ class _Comparison:
         self._default_max_tokens = limit if limit > 0 else None
 
     def _summarize(self, pairs: Sequence[tuple[_Timing, _Timing]]) -> dict[str, Any]:
-        drafted = [(one.tokens, one.seconds) for one, _ in pairs]
-        alone = [(one.tokens, one.seconds) for _, one in pairs]
+        drafted = [(timing.tokens, timing.seconds) for timing, _ in pairs]
+        alone = [(timing.tokens, timing.seconds) for _, timing in pairs]
         speedup, error = pooled_ratio(drafted, alone) if pairs else (None, None)
         if speedup is None:
             shortage = f"{OPTION} {self._options.file}: no held-out request got an answer of more than one token"
@@ -217,10 +220,10 @@ class _Comparison:
             "error": error,
             "decode_tok_s": pooled(drafted),
             "target_only_tok_s": pooled(alone),
-            "tokens_per_step": pooled([(one.tokens, one.steps) for one, _ in pairs]),
-            "ttft_ms": round(1000 * statistics.median(one.ttft_s for one, _ in pairs), 1),
+            "tokens_per_step": pooled([(timing.tokens, timing.steps) for timing, _ in pairs]),
+            "ttft_ms": round(1000 * statistics.median(timing.ttft_s for timing, _ in pairs), 1),
             "answers": len(pairs),
-            "cut": len([one for one, _ in pairs if one.is_cut]),
+            "cut": len([timing for timing, _ in pairs if timing.is_cut]),
         }
 
     def _answer_earlier(self, arm: BenchArm) -> int:
@@ -228,29 +231,33 @@ class _Comparison:
         taken_count = 0
         pool = ThreadPoolExecutor(SLOTS)
         try:
-            outcomes = pool.map(lambda request: self._send(arm, request, self._options.max_tokens), self._earlier)
+            outcomes = pool.map(
+                lambda request: self._send(arm, request, self._options.max_tokens), self._earlier_requests
+            )
             for number, is_answered in enumerate(outcomes, 1):
                 if is_answered:
                     taken_count += 1
                 if number % SLOTS == 0:
-                    self._log(f"{arm.server.name}: earlier request {number}/{len(self._earlier)}")
+                    self._log(f"{arm.server.name}: earlier request {number}/{len(self._earlier_requests)}")
         finally:
-            pool.shutdown(wait=False, cancel_futures=True)  # after Ctrl-C, the server's end ends those under way
+            pool.shutdown(wait=False, cancel_futures=True)  # after Ctrl-C, stopping the server ends running requests
         return taken_count
 
-    def _time(self, arm: BenchArm, request: ApiRequest) -> _Timing | None:
+    def _time_answer(self, arm: BenchArm, request: ApiRequest) -> _Timing | None:
         """Return the server's own account of one answer, or None if it refuses the request."""
-        before = arm.server.counters()
+        counters_before = arm.server.counters()
         with self._runner.cores_watched(arm.server):
             if not self._send(arm, request, self._options.max_tokens):
                 return None
-        growth = MetricsReading({name: value - before.get(name, 0.0) for name, value in arm.server.counters().items()})
+        counter_increases = MetricsReading(
+            {name: value - counters_before.get(name, 0.0) for name, value in arm.server.counters().items()}
+        )
         return _Timing(
-            ttft_s=growth.total("time_to_first_token_seconds_sum"),
-            tokens=growth.total("generation_tokens_total") - 1,
-            steps=growth.total("inter_token_latency_seconds_count"),
-            seconds=growth.total("inter_token_latency_seconds_sum"),
-            is_cut=growth.total("request_success_total", finished_reason="length") > 0,
+            ttft_s=counter_increases.total("time_to_first_token_seconds_sum"),
+            tokens=counter_increases.total("generation_tokens_total") - 1,
+            steps=counter_increases.total("inter_token_latency_seconds_count"),
+            seconds=counter_increases.total("inter_token_latency_seconds_sum"),
+            is_cut=counter_increases.total("request_success_total", finished_reason="length") > 0,
         )
 
     def _send(self, arm: BenchArm, request: ApiRequest, max_tokens: int) -> bool:

@@ -47,25 +47,29 @@ def as_table(result: Mapping[str, Any]) -> str:
     if today["cut"]:
         lines.append(f"{today['cut']} answers ended at their own limit, or at --max-tokens {result['max_tokens']}.")
     lines += [f"Left out, because the server refuses it: {problem}" for problem in result["refused"]]
-    if (others := result["other_programs_cores"]) > NOTABLE_CORES:
-        lines.append(f"Other programs used {others:.2f} cores meanwhile: repeat this on a quiet machine.")
+    if (other_programs_cores := result["other_programs_cores"]) > NOTABLE_CORES:
+        lines.append(f"Other programs used {other_programs_cores:.2f} cores meanwhile: repeat this on a quiet machine.")
     return "\n".join([*lines, PRIVACY, "", *_advise(choices, result["winner"])])
 
 
 def _advise(choices: Mapping[str, Mapping[str, Any]], winner: str) -> list[str]:
-    best = choices[winner]
+    winner_figures = choices[winner]
     lines = []
-    if close := [name for name, figures in choices.items() if name != winner and _is_within_error(figures, best)]:
-        lines.append(f"Too close to the fastest to tell from so few requests: {'; '.join(close)}")
-    if best["remembered"]:
-        forgetting = [name for name, figures in choices.items() if not figures["remembered"]]
-        runner_up = max(forgetting, key=lambda name: choices[name]["speedup"])
+    if tied_names := [
+        name for name, figures in choices.items() if name != winner and _is_within_error(figures, winner_figures)
+    ]:
+        lines.append(f"Too close to the fastest to tell from so few requests: {'; '.join(tied_names)}")
+    if winner_figures["remembered"]:
+        names_without_memory = [name for name, figures in choices.items() if not figures["remembered"]]
+        runner_up = max(names_without_memory, key=lambda name: choices[name]["speedup"])
         lines += [f"Fastest without remembering: {runner_up}", f"  {choices[runner_up]['command']}"]
-    return [*lines, f"Fastest: {winner}", f"  {best['command']}"]
+    return [*lines, f"Fastest: {winner}", f"  {winner_figures['command']}"]
 
 
-def _is_within_error(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+def _is_within_error(figures: Mapping[str, Any], other_figures: Mapping[str, Any]) -> bool:
     """Return whether two speedups differ by less than two standard errors. A single request gives no error at all."""
-    if one["error"] is None or other["error"] is None:
+    if figures["error"] is None or other_figures["error"] is None:
         return True
-    return bool(abs(one["speedup"] - other["speedup"]) < 2 * math.hypot(one["error"], other["error"]))
+    return bool(
+        abs(figures["speedup"] - other_figures["speedup"]) < 2 * math.hypot(figures["error"], other_figures["error"])
+    )

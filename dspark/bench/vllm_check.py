@@ -65,17 +65,21 @@ def check_vllm(device: str, target: str, vllm_options: Sequence[str] = ()) -> Do
             print("waiting for the plugin to reach the worker")
             _wait_until(lambda: _read_metric(url, "dspark:worker_up") > 0)
             greedy_answers.ask_greedily(url)  # compiles the kernels that verify drafts
-            drafted = greedy_answers.compare(reference, time_answers(url, "with the plugin"), "with the plugin")
-            accepted = _read_metric(url, "dspark:spec_decode_num_accepted_tokens_total")
-            if not accepted:
+            plugin_comparison = greedy_answers.compare(
+                reference, time_answers(url, "with the plugin"), "with the plugin"
+            )
+            accepted_count = _read_metric(url, "dspark:spec_decode_num_accepted_tokens_total")
+            if not accepted_count:
                 raise MismatchError("vLLM answers with the plugin, but has accepted none of the worker's drafts")
             psutil.Process(worker.pid).kill()
             answers = time_answers(url, "with the worker killed")
-            orphaned = greedy_answers.compare(reference, answers, "with the worker killed")
+            killed_worker_comparison = greedy_answers.compare(reference, answers, "with the worker killed")
     finally:
         worker.stop()
     return DoctorOutcome(
-        DoctorVerdict.PASSED, f"{drafted}; {accepted:.0f} draft tokens were accepted; {orphaned}", table=rows
+        DoctorVerdict.PASSED,
+        f"{plugin_comparison}; {accepted_count:.0f} draft tokens were accepted; {killed_worker_comparison}",
+        table=rows,
     )
 
 

@@ -77,30 +77,30 @@ _SECRET_PROBLEMS = {
 }
 
 
-def run_own(own: Callable[[], Sequence[Peer]], options: RunOptions, say: Say) -> ExitCode:
+def run_own(create_peers: Callable[[], Sequence[Peer]], options: RunOptions, say: Say) -> ExitCode:
     """Test dspark's worker and verifier on every transport, for `run --self`.
 
     The model-free reference peers run only in process. They share their protocol code with dspark's peers, so a real
-    transport would show nothing new. ``own`` creates dspark's peers, and is called only after the options are
+    transport would show nothing new. ``create_peers`` creates dspark's peers, and is called only after the options are
     validated.
     """
-    known, cases = _validate_options(options, None)
+    known_failures, cases = _validate_options(options, None)
     transports = _transports(options)
-    peers = [*(replace(peer, transports=("inproc",)) for peer in reference_peers()), *own()]
-    usable = [transport for transport in transports if not unavailable(transport)]
+    peers = [*(replace(peer, transports=("inproc",)) for peer in reference_peers()), *create_peers()]
+    usable_transports = [transport for transport in transports if not unavailable(transport)]
     with ConformanceProgress(
-        sum(len(peer.cases(cases, transport)) for peer in peers for transport in usable)
+        sum(len(peer.cases(cases, transport)) for peer in peers for transport in usable_transports)
     ) as progress:
         report = run_self(cases, transports, progress, peers, "own peers")
-    return finish(report, known, options, say)
+    return finish(report, known_failures, options, say)
 
 
-def run_peers(own: Callable[[], Sequence[Peer]], role: Role, options: RunOptions, say: Say) -> ExitCode:
+def run_peers(create_peers: Callable[[], Sequence[Peer]], role: Role, options: RunOptions, say: Say) -> ExitCode:
     """Test dspark's peers of one role in process, for `run --worker` and `run --verifier`."""
-    known, cases = _validate_options(options, role)
+    known_failures, cases = _validate_options(options, role)
     with ConformanceProgress(len(cases)) as progress:
-        results = [peer.run(cases, "inproc", progress) for peer in own()]
-    return finish(merged(f"own {role}", results, {}), known, options, say)
+        results = [peer.run(cases, "inproc", progress) for peer in create_peers()]
+    return finish(merged(f"own {role}", results, {}), known_failures, options, say)
 
 
 def _transports(options: RunOptions) -> tuple[str, ...]:
@@ -113,7 +113,7 @@ def _transports(options: RunOptions) -> tuple[str, ...]:
 def run_testee(testee: Testee, name: str, options: RunOptions, say: Say) -> ExitCode:
     """Run the cases of the testee's role, and close the testee."""
     try:
-        known, cases = _validate_options(options, testee.role)
+        known_failures, cases = _validate_options(options, testee.role)
         if testee.role is Role.DRAFTER:
             reach(testee)
             if refusal := find_secret_refusal(testee):
@@ -131,12 +131,12 @@ def run_testee(testee: Testee, name: str, options: RunOptions, say: Say) -> Exit
         return ExitCode.UNREACHABLE
     finally:
         testee.close()
-    return finish(merged(name, [results], {}), known, options, say)
+    return finish(merged(name, [results], {}), known_failures, options, say)
 
 
 def _validate_options(options: RunOptions, role: Role | None) -> tuple[KnownFailures | None, tuple[Case, ...]]:
     """Return the known failures and the chosen cases. Raises `UserError` now, not after minutes of testing."""
-    known = _load_known_failures(options.known_failures)
+    known_failures = _load_known_failures(options.known_failures)
     _select_cases(options.cases, role)
     _select_cases(options.exclude, option="--exclude")
     cases = select(role, options.cases, options.exclude)
@@ -147,7 +147,7 @@ def _validate_options(options: RunOptions, role: Role | None) -> tuple[KnownFail
             options.report.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise UserError(f"--report {options.report}: {error.strerror}: give a directory") from None
-    return known, cases
+    return known_failures, cases
 
 
 def _select_cases(patterns: tuple[str, ...], role: Role | None = None, option: str = "--case") -> tuple[Case, ...]:
@@ -162,7 +162,7 @@ def _select_cases(patterns: tuple[str, ...], role: Role | None = None, option: s
 def remote_drafter(
     address: str, facts: Path | None, max_wait_s: int | None, security: Security = NO_SECURITY
 ) -> Testee:
-    """Return a testee for the drafter at `address`. A secret in `security` replaces that of the facts file."""
+    """Return a testee for the drafter at `address`. A secret in `security` replaces the facts file's secret."""
     if facts is None:
         raise UserError("--facts: give a file with the drafter's identities; `dspark conformance facts` prints one")
     try:
@@ -179,9 +179,9 @@ def remote_verifier(
     listen: str, facts: Path | None, max_wait_s: int | None, security: Security = NO_SECURITY
 ) -> Testee:
     """Return a testee for a verifier that will connect to `listen`. Its HELLO tells its model identities."""
-    known = replace(_facts(facts, max_wait_s), quiet_ms=20)
+    verifier_facts = replace(_facts(facts, max_wait_s), quiet_ms=20)
     try:
-        testee = RemoteVerifier(listen, _with_secret(known, listen, security), security)
+        testee = RemoteVerifier(listen, _with_secret(verifier_facts, listen, security), security)
     except (Unreachable, TransportError) as error:
         raise UserError(f"--listen {error}") from None
     except LocalProtocolError, ValueError:
@@ -216,48 +216,50 @@ def _load_known_failures(path: Path | None) -> KnownFailures | None:
         raise UserError(f"--known-failures {path}: {error}") from None
 
 
-def finish(report: Report, known: KnownFailures | None, options: RunOptions, say: Say) -> ExitCode:
+def finish(report: Report, known_failures: KnownFailures | None, options: RunOptions, say: Say) -> ExitCode:
     """Print the summary, write the report files, and return the exit code. A run without results fails."""
     if options.report is not None:
         files = {"json": json.dumps(as_object(report), indent=1), "xml": as_junit(report), "html": as_html(report)}
         for ending, text in files.items():
             (options.report / f"report.{ending}").write_text(text, "utf-8")
     say(json.dumps(_json_summary(report)) if options.as_json else summary(report))
-    return exit_code(report, known, strict=options.strict) if report.results else ExitCode.UNREACHABLE
+    return exit_code(report, known_failures, strict=options.strict) if report.results else ExitCode.UNREACHABLE
 
 
 def _json_summary(report: Report) -> dict[str, Any]:
-    found = as_object(report)
-    del found["results"]
-    return {**found, "failed": sorted({f"{r.case.id} {where(r)}" for r in report.results if not r.good})}
+    report_fields = as_object(report)
+    del report_fields["results"]
+    return {**report_fields, "failed": sorted({f"{r.case.id} {where(r)}" for r in report.results if not r.good})}
 
 
 def selftest(cases: tuple[str, ...], *, as_json: bool, say: Say) -> ExitCode:
     """Check that the cases detect planted bugs, as `dspark_proto.conformance.selftest` describes."""
-    found = run_selftest(_select_cases(cases), tell=tell)
-    killed = len(found.mutants) - len(found.survivors)
-    idle = [case.id for case in found.idle]
-    survivors = [mutant.name for mutant in found.survivors]
-    wrong = [result.case.id for result in found.wrong]
+    outcome = run_selftest(_select_cases(cases), tell=tell)
+    killed = len(outcome.mutants) - len(outcome.survivors)
+    idle_case_ids = [case.id for case in outcome.idle]
+    survivors = [mutant.name for mutant in outcome.survivors]
+    wrong_case_ids = [result.case.id for result in outcome.wrong]
     counts = {
-        "cases": len(found.cases),
-        "mutants": len(found.mutants),
+        "cases": len(outcome.cases),
+        "mutants": len(outcome.mutants),
         "mutants_killed": killed,
-        "idle_cases": len(idle),
+        "idle_cases": len(idle_case_ids),
     }
     if as_json:
-        dead = [mutant.name for mutant in found.dead]
-        say(json.dumps({**counts, "idle": idle, "survivors": survivors, "dead": dead, "wrong": wrong}))
+        dead = [mutant.name for mutant in outcome.dead]
+        say(
+            json.dumps({**counts, "idle": idle_case_ids, "survivors": survivors, "dead": dead, "wrong": wrong_case_ids})
+        )
     else:
-        say(f"{len(found.cases)} cases, {killed} of {len(found.mutants)} mutants found")
+        say(f"{len(outcome.cases)} cases, {killed} of {len(outcome.mutants)} mutants found")
         lists = {
-            "cases that found no mutant": idle,
+            "cases that found no mutant": idle_case_ids,
             "mutants that were not found": survivors,
-            "cases that honest peers fail": wrong,
+            "cases that honest peers fail": wrong_case_ids,
         }
         for name, ids in lists.items():
             say(f"{name}: {' '.join(ids) or 'none'}")
-    return ExitCode.PASSED if found.holds else ExitCode.SELF_CHECK_FAILED
+    return ExitCode.PASSED if outcome.holds else ExitCode.SELF_CHECK_FAILED
 
 
 def list_cases(patterns: tuple[str, ...], *, as_json: bool, say: Say) -> None:
@@ -270,10 +272,10 @@ def list_cases(patterns: tuple[str, ...], *, as_json: bool, say: Say) -> None:
             say(f"{case.id}  {case.level:<6}  {case.role:<8}  {case.anchor:<10}  {case.title}")
 
 
-def show(identity: str, say: Say) -> None:
+def show(case_id: str, say: Say) -> None:
     """Print what a case checks, and why."""
-    found = next((case for case in all_cases() if case.id == identity), None)
-    if found is None:
-        raise UserError(f"{identity}: no such case (dspark conformance list shows all)")
-    say(f"{found.id}: {found.title}\nfor a {found.role.value}, {found.level.value}")
-    say(f"{found.anchor}: {found.requirement}\nhunts: {found.bug}")
+    matching_case = next((case for case in all_cases() if case.id == case_id), None)
+    if matching_case is None:
+        raise UserError(f"{case_id}: no such case (dspark conformance list shows all)")
+    say(f"{matching_case.id}: {matching_case.title}\nfor a {matching_case.role.value}, {matching_case.level.value}")
+    say(f"{matching_case.anchor}: {matching_case.requirement}\nhunts: {matching_case.bug}")

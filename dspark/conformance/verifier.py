@@ -109,23 +109,23 @@ class MockEngineRequests:
         width = len(offer.compatibility.tap_layers) * offer.compatibility.tap_width
         self._taps = np.full((TEXT_MAX, width), 0x3F80, np.uint16)  # 1.0 in bf16
         self._sessions = 0
-        self._running = [self._begin(slot, 0) for slot in range(REQUESTS)]
+        self._running = [self._start_request(slot, 0) for slot in range(REQUESTS)]
 
     def step(self) -> bool:
         """Run one round. Return False if no request could ask for drafts."""
         self.link.pump()
-        for place, request in enumerate(self._running):
+        for index, request in enumerate(self._running):
             if request.round >= ROUNDS or request.idle >= TARGET_ONLY_STEPS:
                 self.link.release(request.lease)
                 sort = (request.sort + 1) % len(SORTS) if request.idle else 0
-                self._running[place] = self._begin(request.lease.slot, sort)
-        asking = self._asking()
-        if not asking:
+                self._running[index] = self._start_request(request.lease.slot, sort)
+        ready_requests = self._asking()
+        if not ready_requests:
             return False
-        round_ = self.link.step([self._ask(request) for request in asking])
-        ready = self.link.collect(round_)
-        for request in asking:
-            self._commit(request, ready.get(request.lease.slot))
+        round_ = self.link.step([self._ask(request) for request in ready_requests])
+        proposals = self.link.collect(round_)
+        for request in ready_requests:
+            self._commit(request, proposals.get(request.lease.slot))
         return True
 
     def held(self) -> dict[str, int]:
@@ -134,7 +134,7 @@ class MockEngineRequests:
         taken = 0 if staging is None else sum(lease.state.value != "free" for lease in staging.leases)
         return {"blocks": taken - len(self.link._rounds.awaited)}
 
-    def _begin(self, slot: int, sort: int) -> _Request:
+    def _start_request(self, slot: int, sort: int) -> _Request:
         self._sessions += 1
         tokens = [(self._sessions * 11 + position) % 97 for position in range(PROMPT)]
         lane, support, temperature = SORTS[sort]
@@ -157,13 +157,13 @@ class MockEngineRequests:
 
     def _asking(self) -> list[_Request]:
         """Return the requests that the next STEP may include. The others run target-only for a while."""
-        asking: list[_Request] = []
+        ready_requests: list[_Request] = []
         for request in self._running:
-            refused = self.link.refusal(request.lease, [one.lease for one in asking])
+            refused = self.link.refusal(request.lease, [other_request.lease for other_request in ready_requests])
             request.idle = request.idle + 1 if self.link.up and not request.lease.open else 0
             if not refused:
-                asking.append(request)
-        return asking
+                ready_requests.append(request)
+        return ready_requests
 
     def _ask(self, request: _Request) -> Any:
         request.round += 1
@@ -212,7 +212,7 @@ class LinkMachine:
         self._offer = parameters(facts)
         self._requests: MockEngineRequests | None = None
         self._now_ns = 0
-        self._arrived: deque[memoryview] = deque()
+        self._arrived_frames: deque[memoryview] = deque()
         self._sent: list[bytes] = []
         self._crash: Exception | None = None
         self._stopped = False
@@ -227,7 +227,7 @@ class LinkMachine:
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
         """Deliver one frame, and return the frames that the link sends in response."""
-        self._arrived.append(memoryview(frame))
+        self._arrived_frames.append(memoryview(frame))
         return self.expire(now_ns)
 
     def expire(self, now_ns: int) -> list[bytes]:
@@ -280,11 +280,11 @@ class LinkMachine:
 
     def poll(self, timeout_ms: int) -> list[memoryview]:
         """Return the frames that have arrived, waiting on the harness's clock."""
-        until = self._now_ns + timeout_ms * 1_000_000
-        while not self._arrived and self._now_ns < until:
+        deadline_ns = self._now_ns + timeout_ms * 1_000_000
+        while not self._arrived_frames and self._now_ns < deadline_ns:
             self._pause()
-        frames = list(self._arrived)
-        self._arrived = deque()
+        frames = list(self._arrived_frames)
+        self._arrived_frames = deque()
         return frames
 
     def close(self) -> None:
@@ -317,11 +317,11 @@ def verifier_peers(parts: VerifierParts) -> tuple[Peer, ...]:
     def opened(transport: str, facts: Facts) -> Testee:
         return LinkTestee(parts, facts, transport)
 
-    kinds = (
+    variants = (
         reference_facts(),
         reference_facts(REFERENCE_SECRET),
         reference_facts(reads_taps=False),
         reference_facts(final_norm=True),
     )
-    found = [replace(facts, deadline_ms=PATIENCE_MS) for facts in kinds]
-    return tuple(Peer("own verifier", Role.VERIFIER, facts, opened) for facts in found)
+    patient_variants = [replace(facts, deadline_ms=PATIENCE_MS) for facts in variants]
+    return tuple(Peer("own verifier", Role.VERIFIER, facts, opened) for facts in patient_variants)

@@ -113,7 +113,7 @@ def capture(
     except OSError as error:
         server.close()
         _stop(f"--output {error}", USAGE)
-    middle = Middle(server, lambda: _connect(to), rules, seed, writer, _kind(listen), _log_fault)
+    middle = Middle(server, lambda: _connect(to), rules, seed, writer, _transport_kind(listen), _log_fault)
     try:
         _run_until_signal(middle.turn, seconds, f"middle ready {middle.endpoint}")
     finally:
@@ -202,12 +202,14 @@ def _listen(endpoint: str) -> ServerTransport:
         raise OSError(f"--listen {error}") from None
 
 
-def _kind(endpoint: str) -> TransportKind:
+def _transport_kind(endpoint: str) -> TransportKind:
     """Return the transport kind to record in a capture for this address."""
     from dspark_proto.capture import TransportKind
 
-    named = dict.fromkeys(("plain+tcp", "plain+ipc", "tls+tcp"), TransportKind.TCP) | {"ucx": TransportKind.UCX}
-    return named.get(endpoint.partition("://")[0], TransportKind.ZMQ)
+    kind_by_scheme = dict.fromkeys(("plain+tcp", "plain+ipc", "tls+tcp"), TransportKind.TCP) | {
+        "ucx": TransportKind.UCX
+    }
+    return kind_by_scheme.get(endpoint.partition("://")[0], TransportKind.ZMQ)
 
 
 def _replay(entries: list[Entry], to: str, timeout_ms: int, same_rows: bool) -> Report:
@@ -223,15 +225,15 @@ def _replay(entries: list[Entry], to: str, timeout_ms: int, same_rows: bool) -> 
         client.close()
 
 
-def _run_until_signal(step: Callable[[], None], seconds: float, ready: str) -> None:
+def _run_until_signal(step: Callable[[], None], seconds: float, ready_line: str) -> None:
     import time
 
     signals: list[int] = []
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda received, _frame: signals.append(received))
-    typer.echo(ready)  # only now, since whoever reads it may stop us at once
-    until = time.monotonic() + seconds if seconds else float("inf")
-    while not signals and time.monotonic() < until:
+    typer.echo(ready_line)  # only now, since whoever reads it may stop us at once
+    deadline_s = time.monotonic() + seconds if seconds else float("inf")
+    while not signals and time.monotonic() < deadline_s:
         step()
 
 
@@ -245,13 +247,16 @@ def _report_text(report: Report, entries: list[Entry]) -> str:
         f"answers: {report.identical} byte for byte the same, {report.equivalent} the same in all that is fixed",
         f"retries that got the first reply again: {report.retries}",
     ]
-    lines += [f"FAULT {one}" if one.is_fault else f"note  {one}" for one in report.differences]
+    lines += [
+        f"FAULT {difference}" if difference.is_fault else f"note  {difference}" for difference in report.differences
+    ]
     return "\n".join([*lines, "a requirement is broken" if report.faults else "no requirement is broken"])
 
 
 def _report_json(report: Report) -> str:
     differences = [
-        {"answer": one.answer, "what": one.what, "requirement": one.anchor or None} for one in report.differences
+        {"answer": difference.answer, "what": difference.what, "requirement": difference.anchor or None}
+        for difference in report.differences
     ]
     numbers = {name: getattr(report, name) for name in ("sent", "identical", "equivalent", "retries")}
     return json.dumps(numbers | {"differences": differences, "faults": len(report.faults)}, indent=2)
@@ -260,19 +265,30 @@ def _report_json(report: Report) -> str:
 def _codec_text(judgements: list[Judgement], verbose: bool) -> str:
     from dspark_proto.codec_pipe import Verdict
 
-    quiet = (Verdict.PASSED, Verdict.UNSUPPORTED)
-    asked = [one for one in judgements if verbose or not one.detail.startswith("not asked")]
-    shown = [str(one) for one in asked if verbose or one.stderr or one.verdict not in quiet]
-    counts = {verdict: sum(one.verdict is verdict for one in judgements) for verdict in Verdict}
+    quiet_verdicts = (Verdict.PASSED, Verdict.UNSUPPORTED)
+    asked_judgements = [
+        judgement for judgement in judgements if verbose or not judgement.detail.startswith("not asked")
+    ]
+    lines = [
+        str(judgement)
+        for judgement in asked_judgements
+        if verbose or judgement.stderr or judgement.verdict not in quiet_verdicts
+    ]
+    counts = {verdict: sum(judgement.verdict is verdict for judgement in judgements) for verdict in Verdict}
     total = ", ".join(f"{count} {verdict.value}" for verdict, count in counts.items() if count)
-    return "\n".join([*shown, total])
+    return "\n".join([*lines, total])
 
 
 def _codec_json(judgements: list[Judgement]) -> str:
     cases = [
-        {"id": one.case.id, "requirement": one.case.requirement, "verdict": one.verdict.value, "detail": one.detail}
-        | {"stderr": one.stderr}
-        for one in judgements
+        {
+            "id": judgement.case.id,
+            "requirement": judgement.case.requirement,
+            "verdict": judgement.verdict.value,
+            "detail": judgement.detail,
+        }
+        | {"stderr": judgement.stderr}
+        for judgement in judgements
     ]
     return json.dumps({"cases": cases}, indent=2)
 
@@ -282,7 +298,7 @@ def _codec_exit(judgements: list[Judgement]) -> int:
     from dspark_proto.codec_pipe import Verdict
     from dspark_proto.codec_pipe.process import UNSUPPORTED_EXIT
 
-    verdicts = {one.verdict for one in judgements}
+    verdicts = {judgement.verdict for judgement in judgements}
     if verdicts & {Verdict.TIMEOUT, Verdict.CRASHED}:
         return UNREACHABLE
     if Verdict.FAILED in verdicts:

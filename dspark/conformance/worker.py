@@ -84,7 +84,7 @@ class _Tiny:
 
 
 @lru_cache(maxsize=1)
-def _tiny() -> tuple[_Tiny, _Tiny]:
+def _tiny_drafters() -> tuple[_Tiny, _Tiny]:
     """Return two tiny drafters: a block drafter that reads taps, and the tiny target as a draft model."""
     from dspark.drafters import draft_model
     from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
@@ -108,19 +108,19 @@ def _tiny() -> tuple[_Tiny, _Tiny]:
         spec = draft_model.read(str(target), source.config)
         without_taps = spec.compatibility(source, identity.tokenizer_hash)
         model, _ = load_for_serving(source, device="cpu", dtype="fp32", max_positions=512)
-    blocks = partial(BlockDrafter, network, checkpoint.draft_ids, slots=4, length=512)
+    new_block_drafter = partial(BlockDrafter, network, checkpoint.draft_ids, slots=4, length=512)
 
     def chains() -> ModelDrafter:
         return ModelDrafter(ModelContexts(model, 4, 512), spec.vocab_size, spec.vocab_size, draft_model.STOP_BELOW)
 
     return (
-        _Tiny(blocks, Facts(identity, version_1=True), checkpoint.config.block_size),
+        _Tiny(new_block_drafter, Facts(identity, version_1=True), checkpoint.config.block_size),
         _Tiny(chains, Facts(without_taps, deterministic=True), spec.max_depth),
     )
 
 
 @lru_cache(maxsize=1)
-def _tiny_head() -> _Tiny:
+def _tiny_mtp_drafter() -> _Tiny:
     """Return the MTP head of a tiny Qwen3.5 as a drafter."""
     from dspark.drafters.kind import LoadSettings
     from dspark.drafters.mtp import kind as mtp
@@ -144,15 +144,24 @@ def worker_peers(worker_class: Callable[..., WorkerLike]) -> tuple[Peer, ...]:
 
     Each connection gets a new worker.
     """
-    blocks, chains = _tiny()
-    head = _tiny_head()
+    block_drafter, model_drafter = _tiny_drafters()
+    mtp_drafter = _tiny_mtp_drafter()
 
     def opened(transport: str, facts: Facts) -> Testee:
         def make() -> WorkerMachine:
-            tiny = next(one for one in (blocks, chains, head) if one.facts.compatibility == facts.compatibility)
+            tiny = next(
+                drafter
+                for drafter in (block_drafter, model_drafter, mtp_drafter)
+                if drafter.facts.compatibility == facts.compatibility
+            )
             return tiny.worker(worker_class, facts)
 
         return InProcess(Role.DRAFTER, facts, make, transport)
 
-    found = [blocks.facts, replace(blocks.facts, secret=REFERENCE_SECRET), chains.facts, head.facts]
-    return tuple(Peer("own worker", Role.DRAFTER, facts, opened) for facts in found)
+    variants = [
+        block_drafter.facts,
+        replace(block_drafter.facts, secret=REFERENCE_SECRET),
+        model_drafter.facts,
+        mtp_drafter.facts,
+    ]
+    return tuple(Peer("own worker", Role.DRAFTER, facts, opened) for facts in variants)

@@ -123,19 +123,19 @@ class ModelSpec:
     def has_tokens_of(self, target: TargetOutline, tokenizer_hash: bytes) -> bool:
         """Return whether the drafter has the target's vocabulary, so that its drafts need no translation.
 
-        Raises ModelConfigError if they need one and it is impossible.
+        Raises ModelConfigError if translation is needed but impossible.
         """
         with _as_drafter(self.location), self.located.files.named():
             draft_table = token_table.of_draft_model(self.source)
         return draft_table.digest == tokenizer_hash or not _differing_table(self.location, draft_table, target)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
-        is_same = self.has_tokens_of(target, tokenizer_hash)
+        has_same_vocab = self.has_tokens_of(target, tokenizer_hash)
         self.download()
         self.source.digest_whole_files = target.digest_whole_files
         return Compatibility(
             vocab_size=self.vocab_size,
-            token_map_hash=identity.token_map_hash(np.arange(self.drafted if is_same else self.vocab_size)),
+            token_map_hash=identity.token_map_hash(np.arange(self.drafted if has_same_vocab else self.vocab_size)),
             draft_identity=self.source.identity(),
             target_identity=target.identity(),
             tokenizer_hash=tokenizer_hash,
@@ -151,6 +151,7 @@ class ModelSpec:
 
 
 def names_gguf(where: str) -> bool:
+    """Return whether the path or hub name `where` means a GGUF, or a repository that has only GGUFs."""
     path = hub.on_disk(where)
     looks_like_gguf = is_gguf(path) if path else (where.endswith(".gguf") or ":" in where)
     if looks_like_gguf:
@@ -199,7 +200,7 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
     default_stop_below = TRANSLATED_STOP_BELOW if translator else STOP_BELOW
     stop_below = default_stop_below if loading.stop_below is None else loading.stop_below
     model = _load_model(engine, loading)
-    drafted = min(description.vocab_size, target.config.vocab_size)
+    shared_vocab_size = min(description.vocab_size, target.config.vocab_size)
     # Whether the model keeps only sliding windows depends on the capacity, so take the loaded model's description.
     # On a rank, however, that describes only a shard of the vocabulary.
     description = replace(cast(Target, model).description, vocab_size=description.vocab_size)
@@ -212,7 +213,9 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
         # Working ahead, translation and saved states would each need the host at every pass.
         from dspark.drafters.small_model.on_device import DeviceModelDrafter
 
-        return DeviceModelDrafter(cast("TorchTarget", model), drafted, loading.slots, capacity, stop_below, MAX_DEPTH)
+        return DeviceModelDrafter(
+            cast("TorchTarget", model), shared_vocab_size, loading.slots, capacity, stop_below, MAX_DEPTH
+        )
     eos_ids = (*description.eos_ids, *draft_table.eos_ids) if description.saves_states else None
     contexts = ModelContexts(
         model,
@@ -228,7 +231,7 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
     shortlists = None
     if takes_shortlist(engine):
         shortlists = _shortlists(
-            cast("PackedTarget", model), description.vocab_size if translator else drafted, loading
+            cast("PackedTarget", model), description.vocab_size if translator else shared_vocab_size, loading
         )
     # In other cases, a guessed token makes a pass noticeably slower, or might not be rolled back.
     is_memory_bound = takes_shortlist(engine) and description.even_passes
@@ -240,7 +243,7 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
         else ModelDrafter(
             contexts,
             description.vocab_size,
-            drafted,
+            shared_vocab_size,
             stop_below,
             even_passes=description.even_passes,
             shortlists=shortlists,
@@ -288,11 +291,11 @@ def _read_corpus(vocab_size: int) -> NDArray[np.int32]:
     from dspark.drafters.blocks import phrases  # only the first guess needs it
 
     try:
-        found = phrases.read(PHRASES_FOLDER, vocab_size)
+        shipped_phrases = phrases.read(PHRASES_FOLDER, vocab_size)
     except ModelConfigError as error:
         logger.warning("drafting will be slower: %s", error)
-        found = None
-    return found.corpus if found else np.empty(0, np.int32)
+        shipped_phrases = None
+    return shipped_phrases.corpus if shipped_phrases else np.empty(0, np.int32)
 
 
 def _translator(
@@ -326,8 +329,11 @@ def _differing_table(location: Path, draft_table: TokenTable, target: TargetOutl
         return None
     if target_table.pieces:
         pairs = zip(draft_table.pieces, target_table.pieces, strict=False)
-        differing = ((mine, other) for mine, other in pairs if mine != other)
-        if all(_FILLER_PIECE.fullmatch(mine) or _FILLER_PIECE.fullmatch(other) for mine, other in differing):
+        differing = ((draft_piece, target_piece) for draft_piece, target_piece in pairs if draft_piece != target_piece)
+        if all(
+            _FILLER_PIECE.fullmatch(draft_piece) or _FILLER_PIECE.fullmatch(target_piece)
+            for draft_piece, target_piece in differing
+        ):
             return None
         if target_table.file_digest is None:  # otherwise a worker would have only the file's digest, and no vocabulary
             return target_table
@@ -368,5 +374,5 @@ def _as_drafter(where: object) -> Iterator[None]:
         yield
     except ModelConfigError as error:
         text = error.rename_option("--target")
-        named = text if str(where) in text else f"{where}: {text}"
-        raise ModelConfigError(f"the draft model {named}") from None
+        message = text if str(where) in text else f"{where}: {text}"
+        raise ModelConfigError(f"the draft model {message}") from None

@@ -56,14 +56,18 @@ class SlidingDraftWindow(NamedTuple):
         return max(0, -((self.size - end) // self.step) * self.step)
 
     def first(self, end: int) -> int:
-        """Return the first position after the dropped ones, or 0 if none are dropped."""
+        """Return the first position after the dropped positions, or 0 if none are dropped."""
         dropped = self.start(end)
         return dropped + self.opening if dropped else 0
 
 
-def with_draft_window(spec: DrafterSpec, wanted: int | None) -> DrafterSpec:
-    """Return the spec with a window of `wanted` tokens. 0 means the whole text, and None keeps the default."""
-    return spec if wanted is None else cast(DrafterSpec, replace(cast(Any, spec), draft_window=wanted or None))
+def with_draft_window(spec: DrafterSpec, window_tokens: int | None) -> DrafterSpec:
+    """Return the spec with a window of `window_tokens`. 0 means the whole text, and None keeps the default."""
+    return (
+        spec
+        if window_tokens is None
+        else cast(DrafterSpec, replace(cast(Any, spec), draft_window=window_tokens or None))
+    )
 
 
 def positions_read(spec: DrafterSpec) -> int | None:
@@ -98,10 +102,10 @@ def window_of(spec: DrafterSpec, length: int) -> SlidingDraftWindow:
     return SlidingDraftWindow(length, max(window.step, length - (spec.tail or _MIN_KEPT_TAPS)))
 
 
-def limit_to_window(spec: DrafterSpec, whole: Footprint) -> Footprint:
-    """Limit `whole`, the footprint for a context of any length, to the draft context window."""
+def limit_to_window(spec: DrafterSpec, footprint: Footprint) -> Footprint:
+    """Limit a `footprint` for a context of any length to the draft context window."""
     if spec.draft_window is None:
-        return whole
-    max_context = min(whole.max_context, spec.draft_window)
+        return footprint
+    max_context = min(footprint.max_context, spec.draft_window)
     tap_bytes = 2 * spec.tap_width * SlidingDraftWindow.halving(max_context).kept
-    return replace(whole, max_context=max_context, slot_bytes=whole.slot_bytes + tap_bytes)
+    return replace(footprint, max_context=max_context, slot_bytes=footprint.slot_bytes + tap_bytes)

@@ -39,7 +39,7 @@ NEARLY_GREEDY_TEMPERATURE = 0.4
 MATCH_SUPPORT = 64
 """The size of the draft distribution when only the drafted ids are sent to the verifier."""
 _EMBEDDING_TAP_IN_HELLO = FINAL_NORM - 1
-"""The number of the embedding's tap in HELLO, which has no negative ones. Peers only compare these numbers."""
+"""The number of the embedding's tap in HELLO, where tap numbers cannot be negative. Peers only compare them."""
 
 
 class ContextError(RuntimeError):
@@ -69,7 +69,8 @@ class DrafterSpec(Protocol):
         """The number of features in one token's concatenated taps."""
 
     @property
-    def max_depth(self) -> int: ...
+    def max_depth(self) -> int:
+        """The maximum number of drafts in a round."""
 
     @property
     def default_depth(self) -> int:
@@ -88,13 +89,14 @@ class DrafterSpec(Protocol):
         """The size of the `SlidingDraftWindow`, or None for the whole capacity of a worker's slot."""
 
     @property
-    def max_context(self) -> int: ...
+    def max_context(self) -> int:
+        """The longest context that the drafter supports, in tokens."""
 
     def footprint(self, options: ModelEngineOptions) -> Footprint:
         """Return the memory that one worker needs, given the draft context window. Raises ModelConfigError."""
 
     def download(self) -> None:
-        """Fetch those of its files that a verifier needs too, for `compatibility`. Raises ModelConfigError."""
+        """Fetch the drafter's files that a verifier needs for `compatibility`. Raises ModelConfigError."""
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         """Return the identity that verifier and worker compare in HELLO. Raises ModelConfigError."""
@@ -213,7 +215,7 @@ class DraftOutput(NamedTuple):
     logits: Logits | None
     """The logits by draft id, before the temperature is applied. If this is None, `token` is drafted for certain."""
     confidence_logit: float | None
-    """The log-odds that the draft is accepted if those before it are, or None if the drafter has no estimate."""
+    """The log-odds that the draft is accepted if all earlier drafts are, or None without an estimate."""
     token: int = -1
     ids: NDArray[np.int32] | None = None
     """The target's token id of each logit, in ascending order, if the logits cover only some of the `draft_ids`."""
@@ -250,7 +252,7 @@ class DrafterSlots(Protocol):
         """
 
     def move(self, slot: int, start: int) -> None:
-        """Slide the context window, so that it has dropped `start` positions since `open`, usually the first ones.
+        """Slide the context window, so that it has dropped `start` positions since `open`, usually the earliest.
 
         The drafter has received the tokens up to `start`. The taps from there on are added again, and positions keep
         their numbers.
@@ -274,12 +276,13 @@ class TreeDrafter(HostDrafter, Protocol):
     """A `HostDrafter` that can continue one context in several ways in one pass, for working ahead."""
 
     branches_per_pass: int
-    """The number of chains that take little longer together than one does alone. It is 0 if it computes no trees."""
+    """The number of chains that take little longer together than a single chain, or 0 if it computes no trees."""
 
     def branch_logits(self, chains: Sequence[DraftChain]) -> Iterator[tuple[int, DraftOutput | None]]:
         """Run at most one pass for these chains of one slot, and yield the index and output of each that is finished.
 
-        The others are asked for again. With `even_passes`, a chain is always finished if only its last token is new.
+        Unfinished chains are asked for again. With `even_passes`, a chain always finishes if just its last token is
+        new.
         """
 
 
@@ -329,12 +332,13 @@ class DeviceDrafter(DrafterSlots, Protocol):
         """Start a round for these requests, and return which of them can get drafts."""
 
     def stage(self, chains: Sequence[DraftChain], batch: int) -> int:
-        """Write its part of `batch` records, for these chains and padding. Returns the span."""
+        """Write the drafter's inputs for these chains into `buffers`, padded to `batch` requests. Return the span."""
 
     def stage_dummy_inputs(self, shape: GpuRoundShape, random: np.random.Generator) -> None:
         """Stage dummy requests for warm-up and graph capture. This is called before any slot is open."""
 
-    def upload(self, batch: int) -> None: ...
+    def upload(self, batch: int) -> None:
+        """Start copying the staged inputs of `batch` requests to the GPU."""
 
     def first(self, shape: GpuRoundShape) -> None:
         """Compute the outputs after the anchors."""
@@ -377,6 +381,7 @@ class LoadSettings:
     favour_repetition: bool = True
     """Whether to favour tokens that repeat an earlier part of the text."""
     group: RankGroup | None = None
+    """The worker's tensor-parallel ranks, or None for a single rank."""
     stop_below: float | None = None
     """An override of `DrafterSlots.stop_below`."""
     block_size: int | None = None
@@ -391,6 +396,7 @@ class LoadSettings:
     pool: int | None = None
     """The size of the KV pool that all slots share, in tokens, if the drafter's footprint `has_kv_pool`."""
     beside: ColocatedTarget | None = None
+    """The target, if the drafter runs in the target's process."""
     turns: tuple[str, ...] | None = None
     """The value of `RequiredTensors.turns` on a paired machine, which runs no chat template even if this is empty."""
 
@@ -398,9 +404,9 @@ class LoadSettings:
     def options(self) -> ModelEngineOptions:
         """The options for a draft model's engine."""
         ranks = self.group.size if self.group else 1
-        rest = self.engine_options
+        base_options = self.engine_options
         return replace(
-            rest, engine=self.engine, device=self.device, dtype=self.dtype, threads=self.threads, ranks=ranks
+            base_options, engine=self.engine, device=self.device, dtype=self.dtype, threads=self.threads, ranks=ranks
         )
 
 

@@ -21,6 +21,7 @@ def doublings(first: int, last: int) -> list[int]:
 
 
 def rounded_up(size: int, sizes: list[int]) -> int:
+    """Return the smallest of the ascending bucket `sizes` that holds `size`."""
     return next(static for static in sizes if static >= size)
 
 
@@ -81,10 +82,11 @@ class RoundBuffers:
 
     def upload(self, batch: int, rows: int = 0) -> None:
         """Start the transfer to the device. The host must not write again before a `wait` or a download."""
-        used = self._upload_range(batch, rows)
-        self._on_device[used].copy_(self._pinned[used], non_blocking=True)
+        word_range = self._upload_range(batch, rows)
+        self._on_device[word_range].copy_(self._pinned[word_range], non_blocking=True)
 
     def wait(self) -> None:
+        """Block until the GPU has finished its queued work, including the upload."""
         torch.cuda.current_stream(self.device).synchronize()
 
     def _upload_range(self, batch: int, rows: int) -> slice:

@@ -76,12 +76,15 @@ class ThirdPartySpec:
         return self.declared
 
     def _expect(self, **expected: object) -> None:
+        """Raise ModelConfigError unless the facts file declares these values."""
         for name, value in expected.items():
             declared = getattr(self.declared, name)
             if declared != value:
-                theirs, ours = (one.hex() if isinstance(one, bytes) else one for one in (declared, value))
+                declared_text, expected_text = (
+                    item.hex() if isinstance(item, bytes) else item for item in (declared, value)
+                )
                 raise ModelConfigError(
-                    f"{self.location}: compatibility.{name} is {theirs}, this verifier's is {ours}: "
+                    f"{self.location}: compatibility.{name} is {declared_text}, this verifier's is {expected_text}: "
                     "`dspark conformance facts` prints a file that fits the target"
                 )
 
@@ -102,6 +105,7 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> ThirdPartySpec:
 
 
 def sizes(location: Path) -> NoReturn:
+    """Refuse, as `load` and `follow` do, because no dspark worker can run a third-party drafter."""
     raise ModelConfigError(f"{location} has no weights: start the drafter, then `dspark spark --worker ADDRESS`")
 
 

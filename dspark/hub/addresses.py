@@ -16,7 +16,7 @@ _ADDRESS = re.compile(
     r"(?P<path>/[^?#]*)?(?:\?(?P<query>[^#]*))?(?:#.*)?"
 )
 """Matches `hf://ORG/NAME` and `https://HOST/ORG/NAME/blob/REVISION/PATH?QUERY`, in which most parts are optional."""
-_NOT_MODELS = ("datasets", "spaces", "collections", "papers", "blog", "docs")
+_NON_MODEL_SECTIONS = ("datasets", "spaces", "collections", "papers", "blog", "docs")
 
 
 def to_name(address: str) -> str | None:
@@ -28,7 +28,7 @@ def to_name(address: str) -> str | None:
     if parts is None or (parts["host"] and parts["host"].lower() not in _list_hub_hosts()):
         return None
     repository = parts["repository"].removesuffix(".git")
-    if repository.partition("/")[0] in _NOT_MODELS:
+    if repository.partition("/")[0] in _NON_MODEL_SECTIONS:
         raise ModelConfigError(f"{address} is not a model's page: open the model on the hub, and copy that address")
     path = unquote(parts["path"] or "").strip("/")
     path = parse_qs(parts["query"] or "").get("show_file_info", [path])[0]

@@ -19,8 +19,8 @@ _MAX_GIT_OBJECT_BYTES = 1 << 30
 def matches(file: Path, digest: str) -> bool:
     """Return whether the whole file has this digest.
 
-    The hub uses the content's SHA-256 for a file in LFS, and git's object id for any other. That id also covers a
-    header, and is a SHA-1 or a SHA-256, depending on the repository's format.
+    The hub uses the content's SHA-256 for a file in LFS, and git's object id for any other file. That id also covers
+    a header, and is a SHA-1 or a SHA-256, depending on the repository's format.
     """
     git_header = b"blob %d\0" % file.stat().st_size
     if len(digest) == 40:
@@ -54,11 +54,11 @@ def recorded_digest(file: Path) -> str | None:
 
 def confirm(file: Path, digest: str, etag: str) -> bool:
     """Return whether a file matches the `digest` that the hub lists, or else its ETag. Without either, it passes."""
-    expected = digest or _digest_in(etag, file)
-    return not expected or matches(file, expected)
+    expected_digest = digest or _digest_in(etag, file)
+    return not expected_digest or matches(file, expected_digest)
 
 
 def _digest_in(etag: str, file: Path) -> str | None:
-    """Return the ETag if it is a digest of the file's content, and not that of its LFS pointer."""
+    """Return the ETag if it is a digest of the file's content, and not the digest of its LFS pointer."""
     is_pointer = len(etag) == 40 and file.is_file() and file.stat().st_size > LARGEST_IN_GIT
     return etag if DIGEST.fullmatch(etag) and not is_pointer else None

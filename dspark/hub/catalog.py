@@ -45,7 +45,7 @@ class CatalogModel:
     sampling: dict[str, float] = field(default_factory=dict)
     """The request fields that the model's maker recommends for general tasks. Only dspark's own chats take them."""
     sampling_without_reasoning: dict[str, float] | None = None
-    """What the maker recommends in their place when reasoning is switched off, if that differs."""
+    """The request fields that the maker recommends when reasoning is switched off, if they differ from `sampling`."""
 
     @property
     def is_gguf(self) -> bool:
@@ -54,6 +54,7 @@ class CatalogModel:
 
 @cache
 def read() -> tuple[CatalogModel, ...]:
+    """Return the models of `catalog.toml`, in the file's order."""
     entries = tomllib.loads(Path(__file__).with_suffix(".toml").read_text("utf-8"))["model"]
     return tuple(map(_read_entry, entries))
 

@@ -9,7 +9,7 @@ too, so their records are guesses until the hub has confirmed them.
 
 If only another program or an earlier release has fetched from a repository, dspark has seen only its cached files.
 
-If the hub does not answer when a tag is first used, dspark goes by the files that it has seen, and says which one it
+If the hub does not answer when a tag is first used, dspark goes by the files that it has seen, and says which file it
 takes.
 """
 
@@ -54,24 +54,26 @@ def find_gguf(repository: str, tag: str) -> Path | None:
     """Return the cached GGUF that a tag is known to stand for, or None."""
     name = _read_choice(repository, tag)
     if tag and not name:
-        named = gguf_names.find_by_name(list_known_files(repository), tag)
+        matching_names = gguf_names.find_by_name(list_known_files(repository), tag)
         # Without a listing, another folder may have a file of the same name.
-        if len(named) == 1 and (notes.read_all(repository, "listing") or gguf_names.file_tag(named[0]) == tag):
-            name = named[0]
+        if len(matching_names) == 1 and (
+            notes.read_all(repository, "listing") or gguf_names.file_tag(matching_names[0]) == tag
+        ):
+            name = matching_names[0]
     snapshot = versions.find(repository, name) if name.endswith(".gguf") else None
     return snapshot / name if snapshot else None
 
 
 def guess_gguf(repository: str, tag: str) -> Path | None:
     """Return the cached GGUF that a tag most probably stands for, whichever program has fetched it, or None."""
-    if found := find_gguf(repository, tag):
-        return found
-    known = list_known_files(repository)
-    if not tag and (has_safetensors(known) or versions.find(repository, versions.CHECKPOINT)):
+    if known_gguf := find_gguf(repository, tag):
+        return known_gguf
+    known_names = list_known_files(repository)
+    if not tag and (has_safetensors(known_names) or versions.find(repository, versions.CHECKPOINT)):
         return None
-    if len(gguf_names.find_by_name(known, tag)) > 1:
+    if len(gguf_names.find_by_name(known_names, tag)) > 1:
         return None
-    name = _read_choice(repository, tag) or find_outdated_choice(repository, tag) or gguf_names.pick(known, tag)
+    name = _read_choice(repository, tag) or find_outdated_choice(repository, tag) or gguf_names.pick(known_names, tag)
     if not name or not name.endswith(".gguf"):
         return None
     if snapshot := versions.find(repository, name):
@@ -83,18 +85,23 @@ def guess_gguf(repository: str, tag: str) -> Path | None:
 def find_outdated_choice(repository: str, tag: str, listed: CommitListing | None = None) -> str | None:
     """Return a cached GGUF that an earlier release chose, if the publisher has since renamed or deleted it."""
     name = notes.read_earlier_choice(repository, tag)
-    published = listed.files if listed else notes.read_all(repository, "listing")
-    if not published or name in published or _read_choice(repository, tag) or not gguf_names.pick([name], tag):
+    published_names = listed.files if listed else notes.read_all(repository, "listing")
+    if (
+        not published_names
+        or name in published_names
+        or _read_choice(repository, tag)
+        or not gguf_names.pick([name], tag)
+    ):
         return None
     return name if versions.find(repository, name) else None
 
 
 def list_tags(repository: str, name: str, known_names: list[str]) -> list[str]:
-    """Return the tags that stand for a GGUF and for no other known file, with the one that `ls` shows first."""
+    """Return the tags that stand for a GGUF and for no other known file, beginning with the tag that `ls` shows."""
 
     def is_tag(tag: str) -> bool:
-        if chosen := find_gguf(repository, tag):
-            return chosen == hub_cache.snapshot_of(repository, chosen) / name
+        if chosen_path := find_gguf(repository, tag):
+            return chosen_path == hub_cache.snapshot_of(repository, chosen_path) / name
         with suppress(ModelConfigError):  # it is ambiguous
             return gguf_names.pick(known_names, tag, is_whole_list=False) == name
         return False
@@ -103,9 +110,9 @@ def list_tags(repository: str, name: str, known_names: list[str]) -> list[str]:
     file_tag = gguf_names.file_tag(name)
     quantisations = [match[0] for match in gguf_names.QUANTISATION.finditer(short_name)]
     namesakes = [other for other in gguf_names.models(known_names) if gguf_names.short_name(other) == short_name]
-    shown = [file_tag] if "/" in file_tag or len(namesakes) > 1 else [*quantisations, file_tag]
-    accepted = [*quantisations, short_name, name.rpartition("/")[2], name.removesuffix(".gguf")]
-    return [*filter(is_tag, shown), name, *filter(is_tag, accepted)]
+    display_tags = [file_tag] if "/" in file_tag or len(namesakes) > 1 else [*quantisations, file_tag]
+    other_tags = [*quantisations, short_name, name.rpartition("/")[2], name.removesuffix(".gguf")]
+    return [*filter(is_tag, display_tags), name, *filter(is_tag, other_tags)]
 
 
 def list_downloaded(repository: str) -> list[str]:

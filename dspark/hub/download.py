@@ -32,7 +32,7 @@ Progress = Callable[[str, int], None]
 
 
 def fetch(listed: CommitListing, names: Sequence[str]) -> Path:
-    """Download those of the files that the snapshot lacks, and return the snapshot.
+    """Download the files in `names` that the snapshot lacks, and return the snapshot.
 
     `hub_api.diagnosis` explains the errors that this raises.
     """
@@ -52,12 +52,12 @@ def fetch(listed: CommitListing, names: Sequence[str]) -> Path:
     return snapshot
 
 
-def delete_outdated_partial_files(newest: CommitListing) -> None:
+def delete_outdated_partial_files(newest_listing: CommitListing) -> None:
     """Delete dspark's partial downloads of content that the repository's newest commit no longer has."""
-    if not _names_blobs_by_digest(newest):
+    if not _names_blobs_by_digest(newest_listing):
         return
-    digests = {file.digest for file in newest.files.values()}
-    for partial in (folder_of(newest.repository) / "blobs").glob(f"*{PARTIAL_SUFFIX}"):
+    digests = {file.digest for file in newest_listing.files.values()}
+    for partial in (folder_of(newest_listing.repository) / "blobs").glob(f"*{PARTIAL_SUFFIX}"):
         blob = partial.with_name(partial.name.removesuffix(PARTIAL_SUFFIX))
         if blob.name not in digests:
             with suppress(OSError), hub_cache.lock_blob(blob, timeout_s=0.01):
@@ -79,8 +79,9 @@ def _names_blobs_by_digest(listed: CommitListing) -> bool:
 def _delete_partial_files(folder: Path) -> None:
     """Delete the partial files that nobody will resume.
 
-    The hub's client, which earlier releases used, never resumes its partial files. dspark's are needless once another
-    program has fetched the blob. Their age is checked too, because some file systems only pretend to lock.
+    The hub's client, which earlier releases used, never resumes its partial files. dspark's partial files are needless
+    once another program has fetched the blob. A file's age is checked too, because some file systems only pretend to
+    lock.
     """
     for file in (folder / "blobs").glob("*.*.incomplete"):
         blob = file.with_name(file.name.rsplit(".", 2)[0])
@@ -130,26 +131,26 @@ def bar(total: int) -> Iterator[Callable[[int], None]]:
 
     def show(done_bytes: int) -> None:
         nonlocal last_line_s
-        shown.update(task, completed=done_bytes)
+        progress_bar.update(task, completed=done_bytes)
         if not console.is_terminal and time.monotonic() - last_line_s >= PLAIN_PROGRESS_S:
             last_line_s = time.monotonic()
             of_total = f" of {total / 1e6:,.0f}" if total else ""
             print(f"downloaded {done_bytes / 1e6:,.0f}{of_total} MB", file=sys.stderr, flush=True)
 
-    counts = (progress.DownloadColumn(), progress.TransferSpeedColumn(), progress.TimeRemainingColumn())
-    columns = (progress.BarColumn(None), *(counts if total else [progress.TimeElapsedColumn()]))
-    with progress.Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as shown:
-        task = shown.add_task("", total=total or None)
+    count_columns = (progress.DownloadColumn(), progress.TransferSpeedColumn(), progress.TimeRemainingColumn())
+    columns = (progress.BarColumn(None), *(count_columns if total else [progress.TimeElapsedColumn()]))
+    with progress.Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress_bar:
+        task = progress_bar.add_task("", total=total or None)
         yield show
 
 
 @contextmanager
 def _bar(files: Sequence[HubFile]) -> Iterator[Progress]:
-    have = {}
+    bytes_by_file = {}
 
     def show(name: str, size: int) -> None:
-        have[name] = size
-        show_all(sum(have.values()))
+        bytes_by_file[name] = size
+        show_all(sum(bytes_by_file.values()))
 
     try:
         with bar(sum(file.size for file in files)) as show_all:

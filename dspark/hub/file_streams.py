@@ -26,7 +26,7 @@ _XET_SESSION_LOCK = threading.Lock()
 def stream(url: str, metadata: HfFileMetadata, offset: int, *, allows_xet: bool) -> Generator[tuple[int, bytes]]:
     """Yield the file's chunks in order, each with its offset. The client's errors pass through.
 
-    They begin at `offset`, or earlier if the server ignores byte ranges.
+    The chunks begin at `offset`, or earlier if the server ignores byte ranges. Without `allows_xet`, only HTTP is used.
     """
     from huggingface_hub import constants
 

@@ -18,13 +18,13 @@ USUAL = ("Q4_K_M", "Q8_0")
 QUANTISATION = re.compile(r"(?i)(?<=[-.])(UD-)?(P?[IT]?Q\d\w*|B?F\d+|[A-Z]{2}FP4\w*)$")
 """The quantisation at the end of a `short_name`."""
 _NEVER_A_MODEL = "mmproj"
-_BESIDE_A_MODEL = (_NEVER_A_MODEL, "imatrix", "mtp-", "dflash-", "eagle3-", "dspark-")
+_NON_MODEL_WORDS = (_NEVER_A_MODEL, "imatrix", "mtp-", "dflash-", "eagle3-", "dspark-")
 """The words in the file names of image encoders, calibration data and drafters."""
 _PROBABLY_NO_MODEL = re.compile(r"(?i)mmproj|(dflash\d*|eagle3)-")
 _NOT_FOR_LLAMA_CPP = re.compile(r"(?i)[-.]PT?Q\d")
 """The quantisation types PQ* and PTQ*, which llama.cpp cannot load."""
 _TERNARY_PACKINGS = ("Q2_G64", "Q2_0_G64", "Q2_0", "PQ2_0", "PTQ1_0")
-"""The formats of ternary weights, which are equal once loaded. Those that llama.cpp can run on a GPU come first."""
+"""The formats of ternary weights, which are equal once loaded. Formats that llama.cpp runs on a GPU come first."""
 _FLOAT_TYPES = frozenset({"F16", "BF16", "F32"})
 
 
@@ -39,12 +39,14 @@ def in_head_folder(name: str) -> bool:
 
 
 def models(names: Sequence[str], *, is_whole_list: bool = True) -> list[str]:
-    """Return the GGUFs that are models, with a split one represented by its first part.
+    """Return the GGUFs that are models, with a split GGUF represented by its first part.
 
     `is_whole_list` says that `names` are all the repository's files. If each of them then looks like a drafter or
     calibration data, that word is just part of the model's name.
     """
-    return _without(names, _BESIDE_A_MODEL) or (_without(names, [_NEVER_A_MODEL]) if is_whole_list else [])
+    return _ggufs_without_words(names, _NON_MODEL_WORDS) or (
+        _ggufs_without_words(names, [_NEVER_A_MODEL]) if is_whole_list else []
+    )
 
 
 def pick(names: Sequence[str], tag: str, *, is_whole_list: bool = True) -> str | None:
@@ -53,28 +55,28 @@ def pick(names: Sequence[str], tag: str, *, is_whole_list: bool = True) -> str |
     In addition to llama.cpp's rule, a whole name wins, a tag may begin with a folder, and `_` may stand before the tag.
     Raise ModelConfigError if the tag is the name of several files.
     """
-    if named := find_by_name(names, tag):
-        if len(named) > 1:
-            raise ModelConfigError(f"several files have the name {tag}: give the tag {' or '.join(named)}")
-        return named[0]
-    offered = models(names, is_whole_list=is_whole_list)
-    if not is_quantisation(tag) and any(name.startswith(f"{tag}/") for name in offered):
+    if exact_matches := find_by_name(names, tag):
+        if len(exact_matches) > 1:
+            raise ModelConfigError(f"several files have the name {tag}: give the tag {' or '.join(exact_matches)}")
+        return exact_matches[0]
+    model_names = models(names, is_whole_list=is_whole_list)
+    if not is_quantisation(tag) and any(name.startswith(f"{tag}/") for name in model_names):
         tag += "/"
     folder, slash, tag = tag.rpartition("/")
-    offered = [name for name in offered if name.startswith(folder + slash)]
-    if not tag and (ternary := _pick_ternary(offered)):
+    model_names = [name for name in model_names if name.startswith(folder + slash)]
+    if not tag and (ternary := _pick_ternary(model_names)):
         return ternary
-    preferred = [name for name in offered if not is_last_resort(name)]
-    return _find_by_word(preferred, tag) or _find_by_word(offered, tag)
+    preferred_names = [name for name in model_names if not is_last_resort(name)]
+    return _find_by_word(preferred_names, tag) or _find_by_word(model_names, tag)
 
 
-def _pick_ternary(offered: Sequence[str]) -> str | None:
+def _pick_ternary(model_names: Sequence[str]) -> str | None:
     """Return the best packing of a ternary model, with its MTP head if possible, or None for any other model.
 
     A model is taken to be ternary if it has no other quantisation. Its files in floats then hold the same weights.
     """
     candidates = []
-    for name in offered:
+    for name in model_names:
         words = set(re.split(r"[-.]", short_name(name).upper()))
         if _PROBABLY_NO_MODEL.search(short_name(name)):
             continue
@@ -86,12 +88,12 @@ def _pick_ternary(offered: Sequence[str]) -> str | None:
     return min(candidates)[-1] if candidates else None
 
 
-def _find_by_word(offered: Sequence[str], tag: str) -> str | None:
+def _find_by_word(model_names: Sequence[str], tag: str) -> str | None:
     """Return the first file whose name has the tag as a word. Without a tag, try `USUAL`, and then take any file."""
-    wanted = tag.removesuffix(".gguf").lower()
-    patterns = [rf"(^|[-./]){re.escape(one)}[.-]" for one in ([wanted] if tag else USUAL)]
-    patterns.append(rf"(^|[-./_]){re.escape(wanted)}(-\d{{5}}-of-\d{{5}})?\.gguf$" if tag else "")
-    return next((name for pattern in patterns for name in offered if re.search(pattern, name, re.IGNORECASE)), None)
+    tag_word = tag.removesuffix(".gguf").lower()
+    patterns = [rf"(^|[-./]){re.escape(word)}[.-]" for word in ([tag_word] if tag else USUAL)]
+    patterns.append(rf"(^|[-./_]){re.escape(tag_word)}(-\d{{5}}-of-\d{{5}})?\.gguf$" if tag else "")
+    return next((name for pattern in patterns for name in model_names if re.search(pattern, name, re.IGNORECASE)), None)
 
 
 def find_by_name(names: Sequence[str], tag: str) -> list[str]:
@@ -99,29 +101,30 @@ def find_by_name(names: Sequence[str], tag: str) -> list[str]:
     ggufs = [name for name in names if name.endswith(".gguf")]
     if tag in ggufs:
         return gguf_files(tag)[:1]
-    wanted = tag.lower().removesuffix(".gguf")
+    tag_stem = tag.lower().removesuffix(".gguf")
 
     def is_wanted(*spellings: str) -> bool:
-        return any(spelling.lower().removesuffix(".gguf") == wanted for spelling in spellings)
+        return any(spelling.lower().removesuffix(".gguf") == tag_stem for spelling in spellings)
 
     by_path = [name for name in ggufs if is_wanted(name, GGUF_PART.sub("", name), file_tag(name))]
-    found = by_path or [name for name in ggufs if is_wanted(PurePosixPath(name).name, short_name(name))]
+    matching_names = by_path or [name for name in ggufs if is_wanted(PurePosixPath(name).name, short_name(name))]
     # Some publishers put a file and its split copy side by side, which is no ambiguity.
-    distinct: dict[str, str] = {}
-    for name in found:
-        distinct.setdefault(GGUF_PART.sub("", name), gguf_files(name)[0])
-    return list(distinct.values())
+    first_parts: dict[str, str] = {}
+    for name in matching_names:
+        first_parts.setdefault(GGUF_PART.sub("", name), gguf_files(name)[0])
+    return list(first_parts.values())
 
 
 def file_tag(name: str) -> str:
     """Return the tag that names a file. It has the folder, unless that repeats the file's name or quantisation."""
     folder = name.rpartition("/")[0]
-    short = short_name(name)
-    is_redundant = folder in ("", short) or (is_quantisation(folder) and folder.lower() in short.lower())
-    return short if is_redundant else f"{folder}/{short}"
+    stem = short_name(name)
+    is_redundant = folder in ("", stem) or (is_quantisation(folder) and folder.lower() in stem.lower())
+    return stem if is_redundant else f"{folder}/{stem}"
 
 
 def is_quantisation(word: str) -> bool:
+    """Return whether a word names a quantisation, as `Q4_K_M` and `BF16` do."""
     return QUANTISATION.match(f"-{word}", 1) is not None
 
 
@@ -138,8 +141,10 @@ def short_name(name: str) -> str:
     return PurePosixPath(GGUF_PART.sub("", name)).stem
 
 
-def _without(names: Sequence[str], words: Iterable[str]) -> list[str]:
+def _ggufs_without_words(names: Sequence[str], words: Iterable[str]) -> list[str]:
     """Return the first part of each GGUF that is neither hidden nor in `MTP/`, and has none of `words` in its name."""
-    firsts = (name for name in names if name.endswith(".gguf") and gguf_files(name)[0] == name)
-    outside = (name for name in firsts if not in_head_folder(name) and not PurePosixPath(name).name.startswith("."))
-    return [name for name in outside if not any(word in PurePosixPath(name).name for word in words)]
+    first_parts = (name for name in names if name.endswith(".gguf") and gguf_files(name)[0] == name)
+    visible_names = (
+        name for name in first_parts if not in_head_folder(name) and not PurePosixPath(name).name.startswith(".")
+    )
+    return [name for name in visible_names if not any(word in PurePosixPath(name).name for word in words)]

@@ -45,13 +45,13 @@ def header_only_model(
     files = listed.named(list(weights))
     with ExitStack() as stack:
         try:
-            with _on_disk():
+            with _as_disk_errors():
                 folder = stack.enter_context(_temporary_folder(kept_in))
                 for file in whole:
-                    shutil.copyfile(file, _place(folder, file.relative_to(listed.snapshot).as_posix()))
-            for one in files:
-                sparse_file = _SparseFile(listed, one.name, folder, END_BYTES if kept_in else FIRST_BYTES)
-                (_fill_gguf_header if one.name.endswith(".gguf") else _fill_safetensors_header)(sparse_file)
+                    shutil.copyfile(file, _prepare_path(folder, file.relative_to(listed.snapshot).as_posix()))
+            for hub_file in files:
+                sparse_file = _SparseFile(listed, hub_file.name, folder, END_BYTES if kept_in else FIRST_BYTES)
+                (_fill_gguf_header if hub_file.name.endswith(".gguf") else _fill_safetensors_header)(sparse_file)
                 if kept_in and sparse_file.size > END_BYTES:
                     sparse_file.fill(max(END_BYTES, sparse_file.size - END_BYTES), END_BYTES)
         except NoRangesError, _DiskError:
@@ -61,14 +61,14 @@ def header_only_model(
 
 
 @contextmanager
-def _temporary_folder(within: Path | None) -> Iterator[Path]:
+def _temporary_folder(parent: Path | None) -> Iterator[Path]:
     """Yield a temporary folder. Windows cannot delete a mapped file, so the deletion is tried again at exit."""
 
     def delete() -> None:
         gc.collect()
         shutil.rmtree(folder.name, ignore_errors=True)
 
-    folder = TemporaryDirectory(prefix="dspark-", dir=within, ignore_cleanup_errors=True)
+    folder = TemporaryDirectory(prefix="dspark-", dir=parent, ignore_cleanup_errors=True)
     try:
         yield Path(folder.name)
     finally:
@@ -78,7 +78,7 @@ def _temporary_folder(within: Path | None) -> Iterator[Path]:
 
 
 @contextmanager
-def _on_disk() -> Iterator[None]:
+def _as_disk_errors() -> Iterator[None]:
     """Turn an OSError in the block into `_DiskError`, to tell it from an error of the network."""
     try:
         yield
@@ -86,7 +86,7 @@ def _on_disk() -> Iterator[None]:
         raise _DiskError from None
 
 
-def _place(folder: Path, name: str) -> Path:
+def _prepare_path(folder: Path, name: str) -> Path:
     (folder / name).parent.mkdir(parents=True, exist_ok=True)
     return folder / name
 
@@ -94,18 +94,18 @@ def _place(folder: Path, name: str) -> Path:
 class _SparseFile:
     """The local sparse copy of one file of the hub. `start` has its first bytes, and `size` is its true size."""
 
-    def __init__(self, listed: CommitListing, name: str, folder: Path, first: int) -> None:
+    def __init__(self, listed: CommitListing, name: str, folder: Path, first_bytes: int) -> None:
         self._listed = listed
         self._name = name
-        with _on_disk():
-            self.path = _place(folder, name)
+        with _as_disk_errors():
+            self.path = _prepare_path(folder, name)
             self.path.touch()
-        self.start = self.fill(0, first)
+        self.start = self.fill(0, first_bytes)
 
     def fill(self, start: int, count: int) -> bytes:
         """Download `count` bytes from the offset `start` into the copy, and return them."""
         self.size, part = hub_api.part_of(self._listed.repository, self._listed.commit, self._name, start, count)
-        with _on_disk(), self.path.open("r+b") as file:
+        with _as_disk_errors(), self.path.open("r+b") as file:
             system.extend_sparse_file(file.fileno(), self.size)
             file.seek(start)
             file.write(part)
@@ -114,19 +114,19 @@ class _SparseFile:
 
 def _fill_gguf_header(file: _SparseFile) -> None:
     """Fetch more bytes until the header can be parsed, and then fetch the RoPE factors and the final norm."""
-    known = len(file.start)
-    while (places := places_in_header(file.path, known)) is None:
-        known += len(file.fill(known, min(3 * known, max(END_BYTES, known // 2))))
-    for name in {*ROPE_TENSORS, "output_norm.weight"} & places.keys():
-        file.fill(*places[name])
+    fetched_bytes = len(file.start)
+    while (byte_ranges := places_in_header(file.path, fetched_bytes)) is None:
+        fetched_bytes += len(file.fill(fetched_bytes, min(3 * fetched_bytes, max(END_BYTES, fetched_bytes // 2))))
+    for name in {*ROPE_TENSORS, "output_norm.weight"} & byte_ranges.keys():
+        file.fill(*byte_ranges[name])
 
 
 def _fill_safetensors_header(file: _SparseFile) -> None:
-    known = len(file.start)
-    end = min(safetensors_file.header_bytes(file.start), file.size)
-    if end > known:
-        file.fill(known, end - known)
+    fetched_bytes = len(file.start)
+    header_end = min(safetensors_file.header_bytes(file.start), file.size)
+    if header_end > fetched_bytes:
+        file.fill(fetched_bytes, header_end - fetched_bytes)
     with suppress(ModelConfigError):  # its reader says what is wrong
-        for name, place in safetensors_file.places(file.path).items():
+        for name, byte_range in safetensors_file.places(file.path).items():
             if _LAST_NORM.fullmatch(name):
-                file.fill(*place)
+                file.fill(*byte_range)

@@ -127,6 +127,7 @@ class LocatedModel:
 
     @property
     def is_whole(self) -> bool:
+        """Whether all files are on this disk, so that nothing is left to download."""
         return self.listed is None
 
     @property
@@ -142,9 +143,11 @@ class LocatedModel:
         assert self.listed is not None
         weights = gguf_files(gguf) if gguf else self.weights
         is_gguf = gguf or self.path.suffix == ".gguf"
-        described = [] if is_gguf else [self.path / name for name in DESCRIPTIONS if (self.path / name).is_file()]
+        description_files = (
+            [] if is_gguf else [self.path / name for name in DESCRIPTIONS if (self.path / name).is_file()]
+        )
         with explained(self.listed.repository, self.tag, self.role):
-            folder = self._temporary.enter_context(header_only_model(self.listed, weights, described))
+            folder = self._temporary.enter_context(header_only_model(self.listed, weights, description_files))
         if folder is None:
             return None
         self._header_only_folders.append(folder)
@@ -164,10 +167,10 @@ class LocatedModel:
         """Return the tags of the repository's largest other GGUFs below `max_bytes`, as text for an error."""
         if (listed := self.listed) is None or self.path.suffix != ".gguf":
             return ""
-        others = (name for name in gguf_names.models(list(listed.files)) if name != self.weights[0])
-        sizes = {name: _size(listed, gguf_files(name)) for name in others}
-        fitting = sorted((name for name in sizes if 0 < sizes[name] < max_bytes), key=lambda name: -sizes[name])
-        return ", ".join(f":{gguf_names.file_tag(name)} ({sizes[name] / 1e9:,.1f} GB)" for name in fitting[:3])
+        other_names = (name for name in gguf_names.models(list(listed.files)) if name != self.weights[0])
+        sizes = {name: _total_bytes(listed, gguf_files(name)) for name in other_names}
+        fitting_names = sorted((name for name in sizes if 0 < sizes[name] < max_bytes), key=lambda name: -sizes[name])
+        return ", ".join(f":{gguf_names.file_tag(name)} ({sizes[name] / 1e9:,.1f} GB)" for name in fitting_names[:3])
 
     def download(self) -> Path:
         """Download the weights if they are missing, and return `path`. Raise ModelConfigError if that fails."""
@@ -218,8 +221,8 @@ def on_disk(where: str) -> Path | None:
         return None
     file = resolved.find_path()
     program = resolved.store
-    unused = "template" if program is ModelStore.OLLAMA else "settings"
-    say_once(f"{where} is {program}'s {file}, without {program}'s own {unused}")
+    ignored_part = "template" if program is ModelStore.OLLAMA else "settings"
+    say_once(f"{where} is {program}'s {file}, without {program}'s own {ignored_part}")
     return file
 
 
@@ -234,30 +237,32 @@ def canonical_name(where: str) -> str:
 
 @cache
 def say_once(line: str) -> None:
+    """Print a line to stderr, unless this process has already printed it."""
     print(line, file=sys.stderr, flush=True)
 
 
 def locate(where: str, role: _Role = _TARGET, check: Check | None = None) -> LocatedModel:
     """Find a model on disk, or else on the hub, where all files but the weights are fetched.
 
-    Raise ModelConfigError if that fails.
+    `role` says whether it is a target or a drafter. `check` may refuse its config.json before any weights are
+    downloaded. Raise ModelConfigError on failure.
     """
     resolved = model_names.resolve(where)
     if resolved.store is not ModelStore.HUB:
         return LocatedModel(on_disk(where) or Path(os.path.expanduser(where)))
     repository, _, tag = resolved.name.partition(":")
-    found = _cached(repository, tag, role)
-    if found is None:
+    cached_path = _cached(repository, tag, role)
+    if cached_path is None:
         with explained(repository, tag, role):
             return _on_hub(repository, tag, role, check)
-    _pin_cached(repository, found)
-    if found.is_dir() and role is _TARGET:
-        _fetch_if_missing(repository, found, "tokenizer_config.json")
-        if _may_be_embedding_model(repository, found):
-            _fetch_if_missing(repository, found, *sentence_modules.FILES)
+    _pin_cached(repository, cached_path)
+    if cached_path.is_dir() and role is _TARGET:
+        _fetch_if_missing(repository, cached_path, "tokenizer_config.json")
+        if _may_be_embedding_model(repository, cached_path):
+            _fetch_if_missing(repository, cached_path, *sentence_modules.FILES)
         elif "rerank" in repository.lower():
-            _fetch_if_missing(repository, found, *readout.RERANKER_FILES)
-    return LocatedModel(found)
+            _fetch_if_missing(repository, cached_path, *readout.RERANKER_FILES)
+    return LocatedModel(cached_path)
 
 
 def _may_be_embedding_model(repository: str, snapshot: Path) -> bool:
@@ -285,11 +290,11 @@ def stage_update(name: str) -> LocatedModel:
     with explained(repository, tag):
         listed = hub_api.listing(repository)
         versions.keep(listed, _choose_model(listed, tag, _TARGET))
-        return replace(_in_listing(listed, tag, _TARGET, None), is_staged=True)
+        return replace(_locate_in_listing(listed, tag, _TARGET, None), is_staged=True)
 
 
 def _fetch_if_missing(repository: str, snapshot: Path, *names: str) -> None:
-    """Fetch missing files that such a model usually has. If the hub lacks one too, it is not asked again."""
+    """Fetch missing files that such a model usually has. The hub is not asked again for a file that it lacks."""
     missing = [
         name for name in names if not (tokenizer_file(snapshot, name).is_file() or absence(snapshot, name).exists())
     ]
@@ -334,18 +339,18 @@ def _cached(repository: str, tag: str, role: _Role) -> Path | None:
 
 def _on_hub(repository: str, tag: str, role: _Role, check: Check | None) -> LocatedModel:
     name = f"{repository}:{tag}" if tag else repository
-    guess = choices.guess_gguf(repository, tag) if tag or role is _TARGET else None
+    guessed_gguf = choices.guess_gguf(repository, tag) if tag or role is _TARGET else None
     try:
-        listed = _list_unless_silent(repository) if guess else hub_api.listing(repository)
+        listed = _list_unless_silent(repository) if guessed_gguf else hub_api.listing(repository)
     except Exception as error:  # as in `explained`
-        if guess is None:
+        if guessed_gguf is None:
             raise
-        file = _model_at(repository, guess)
+        file = _model_at(repository, guessed_gguf)
         reason = hub_api.diagnosis(error)
         say_once(f"taking {file} from the cache, since the hub cannot be asked which file {name} means ({reason})")
-        return LocatedModel(guess)
+        return LocatedModel(guessed_gguf)
     model = choices.find_outdated_choice(repository, tag, listed) or _choose_model(listed, tag, role)
-    if guess and (file := _model_at(repository, guess)) != model:
+    if guessed_gguf and (file := _model_at(repository, guessed_gguf)) != model:
         say_once(f"{name} does not stand for the cached {file}, which is {repository}:{gguf_names.file_tag(file)}")
         with suppress(OSError):  # a cache may be read-only
             choices.record_listing(listed)
@@ -355,7 +360,7 @@ def _on_hub(repository: str, tag: str, role: _Role, check: Check | None) -> Loca
         with suppress(OSError):  # a cache may be read-only
             choices.record(listed, tag, model)
         return LocatedModel(snapshot / model)
-    return _in_listing(listed, tag, role, check)
+    return _locate_in_listing(listed, tag, role, check)
 
 
 def _list_unless_silent(repository: str) -> CommitListing:
@@ -381,46 +386,48 @@ def _choose_model(listed: CommitListing, tag: str, role: _Role) -> str:
     return versions.CHECKPOINT if is_checkpoint else _chosen_gguf(listed, tag, role)
 
 
-def _in_listing(listed: CommitListing, tag: str, role: _Role, check: Check | None) -> LocatedModel:
+def _locate_in_listing(listed: CommitListing, tag: str, role: _Role, check: Check | None) -> LocatedModel:
     """Choose the weight files of one commit, and download the files that describe them."""
     model = _choose_model(listed, tag, role)
     if model != versions.CHECKPOINT:
         return LocatedModel(listed.snapshot / model, listed, gguf_files(model), tag, role)
-    redundant = "tekken.json" if "tokenizer.json" in listed.files else None
-    folder = download.fetch(listed, [name for name in DESCRIPTIONS if name in listed.files and name != redundant])
+    redundant_name = "tekken.json" if "tokenizer.json" in listed.files else None
+    folder = download.fetch(listed, [name for name in DESCRIPTIONS if name in listed.files and name != redundant_name])
     if check:
         check(read_json(folder / "config.json"))
     return LocatedModel(folder, listed, for_text(folder, _weights_in(listed)), tag, role)
 
 
 def _chosen_gguf(listed: CommitListing, tag: str, role: _Role) -> str:
-    start = "the repository has"
+    message_start = "the repository has"
     if not tag and role is not _TARGET:
-        raise role.refusal(listed.repository, f"{start} no config.json with safetensors weights")
+        raise role.refusal(listed.repository, f"{message_start} no config.json with safetensors weights")
     try:
         if name := gguf_names.pick(list(listed.files), tag):
             return name
     except ModelConfigError as error:
         raise role.refusal(listed.repository, str(error)) from None
-    if usual := gguf_names.pick(list(listed.files), ""):
-        example = f"{listed.repository}:{gguf_names.file_tag(usual)}"
-        offered = ", ".join(map(gguf_names.file_tag, gguf_names.models(list(listed.files))))
-        raise role.refusal(listed.repository, f"{start} no GGUF for :{tag}: name one as in {example}; it has {offered}")
+    if default_gguf := gguf_names.pick(list(listed.files), ""):
+        example = f"{listed.repository}:{gguf_names.file_tag(default_gguf)}"
+        offered_tags = ", ".join(map(gguf_names.file_tag, gguf_names.models(list(listed.files))))
+        raise role.refusal(
+            listed.repository, f"{message_start} no GGUF for :{tag}: name one as in {example}; it has {offered_tags}"
+        )
     if ADAPTER_CONFIG in listed.files:
-        raise role.refusal(listed.repository, f"{start} {wrong_names.ONLY_AN_ADAPTER}")
-    lacking = "no GGUF file" if tag else "neither a config.json with safetensors weights nor a GGUF file"
-    raise role.refusal(listed.repository, f"{start} {lacking}")
+        raise role.refusal(listed.repository, f"{message_start} {wrong_names.ONLY_AN_ADAPTER}")
+    missing_files = "no GGUF file" if tag else "neither a config.json with safetensors weights nor a GGUF file"
+    raise role.refusal(listed.repository, f"{message_start} {missing_files}")
 
 
-def _size(listed: CommitListing, names: Sequence[str]) -> int:
+def _total_bytes(listed: CommitListing, names: Sequence[str]) -> int:
     return sum(listed.files[name].size for name in names if name in listed.files)
 
 
 def fetch_weights(listed: CommitListing, what: str, names: Sequence[str]) -> None:
-    """Download those of the files that are missing, and announce that first."""
+    """Download the missing files among `names`, after printing their size and the description `what`."""
     if all((listed.snapshot / name).is_file() for name in names):
         return
-    size_bytes = _size(listed, names)
+    size_bytes = _total_bytes(listed, names)
     size = f" ({size_bytes / 1e6:,.0f} MB)" if size_bytes else ""
     print(f"downloading {what}{size}", file=sys.stderr, flush=True)
     download.fetch(listed, names)
@@ -437,6 +444,7 @@ def download_obstacle(repository: str, *, ask_again: bool) -> HubError | None:
     """Return why a model cannot be downloaded, or None if one small request succeeds.
 
     A refusal, and the silence of a firewall, are remembered for a day, or until the hub's address or the token changes.
+    `ask_again` ignores such a remembered failure.
     """
     note = _refusal_note(repository)
     with suppress(OSError, ValueError):
@@ -475,13 +483,13 @@ def explained(repository: str, tag: str = "", role: _Role = _TARGET) -> Iterator
         yield
     except ModelConfigError:
         raise
-    except Exception as error:  # the client lets through those of its HTTP library, which changes with its releases
+    except Exception as error:  # the client passes on its HTTP library's errors, which vary by release
         failure = hub_api.diagnosis(error)
         if trouble := _disk_trouble(failure):
             raise role.refusal(repository, trouble) from None
-        only = f' --include "*{tag}*"' if tag else ""
-        result = "DIR/FILE.gguf" if tag else "DIR"
-        by_cause = {
+        include_option = f' --include "*{tag}*"' if tag else ""
+        local_path = "DIR/FILE.gguf" if tag else "DIR"
+        advice_by_cause = {
             "gated": "it is gated: accept its terms on the hub, then run `dspark hf auth login`",
             "unknown name": f"the hub has no such model: check the name{wrong_names.near_match(repository)}; "
             "for a private one run `dspark hf auth login`",
@@ -490,12 +498,14 @@ def explained(repository: str, tag: str = "", role: _Role = _TARGET) -> Iterator
             "limit": f"the hub still limits requests ({failure}): start again later; "
             "`dspark hf auth login` raises the limit",
         }
-        otherwise = (
+        default_advice = (
             f"the download failed ({failure}): run the command again to resume; or, where the hub can be reached, run "
-            f"`dspark hf download {repository}{only} --local-dir DIR`, then name {result} instead"
+            f"`dspark hf download {repository}{include_option} --local-dir DIR`, then name {local_path} instead"
         )
-        start = f"it is not on this disk ({Path(repository).absolute()}), and"
-        raise role.refusal(repository, f"{start} {by_cause.get(failure.cause, otherwise)}") from None
+        message_start = f"it is not on this disk ({Path(repository).absolute()}), and"
+        raise role.refusal(
+            repository, f"{message_start} {advice_by_cause.get(failure.cause, default_advice)}"
+        ) from None
 
 
 def _disk_trouble(failure: HubError) -> str | None:

@@ -23,12 +23,12 @@ PUBLIC_TIMEOUT_S = 5.0
 """The timeout of a request without a token, whose caller has another source for the bytes."""
 MAX_REFUSED_URLS = 3
 """The number of signed URLs in a row that the CDN may refuse before a download fails."""
-_BUSY = (408, 429, 500, 502, 503, 504)
+_BUSY_STATUSES = (408, 429, 500, 502, 503, 504)
 """The HTTP statuses after which a `patient` request is sent again."""
 
 Cause = Literal["gated", "unknown name", "refused", "limit", "silence", "outage", "proxy", "full", "read-only", "other"]
 """The kind of a failure. "limit" is a rate limit, "silence" a timeout, and "full" and "read-only" are the disk's."""
-_OF_DISK: dict[int | None, Cause] = {
+_DISK_CAUSES: dict[int | None, Cause] = {
     **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "full"),
     **dict.fromkeys((errno.EROFS, errno.EACCES, errno.ENOTDIR), "read-only"),
 }
@@ -63,12 +63,13 @@ class CommitListing(NamedTuple):
 
     @property
     def snapshot(self) -> Path:
+        """The commit's folder in the hub's cache, which may not exist yet."""
         return folder_of(self.repository) / "snapshots" / self.commit
 
     def named(self, names: list[str]) -> list[HubFile]:
         """Return the files with these names, or raise FileNotFoundError."""
-        if lacking := [name for name in names if name not in self.files]:
-            raise FileNotFoundError(f"the repository has no {lacking[0]}")
+        if missing_names := [name for name in names if name not in self.files]:
+            raise FileNotFoundError(f"the repository has no {missing_names[0]}")
         return [self.files[name] for name in names]
 
 
@@ -92,8 +93,8 @@ def get(
 ) -> Iterator[Any]:
     """Send a GET, and yield the response.
 
-    An unreachable hub is not retried, so that an offline start does not wait. With `patient`, a busy hub is. A `public`
-    request has no token. With `is_download`, the client's HF_HUB_DOWNLOAD_TIMEOUT can lengthen the timeout.
+    An unreachable hub is not retried, so that an offline start does not wait. With `patient`, a busy hub is retried.
+    A `public` request has no token. With `is_download`, the client's HF_HUB_DOWNLOAD_TIMEOUT can lengthen the timeout.
     """
     from huggingface_hub import constants, utils
 
@@ -110,7 +111,7 @@ def get(
         timeout=timeout_s,
         base_wait_time=RETRY_S,
         retry_on_exceptions=(),
-        retry_on_status_codes=_BUSY if patient else (),
+        retry_on_status_codes=_BUSY_STATUSES if patient else (),
     ) as reply:
         client.hf_raise_for_status(reply)
         yield reply
@@ -123,18 +124,18 @@ def listing(repository: str, revision: str | None = None, *, patient: bool = Tru
     """
     from huggingface_hub import constants
 
-    at = f"/revision/{quote(revision, safe='')}" if revision else ""
-    with get(f"{constants.ENDPOINT}/api/models/{repository}{at}?blobs=True", {}, patient=patient) as reply:
+    revision_path = f"/revision/{quote(revision, safe='')}" if revision else ""
+    with get(f"{constants.ENDPOINT}/api/models/{repository}{revision_path}?blobs=True", {}, patient=patient) as reply:
         info = json.loads(reply.read())
     if not info.get("sha") or info.get("siblings") is None:
         raise OSError("the hub's listing lacks the commit or the files")
-    files = {one["rfilename"]: _file(one) for one in info["siblings"] if one.get("rfilename")}
+    files = {entry["rfilename"]: _parse_file_entry(entry) for entry in info["siblings"] if entry.get("rfilename")}
     # Names and commit become parts of paths.
-    safe = {name: file for name, file in files.items() if ".." not in Path(name).parts and not Path(name).anchor}
-    return CommitListing(repository, Path(info["sha"]).name, safe)
+    safe_files = {name: file for name, file in files.items() if ".." not in Path(name).parts and not Path(name).anchor}
+    return CommitListing(repository, Path(info["sha"]).name, safe_files)
 
 
-def _file(entry: dict[str, Any]) -> HubFile:
+def _parse_file_entry(entry: dict[str, Any]) -> HubFile:
     """Read one entry of a listing. A mirror may leave out any field."""
     size = entry.get("size")
     if lfs := entry.get("lfs"):
@@ -152,7 +153,7 @@ def part_of(
     """Return a file's size, and up to `count` bytes from `start`. Raises NoRangesError and the client's errors."""
     for attempt in range(1, MAX_REFUSED_URLS + 1):
         try:
-            with _range(repository, commit, name, start, count, patient=patient) as (size, reply):
+            with _request_range(repository, commit, name, start, count, patient=patient) as (size, reply):
                 part = reply.read()
             break
         except OSError as error:
@@ -166,9 +167,9 @@ def part_of(
 def public_part(repository: str, commit: str, name: str, start: int, count: int) -> Iterator[bytes]:
     """Stream a byte range without retries or the user's token, for a caller that has another source.
 
-    The errors are those of `part_of`.
+    It raises the same errors as `part_of`.
     """
-    with _range(repository, commit, name, start, count, patient=False, public=True) as (_, reply):
+    with _request_range(repository, commit, name, start, count, patient=False, public=True) as (_, reply):
         for chunk in reply.iter_raw():
             count -= len(chunk)
             yield chunk
@@ -177,7 +178,9 @@ def public_part(repository: str, commit: str, name: str, start: int, count: int)
 
 
 @contextmanager
-def _range(repository: str, commit: str, name: str, start: int, count: int, **how: bool) -> Iterator[tuple[int, Any]]:
+def _request_range(
+    repository: str, commit: str, name: str, start: int, count: int, **how: bool
+) -> Iterator[tuple[int, Any]]:
     """Request a byte range, and yield the file's size and the response."""
     from huggingface_hub import hf_hub_url
 
@@ -190,7 +193,7 @@ def _range(repository: str, commit: str, name: str, start: int, count: int, **ho
 
 
 def is_refused_url(error: Exception) -> bool:
-    """Return whether the CDN may have refused a file's signed URL. The hub signs a new one for each request."""
+    """Return whether the CDN may have refused a file's signed URL. The hub signs a new URL for each request."""
     from huggingface_hub import errors
 
     if not isinstance(error, errors.HfHubHTTPError) or isinstance(error, errors.RepositoryNotFoundError):
@@ -199,20 +202,20 @@ def is_refused_url(error: Exception) -> bool:
 
 
 def diagnosis(error: BaseException) -> HubError:
-    """Classify any error of the client, which lets through those of its HTTP library."""
+    """Classify any error of the client, including the errors of its HTTP library, which it passes on."""
     from huggingface_hub import errors
 
     if isinstance(error, HubError):
         return error
-    chain = [error]
-    while chain[-1].__cause__ is not None:
-        chain.append(chain[-1].__cause__)
-    for one in chain:
-        code = getattr(one, "errno", None)
-        cause = _OF_DISK.get(code)
+    error_chain = [error]
+    while error_chain[-1].__cause__ is not None:
+        error_chain.append(error_chain[-1].__cause__)
+    for linked_error in error_chain:
+        code = getattr(linked_error, "errno", None)
+        cause = _DISK_CAUSES.get(code)
         # A firewall gives EACCES too, but without a file's name.
-        if code and cause and (code != errno.EACCES or getattr(one, "filename", None)):
-            return HubError(cause, getattr(one, "strerror", None) or os.strerror(code))
+        if code and cause and (code != errno.EACCES or getattr(linked_error, "filename", None)):
+            return HubError(cause, getattr(linked_error, "strerror", None) or os.strerror(code))
     lines = str(error).strip().splitlines() or [type(error).__name__]
     reason = " ".join([lines[0], *(line for line in lines[1:] if line.startswith("Retry after"))])
     if reason.startswith("Unknown scheme for proxy"):
@@ -222,4 +225,6 @@ def diagnosis(error: BaseException) -> HubError:
     if isinstance(error, errors.HfHubHTTPError):
         by_status: dict[int, Cause] = {401: "refused", 403: "refused", 404: "refused", 429: "limit"}
         return HubError(by_status.get(error.response.status_code, "other"), reason)
-    return HubError("silence" if any("Timeout" in type(one).__name__ for one in chain) else "other", reason)
+    return HubError(
+        "silence" if any("Timeout" in type(linked_error).__name__ for linked_error in error_chain) else "other", reason
+    )

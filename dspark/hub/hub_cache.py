@@ -46,8 +46,8 @@ def match_case(repository: str) -> str:
     """Return a repository's name in the letter case of its cached copy, since the hub ignores case."""
     if list_snapshots(repository):
         return repository
-    wanted = repository.lower()
-    spellings = (name for name in list_repository_names() if name.lower() == wanted)
+    lowercase_name = repository.lower()
+    spellings = (name for name in list_repository_names() if name.lower() == lowercase_name)
     return next(filter(list_snapshots, spellings), repository)
 
 
@@ -79,14 +79,14 @@ def mark_downloading(repository: str) -> Iterator[None]:
     Each download takes the first lock file that is free, so none waits for another.
     """
     locks = locks_folder(folder_of(repository))
-    with ExitStack() as held:
+    with ExitStack() as held_locks:
         for number in range(_MAX_DOWNLOAD_LOCKS):
             # The file may be another user's, the cache read-only, or the file system without locks.
             with suppress(OSError), ExitStack() as attempt:
                 locks.mkdir(parents=True, exist_ok=True)
                 file = attempt.enter_context((locks / f"dspark-{number}.lock").open("ab"))
                 if system.try_lock(file.fileno()):
-                    held.push(attempt.pop_all())
+                    held_locks.push(attempt.pop_all())
                     break
         yield
 
@@ -108,6 +108,7 @@ def refer_to(listed: CommitListing, revision: str | None = None) -> None:
 
 
 def snapshot_of(repository: str, file: Path) -> Path:
+    """Return the snapshot folder that contains a cached file of the repository."""
     snapshots = folder_of(repository) / "snapshots"
     return snapshots / file.relative_to(snapshots).parts[0]
 
@@ -128,13 +129,13 @@ def list_snapshots(repository: str) -> list[Path]:
 
 
 def list_files(snapshot: Path) -> list[str]:
-    """Return the names of a snapshot's files as the hub lists them, without those that macOS adds."""
+    """Return the names of a snapshot's files as the hub lists them, without the files that macOS adds."""
     files = (file for file in snapshot.rglob("*") if not file.name.startswith(("._", ".DS_Store")))
     return sorted(file.relative_to(snapshot).as_posix() for file in files if os.path.isfile(file))
 
 
 def list_ggufs(repository: str) -> list[str]:
-    """Return the GGUFs of all snapshots, with a split one represented by its first part."""
+    """Return the GGUFs of all snapshots, with a split GGUF represented by its first part."""
     names = (name for snapshot in list_snapshots(repository) for name in list_files(snapshot))
     return sorted({gguf_files(name)[0] for name in names if name.endswith(".gguf")})
 

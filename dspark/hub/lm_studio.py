@@ -16,7 +16,7 @@ from dspark.models.config import ModelConfigError, read_json, read_text
 from dspark.models.files.weight_files import gguf_files, visible_files
 
 _NAME = re.compile(r"(\w[\w.-]*(?:/\w[\w.-]*)*)(?:@(\w+))?")
-_GGUFS = "*/*/**/*.gguf"
+_GGUF_PATTERN = "*/*/**/*.gguf"
 _MAX_BASE_DEPTH = 4
 """The maximum length of a chain of `base` entries, which ends a cycle."""
 
@@ -30,26 +30,26 @@ def find(name: str) -> Path | None:
         # The name of a file or a folder may have any character, such as a space.
         listed_files = list_models().get(name) if name.endswith(".gguf") else None
         return listed_files[0] if listed_files else None
-    if (home := _home()) is None:
+    if (home := _find_home()) is None:
         return None
     key = parts[1]
     tag = parts[2] or ""
-    models = _models(home)
+    models_folder = _models_folder(home)
     # Catalogue names are in lower case. On macOS and Windows, whose paths ignore case, the hub's `Qwen/Qwen3-8B`
     # would otherwise be mistaken for the catalogue's `qwen/qwen3-8b`.
     bases = tuple(_bases(home, key, _MAX_BASE_DEPTH)) if key.islower() else ()
-    folders = (folder for folder in _list_repositories(models) if _may_hold(folder, key, bases))
-    paths = (file for folder in folders for file in visible_files(models / folder, "**/*.gguf"))
-    files = sorted(file.relative_to(models).as_posix() for file in paths)
-    matching = [file for file in files if f"{file.lower()}/".startswith(bases)]
-    matching = matching or [file for file in files if key in _keys(file)]
+    folders = (folder for folder in _list_repositories(models_folder) if _may_hold(folder, key, bases))
+    paths = (file for folder in folders for file in visible_files(models_folder / folder, "**/*.gguf"))
+    files = sorted(file.relative_to(models_folder).as_posix() for file in paths)
+    matching_files = [file for file in files if f"{file.lower()}/".startswith(bases)]
+    matching_files = matching_files or [file for file in files if key in _keys(file)]
     # Match the tag only below PUBLISHER/REPOSITORY/, because those names may contain a quantisation too.
     # Of two files with the same name, the reversal keeps the first.
-    by_name = {file.split("/", 2)[2]: file for file in reversed(matching)}
-    if chosen := gguf_names.pick(sorted(by_name), tag, is_whole_list=False):
-        return models / by_name[chosen]
-    if tag and (offered := gguf_names.models(sorted(by_name), is_whole_list=False)):
-        raise ModelConfigError(f"LM Studio has no @{tag} of {key}: download it there, or name one of {offered}")
+    by_name = {file.split("/", 2)[2]: file for file in reversed(matching_files)}
+    if chosen_name := gguf_names.pick(sorted(by_name), tag, is_whole_list=False):
+        return models_folder / by_name[chosen_name]
+    if tag and (offered_names := gguf_names.models(sorted(by_name), is_whole_list=False)):
+        raise ModelConfigError(f"LM Studio has no @{tag} of {key}: download it there, or name one of {offered_names}")
     return None
 
 
@@ -59,13 +59,13 @@ def find_listed_name(name: str) -> str | None:
         file = find(name)
     except ModelConfigError:  # it has the model, but in another quantisation
         return name
-    home = _home()
-    return file.relative_to(_models(home)).as_posix() if file and home else None
+    home = _find_home()
+    return file.relative_to(_models_folder(home)).as_posix() if file and home else None
 
 
 def list_spellings(listed_name: str) -> list[str]:
     """Return the names that may select a file of `list_models`. Some may select another quantisation instead."""
-    home = _home()
+    home = _find_home()
     if home is None or listed_name.count("/") < 2:
         return []
     catalogue = home / "hub" / "models"
@@ -81,24 +81,24 @@ def list_spellings(listed_name: str) -> list[str]:
 def list_models(only: str | None = None) -> dict[str, list[Path]]:
     """Return the files of each GGUF by its path in LM Studio's folder, which `find` accepts as a name.
 
-    With `only`, which is such a name, no other folder is opened.
+    `only` restricts the result to the GGUF with that path, and no other folder is opened.
     """
-    home = _home()
+    home = _find_home()
     if home is None:
         return {}
-    models = _models(home)
-    pattern = _GGUFS if only is None else glob.escape(only)
-    files = [file.relative_to(models).as_posix() for file in visible_files(models, pattern)]
+    models_folder = _models_folder(home)
+    pattern = _GGUF_PATTERN if only is None else glob.escape(only)
+    files = [file.relative_to(models_folder).as_posix() for file in visible_files(models_folder, pattern)]
     names = gguf_names.models(files, is_whole_list=False)
-    return {name: [models / part for part in gguf_files(name)] for name in names}
+    return {name: [models_folder / part for part in gguf_files(name)] for name in names}
 
 
-def _list_repositories(models: Path) -> list[str]:
+def _list_repositories(models_folder: Path) -> list[str]:
     """Return each PUBLISHER/REPOSITORY. It avoids a glob, which is too slow for a server to run in each request."""
 
     def list_visible(folder: str) -> list[str]:
         with suppress(OSError):
-            return [name for name in os.listdir(os.path.join(models, folder)) if not name.startswith(".")]
+            return [name for name in os.listdir(os.path.join(models_folder, folder)) if not name.startswith(".")]
         return []
 
     return [f"{publisher}/{repository}" for publisher in list_visible("") for repository in list_visible(publisher)]
@@ -117,8 +117,8 @@ def _keys(file: str) -> tuple[str, ...]:
     For `Org/Tiny-GGUF/a.gguf` they are that path, `Org/Tiny-GGUF`, `org/tiny` and `tiny`.
     """
     publisher, repository, _ = file.split("/", 2)
-    short = repository.lower().removesuffix("-gguf")
-    return file, f"{publisher}/{repository}", f"{publisher.lower()}/{short}", short
+    short_name = repository.lower().removesuffix("-gguf")
+    return file, f"{publisher}/{repository}", f"{publisher.lower()}/{short_name}", short_name
 
 
 def _bases(home: Path, key: str, depth: int) -> Iterator[str]:
@@ -130,31 +130,34 @@ def _bases(home: Path, key: str, depth: int) -> Iterator[str]:
     # A malformed model.yaml is no error, because the name may still be found in another way.
     with suppress(ModelConfigError, yaml.YAMLError, KeyError, TypeError, AttributeError):
         base = yaml.safe_load(read_text(file))["base"]
-        for other in [base] if isinstance(base, str) else [one["key"] for one in base]:
-            yield f"{other.lower()}/"
-            yield from _bases(home, other, depth - 1)
+        for base_key in [base] if isinstance(base, str) else [entry["key"] for entry in base]:
+            yield f"{base_key.lower()}/"
+            yield from _bases(home, base_key, depth - 1)
 
 
 def _user_home() -> Path:
     return Path(os.path.expanduser("~"))  # `Path.home` fails for a service's user that has none
 
 
-def _home() -> Path | None:
+def _find_home() -> Path | None:
     homes = [_user_home() / ".lmstudio", _user_home() / ".cache" / "lm-studio"]
     with suppress(ModelConfigError):
-        if pointed := read_text(_user_home() / ".lmstudio-home-pointer").strip().strip('"'):
-            homes.insert(0, Path(pointed))
+        if custom_home := read_text(_user_home() / ".lmstudio-home-pointer").strip().strip('"'):
+            homes.insert(0, Path(custom_home))
     return next(filter(os.path.isdir, homes), None)
 
 
-def _models(home: Path) -> Path:
+def _models_folder(home: Path) -> Path:
     """Return the folder of LM Studio's models, which its settings may change.
 
     Older releases keep those settings in the system's folder for application data.
     """
     app_data_folders = (_user_home() / "Library" / "Application Support", _user_home() / ".config")
-    for folder in (home, *(place / "LM Studio" for place in app_data_folders)):
+    for folder in (home, *(app_data / "LM Studio" for app_data in app_data_folders)):
         with suppress(ModelConfigError):
-            if isinstance(named := read_json(folder / "settings.json").get("downloadsFolder"), str) and named:
-                return Path(named)
+            if (
+                isinstance(custom_folder := read_json(folder / "settings.json").get("downloadsFolder"), str)
+                and custom_folder
+            ):
+                return Path(custom_folder)
     return home / "models"

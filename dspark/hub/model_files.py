@@ -57,7 +57,7 @@ VOCABULARIES = (
     "vocab.json",
     "vocab.txt",
 )
-_WEIGHTS = ("*.safetensors", "pytorch_model*.bin", "*.pt", "*.pth")
+_WEIGHT_PATTERNS = ("*.safetensors", "pytorch_model*.bin", "*.pt", "*.pth")
 
 
 class OnlyGgufError(ModelConfigError):
@@ -78,16 +78,16 @@ class ModelFiles:
 
     def first_of(self, patterns: Sequence[str]) -> Path:
         """Return the first file that matches one of the patterns, or raise ModelConfigError."""
-        found = _matching(self.directory, patterns)
-        if not found:
+        matching_files = _matching(self.directory, patterns)
+        if not matching_files:
             raise ModelConfigError(f"{self.directory} has none of {', '.join(patterns)}: fetch the model's file")
-        return found[0]
+        return matching_files[0]
 
     def descriptions(self) -> list[Path]:
         """Return the files other than the weights, such as the config and the tokenizer, that are on this disk."""
-        found = {self.directory / name for name in hub.DESCRIPTIONS}
-        found |= {*_matching(self.directory, CONFIGS), *_matching(self.directory, VOCABULARIES)}
-        return sorted(filter(Path.is_file, found))
+        candidate_files = {self.directory / name for name in hub.DESCRIPTIONS}
+        candidate_files |= {*_matching(self.directory, CONFIGS), *_matching(self.directory, VOCABULARIES)}
+        return sorted(filter(Path.is_file, candidate_files))
 
     def weights(self) -> list[str]:
         """Return the names of the weight files, whether they are on this disk or not."""
@@ -97,19 +97,21 @@ class ModelFiles:
         if is_single_in_cache(self.directory):
             return [SINGLE]
         if self.repository is None:
-            self.first_of(_WEIGHTS)
-        here = [file.name for file in _matching(self.directory, _WEIGHTS)]
+            self.first_of(_WEIGHT_PATTERNS)
+        local_names = [file.name for file in _matching(self.directory, _WEIGHT_PATTERNS)]
         try:
-            return here if self.repository is None else self._weights_on_hub(self.repository)
+            return local_names if self.repository is None else self._weights_on_hub(self.repository)
         except ModelConfigError:  # offline: without an index, nothing says whether the snapshot lacks a file
-            if here:
-                return here
+            if local_names:
+                return local_names
             raise
 
     def _weights_on_hub(self, repository: str) -> list[str]:
         with hub.explained(repository):
             listed = hub_api.listing(repository, self.directory.name)
-        return next(filter(None, (_top_level_files(listed, [kind]) for kind in (SINGLE, *_WEIGHTS))), [SINGLE])
+        return next(
+            filter(None, (_top_level_files(listed, [pattern]) for pattern in (SINGLE, *_WEIGHT_PATTERNS))), [SINGLE]
+        )
 
     def tensors(self) -> dict[str, str]:
         """Return the name of each tensor's file, by the tensor's name. Only safetensors are read."""
@@ -132,33 +134,35 @@ class ModelFiles:
             return download.fetch(hub_api.listing(self.repository, self.directory.name), [name]) / name
 
     def fetch(self, names: Sequence[str]) -> list[Path]:
-        """Return the paths of several weight files. Missing ones are downloaded, after their total size is logged."""
-        missing = [name for name in names if not (self.directory / name).is_file()]
-        if missing and self.repository is not None:
+        """Return the paths of several weight files. Missing files are fetched, after their total size is logged."""
+        missing_names = [name for name in names if not (self.directory / name).is_file()]
+        if missing_names and self.repository is not None:
             commit = self.directory.name
-            everything = self.weights()
+            all_names = self.weights()
             with hub.explained(self.repository):
                 listed = hub_api.listing(self.repository, commit)
                 sizes = {file.name: file.size for file in listed.files.values()}
-                wanted, total = (sum(sizes.get(name, 0) for name in part) for part in (missing, everything))
-                unit, label = (1e9, "GB") if wanted >= 1e9 else (1e6, "MB")
-                share = f"{wanted / unit:,.1f} of {total / unit:,.1f} {label}"
+                missing_bytes, total_bytes = (
+                    sum(sizes.get(name, 0) for name in part) for part in (missing_names, all_names)
+                )
+                unit, label = (1e9, "GB") if missing_bytes >= 1e9 else (1e6, "MB")
+                size_text = f"{missing_bytes / unit:,.1f} of {total_bytes / unit:,.1f} {label}"
                 logger.info(
                     "downloading %d of the %d weight files of %s (%s)",
-                    len(missing),
-                    len(everything),
+                    len(missing_names),
+                    len(all_names),
                     self.repository,
-                    share,
+                    size_text,
                 )
-                download.fetch(listed, missing)
+                download.fetch(listed, missing_names)
         return [self.path(name) for name in names]
 
     def holding(self, tensors: Collection[str]) -> list[Path]:
         """Return the files that hold these tensors, after downloading at least those tensors."""
-        wanted = frozenset(tensors)
-        files = self.fetch(sorted({file for tensor, file in self.tensors().items() if tensor in wanted}))
+        tensor_names = frozenset(tensors)
+        files = self.fetch(sorted({file for tensor, file in self.tensors().items() if tensor in tensor_names}))
         if self.parts is not None:
-            self.parts.fetch(files, wanted.__contains__)
+            self.parts.fetch(files, tensor_names.__contains__)
         return files
 
     def drafter_weights(self) -> list[str]:
@@ -171,15 +175,15 @@ class ModelFiles:
         With `whole`, every byte is hashed, and otherwise only each file's size, beginning and end.
         The digest of shards that are still on the hub is remembered, so the next start needs no network.
         """
-        everything = self.weights()
-        names = everything if only is None else only
+        all_names = self.weights()
+        names = all_names if only is None else only
         are_on_disk = all((self.directory / name).is_file() for name in names)
-        if whole or are_on_disk or self.repository is None or len(everything) == 1:
+        if whole or are_on_disk or self.repository is None or len(all_names) == 1:
             return file_digest(self.fetch(names) if whole else [self.path(name) for name in names], whole)
-        part = "" if only is None else "-" + hashlib.sha256("/".join(only).encode()).hexdigest()[:16]
-        note = hub_api.assets_folder("identities") / (self.directory.name + part)
-        if note.is_file() and (known := note.read_text("utf-8")):
-            return known
+        subset_suffix = "" if only is None else "-" + hashlib.sha256("/".join(only).encode()).hexdigest()[:16]
+        note = hub_api.assets_folder("identities") / (self.directory.name + subset_suffix)
+        if note.is_file() and (stored_digest := note.read_text("utf-8")):
+            return stored_digest
         with hub.explained(self.repository):
             digest = ends_digest(self._ends(self.repository, name) for name in names)
         with suppress(OSError):  # a cache may be read-only
@@ -188,13 +192,16 @@ class ModelFiles:
 
     def _ends(self, repository: str, name: str) -> tuple[int, bytes, bytes]:
         """Return the size, the beginning and the end of a file on the hub, by two range requests."""
-        size, first = hub_api.part_of(repository, self.directory.name, name, 0, END_BYTES)
-        _, last = hub_api.part_of(repository, self.directory.name, name, max(0, size - END_BYTES), END_BYTES)
-        return size, first, last
+        size, first_bytes = hub_api.part_of(repository, self.directory.name, name, 0, END_BYTES)
+        _, last_bytes = hub_api.part_of(repository, self.directory.name, name, max(0, size - END_BYTES), END_BYTES)
+        return size, first_bytes, last_bytes
 
 
 def weights_identity(files: ModelFiles, whole: bool, *, of_drafter: bool = False) -> str:
-    """Return the digest of a model's weight files, or of those that hold its drafter. An outline has recorded both."""
+    """Return the digest of a model's weight files, or with `of_drafter`, of the files that hold its drafter.
+
+    `whole` hashes every byte, and not only the ends of each file. An outline has recorded these digests.
+    """
     record = files.directory / IDENTITY
     if not record.is_file():
         return files.digest(whole, files.drafter_weights() if of_drafter else None)
@@ -274,9 +281,9 @@ def _snapshot(repository: str, revision: str | None) -> Path | None:
     if gguf and not revision:
         return None
     has_gguf = gguf or partial_model.gguf_note(repository, "").is_file()
-    if has_gguf and not (folder and _matching(folder, _WEIGHTS)):
+    if has_gguf and not (folder and _matching(folder, _WEIGHT_PATTERNS)):
         return None
-    if folder and all(_matching(folder, kind) for kind in (CONFIGS, VOCABULARIES, (INDEX, *_WEIGHTS))):
+    if folder and all(_matching(folder, patterns) for patterns in (CONFIGS, VOCABULARIES, (INDEX, *_WEIGHT_PATTERNS))):
         return folder
     if folder and partial_model.checkpoint_folder(repository, folder).is_dir():
         return folder
@@ -286,23 +293,28 @@ def _snapshot(repository: str, revision: str | None) -> Path | None:
 
 
 def _fetch_descriptions(repository: str, revision: str | None, folder: Path | None) -> Path | None:
-    """Download all files but the weights, and return their snapshot, or None for a GGUF. `folder` is the cached one."""
+    """Download all files but the weights, and return their snapshot, or None for a GGUF.
+
+    `folder` is the snapshot that the cache already has, if any.
+    """
     with hub.explained(repository):
         try:
             listed = hub_api.listing(repository, revision)
         except Exception:  # offline: what the cache has must do
-            if choices.guess_gguf(repository, "") and not (folder and _matching(folder, _WEIGHTS)):
+            if choices.guess_gguf(repository, "") and not (folder and _matching(folder, _WEIGHT_PATTERNS)):
                 return None
             if folder and _matching(folder, CONFIGS):
                 return folder
             raise
         if gguf_names.models(list(listed.files)) and not (
-            choices.has_safetensors(listed.files) or _top_level_files(listed, _WEIGHTS)
+            choices.has_safetensors(listed.files) or _top_level_files(listed, _WEIGHT_PATTERNS)
         ):
             return None
         # With the chat template too: `hub.locate` takes a snapshot for complete once its weights are there.
-        vocabulary: list[str] = next(filter(None, (_top_level_files(listed, [kind]) for kind in VOCABULARIES)), [])
-        wanted = {*hub.DESCRIPTIONS, *_top_level_files(listed, CONFIGS), *vocabulary} & listed.files.keys()
-        if download.fetch(listed, sorted(wanted)).is_dir():
+        vocabulary: list[str] = next(
+            filter(None, (_top_level_files(listed, [pattern]) for pattern in VOCABULARIES)), []
+        )
+        description_names = {*hub.DESCRIPTIONS, *_top_level_files(listed, CONFIGS), *vocabulary} & listed.files.keys()
+        if download.fetch(listed, sorted(description_names)).is_dir():
             versions.move_reference(listed, revision)
         return listed.snapshot

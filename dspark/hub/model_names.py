@@ -104,7 +104,7 @@ def resolve_requested(name: str) -> ResolvedName:
         if len(downloaded) == 1:
             return ResolvedName(downloaded[0], ModelStore.HUB)
         if len(downloaded) > 1 and resolved.name not in downloaded:
-            raise _ambiguous(name, downloaded)
+            raise _ambiguity_error(name, downloaded)
     return resolved
 
 
@@ -146,18 +146,18 @@ def find_outside_hub(name: str) -> ResolvedName | None:
     """Return the model of Ollama or LM Studio that a name stands for, or None."""
     if HUB_NAME.fullmatch(name) and hub_cache.list_snapshots(name.partition(":")[0]):
         return None
-    found = stores.find_in_other_programs(name)
-    return ResolvedName(*found) if found else None
+    name_and_store = stores.find_in_other_programs(name)
+    return ResolvedName(*name_and_store) if name_and_store else None
 
 
 def _resolve_in_stores(name: str) -> ResolvedName:
     if name == ModelStore.EMBEDDED:
         return ResolvedName(name, ModelStore.EMBEDDED)
-    if of_other_program := find_outside_hub(name):
-        return of_other_program
+    if resolved_outside_hub := find_outside_hub(name):
+        return resolved_outside_hub
     meanings = short_names.list_meanings(name)
     if len(meanings) > 1:
-        raise _ambiguous(name, meanings)
+        raise _ambiguity_error(name, meanings)
     full_name = meanings[0] if meanings else addresses.to_name(name) or name
     if not HUB_NAME.fullmatch(full_name):
         return ResolvedName(full_name, ModelStore.NONE)
@@ -167,5 +167,5 @@ def _resolve_in_stores(name: str) -> ResolvedName:
     return ResolvedName(hub_cache.match_case(repository) + colon + tag, ModelStore.HUB)
 
 
-def _ambiguous(name: str, meanings: list[str]) -> AmbiguousNameError:
+def _ambiguity_error(name: str, meanings: list[str]) -> AmbiguousNameError:
     return AmbiguousNameError(f"{name} may stand for several models: give {' or '.join(meanings)}")

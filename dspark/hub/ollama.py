@@ -24,13 +24,13 @@ if TYPE_CHECKING:
     from dspark.models.files.gguf_container import GgufContainer
 
 _MANIFEST_FOLDERS = ("manifests-v2", "manifests")
-"""The folders of the current layout and of the older one, in the order in which Ollama searches them."""
+"""The folders of the current and the older layout, in the order in which Ollama searches them."""
 _OLLAMA_HOST = re.compile(r"(.+\.)?ollama\.(ai|com)")
 _NAME = re.compile(r"(?:(?:(\w[\w.:-]*)/)?(\w[\w.-]*)/)?(\w[\w.-]*)(?::(\w[\w.-]*))?")
 """Host, namespace, model and tag."""
 _OF_THE_SERVICE = Path("/usr/share/ollama/.ollama/models")
 """The model folder of Ollama's systemd service on Linux."""
-_LAYER = "application/vnd.ollama.image."
+_LAYER_TYPE_PREFIX = "application/vnd.ollama.image."
 _OLLAMA_ONLY_ARCHITECTURES = ("gptoss", "glm4moelite", "qwen25vl", "deepseekocr", "glmocr", "nemotron_h_omni", "mllama")
 _OLLAMA_ONLY_TENSORS = re.compile(
     r"(v|a|mm|mtp|model\.vision_tower)\..*|blk\.\d+\.(ssm_dt|ffn_latent_in\.weight)|dense\.\d+\.weight"
@@ -39,7 +39,7 @@ _OLLAMA_ONLY_TENSORS = re.compile(
 _OLLAMA_ONLY_KEYS = ("rope.global.freq_base", "rope.local.freq_base", "rope.mrope_interleaved", "ssm.v_head_reordered")
 _CHARSMAP_KEY = "tokenizer.ggml.precompiled_charsmap"
 """The normalisation table of a SentencePiece vocabulary. llama.cpp reads bytes, and Ollama has stored base64."""
-_EXAMPLES = {
+_EXAMPLE_REPOSITORIES = {
     "gptoss": "ggml-org/gpt-oss-20b-GGUF",
     "gemma4": "unsloth/gemma-4-E2B-it-GGUF",
     "qwen35": "unsloth/Qwen3.8-27B-GGUF",
@@ -65,8 +65,8 @@ class Modelfile:
 
 def find_listed_name(name: str) -> str | None:
     """Return the name under which `ollama list` shows this model, or None if Ollama lacks it."""
-    found = _find_manifest(name)
-    return found.name if found else None
+    manifest = _find_manifest(name)
+    return manifest.name if manifest else None
 
 
 def list_spellings(listed_name: str) -> list[str]:
@@ -76,20 +76,20 @@ def list_spellings(listed_name: str) -> list[str]:
 
 
 def find_manifest_file(name: str) -> Path | None:
-    found = _find_manifest(name)
-    return found.path if found else None
+    manifest = _find_manifest(name)
+    return manifest.path if manifest else None
 
 
 def find(name: str) -> Path | None:
     """Return the GGUF of an Ollama model, or None. Raise ModelConfigError if dspark cannot serve it as Ollama would."""
-    found = _find_manifest(name)
-    return _weights(name, found.root, found.path) if found else None
+    manifest = _find_manifest(name)
+    return _find_servable_gguf(name, manifest.root, manifest.path) if manifest else None
 
 
 def read_modelfile(name: str) -> Modelfile:
     """Return the settings of an Ollama model, which are empty if Ollama lacks it. Raises ModelConfigError."""
-    found = _find_manifest(name)
-    return _read_modelfile(name, _read_layers(found.root, found.path)) if found else Modelfile()
+    manifest = _find_manifest(name)
+    return _read_modelfile(name, _read_layers(manifest.root, manifest.path)) if manifest else Modelfile()
 
 
 def _read_modelfile(name: str, layers: dict[str, list[Path]]) -> Modelfile:
@@ -104,8 +104,8 @@ def _read_modelfile(name: str, layers: dict[str, list[Path]]) -> Modelfile:
 
 def find_projector(name: str, gguf: Path) -> Path | None:
     """Return the image encoder of the Ollama model `name`, or None if it has none or its weights are not `gguf`."""
-    found = _find_manifest(name) if gguf.parent.name == "blobs" else None
-    layers = _read_layers(found.root, found.path) if found else {}
+    manifest = _find_manifest(name) if gguf.parent.name == "blobs" else None
+    layers = _read_layers(manifest.root, manifest.path) if manifest else {}
     return layers["projector"][0] if "projector" in layers and gguf in layers["model"] else None
 
 
@@ -113,15 +113,15 @@ def _find_manifest(name: str) -> _Manifest | None:
     """Return a model's manifest, or None. Letter case decides only between names that differ in nothing else."""
     if (parts := _NAME.fullmatch(name.lower())) is None:
         return None
-    wanted = _short_name(*parts.groups())
-    in_any_case = "".join(f"[{letter}{letter.upper()}]" for letter in parts[3])
-    matches = [manifest for manifest in _list_manifests(in_any_case) if manifest.name.lower() == wanted]
+    listed_name = _short_name(*parts.groups())
+    case_insensitive_glob = "".join(f"[{letter}{letter.upper()}]" for letter in parts[3])
+    matches = [manifest for manifest in _list_manifests(case_insensitive_glob) if manifest.name.lower() == listed_name]
     same_case = [manifest for manifest in matches if manifest.name in (name, f"{name}:latest")]
     return next(iter(same_case or matches), None)
 
 
 def list_models(only: str | None = None) -> dict[str, list[Path]]:
-    """Return the weight files of each model that has a GGUF, or of `only` one, by its name."""
+    """Return the weight files of each model that has a GGUF, or just of the model `only`, by its name."""
     models: dict[str, list[Path]] = {}
     for name, root, manifest in _list_manifests() if only is None else filter(None, [_find_manifest(only)]):
         with suppress(ModelConfigError):
@@ -139,8 +139,8 @@ def _short_name(host: str | None, namespace: str | None, model: str, tag: str | 
 
 
 def _list_manifests(model_pattern: str = "*") -> Iterator[_Manifest]:
-    named = os.environ.get("OLLAMA_MODELS")
-    usual_folders = [named] if named else ["~/.ollama/models", str(_OF_THE_SERVICE)]
+    custom_folder = os.environ.get("OLLAMA_MODELS")
+    usual_folders = [custom_folder] if custom_folder else ["~/.ollama/models", str(_OF_THE_SERVICE)]
     for folder in [*_read_desktop_setting(), *usual_folders]:
         root = Path(os.path.expanduser(folder))  # unlike `Path.home`, this does not fail for a user without a home
         for layout in _MANIFEST_FOLDERS:
@@ -165,7 +165,7 @@ def _read_desktop_setting() -> list[str]:
 def _read_layers(root: Path, manifest: Path) -> dict[str, list[Path]]:
     """Return the blobs of a model by their kind, such as `model` or `adapter`. Raises ModelConfigError.
 
-    Of a list of manifests, Ollama downloads only some. The one for llama.cpp is preferred.
+    Of a list of manifests, Ollama downloads only some. The manifest for llama.cpp is preferred.
     """
 
     def blob_of(reference: dict[str, Any]) -> Path:
@@ -181,13 +181,13 @@ def _read_layers(root: Path, manifest: Path) -> dict[str, list[Path]]:
                 continue
             layers: dict[str, list[Path]] = {}
             for layer in (read_json(blob_of(variant)) if is_reference else variant)["layers"] or ():
-                layers.setdefault(layer["mediaType"].removeprefix(_LAYER), []).append(blob_of(layer))
+                layers.setdefault(layer["mediaType"].removeprefix(_LAYER_TYPE_PREFIX), []).append(blob_of(layer))
             if "model" in layers:
                 candidates.append(layers)
     return max(candidates, key=lambda layers: os.path.isfile(layers["model"][0]), default={})
 
 
-def _weights(name: str, root: Path, manifest: Path) -> Path:
+def _find_servable_gguf(name: str, root: Path, manifest: Path) -> Path:
     layers = _read_layers(root, manifest)
     if "adapter" in layers:
         base = layers.get("model", ["BASE.gguf"])[0]
@@ -233,8 +233,8 @@ def check_layout(name: str, file: GgufContainer) -> None:
 def _describe_namesakes(name: str) -> str | None:
     """Return the advice to take the catalog's copy of an Ollama model, or None if the catalog has none.
 
-    It has the full name, because Ollama's model keeps the short one. If the catalog lacks the tag's size, or only
-    Ollama knows that size, as for `latest`, it offers the whole family.
+    The advice gives the full name, because the short name still means Ollama's model. If the catalog lacks the tag's
+    size, or only Ollama knows that size, as for `latest`, the advice offers the whole family.
     """
     namesake = family_names.find_namesake(name)
     family, _, tag = name.lower().rpartition("/")[2].partition(":")
@@ -253,5 +253,5 @@ def _suggest_source(names: Iterable[str], architecture: str = "") -> str:
     for name in names:
         if namesakes := _describe_namesakes(name):
             return namesakes
-    example = _EXAMPLES.get(architecture.removesuffix("moe"), "ORG/NAME-GGUF")
+    example = _EXAMPLE_REPOSITORIES.get(architecture.removesuffix("moe"), "ORG/NAME-GGUF")
     return f"name a repository of its GGUFs on the Hugging Face hub, in the manner of {example}"

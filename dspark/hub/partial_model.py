@@ -36,20 +36,21 @@ class PartialModel:
     repository: str
     folder: Path
 
-    def fetch(self, files: Sequence[Path], wanted: Callable[[str], bool]) -> None:
+    def fetch(self, files: Sequence[Path], is_wanted: Callable[[str], bool]) -> None:
         """Fill in the tensors of these files whose names are wanted. Raises ModelConfigError."""
-        pieces = [(file, *piece) for file in files for piece in _pieces(file, wanted)]
-        missing = [piece for piece in pieces if not _done_marker(*piece).exists()]
-        missing_mb = sum(count for *_, count in missing) / 1e6
+        pieces = [(file, *piece) for file in files for piece in _pieces(file, is_wanted)]
+        missing_pieces = [piece for piece in pieces if not _done_marker(*piece).exists()]
+        missing_mb = sum(count for *_, count in missing_pieces) / 1e6
         if missing_mb >= 1:
             logger.info("downloading %s MB of %s, which drafting needs", f"{missing_mb:,.0f}", self.repository)
         with hub.explained(self.repository):
-            for file, start, count in missing:
+            for file, start, count in missing_pieces:
                 _fill(self, file, start, count)
                 _done_marker(file, start, count).touch()
 
 
 def checkpoint_folder(repository: str, snapshot: Path) -> Path:
+    """Return the folder for the partial model of a snapshot in safetensors. It may not exist."""
     return _folder(repository, snapshot.name, "checkpoint")
 
 
@@ -58,7 +59,7 @@ def of_checkpoint(
 ) -> PartialModel | None:
     """Return a partial model of a checkpoint, or None if the cache has its weights or the hub serves no byte ranges.
 
-    `described` lists the snapshot's files other than the weights.
+    `described` lists the snapshot's files other than the weights. `weights` returns the names of the weight files.
     """
     model = PartialModel(repository, checkpoint_folder(repository, snapshot))
     with suppress(Exception):  # whole files are tried then, and say what is wrong
@@ -86,7 +87,7 @@ def of_gguf(where: str) -> tuple[PartialModel, Path] | None:
     if choices.find_gguf(repository, tag) or (tag and choices.guess_gguf(repository, tag)):
         return None
     note = gguf_note(repository, tag)
-    part = note.parent.name
+    variant_folder = note.parent.name
     with suppress(Exception):  # the whole file is tried then, and says what is wrong
         if not note.is_file():
             listed = hub_api.listing(repository, patient=False)
@@ -94,26 +95,26 @@ def of_gguf(where: str) -> tuple[PartialModel, Path] | None:
                 return None
             if versions.find(repository, name) or hub_cache.is_whole(listed.snapshot, name):
                 return None
-            if not _make(_folder(repository, listed.commit, part), listed, gguf_files(name)):
+            if not _make(_folder(repository, listed.commit, variant_folder), listed, gguf_files(name)):
                 return None
             shared_files.put_bytes(note, f"{listed.commit}/{name}".encode())
         commit, _, name = note.read_text("utf-8").partition("/")
-        model = PartialModel(repository, _folder(repository, commit, part))
+        model = PartialModel(repository, _folder(repository, commit, variant_folder))
         return (model, model.folder / name) if (model.folder / name).is_file() else None
     return None
 
 
-def _folder(repository: str, commit: str, part: str) -> Path:
-    return hub_api.assets_folder("parts") / hub_api.folder_of(repository).name / part / "snapshots" / commit
+def _folder(repository: str, commit: str, variant_folder: str) -> Path:
+    return hub_api.assets_folder("parts") / hub_api.folder_of(repository).name / variant_folder / "snapshots" / commit
 
 
-def _make(folder: Path, listed: CommitListing, weights: Sequence[str], whole: Sequence[Path] = ()) -> bool:
+def _make(folder: Path, listed: CommitListing, weights: Sequence[str], copied_files: Sequence[Path] = ()) -> bool:
     """Create a partial model in `folder`, and return whether it exists now.
 
-    The folder gets its name only when it has all headers and ends, because workers that start together each make one.
+    The folder gets its name only when it has all headers and ends, because concurrent workers each make a copy.
     """
     folder.parent.mkdir(parents=True, exist_ok=True)
-    with header_only_model(listed, weights, whole, kept_in=folder.parent) as header_only:
+    with header_only_model(listed, weights, copied_files, kept_in=folder.parent) as header_only:
         if header_only is None:
             return False
         header_only.chmod(folder.parent.stat().st_mode)
@@ -123,12 +124,12 @@ def _make(folder: Path, listed: CommitListing, weights: Sequence[str], whole: Se
 
 
 def _fill(model: PartialModel, file: Path, start: int, count: int) -> None:
-    _, part = hub_api.part_of(
+    _, content = hub_api.part_of(
         model.repository, model.folder.name, file.relative_to(model.folder).as_posix(), start, count
     )
     with file.open("r+b") as out:
         out.seek(start)
-        out.write(part)
+        out.write(content)
         out.flush()
         os.fsync(out.fileno())
 
@@ -143,10 +144,10 @@ def places_in(file: Path) -> dict[str, tuple[int, int]]:
     return (places_in_header(file, file.stat().st_size) or {}) if is_gguf(file) else safetensors_file.places(file)
 
 
-def _pieces(file: Path, wanted: Callable[[str], bool]) -> Iterator[tuple[int, int]]:
+def _pieces(file: Path, is_wanted: Callable[[str], bool]) -> Iterator[tuple[int, int]]:
     """Yield the start and length of each byte range that must be requested for the wanted tensors."""
     spans: list[list[int]] = []
-    for start, count in sorted(place for name, place in places_in(file).items() if wanted(name)):
+    for start, count in sorted(byte_range for name, byte_range in places_in(file).items() if is_wanted(name)):
         if spans and start - spans[-1][1] <= GAP_BYTES:
             spans[-1][1] = start + count
         else:

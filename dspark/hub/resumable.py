@@ -166,29 +166,31 @@ class Downloader:
         """Fetch the bytes that the partial file lacks."""
         partial.touch()
         size_bytes = file.size or metadata.size
-        end = partial.stat().st_size if size_bytes else 0  # a range that starts at an unknown end would be an error
-        reported_end = end
-        self.on_progress(file.name, end)
-        if size_bytes and end >= size_bytes:
+        end_offset = (
+            partial.stat().st_size if size_bytes else 0
+        )  # a range that starts at an unknown end would be an error
+        reported_offset = end_offset
+        self.on_progress(file.name, end_offset)
+        if size_bytes and end_offset >= size_bytes:
             return
-        chunks = file_streams.stream(url, metadata, end, allows_xet=self.allows_xet)
+        chunks = file_streams.stream(url, metadata, end_offset, allows_xet=self.allows_xet)
         with closing(chunks), partial.open("r+b") as output:
             for number, (offset, chunk) in enumerate(chunks):
                 if number == 0 and offset:
                     say(f"resuming the download of {file.name} after {offset / 1e6:,.0f} MB")
                 output.seek(offset)
                 output.write(chunk)
-                end = offset + len(chunk)
-                self._received_up_to[file.name] = max(end, self._received_up_to.get(file.name, 0))
-                if abs(end - reported_end) >= _PROGRESS_STEP_BYTES:
-                    self.on_progress(file.name, end)
-                    reported_end = end
-        if metadata.size and end < metadata.size:
-            raise ConnectionError(f"it ended after {end:,} of {metadata.size:,} bytes")
+                end_offset = offset + len(chunk)
+                self._received_up_to[file.name] = max(end_offset, self._received_up_to.get(file.name, 0))
+                if abs(end_offset - reported_offset) >= _PROGRESS_STEP_BYTES:
+                    self.on_progress(file.name, end_offset)
+                    reported_offset = end_offset
+        if metadata.size and end_offset < metadata.size:
+            raise ConnectionError(f"it ended after {end_offset:,} of {metadata.size:,} bytes")
 
 
 def _add_to_snapshot(blob: Path, snapshot_file: Path, *, is_new: bool) -> None:
-    """Link a blob into a snapshot. Without symbolic links, move a new blob there and copy an old one."""
+    """Link a blob into a snapshot. Without symbolic links, move a new blob there, but copy an old blob."""
     from huggingface_hub.file_download import are_symlinks_supported
 
     snapshot_file.parent.mkdir(parents=True, exist_ok=True)

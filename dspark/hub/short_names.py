@@ -42,7 +42,7 @@ def list_meanings(name: str) -> list[str]:
 
 
 def select(name: str, full_names: Iterable[str]) -> list[str]:
-    """Return those of `full_names` for which `name` may be short, whatever has been downloaded."""
+    """Return the entries of `full_names` for which `name` may be short, whatever has been downloaded."""
     if not _has_short_form(name):
         return []
     if fixed_meanings := _list_fixed_meanings(name):
@@ -52,8 +52,10 @@ def select(name: str, full_names: Iterable[str]) -> list[str]:
 
 def list_downloaded(name: str) -> list[str]:
     """Return the complete models in the hub's cache that a short name fits, under their names in `dspark ls`."""
-    wanted = normalize(name)
-    repositories = [one for one in hub_cache.list_repository_names() if wanted in _list_short_names(one)]
+    short_name = normalize(name)
+    repositories = [
+        cached_name for cached_name in hub_cache.list_repository_names() if short_name in _list_short_names(cached_name)
+    ]
     return [full_name for repository in repositories for full_name in choices.list_downloaded(repository)]
 
 
@@ -73,6 +75,6 @@ def _fits(name: str, full_name: str) -> bool:
 
 @lru_cache(_MAX_REMEMBERED_NAMES)
 def _list_short_names(full_name: str) -> tuple[str, ...]:
-    """Return a model's FAMILY:SIZE and FAMILY. A server needs those of all repositories for each short name."""
+    """Return a model's FAMILY:SIZE and FAMILY. It is cached, since a server scans all repositories per name."""
     with_size = shorten(full_name)
     return (with_size, with_size.partition(":")[0]) if with_size else ()

@@ -41,33 +41,33 @@ def is_whole(snapshot: Path, model: str) -> bool:
 
 def find(repository: str, model: str) -> Path | None:
     """Return the snapshot with the version in use, or None if the model is not whole in the cache."""
-    main = hub_cache.cached_snapshot(repository)
+    main_snapshot = hub_cache.cached_snapshot(repository)
     pinned_commits = notes.read(repository, "pin", model)
     if not pinned_commits:
-        candidates = ["main", *notes.list_earlier_commits(repository, model)]
-    elif main and main.name in pinned_commits:
-        candidates = [pinned_commits[0], "main"]
-    else:  # if `main` has the model, another program has downloaded it since
-        candidates = ["main", pinned_commits[0]]
-    snapshots = (hub_cache.cached_snapshot(repository, revision) for revision in candidates)
+        revisions = ["main", *notes.list_earlier_commits(repository, model)]
+    elif main_snapshot and main_snapshot.name in pinned_commits:
+        revisions = [pinned_commits[0], "main"]
+    else:  # if `refs/main` has the model, another program has downloaded it since
+        revisions = ["main", pinned_commits[0]]
+    snapshots = (hub_cache.cached_snapshot(repository, revision) for revision in revisions)
     return next((snapshot for snapshot in snapshots if snapshot and is_whole(snapshot, model)), None)
 
 
 def find_checkpoint(repository: str, revision: str | None = None) -> Path | None:
     """Return the snapshot of the repository's checkpoint, which may still lack its weights."""
-    whole = None if revision else find(repository, CHECKPOINT)
-    return whole or hub_cache.cached_snapshot(repository, revision)
+    complete_snapshot = None if revision else find(repository, CHECKPOINT)
+    return complete_snapshot or hub_cache.cached_snapshot(repository, revision)
 
 
 def pin(repository: str, model: str, snapshot: Path, *, ignoring: Iterable[str] = ()) -> None:
-    """Make this snapshot's version of a model the one in use. Raises OSError.
+    """Put this snapshot's version of a model into use. Raises OSError.
 
     The pin lists its commit first. After it come the commits that must not count as another program's update when
-    `refs/main` names them: those that already have the model, and `ignoring`.
+    `refs/main` names them: the commits that already have the model, and the commits in `ignoring`.
     """
-    ignored = {other.name for other in hub_cache.list_snapshots(repository) if is_whole(other, model)}
-    ignored.update(ignoring, notes.read(repository, "pin", model))
-    notes.write(repository, "pin", model, [snapshot.name, *sorted(ignored - {snapshot.name})])
+    ignored_commits = {other.name for other in hub_cache.list_snapshots(repository) if is_whole(other, model)}
+    ignored_commits.update(ignoring, notes.read(repository, "pin", model))
+    notes.write(repository, "pin", model, [snapshot.name, *sorted(ignored_commits - {snapshot.name})])
 
 
 def adopt(repository: str, model: str, snapshot: Path) -> None:
@@ -99,20 +99,20 @@ def move_main(listed: CommitListing, *, may_hide_files: bool) -> None:
     That hides the cached files which this commit has changed. If there are any, it happens only with `may_hide_files`.
     """
     repository = listed.repository
-    main = hub_cache.cached_snapshot(repository)
-    if main == listed.snapshot:
+    main_snapshot = hub_cache.cached_snapshot(repository)
+    if main_snapshot == listed.snapshot:
         return
-    if main is not None:
-        missing = [name for name in hub_cache.list_files(main) if not (listed.snapshot / name).is_file()]
-        unchanged = [name for name in missing if is_unchanged(main, listed, name)]
-        if unchanged != missing and not may_hide_files:
+    if main_snapshot is not None:
+        missing_names = [name for name in hub_cache.list_files(main_snapshot) if not (listed.snapshot / name).is_file()]
+        unchanged_names = [name for name in missing_names if is_unchanged(main_snapshot, listed, name)]
+        if unchanged_names != missing_names and not may_hide_files:
             return
         for model in (CHECKPOINT, *hub_cache.list_ggufs(repository)):
-            if model in unchanged or (listed.snapshot / model).is_file():
+            if model in unchanged_names or (listed.snapshot / model).is_file():
                 keep(listed, model)
             elif snapshot := find(repository, model):
                 pin(repository, model, snapshot)
-        is_all_linked = link_files(main, listed.snapshot, unchanged)
+        is_all_linked = link_files(main_snapshot, listed.snapshot, unchanged_names)
         if not is_all_linked and not may_hide_files:
             return
     hub_cache.refer_to(listed)

@@ -43,6 +43,7 @@ def explain(name: str) -> str:
 
 
 def has_only_an_adapter(folder: Path) -> bool:
+    """Return whether a folder holds a LoRA adapter, and no safetensors of its base model."""
     weights = {file.name for file in visible_files(folder, "*.safetensors")}
     return os.path.isfile(folder / ADAPTER_CONFIG) and weights <= {ADAPTER_WEIGHTS}
 
@@ -70,14 +71,14 @@ def describe_adapter_beside_weights(folder: Path, published_names: Iterable[str]
 def near_match(name: str, candidates: Iterable[str] | None = None) -> str:
     """Return " (did you mean ...?)" with the most similar candidate, or an empty string if none is similar.
 
-    By default the candidates are the models on this machine and the suggested ones.
+    By default the candidates are the models on this machine and the models of the catalog.
     """
     if candidates is None:
         candidates = ["embedded", *hub_cache.list_repositories(), *ollama.list_models(), *lm_studio.list_models()]
         candidates += [model.name for model in catalog.read()]
     scores = {candidate: _similarity(name, candidate) for candidate in candidates if candidate != name}
-    best = max(scores, key=scores.__getitem__, default=None)
-    return f" (did you mean {best}?)" if best and scores[best] >= _MIN_SIMILARITY else ""
+    closest_name = max(scores, key=scores.__getitem__, default=None)
+    return f" (did you mean {closest_name}?)" if closest_name and scores[closest_name] >= _MIN_SIMILARITY else ""
 
 
 def _similarity(name: str, candidate: str) -> float:

@@ -74,7 +74,7 @@ class DecodedImage(NamedTuple):
 class _LimitedReader(io.BytesIO):
     """A file that fails after a number of reads.
 
-    Pillow walks through chunks and padding in Python, so millions of tiny ones would keep it busy for a long time.
+    Pillow walks through chunks and padding in Python, so millions of tiny chunks would keep it busy for a long time.
     """
 
     reads_left = _MAX_HEADER_READS
@@ -125,7 +125,7 @@ def check_file(file: ImageFile) -> str:
 
 
 def to_upright_rgb(image: Image.Image, max_pixels: int = MAX_DECODED_PIXELS) -> Image.Image:
-    """Convert, scale and rotate an open image as `decode_image` does. One that needs none of that is not copied."""
+    """Convert, scale and rotate an open image as `decode_image` does. It is copied only if it must change."""
     image.load()  # Pillow rotates a TIFF while it loads it, and only then removes the orientation tag
     return _convert(image, choose_tone_mapping(image), max_pixels)
 
@@ -193,12 +193,14 @@ def _decode_unterminated_jpeg(file: bytes, max_pixels: int) -> DecodedImage:
     scans = file[: trailer.start()]
     if is_progressive and not _ends_with_finest_scan(scans):
         raise ImageError(_DAMAGED)
-    # Only a progressive JPEG needs the marker. Without it, any other fails if it is cut at a restart marker.
-    ending = _JPEG_END if is_progressive else b""
-    first, second = (_decode_intact(scans + padding + ending, max_pixels) for padding in _JPEG_PADDINGS)
-    if not np.array_equal(first.pixels, second.pixels):
+    # Only a progressive JPEG needs the marker. Without it, a baseline JPEG fails if cut at a restart marker.
+    end_marker = _JPEG_END if is_progressive else b""
+    first_decoding, second_decoding = (
+        _decode_intact(scans + padding + end_marker, max_pixels) for padding in _JPEG_PADDINGS
+    )
+    if not np.array_equal(first_decoding.pixels, second_decoding.pixels):
         raise ImageError(_DAMAGED)
-    return first
+    return first_decoding
 
 
 def _ends_with_finest_scan(jpeg: bytes) -> bool:

@@ -65,7 +65,7 @@ Pieces = tuple[int | ImageTile, ...]
 
 @dataclass(frozen=True, slots=True)
 class _Layout:
-    """What is cached about a file. `tone_mapping` is empty for the default one."""
+    """What is cached about a file. `tone_mapping` is empty for the default tone mapping."""
 
     pieces: Pieces
     tone_mapping: str
@@ -144,6 +144,7 @@ class MtmdEncoder:
         self.tower.close()
 
     def prepare(self, file: ImageFile, scope: str = "") -> _Image:
+        """Check an image file and lay out its tokens, without encoding it. Raises ImageError or EncoderError."""
         file_hash = hashlib.sha256(file).digest()
         key = (scope, file_hash)
         with self._lock:
@@ -176,16 +177,16 @@ class MtmdEncoder:
         """The digest of everything but the image that its embeddings depend on."""
         settings = self.settings
         try:
-            weights = file_digest([kept_files.locate(Path(settings.mmproj))], whole=True)
+            weights_digest = file_digest([kept_files.locate(Path(settings.mmproj))], whole=True)
         except WeightsChangedError as error:
             raise EncoderError(str(error)) from None
         except OSError as error:
             raise EncoderError(f"the image encoder's file cannot be read ({error.strerror})") from None
         build = library.PINNED + user_build.identify()
-        facts = [weights, build, settings.max_tokens, settings.on_gpu, settings.flash_attention]
+        digest_inputs = [weights_digest, build, settings.max_tokens, settings.on_gpu, settings.flash_attention]
         if settings.min_tokens:  # without it, stored prefixes keep the digests of earlier releases
-            facts.append(settings.min_tokens)
-        return hashlib.sha256(json.dumps(facts).encode()).digest()
+            digest_inputs.append(settings.min_tokens)
+        return hashlib.sha256(json.dumps(digest_inputs).encode()).digest()
 
     def _lay_out(self, file: ImageFile) -> _Layout:
         from dspark.images.decoding import check_file  # it imports Pillow, which a server of text does not need
@@ -193,8 +194,8 @@ class MtmdEncoder:
         check_file(file)
         self.tower.connect()  # it starts while the file is decoded
         with self._decoder_lock:
-            measured = self.decoder.connect().call("measure", payload=bytes(file), timeout_s=CALL_TIMEOUT_S)
-        width, height, tone_mapping = measured.value
+            measure_reply = self.decoder.connect().call("measure", payload=bytes(file), timeout_s=CALL_TIMEOUT_S)
+        width, height, tone_mapping = measure_reply.value
         if max(width, height) > MAX_ASPECT_RATIO * min(width, height):
             raise ImageError(
                 f"the image has {width} x {height} pixels, and one side may be at most {MAX_ASPECT_RATIO} times the "
@@ -205,10 +206,11 @@ class MtmdEncoder:
         )
         pieces = _read_pieces(reply.value)
         longest_tile_tokens = max(tile.token_count for tile in _list_tiles(pieces))
-        limit = self.settings.max_tile_tokens
-        if limit is not None and longest_tile_tokens > limit:
+        max_tokens = self.settings.max_tile_tokens
+        if max_tokens is not None and longest_tile_tokens > max_tokens:
             raise ImageError(
-                f"the image needs {longest_tile_tokens} tokens in one pass, and this server computes at most {limit}; "
+                f"the image needs {longest_tile_tokens} tokens in one pass, "
+                f"and this server computes at most {max_tokens}; "
                 "send a less oblong image, or start the server without a small --ubatch-size or --batch-size"
             )
         return _Layout(pieces, tone_mapping)
@@ -233,7 +235,7 @@ class MtmdEncoder:
                     embeddings = _repeat_for_bystander(lambda: self._encode(image, future.cancelled))
             except (ImageError, EncoderError) as error:
                 future.set_exception(error)
-            except Exception as error:  # the request would otherwise wait for ever, and so would all later ones
+            except Exception as error:  # the request would otherwise wait for ever, and so would later requests
                 future.set_exception(EncoderError(f"the image could not be encoded ({error!r})"))
             else:
                 future.set_result(embeddings)
@@ -244,9 +246,9 @@ class MtmdEncoder:
         with self._decoder_lock:
             size, pixels = self.decoder.connect().call("decode", payload=bytes(image.file), timeout_s=CALL_TIMEOUT_S)
         tower = self._connect_tower()
-        opened = tower.call("open", *size, payload=pixels, timeout_s=CALL_TIMEOUT_S)
+        open_reply = tower.call("open", *size, payload=pixels, timeout_s=CALL_TIMEOUT_S)
         del pixels
-        if _read_pieces(opened.value) != image.pieces:
+        if _read_pieces(open_reply.value) != image.pieces:
             raise EncoderError("the image encoder has cut the image into other tiles than it announced")
         embeddings = []
         for index, tile in enumerate(_list_tiles(image.pieces)):
@@ -268,8 +270,8 @@ def _repeat_for_bystander[Result](work: Callable[[], Result]) -> Result:
         return work()
 
 
-def _read_pieces(listed: Sequence[int | list[int]]) -> Pieces:
-    return tuple(piece if isinstance(piece, int) else ImageTile(*piece) for piece in listed)
+def _read_pieces(encoded_pieces: Sequence[int | list[int]]) -> Pieces:
+    return tuple(piece if isinstance(piece, int) else ImageTile(*piece) for piece in encoded_pieces)
 
 
 def _list_tiles(pieces: Pieces) -> list[ImageTile]:

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 type Embeddings = NDArray[np.float32]
 """An array of shape [image tokens, hidden size]."""
 ImageFile = bytes | memoryview
-"""The bytes of an image file. A large one is a view of its request's body, and is released when that request ends."""
+"""The bytes of an image file. A large file is a view of its request's body, and is released when the request ends."""
 
 
 class ImageError(ValueError):

@@ -23,9 +23,9 @@ from dspark.targets.source import GgufSource, LocatedTarget
 _MMPROJ_WORD = "mmproj"
 _PREFERRED_TYPES = ("q8_0", "f16", "bf16", "f32")
 """The number formats of an mmproj, from the smallest that loses little to the largest."""
-_ANONYMOUS = ("", "model")
+_ANONYMOUS_BASE_NAMES = ("", "model")
 """The values of `_base_name` for files that name no model, such as `mmproj-F16.gguf` and `mmproj-model-f16.gguf`."""
-_VARIANT = re.compile(r"(?i)(^|[-._])((UD|i1|imat|imatrix|MTP)[-._])*(P?[IT]?Q\d|B?FP?(16|32)|[A-Z]{2}FP4).*")
+_VARIANT_SUFFIX = re.compile(r"(?i)(^|[-._])((UD|i1|imat|imatrix|MTP)[-._])*(P?[IT]?Q\d|B?FP?(16|32)|[A-Z]{2}FP4).*")
 """The end of a file's name, from its quantisation on, by which the files of one model differ."""
 
 
@@ -68,22 +68,22 @@ def find(target: LocatedTarget) -> Mmproj | None:
 
 
 def find_in_repository(model: hub.LocatedModel) -> Mmproj | None:
-    """Return the mmproj of a GGUF of the hub: one in the cache, or else one in the listing that `model` still has."""
+    """Return the mmproj of a GGUF of the hub: from the cache, or else from the listing that `model` still has."""
     snapshot = find_snapshot(model.path)
     if snapshot is None:
         return None
     repository = hub_cache.repository_of(snapshot)
     assert repository is not None
-    # The cached files alone may lack this model's encoder, and the model that theirs belongs to.
-    published = model.listed.files if model.listed else choices.list_known_files(repository, snapshot.name)
-    known = sorted({*published, *hub_cache.list_files(snapshot)})
-    names = _rank_in_repository(known, model.path.relative_to(snapshot).as_posix())
-    found = _first_usable(snapshot / name for name in names)
-    return _find_in_listing(model.listed, model.path) if found is None and model.listed else found
+    # The cached files alone may lack this model's encoder, and the model to which a cached encoder belongs.
+    published_names = model.listed.files if model.listed else choices.list_known_files(repository, snapshot.name)
+    known_names = sorted({*published_names, *hub_cache.list_files(snapshot)})
+    names = _rank_in_repository(known_names, model.path.relative_to(snapshot).as_posix())
+    cached_mmproj = _first_usable(snapshot / name for name in names)
+    return _find_in_listing(model.listed, model.path) if cached_mmproj is None and model.listed else cached_mmproj
 
 
 def _first_usable(files: Iterable[Path]) -> Mmproj | None:
-    return next((Mmproj(file, file.stat().st_size) for file in files if _read_facts(file)), None)
+    return next((Mmproj(file, file.stat().st_size) for file in files if _read_mmproj_header(file)), None)
 
 
 def _find_in_listing(listed: CommitListing, model: Path) -> Mmproj | None:
@@ -113,9 +113,9 @@ def _rank_in_repository(names: Sequence[str], model: str) -> list[str]:
     other_models = _list_other_models(names, model)
     encoders = _rank_encoders(names, model, other_models)
     for folder in PurePosixPath(model).parents:
-        if nearest := [name for name in encoders if PurePosixPath(name).parent == folder]:
-            named_after_model = [name for name in nearest if _is_named_after(name, model)]
-            return named_after_model if other_models and named_after_model else nearest
+        if nearest_encoders := [name for name in encoders if PurePosixPath(name).parent == folder]:
+            named_after_model = [name for name in nearest_encoders if _is_named_after(name, model)]
+            return named_after_model if other_models and named_after_model else nearest_encoders
     return []
 
 
@@ -123,7 +123,9 @@ def _rank_encoders(names: Iterable[str], model: str, other_models: Sequence[str]
     """Return the mmproj files that are not named after another model, the best first."""
 
     def belongs_to_other(name: str) -> bool:
-        return _base_name(name) not in _ANONYMOUS and any(_is_named_after(name, other) for other in other_models)
+        return _base_name(name) not in _ANONYMOUS_BASE_NAMES and any(
+            _is_named_after(name, other) for other in other_models
+        )
 
     def rank(name: str) -> tuple[bool, bool, int, str]:
         return _base_name(name) != _base_name(model), not _is_named_after(name, model), _rank_type(name), name
@@ -133,7 +135,7 @@ def _rank_encoders(names: Iterable[str], model: str, other_models: Sequence[str]
 
 
 def _list_other_models(names: Sequence[str], model: str) -> list[str]:
-    """Return the models that differ from this one by more than their quantisation."""
+    """Return the models that differ from `model` by more than their quantisation."""
     return [name for name in gguf_names.models(names) if _model_name(name) != _model_name(model)]
 
 
@@ -143,7 +145,7 @@ def _is_named_after(encoder: str, model: str) -> bool:
 
 def _model_name(name: str) -> str:
     """Return the letters and digits that all quantisations of a model have in their names."""
-    return re.sub(r"[\W_]", "", _VARIANT.sub("", gguf_names.short_name(name))).lower()
+    return re.sub(r"[\W_]", "", _VARIANT_SUFFIX.sub("", gguf_names.short_name(name))).lower()
 
 
 def _list_beside(model: Path, header: GgufContainer) -> Iterator[Path]:
@@ -155,33 +157,33 @@ def _list_beside(model: Path, header: GgufContainer) -> Iterator[Path]:
     hidden_size = header.optional(f"{header.optional('general.architecture', '')}.embedding_length", 0)
     for folder in folders:
         names = [file.name for file in visible_files(folder, "*.gguf")]
-        nested = visible_files(folder, "*/*.gguf")
-        names += [file.name for file in nested if gguf_names.is_quantisation(file.parent.name)]
+        nested_files = visible_files(folder, "*/*.gguf")
+        names += [file.name for file in nested_files if gguf_names.is_quantisation(file.parent.name)]
         other_models = _list_other_models(names, model.name)
         for name in _rank_encoders(names, model.name, other_models):
-            facts = _read_facts(folder / name)
+            facts = _read_mmproj_header(folder / name)
             if facts is None or facts.width not in (None, hidden_size):
                 continue
             has_same_title = bool(title) and facts.title == title
-            is_anonymous = _base_name(name) in _ANONYMOUS
+            is_anonymous = _base_name(name) in _ANONYMOUS_BASE_NAMES
             if _is_named_after(name, model.name) or has_same_title or (is_anonymous and not other_models):
                 yield folder / name
 
 
-class _Facts(NamedTuple):
+class _MmprojHeader(NamedTuple):
     """What an mmproj's header says about the model that it was made for: its name, and its hidden size (`width`)."""
 
     title: str
     width: int | None
 
 
-def _read_facts(file: Path) -> _Facts | None:
-    """Return None unless the file is a readable GGUF with a vision tower."""
+def _read_mmproj_header(file: Path) -> _MmprojHeader | None:
+    """Read an mmproj's header. Return None unless the file is a readable GGUF with a vision tower."""
     try:
         header = GgufContainer(file)
         if not _has_vision_tower(header):
             return None
-        return _Facts(header.optional("general.name", ""), header.optional("clip.vision.projection_dim", None))
+        return _MmprojHeader(header.optional("general.name", ""), header.optional("clip.vision.projection_dim", None))
     except ModelConfigError, OSError:  # a damaged or unfinished file must not keep the model from serving text
         return None
 

@@ -52,8 +52,8 @@ def reduce_to_rgb(image: Image.Image, mapping: ToneMapping, factor: int) -> Imag
 
 
 def _cut_into_bands(image: Image.Image, rows: int = _BAND_ROWS) -> Iterator[Image.Image]:
-    for top in range(0, image.height, rows):
-        yield image.crop((0, top, image.width, min(top + rows, image.height)))
+    for top_row in range(0, image.height, rows):
+        yield image.crop((0, top_row, image.width, min(top_row + rows, image.height)))
 
 
 def _has_high_bit_depth(image: Image.Image) -> bool:

@@ -47,14 +47,17 @@ class _Service:
         return CallReply()
 
     def lay_out(self, _: bytes, width: int, height: int) -> CallReply:
+        """Reply with the pieces of an image of this size in pixels."""
         return CallReply(self._tokenize(width, height, None).pieces)
 
     def open(self, pixels: bytes, width: int, height: int) -> CallReply:
+        """Cut an RGB image into tiles, keep them for `encode`, and reply with its pieces."""
         self._image = None
         self._image = self._tokenize(width, height, pixels)
         return CallReply(self._image.pieces)
 
     def encode(self, _: bytes, tile_index: int) -> CallReply:
+        """Reply with the fp32 embeddings of one tile of the open image. The last tile releases the image."""
         assert self._tower is not None
         assert self._image is not None
         try:

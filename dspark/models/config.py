@@ -103,7 +103,7 @@ class MoeConfig:
     active: int
     width: int
     softmax_of_all: bool = False
-    """The softmax runs over all experts, so that the weights of the active ones sum to less than one."""
+    """The softmax runs over all experts, so that the weights of the active experts sum to less than 1."""
     biases: bool = False
     """Whether the router and all three matrices have biases."""
     limit: float = 0.0
@@ -143,7 +143,10 @@ class DeltaNet:
     value_dim: int
     convolution: int
     tiled: bool = False
-    """Whether value head v belongs to key head v % key_heads, as in a GGUF. Otherwise a key head's are adjacent."""
+    """Whether value head v belongs to key head v % key_heads, as in a GGUF.
+
+    Otherwise the value heads of one key head are adjacent.
+    """
     sigmoid_gate: bool = False
     """Whether the gate's activation is the sigmoid, and not SiLU."""
 
@@ -168,8 +171,8 @@ class DeltaNet:
     @property
     def slot_numbers(self) -> int:
         """The number of floats in one slot, over all layers: the states, and the inputs that are kept for rollback."""
-        inputs = (MAX_REPLAY_TOKENS + self.convolution - 1) * (self.channels + 2 * self.value_heads)
-        return len(self.layers) * (self.value_heads * self.key_dim * self.value_dim + inputs)
+        rollback_input_count = (MAX_REPLAY_TOKENS + self.convolution - 1) * (self.channels + 2 * self.value_heads)
+        return len(self.layers) * (self.value_heads * self.key_dim * self.value_dim + rollback_input_count)
 
 
 @dataclass(frozen=True, slots=True)
@@ -359,7 +362,7 @@ class DecoderConfig:
     sinks: bool = False
     """Each head has one more score in its softmax, which belongs to no value."""
     window_heads: tuple[int, int] | None = None
-    """`kv_heads` and `head_dim` of the layers with a window, where they are not those of the others."""
+    """`kv_heads` and `head_dim` of the layers with a window, where they differ from the other layers'."""
     value_norm: bool = False
     """Each head of values is normed, without weights."""
     values_from_keys: bool = False
@@ -396,7 +399,7 @@ class DecoderConfig:
 
     @property
     def residual_width(self) -> int:
-        """The width of all residual streams together, which is also that of the tap `FINAL_NORM`."""
+        """The width of all residual streams together, and so of the hidden state that an MTP head reads."""
         return self.hidden_size * (self.hyper_connections.streams if self.hyper_connections else 1)
 
     @property
@@ -408,20 +411,26 @@ class DecoderConfig:
         return self.delta_net is not None and layer in self.delta_net.layers
 
     def window(self, layer: int) -> int:
+        """Return a layer's sliding window in tokens, or 0 for full attention."""
         return self.windows[layer] if self.windows else 0
 
     def layer(self, index: int) -> LayerSizes:
+        """Return the sizes of one layer, and the layer whose keys and values it attends to."""
         window = self.window(index)
-        keepers = self.layers - self.reusing_layers
+        kv_layer_count = self.layers - self.reusing_layers
         kv_heads, head_dim = self.window_heads if window and self.window_heads else (self.kv_heads, self.head_dim)
-        scale = self.query_scale * (head_dim**0.5 if self.unscaled_scores else 1)
+        query_scale = self.query_scale * (head_dim**0.5 if self.unscaled_scores else 1)
         if self.is_recurrent(index):
-            return LayerSizes(0, head_dim, self.intermediate_size, 0, scale, index)
-        if index < keepers:
+            return LayerSizes(0, head_dim, self.intermediate_size, 0, query_scale, index)
+        if index < kv_layer_count:
             from_keys = self.values_from_keys and not window
-            return LayerSizes(kv_heads, head_dim, self.intermediate_size, window, scale, index, from_keys)
-        kept_by = next(other for other in reversed(range(keepers)) if self.window(other) == window)
-        return LayerSizes(kv_heads, head_dim, self.intermediate_size * self.reusing_mlp_factor, window, scale, kept_by)
+            return LayerSizes(kv_heads, head_dim, self.intermediate_size, window, query_scale, index, from_keys)
+        kv_source_layer = next(
+            earlier_layer for earlier_layer in reversed(range(kv_layer_count)) if self.window(earlier_layer) == window
+        )
+        return LayerSizes(
+            kv_heads, head_dim, self.intermediate_size * self.reusing_mlp_factor, window, query_scale, kv_source_layer
+        )
 
     @property
     def position_numbers(self) -> int:
@@ -435,8 +444,8 @@ class DecoderConfig:
         """
         if self.indexer is None:
             return 0
-        layers = sum(1 for layer in range(self.layers) if not self.is_recurrent(layer))
-        raw_bytes = layers * self.indexer.head_dim * max(2, number_bytes)
+        attention_layer_count = sum(1 for layer in range(self.layers) if not self.is_recurrent(layer))
+        raw_bytes = attention_layer_count * self.indexer.head_dim * max(2, number_bytes)
         return raw_bytes + raw_bytes // self.indexer.block_tokens
 
     def ring_window(self, positions: int) -> int:
@@ -447,7 +456,8 @@ class DecoderConfig:
     def kv_layers(self, rings: bool = False, *, in_rings: bool = False) -> list[LayerSizes]:
         """Return the layers that compute keys and values.
 
-        With `rings`, `in_rings` selects either the sliding-window layers or all the others.
+        `rings` says that sliding-window layers use ring buffers. The result is then only those layers if `in_rings` is
+        set, and otherwise only the remaining layers.
         """
         sizes = map(self.layer, range(self.layers - self.reusing_layers))
         return [layer for layer in sizes if in_rings == bool(rings and layer.window)]
@@ -474,8 +484,10 @@ class DecoderConfig:
             raise ModelConfigError(
                 f"partial_rotary_factor leaves {self.rotary_dim} numbers to rotate, which must be pairs within a head"
             )
-        keepers = self.layers - self.reusing_layers
-        if not 0 < keepers <= self.layers or set(self.windows[keepers:]) - set(self.windows[:keepers]):
+        kv_layer_count = self.layers - self.reusing_layers
+        if not 0 < kv_layer_count <= self.layers or set(self.windows[kv_layer_count:]) - set(
+            self.windows[:kv_layer_count]
+        ):
             raise ModelConfigError(
                 f"num_kv_shared_layers {self.reusing_layers} must leave a layer of each kind with keys of its own"
             )
@@ -491,7 +503,7 @@ class DecoderConfig:
 
 
 def kv_bytes_per_token(layers: Iterable[LayerSizes], number_bytes: int) -> int:
-    """Return the bytes of KV cache for one position in these layers."""
+    """Return the bytes of KV cache for one position in these layers. `number_bytes` is the size of one element."""
     scale_bytes = 4 if number_bytes == 1 else 0  # in 8 bits, each head of keys or values has an fp32 scale
     return sum(2 * layer.kv_heads * (layer.head_dim * number_bytes + scale_bytes) for layer in layers)
 
@@ -502,9 +514,9 @@ def check_sizes(**sizes: int) -> None:
     Compiled code takes sizes unchecked, and cannot handle 0.
     """
     for field, size in sizes.items():
-        largest = _MAX_SIZE_BY_FIELD.get(field, _MAX_SIZE)
-        if not 1 <= size <= largest:
-            raise ModelConfigError(f"{field} {size} must be positive and at most {largest}: fetch the model again")
+        max_size = _MAX_SIZE_BY_FIELD.get(field, _MAX_SIZE)
+        if not 1 <= size <= max_size:
+            raise ModelConfigError(f"{field} {size} must be positive and at most {max_size}: fetch the model again")
 
 
 @contextmanager
@@ -537,7 +549,7 @@ def fields_of(what: str) -> Iterator[None]:
 
 
 def read_text(file: Path, *, verbatim: bool = True) -> str:
-    """A model's text file, which people also edit. Raises ModelConfigError that names it."""
+    """Read a model's text file, which people also edit. Raises ModelConfigError that names it."""
     try:
         return decode(file.read_bytes(), file, verbatim=verbatim)
     except OSError as error:
@@ -547,7 +559,7 @@ def read_text(file: Path, *, verbatim: bool = True) -> str:
 
 
 def read_json(file: Path) -> dict[str, Any]:
-    """The object in a model's JSON file. Raises ModelConfigError that names the file."""
+    """Return the object in a model's JSON file. Raises ModelConfigError that names the file."""
     text = read_text(file)
     try:
         raw = json.loads(text)
@@ -559,7 +571,7 @@ def read_json(file: Path) -> dict[str, Any]:
 
 
 def integer(raw: Mapping[str, Any], field: str) -> int:
-    """An integer field. KeyError when it is missing, ModelConfigError that names it when it is something else."""
+    """Return an integer field. Raises KeyError if it is missing, and ModelConfigError if it is no integer."""
     value = raw[field]
     if isinstance(value, bool) or not isinstance(value, int):
         raise ModelConfigError(f"{field} must be an integer, it is {value!r}")
@@ -567,7 +579,7 @@ def integer(raw: Mapping[str, Any], field: str) -> int:
 
 
 def positive(raw: Mapping[str, Any], field: str, default: float | None = None) -> float:
-    """A positive number; `default` where the field is missing or null. Errors as in `integer`."""
+    """Return a field that is a positive number, or `default` if it is missing or null. Raises as `integer` does."""
     value = default if default is not None and raw.get(field) is None else raw[field]
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value <= sys.float_info.max:
         raise ModelConfigError(f"{field} must be a positive number, it is {value!r}")
@@ -582,12 +594,14 @@ def number[Number: (int, float)](kind: Callable[[Any], Number], field: str, valu
         raise ModelConfigError(f"{field} must be a number, it is {value!r}") from None
 
 
-def _ids(value: Any) -> tuple[int, ...]:
+def _parse_token_ids(value: Any) -> tuple[int, ...]:
     if value is None:
         return ()
-    return tuple(number(int, "eos_token_id", one) for one in (value if isinstance(value, list | tuple) else [value]))
+    return tuple(
+        number(int, "eos_token_id", token_id) for token_id in (value if isinstance(value, list | tuple) else [value])
+    )
 
 
 def merged_ids(known: tuple[int, ...], value: Any) -> tuple[int, ...]:
-    """`known` and then the ids of a JSON field (a number, a list, or nothing) that are not among them."""
-    return tuple(dict.fromkeys((*known, *_ids(value))))
+    """Return the token ids `known`, followed by the new ids in a JSON `value`: a number, a list, or None."""
+    return tuple(dict.fromkeys((*known, *_parse_token_ids(value))))

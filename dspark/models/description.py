@@ -69,7 +69,7 @@ class ModelDescription(TargetSizes):
     tap_layers: Collection[int] = ()
     """The layers whose outputs a pass can give."""
     tap_streams: tuple[TapStreams, ...] = ()
-    """The kinds of those taps that a pass can give, if the model has several residual streams."""
+    """The ways in which a pass can reduce several residual streams to one tap. It is empty for a single stream."""
     head_width: int = 0
     """The width of the tap `FINAL_NORM`, for models in which it may differ from `hidden_size`."""
     rollback: int | None = 0
@@ -107,7 +107,7 @@ class ModelDescription(TargetSizes):
     either.
     """
     needs_warmup: bool = False
-    """Whether the first pass of each batch size is slower than later ones, as it is with RPC servers."""
+    """Whether the first pass of each batch size is slower than later passes, as it is with RPC servers."""
     reuses_graph: bool = False
     """Whether a pass is faster if it has the size of the passes before it, as with llama.cpp's graphs on a GPU."""
     verifies_separately: bool = False
@@ -144,12 +144,12 @@ class ModelDescription(TargetSizes):
     def of_decoder(
         cls, config: DecoderConfig, number_bytes: int, *, compiled: bool, positions: int | None = None
     ) -> ModelDescription:
-        """Describe a decoder on one of dspark's engines: the packed one if `compiled`, otherwise torch.
+        """Describe a decoder on one of dspark's engines: the packed engine if `compiled`, otherwise torch.
 
         `number_bytes` is the size of one element of the KV cache. `positions` is the maximum length of a slot.
         """
-        recurrent = config.delta_net
-        state_bytes = 4 * recurrent.slot_numbers if recurrent else 0
+        delta_net = config.delta_net
+        state_bytes = 4 * delta_net.slot_numbers if delta_net else 0
         if ngrams := config.ngrams:
             state_bytes += 4 * (ngrams.ring_rows * config.residual_width + ngrams.ring_tokens)
         window = config.ring_window(positions or config.max_context) if compiled else 0
@@ -157,7 +157,7 @@ class ModelDescription(TargetSizes):
         kv_bytes = kv_bytes_per_token(config.kv_layers(window > 0), number_bytes)
         padded_window = window + -window % PANEL
         rollback = None
-        if recurrent:
+        if delta_net:
             rollback = MAX_REPLAY_TOKENS
         elif window:
             rollback = config.ring_spare_tokens
@@ -181,7 +181,7 @@ class ModelDescription(TargetSizes):
             rollback=rollback,
             copies_prefixes=True,
             saves_prefixes=True,
-            saves_states=bool(recurrent or window),
+            saves_states=bool(delta_net or window),
             window=window,
             cuts_anywhere=compiled,
             computes_trees=compiled and rollback is None and config.indexer is None,

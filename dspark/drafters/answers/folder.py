@@ -36,8 +36,8 @@ MAX_WORKERS = 64
 _MAGIC = b"dspark answers 1"
 _SECRET_BYTES = 16
 _CHECKSUM_BYTES = 32
-_SCOPE = struct.Struct("<QI")
-_MAX_FILE_BYTES = len(_MAGIC) + _SECRET_BYTES + SCOPES * (_SCOPE.size + 4 * SCOPE_TOKENS) + _CHECKSUM_BYTES
+_SCOPE_HEADER = struct.Struct("<QI")
+_MAX_FILE_BYTES = len(_MAGIC) + _SECRET_BYTES + SCOPES * (_SCOPE_HEADER.size + 4 * SCOPE_TOKENS) + _CHECKSUM_BYTES
 
 
 class AnswerFile:
@@ -110,19 +110,19 @@ class AnswerFile:
 
         The temporary file has a fixed name, so that crashes leave no pile of copies. The lock makes that safe.
         """
-        new = self.path.with_suffix(".new")
+        temporary_path = self.path.with_suffix(".new")
         checksum = hashlib.sha256(self._target_digest)
         scopes = self._memory.contents() if self._memory else ()
-        parts = (_SCOPE.pack(scope, len(tokens)) + tokens.astype("<i4").tobytes() for scope, tokens in scopes)
-        new.unlink(missing_ok=True)
-        with open(new, "xb", opener=system.open_private) as file:
+        parts = (_SCOPE_HEADER.pack(scope, len(tokens)) + tokens.astype("<i4").tobytes() for scope, tokens in scopes)
+        temporary_path.unlink(missing_ok=True)
+        with open(temporary_path, "xb", opener=system.open_private) as file:
             for part in chain([_MAGIC + self.secret], parts):
                 checksum.update(part)
                 file.write(part)
             file.write(checksum.digest())
             file.flush()
             os.fsync(file.fileno())
-        new.replace(self.path)
+        temporary_path.replace(self.path)
 
     def _read(self) -> bool:
         """Load the secret and the answers. Return False if the file is missing or unusable."""
@@ -141,27 +141,27 @@ class AnswerFile:
 
     def _parse(self, content: bytes) -> tuple[bytes, list[tuple[int, Tokens]]]:
         body = content[:-_CHECKSUM_BYTES]
-        head = len(_MAGIC) + _SECRET_BYTES
-        if not body.startswith(_MAGIC) or len(body) < head:
+        header_bytes = len(_MAGIC) + _SECRET_BYTES
+        if not body.startswith(_MAGIC) or len(body) < header_bytes:
             raise ValueError("it is no file of answers that this release writes")
         if hashlib.sha256(self._target_digest + body).digest() != content[-_CHECKSUM_BYTES:]:
             raise ValueError("it is damaged, or of another target")
-        return body[len(_MAGIC) : head], list(_parse_scopes(body, head))
+        return body[len(_MAGIC) : header_bytes], list(_parse_scopes(body, header_bytes))
 
 
 def _parse_scopes(body: bytes, offset: int) -> Iterator[tuple[int, Tokens]]:
     while offset < len(body):
-        scope, length = _SCOPE.unpack_from(body, offset)
-        yield scope, np.frombuffer(body, "<i4", length, offset + _SCOPE.size)
-        offset += _SCOPE.size + 4 * length
+        scope, length = _SCOPE_HEADER.unpack_from(body, offset)
+        yield scope, np.frombuffer(body, "<i4", length, offset + _SCOPE_HEADER.size)
+        offset += _SCOPE_HEADER.size + 4 * length
 
 
 def _read_private_file(path: Path) -> bytes:
     with open(path, "rb", opener=system.open_private) as file:
-        facts = os.fstat(file.fileno())
-        if not stat.S_ISREG(facts.st_mode) or not system.is_owned_by_user(path, facts):
+        status = os.fstat(file.fileno())
+        if not stat.S_ISREG(status.st_mode) or not system.is_owned_by_user(path, status):
             raise ValueError("it is no file of this user")
-        return file.read(min(facts.st_size, _MAX_FILE_BYTES))
+        return file.read(min(status.st_size, _MAX_FILE_BYTES))
 
 
 def _claim(path: Path) -> tuple[Path, BinaryIO] | None:

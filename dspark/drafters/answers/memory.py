@@ -57,11 +57,13 @@ class AnswerMemory:
         """
         with self._lock:
             row = self.rows[scope] = self.rows.pop(scope) if scope in self.rows else self._allocate_row()
-            both = np.concatenate([row.tokens[: row.length], answers])
-            starts = np.flatnonzero(both == START)[-self._max_answers :]
-            first = starts[starts >= len(both) - self.scope_capacity].min(initial=len(both))
-            row.length = len(both) - int(first)
-            row.tokens[: row.length] = both[first:]
+            all_tokens = np.concatenate([row.tokens[: row.length], answers])
+            answer_starts = np.flatnonzero(all_tokens == START)[-self._max_answers :]
+            first_kept_index = answer_starts[answer_starts >= len(all_tokens) - self.scope_capacity].min(
+                initial=len(all_tokens)
+            )
+            row.length = len(all_tokens) - int(first_kept_index)
+            row.tokens[: row.length] = all_tokens[first_kept_index:]
         self.on_change()
 
     def contents(self) -> Iterator[tuple[int, Tokens]]:

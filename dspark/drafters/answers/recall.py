@@ -59,21 +59,21 @@ class AnswerInProgress:
         self.scope = scope
         self.max_tokens = max_tokens
         self.tokens = array("i", [START])
-        self._end: int | None = None
+        self._end_position: int | None = None
 
     def begins_at(self, position: int) -> None:
-        """Set the position where the prompt ends. Earlier calls of `record` and later calls of this are ignored."""
-        if self._end is None:
-            self._end = position
+        """Set the position where the prompt ends. Only the first call counts, and until then `record` does nothing."""
+        if self._end_position is None:
+            self._end_position = position
 
     def record(self, position: int, tokens: Sequence[int]) -> None:
         """Append committed tokens that start at `position`, skipping those that are already known."""
-        if self._end is None or not tokens or position + len(tokens) <= self._end:
+        if self._end_position is None or not tokens or position + len(tokens) <= self._end_position:
             return
-        if position > self._end:
+        if position > self._end_position:
             self.tokens.append(GAP)
-        self.tokens.extend(tokens[max(0, self._end - position) :])
-        self._end = position + len(tokens)
+        self.tokens.extend(tokens[max(0, self._end_position - position) :])
+        self._end_position = position + len(tokens)
         del self.tokens[self.max_tokens : -SUFFIX_TOKENS]
 
 
@@ -102,6 +102,7 @@ class AnswerRecall:
         self._address = ctypes.addressof(self._native)
 
     def new_answer(self, scope: int) -> AnswerInProgress:
+        """Return an empty answer for a request of `scope`. It may take a quarter of the scope's capacity."""
         return AnswerInProgress(scope, self.memory.scope_capacity // 4)
 
     def learn(self, answer: AnswerInProgress) -> bool:

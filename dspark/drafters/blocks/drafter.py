@@ -54,6 +54,7 @@ class BlockSlots:
         self._favours_repetition = favours_repetition
         self._starts = [0] * slots
         self._ends = [0] * slots
+        """Each slot's context covers the text's positions from `_starts[slot]` up to `_ends[slot]`."""
         self._histories: dict[int, TokenHistory] = {}
 
     def open(self, slot: int, scope: Hashable) -> None:
@@ -73,7 +74,11 @@ class BlockSlots:
 
 
 class BlockDrafter(BlockSlots):
-    """A `HostDrafter` with `slots` contexts of at most `length` tokens."""
+    """A `HostDrafter` with `slots` contexts of at most `length` tokens.
+
+    `draft_ids` holds the target's token id of each logit. `copy` favours tokens that repeat the text. `phrases` is the
+    checkpoint's corpus of answers, if it has one.
+    """
 
     has_kv_pool = False
     """Whether the slots share a KV pool. A closed slot then frees its memory, although allocating it again is slow."""
@@ -162,15 +167,15 @@ class BlockDrafter(BlockSlots):
     def _look_up_ngram(self, chain: DraftChain) -> tuple[int, int]:
         """Return the token that last followed the chain's final n-gram and that n-gram's length, or else (-1, 0)."""
         history = self._histories.get(chain.slot)
-        found = history and history.continuation([*history.tail(self._ends[chain.slot]), *chain.tokens])
-        return found or (-1, 0)
+        match = history and history.continuation([*history.tail(self._ends[chain.slot]), *chain.tokens])
+        return match or (-1, 0)
 
 
 def _greedy_confidence_logit(head_logit: float, logits: Logits) -> float:
     """Estimate the log-odds that the argmax is accepted, from the confidence head and the lead over the runner-up."""
-    best = logits.argmax()
-    max_logit = float(logits[best])
-    logits[best] = -np.inf
+    best_index = logits.argmax()
+    max_logit = float(logits[best_index])
+    logits[best_index] = -np.inf
     lead = max_logit - float(logits[logits.argmax()])
-    logits[best] = max_logit
+    logits[best_index] = max_logit
     return GREEDY_OFFSET + GREEDY_HEAD_WEIGHT * head_logit + GREEDY_LEAD_WEIGHT * log1p(lead)

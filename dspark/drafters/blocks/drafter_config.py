@@ -212,7 +212,7 @@ class DrafterConfig:
                 raise ModelConfigError(f"{purpose} does not support this drafter's {name}: use one of `dspark train`")
 
     def check_plain(self, purpose: str, remedy: str) -> None:
-        """Raise ModelConfigError as `check_trainable` does, and also for other blocks than a new drafter's."""
+        """Raise ModelConfigError as `check_trainable` does, and for windows, causal layers or a `first_row`."""
         self.check_trainable(purpose)
         for name, is_unsupported in (
             ("sample_from_anchor", self.first_row),
@@ -273,8 +273,8 @@ class DrafterConfig:
     def decoder(self) -> DecoderConfig:
         """The config of an ordinary decoder with the drafter's sizes."""
         sizes = self.vocab_size, self.hidden_size, self.layers, self.heads, self.kv_heads, self.head_dim
-        rest = self.intermediate_size, self.rms_eps, self.max_context
-        return DecoderConfig(*sizes, *rest, False, rope_theta=self.rope_theta, rope_scaling=self.rope_scaling)
+        other_sizes = self.intermediate_size, self.rms_eps, self.max_context
+        return DecoderConfig(*sizes, *other_sizes, False, rope_theta=self.rope_theta, rope_scaling=self.rope_scaling)
 
     def check_target(self, target: DecoderConfig | TargetSizes) -> None:
         """Refuse a target that this drafter was not made for. Raises ModelConfigError naming the field."""
@@ -291,7 +291,7 @@ class DrafterConfig:
         replace(self, num_target_layers=target.layers)  # checks the taps
 
 
-_SUPPORTED = {
+_SUPPORTED_VALUES = {
     "attention_bias": False,
     "mlp_bias": False,
     "hidden_act": "silu",
@@ -319,7 +319,7 @@ _SUPPORTED_IN_GEMMA = {
     "hidden_size_per_layer_input": 0,
     "use_double_wide_mlp": False,
 }
-_SCALES = ("input_embedding_scale", "output_multiplier", "final_logit_softcapping")
+_SCALE_FIELDS = ("input_embedding_scale", "output_multiplier", "final_logit_softcapping")
 
 
 def from_json(raw: Mapping[str, Any]) -> DrafterConfig:
@@ -329,8 +329,10 @@ def from_json(raw: Mapping[str, Any]) -> DrafterConfig:
             check_sizes(num_hidden_layers=layers)  # before a converter allocates lists of this length
         fields = native_fields(raw)
         architecture = (fields.get("architectures") or [""])[0]
-        supported_scales = _SCALES if architecture in (DFLASH, DFLASH2, GEMMA4) else ()
-        for name, value in (_SUPPORTED | _SUPPORTED_IN_GEMMA if architecture == GEMMA4 else _SUPPORTED).items():
+        supported_scales = _SCALE_FIELDS if architecture in (DFLASH, DFLASH2, GEMMA4) else ()
+        for name, value in (
+            _SUPPORTED_VALUES | _SUPPORTED_IN_GEMMA if architecture == GEMMA4 else _SUPPORTED_VALUES
+        ).items():
             if name not in supported_scales and fields.get(name) not in (None, value):
                 remedy = "use one without it" if value is None else f"only {value!r} is"
                 raise ModelConfigError(f"{name} {fields[name]!r} is not supported in a drafter: {remedy}")
@@ -397,28 +399,30 @@ def _with_attention(config: DrafterConfig, raw: Mapping[str, Any]) -> DrafterCon
 
     Without `is_causal`, layers with a window are causal and the others are not, as in vLLM and Speculators.
     """
-    kinds = raw.get("layer_types") or []
-    sliding = tuple(layer for layer, kind in enumerate(kinds) if kind == "sliding_attention")
-    if set(kinds) - {"full_attention", "sliding_attention"} or (sliding and len(kinds) != config.layers):
+    layer_types = raw.get("layer_types") or []
+    sliding_layers = tuple(layer for layer, layer_type in enumerate(layer_types) if layer_type == "sliding_attention")
+    if set(layer_types) - {"full_attention", "sliding_attention"} or (
+        sliding_layers and len(layer_types) != config.layers
+    ):
         raise ModelConfigError(f"layer_types must say full_attention or sliding_attention for {config.layers} layers")
-    if sliding:
+    if sliding_layers:
         window = int(positive(raw, "sliding_window"))
-        windows = tuple(window if layer in sliding else 0 for layer in range(config.layers))
+        windows = tuple(window if layer in sliding_layers else 0 for layer in range(config.layers))
         config = replace(config, windows=windows, window_slides=bool(raw.get("window_slides")))
     if raw.get("is_causal") is None:
-        return replace(config, causal=sliding)
+        return replace(config, causal=sliding_layers)
     return replace(config, causal=tuple(range(config.layers)) if raw["is_causal"] else ())
 
 
-def _with_rope(c: DrafterConfig, raw: Mapping[str, Any]) -> DrafterConfig:
+def _with_rope(config: DrafterConfig, raw: Mapping[str, Any]) -> DrafterConfig:
     """Add RoPE scaling, which is read as for a target.
 
     `partial_rotary_factor` is ignored. It is left over from the target's config, and trainers rotate whole heads.
     """
-    proportional = c.gemma and raw["rope_parameters"].get("rope_type") == "proportional"
+    proportional = config.gemma and raw["rope_parameters"].get("rope_type") == "proportional"
     whole_heads = {**(raw.get("rope_scaling") or {}), "partial_rotary_factor": 1.0}
-    rotated = rotary.configured(c.decoder, {**raw, "rope_scaling": None if proportional else whole_heads})
-    return replace(c, rope_scaling=rotated.rope_scaling, max_context=rotated.max_context)
+    rope_config = rotary.configured(config.decoder, {**raw, "rope_scaling": None if proportional else whole_heads})
+    return replace(config, rope_scaling=rope_config.rope_scaling, max_context=rope_config.max_context)
 
 
 def read(directory: Path) -> DrafterConfig:
@@ -433,9 +437,9 @@ def read(directory: Path) -> DrafterConfig:
     with add_path_to_errors(file):
         raw = read_json(file)
         config = from_json(raw)
-    checked = {*_SUPPORTED, *_SUPPORTED_IN_GEMMA}
+    checked_fields = {*_SUPPORTED_VALUES, *_SUPPORTED_IN_GEMMA}
     # Gemma's other fields show in the tensors, which are checked for every architecture.
-    if not config.gemma and native_fields(raw).get("hidden_activation") != _SUPPORTED["hidden_act"]:
-        checked.remove("hidden_activation")
-    ignored.warn_of_fields(file, ignored_fields(raw, checked))
+    if not config.gemma and native_fields(raw).get("hidden_activation") != _SUPPORTED_VALUES["hidden_act"]:
+        checked_fields.remove("hidden_activation")
+    ignored.warn_of_fields(file, ignored_fields(raw, checked_fields))
     return config

@@ -1,4 +1,4 @@
-"""Converts each trainer's format of a drafter's config.json to the native one, which is that of `Qwen3DSparkModel`.
+"""Converts each trainer's format of a drafter's config.json to the native format, as `Qwen3DSparkModel` has it.
 
 DSpark and DFlash drafters read the target's hidden states (*taps*), and draft a *block* of tokens that starts at the
 last committed token (the *anchor*). Speculators, SpecForge, DeepSpec, TorchSpec and Z Lab's code train them.
@@ -14,10 +14,10 @@ A wrong reading would only show as low acceptance. These are the rules:
   `sample_from_anchor`, which says whether the anchor's position makes a draft, is inferred from
   `speculative_tokens`.
 - SpecForge: the fields are inside `dflash_config`, and `use_swa` means what it does for DFlash.
-- DFlash: the fields of `dflash_config` win over those beside it. A window slides with each position, and `use_swa`
-  gives every layer one. `input_embedding_scale`, `output_multiplier` and `final_logit_softcapping` are obeyed.
-  Without the first, an embedding that Z Lab's layout borrows from a Gemma gets Gemma's factor, the square root of its
-  width.
+- DFlash: the fields of `dflash_config` override top-level fields. A window slides with each position, and `use_swa`
+  gives every layer a window. `input_embedding_scale`, `output_multiplier` and `final_logit_softcapping` are obeyed.
+  Without `input_embedding_scale`, an embedding that Z Lab's layout borrows from a Gemma gets Gemma's factor, the square
+  root of its width.
 - Gemma 4: it has the sizes and the rotation of Gemma's full attention, and the Markov bias is added after the soft cap,
   as in DeepSpec. Outside Gemma, `partial_rotary_factor` is ignored, as in DeepSpec.
 
@@ -58,7 +58,7 @@ def native_fields(raw: Fields) -> Fields:
 
 
 def is_drafter(raw: Fields) -> bool:
-    """Return whether a config is that of a drafter alone. DeepSeek-V4's is that of a target with its drafter."""
+    """Return whether a config describes only a drafter. DeepSeek-V4's describes a target with its drafter."""
     has_marker = any(marker in raw for marker, convert in LAYOUTS.items() if convert is not _refuse_deepseek_v4)
     return has_marker or str(_architecture(raw)) in _ARCHITECTURES
 
@@ -73,26 +73,28 @@ def is_dflash(raw: Fields) -> bool:
 
 
 def _with_query_causality(raw: Fields) -> Fields:
-    """Convert `dflash_query_causal`, which is NVIDIA's name for `is_causal`. Refuse a config that says both ways."""
+    """Convert `dflash_query_causal`, which is NVIDIA's name for `is_causal`. Refuse a config where they disagree."""
     sections = [raw, raw.get("dflash_config") or {}, raw.get("transformer_layer_config") or {}]
     if all(section.get("dflash_query_causal") is None for section in sections):
         return raw
     names = ("dflash_query_causal", "is_causal", "causal")
-    stated = [(name, section[name]) for name in names for section in sections if section.get(name) is not None]
-    (_, is_causal), *others = stated
+    causality_fields = [
+        (name, section[name]) for name in names for section in sections if section.get(name) is not None
+    ]
+    (_, is_causal), *other_fields = causality_fields
     if not isinstance(is_causal, bool):
         raise ModelConfigError(f"dflash_query_causal must be true or false, it is {is_causal!r}")
-    for name, value in others:
+    for name, value in other_fields:
         if value != is_causal:
             raise ModelConfigError(f"dflash_query_causal is {is_causal}, and {name} is {value!r}: remove the wrong one")
     return {**raw, "is_causal": is_causal}
 
 
 def _convert_speculators(raw: Fields) -> Fields:
-    if (kind := raw["speculators_model_type"]) not in ("dspark", "dflash", "dflash2"):
-        raise ModelConfigError(f"speculators_model_type {kind!r} is not supported: use dspark, dflash or dflash2")
-    if kind != "dspark":
-        raw = {**_NO_HEADS, **raw, "architectures": [DFLASH2 if kind == "dflash2" else DFLASH]}
+    if (model_type := raw["speculators_model_type"]) not in ("dspark", "dflash", "dflash2"):
+        raise ModelConfigError(f"speculators_model_type {model_type!r} is not supported: use dspark, dflash or dflash2")
+    if model_type != "dspark":
+        raw = {**_NO_HEADS, **raw, "architectures": [DFLASH2 if model_type == "dflash2" else DFLASH]}
     fields = {**_DEFAULTS, **raw["transformer_layer_config"], **raw}
     fields["head_dim"] = fields.get("head_dim") or fields["hidden_size"] // fields["num_attention_heads"]
     # Here layer i means "after i layers".
@@ -110,55 +112,55 @@ def _drafts_from_anchor(raw: Fields) -> bool:
     Speculators and vLLM have opposite defaults, so this compares the stated number of drafts with the block size.
     """
     methods = (raw.get("speculators_config") or {}).get("proposal_methods") or [{}]
-    drafts = methods[0].get("speculative_tokens")
-    rows = integer(raw, "block_size")
-    if drafts not in (rows, rows - 1):
+    draft_count = methods[0].get("speculative_tokens")
+    block_size = integer(raw, "block_size")
+    if draft_count not in (block_size, block_size - 1):
         raise ModelConfigError(
-            f"sample_from_anchor is missing, and speculative_tokens {drafts} with block_size {rows} does not tell: "
-            "add it to config.json, true if the anchor's row drafts the first token"
+            f"sample_from_anchor is missing, and speculative_tokens {draft_count} with block_size {block_size} "
+            "does not tell: add it to config.json, true if the anchor's row drafts the first token"
         )
-    return bool(drafts == rows)
+    return bool(draft_count == block_size)
 
 
 def _convert_specforge(raw: Fields) -> Fields:
     if is_dflash(raw) and _architecture(raw) in (DFLASH, DFLASH2):
         return _convert_dflash(raw)
     _check_architecture(raw, _SPECFORGE_ARCHITECTURES)
-    nested = raw["dflash_config"]
-    if (kind := nested.get("projector_type", "dspark")) != "dspark":
-        raise ModelConfigError(f"dflash_config.projector_type {kind!r} is not supported: only 'dspark' is")
-    for name, value in nested.items():
+    dflash_config = raw["dflash_config"]
+    if (projector_type := dflash_config.get("projector_type", "dspark")) != "dspark":
+        raise ModelConfigError(f"dflash_config.projector_type {projector_type!r} is not supported: only 'dspark' is")
+    for name, value in dflash_config.items():
         if raw.get(name) not in (None, value):
             raise ModelConfigError(f"{name} is {raw[name]!r}, and {value!r} in dflash_config: remove the wrong one")
-    fields = {**_DEFAULTS, "is_causal": nested.get("causal"), **raw, **nested}
+    fields = {**_DEFAULTS, "is_causal": dflash_config.get("causal"), **raw, **dflash_config}
     if _architecture(raw) == DFLASH and not {"projector_type", "sample_from_anchor"} & fields.keys():
         raise ModelConfigError("sample_from_anchor is missing, and DFlash and DSpark differ: add it to config.json")
-    return _with_nested_windows(fields, nested)
+    return _with_nested_windows(fields, dflash_config)
 
 
 def _convert_generic(raw: Fields) -> Fields:
     """Accept native fields under the generic architecture name, if `model_type` says that the layers are Qwen3's."""
-    if (kind := raw.get("model_type")) != "qwen3":
-        raise ModelConfigError(f"model_type {kind!r} is not supported in a {_ANY_DSPARK}: only 'qwen3' is")
+    if (model_type := raw.get("model_type")) != "qwen3":
+        raise ModelConfigError(f"model_type {model_type!r} is not supported in a {_ANY_DSPARK}: only 'qwen3' is")
     return raw
 
 
 def _convert_dflash(raw: Fields) -> Fields:
     """Convert Z Lab's layout. `dflash_config` overrides the top-level fields, which are mostly the target's."""
-    nested = raw.get("dflash_config") or {}
-    fields = {**_DEFAULTS, **_NO_HEADS, "block_size": 16, **raw, **nested, "window_slides": True}
+    dflash_config = raw.get("dflash_config") or {}
+    fields = {**_DEFAULTS, **_NO_HEADS, "block_size": 16, **raw, **dflash_config, "window_slides": True}
     projectors = (None, "dflash2") if _architecture(raw) == DFLASH2 else (None,)
     for name, supported in (("markov_rank", (0,)), ("projector_type", projectors)):
         if fields.get(name) not in supported:
             raise ModelConfigError(f"{name} {fields[name]!r} is not supported in a {_architecture(raw)}")
     if fields.get("is_causal") is None:
-        fields["is_causal"] = nested.get("causal")
+        fields["is_causal"] = dflash_config.get("causal")
     fields["scales_like_target"] = fields.get("input_embedding_scale") is None
     if fields.get("target_layer_ids") is None:
         fields["target_layer_ids"] = _default_tap_layers(
             integer(raw, "num_target_layers"), integer(raw, "num_hidden_layers")
         )
-    return _with_nested_windows(fields, nested)
+    return _with_nested_windows(fields, dflash_config)
 
 
 def _with_nested_windows(fields: Fields, nested: Fields) -> Fields:
@@ -205,9 +207,11 @@ def _architecture(raw: Fields) -> Any:
     return names[0] if isinstance(names, list) and names else "?"
 
 
-def _check_architecture(raw: Fields, known: tuple[str, ...]) -> str:
-    if (architecture := _architecture(raw)) not in known:
-        raise ModelConfigError(f"architectures {architecture!r} is not supported: use {' or '.join(known)}")
+def _check_architecture(raw: Fields, supported_architectures: tuple[str, ...]) -> str:
+    if (architecture := _architecture(raw)) not in supported_architectures:
+        raise ModelConfigError(
+            f"architectures {architecture!r} is not supported: use {' or '.join(supported_architectures)}"
+        )
     return str(architecture)
 
 

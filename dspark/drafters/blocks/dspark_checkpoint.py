@@ -79,12 +79,12 @@ class CheckpointSpec:
         """Return a worker's memory. Packed weights are assumed to have 16 bits, although compact ones have fewer."""
         config = self.network
         value_bytes = 4 if options.dtype == "fp32" else 2
-        parameters = sum(map(math.prod, drafter_shapes(config).values())) + config.vocab_size * config.hidden_size
+        parameter_count = sum(map(math.prod, drafter_shapes(config).values())) + config.vocab_size * config.hidden_size
         position_bytes = 2 * config.layers * config.kv_heads * config.head_dim * value_bytes
         is_packed = options.packed and packed_drafter.is_supported(config)
-        whole = Footprint(
+        full_context_footprint = Footprint(
             max_context=config.max_context,
-            weight_bytes=value_bytes * parameters,
+            weight_bytes=value_bytes * parameter_count,
             position_bytes=position_bytes if config.tail is None else 0,
             slot_bytes=position_bytes * (config.tail or 0),
             table_bytes=0 if config.tail is None else 8 * config.head_dim,
@@ -93,7 +93,7 @@ class CheckpointSpec:
             has_kv_pool=is_packed and options.ranks == 1 and config.tail is None,
             on_gpu=options.device != "cpu",
         )
-        return limit_to_window(self, whole)
+        return limit_to_window(self, full_context_footprint)
 
     def download(self) -> None:
         if self.files:
@@ -102,9 +102,9 @@ class CheckpointSpec:
     def needs(self, target: TargetOutline) -> RequiredTensors:
         self.download()
         stored = StoredDrafter(self.location)
-        names = {name for file in stored.files for name in safetensors_file.names(file)}
+        tensor_names = {name for file in stored.files for name in safetensors_file.names(file)}
         return RequiredTensors(
-            self.location, names.__contains__, tensor_filter(target, stored.borrowed(target).values())
+            self.location, tensor_names.__contains__, tensor_filter(target, stored.borrowed(target).values())
         )
 
     def weights_digest(self, whole_files: bool) -> str:
@@ -133,13 +133,15 @@ def claims(where: str) -> bool:
 
 def read(where: str, target: DecoderConfig | TargetSizes, method: str = METHOD) -> CheckpointSpec:
     files = locate_drafter(where, drafter_config.from_json)
-    network = drafter_config.read(files.path)
-    actual = METHOD if network.markov_rank else "dflash"
-    if actual != method:
-        raise ModelConfigError(f'the method of the drafter {where} is {actual}, not {method}: leave "method" out')
+    config = drafter_config.read(files.path)
+    actual_method = METHOD if config.markov_rank else "dflash"
+    if actual_method != method:
+        raise ModelConfigError(
+            f'the method of the drafter {where} is {actual_method}, not {method}: leave "method" out'
+        )
     with add_path_to_errors(files.path):
-        network.check_target(target)
-    return CheckpointSpec(files.path, network, files, network.reach)
+        config.check_target(target)
+    return CheckpointSpec(files.path, config, files, config.reach)
 
 
 def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafter:

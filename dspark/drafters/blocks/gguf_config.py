@@ -3,11 +3,11 @@
 These drafters compute a *block* of draft positions in one pass. `drafter_config.py` explains the fields.
 
 One architecture name covers DSpark, DFlash, DFlash 2 and Gemma 4's DSpark, and the tensors tell them apart. Where a key
-is missing, the default is llama.cpp's, which can differ from that of a config.json:
+is missing, the default is llama.cpp's, which can differ from config.json's default:
 
 - A sliding window is measured from each position of a block, also in DSpark.
-- No layer is causal within a block, not even one with a window.
-- The first position of a DSpark block drafts, and that of a DFlash block never does.
+- No layer is causal within a block, not even a layer with a window.
+- A block's first position produces a draft in DSpark, and never in DFlash.
 
 llama.cpp applies `logit_scale` and the soft cap only in DFlash 2, since they change no greedy draft of DFlash. Here
 they always apply, because drafts are sampled.
@@ -136,14 +136,14 @@ def _check_supported(config: DrafterConfig, container: GgufContainer, metadata: 
     if (activation := metadata.get("hidden_activation", "silu")) not in activations:
         raise ModelConfigError(f"{PREFIX}hidden_activation {activation!r} is not supported in these layers")
     usual_score_scale = config.head_dim**-0.5
-    for key, default, supported in (
+    for key, default, supported_value in (
         ("attention.scale", usual_score_scale, 1.0 if config.gemma else usual_score_scale),
         ("attention.value_scale", 1.0, 1.0),
         ("attention.value_length", config.head_dim, config.head_dim),
         ("rope.dimension_count", config.head_dim, config.head_dim),
     ):
-        if not np.isclose(stated := metadata.get(key) or default, supported):
-            raise ModelConfigError(f"{PREFIX}{key} {stated:g} is not supported: only {supported:g} is")
+        if not np.isclose(stated_value := metadata.get(key) or default, supported_value):
+            raise ModelConfigError(f"{PREFIX}{key} {stated_value:g} is not supported: only {supported_value:g} is")
     # For a target with M-RoPE, the converter puts all frequencies into the section of time, which is plain RoPE.
     sections = list(metadata.get("rope.dimension_sections", ()))
     if any(sections[1:]):

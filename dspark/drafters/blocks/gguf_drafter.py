@@ -23,7 +23,7 @@ from dspark.models.files.stored_tensor import StoredTensor, as_floats, check_for
 from dspark.models.shapes import EMBED, HEAD
 
 _MARKOV_OUT = "markov_head.markov_w2.weight"
-_OUTSIDE_LAYERS = {
+_TOP_LEVEL_NAMES = {
     EMBED: "token_embd.weight",
     HEAD: "output.weight",
     "fc.weight": "fc.weight",
@@ -38,7 +38,7 @@ _OUTSIDE_LAYERS = {
     "candidate_selector.successor_codebook": "selector_successor.weight",
 }
 """The GGUF's name of each tensor, by the checkpoint's name."""
-_IN_LAYERS = {
+_LAYER_NAMES = {
     "input_layernorm.weight": "attn_norm.weight",
     "post_attention_layernorm.weight": "ffn_norm.weight",
     "self_attn.q_proj.weight": "attn_q.weight",
@@ -55,7 +55,7 @@ _IN_LAYERS = {
     "mlp_conv.base_kernel": "ffn_conv_base",
     "mlp_conv.kernel_projection.weight": "ffn_conv_proj.weight",
 }
-_IN_GEMMA_LAYERS = _IN_LAYERS | {
+_GEMMA_LAYER_NAMES = _LAYER_NAMES | {
     "post_attention_layernorm.weight": "post_attention_norm.weight",
     "pre_feedforward_layernorm.weight": "ffn_norm.weight",
     "post_feedforward_layernorm.weight": "post_ffw_norm.weight",
@@ -65,7 +65,7 @@ _UNUSED_SCALES = (".input_scale", ".k_scale", ".v_scale")
 """The suffixes of scales for quantising activations and the KV cache, which dspark does not do in this way."""
 
 
-class _Source(NamedTuple):
+class _TensorSource(NamedTuple):
     """A tensor's name in the GGUF, and its shape in a checkpoint."""
 
     name: str
@@ -107,25 +107,25 @@ class GgufDrafter(StoredDrafter):
         tensor = self._container.tensors.get(DRAFT_IDS)
         return np.arange(self.config.vocab_size) if tensor is None else np.asarray(tensor.data, np.int64)
 
-    def _read_tensor(self, source: _Source) -> StoredTensor:
+    def _read_tensor(self, source: _TensorSource) -> StoredTensor:
         tensor = self._container.stored(source.name)
         if len(source.shape) != 2 or source.shape[0] == 1:  # it is small, and may have lost a dimension
             return from_floats(as_floats(tensor).reshape(source.shape))
-        if (scale := self._scale_of(source.name)) is None:
+        if (scale_name := self._scale_of(source.name)) is None:
             return tensor
-        factor = as_floats(self._container.stored(scale)).item()
+        factor = as_floats(self._container.stored(scale_name)).item()
         return replace(tensor, factors=np.full(source.shape[0], factor, np.float32))
 
-    def _scale_of(self, matrix: str) -> str | None:
+    def _scale_of(self, matrix_name: str) -> str | None:
         """Return the name of the single factor that goes with a matrix in NVFP4, if it has one."""
         tensors = self._container.tensors
-        scale = matrix.removesuffix("weight") + "scale"
-        is_nvfp4 = tensors[matrix].tensor_type == gguf.GGMLQuantizationType.NVFP4
-        return scale if is_nvfp4 and scale in tensors and tensors[scale].n_elements == 1 else None
+        scale_name = matrix_name.removesuffix("weight") + "scale"
+        is_nvfp4 = tensors[matrix_name].tensor_type == gguf.GGMLQuantizationType.NVFP4
+        return scale_name if is_nvfp4 and scale_name in tensors and tensors[scale_name].n_elements == 1 else None
 
     def _check_tensors(self) -> None:
         tensors = self._container.tensors
-        known = {DRAFT_IDS, FREQUENCY_DIVISORS}
+        known_names = {DRAFT_IDS, FREQUENCY_DIVISORS}
         for name, shape in self._sources.values():
             if name not in tensors:
                 raise ModelConfigError(f"the drafter lacks the tensor {name}: fetch it again")
@@ -135,9 +135,9 @@ class GgufDrafter(StoredDrafter):
                     f"{name} has shape {stored_shape}, and the metadata implies {shape}: fetch the drafter again"
                 )
             check_format(name, int(tensors[name].tensor_type))
-            known |= {name, self._scale_of(name) or name}
+            known_names |= {name, self._scale_of(name) or name}
         for name in tensors:
-            if name not in known and not name.endswith(_UNUSED_SCALES):
+            if name not in known_names and not name.endswith(_UNUSED_SCALES):
                 raise ModelConfigError(f"the tensor {name} is not supported")
         ids = tensors.get(DRAFT_IDS)
         if ids is not None and (ids.data.ndim != 1 or ids.data.dtype.kind != "i"):
@@ -147,19 +147,19 @@ class GgufDrafter(StoredDrafter):
 def gguf_name(name: str, config: DrafterConfig) -> str:
     """Return the name that llama.cpp's converter gives a tensor of a checkpoint."""
     if not name.startswith("layers."):
-        return _OUTSIDE_LAYERS[name]
+        return _TOP_LEVEL_NAMES[name]
     _, layer, part = name.split(".", 2)
-    return f"blk.{layer}.{(_IN_GEMMA_LAYERS if config.gemma else _IN_LAYERS)[part]}"
+    return f"blk.{layer}.{(_GEMMA_LAYER_NAMES if config.gemma else _LAYER_NAMES)[part]}"
 
 
-def _list_sources(config: DrafterConfig, container: GgufContainer) -> dict[str, _Source]:
-    """Return the tensors that the file must have, by the checkpoint's names. Others are borrowed from the target."""
-    required = shapes.drafter_shapes(config)
-    if _OUTSIDE_LAYERS[EMBED] in container.tensors:
-        required[EMBED] = (config.vocab_size, config.hidden_size)
-    if _OUTSIDE_LAYERS[HEAD] not in container.tensors and config.draft_vocab_size == config.vocab_size:
-        del required[HEAD]
-    return {name: _Source(gguf_name(name, config), shape) for name, shape in required.items()}
+def _list_sources(config: DrafterConfig, container: GgufContainer) -> dict[str, _TensorSource]:
+    """Return the tensors that the file must have, by the checkpoint's names. The target lends the rest."""
+    required_shapes = shapes.drafter_shapes(config)
+    if _TOP_LEVEL_NAMES[EMBED] in container.tensors:
+        required_shapes[EMBED] = (config.vocab_size, config.hidden_size)
+    if _TOP_LEVEL_NAMES[HEAD] not in container.tensors and config.draft_vocab_size == config.vocab_size:
+        del required_shapes[HEAD]
+    return {name: _TensorSource(gguf_name(name, config), shape) for name, shape in required_shapes.items()}
 
 
 def _without_leading_ones(shape: tuple[int, ...]) -> tuple[int, ...]:

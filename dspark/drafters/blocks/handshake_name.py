@@ -1,7 +1,7 @@
 """Determines a drafter checkpoint's identity in HELLO, the handshake of the server (verifier) with a drafting worker.
 
 By default the identity consists of digests of the weights and of the draft vocabulary. The field `handshake` in
-config.json overrides it, so that a retrained checkpoint can serve verifiers that expect the one which it replaces.
+config.json overrides it, so that a retrained checkpoint can serve verifiers that expect its predecessor.
 
 That is safe because a verifier needs neither the weights nor the draft vocabulary: every proposal carries its
 distribution over the target's ids. HELLO compares them only to reveal a misconfigured worker. The tapped layers, the
@@ -20,10 +20,10 @@ from dspark_proto.limits import TEXT_BYTES_MAX
 
 FIELD = "handshake"
 _NAME = re.compile(f"[ -~]{{1,{TEXT_BYTES_MAX}}}"), f"1 to {TEXT_BYTES_MAX} printable ASCII characters"
-_HASH = re.compile("[0-9a-f]{64}"), "64 hex digits"
+_HASH_RULE = re.compile("[0-9a-f]{64}"), "64 hex digits"
 
-_SHIPPED = Path(__file__).parents[2] / "checkpoints" / "smollm2-360m-instruct"
-_SHIPPED_WITHOUT_FIELD = "da344beba312f72aaff268c88f156c6fc9a1f27ff8895c74a8302a3ab0679279"
+_SHIPPED_DIRECTORY = Path(__file__).parents[2] / "checkpoints" / "smollm2-360m-instruct"
+_DIGEST_SHIPPED_WITHOUT_FIELD = "da344beba312f72aaff268c88f156c6fc9a1f27ff8895c74a8302a3ab0679279"
 """The digest of the drafter that shipped in release 0.3.0, whose name stood in the code instead of in the field."""
 
 
@@ -42,8 +42,8 @@ def handshake_name(stored: StoredDrafter, whole_files: bool) -> HandshakeName:
     """
     digest = file_digest(stored.files, whole_files)
     declared = _read_declared_name(stored.directory)
-    if declared is None and file_digest(stored.files) == _SHIPPED_WITHOUT_FIELD:
-        declared = _read_declared_name(_SHIPPED)
+    if declared is None and file_digest(stored.files) == _DIGEST_SHIPPED_WITHOUT_FIELD:
+        declared = _read_declared_name(_SHIPPED_DIRECTORY)
     name = declared and (declared["whole_files"].get(digest) if whole_files else declared["draft_identity"])
     if not declared or not name:
         return HandshakeName(digest, token_map_hash(stored.draft_ids))
@@ -62,7 +62,7 @@ def _read_declared_name(directory: Path) -> dict[str, Any] | None:
         )
     for key, value, (pattern, description) in (
         ("draft_identity", declared["draft_identity"], _NAME),
-        ("token_map_hash", declared["token_map_hash"], _HASH),
+        ("token_map_hash", declared["token_map_hash"], _HASH_RULE),
         *(("whole_files", name, _NAME) for name in declared["whole_files"].values()),
     ):
         if not (isinstance(value, str) and pattern.fullmatch(value)):

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 UNKNOWN = -1
 MAX_NGRAM = 3
-"""The longest n-gram that is matched. The shortest has two tokens, since almost anything may follow a single one."""
+"""The longest n-gram that is matched. The shortest has two tokens, since almost anything may follow one token."""
 INDEXED = 32768
 """The number of last tokens whose n-grams are indexed. It bounds the time that indexing a long prompt takes."""
 
@@ -27,7 +27,7 @@ class TokenHistory:
     def __init__(self) -> None:
         self.tokens = array("q")
         self._continuation_positions: dict[tuple[int, ...], int] = {}
-        self._indexed = 0
+        self._indexed_length = 0
 
     def record(self, position: int, tokens: Sequence[int]) -> None:
         """Append tokens that start at `position`. Known positions are kept, and skipped ones become `UNKNOWN`."""
@@ -38,12 +38,12 @@ class TokenHistory:
     def index(self) -> None:
         """Index the n-grams that have been recorded since the last call."""
         tokens = self.tokens
-        for position in range(max(self._indexed, len(tokens) - INDEXED), len(tokens)):
+        for position in range(max(self._indexed_length, len(tokens) - INDEXED), len(tokens)):
             for length in range(2, min(MAX_NGRAM, position) + 1):
                 ngram = tuple(tokens[position - length : position])
                 if UNKNOWN not in (*ngram, tokens[position]):
                     self._continuation_positions[ngram] = position
-        self._indexed = len(tokens)
+        self._indexed_length = len(tokens)
 
     def tail(self, position: int) -> list[int]:
         """Return the up to `MAX_NGRAM - 1` tokens before `position`."""

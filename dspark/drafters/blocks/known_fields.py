@@ -16,7 +16,7 @@ def _names(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
 
-_READ = _names(
+_OBEYED_FIELDS = _names(
     """
     attention_k_eq_v aux_hidden_state_layer_ids block_size confidence_head_with_markov conv_group_size conv_kernel_size
     dflash_config dflash_query_causal draft_vocab_size enable_confidence_head global_head_dim handshake head_dim
@@ -28,21 +28,21 @@ _READ = _names(
     transformer_layer_config vocab_size
     """
 )
-_READ_IN_DFLASH_CONFIG = _names("causal swa_window_size use_swa")
-_OF_TRAINING = _names(
+_OBEYED_DFLASH_FIELDS = _names("causal swa_window_size use_swa")
+_TRAINING_FIELDS = _names(
     """
     confidence_head_alpha loss_decay_gamma max_anchors max_log_snr min_log_snr num_anchors speculators_version
     target_model_type target_text_model_type train_embed_tokens
     """
 )
-_REDUNDANT = _names(
+_REDUNDANT_FIELDS = _names(
     """
     attention_mode dspark_fixup_head_type dspark_markov_rank eagle_aux_hidden_state_layer_ids has_embed_tokens
     has_lm_head num_aux_layers pard_token use_confidence_head
     """
 )
 """The fields that repeat what another field says, or what the tensors show."""
-_OF_TARGET = _names(
+_TARGET_FIELDS = _names(
     """
     attn_output_gate decoder_sparse_step expert_intermediate_size full_attention_interval mamba_ssm_dtype
     max_window_layers mlp_only_layers moe_intermediate_size norm_topk_prob num_experts num_experts_per_tok
@@ -51,8 +51,8 @@ _OF_TARGET = _names(
     """
 )
 """The fields that are left over where a trainer has copied the config of a Qwen or Gemma target."""
-_PREFIXES_OF_TARGET = ("linear_", "mtp_")
-_IN_ROPE = _names(
+_TARGET_FIELD_PREFIXES = ("linear_", "mtp_")
+_ROPE_FIELDS = _names(
     """
     attention_factor beta_fast beta_slow factor full_attention high_freq_factor long_factor low_freq_factor
     mrope_interleaved mrope_section mscale mscale_all_dim original_max_position_embeddings partial_rotary_factor
@@ -62,25 +62,25 @@ _IN_ROPE = _names(
 
 
 def ignored_fields(raw: Mapping[str, Any], checked: Collection[str]) -> list[str]:
-    """Return the path of each such field, like `dflash_config.NAME`. `checked` are those whose value is enforced."""
-    known = BOOKKEEPING_FIELDS.union(_READ, _OF_TRAINING, _REDUNDANT, _OF_TARGET, checked)
+    """Return the path of each unknown field, like `dflash_config.NAME`. The caller enforces the fields in `checked`."""
+    known = BOOKKEEPING_FIELDS.union(_OBEYED_FIELDS, _TRAINING_FIELDS, _REDUNDANT_FIELDS, _TARGET_FIELDS, checked)
     if "transformer_layer_config" in raw:
         known |= {"sliding_window_non_causal"}
     return _ignored_in(raw, known)
 
 
-def _ignored_in(fields: Mapping[str, Any], known: frozenset[str]) -> list[str]:
-    names = unknown_fields(fields, known | {"use_sliding_window"}, _PREFIXES_OF_TARGET)
+def _ignored_in(fields: Mapping[str, Any], known_fields: frozenset[str]) -> list[str]:
+    ignored_names = unknown_fields(fields, known_fields | {"use_sliding_window"}, _TARGET_FIELD_PREFIXES)
     # dspark takes the windows from `layer_types` alone, which transformers would derive from this field.
     if fields.get("use_sliding_window") and not fields.get("layer_types"):
-        names.append("use_sliding_window")
-    for section, known_inside in (
-        ("transformer_layer_config", known),
-        ("dflash_config", known | _READ_IN_DFLASH_CONFIG),
-        ("rope_parameters", _IN_ROPE),
-        ("rope_scaling", _IN_ROPE),
-        ("full_attention", _IN_ROPE),
+        ignored_names.append("use_sliding_window")
+    for section, known_section_fields in (
+        ("transformer_layer_config", known_fields),
+        ("dflash_config", known_fields | _OBEYED_DFLASH_FIELDS),
+        ("rope_parameters", _ROPE_FIELDS),
+        ("rope_scaling", _ROPE_FIELDS),
+        ("full_attention", _ROPE_FIELDS),
     ):
         if isinstance(nested := fields.get(section), dict):
-            names += [f"{section}.{name}" for name in _ignored_in(nested, known_inside)]
-    return names
+            ignored_names += [f"{section}.{name}" for name in _ignored_in(nested, known_section_fields)]
+    return ignored_names

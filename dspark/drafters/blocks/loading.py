@@ -32,43 +32,48 @@ logger = logging.getLogger(__name__)
 
 def lead(
     network: BlockNetwork,
-    whole: BlockSizes,
+    unsharded_sizes: BlockSizes,
     draft_ids: NDArray[np.int32],
     loading: LoadSettings,
     directory: Path | None = None,
 ) -> Drafter:
     """Build the drafter of a worker's only rank, or of its leader.
 
-    `network` is this rank's shard, and `whole` has the sizes before sharding. `directory` is searched for phrases.
+    `network` is this rank's shard, and `unsharded_sizes` describes the whole network. `directory` is searched
+    for phrases.
     """
-    index = (
-        _load_phrases(directory, draft_ids, whole.vocab_size, loading)
+    phrase_index = (
+        _load_phrases(directory, draft_ids, unsharded_sizes.vocab_size, loading)
         if directory and loading.favour_repetition
         else None
     )
     if loading.device != "cpu":
         from dspark.drafters.blocks.on_device.block_drafter import DeviceBlockDrafter
 
-        return DeviceBlockDrafter(_build_device_steps(network, whole, draft_ids, loading), draft_ids, loading.length)
+        return DeviceBlockDrafter(
+            _build_device_steps(network, unsharded_sizes, draft_ids, loading), draft_ids, loading.length
+        )
     if loading.group is not None:
-        network = ShardedNetwork(loading.group, network, whole)
-    if index is not None and isinstance(network, PackedDrafter) and network.native_heads is not None:
-        drafter: BlockDrafter = CompiledBlockDrafter(network, draft_ids, loading.slots, loading.length, index)
+        network = ShardedNetwork(loading.group, network, unsharded_sizes)
+    if phrase_index is not None and isinstance(network, PackedDrafter) and network.native_heads is not None:
+        drafter: BlockDrafter = CompiledBlockDrafter(network, draft_ids, loading.slots, loading.length, phrase_index)
     else:
         drafter = BlockDrafter(
-            network, draft_ids, loading.slots, loading.length, copy=loading.favour_repetition, phrases=index
+            network, draft_ids, loading.slots, loading.length, copy=loading.favour_repetition, phrases=phrase_index
         )
     drafter.has_kv_pool = loading.pool is not None
     return drafter
 
 
-def follow(network: BlockNetwork, whole: BlockSizes, draft_ids: NDArray[np.int32], loading: LoadSettings) -> None:
+def follow(
+    network: BlockNetwork, unsharded_sizes: BlockSizes, draft_ids: NDArray[np.int32], loading: LoadSettings
+) -> None:
     """Compute for the leader until it stops. Raises GroupBrokenError."""
     assert loading.group is not None
     if loading.device != "cpu":
-        cast("ShardedSteps", _build_device_steps(network, whole, draft_ids, loading)).follow()
+        cast("ShardedSteps", _build_device_steps(network, unsharded_sizes, draft_ids, loading)).follow()
     else:
-        ShardedNetwork(loading.group, network, whole).follow()
+        ShardedNetwork(loading.group, network, unsharded_sizes).follow()
 
 
 def _load_phrases(
@@ -76,15 +81,19 @@ def _load_phrases(
 ) -> phrases.PhraseIndex | None:
     obstacle = phrases.obstacle() if loading.device == "cpu" else "only a worker on a CPU looks them up"
     if obstacle is None:
-        found = phrases.read(directory, vocab)
-        return phrases.PhraseIndex(found, draft_ids, vocab, may_cache=phrases.is_shipped(directory)) if found else None
+        loaded_phrases = phrases.read(directory, vocab)
+        return (
+            phrases.PhraseIndex(loaded_phrases, draft_ids, vocab, may_cache=phrases.is_shipped(directory))
+            if loaded_phrases
+            else None
+        )
     if (directory / PHRASES).is_file():
         logger.info("the drafter's phrases are left out, so fewer drafts will be accepted: %s", obstacle)
     return None
 
 
 def _build_device_steps(
-    network: BlockNetwork, whole: BlockSizes, draft_ids: NDArray[np.int32], loading: LoadSettings
+    network: BlockNetwork, unsharded_sizes: BlockSizes, draft_ids: NDArray[np.int32], loading: LoadSettings
 ) -> BlockSteps:
     """Build the steps for a GPU. The imports are local so that a worker on a CPU does not load torch."""
     from dspark.drafters.blocks.on_device.block_steps import MAX_SEARCHED_TOKENS, BlockSteps
@@ -92,6 +101,6 @@ def _build_device_steps(
     from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork
 
     assert isinstance(network, TorchBlockNetwork)
-    searched = min(MAX_SEARCHED_TOKENS, loading.length + MAX_NGRAM) if loading.favour_repetition else 0
-    arguments = network, whole, draft_ids, loading.slots, loading.length, searched
+    searched_tokens = min(MAX_SEARCHED_TOKENS, loading.length + MAX_NGRAM) if loading.favour_repetition else 0
+    arguments = network, unsharded_sizes, draft_ids, loading.slots, loading.length, searched_tokens
     return ShardedSteps(loading.group, *arguments) if loading.group else BlockSteps(*arguments)

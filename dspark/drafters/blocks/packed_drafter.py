@@ -7,7 +7,7 @@ selector for each draft.
 Matrices in floats are quantised to 8 bits while they load. That changes the acceptance rate a little, but not
 the output, because the verifier receives the very distribution that each draft was sampled from.
 
-A *slot* is one request's part of the KV cache. *Base logits* are those of the pass, before the Markov head's bias.
+A *slot* is one request's part of the KV cache. *Base logits* are the pass's logits, before the Markov head's bias.
 """
 
 import ctypes
@@ -38,8 +38,8 @@ from dspark.native.step_library import BLOCK, PANEL_COLUMNS, padded
 
 _MARKOV_IN = "markov_head.markov_w1.weight"
 _MARKOV_OUT = "markov_head.markov_w2.weight"
-_CONFIDENCE = ("confidence_head.proj.weight", "confidence_head.proj.bias")
-_NARROW = frozenset({"q", "k", "v", "out", "gate", "up", "down", "head"})
+_CONFIDENCE_TENSOR_NAMES = ("confidence_head.proj.weight", "confidence_head.proj.bias")
+_INT8_INPUT_MATRICES = frozenset({"q", "k", "v", "out", "gate", "up", "down", "head"})
 """The matrices whose input activations may have 8 bits."""
 WAITING_PROMPT_ROWS = 256
 """The capacity for one chunk of a prompt's taps, in addition to a round's taps of every request."""
@@ -90,7 +90,7 @@ class PackedDrafter:
         packed = {
             engine_name(config, name): _mark_for_q8(name, tensor)
             for name, tensor in stored.items()
-            if name not in (*_CONFIDENCE, *CODEBOOKS)
+            if name not in (*_CONFIDENCE_TENSOR_NAMES, *CODEBOOKS)
         }
         self._network = PackedNetwork(
             decoder_config(config),
@@ -98,7 +98,7 @@ class PackedDrafter:
             CheckpointTensorNames("layers.", EMBED, "norm.weight", "lm_head.weight"),
             positions=(max_positions or config.max_context) + config.block_rows,
             rings=bool(config.windows),
-            narrow=_NARROW,
+            narrow=_INT8_INPUT_MATRICES,
             instructions=instructions,
             share=share,
         )
@@ -130,11 +130,13 @@ class PackedDrafter:
 
         Return each request's base logits [depth, draft vocabulary] and hidden states [depth, d].
         """
-        size = self.config.block_rows
-        first = self.config.first_row
-        mask = self.config.mask_token_id
-        segments = [Segment(slot, end, [anchor] + [mask] * (size - 1)) for slot, end, anchor in places]
-        logit_rows = [index * size + first + row for index, depth in enumerate(depths) for row in range(depth)]
+        block_rows = self.config.block_rows
+        first_row = self.config.first_row
+        mask_token_id = self.config.mask_token_id
+        segments = [Segment(slot, end, [anchor] + [mask_token_id] * (block_rows - 1)) for slot, end, anchor in places]
+        logit_rows = [
+            index * block_rows + first_row + row for index, depth in enumerate(depths) for row in range(depth)
+        ]
         result = self._network.run(cache, segments, logit_rows=logit_rows)
         parts = [slice(end - depth, end) for end, depth in zip(accumulate(depths), depths, strict=True)]
         return [(result.logits[part], result.hidden[part]) for part in parts]
@@ -142,7 +144,10 @@ class PackedDrafter:
     def draft_logits(
         self, block: tuple[np.ndarray, np.ndarray], previous: Sequence[int], best: int = 0, also: int = -1
     ) -> np.ndarray:
-        """Return the logits after the tokens `previous`: the base logits, as Markov head or selector change them."""
+        """Return the logits after the tokens `previous`: the base logits, as Markov head or selector change them.
+
+        `block` is one result of `blocks`. `best` and `also` matter only to a sharded network, and are ignored here.
+        """
         row = len(previous) - 1
         base: np.ndarray = block[0][row]
         if self._selector is not None:
@@ -174,6 +179,7 @@ class _MarkovHead:
         self._logits = out.take(padded(weight.out_features))[: weight.out_features]
         self._padded_shape = (padded(weight.out_features),)
         self._work = step_library.MatmulArgs(weight, self._row.address, out.address, out.address, rows=1)
+        """The arguments of the matmul with W2, whose output `y` is `_logits`."""
 
     def logits(self, base: np.ndarray, previous: int) -> np.ndarray:
         if not 0 <= previous < self._table.out_features:
@@ -187,8 +193,8 @@ class _MarkovHead:
         # The threads are still awake from the previous call, and each finds its share of W2 in its core's cache.
         markov = self._panels.native.dspark_step_markov
         code = self._panels.code
-        while needed := markov(code, self._table, previous, base_address, self._work, self._threads):
-            self._scratch.lend(self._work, needed)
+        while scratch_bytes := markov(code, self._table, previous, base_address, self._work, self._threads):
+            self._scratch.lend(self._work, scratch_bytes)
         return self._logits
 
     def with_confidence(self, hidden_weights: np.ndarray, token_biases: np.ndarray) -> NativeHeads:
@@ -204,9 +210,9 @@ def _fold_confidence_head(
     config: DrafterConfig, stored: Mapping[str, StoredTensor]
 ) -> tuple[np.ndarray, np.ndarray] | None:
     """Return the confidence head's weights for the hidden state, and its precomputed bias for each previous token."""
-    if not all(name in stored for name in _CONFIDENCE):
+    if not all(name in stored for name in _CONFIDENCE_TENSOR_NAMES):
         return None
-    weight, bias = (as_floats(stored[name]).reshape(-1) for name in _CONFIDENCE)
+    weight, bias = (as_floats(stored[name]).reshape(-1) for name in _CONFIDENCE_TENSOR_NAMES)
     hidden_weights, markov_weights = np.split(weight, [config.hidden_size])
     token_biases = (
         as_floats(stored[_MARKOV_IN]) @ markov_weights
@@ -231,6 +237,7 @@ class PackedContexts:
         rows = cache.slots * (drafter.config.block_rows + 1) + WAITING_PROMPT_ROWS
         self._taps = np.empty((rows, drafter.config.tap_width), np.uint16)
         self._pending: dict[int, tuple[int, int, int]] = {}
+        """The (slot, first position, count) of each slot's buffered taps."""
         self._pending_rows = 0
 
     def extend(self, slot: int, first: int, taps: np.ndarray) -> None:

@@ -20,7 +20,7 @@ _GEMMA_NAMES = {
     "post_feedforward_layernorm.weight": "mlp_output_norm.weight",
     "layer_scalar": "layer_scalar.weight",
 }
-"""The engine's name for each tensor of a Gemma layer that has another one in the checkpoint."""
+"""The engine's name for each tensor of a Gemma layer that the checkpoint names differently."""
 
 
 def decoder_config(config: DrafterConfig) -> DecoderConfig:

@@ -41,6 +41,7 @@ class PackedSelector:
         self._projected = projected.take(step_library.padded(weight.out_features))[: weight.out_features]
         self._scratch = AlignedBuffer(np.uint8)
         self._work = step_library.MatmulArgs(weight, hidden.address, None, projected.address, rows=1)
+        """The arguments of the matmul W h, from `_hidden` to `_projected`."""
 
     def logits(self, base: np.ndarray, hidden: np.ndarray, previous: int) -> np.ndarray:
         """Return a position's logits after the token `previous`, from its base logits and its hidden state."""
@@ -57,8 +58,8 @@ class PackedSelector:
 
     def _project(self, hidden: np.ndarray) -> np.ndarray:
         self._hidden[:] = hidden
-        while needed := self._panels.native.dspark_step_matmul(self._panels.code, self._work, self._threads):
-            self._scratch.lend(self._work, needed)
+        while scratch_bytes := self._panels.native.dspark_step_matmul(self._panels.code, self._work, self._threads):
+            self._scratch.lend(self._work, scratch_bytes)
         return self._projected
 
 

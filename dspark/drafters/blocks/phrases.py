@@ -93,11 +93,11 @@ def read(directory: Path, vocab_size: int) -> Phrases | None:
     if not (file := directory / PHRASES).is_file():
         return None
     try:
-        found = Phrases(**_parse_arrays(_decompress(file)))
-        _check(found, vocab_size)
+        phrases = Phrases(**_parse_arrays(_decompress(file)))
+        _check(phrases, vocab_size)
     except (OSError, ValueError, lzma.LZMAError) as error:
         raise ModelConfigError(f"{file} cannot be read ({error}): copy it again, or delete it to do without") from None
-    return found
+    return phrases
 
 
 def is_shipped(directory: Path) -> bool:
@@ -123,21 +123,21 @@ def _decompress(file: Path) -> bytes:
 def _parse_arrays(content: bytes) -> dict[str, NDArray[Any]]:
     tensors = safetensors_file.parsed(np.frombuffer(content, np.uint8))
     arrays: dict[str, NDArray[Any]] = {}
-    for name, (dtype, kind) in _ARRAYS_IN_FILE.items():
+    for name, (dtype, numpy_type) in _ARRAYS_IN_FILE.items():
         if (tensor := tensors.pop(name, None)) is None or tensor.dtype != dtype:
             raise ValueError(f"it has no tensor {name} in {dtype}")
-        arrays[name] = tensor.data.reshape(-1).view(kind).reshape(tensor.shape).copy()
+        arrays[name] = tensor.data.reshape(-1).view(numpy_type).reshape(tensor.shape).copy()
     if tensors:
         raise ValueError(f"its tensor {min(tensors)} is unknown")
     return arrays
 
 
-def _check(found: Phrases, vocab_size: int) -> None:
-    corpus = found.corpus
+def _check(phrases: Phrases, vocab_size: int) -> None:
+    corpus = phrases.corpus
     if corpus.ndim != 1 or not ((corpus >= BREAK) & (corpus < vocab_size)).all():
         raise ValueError(f"corpus is no row of token ids below {vocab_size}")
     for name, shape in (("first", (FEATURES, HIDDEN)), ("second", (OUTPUTS, HIDDEN)), ("leads", (2,))):
-        weights = getattr(found, name)
+        weights = getattr(phrases, name)
         if weights.shape != shape or not np.isfinite(weights).all():
             raise ValueError(f"{name} is not {shape} finite numbers in float32")
 
@@ -247,10 +247,10 @@ def _build_index(
     lower the acceptance rate.
     """
     keys = np.zeros(len(corpus), np.uint64)
-    low = np.where(corpus == separator, 0xFFFF, corpus).astype(np.uint16)
-    for back in range(1, ORDERS + 1):
+    low_bits = np.where(corpus == separator, 0xFFFF, corpus).astype(np.uint16)
+    for lag in range(1, ORDERS + 1):
         keys <<= 16
-        keys[back:] |= low[:-back]
+        keys[lag:] |= low_bits[:-lag]
     cache_key = f"{ORDERS} {separator} ".encode() + corpus.tobytes()
     if cached := derived_cache.load("phrase-order", cache_key):
         positions = np.frombuffer(cached, np.int32)

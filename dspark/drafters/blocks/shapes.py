@@ -62,8 +62,8 @@ def drafter_shapes(config: DrafterConfig) -> dict[str, tuple[int, ...]]:
     shapes |= {f"layers.{i}.{name}": shape for i in range(c.layers) for name, shape in _draft_layer_shapes(c).items()}
     if c.selector:
         shapes["candidate_selector.hidden_projection.weight"] = (c.selector.rank, c.hidden_size)
-        for book in ("predecessor", "successor"):
-            shapes[f"candidate_selector.{book}_codebook"] = (c.vocab_size, c.selector.rank)
+        for codebook in ("predecessor", "successor"):
+            shapes[f"candidate_selector.{codebook}_codebook"] = (c.vocab_size, c.selector.rank)
     if mixer := MARKOV_MIXERS.get(c.markov_head):
         # Sizes are multiples of `markov_rank`. An RNN reads its state and the previous token's embedding, and
         # computes a gate, a candidate state and an output. A gated head computes one gate from that embedding.
@@ -78,7 +78,10 @@ def _confidence_shapes(c: DrafterConfig) -> dict[str, tuple[int, ...]]:
 
 
 def check_drafter(config: DrafterConfig, weights: Mapping[str, Shaped], *, embedding: bool) -> None:
-    """Raise ModelConfigError naming the first tensor that is missing or has another shape than the config says."""
+    """Raise ModelConfigError naming the first tensor that is missing or has another shape than the config says.
+
+    With `embedding`, `weights` must also hold the token embedding.
+    """
     shapes = drafter_shapes(config)
     # A confidence head in the checkpoint is used even if the config does not declare it.
     shapes |= {name: shape for name, shape in _confidence_shapes(config).items() if name in weights}
@@ -98,9 +101,9 @@ def check_drafter(config: DrafterConfig, weights: Mapping[str, Shaped], *, embed
 
 def unused_tensors(config: DrafterConfig, names: Iterable[str]) -> list[str]:
     """Return the unknown tensors that `check_drafter` tolerates. The network ignores them, though they may matter."""
-    used = {EMBED, *drafter_shapes(config), *_confidence_shapes(config)}
-    unused = (name for name in names if name not in used and "rotary_emb" not in name)
-    return [name for name in unused if not name.startswith(_STRICT_PREFIXES + _TRAINING_PREFIXES)]
+    used_names = {EMBED, *drafter_shapes(config), *_confidence_shapes(config)}
+    unused_names = (name for name in names if name not in used_names and "rotary_emb" not in name)
+    return [name for name in unused_names if not name.startswith(_STRICT_PREFIXES + _TRAINING_PREFIXES)]
 
 
 def draft_ids(config: DrafterConfig, offsets: np.ndarray | None) -> np.ndarray:

@@ -45,7 +45,7 @@ class _Blocks(_Plan):
 
 
 class _Step(_Plan):
-    """Asks for the `count` top logits after the tokens `previous`, and for that of the draft id `also`."""
+    """Asks for the `count` top logits after the tokens `previous`, and for the logit of the draft id `also`."""
 
     block: int
     previous: list[int]
@@ -66,7 +66,7 @@ class ShardedNetwork:
     def __init__(self, group: RankGroup, share: BlockNetwork, config: BlockSizes) -> None:
         self.config = config
         self._group = group
-        self._shard = share
+        self._local_network = share
         self._shards = VocabularyShards.even(config.draft_vocab_size, group.size)
         self._logits = np.empty(config.draft_vocab_size, np.float32)
         self._contexts: DrafterKvCache
@@ -102,12 +102,12 @@ class ShardedNetwork:
         return [(number, hidden) for number, (_, hidden) in enumerate(self._blocks)]
 
     def draft_logits(self, block: Block, previous: Sequence[int], best: int = 0, also: int = -1) -> np.ndarray:
-        """Return the best logits of all ranks, merged by `draft_shards.merge_best`."""
+        """Return the `best` top logits and the logit of the draft id `also`, merged by `draft_shards.merge_best`."""
         self._run_on_all_ranks(_Step(block[0], list(previous), best, also))
         return self._logits
 
     def confidence_logit(self, hidden: Any, previous: int) -> float | None:
-        return self._shard.confidence_logit(hidden, previous)
+        return self._local_network.confidence_logit(hidden, previous)
 
     def _run_on_all_ranks(self, plan: _AnyPlan) -> None:
         with self._group.together(plan):
@@ -116,12 +116,12 @@ class ShardedNetwork:
     def _run(self, plan: _AnyPlan) -> None:
         match plan:
             case _NewContexts(slots, length):
-                self._contexts = self._shard.new_contexts(slots, length)
+                self._contexts = self._local_network.new_contexts(slots, length)
             case _Extend(slot, first, taps):
                 rows = np.require(np.frombuffer(taps, np.uint16), requirements="A")  # a message aligns nothing
                 self._contexts.extend(slot, first, rows.reshape(-1, self.config.tap_width))
             case _Blocks(places, depths):
                 self._blocks = self._contexts.blocks(places, depths)
             case _Step(block, previous, count, also):
-                shard = self._shard.draft_logits(self._blocks[block], previous)
-                merge_best(self._group, self._shards, shard, count, also, self._logits)
+                shard_logits = self._local_network.draft_logits(self._blocks[block], previous)
+                merge_best(self._group, self._shards, shard_logits, count, also, self._logits)

@@ -67,9 +67,10 @@ class StoredDrafter:
 
     def borrowed(self, source: TargetOutline) -> dict[str, str]:
         """Map the name of each tensor that is borrowed from the target to its name there."""
-        lacking = {EMBED, *([HEAD] if self.config.draft_vocab_size == self.config.vocab_size else [])}
+        borrowable_names = {EMBED, *([HEAD] if self.config.draft_vocab_size == self.config.vocab_size else [])}
         return {
-            draft_name: name_in_target(draft_name, source) for draft_name in sorted(lacking - self.tensors().keys())
+            draft_name: name_in_target(draft_name, source)
+            for draft_name in sorted(borrowable_names - self.tensors().keys())
         }
 
 
@@ -80,6 +81,7 @@ def is_gemma(source: TargetOutline) -> bool:
 
 
 def name_in_target(draft_name: str, source: TargetOutline) -> str:
+    """Return the target's name of the drafter's LM head or embedding. A tied target's head is its embedding."""
     return HEAD if draft_name == HEAD and not is_tied(source) else _TARGET_EMBEDDING
 
 

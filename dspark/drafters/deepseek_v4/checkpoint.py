@@ -54,55 +54,56 @@ class V4Checkpoint:
         self._borrowed: dict[str, ExpectedV4Tensor] = {}
         if not {EMBEDDING, HEAD} & tensor_files.keys():  # then the target has them under other names
             self._borrowed = {name: self._expected.pop(name) for name in (EMBEDDING, HEAD)}
-        known = {stored for name, entry in self._expected.items() for stored in tensors.in_file(name, entry)}
-        if missing := next((name for name in self._expected if name not in tensor_files), None):
-            raise ModelConfigError(f"{self._name} lacks the tensor {missing}: {self._remedy}")
+        known_names = {stored for name, entry in self._expected.items() for stored in tensors.in_file(name, entry)}
+        if missing_name := next((name for name in self._expected if name not in tensor_files), None):
+            raise ModelConfigError(f"{self._name} lacks the tensor {missing_name}: {self._remedy}")
         for name in tensor_files:
-            if name.startswith(DRAFTER_PREFIX) and name not in known and not name.endswith(_IMAGE_ROUTING_BIAS):
+            if name.startswith(DRAFTER_PREFIX) and name not in known_names and not name.endswith(_IMAGE_ROUTING_BIAS):
                 raise ModelConfigError(
                     f"{self._name} has the tensor {name}, which no stage computes with: use another drafter"
                 )
-        self._tensor_files = {name: file for name, file in tensor_files.items() if name in known}
+        self._tensor_files = {name: file for name, file in tensor_files.items() if name in known_names}
 
     def paths(self) -> list[Path]:
         """Return the files that hold the drafter, and download them if necessary."""
         return self.files.fetch(sorted(set(self._tensor_files.values())))
 
     def needs(self, target: TargetOutline) -> RequiredTensors:
+        """Download the drafter, and return which tensors a worker needs from its files and from the target's."""
         self.paths()
         borrowed = [name_in_target(shapes.HEAD if name == HEAD else shapes.EMBED, target) for name in self._borrowed]
         return RequiredTensors(self.files.directory, self._tensor_files.__contains__, tensor_filter(target, borrowed))
 
     def tensors(self) -> dict[str, RawTensor]:
-        """Return the drafter's tensors as views of its files. Raises ModelConfigError for a missing or wrong one."""
-        found = {name: raw for path in self.paths() for name, raw in safetensors_file.raw(path).items()}
-        found = {name: raw for name, raw in found.items() if name in self._tensor_files}
+        """Return the drafter's tensors as views of its files. Raises ModelConfigError if any is missing or wrong."""
+        raw_tensors = {name: raw for path in self.paths() for name, raw in safetensors_file.raw(path).items()}
+        raw_tensors = {name: raw for name, raw in raw_tensors.items() if name in self._tensor_files}
         for name, entry in self._expected.items():
-            self._check(name, entry, found)
-        return found
+            self._check(name, entry, raw_tensors)
+        return raw_tensors
 
     def with_embedding(self, target: TargetOutline) -> dict[str, RawTensor]:
         """Return `tensors`, plus the target's embedding and LM head if the checkpoint has none."""
-        found = self.tensors()
+        raw_tensors = self.tensors()
         for name, entry in self._borrowed.items():
-            found[name] = RawTensor.of((target_head if name == HEAD else target_embedding)(target))
-            self._check(name, entry, found)
-        return found
+            raw_tensors[name] = RawTensor.of((target_head if name == HEAD else target_embedding)(target))
+            self._check(name, entry, raw_tensors)
+        return raw_tensors
 
-    def _check(self, name: str, entry: ExpectedV4Tensor, found: Mapping[str, RawTensor]) -> None:
+    def _check(self, name: str, entry: ExpectedV4Tensor, raw_tensors: Mapping[str, RawTensor]) -> None:
         """Raise ModelConfigError unless the tensor has the expected shape, in its published format or in floats."""
-        wanted = tensors.in_file(name, entry)
-        if name in found and found[name].dtype in FLOATS:
-            if tensors.scale_of(name) in found:
+        expected_formats = tensors.in_file(name, entry)
+        if name in raw_tensors and raw_tensors[name].dtype in FLOATS:
+            if tensors.scale_of(name) in raw_tensors:
                 raise ModelConfigError(f"{self._name}: {name} is stored in floats and has scales too: {self._remedy}")
-            wanted = {name: (found[name].dtype, entry.shape)}
+            expected_formats = {name: (raw_tensors[name].dtype, entry.shape)}
         elif entry.format == "FP4" and entry.shape[1] % tensors.FP4_RUN:
             raise ModelConfigError(f"{self._name}: {name} in FP4 cannot have {entry.shape[1]} inputs: {self._remedy}")
-        for part, (dtype, shape) in wanted.items():
-            if part not in found:
+        for part, (dtype, shape) in expected_formats.items():
+            if part not in raw_tensors:
                 raise ModelConfigError(f"{self._name} lacks the tensor {part}: {self._remedy}")
-            if (found[part].dtype, found[part].shape) != (dtype, shape):
+            if (raw_tensors[part].dtype, raw_tensors[part].shape) != (dtype, shape):
                 raise ModelConfigError(
-                    f"{self._name}: {part} is {found[part].dtype} {list(found[part].shape)}, and config.json calls for "
-                    f"{dtype} {list(shape)}: {self._remedy}"
+                    f"{self._name}: {part} is {raw_tensors[part].dtype} {list(raw_tensors[part].shape)}, "
+                    f"and config.json calls for {dtype} {list(shape)}: {self._remedy}"
                 )

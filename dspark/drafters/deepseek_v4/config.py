@@ -18,7 +18,7 @@ from dspark.models.files.weight_files import V4_DRAFTER_MARK
 MIN_ABSMAX = 1e-4
 """The lower bound on a group's largest magnitude, from which its scale is derived when keys are rounded to FP8."""
 _MAX_BLOCK_SIZE = 32
-_SUPPORTED = {
+_SUPPORTED_VALUES = {
     "scoring_func": "sqrtsoftplus",
     "topk_method": "noaux_tc",
     "norm_topk_prob": True,
@@ -28,7 +28,7 @@ _SUPPORTED = {
     "attention_bias": False,
 }
 """The only supported value of each field that would change the arithmetic."""
-_COUNTS = {
+_INTEGER_FIELDS = {
     "hidden_size": "hidden_size",
     "vocab_size": "vocab_size",
     "draft_vocab_size": "vocab_size",
@@ -56,11 +56,20 @@ _NUMBERS = {
     "routed_scale": "routed_scaling_factor",
     "swiglu_limit": "swiglu_limit",
 }
-"""The field of config.json for each field of `V4Config`. `_COUNTS` has the integers, and `_NUMBERS` the floats."""
-_COUNTS_OF_V41 = _COUNTS | {"experts": "dspark_n_routed_experts", "chosen_experts": "dspark_num_experts_per_tok"}
-"""The same for V4.1, where the MoE fields without the prefix `dspark_` describe the target."""
-_READ_APART = (V4_DRAFTER_MARK, "dspark_noise_token_id", "dspark_round_keys", "quantization_config", "text_config")
-_OF_TARGET = (
+"""The field of config.json for each float field of `V4Config`. `_INTEGER_FIELDS` has the integer fields."""
+_V41_INTEGER_FIELDS = _INTEGER_FIELDS | {
+    "experts": "dspark_n_routed_experts",
+    "chosen_experts": "dspark_num_experts_per_tok",
+}
+"""The integer fields of V4.1, where the MoE fields without the prefix `dspark_` describe the target."""
+_SEPARATELY_READ_FIELDS = (
+    V4_DRAFTER_MARK,
+    "dspark_noise_token_id",
+    "dspark_round_keys",
+    "quantization_config",
+    "text_config",
+)
+_TARGET_FIELDS = (
     "expert_dtype",
     "kv_source_layer_ids",
     "layer_types",
@@ -73,7 +82,7 @@ _OF_TARGET = (
     "rope_scaling",
 )
 """The fields that concern only the target's layers, or that repeat what the drafter's tensors show."""
-_PREFIXES_OF_TARGET = ("candidate_", "compress_", "engram_", "image_", "index_", "vision_")
+_TARGET_FIELD_PREFIXES = ("candidate_", "compress_", "engram_", "image_", "index_", "vision_")
 
 
 class V4Design(NamedTuple):
@@ -158,14 +167,14 @@ class V4Config:
     swiglu_limit: float
 
     def __post_init__(self) -> None:
-        first = int(self.design.taps_inputs)
-        run = self.design.rounded_run
-        taps = [layer + first for layer in self.target_layer_ids]
-        last = self.target_layers - 1
-        for holds, rule in (
+        first_layer = int(self.design.taps_inputs)
+        scale_group_size = self.design.rounded_run
+        taps = [layer + first_layer for layer in self.target_layer_ids]
+        last_layer = self.target_layers - 1
+        for is_valid, message in (
             (
-                taps and taps == sorted(set(taps)) and first <= taps[0] <= taps[-1] <= last,
-                f"{V4_DRAFTER_MARK} {taps} must be ascending layer numbers from {first} to {last}",
+                taps and taps == sorted(set(taps)) and first_layer <= taps[0] <= taps[-1] <= last_layer,
+                f"{V4_DRAFTER_MARK} {taps} must be ascending layer numbers from {first_layer} to {last_layer}",
             ),
             (
                 0 <= self.noise_token_id < self.vocab_size,
@@ -179,12 +188,13 @@ class V4Config:
                 "qk_rope_head_dim must be below head_dim, and both even",
             ),
             (
-                not self.rounds_keys or self.rounded % run == 0,
-                f"head_dim gives {self.rounded} values to round, no multiple of {run}: set dspark_round_keys to false",
+                not self.rounds_keys or self.rounded % scale_group_size == 0,
+                f"head_dim gives {self.rounded} values to round, no multiple of {scale_group_size}: "
+                "set dspark_round_keys to false",
             ),
         ):
-            if not holds:
-                raise ModelConfigError(rule)
+            if not is_valid:
+                raise ModelConfigError(message)
 
     @property
     def rounded(self) -> int:
@@ -216,13 +226,13 @@ def from_json(raw: Mapping[str, Any], stages: int) -> V4Config:
     Raises ModelConfigError, which names the missing or unsupported field.
     """
     with fields_of("config.json"):
-        kind = raw.get("model_type")
+        model_type = raw.get("model_type")
         raw = {**raw, **(raw.get("text_config") or {})}
-        design = V41 if str(kind).startswith("deepseek_v41") or _COUNTS_OF_V41["experts"] in raw else V4
+        design = V41 if str(model_type).startswith("deepseek_v41") or _V41_INTEGER_FIELDS["experts"] in raw else V4
         _check_arithmetic(raw, stages, design)
-        counts = _COUNTS_OF_V41 if design is V41 else _COUNTS
-        sizes: dict[str, Any] = {ours: _read_size(raw, field) for ours, field in counts.items()}
-        sizes |= {ours: positive(raw, field) for ours, field in _NUMBERS.items()}
+        integer_fields = _V41_INTEGER_FIELDS if design is V41 else _INTEGER_FIELDS
+        sizes: dict[str, Any] = {attribute: _read_size(raw, field) for attribute, field in integer_fields.items()}
+        sizes |= {attribute: positive(raw, field) for attribute, field in _NUMBERS.items()}
         rounds_keys = raw.get("dspark_round_keys", True)
         if not isinstance(rounds_keys, bool):
             raise ModelConfigError(f"dspark_round_keys must be true or false, it is {rounds_keys!r}")
@@ -236,9 +246,15 @@ def from_json(raw: Mapping[str, Any], stages: int) -> V4Config:
 
 def ignored_fields(raw: Mapping[str, Any]) -> list[str]:
     """Return the fields that `from_json` neither obeys nor knows to be without effect on the drafter."""
-    read = (*_SUPPORTED, *_COUNTS.values(), *_COUNTS_OF_V41.values(), *_NUMBERS.values(), *_READ_APART)
+    obeyed_fields = (
+        *_SUPPORTED_VALUES,
+        *_INTEGER_FIELDS.values(),
+        *_V41_INTEGER_FIELDS.values(),
+        *_NUMBERS.values(),
+        *_SEPARATELY_READ_FIELDS,
+    )
     fields = {**raw, **(raw.get("text_config") or {})}
-    return unknown_fields(fields, BOOKKEEPING_FIELDS.union(read, _OF_TARGET), _PREFIXES_OF_TARGET)
+    return unknown_fields(fields, BOOKKEEPING_FIELDS.union(obeyed_fields, _TARGET_FIELDS), _TARGET_FIELD_PREFIXES)
 
 
 def _read_size(raw: Mapping[str, Any], field: str) -> int:
@@ -255,7 +271,7 @@ def _check_arithmetic(raw: Mapping[str, Any], stages: int, design: V4Design) -> 
             "its drafter, so name the original as the drafter"
         )
     fields = {**raw, **(raw.get("quantization_config") or {})}
-    for name, value in (_SUPPORTED | {"weight_block_size": [design.tile] * 2}).items():
+    for name, value in (_SUPPORTED_VALUES | {"weight_block_size": [design.tile] * 2}).items():
         if fields.get(name) not in (None, value):
             raise ModelConfigError(f"{name} {fields[name]!r} is not supported in this drafter: only {value!r} is")
     if any((raw.get("compress_ratios") or [])[-stages:]):

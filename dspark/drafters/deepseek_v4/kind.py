@@ -66,8 +66,8 @@ class V4Spec:
         """
         on_gpu = options.device != "cpu"
         entries = tensors.table(self.checkpoint.config).values()
-        sizes = {"F32": 4, "BF16": 2, "FP8": 2 if on_gpu else 1, "FP4": 17 / 32}  # bytes per weight
-        weight_bytes = sum(math.prod(one.shape) * sizes[one.format] for one in entries)
+        bytes_per_weight = {"F32": 4, "BF16": 2, "FP8": 2 if on_gpu else 1, "FP4": 17 / 32}  # bytes per weight
+        weight_bytes = sum(math.prod(entry.shape) * bytes_per_weight[entry.format] for entry in entries)
         return limit_to_window(self, Footprint(max_context=self.max_context, weight_bytes=weight_bytes, on_gpu=on_gpu))
 
     def download(self) -> None:
@@ -117,8 +117,8 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> V4Spec:
 
 
 def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafter:
-    network, whole = _load_network(location, target, loading)
-    return blocks.lead(network, whole, np.arange(whole.vocab_size, dtype=np.int32), loading)
+    network, unsharded_config = _load_network(location, target, loading)
+    return blocks.lead(network, unsharded_config, np.arange(unsharded_config.vocab_size, dtype=np.int32), loading)
 
 
 def sizes(location: Path) -> V4Config:
@@ -132,8 +132,8 @@ def sizes(location: Path) -> V4Config:
 
 
 def follow(location: Path, target: TargetOutline, loading: LoadSettings) -> None:
-    network, whole = _load_network(location, target, loading)
-    blocks.follow(network, whole, np.arange(whole.vocab_size, dtype=np.int32), loading)
+    network, unsharded_config = _load_network(location, target, loading)
+    blocks.follow(network, unsharded_config, np.arange(unsharded_config.vocab_size, dtype=np.int32), loading)
 
 
 def _name_and_revision(where: str) -> tuple[str, str | None]:
@@ -158,5 +158,5 @@ def _load_network(location: Path, target: TargetOutline, loading: LoadSettings) 
     from dspark.drafters.deepseek_v4.network import V4Network
     from dspark.models.engines.on_torch.loading import DTYPES
 
-    narrow = loading.dtype == PACKED
-    return V4Network(whole, stored, loading.device, DTYPES[loading.dtype], loading.group, narrow), whole
+    int8_activations = loading.dtype == PACKED
+    return V4Network(whole, stored, loading.device, DTYPES[loading.dtype], loading.group, int8_activations), whole

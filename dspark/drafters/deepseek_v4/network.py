@@ -14,7 +14,7 @@ Tensor parallelism shards the routed experts and the vocabulary, which are 95 % 
 So a round has one all-reduce for each stage, and one for the anchors' embeddings.
 
 DeepSeek's code rounds the inputs of its matrices to FP8, which dspark does not. On a CPU, the experts' activations have
-8 bits, or 16 with `--dtype packed16`. The effect of these roundings, and of the keys', on acceptance has not been
+8 bits, or 16 with `--dtype packed16`. How these roundings and the rounding of keys affect acceptance has not been
 measured.
 """
 
@@ -41,7 +41,7 @@ class V4Network(TorchBlockNetwork[Tensor]):
     """The network of `stored`, which holds the tensors of `tensors.table`. With `ranks`, it is one rank's shard.
 
     Its KV cache is a ring buffer of keys [stages, slots, tail, head_dim]. They carry their position, so their order
-    does not matter. `narrow` is passed to `CodedExperts`.
+    does not matter. `narrow` gives the experts 8-bit activations on a CPU.
     """
 
     config: V4Config
@@ -56,36 +56,40 @@ class V4Network(TorchBlockNetwork[Tensor]):
         narrow: bool = False,
     ) -> None:
         c = config
-        rank, size = (ranks.rank, ranks.size) if ranks else (0, 1)
-        if size > c.experts:
-            raise ModelConfigError(f"--tensor-parallel-size {size}: each rank needs one of the {c.experts} experts")
-        self._vocab_shard = part_of(c.vocab_size, rank, size)
-        local_experts = part_of(c.experts, rank, size)
+        rank, rank_count = (ranks.rank, ranks.size) if ranks else (0, 1)
+        if rank_count > c.experts:
+            raise ModelConfigError(
+                f"--tensor-parallel-size {rank_count}: each rank needs one of the {c.experts} experts"
+            )
+        self._vocab_shard = part_of(c.vocab_size, rank, rank_count)
+        local_experts = part_of(c.experts, rank, rank_count)
         self.config = replace(c, draft_vocab_size=len(self._vocab_shard))
         self.device = torch.device(device)
         self.dtype = dtype
         self._all_reduce = ranks.sum_tensor if ranks else lambda whole: whole
         weights = V4WeightLoader(stored, self.device, dtype, c.design.tile, narrow)
-        last = f"mtp.{c.stages - 1}."
+        last_stage_prefix = f"mtp.{c.stages - 1}."
         self._embedding = weights.table(EMBEDDING, self._vocab_shard)
-        self._noise = weights.floats(EMBEDDING, range(c.noise_token_id, c.noise_token_id + 1))
-        self._main = weights.matrix("mtp.0.main_proj.weight")
+        self._noise_embedding = weights.floats(EMBEDDING, range(c.noise_token_id, c.noise_token_id + 1))
+        self._tap_projection = weights.matrix("mtp.0.main_proj.weight")
         self._main_norm = weights.floats("mtp.0.main_norm.weight")
         steps = small_steps(c, self.device)
         self._stages = [
             V4Stage(c, weights, f"mtp.{number}.", local_experts, self._all_reduce, steps) for number in range(c.stages)
         ]
-        self._last_mixer = None if c.design.reads_late else V4StreamMixer(c, weights, f"{last}hc_head", steps)
-        self._norm = weights.floats(f"{last}norm.weight")
+        self._last_mixer = (
+            None if c.design.reads_late else V4StreamMixer(c, weights, f"{last_stage_prefix}hc_head", steps)
+        )
+        self._norm = weights.floats(f"{last_stage_prefix}norm.weight")
         self._head = weights.matrix(HEAD, self._vocab_shard)
         w1_name, w2_name = markov(c)
         # Rows of this table are read after random draws, so their time must not depend on what is still on disk.
         self._markov_w1 = weights.table(w1_name).clone()
         self._markov_w2 = weights.matrix(w2_name, self._vocab_shard)
-        self._confidence = weights.floats(f"{last}confidence_head.proj.weight")
+        self._confidence = weights.floats(f"{last_stage_prefix}confidence_head.proj.weight")
         inverse_frequencies = c.rope_theta ** (-torch.arange(0, c.rotated, 2) / c.rotated)
-        signed = torch.stack((-inverse_frequencies, inverse_frequencies), -1).flatten()
-        self._frequencies = F.pad(signed, (c.head_dim - c.rotated, 0)).to(self.device)
+        signed_frequencies = torch.stack((-inverse_frequencies, inverse_frequencies), -1).flatten()
+        self._frequencies = F.pad(signed_frequencies, (c.head_dim - c.rotated, 0)).to(self.device)
         self._rows = torch.arange(c.block_size, device=self.device)
         self._ring_indices = torch.arange(c.tail, device=self.device)
 
@@ -97,7 +101,7 @@ class V4Network(TorchBlockNetwork[Tensor]):
         memory[:, slot].zero_()
 
     def write_context(self, memory: Tensor, taps: Tensor, slots: Tensor, positions: Tensor) -> None:
-        context = rms_norm(self._main(taps), self.config, self._main_norm).to(self.dtype)
+        context = rms_norm(self._tap_projection(taps), self.config, self._main_norm).to(self.dtype)
         rotation = self._rotation(positions)
         indices = positions % self.config.tail
         for stage, ring in zip(self._stages, memory.unbind(), strict=True):
@@ -105,7 +109,9 @@ class V4Network(TorchBlockNetwork[Tensor]):
 
     def blocks(self, memory: Tensor, slots: Tensor, ends: Tensor, anchors: Tensor, span: int) -> Tensor:
         c = self.config
-        rows = torch.cat((self._embed(anchors)[:, None], self._noise.expand(len(slots), c.block_size - 1, -1)), 1)
+        rows = torch.cat(
+            (self._embed(anchors)[:, None], self._noise_embedding.expand(len(slots), c.block_size - 1, -1)), 1
+        )
         streams = rows[:, :, None].expand(-1, -1, c.streams, -1)
         rotation = self._rotation(ends[:, None] + self._rows)
         is_masked = F.pad(self._ring_indices >= ends[:, None], (0, c.block_size))[:, None, None]
@@ -130,8 +136,8 @@ class V4Network(TorchBlockNetwork[Tensor]):
         if len(self._vocab_shard) == self.config.vocab_size:
             return self._embedding[tokens].float()
         indices = tokens - self._vocab_shard.start
-        local = indices.clamp(0, len(self._vocab_shard) - 1)
-        return self._all_reduce(self._embedding[local].float() * (local == indices)[:, None])
+        clamped_indices = indices.clamp(0, len(self._vocab_shard) - 1)
+        return self._all_reduce(self._embedding[clamped_indices].float() * (clamped_indices == indices)[:, None])
 
     def _rotation(self, positions: Tensor) -> V4RopeTables:
         angles = positions[..., None, None] * self._frequencies

@@ -59,26 +59,30 @@ def through_fp8(
 
 
 def sinkhorn_sizes(c: V4Config) -> dict[str, int]:
+    """Return the compile-time constants of the kernel `sinkhorn`."""
     return {"STREAMS": c.streams, "STEPS": c.sinkhorn_steps, "AT_ONCE": AT_ONCE}
 
 
 def rounding_sizes(c: V4Config) -> dict[str, int]:
+    """Return the compile-time constants of the kernel `through_fp8`."""
     return {"WIDTH": c.head_dim, "ROUNDED": c.rounded, "RUN": c.design.rounded_run, "AT_ONCE": AT_ONCE}
 
 
 # The wrappers are torch functions, so that tools which record or count torch's calls see these kernels too.
 @torch.overrides.wrap_torch_function(lambda c, logits: (logits,))
 def coefficients(c: V4Config, logits: Tensor) -> Tensor:
+    """Launch `sinkhorn` on `logits` [..., (2 + streams) * streams], and return coefficients of the same shape."""
     logits = logits.contiguous()
     out = torch.empty_like(logits)
     rows = logits.shape[:-1].numel()
-    with torch.cuda.device(logits.device):  # Triton launches on the current one
+    with torch.cuda.device(logits.device):  # Triton launches on the current device
         sinkhorn[(triton.cdiv(rows, AT_ONCE),)](logits, out, rows, c.stream_eps, **sinkhorn_sizes(c), **OPTIONS)
     return out
 
 
 @torch.overrides.wrap_torch_function(lambda c, keys: (keys,))
 def rounded(c: V4Config, keys: Tensor) -> Tensor:
+    """Launch `through_fp8` on `keys` [..., head_dim], and return the rounded keys."""
     keys = keys.contiguous()
     out = torch.empty_like(keys)
     rows = keys.shape[:-1].numel()

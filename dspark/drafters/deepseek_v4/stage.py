@@ -47,7 +47,7 @@ def combine_streams(streams: Tensor, weights: Tensor | None) -> Tensor:
 class V4StreamMixer:
     """A hyper-connection (`hc_*`), whose coefficients depend on the contents of the residual streams.
 
-    A sublayer runs inside `around`. The last one, before V4's output heads, needs only `logits`.
+    A sublayer runs inside `around`. The last mixer, before V4's output heads, needs only `logits`.
     """
 
     def __init__(self, c: V4Config, weights: V4WeightLoader, name: str, steps: SmallSteps) -> None:
@@ -60,6 +60,7 @@ class V4StreamMixer:
         self._scale = torch.cat([scale.expand(size) for scale, size in zip(scales, self._sizes, strict=True)])
 
     def logits(self, streams: Tensor) -> Tensor:
+        """Project the normed streams to the logits from which this connection's coefficients are computed."""
         return torch.addcmul(self._base, F.linear(rms_norm(streams.flatten(-2), self._c), self._fn), self._scale)
 
     def around(
@@ -73,8 +74,8 @@ class V4StreamMixer:
         c = self._c
         read, write, mixing = torch.split(self._coefficients(self.logits(streams)), self._sizes, -1)
         x = combine_streams(streams, read_weights if c.design.reads_late else read)
-        carried = torch.unflatten(mixing, -1, (c.streams, c.streams)).mT @ streams
-        return torch.addcmul(carried, write[..., None], sublayer(x)[..., None, :]), read
+        mixed_streams = torch.unflatten(mixing, -1, (c.streams, c.streams)).mT @ streams
+        return torch.addcmul(mixed_streams, write[..., None], sublayer(x)[..., None, :]), read
 
 
 class LatentAttention:
@@ -97,7 +98,7 @@ class LatentAttention:
     def __call__(self, x: Tensor, rotation: V4RopeTables, context: Tensor, is_masked: Tensor) -> Tensor:
         """Attend from `x` [requests, block, d] to itself and to the keys `context` [requests, window, head_dim].
 
-        `is_masked` masks keys of both.
+        `is_masked` marks the hidden keys, first for the context and then for the block.
         """
         c = self._c
         q = torch.unflatten(self._q_up(rms_norm(self._q_down(x), c, self._q_norm)), -1, (c.heads, c.head_dim))
@@ -137,12 +138,12 @@ class ExpertMixture:
         rows = x.flatten(0, -2)
         affinity = F.softplus(F.linear(rows, self._router)).sqrt()
         # The bias affects which experts are chosen, but not their weights.
-        chosen = (affinity + self._bias).topk(c.chosen_experts).indices
-        routing_weights = affinity.gather(-1, chosen)
+        expert_ids = (affinity + self._bias).topk(c.chosen_experts).indices
+        routing_weights = affinity.gather(-1, expert_ids)
         routing_weights = routing_weights * (c.routed_scale / routing_weights.sum(-1, keepdim=True))
         rows = rows.to(self._dtype)  # converted once for its three uses
-        routed = self._all_reduce(self._routed(rows, chosen, routing_weights).float())
-        return (routed + self._down(Gating(c.swiglu_limit)(self._gate(rows), self._up(rows)))).view(x.shape)
+        routed_output = self._all_reduce(self._routed(rows, expert_ids, routing_weights).float())
+        return (routed_output + self._down(Gating(c.swiglu_limit)(self._gate(rows), self._up(rows)))).view(x.shape)
 
 
 class V4Stage:

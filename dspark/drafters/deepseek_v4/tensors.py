@@ -42,21 +42,21 @@ def stage_count(names: Iterable[str]) -> int:
 def table(c: V4Config) -> dict[str, ExpectedV4Tensor]:
     """Return every tensor that the network reads, except the quantisation scales."""
     d = c.hidden_size
-    last = f"mtp.{c.stages - 1}."
+    last_stage_prefix = f"mtp.{c.stages - 1}."
     entries = {
         EMBEDDING: ExpectedV4Tensor((c.vocab_size, d), "BF16"),
         HEAD: ExpectedV4Tensor((c.vocab_size, d), "BF16"),
         "mtp.0.main_proj.weight": ExpectedV4Tensor((d, c.tap_width), "FP8", c.design.tile),
         "mtp.0.main_norm.weight": ExpectedV4Tensor((d,), "BF16"),
     }
-    stage = _stage(c)
+    stage = _stage_tensors(c)
     for number in range(c.stages):
         entries |= {f"mtp.{number}.{name}": entry for name, entry in stage.items()}
     return entries | {
-        f"{last}norm.weight": ExpectedV4Tensor((d,), "BF16"),
-        **({} if c.design.reads_late else _mixer(c, f"{last}hc_head", c.streams, scales=1)),
+        f"{last_stage_prefix}norm.weight": ExpectedV4Tensor((d,), "BF16"),
+        **({} if c.design.reads_late else _mixer_tensors(c, f"{last_stage_prefix}hc_head", c.streams, scales=1)),
         **dict.fromkeys(markov(c), ExpectedV4Tensor((c.vocab_size, c.markov_rank), "BF16")),
-        f"{last}confidence_head.proj.weight": ExpectedV4Tensor((1, d + c.markov_rank), "BF16"),
+        f"{last_stage_prefix}confidence_head.proj.weight": ExpectedV4Tensor((1, d + c.markov_rank), "BF16"),
     }
 
 
@@ -77,40 +77,45 @@ def in_file(name: str, entry: ExpectedV4Tensor) -> dict[str, tuple[str, Shape]]:
 
 
 def scale_of(name: str) -> str:
+    """Return the name of the tensor that holds a quantised matrix's scales."""
     return name.removesuffix("weight") + "scale"
 
 
-def _stage(c: V4Config) -> dict[str, ExpectedV4Tensor]:
+def _stage_tensors(c: V4Config) -> dict[str, ExpectedV4Tensor]:
     d = c.hidden_size
-    all_heads = c.heads * c.head_dim
-    all_groups = c.groups * c.group_rank
+    heads_width = c.heads * c.head_dim
+    groups_width = c.groups * c.group_rank
     tile = c.design.tile
-    expert = dict(zip(EXPERT_MATRICES, ((c.expert_size, d), (c.expert_size, d), (d, c.expert_size)), strict=True))
+    expert_shapes = dict(
+        zip(EXPERT_MATRICES, ((c.expert_size, d), (c.expert_size, d), (d, c.expert_size)), strict=True)
+    )
     return {
-        **_mixer(c, "hc_attn", (2 + c.streams) * c.streams, scales=3),
+        **_mixer_tensors(c, "hc_attn", (2 + c.streams) * c.streams, scales=3),
         "attn_norm.weight": ExpectedV4Tensor((d,), "BF16"),
         "attn.wq_a.weight": ExpectedV4Tensor((c.query_rank, d), "FP8", tile),
         "attn.q_norm.weight": ExpectedV4Tensor((c.query_rank,), "BF16"),
-        "attn.wq_b.weight": ExpectedV4Tensor((all_heads, c.query_rank), "FP8", tile),
+        "attn.wq_b.weight": ExpectedV4Tensor((heads_width, c.query_rank), "FP8", tile),
         "attn.wkv.weight": ExpectedV4Tensor((c.head_dim, d), "FP8", tile),
         "attn.kv_norm.weight": ExpectedV4Tensor((c.head_dim,), "BF16"),
         "attn.attn_sink": ExpectedV4Tensor((c.heads,), "F32"),
-        "attn.wo_a.weight": ExpectedV4Tensor((all_groups, all_heads // c.groups), "FP8", tile),
-        "attn.wo_b.weight": ExpectedV4Tensor((d, all_groups), "FP8", tile),
-        **_mixer(c, "hc_ffn", (2 + c.streams) * c.streams, scales=3),
+        "attn.wo_a.weight": ExpectedV4Tensor((groups_width, heads_width // c.groups), "FP8", tile),
+        "attn.wo_b.weight": ExpectedV4Tensor((d, groups_width), "FP8", tile),
+        **_mixer_tensors(c, "hc_ffn", (2 + c.streams) * c.streams, scales=3),
         "ffn_norm.weight": ExpectedV4Tensor((d,), "BF16"),
         "ffn.gate.weight": ExpectedV4Tensor((c.experts, d), "BF16"),
         "ffn.gate.bias": ExpectedV4Tensor((c.experts,), "F32"),
-        **{f"ffn.shared_experts.{w}.weight": ExpectedV4Tensor(shape, "FP8", tile) for w, shape in expert.items()},
+        **{
+            f"ffn.shared_experts.{w}.weight": ExpectedV4Tensor(shape, "FP8", tile) for w, shape in expert_shapes.items()
+        },
         **{
             f"ffn.experts.{n}.{w}.weight": ExpectedV4Tensor(shape, "FP4")
             for n in range(c.experts)
-            for w, shape in expert.items()
+            for w, shape in expert_shapes.items()
         },
     }
 
 
-def _mixer(c: V4Config, name: str, outputs: int, scales: int) -> dict[str, ExpectedV4Tensor]:
+def _mixer_tensors(c: V4Config, name: str, outputs: int, scales: int) -> dict[str, ExpectedV4Tensor]:
     return {
         f"{name}_fn": ExpectedV4Tensor((outputs, c.streams * c.hidden_size), "F32"),
         f"{name}_base": ExpectedV4Tensor((outputs,), "F32"),

@@ -53,8 +53,11 @@ class V4WeightLoader:
 
     def in_groups(self, name: str, groups: int) -> Product:
         """Return a grouped linear layer, where each of `groups` equal parts of the input has its own rows."""
-        size = self._stored[name].shape[0] // groups
-        parts = [self._linear(name, range(at, at + size)) for at in range(0, groups * size, size)]
+        rows_per_group = self._stored[name].shape[0] // groups
+        parts = [
+            self._linear(name, range(first_row, first_row + rows_per_group))
+            for first_row in range(0, groups * rows_per_group, rows_per_group)
+        ]
 
         def linear(x: Tensor) -> Tensor:
             group_inputs = torch.unflatten(x, -1, (groups, -1)).movedim(-2, 0).to(self.dtype).contiguous().unbind()
@@ -65,13 +68,15 @@ class V4WeightLoader:
     def experts(self, prefix: str, local_experts: range, limit: float) -> RoutedSum:
         """Load this rank's routed experts. `limit` clamps their SwiGLU."""
         names = [[f"{prefix}{number}.{matrix}.weight" for matrix in EXPERT_MATRICES] for number in local_experts]
-        in_floats = [name for expert in names for name in expert if self._stored[name].dtype in FLOATS]
-        if len(in_floats) == len(EXPERT_MATRICES) * len(local_experts):
+        float_tensor_names = [name for expert in names for name in expert if self._stored[name].dtype in FLOATS]
+        if len(float_tensor_names) == len(EXPERT_MATRICES) * len(local_experts):
             columns = zip(*names, strict=True)
             stacks = [torch.stack([self.table(name).to(self.dtype) for name in column]) for column in columns]
             return DenseGpuExperts([StackedExpertMatrix(stack) for stack in stacks], local_experts.start, Gating(limit))
-        if in_floats:
-            raise ModelConfigError(f"{in_floats[0]} is stored in floats, and other experts in FP4: they must be alike")
+        if float_tensor_names:
+            raise ModelConfigError(
+                f"{float_tensor_names[0]} is stored in floats, and other experts in FP4: they must be alike"
+            )
         quantised = [
             [(self._stored[name].data, self._stored[scale_of(name)].data) for name in expert] for expert in names
         ]

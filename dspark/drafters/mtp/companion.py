@@ -31,8 +31,8 @@ from dspark.process.files import shared_files
 from dspark.targets.outline import SourceOutline
 
 _MTP = "mtp"
-_NORM = frozenset({"model.norm.weight"})
-_TAG = re.compile(r"[-.]([A-Z0-9_]+)(-MTP)?\.GGUF$")
+_FINAL_NORM_NAMES = frozenset({"model.norm.weight"})
+_QUANTIZATION_TAG = re.compile(r"[-.]([A-Z0-9_]+)(-MTP)?\.GGUF$")
 
 
 def has_head(file: GgufFile) -> bool:
@@ -47,7 +47,7 @@ def is_companion(file: GgufFile) -> bool:
 
 @dataclass
 class Companion:
-    """A file that may hold a model's drafter. Of one that is still on the hub, only the header is fetched."""
+    """A file that may hold a model's drafter. If it is still on the hub, only its header is fetched."""
 
     path: Path
     """Where the file is, or will be after its download."""
@@ -71,7 +71,7 @@ class Companion:
 def list_companions(
     model: SourceOutline, method: str = _MTP, belongs: Callable[[GgufFile], bool] | None = None
 ) -> Iterator[Companion]:
-    """Yield the model's companion files, the best first, including those that cannot be read. Download none.
+    """Yield the model's companion files, the best first, including unreadable files. Download nothing.
 
     `method` is the prefix of their names. `belongs` replaces `is_head_of` as the test of whether a file on disk
     belongs to this model.
@@ -86,17 +86,17 @@ def list_companions(
 
 
 def first_readable(companions: Iterable[Companion]) -> Companion | None:
-    """Return the first file that is a GGUF, and warn of those before it. Raise ModelConfigError if all are damaged."""
+    """Return the first file that is a GGUF, and warn of skipped files. Raise ModelConfigError if all are damaged."""
     errors: list[ModelConfigError] = []
-    for one in companions:
+    for candidate in companions:
         try:
-            _ = one.file
+            _ = candidate.file
         except ModelConfigError as error:
             errors.append(error)
             continue
         for damage in errors:
-            hub.say_once(f"warning: taking {one.path.name}, because {damage}")
-        return one
+            hub.say_once(f"warning: taking {candidate.path.name}, because {damage}")
+        return candidate
     if errors:
         raise errors[0]
     return None
@@ -108,21 +108,27 @@ def find_head(model: SourceOutline) -> GgufFile | None:
     if model.awaited and (listed := model.awaited.listed):
         headers = (model.awaited.headers(name) for name in ranked(listed.files, model.awaited.weights[0]))
         return next((GgufFile(path) for path in headers if path), None)
-    on_disk = (Companion(one.located.download()) if one.located else one for one in list_companions(model))
-    found = first_readable(on_disk)
-    return found.file if found else None
+    downloaded = (
+        Companion(candidate.located.download()) if candidate.located else candidate
+        for candidate in list_companions(model)
+    )
+    head_companion = first_readable(downloaded)
+    return head_companion.file if head_companion else None
 
 
 def _list_on_disk(model: SourceOutline, method: str, belongs: Callable[[GgufFile], bool]) -> Iterator[Companion]:
     folder = model.path.absolute().parent  # the parts of a large model have a folder of their own, beside `MTP/`
-    in_own_folder = "".join(f"[{letter.upper()}{letter}]" for letter in method) + "/*.gguf"
-    near = {*folder.glob("*.gguf"), *(file for one in (folder, folder.parent) for file in one.glob(in_own_folder))}
-    for name in ranked(map(Path.as_posix, near), (folder / model.path.name).as_posix(), method):
+    method_folder_pattern = "".join(f"[{letter.upper()}{letter}]" for letter in method) + "/*.gguf"
+    nearby_files = {
+        *folder.glob("*.gguf"),
+        *(file for parent in (folder, folder.parent) for file in parent.glob(method_folder_pattern)),
+    }
+    for name in ranked(map(Path.as_posix, nearby_files), (folder / model.path.name).as_posix(), method):
         candidate = Companion(Path(name))
         try:
             is_of_model = belongs(candidate.file)
         except ModelConfigError:
-            # Any file may lie there, so only one with this model's name is worth a message.
+            # Any file may lie there, so only a file with this model's name is worth a message.
             is_of_model = is_named_after(candidate.path.name, model.path.name, method)
         if is_of_model:
             yield candidate
@@ -166,21 +172,22 @@ def ranked(names: Iterable[str], model: str, method: str = _MTP) -> list[str]:
 
 def _quantization_of(name: str) -> tuple[str, int]:
     """Return the quantisation tag in a file name and its number of bits, such as ("Q4_K_M", 4)."""
-    found = _TAG.search(GGUF_PART.sub("", name).upper())
-    tag = found[1] if found else ""
+    tag_match = _QUANTIZATION_TAG.search(GGUF_PART.sub("", name).upper())
+    tag = tag_match[1] if tag_match else ""
     bits = re.search(r"\d{1,4}", tag)
     return tag, int(bits[0]) if bits else 0
 
 
 def stem(name: str) -> str:
     """Return a file's name in lower case, without its quantisation tag and extension."""
-    return _TAG.sub("", GGUF_PART.sub("", name).upper()).lower().removesuffix(".gguf").removesuffix("-ud")
+    return _QUANTIZATION_TAG.sub("", GGUF_PART.sub("", name).upper()).lower().removesuffix(".gguf").removesuffix("-ud")
 
 
 def is_head_of(model: SourceOutline, file: GgufFile) -> bool:
     """Return whether a file has this model's MTP head, by its final norm or, without one, by its name."""
     head_norm, model_norm = (
-        [as_floats(norm) for _, norm in found] for found in (file.outside_layers(_NORM), model.stored(_NORM))
+        [as_floats(norm) for _, norm in named_tensors]
+        for named_tensors in (file.outside_layers(_FINAL_NORM_NAMES), model.stored(_FINAL_NORM_NAMES))
     )
     if not (head_norm and model_norm):  # such a model has no last norm, or keeps it from its head's file
         return has_head(file) and is_named_after(file.path.name, model.path.name, _MTP)
@@ -190,29 +197,35 @@ def is_head_of(model: SourceOutline, file: GgufFile) -> bool:
 def _list_on_hub(repository: str, model: Path, method: str = _MTP) -> list[Companion]:
     """Return the companions of `model`, which lies in a snapshot folder that is named after its commit.
 
-    Their names are noted on disk, so that the hub is asked again only for one that is not downloaded.
+    Their names are noted on disk, so that the hub is asked again only for a companion that is not downloaded.
     """
-    at = len(model.parts) - model.parts[::-1].index("snapshots")
-    commit = model.parts[at]
-    name = "/".join(model.parts[at + 1 :])
+    commit_index = len(model.parts) - model.parts[::-1].index("snapshots")
+    commit = model.parts[commit_index]
+    model_name = "/".join(model.parts[commit_index + 1 :])
     snapshot = hub_api.folder_of(repository) / "snapshots" / commit
-    cached = (file.relative_to(snapshot).as_posix() for file in snapshot.rglob("*.gguf"))
+    cached_names = (file.relative_to(snapshot).as_posix() for file in snapshot.rglob("*.gguf"))
     # Earlier versions of dspark did not search the method's folder, so their notes `METHOD-*` may wrongly say that
-    # there is no companion. Other prefixes keep those from being read.
-    kind = "head" if method == _MTP else f"companion-{method}"
-    note = hub_api.folder_of(repository) / "dspark-chosen" / f"{kind}-{commit}-{name.replace('/', '--')}"
-    list_files = partial(_listing, repository, commit, note.with_name("mtp-silence"))
+    # there is no companion. Other prefixes keep those notes from being read.
+    note_prefix = "head" if method == _MTP else f"companion-{method}"
+    note_path = (
+        hub_api.folder_of(repository) / "dspark-chosen" / f"{note_prefix}-{commit}-{model_name.replace('/', '--')}"
+    )
+    list_files = partial(_listing, repository, commit, note_path.with_name("mtp-silence"))
     try:
-        names = note.read_text("utf-8").splitlines()
+        names = note_path.read_text("utf-8").splitlines()
     except OSError, ValueError:
         if (listed := list_files()) is None:
-            whole = (one for one in ranked(cached, name, method) if hub_cache.is_whole(snapshot, one))
-            return [Companion(snapshot / one) for one in whole]
-        names = ranked(listed.files, name, method)
+            downloaded_names = (
+                companion_name
+                for companion_name in ranked(cached_names, model_name, method)
+                if hub_cache.is_whole(snapshot, companion_name)
+            )
+            return [Companion(snapshot / companion_name) for companion_name in downloaded_names]
+        names = ranked(listed.files, model_name, method)
         if method == _MTP:  # the stored note of a head has one name
             names = names[:1]
         with suppress(OSError):  # a cache may be read-only
-            shared_files.put_bytes(note, "\n".join(names).encode())
+            shared_files.put_bytes(note_path, "\n".join(names).encode())
 
     def locate(file: str) -> hub.LocatedModel:
         if (listed := list_files()) is None:
@@ -223,7 +236,11 @@ def _list_on_hub(repository: str, model: Path, method: str = _MTP) -> list[Compa
         return _locate_in(listed, file)
 
     return [
-        Companion(snapshot / one, None if hub_cache.is_whole(snapshot, one) else partial(locate, one)) for one in names
+        Companion(
+            snapshot / companion_name,
+            None if hub_cache.is_whole(snapshot, companion_name) else partial(locate, companion_name),
+        )
+        for companion_name in names
     ]
 
 

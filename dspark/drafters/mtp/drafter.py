@@ -112,9 +112,9 @@ class _NetworkAdapter:
 def _head_input(request: _Request, segment: Segment) -> HeadRows:
     is_draft = segment.tokens[0] < 0
     tokens = [~segment.tokens[0]] if is_draft else segment.tokens
-    draft = segment.start - request.token_count + 1 if is_draft else 0
+    draft_count = segment.start - request.token_count + 1 if is_draft else 0
     return HeadRows(
-        segment.slot, segment.start, tokens, segment.rollback_floor, draft=draft, opening=request.first_token
+        segment.slot, segment.start, tokens, segment.rollback_floor, draft=draft_count, opening=request.first_token
     )
 
 
@@ -140,7 +140,9 @@ class _Contexts(ModelContexts):
 class MtpDrafter(ModelSlots):
     """A `HostDrafter` with `slots` contexts, each of at most `capacity` positions including its drafts.
 
-    `shortlist` is the number of leading token ids that always get logits. `Shortlists` explains it and `logit_cost`.
+    `shortlist` is the number of leading token ids that always get logits. `logit_cost` is the share of a round's time
+    that one more logit costs (see `Shortlists`). A chain ends once the probability that all of it is accepted falls
+    below `stop_below`. `pool` is the size of the KV pool in tokens, or None without a pool.
     """
 
     works_ahead = False
@@ -192,14 +194,16 @@ class MtpDrafter(ModelSlots):
         request.taps += taps.tobytes()
 
     def move(self, slot: int, start: int) -> None:
-        old = self._requests[slot]
-        tokens = [old.first_token, *self._contexts.text(slot)]
-        count = start - old.start
-        self.open(slot, old.scope)
+        old_request = self._requests[slot]
+        tokens = [old_request.first_token, *self._contexts.text(slot)]
+        dropped_count = start - old_request.start
+        self.open(slot, old_request.scope)
         request = self._requests[slot]
         request.start = start
-        request.digest = prefix_digest(tokens[:count], old.digest)  # the window's taps depend on the dropped tokens
-        self.add_tokens(slot, start, tokens[count:])
+        request.digest = prefix_digest(
+            tokens[:dropped_count], old_request.digest
+        )  # the window's taps depend on the dropped tokens
+        self.add_tokens(slot, start, tokens[dropped_count:])
 
     def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
         request = self._requests[slot]
@@ -208,26 +212,34 @@ class MtpDrafter(ModelSlots):
             raise ValueError(
                 f"an MTP head needs every token, and those from {request.token_count} to {first - 1} never came"
             )
-        if new := tokens[request.token_count - first :]:
+        if new_tokens := tokens[request.token_count - first :]:
             if not request.token_count:
-                request.first_token = new[0]
-                self._contexts.open(slot, (request.scope, request.digest, new[0]))
-            self._contexts.text(slot).extend(new if request.token_count else new[1:])
-            request.token_count += len(new)
+                request.first_token = new_tokens[0]
+                self._contexts.open(slot, (request.scope, request.digest, new_tokens[0]))
+            self._contexts.text(slot).extend(new_tokens if request.token_count else new_tokens[1:])
+            request.token_count += len(new_tokens)
             self._prefill_queue[slot] = None
 
     def begin(self, chains: Sequence[DraftChain]) -> None:
         super().begin(chains)
-        self._shortlists.begin_round({one.slot: self._contexts.text(one.slot)[-RECENT:] + one.tokens for one in chains})
+        self._shortlists.begin_round(
+            {chain.slot: self._contexts.text(chain.slot)[-RECENT:] + chain.tokens for chain in chains}
+        )
 
     def _restrict_logits(self, shortlist: Shortlist) -> None:
         self._adapter.ids = shortlist.runs
 
     def next_logits(self, chains: Sequence[DraftChain]) -> Iterator[DraftOutput | None]:
-        tails = {one.slot: [one.tokens[0], *(~draft for draft in one.tokens[1:])] for one in chains if self._fits(one)}
-        rows = dict(zip(tails, self._contexts.logits(list(tails.items())).logits, strict=True)) if tails else {}
+        tails = {
+            candidate.slot: [candidate.tokens[0], *(~draft for draft in candidate.tokens[1:])]
+            for candidate in chains
+            if self._fits(candidate)
+        }
+        logits_by_slot = (
+            dict(zip(tails, self._contexts.logits(list(tails.items())).logits, strict=True)) if tails else {}
+        )
         for chain in chains:
-            yield self._predict(chain, rows[chain.slot]) if chain.slot in rows else None
+            yield self._predict(chain, logits_by_slot[chain.slot]) if chain.slot in logits_by_slot else None
 
     def _backlog(self, slot: int) -> int:
         return super()._backlog(slot) // ROWS_PER_TOKEN

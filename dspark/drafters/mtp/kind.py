@@ -86,12 +86,12 @@ class MtpSpec:
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         """Return the identity for HELLO. The token map covers all tokens, even if the worker computes fewer logits."""
-        whole = target.digest_whole_files
+        digest_whole_files = target.digest_whole_files
         return Compatibility(
             vocab_size=self.vocab_size,
             token_map_hash=token_map_hash(np.arange(self.vocab_size)),
             draft_identity=_find_head(self.pinned_location.as_posix(), in_parts=False).identity(True)
-            if whole
+            if digest_whole_files
             else self.digest,
             target_identity=target.identity(),
             tokenizer_hash=tokenizer_hash,
@@ -129,11 +129,11 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
         raise ModelConfigError(ONE_RANK)
     head = _find_head(location.as_posix())
     capacity = min(loading.length + MAX_DEPTH, head.config.max_context)
-    loaded = network.load(head.config, with_shared_matrices(head, target), loading.options, capacity)
+    head_network = network.load(head.config, with_shared_matrices(head, target), loading.options, capacity)
     stop_below = STOP_BELOW if loading.stop_below is None else loading.stop_below
     logit_cost = estimate_logit_cost(head.config, target.config.layers, DEFAULT_DEPTH)
     return MtpDrafter(
-        loaded, head.config, loading.slots, capacity, stop_below, loading.shortlist, loading.pool, logit_cost
+        head_network, head.config, loading.slots, capacity, stop_below, loading.shortlist, loading.pool, logit_cost
     )
 
 
@@ -146,6 +146,7 @@ def follow(location: Path, target: TargetOutline, loading: LoadSettings) -> None
 
 
 def _find_head(where: str, *, in_parts: bool = True) -> StoredHead:
+    """Find the head that `mtp:MODEL` names. With `in_parts`, the model may stay partly downloaded."""
     name = where.removeprefix(PREFIX)
     model, _, revision = (name, "", "") if hub.on_disk(name) else name.partition("@")
     try:
@@ -158,14 +159,14 @@ def _find_head(where: str, *, in_parts: bool = True) -> StoredHead:
 def _build_spec(where: str, head: StoredHead, target: DecoderConfig | TargetSizes) -> MtpSpec:
     config = head.config
     tap_width = config.residual_width
-    for size, of_head, of_target in (
+    for size_name, head_size, target_size in (
         ("hidden_size", config.hidden_size, target.hidden_size),
         ("vocab_size", config.vocab_size, target.vocab_size),
         ("residual streams of the total width", tap_width, final_tap_width(target) or tap_width),
     ):
-        if of_head != of_target:
+        if head_size != target_size:
             raise ModelConfigError(
-                f"the MTP head of {head.model.name} has {size} {of_head}, and the target {of_target}: "
+                f"the MTP head of {head.model.name} has {size_name} {head_size}, and the target {target_size}: "
                 "a head drafts only for its own model and for fine-tunes of that"
             )
     head.warn_of_fields()

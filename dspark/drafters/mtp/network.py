@@ -49,7 +49,7 @@ class HeadRows(Segment):
 class HeadSizes(Protocol):
     """The sizes that the drafter needs.
 
-    `residual_width` is the width of the taps, and `experts` is None unless it is MoE.
+    `residual_width` is the width of the taps, and `experts` is None unless the head's layer is MoE.
     """
 
     @property
@@ -72,7 +72,8 @@ class MtpNetwork(Protocol):
 
     def new_cache(self, slots: int, length: int) -> Any: ...
 
-    def copy_kv(self, cache: Any, source: int, slot: int, count: int) -> None: ...
+    def copy_kv(self, cache: Any, source: int, slot: int, count: int) -> None:
+        """Copy the first `count` KV entries from the slot `source` to `slot`."""
 
     def forward(
         self, cache: Any, segments: Sequence[HeadRows], input_hidden: Hidden, output_rows: Sequence[int]
@@ -109,12 +110,12 @@ def footprint(
     """
     is_packed = options.packed and _is_compiled(config, options)
     value_bytes = 2 if is_packed or options.dtype == "bf16" else 4
-    parameters = sum(map(math.prod, mtp_shapes(config).values()))
-    parameters += (1 if config.tied_embeddings else 2) * config.vocab_size * config.hidden_size
-    packed_weight_bytes = packed_weight_bytes or parameters * _INT8_WEIGHT_BYTES
+    parameter_count = sum(map(math.prod, mtp_shapes(config).values()))
+    parameter_count += (1 if config.tied_embeddings else 2) * config.vocab_size * config.hidden_size
+    packed_weight_bytes = packed_weight_bytes or parameter_count * _INT8_WEIGHT_BYTES
     return Footprint(
         max_context=config.max_context,
-        weight_bytes=packed_weight_bytes if is_packed else parameters * value_bytes,
+        weight_bytes=packed_weight_bytes if is_packed else parameter_count * value_bytes,
         position_bytes=2 * config.position_numbers * value_bytes + config.index_bytes_per_token(value_bytes),
         cache_grows=options.packed,
         has_kv_pool=_is_compiled(config, options),

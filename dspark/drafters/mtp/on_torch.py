@@ -31,7 +31,7 @@ from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.segments import Logits, Segment
 from dspark.models.shapes import HEAD
 
-_JOIN = "model.join"
+_JOIN_PREFIX = "model.join"
 
 
 class _Outputs(NamedTuple):
@@ -119,17 +119,19 @@ class TorchMtp:
         self._config = config
         self._device = torch.device(options.device)
         self._dtype = DTYPES[options.dtype]
-        decoder_tensors = ((name, as_tensor(one)) for name, one in stored.items() if not name.startswith(_JOIN))
+        decoder_tensors = (
+            (name, as_tensor(tensor)) for name, tensor in stored.items() if not name.startswith(_JOIN_PREFIX)
+        )
         weights = joined_weights(config, decoder_tensors, self._device, self._dtype)
-        for name in (name for name in stored if name.startswith(_JOIN)):
+        for name in (name for name in stored if name.startswith(_JOIN_PREFIX)):
             weights[name] = as_tensor(stored[name]).to(device=self._device, dtype=self._dtype)
         self._head = weights.get(HEAD, weights[EMBEDDING])
         rope = RopeTable(
             config.rotated_numbers, config.rope_theta, positions, self._device, self._dtype, config.rope_scaling
         )
         self._hidden_staging, self._logit_staging = (DeviceStaging(self._device, grows=True) for _ in range(2))
-        layers = _OneStream if config.hyper_connections is None else _SeveralStreams
-        self._layers = layers(config, weights, rope, self._logit_staging)
+        layers_class = _OneStream if config.hyper_connections is None else _SeveralStreams
+        self._layers = layers_class(config, weights, rope, self._logit_staging)
         self._head_input = self._head[:0]
 
     def new_cache(self, slots: int, length: int) -> KVCache:
@@ -153,5 +155,5 @@ class TorchMtp:
 
     @torch.inference_mode()
     def logits(self, ids: Sequence[range]) -> Logits:
-        parts = [F.linear(self._head_input, self._head[run.start : run.stop]) for run in ids]
+        parts = [F.linear(self._head_input, self._head[id_range.start : id_range.stop]) for id_range in ids]
         return self._logit_staging.download(torch.cat(parts, dim=1).float())[0]

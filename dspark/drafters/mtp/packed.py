@@ -23,7 +23,7 @@ from dspark.native.kernels import address_of
 from dspark.native.step_library import BLOCK, PANEL_COLUMNS, MatmulArgs, Matrix, padded
 
 _EMBEDDING = "model.embed_tokens.weight"
-_NARROW = frozenset({"q", "k", "v", "attention_gate", "out", "gate", "up", "down", "head", "mixer"})
+_INT8_INPUT_MATRICES = frozenset({"q", "k", "v", "attention_gate", "out", "gate", "up", "down", "head", "mixer"})
 """The matrices whose input activations may have 8 bits."""
 
 
@@ -36,16 +36,18 @@ class PackedMtp(PackedNetwork):
     def __init__(
         self, config: DecoderConfig, stored: Mapping[str, StoredTensor], options: ModelEngineOptions, positions: int
     ) -> None:
-        in_floats = ((name, tensor) for name, tensor in stored.items() if quantize.in_floats(tensor))
-        marked = quantize.quantized(in_floats, "int8") if options.packed else quantize.expanded(stored.items())
+        float_tensors = ((name, tensor) for name, tensor in stored.items() if quantize.in_floats(tensor))
+        converted_tensors = (
+            quantize.quantized(float_tensors, "int8") if options.packed else quantize.expanded(stored.items())
+        )
         super().__init__(
             config,
-            {**stored, **dict(marked)},
+            {**stored, **dict(converted_tensors)},
             CheckpointTensorNames(
                 "model.layers.", _EMBEDDING, "model.norm.weight", _EMBEDDING if config.tied_embeddings else HEAD
             ),
             positions=positions,
-            narrow=_NARROW if options.packed else frozenset(),
+            narrow=_INT8_INPUT_MATRICES if options.packed else frozenset(),
             threads=options.threads,
         )
         self.forget_file()
@@ -53,10 +55,10 @@ class PackedMtp(PackedNetwork):
         # A pass gives hidden states only together with logits, so its LM head is cut to the minimum size.
         self._head = Matrix.from_buffer_copy(self._network.lm_head)
         self._network.lm_head.out_features = self._network.vocab_size = min(BLOCK, config.vocab_size)
-        self._product = MatmulArgs(self._head)
+        self._matmul_args = MatmulArgs(self._head)
         self._part_scratch = AlignedBuffer(np.uint8)
-        self._parts = AlignedBuffer(np.float32)
-        self._joined = AlignedBuffer(np.float32)
+        self._range_logits = AlignedBuffer(np.float32)
+        self._joined_logits = AlignedBuffer(np.float32)
 
     def new_cache(self, slots: int, length: int) -> PackedCache:
         columns = PANEL_COLUMNS[self.panels.code]
@@ -73,28 +75,28 @@ class PackedMtp(PackedNetwork):
     ) -> np.ndarray:
         result = self.run(cache, segments, logit_rows=output_rows, before=input_hidden)
         if output_rows:
-            self._product.x = address_of(result.hidden)
-            self._product.rows = len(output_rows)
+            self._matmul_args.x = address_of(result.hidden)
+            self._matmul_args.rows = len(output_rows)
         return result.residual
 
     def logits(self, ids: Sequence[range]) -> Logits:
         """Run the LM head for these ranges of token ids only, with one matmul for each range."""
-        work = self._product
-        head = self._head
+        matmul_args = self._matmul_args
+        lm_head = self._head
         multiply = self.panels.native.dspark_step_matmul
-        rows = work.rows
-        part = work.weight
-        starts = [0, *accumulate(rows * padded(len(run)) for run in ids)]
-        parts = self._parts.take(starts[-1])
+        rows = matmul_args.rows
+        lm_head_slice = matmul_args.weight
+        starts = [0, *accumulate(rows * padded(len(id_range)) for id_range in ids)]
+        output_buffer = self._range_logits.take(starts[-1])
         width = sum(map(len, ids))
-        for run, start in zip(ids, starts, strict=False):
-            part.panels = head.panels + run.start * head.column_bytes
-            part.out_features = len(run)
-            work.y = self._parts.address + 4 * start
-            while needed := multiply(self.panels.code, work, self.threads):
-                self._part_scratch.lend(work, needed)
-        if rows == 1:  # only the last run can have padding
-            return parts[None, :width]
-        blocks = [parts[start:end].reshape(rows, -1) for start, end in pairwise(starts)]
-        joined = self._joined.take(starts[-1]).reshape(rows, -1)
-        return np.concatenate(blocks, axis=1, out=joined)[:, :width]
+        for id_range, start in zip(ids, starts, strict=False):
+            lm_head_slice.panels = lm_head.panels + id_range.start * lm_head.column_bytes
+            lm_head_slice.out_features = len(id_range)
+            matmul_args.y = self._range_logits.address + 4 * start
+            while scratch_bytes := multiply(self.panels.code, matmul_args, self.threads):
+                self._part_scratch.lend(matmul_args, scratch_bytes)
+        if rows == 1:  # only the last range can have padding
+            return output_buffer[None, :width]
+        range_logits = [output_buffer[start:end].reshape(rows, -1) for start, end in pairwise(starts)]
+        joined = self._joined_logits.take(starts[-1]).reshape(rows, -1)
+        return np.concatenate(range_logits, axis=1, out=joined)[:, :width]

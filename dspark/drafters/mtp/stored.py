@@ -37,8 +37,8 @@ from dspark.targets.outline import (
 
 EMBEDDING = "model.embed_tokens.weight"
 KNOWN = "dspark runs the heads of Qwen3.5 and its successors, and from a GGUF those that llama.cpp has a graph for"
-_LAYER_COUNTS = ("num_nextn_predict_layers", "mtp_num_hidden_layers")
-_QUANTISED = re.compile(r"scale|qweight|weight_packed")
+_LAYER_COUNT_FIELDS = ("num_nextn_predict_layers", "mtp_num_hidden_layers")
+_QUANTISED_NAME = re.compile(r"scale|qweight|weight_packed")
 
 
 class NoHeadError(ModelConfigError):
@@ -59,13 +59,16 @@ class CheckpointHead:
     place = "checkpoint"
 
     def identity(self, whole_files: bool) -> str:
+        """Return the digest of the head's weights. With `whole_files`, it covers every byte of their files."""
         return weights_identity(self.files, whole_files, of_drafter=True)
 
     @property
     def prefixes(self) -> tuple[str, ...]:
+        """The prefixes of the names of the head's tensors."""
         return (DRAFTER_PREFIX,)
 
     def warn_of_fields(self) -> None:
+        """Warn of the fields in config.json that could affect the head, but that dspark ignores."""
         names = known_fields.ignored_fields(self.config_json, self.config.rope_theta)
         ignored.warn_of_fields(self.files.first_of(CONFIGS), names)
 
@@ -118,21 +121,24 @@ def head_of(model: TargetOutline) -> StoredHead:
 def with_shared_matrices(head: StoredHead, target: TargetOutline) -> dict[str, StoredTensor]:
     """Return the head's tensors, plus the target's embedding and LM head unless it has its own.
 
-    Where the target's are quantised in a way that only another engine reads, they come from the head's model.
+    If the target's matrices are quantised in a way that only another engine reads, they come from the head's model.
     """
     tensors = head.tensors()
-    return tensors | {name: found for name, _, _, found in _shared_matrices(head, tensors, target)}
+    return tensors | {name: matrix for name, _, _, matrix in _shared_matrices(head, tensors, target)}
 
 
 def needs_of(head: StoredHead, target: TargetOutline) -> RequiredTensors:
     """Return the tensors that `with_shared_matrices` reads, for a paired machine to fetch."""
-    shared = list(_shared_matrices(head, head.tensors(), target))
+    shared_matrices = list(_shared_matrices(head, head.tensors(), target))
     prefixes = head.prefixes
-    of_target, of_model = (
-        tensor_filter(one, [wanted for _, wanted, model, _ in shared if model is one]) for one in (target, head.model)
+    is_target_tensor, is_model_tensor = (
+        tensor_filter(outline, [stored_name for _, stored_name, model, _ in shared_matrices if model is outline])
+        for outline in (target, head.model)
     )
     path = head.file.path if isinstance(head, GgufHead) else path_of(head.model)
-    return RequiredTensors(path, lambda name: name.startswith(prefixes) or of_model(name), of_target, is_head=True)
+    return RequiredTensors(
+        path, lambda name: name.startswith(prefixes) or is_model_tensor(name), is_target_tensor, is_head=True
+    )
 
 
 def _shared_matrices(
@@ -140,20 +146,20 @@ def _shared_matrices(
 ) -> Iterator[tuple[str, str, TargetOutline, StoredTensor]]:
     """Find the embedding and the LM head, if the MTP head lacks them.
 
-    Yield each one's name in the network, its name in the model that has it, that model, and the tensor.
+    Yield each matrix's name in the network, its name in the model that has it, that model, and the tensor.
     """
     shape = (head.config.vocab_size, head.config.hidden_size)
     tied = is_tied(target)
-    one_matrix = tied and EMBEDDING not in tensors
-    for name in (name for name in (EMBEDDING, HEAD) if name not in tensors and not (name == HEAD and one_matrix)):
-        wanted = EMBEDDING if tied else name
+    reuses_embedding = tied and EMBEDDING not in tensors
+    for name in (name for name in (EMBEDDING, HEAD) if name not in tensors and not (name == HEAD and reuses_embedding)):
+        stored_name = EMBEDDING if tied else name
         for model in (target, head.model):
-            if found := _matrix(model, wanted, shape):
-                yield name, wanted, model, found
+            if matrix := _matrix(model, stored_name, shape):
+                yield name, stored_name, model, matrix
                 break
         else:
             raise ModelConfigError(
-                f"the MTP head needs {wanted} {list(shape)} in floats, NVFP4, FP8 or a GGUF's format, which "
+                f"the MTP head needs {stored_name} {list(shape)} in floats, NVFP4, FP8 or a GGUF's format, which "
                 f"{target.name} lacks: name the model that it was made from, as in --drafter mtp:ORG/NAME"
             )
 
@@ -168,7 +174,7 @@ def _matrix(model: TargetOutline, name: str, shape: tuple[int, int]) -> StoredTe
 
 def _find_unreadable(files: ModelFiles, names: Collection[str]) -> str | None:
     """Return a tensor of the head whose quantisation dspark does not read, judging by names and descriptions alone."""
-    quantised = list(filter(_QUANTISED.search, names))
+    quantised = list(filter(_QUANTISED_NAME.search, names))
     if not quantised:
         return None
     try:
@@ -183,8 +189,8 @@ def _in_checkpoint(model: TargetOutline, files: ModelFiles) -> CheckpointHead:
     config_json = read_json(file)
     if not families.has_mtp(families.architecture_of(config_json)):
         parts = (part for part in (config_json, config_json.get("text_config")) if isinstance(part, dict))
-        has_head = any(part.get(field) for part in parts for field in _LAYER_COUNTS)
-        raise _other_family(model.name, families.architecture_of(config_json), has_head)
+        has_head = any(part.get(field) for part in parts for field in _LAYER_COUNT_FIELDS)
+        raise _unsupported_family_error(model.name, families.architecture_of(config_json), has_head)
     names = [name for name in files.tensors() if name.startswith(DRAFTER_PREFIX)]
     if not names:
         raise NoHeadError(
@@ -205,16 +211,16 @@ def _in_checkpoint(model: TargetOutline, files: ModelFiles) -> CheckpointHead:
 
 def _without_quantization(config_json: Mapping[str, Any]) -> dict[str, Any]:
     """Drop what a config.json says about the target's layers, which may be in a format that only vLLM reads."""
-    kept = {key: value for key, value in config_json.items() if key != quantization_config.FIELD}
-    if isinstance(kept.get("text_config"), dict):
-        kept["text_config"] = _without_quantization(kept["text_config"])
-    return kept
+    fields = {key: value for key, value in config_json.items() if key != quantization_config.FIELD}
+    if isinstance(fields.get("text_config"), dict):
+        fields["text_config"] = _without_quantization(fields["text_config"])
+    return fields
 
 
 def _in_gguf(model: SourceOutline, model_file: GgufFile) -> GgufHead:
     architecture = str(model_file.container.required("general.architecture"))
     if not families.has_mtp(architecture):
-        raise _other_family(model.name, architecture, companion.has_head(model_file))
+        raise _unsupported_family_error(model.name, architecture, companion.has_head(model_file))
     file = model_file if companion.has_head(model_file) else companion.find_head(model)
     if file is None:
         raise NoHeadError(
@@ -226,6 +232,8 @@ def _in_gguf(model: SourceOutline, model_file: GgufFile) -> GgufHead:
     return GgufHead(model, file, config, "GGUF" if file is model_file else f"companion file {file.path.name}")
 
 
-def _other_family(name: str, architecture: str, has_head: bool) -> NoHeadError:
-    what = f"an MTP head in the layout of {architecture}" if has_head else f"no MTP head ({architecture})"
-    return NoHeadError(f'{name} has {what}, and {KNOWN}: leave "method" and --drafter out, or name another drafter')
+def _unsupported_family_error(name: str, architecture: str, has_head: bool) -> NoHeadError:
+    head_description = f"an MTP head in the layout of {architecture}" if has_head else f"no MTP head ({architecture})"
+    return NoHeadError(
+        f'{name} has {head_description}, and {KNOWN}: leave "method" and --drafter out, or name another drafter'
+    )

@@ -26,7 +26,7 @@ class LlamaAssistantDrafter:
 
     def __init__(self, context: DraftContext, beside: ColocatedTarget, vocab_size: int, stop_below: float) -> None:
         self._context = context
-        self._beside = beside
+        self._colocated_target = beside
         self.stop_below = stop_below
         self.draft_ids = np.arange(vocab_size, dtype=np.int32)
         self._scratch = np.empty(vocab_size, np.float32)
@@ -57,24 +57,24 @@ class LlamaAssistantDrafter:
 
     def begin(self, chains: Sequence[DraftChain]) -> None:
         top_k.prepare_round(self._context, chains)
-        beside = self._beside
+        colocated = self._colocated_target
         self._anchors = {}
         for slot in (chain.slot for chain in chains if chain.slot in self._last_taps):
-            anchor = beside.place(slot)
+            anchor = colocated.place(slot)
             if anchor is not None:
-                beside.target.free_slot(beside.cache, *anchor)  # it must not attend to rejected drafts
+                colocated.target.free_slot(colocated.cache, *anchor)  # it must not attend to rejected drafts
                 self._anchors[slot] = anchor
                 self._states[slot] = self._last_taps[slot]
 
     def next_logits(self, chains: Sequence[DraftChain]) -> Iterator[DraftOutput | None]:
         context = self._context
         logits_by_slot = {}
-        if ready := [chain for chain in chains if chain.slot in self._anchors]:
-            spans = [TokenSpan(*self._anchors[chain.slot], chain.tokens[-1:], [0]) for chain in ready]
-            context.run_with_states(spans, np.stack([self._states[chain.slot] for chain in ready]))
-            slots = [chain.slot for chain in ready]
-            self._states |= zip(slots, context.states(len(ready)).copy(), strict=True)
-            logits_by_slot = dict(zip(slots, context.draft_logits(len(ready)), strict=True))
+        if ready_chains := [chain for chain in chains if chain.slot in self._anchors]:
+            spans = [TokenSpan(*self._anchors[chain.slot], chain.tokens[-1:], [0]) for chain in ready_chains]
+            context.run_with_states(spans, np.stack([self._states[chain.slot] for chain in ready_chains]))
+            slots = [chain.slot for chain in ready_chains]
+            self._states |= zip(slots, context.states(len(ready_chains)).copy(), strict=True)
+            logits_by_slot = dict(zip(slots, context.draft_logits(len(ready_chains)), strict=True))
         for chain in chains:
             logits = logits_by_slot.get(chain.slot)
             yield None if logits is None else top_k.make_draft_output(logits, chain.policy, self._scratch)

@@ -23,6 +23,7 @@ _MIN_PROBABILITY = 1e-6
 
 
 def block_size(graph: LlamaDrafterGraph) -> int:
+    """Return the number of input positions in a block: the anchor and the mask tokens."""
     return cast(int, graph.metadata("block_size", 16))
 
 
@@ -31,8 +32,8 @@ class LlamaBlockDrafter:
 
     A block has its trained size at any draft depth, because its positions attend to each other.
 
-    llama.cpp's graph for DSpark conditions each position on the most likely token of the previous one. So DSpark does
-    not claim `even_passes`, which makes a sampled chain take exactly those tokens and sample only its last one.
+    llama.cpp's graph for DSpark conditions each position on the previous position's likeliest token. So DSpark does
+    not claim `even_passes`, which makes a sampled chain take exactly those tokens and sample only its last token.
     """
 
     stop_below = 0.0
@@ -44,11 +45,11 @@ class LlamaBlockDrafter:
         self._block_size = block_size(graph)
         self.draft_ids = np.arange(graph.vocab_size, dtype=np.int32)
         self.even_passes = graph.form is not LlamaDrafterType.DSPARK
-        self._masks = [graph.file.container.required("tokenizer.ggml.mask_token_id")] * (self._block_size - 1)
+        self._mask_tokens = [graph.file.container.required("tokenizer.ggml.mask_token_id")] * (self._block_size - 1)
         self._first_draft_index = self._block_size - graph.depth
         self._has_confidence_head = "conf_proj.weight" in tensors
-        is_lattice = graph.form is LlamaDrafterType.DFLASH and "selector_hidden.weight" in tensors
-        self._candidate_count = cast(int, graph.metadata("selector_top_k", 0)) if is_lattice else 0
+        has_selector = graph.form is LlamaDrafterType.DFLASH and "selector_hidden.weight" in tensors
+        self._candidate_count = cast(int, graph.metadata("selector_top_k", 0)) if has_selector else 0
         self._starts: dict[int, int] = {}
         self._ends: dict[int, int] = {}
         self._pending: list[tuple[TokenSpan, Hidden]] = []
@@ -93,7 +94,7 @@ class LlamaBlockDrafter:
         spans = []
         for chain in chains:
             anchor_position = self._ends[chain.slot] - self._starts[chain.slot]
-            spans.append(TokenSpan(chain.slot, anchor_position, [chain.tokens[0], *self._masks], range(size)))
+            spans.append(TokenSpan(chain.slot, anchor_position, [chain.tokens[0], *self._mask_tokens], range(size)))
         blocks_per_pass = context.max_tokens // size
         for first in range(0, len(spans), blocks_per_pass):
             batch = spans[first : first + blocks_per_pass]

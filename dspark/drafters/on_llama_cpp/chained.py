@@ -93,39 +93,39 @@ class HeadNetwork(_Network):
 
     def __init__(self, context: DraftContext, heads: int, *, can_share_prefixes: bool) -> None:
         super().__init__(context, can_share_prefixes=can_share_prefixes)
-        self._heads = heads
-        self._drafts: dict[int, list[tuple[int, Hidden]]] = {}
+        self._head_count = heads
+        self._draft_inputs: dict[int, list[tuple[int, Hidden]]] = {}
         """The token and the input state of each position after the anchor, by slot."""
 
     def forward(
         self, cache: None, segments: Sequence[HeadRows], input_hidden: Hidden, output_rows: Sequence[int]
     ) -> Hidden:
         spans = [TokenSpan(segment.slot, segment.start + 1, segment.tokens) for segment in segments]
-        if draft := segments[0].draft:
-            return self._run(*self._prepare_draft_pass(spans, input_hidden, draft), split_last=True)
-        if starting := [index for index, segment in enumerate(segments) if not segment.start]:
+        if draft_count := segments[0].draft:
+            return self._run(*self._prepare_draft_pass(spans, input_hidden, draft_count), split_last=True)
+        if new_sequence_indices := [index for index, segment in enumerate(segments) if not segment.start]:
             first_indices = np.cumsum([0, *(len(segment.tokens) for segment in segments)])
-            input_hidden = np.insert(input_hidden, first_indices[starting], 0, axis=0)
-            for index in starting:
+            input_hidden = np.insert(input_hidden, first_indices[new_sequence_indices], 0, axis=0)
+            for index in new_sequence_indices:
                 spans[index] = TokenSpan(segments[index].slot, 0, [segments[index].opening, *segments[index].tokens])
         # All heads get the same batches, so that a position has the same cell in all of them.
-        for head in reversed(range(self._heads)):
+        for head in reversed(range(self._head_count)):
             self._context.use_head(head)
             hidden = self._run(spans, input_hidden, split_last=bool(output_rows), skip_outputs=head > 0)
         return hidden
 
     def _prepare_draft_pass(
-        self, spans: list[TokenSpan], input_hidden: Hidden, draft: int
+        self, spans: list[TokenSpan], input_hidden: Hidden, draft_count: int
     ) -> tuple[list[TokenSpan], Hidden]:
         """Select the head for this draft, and return its inputs, including the earlier drafts that it has not seen."""
-        if self._heads == 1:
+        if self._head_count == 1:
             return spans, input_hidden
-        self._context.use_head(draft)
+        self._context.use_head(draft_count)
         for span, state in zip(spans, input_hidden, strict=True):
-            self._drafts.setdefault(span.sequence, [])[draft - 1 :] = [(span.tokens[0], state)]
-        chains = [self._drafts[span.sequence] for span in spans]
+            self._draft_inputs.setdefault(span.sequence, [])[draft_count - 1 :] = [(span.tokens[0], state)]
+        chains = [self._draft_inputs[span.sequence] for span in spans]
         spans = [
-            TokenSpan(span.sequence, span.start + 1 - draft, [token for token, _ in chain])
+            TokenSpan(span.sequence, span.start + 1 - draft_count, [token for token, _ in chain])
             for span, chain in zip(spans, chains, strict=True)
         ]
         return spans, np.stack([state for chain in chains for _, state in chain])
@@ -158,7 +158,7 @@ class EagleNetwork(_Network):
 
 
 class HeadDrafter(MtpDrafter):
-    """An `MtpDrafter` whose context may give only the highest logits. `arguments` are those of the base class."""
+    """An `MtpDrafter` whose context may give only the highest logits. `arguments` go to the base class."""
 
     def __init__(self, context: DraftContext, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -213,7 +213,7 @@ class EagleDrafter(MtpDrafter):
         super().begin(chains)
 
     def _fill_missing_tokens(self, slot: int, end: int) -> None:
-        """Add the tokens before `end` that have not arrived: the last anchor, and 0 for any other.
+        """Add the tokens before `end` that have not arrived: the last anchor, and 0 for any other token.
 
         Flow control may keep tokens from arriving. A wrong token only makes the drafts worse.
         """

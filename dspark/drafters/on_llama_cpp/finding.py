@@ -1,6 +1,6 @@
 """Resolves a drafter's name to a GGUF.
 
-The name is either that of a standalone GGUF, or `METHOD:MODEL` for a drafter that is bundled with a model. A bundled
+The name either names a standalone GGUF, or is `METHOD:MODEL` for a drafter that is bundled with a model. A bundled
 drafter is in the model's GGUF, or in a companion file next to it.
 
 A *method* is a kind of speculation, such as `mtp`. A `TargetOutline` is a stub of a model, whose files may be only
@@ -88,13 +88,13 @@ def find_bundled(method: str, model: TargetOutline) -> DrafterFile:
         )
     if is_inside(method, model):
         return DrafterFile(model.gguf, "GGUF", model)
-    found = companion.first_readable(list_companions(method, model))
-    if found is None:
+    companion_file = companion.first_readable(list_companions(method, model))
+    if companion_file is None:
         raise NoHeadError(
             f"{model.name} has no {drafter_name}, neither in its GGUF nor in a file {method}-*.gguf beside it: "
             "fetch that file, or name another drafter"
         )
-    return open_companion(method, found)
+    return open_companion(method, companion_file)
 
 
 def is_inside(method: str, model: SourceOutline) -> bool:
@@ -107,12 +107,16 @@ def list_companions(method: str, model: SourceOutline) -> Iterator[companion.Com
     return companion.list_companions(model, method, _companion_filter(method, model))
 
 
-def open_companion(method: str, found: companion.Companion) -> DrafterFile:
+def open_companion(method: str, companion_file: companion.Companion) -> DrafterFile:
     """Open a companion file. Raises ModelConfigError, or NoHeadError for an MTP head that llama.cpp does not know."""
-    if graph.form_of(found.file) is None:
-        error = NoHeadError if method == MTP else ModelConfigError
-        raise error(f"{found.path} is a GGUF of {graph.architecture_of(found.file)}, and no drafter")
-    return DrafterFile(found.file, f"companion file {found.path.name}", located=found.located)
+    if graph.form_of(companion_file.file) is None:
+        error_class = NoHeadError if method == MTP else ModelConfigError
+        raise error_class(
+            f"{companion_file.path} is a GGUF of {graph.architecture_of(companion_file.file)}, and no drafter"
+        )
+    return DrafterFile(
+        companion_file.file, f"companion file {companion_file.path.name}", located=companion_file.located
+    )
 
 
 def _companion_filter(method: str, model: SourceOutline) -> Callable[[GgufFile], bool]:
@@ -135,7 +139,10 @@ def names_bundled(where: str) -> bool:
 
 
 def open_bundling_model(where: str, *, in_parts: bool = True) -> tuple[str, TargetOutline]:
-    """Return the method and the opened model of a name `METHOD:MODEL`. Raises ModelConfigError."""
+    """Return the method and the opened model of a name `METHOD:MODEL`. Raises ModelConfigError.
+
+    With `in_parts`, the model may stay partly downloaded.
+    """
     method, _, name = where.partition(":")
     model, _, revision = (name, "", "") if hub.on_disk(name) else name.partition("@")
     try:
@@ -154,7 +161,7 @@ def find(where: str, *, in_parts: bool = True) -> DrafterFile:
 
 
 def find_standalone(where: str) -> DrafterFile | None:
-    """Find a standalone drafter, or return None if the name is not that of a GGUF. Raises ModelConfigError."""
+    """Find a standalone drafter, or return None if `where` names no GGUF. Raises ModelConfigError."""
     where = kept_files.locate_name(where)
     if not draft_model.names_gguf(where):
         return None

@@ -23,7 +23,7 @@ EMBEDDING = "token_embd.weight"
 LM_HEAD = "output.weight"
 MAX_PASSES = 16
 """The maximum depth of a drafter that takes one pass for each draft."""
-_BLOCK = re.compile(r"blk\.(\d{1,9})\.")
+_BLOCK_NAME = re.compile(r"blk\.(\d{1,9})\.")
 
 
 class LlamaDrafterType(Enum):
@@ -36,12 +36,12 @@ class LlamaDrafterType(Enum):
     DFLASH = "DFlash drafter"
 
 
-_FORMS = {
+_TYPES_BY_ARCHITECTURE = {
     "gemma4-assistant": LlamaDrafterType.ASSISTANT,
     "eagle3": LlamaDrafterType.EAGLE,
     "dflash": LlamaDrafterType.DFLASH,
 }
-DRAFTER_ARCHITECTURES = frozenset(_FORMS)
+DRAFTER_ARCHITECTURES = frozenset(_TYPES_BY_ARCHITECTURE)
 """The architectures of the GGUFs that can only draft."""
 
 
@@ -77,7 +77,7 @@ class LlamaDrafterGraph:
     @property
     def includes_target(self) -> bool:
         """Whether the file holds the target's layers too."""
-        return any(not self.reads(name) and _BLOCK.match(name) for name in self.file.container.tensors)
+        return any(not self.reads(name) and _BLOCK_NAME.match(name) for name in self.file.container.tensors)
 
     @property
     def borrowed_tensors(self) -> list[str]:
@@ -91,16 +91,17 @@ class LlamaDrafterGraph:
 
     def reads(self, tensor: str) -> bool:
         """Return whether the drafter may read this tensor of the file."""
-        block = _BLOCK.match(tensor)
+        block = _BLOCK_NAME.match(tensor)
         return int(block[1]) in self.blocks if block else not tensor.startswith("per_layer_")
 
     def tensor_bytes(self, *, only_blocks: bool = False) -> dict[str, int]:
-        """Return the size of each tensor that the drafter may read."""
+        """Return the size of each tensor that the drafter may read, or with `only_blocks`, of its layers' tensors."""
         tensors = ((name, tensor) for name, tensor in self.file.container.tensors.items() if self.reads(name))
-        return {name: int(tensor.n_bytes) for name, tensor in tensors if not only_blocks or _BLOCK.match(name)}
+        return {name: int(tensor.n_bytes) for name, tensor in tensors if not only_blocks or _BLOCK_NAME.match(name)}
 
     @property
     def heads(self) -> int:
+        """The largest number of attention heads in a layer."""
         return self._max_over_layers("attention.head_count", 1)
 
     def position_bytes(self, setup: LlamaLoadSettings) -> int:
@@ -111,11 +112,16 @@ class LlamaDrafterGraph:
         key_length = self._max_over_layers(
             "attention.key_length", self._max_over_layers("embedding_length", 0) // max(self.heads, 1)
         )
-        elements = {setup.key_type: 0, setup.value_type: 0}
-        elements[setup.key_type] += kv_heads * key_length + self._max_over_layers("attention.indexer.key_length", 0)
-        elements[setup.value_type] += kv_heads * self._max_over_layers("attention.value_length", key_length)
-        sizes = (count * (stored_bytes(CACHE_TYPES[kind], (256,)) or 0) for kind, count in elements.items())
-        return len(self.blocks) * sum(sizes) // 256
+        elements_by_type = {setup.key_type: 0, setup.value_type: 0}
+        elements_by_type[setup.key_type] += kv_heads * key_length + self._max_over_layers(
+            "attention.indexer.key_length", 0
+        )
+        elements_by_type[setup.value_type] += kv_heads * self._max_over_layers("attention.value_length", key_length)
+        bytes_per_256_positions = (
+            count * (stored_bytes(CACHE_TYPES[cache_type], (256,)) or 0)
+            for cache_type, count in elements_by_type.items()
+        )
+        return len(self.blocks) * sum(bytes_per_256_positions) // 256
 
     def check_target(self, target: DecoderConfig | TargetSizes) -> None:
         """Raise ModelConfigError unless the target has the sizes and layers that the drafter was made for."""
@@ -125,10 +131,10 @@ class LlamaDrafterGraph:
                     f"the {self.form.value} in {self.file.path} is for a model with {field} {expected}, and the "
                     f"target has {getattr(target, field)}: name the drafter that was made for this target"
                 )
-        if beyond := [layer for layer in self.taps if layer != FINAL_NORM and layer >= target.layers]:
+        if missing_layers := [layer for layer in self.taps if layer != FINAL_NORM and layer >= target.layers]:
             raise ModelConfigError(
-                f"the {self.form.value} in {self.file.path} reads layers {beyond}, and the target has {target.layers}: "
-                "name the drafter that was made for this target"
+                f"the {self.form.value} in {self.file.path} reads layers {missing_layers}, "
+                f"and the target has {target.layers}: name the drafter that was made for this target"
             )
 
     def _max_over_layers(self, key: str, default: int) -> int:
@@ -149,7 +155,7 @@ def form_of(file: GgufFile) -> LlamaDrafterType | None:
     return (
         LlamaDrafterType.DSPARK
         if architecture == "dflash" and "markov_w1.weight" in tensors
-        else _FORMS.get(architecture)
+        else _TYPES_BY_ARCHITECTURE.get(architecture)
     )
 
 
@@ -166,30 +172,41 @@ def read(file: GgufFile) -> LlamaDrafterGraph:
         return int(container.required(key) if default is None else container.optional(key, default))
 
     with add_path_to_errors(file.path), fields_of("the GGUF metadata"):
-        hidden = read_int("embedding_length")
+        target_hidden_size = read_int("embedding_length")
         blocks = range(read_int("block_count"))
         depth = MAX_PASSES
         taps: tuple[int, ...] = (FINAL_NORM,)
         if form is LlamaDrafterType.HEAD:
             blocks = blocks[-read_int("nextn_predict_layers") :]
             _check_compress_ratios(file, blocks)
-            width = file.head_width()
+            tap_width = file.head_width()
             depth = len(blocks) if len(blocks) > 1 else depth  # each draft then has a head of its own
         elif form is LlamaDrafterType.ASSISTANT:
-            hidden = width = read_int("embedding_length_out")
+            target_hidden_size = tap_width = read_int("embedding_length_out")
         else:
-            hidden = read_int("target_hidden_size") if form is LlamaDrafterType.EAGLE else hidden
+            target_hidden_size = (
+                read_int("target_hidden_size") if form is LlamaDrafterType.EAGLE else target_hidden_size
+            )
             taps = _read_tap_layers(file, architecture)
-            width = len(taps) * hidden
+            tap_width = len(taps) * target_hidden_size
             depth = depth if form is LlamaDrafterType.EAGLE else _count_block_drafts(file, form)
-        vocab = len(container.optional("tokenizer.ggml.token_type", ())) or read_int("vocab_size")
+        vocab_size = len(container.optional("tokenizer.ggml.token_type", ())) or read_int("vocab_size")
         return LlamaDrafterGraph(
-            file, architecture, form, blocks, taps, width, hidden, vocab, read_int("context_length"), depth
+            file,
+            architecture,
+            form,
+            blocks,
+            taps,
+            tap_width,
+            target_hidden_size,
+            vocab_size,
+            read_int("context_length"),
+            depth,
         )
 
 
 def _check_compress_ratios(file: GgufFile, head_blocks: range) -> None:
-    """Refuse a head of Qwen4 that is marked as dense in a model with sparse attention, as some published ones are.
+    """Refuse a head of Qwen4 that is marked as dense in a model with sparse attention, as some published heads are.
 
     llama.cpp loads it, and aborts in the first pass, because it fills the inputs of an indexer that it has left out.
     """
@@ -202,8 +219,8 @@ def _check_compress_ratios(file: GgufFile, head_blocks: range) -> None:
 def _read_tap_layers(file: GgufFile, architecture: str) -> tuple[int, ...]:
     """Return the tapped layers.
 
-    The GGUF numbers a tap by the layer that it enters, dspark by the one that it leaves. So the embedding's is 0
-    there, and -1 here.
+    The GGUF numbers a tap by the layer that it enters, and dspark by the layer that it leaves. So the embedding's
+    tap is 0 in the GGUF, and -1 in dspark.
     """
     layers = [int(layer) for layer in file.container.required(f"{architecture}.target_layers")]
     if not layers or layers[0] < 0 or layers != sorted(set(layers)):
@@ -215,10 +232,12 @@ def _count_block_drafts(file: GgufFile, form: LlamaDrafterType) -> int:
     container = file.container
     if container.keys_under("lilicorr."):
         raise ModelConfigError("it is a LiliCorr drafter, which dspark does not run: name a DSpark or DFlash drafter")
-    size = int(container.optional("dflash.block_size", 16))
-    mask = container.required("tokenizer.ggml.mask_token_id")
+    block_size = int(container.optional("dflash.block_size", 16))
+    mask_token_id = container.required("tokenizer.ggml.mask_token_id")
     drafts_at_anchor = form is not LlamaDrafterType.DFLASH and container.optional("dflash.sample_from_anchor", True)
-    drafts = size if drafts_at_anchor else size - 1
-    if not 1 <= drafts <= DEPTH_MAX or mask < 0:
-        raise ModelConfigError(f"a block of {size} with the mask token {mask} gives no 1 to {DEPTH_MAX} drafts")
-    return drafts
+    draft_count = block_size if drafts_at_anchor else block_size - 1
+    if not 1 <= draft_count <= DEPTH_MAX or mask_token_id < 0:
+        raise ModelConfigError(
+            f"a block of {block_size} with the mask token {mask_token_id} gives no 1 to {DEPTH_MAX} drafts"
+        )
+    return draft_count

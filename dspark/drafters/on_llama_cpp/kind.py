@@ -50,6 +50,7 @@ logger = logging.getLogger(__name__)
 
 METHOD = None
 DEFAULT_PASSES = 3
+"""The default number of drafts in a round, for a drafter that takes one pass for each."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +59,7 @@ class GraphSpec:
 
     location: Path
     found: DrafterFile
+    """The GGUF to which the name `location` was resolved."""
     graph: LlamaDrafterGraph
     embedding_bytes: int
     """An upper bound on the size of the target's embedding or LM head."""
@@ -65,7 +67,7 @@ class GraphSpec:
     beside: ModelEngine | None = None
     """The target's engine, if the drafter runs in the target's process."""
     packed: GgufDrafter | None = None
-    """The drafter as the packed engine reads it, if that can compute it."""
+    """The drafter as the packed engine reads it, if that engine can compute it."""
     packed_obstacle: str = ""
     """Why the packed engine cannot compute this DSpark or DFlash drafter."""
     default_support: None = None
@@ -102,6 +104,7 @@ class GraphSpec:
 
     @property
     def in_passes(self) -> bool:
+        """Whether the drafter takes one pass for each draft, instead of one pass for a whole block."""
         return self.graph.in_passes
 
     @property
@@ -164,8 +167,8 @@ class GraphSpec:
         probe.check_drafter(*paths, identity, is_head=self.graph.is_head)
 
     def _check_taps(self, target: ModelEngine) -> None:
-        if missing := [layer for layer in self.graph.taps if layer not in target.description.tap_layers]:
-            raise ModelConfigError(f"it reads layers {missing}, of which the engine {target.name} gives no taps")
+        if missing_layers := [layer for layer in self.graph.taps if layer not in target.description.tap_layers]:
+            raise ModelConfigError(f"it reads layers {missing_layers}, of which the engine {target.name} gives no taps")
 
     def runs_packed(self, options: ModelEngineOptions) -> bool:
         """Return whether a worker with these options computes the drafter on the packed engine."""
@@ -206,21 +209,25 @@ class GraphSpec:
         self.download()
         drafter = self.graph
         # A machine without llama.cpp computes Qwen's head itself, with the target's matrices.
-        borrowed = (
+        borrowed_names = (
             (graph.EMBEDDING, graph.LM_HEAD) if families.has_mtp(drafter.architecture) else drafter.borrowed_tensors
         )
-        of_target = tensor_filter(target, [OUTSIDE_LAYERS[standalone.source_of(name, target)] for name in borrowed])
-        return RequiredTensors(self.found.path, drafter.reads, of_target, drafter.form is LlamaDrafterType.HEAD)
+        is_target_tensor = tensor_filter(
+            target, [OUTSIDE_LAYERS[standalone.source_of(name, target)] for name in borrowed_names]
+        )
+        return RequiredTensors(self.found.path, drafter.reads, is_target_tensor, drafter.form is LlamaDrafterType.HEAD)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         self.download()
-        whole = target.digest_whole_files
-        is_partial = whole and self.found.model is not None
-        found = finding.find(self.location.as_posix(), in_parts=False) if is_partial else self.found
+        digest_whole_files = target.digest_whole_files
+        is_partial = digest_whole_files and self.found.model is not None
+        drafter_file = finding.find(self.location.as_posix(), in_parts=False) if is_partial else self.found
         return Compatibility(
             vocab_size=self.vocab_size,
             token_map_hash=token_map_hash(np.arange(self.vocab_size)),
-            draft_identity=kept_files.read(found.path, lambda path: file_digest(gguf_paths(path), whole)),
+            draft_identity=kept_files.read(
+                drafter_file.path, lambda path: file_digest(gguf_paths(path), digest_whole_files)
+            ),
             target_identity=target.identity(),
             tokenizer_hash=tokenizer_hash,
             tap_layers=wire_tap_layers(self.target_layer_ids),
@@ -282,9 +289,9 @@ def name_bundled(method: str, target_name: str, revision: str | None = None) -> 
     return method + mtp.name_of(target_name, revision).removeprefix(mtp.METHOD)
 
 
-def read_companion(where: str, method: str, found: companion.Companion, target: TargetOutline) -> GraphSpec:
+def read_companion(where: str, method: str, companion_file: companion.Companion, target: TargetOutline) -> GraphSpec:
     """Return the spec of one companion file, which a worker finds as `where`. Raises as `read_bundled` does."""
-    return _build_spec(where, finding.open_companion(method, found), target.config)
+    return _build_spec(where, finding.open_companion(method, companion_file), target.config)
 
 
 def read(where: str, target: DecoderConfig | TargetSizes) -> GraphSpec:
@@ -319,13 +326,13 @@ def follow(location: Path, target: TargetOutline, settings: LoadSettings) -> Non
     sizes(location)
 
 
-def _build_spec(where: str, found: DrafterFile, target: DecoderConfig | TargetSizes) -> GraphSpec:
-    with found.located.named() if found.located else nullcontext():
-        drafter = graph.read(found.file)
+def _build_spec(where: str, drafter_file: DrafterFile, target: DecoderConfig | TargetSizes) -> GraphSpec:
+    with drafter_file.located.named() if drafter_file.located else nullcontext():
+        drafter = graph.read(drafter_file.file)
         drafter.check_target(target)
-    ignored.warn_of_fields(found.file.path, known_keys.ignored_keys(drafter))
+    ignored.warn_of_fields(drafter_file.file.path, known_keys.ignored_keys(drafter))
     draft_window = MIN_DRAFT_WINDOW if drafter.form is LlamaDrafterType.ASSISTANT else None  # it reads one tap
-    spec = GraphSpec(Path(where), found, drafter, 2 * target.vocab_size * target.hidden_size, draft_window)
+    spec = GraphSpec(Path(where), drafter_file, drafter, 2 * target.vocab_size * target.hidden_size, draft_window)
     if drafter.in_passes:
         return spec
     try:

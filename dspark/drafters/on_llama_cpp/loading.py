@@ -53,7 +53,7 @@ _VRAM_OVERHEAD_SHARE = 0.25
 
 It needs no second driver context, and only the buffers of a few layers.
 """
-_EXPERTS = re.compile(rf"blk\.(\d+)\.{EXPERTS_PATTERN}")
+_EXPERT_TENSOR_NAME = re.compile(rf"blk\.(\d+)\.{EXPERTS_PATTERN}")
 
 
 class _Sizes(NamedTuple):
@@ -97,36 +97,40 @@ def footprint(
     `beside` is the target's engine if the drafter shares its process. Otherwise, or if the target has a Hadamard
     rotation, the drafter needs a copy of each borrowed matrix, which counts as `embedding_bytes`.
     """
-    inside = beside is not None and is_inside(graph, beside)
-    sizes = graph.tensor_bytes(only_blocks=inside)
+    is_inside_target = beside is not None and is_inside(graph, beside)
+    tensor_bytes = graph.tensor_bytes(only_blocks=is_inside_target)
     if beside is None or standalone.borrows_rotated_matrices(graph, beside.source):
-        sizes |= dict.fromkeys(graph.borrowed_tensors, embedding_bytes)
-    cpu_moe_layers = beside.options.n_cpu_moe if beside and inside else options.n_cpu_moe
-    host_tensors = [name for name in sizes if (match := _EXPERTS.match(name)) and int(match[1]) < cpu_moe_layers]
-    embedding_is_lm_head = graph.is_head and LM_HEAD not in sizes
+        tensor_bytes |= dict.fromkeys(graph.borrowed_tensors, embedding_bytes)
+    cpu_moe_layers = beside.options.n_cpu_moe if beside and is_inside_target else options.n_cpu_moe
+    host_tensors = [
+        name for name in tensor_bytes if (match := _EXPERT_TENSOR_NAME.match(name)) and int(match[1]) < cpu_moe_layers
+    ]
+    embedding_is_lm_head = graph.is_head and LM_HEAD not in tensor_bytes
     if not embedding_is_lm_head:
         host_tensors.append(EMBEDDING)
-    offloaded = OffloadedPart(sum(size for name, size in sizes.items() if name not in host_tensors), 1)
+    offloaded = OffloadedPart(sum(size for name, size in tensor_bytes.items() if name not in host_tensors), 1)
     gpus = beside.gpus if beside else select_gpus(options)[-1:]
     # To the planner, the whole drafter is a single layer.
-    layers: int | Planned
-    if inside:
-        layers = 1
+    gpu_layers: int | Planned
+    if is_inside_target:
+        gpu_layers = 1
     elif options.n_gpu_layers in (None, AUTO_LAYERS):
-        layers = PLANNED
+        gpu_layers = PLANNED
     else:
-        layers = 0 if options.n_gpu_layers == 0 else 1
+        gpu_layers = 0 if options.n_gpu_layers == 0 else 1
     position_bytes = graph.position_bytes(setup_of(options))
     return Footprint(
         max_context=graph.max_context,
-        weight_bytes=sum(sizes.values()) if gpus or not inside else 0,  # otherwise the target counts them
+        weight_bytes=sum(tensor_bytes.values())
+        if gpus or not is_inside_target
+        else 0,  # otherwise the target counts them
         position_bytes=position_bytes,
         slot_bytes=_SPARE_CELLS * position_bytes,
         has_kv_pool=True,
         cache_is_cleared=True,
         score_bytes=4 * _max_batch_tokens(graph) * graph.heads if options.flash_attn == "off" else 0,
         vram_overhead_share=_VRAM_OVERHEAD_SHARE / len(gpus) if beside and gpus else 1,
-        offload=Offload(gpus, [OffloadedPart(), offloaded], layers) if gpus else None,
+        offload=Offload(gpus, [OffloadedPart(), offloaded], gpu_layers) if gpus else None,
     )
 
 
@@ -148,22 +152,22 @@ def load(graph: LlamaDrafterGraph, target: TargetOutline, loading: LoadSettings)
         # Otherwise the prefill of Gemma 4 E2B or E4B would run all layers instead of half of them.
         target_context.taps_only_outputs = True
         return LlamaAssistantDrafter(context, beside, graph.vocab_size, stop_below)
-    cells = min(slots * loading.length, loading.pool or slots * loading.length) + slots * _SPARE_CELLS
+    kv_cells = min(slots * loading.length, loading.pool or slots * loading.length) + slots * _SPARE_CELLS
     if not graph.in_passes:
         is_causal = bool(graph.metadata("attention.causal", False))
         context = library.DraftContext(
-            model, slots, cells, max_tokens=max_tokens, is_causal=is_causal, target=target_context
+            model, slots, kv_cells, max_tokens=max_tokens, is_causal=is_causal, target=target_context
         )
         return LlamaBlockDrafter(context, graph)
-    experts = next(filter(_EXPERTS.match, graph.tensor_bytes()), None)
-    sizes = _Sizes(graph.tap_width, graph.vocab_size, experts)
+    expert_tensor_name = next(filter(_EXPERT_TENSOR_NAME.match, graph.tensor_bytes()), None)
+    sizes = _Sizes(graph.tap_width, graph.vocab_size, expert_tensor_name)
     slot_length = loading.length + MAX_PASSES
     drafter: MtpDrafter
     if graph.form is LlamaDrafterType.EAGLE:
-        context = library.DraftContext(model, slots + 1, cells, max_tokens=max_tokens, target=target_context)
+        context = library.DraftContext(model, slots + 1, kv_cells, max_tokens=max_tokens, target=target_context)
         drafter = EagleDrafter(EagleNetwork(context, slots), sizes, slots, slot_length, stop_below, 0, loading.pool)
     else:
-        context = _new_head_context(model, slots, cells, max_tokens)
+        context = _new_head_context(model, slots, kv_cells, max_tokens)
         network = HeadNetwork(
             context, len(graph.blocks), can_share_prefixes=graph.architecture not in INDEXER_ARCHITECTURES
         )
@@ -187,7 +191,7 @@ def _new_head_context(
 
 
 def _load_model(graph: LlamaDrafterGraph, target: TargetOutline, loading: LoadSettings) -> library.LlamaWeights:
-    """Load the drafter's weights. Those of a separate file go to the device that has the target's LM head."""
+    """Load the drafter's weights. A separate file's weights go to the device that has the target's LM head."""
     setup = setup_of(loading.options)
     beside = loading.beside
     target_model = cast("LlamaCppTarget", beside.target).model if beside else None
@@ -200,6 +204,5 @@ def _load_model(graph: LlamaDrafterGraph, target: TargetOutline, loading: LoadSe
     if not graph.includes_target and (can_borrow or not graph.borrowed_tensors):
         return library.LlamaWeights(graph.file.path, setup, gpus)
     with standalone.temporary_gguf(graph, target) as path:
-        return library.LlamaWeights(
-            path, setup, gpus, in_huge_pages=True
-        )  # this maps nothing, so the file can be deleted
+        # This maps nothing, so the file can be deleted.
+        return library.LlamaWeights(path, setup, gpus, in_huge_pages=True)

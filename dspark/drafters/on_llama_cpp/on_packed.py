@@ -26,7 +26,7 @@ _MAX_BYTES_PER_WEIGHT = 34 / 32
 
 
 def read(graph: LlamaDrafterGraph) -> GgufDrafter:
-    """Read a block drafter for the packed engine. Raises ModelConfigError if that cannot compute it."""
+    """Read a block drafter for the packed engine. Raises ModelConfigError if that engine cannot compute it."""
     stored = GgufDrafter(graph.file.container, graph.taps, graph.vocab_size)
     if not packed_drafter.is_supported(stored.config):
         raise ModelConfigError(f"{graph.file.path}: the packed engine has no kernels for this drafter on this machine")
@@ -52,12 +52,12 @@ def footprint(
     graph: LlamaDrafterGraph, stored: GgufDrafter, options: ModelEngineOptions, embedding_bytes: int
 ) -> Footprint:
     """Return a worker's memory for a context of any length. Each borrowed matrix counts as `embedding_bytes`."""
-    own_bytes = sum(
+    file_weight_bytes = sum(
         min(int(tensor.n_bytes), math.ceil(_MAX_BYTES_PER_WEIGHT * int(tensor.n_elements)))
         for tensor in graph.file.container.tensors.values()
     )
-    as_checkpoint = CheckpointSpec(graph.file.path, stored.config).footprint(options)
-    return replace(as_checkpoint, weight_bytes=own_bytes + len(graph.borrowed_tensors) * embedding_bytes)
+    checkpoint_footprint = CheckpointSpec(graph.file.path, stored.config).footprint(options)
+    return replace(checkpoint_footprint, weight_bytes=file_weight_bytes + len(graph.borrowed_tensors) * embedding_bytes)
 
 
 def load(stored: GgufDrafter, target: TargetOutline, settings: LoadSettings) -> Drafter:

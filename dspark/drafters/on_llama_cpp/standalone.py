@@ -70,10 +70,10 @@ def temporary_gguf(graph: LlamaDrafterGraph, target: TargetOutline) -> Iterator[
             _write(path, graph, tensors)
             yield path
     except OSError as error:
-        size = sum(data.nbytes for *_, data in tensors.values())
+        total_bytes = sum(data.nbytes for *_, data in tensors.values())
         raise ModelConfigError(
-            f"the {graph.form.value} needs {size / 1e9:.1f} GB in {folder} while it loads ({error.strerror}): make "
-            "room there, or set XDG_CACHE_HOME"
+            f"the {graph.form.value} needs {total_bytes / 1e9:.1f} GB in {folder} while it loads "
+            f"({error.strerror}): make room there, or set XDG_CACHE_HOME"
         ) from None
 
 
@@ -86,8 +86,8 @@ def _needs_conversion(container: GgufContainer, name: str) -> bool:
     """Return whether a target's matrix is rotated, or in a packing that llama.cpp does not read."""
     if name not in container.tensors:
         return False
-    kind = int(container.tensors[name].tensor_type)
-    return kind in (NewerFormat.PQ2_0, NewerFormat.PTQ1_0) or name in hadamard.read(container)
+    ggml_type = int(container.tensors[name].tensor_type)
+    return ggml_type in (NewerFormat.PQ2_0, NewerFormat.PTQ1_0) or name in hadamard.read(container)
 
 
 def _as_fp16(matrix: StoredTensor) -> Tensor:
@@ -97,24 +97,28 @@ def _as_fp16(matrix: StoredTensor) -> Tensor:
 
 def _read_from_target(name: str, target: TargetOutline) -> dict[str, Tensor]:
     """Read a borrowed tensor from the target, together with its scale if it has one."""
-    source = source_of(name, target)
+    source_name = source_of(name, target)
     if isinstance(target, SourceOutline) and target.gguf is not None:
-        target.fetch((source.removesuffix("weight"),))
+        target.fetch((source_name.removesuffix("weight"),))
         container = target.gguf.container
-        if _needs_conversion(container, source):
-            matrix = dict(target.stored(frozenset({OUTSIDE_LAYERS[source]})))[OUTSIDE_LAYERS[source]]
+        if _needs_conversion(container, source_name):
+            matrix = dict(target.stored(frozenset({OUTSIDE_LAYERS[source_name]})))[OUTSIDE_LAYERS[source_name]]
             return {name: _as_fp16(matrix)}
-        pairs = ((name, source), (name.replace("weight", "scale"), source.replace("weight", "scale")))
-        tensors = {new: _read_tensor(container, old) for new, old in pairs if old in container.tensors}
+        name_pairs = ((name, source_name), (name.replace("weight", "scale"), source_name.replace("weight", "scale")))
+        tensors = {
+            drafter_name: _read_tensor(container, target_name)
+            for drafter_name, target_name in name_pairs
+            if target_name in container.tensors
+        }
     else:
-        stored = dict(target.stored(frozenset({OUTSIDE_LAYERS[source]}))).get(OUTSIDE_LAYERS[source])
+        stored = dict(target.stored(frozenset({OUTSIDE_LAYERS[source_name]}))).get(OUTSIDE_LAYERS[source_name])
         # NVFP4's blocks alone lack the tensor's scale, and FP8 is read in fp32, which would take twice the memory.
         if stored and (stored.factors is not None or stored.is_rounded_to_16_bits):
             return {name: _as_fp16(stored)}
         tensors = {name: (stored.kind, stored.shape, stored.data)} if stored else {}
     if name not in tensors:
         raise ModelConfigError(
-            f"the drafter needs {source} of {target.name}, which lacks it: name its GGUF as --target"
+            f"the drafter needs {source_name} of {target.name}, which lacks it: name its GGUF as --target"
         )
     return tensors
 
@@ -122,8 +126,8 @@ def _read_from_target(name: str, target: TargetOutline) -> dict[str, Tensor]:
 def _add_rotation(writer: gguf.GGUFWriter, container: GgufContainer, tensors: dict[str, Tensor]) -> None:
     """Add the keys of the Hadamard rotation, if any of these tensors has it.
 
-    llama.cpp refuses a list of rotated matrices that is empty or names a missing one. An MTP head's own matrices may
-    all be unrotated, so a tied LM head is listed as a matrix of its own.
+    llama.cpp refuses a list of rotated matrices that is empty or names a missing matrix. An MTP head's own matrices
+    may all be unrotated, so a tied LM head is listed as a separate matrix.
     """
     keys = container.under(hadamard.PREFIX)
     rotated_names = [name for name in keys.get("weight_names", ()) if name in tensors]

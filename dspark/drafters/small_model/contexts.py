@@ -44,6 +44,8 @@ class DraftingModel(Protocol):
 
 
 class PoolingModel(DraftingModel, Protocol):
+    """A `DraftingModel` whose slots share a KV pool of `pool` tokens. `free_slot` frees all but `keep` entries."""
+
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> Any: ...
 
     def free_slot(self, cache: Any, slot: int, keep: int = 0) -> None: ...
@@ -61,7 +63,7 @@ class _Line:
     written: int = 0
     """The number of positions that occupy memory in the KV pool."""
     freed_at: int = 0
-    """The number of contexts that had been opened when the line lost its last one."""
+    """The number of contexts that had been opened when the line was last freed."""
     branches: DraftTreeBranches | None = None
     """The token tree that follows `tokens` in the KV cache, until the line's next ordinary pass."""
 
@@ -119,7 +121,7 @@ class ModelContexts:
         self._window = window
         self._eos_ids = None if eos_ids is None else frozenset(eos_ids)
         self._lines = [_Line(number) for number in range(slots)]
-        self._free = list(self._lines)  # the one that has been free for longest comes first
+        self._free = list(self._lines)  # the line that has been free for longest comes first
         self._contexts: dict[int, _Context] = {}
         self._opened_count = 0
 
@@ -152,7 +154,7 @@ class ModelContexts:
         return len(context.text) - self._resume_position(context.line, context.matched)
 
     def take_line(self, slot: int) -> int:
-        """Give the context its line now, before another can. Returns how many of its tokens need no computing."""
+        """Give the context its line now, before another context takes it. Return the number of cached tokens."""
         self._assign_line(self._contexts[slot])
         return len(self.text(slot)) - self.backlog(slot)
 
@@ -172,28 +174,30 @@ class ModelContexts:
         The result has the logits after each tail's last token, or after as many last tokens as `counts` says.
         """
         segments = []
-        ends = list[int]()
-        rows = 0
-        for (slot, tail), count in zip(tails, counts or [1] * len(tails), strict=True):
+        logit_rows = list[int]()
+        row_count = 0
+        for (slot, tail), logit_count in zip(tails, counts or [1] * len(tails), strict=True):
             context = self._contexts[slot]
             line = self._assign_line(context)
             while self._eos_ids is not None and self._due_checkpoints(
                 context, line, len(context.text) - self.backlog(slot)
             ):
                 self.compute(slot, len(context.text))
-            matched = min(context.matched, len(context.text) + len(tail) - count)
-            wanted = [*context.text[matched:], *tail]
-            # The last `count` tokens give the logits, so they are computed even if the cache has them.
-            same = min(_common_length(line.tokens[matched:], wanted), len(wanted) - count)
-            if (start := self._roll_back(line, matched + same)) < matched + same:
-                matched = 0
-                same = start
-                wanted = [*context.text, *tail]
-            context.matched = min(matched + same, len(context.text))
-            segments.append(_segment(context, line, matched + same, wanted[same:]))
-            rows += len(wanted) - same
-            ends += range(rows - count, rows)
-        return self._run(segments, ends)
+            matched_count = min(context.matched, len(context.text) + len(tail) - logit_count)
+            unmatched_tokens = [*context.text[matched_count:], *tail]
+            # The last `logit_count` tokens give the logits, so they are computed even if the cache has them.
+            cached_count = min(
+                _common_length(line.tokens[matched_count:], unmatched_tokens), len(unmatched_tokens) - logit_count
+            )
+            if (start := self._roll_back(line, matched_count + cached_count)) < matched_count + cached_count:
+                matched_count = 0
+                cached_count = start
+                unmatched_tokens = [*context.text, *tail]
+            context.matched = min(matched_count + cached_count, len(context.text))
+            segments.append(_segment(context, line, matched_count + cached_count, unmatched_tokens[cached_count:]))
+            row_count += len(unmatched_tokens) - cached_count
+            logit_rows += range(row_count - logit_count, row_count)
+        return self._run(segments, logit_rows)
 
     def branch_logits(self, slot: int, paths: Sequence[tuple[tuple[int, ...], int]], max_rows: int) -> list[Logits]:
         """Run one pass that adds `paths` to the token tree after a text without a backlog.
@@ -283,9 +287,11 @@ class ModelContexts:
             return []
         if not context.planned_length or not self._eos_ids.isdisjoint(context.text[context.planned_length :]):
             context.checkpoints = message_ends(context.text, self._eos_ids)
-            line.states |= {at: line.states.pop(at) for at in context.checkpoints if at in line.states}
+            line.states |= {
+                position: line.states.pop(position) for position in context.checkpoints if position in line.states
+            }
         context.planned_length = len(context.text)
-        context.checkpoints = [at for at in context.checkpoints if at > start]
+        context.checkpoints = [position for position in context.checkpoints if position > start]
         return context.checkpoints
 
     def _save_state(self, line: _Line, position: int) -> None:
@@ -301,7 +307,9 @@ class ModelContexts:
             del self._lines[segment.slot].tokens[segment.start :]
             self._lines[segment.slot].branches = None
         if self._pool is not None:
-            self._evict_for({self._lines[one.slot]: one.start + len(one.tokens) for one in segments})
+            self._evict_for(
+                {self._lines[new_segment.slot]: new_segment.start + len(new_segment.tokens) for new_segment in segments}
+            )
         if self._tracker is None:
             result = self._model.forward(self.cache, segments, logit_rows=logit_rows)
         else:
@@ -322,20 +330,20 @@ class ModelContexts:
             return
         for line in (*sorted(self._free, key=self._eviction_cost), *self._lines):
             is_free = line in self._free and line not in ends
-            keep = 0 if is_free else len(line.tokens)
+            kept_tokens = 0 if is_free else len(line.tokens)
             if line.branches is not None:
-                keep = line.branches.end
-            evictable = line.written - max(keep, ends.get(line, 0))
-            if evictable <= (0 if is_free else _DRAFT_MARGIN):
+                kept_tokens = line.branches.end
+            evictable_tokens = line.written - max(kept_tokens, ends.get(line, 0))
+            if evictable_tokens <= (0 if is_free else _DRAFT_MARGIN):
                 continue
-            cast(PoolingModel, self._model).free_slot(self.cache, line.number, keep)
-            line.written -= evictable
+            cast(PoolingModel, self._model).free_slot(self.cache, line.number, kept_tokens)
+            line.written -= evictable_tokens
             if is_free:
                 line.tokens = []
                 line.states = {}
                 if self._tracker is not None:
                     self._tracker.reset(line.number)
-            shortfall -= evictable
+            shortfall -= evictable_tokens
             if shortfall <= 0:
                 return
 
@@ -345,7 +353,7 @@ class ModelContexts:
         advances = tracker.plan(segments)
         for segment in segments:
             line = self._lines[segment.slot]
-            line.states = {at: state for at, state in line.states.items() if at <= segment.start}
+            line.states = {position: state for position, state in line.states.items() if position <= segment.start}
             tracker.reset(segment.slot)  # a pass that fails leaves no state
         result = self._model.forward(self.cache, segments, logit_rows=logit_rows)
         tracker.commit(segments, advances)
@@ -357,27 +365,31 @@ class ModelContexts:
         A free line that the text continues is taken over. From any other line, the matching prefix is copied.
         """
         if context.line is None:
-            source, count = self._longest_prefix(context)
-            continues = count and source in self._free and 2 * count >= len(source.tokens)
-            line = source if continues else min(self._free, key=self._eviction_cost)
-            if line is not source or not count:
-                if self._window and count > _last_checkpoint(source, count):
-                    self._save_state(source, count)
-                count = count if self._tracker is None else _last_checkpoint(source, count)
+            source, prefix_length = self._longest_prefix(context)
+            continues_source = prefix_length and source in self._free and 2 * prefix_length >= len(source.tokens)
+            line = source if continues_source else min(self._free, key=self._eviction_cost)
+            if line is not source or not prefix_length:
+                if self._window and prefix_length > _last_checkpoint(source, prefix_length):
+                    self._save_state(source, prefix_length)
+                prefix_length = prefix_length if self._tracker is None else _last_checkpoint(source, prefix_length)
                 line.scope = context.scope
                 line.tokens = []
                 line.states = {}
                 if self._tracker is not None:
                     self._tracker.reset(line.number)
-                if count and self._pool is not None:
-                    self._evict_for({source: 0, line: count})
-                if count and if_memory_allows(self._model.copy_kv, self.cache, source.number, line.number, count):
-                    line.tokens = context.text[:count]
-                    line.states = {at: state for at, state in source.states.items() if at <= count}
-                count = len(line.tokens)
+                if prefix_length and self._pool is not None:
+                    self._evict_for({source: 0, line: prefix_length})
+                if prefix_length and if_memory_allows(
+                    self._model.copy_kv, self.cache, source.number, line.number, prefix_length
+                ):
+                    line.tokens = context.text[:prefix_length]
+                    line.states = {
+                        position: state for position, state in source.states.items() if position <= prefix_length
+                    }
+                prefix_length = len(line.tokens)
             self._free.remove(line)
             context.line = line
-            context.matched = count
+            context.matched = prefix_length
         return context.line
 
     def _eviction_cost(self, line: _Line) -> float:
@@ -387,7 +399,10 @@ class ModelContexts:
     def _longest_prefix(self, context: _Context) -> tuple[_Line, int]:
         if not self._copies_prefixes:
             return self._lines[0], 0
-        return max(((line, self._reusable_tokens(line, context)) for line in self._lines), key=lambda one: one[1])
+        return max(
+            ((line, self._reusable_tokens(line, context)) for line in self._lines),
+            key=lambda line_and_length: line_and_length[1],
+        )
 
     def _reusable_tokens(self, line: _Line, context: _Context) -> int:
         """Return how many leading tokens of `line` the context could reuse.
@@ -413,7 +428,7 @@ def _segment(context: _Context, line: _Line, start: int, tokens: Sequence[int]) 
 
 def _last_checkpoint(line: _Line, count: int) -> int:
     """Return the last position up to `count` that has a saved state, or 0."""
-    return max((at for at in line.states if at <= count), default=0)
+    return max((position for position in line.states if position <= count), default=0)
 
 
 def _common_length(first: list[int], second: list[int], start: int = 0) -> int:

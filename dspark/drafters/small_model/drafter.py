@@ -128,21 +128,21 @@ class ModelDrafter(ModelSlots):
         self._shortlists = shortlists
         self._guessed_logits: dict[tuple[int, ...], Logits] = {}  # the rows of the last pass, by slot and chain
         self._scratch = np.empty(drafted, np.float32)
-        self._dropped: dict[int, int] = {}  # by slot, the number of tokens dropped after the opening
+        self._dropped_counts: dict[int, int] = {}  # by slot, the number of tokens dropped after the opening
 
     def open(self, slot: int, scope: Hashable) -> None:
         super().open(slot, scope)
-        self._dropped[slot] = 0
+        self._dropped_counts[slot] = 0
 
     def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
         text = self._contexts.text(slot)
-        text += self._embeddable(tokens[len(text) + self._dropped[slot] - first :])
+        text += self._embeddable(tokens[len(text) + self._dropped_counts[slot] - first :])
         self._prefill_queue[slot] = None
 
     def move(self, slot: int, start: int) -> None:
         """Drop tokens after the opening, until the slot has dropped `start` tokens in all."""
-        del self._contexts.text(slot)[self._opening : self._opening + start - self._dropped[slot]]
-        self._dropped[slot] = start
+        del self._contexts.text(slot)[self._opening : self._opening + start - self._dropped_counts[slot]]
+        self._dropped_counts[slot] = start
         self._contexts.rewritten(slot)
 
     def begin(self, chains: Sequence[DraftChain]) -> None:
@@ -153,15 +153,16 @@ class ModelDrafter(ModelSlots):
             is_cheap = len(chains) == 1 and chains[0].policy.ids_only and not chains[0].remember
             self.stop_below = self._ngram_stop_below if is_cheap else self._usual_stop_below
         if self._shortlists:
-            recent = {
-                one.slot: self._contexts.text(one.slot)[-RECENT:] + self._embeddable(one.tokens) for one in chains
+            recent_tokens = {
+                chain.slot: self._contexts.text(chain.slot)[-RECENT:] + self._embeddable(chain.tokens)
+                for chain in chains
             }
-            self._shortlists.begin_round(recent)
+            self._shortlists.begin_round(recent_tokens)
 
     def next_logits(self, chains: Sequence[DraftChain]) -> Iterator[DraftOutput | None]:
-        fitting = [chain for chain in chains if self._fits(chain)]
-        rows = self._compute_logits(fitting) if fitting else ()
-        logits_by_slot = {chain.slot: logits for chain, logits in zip(fitting, rows, strict=True)}
+        fitting_chains = [chain for chain in chains if self._fits(chain)]
+        rows = self._compute_logits(fitting_chains) if fitting_chains else ()
+        logits_by_slot = {chain.slot: logits for chain, logits in zip(fitting_chains, rows, strict=True)}
         for chain in chains:
             yield self._make_output(chain, logits_by_slot[chain.slot]) if chain.slot in logits_by_slot else None
 
@@ -182,7 +183,7 @@ class ModelDrafter(ModelSlots):
         return self._contexts.logits([(chain.slot, self._embeddable(chain.tokens)) for chain in chains]).logits
 
     def _compute_with_guess(self, chain: DraftChain) -> Logits:
-        """Return the logits after a chain, from the last pass if that has guessed its tokens."""
+        """Return the logits after a chain, from the last pass if that pass has guessed the chain's tokens."""
         tail = self._embeddable(chain.tokens)
         key = (chain.slot, *tail)
         if key not in self._guessed_logits:
@@ -222,11 +223,11 @@ class ModelDrafter(ModelSlots):
 def estimate_confidence_logit(logits: Logits, policy: DraftPolicy, scratch: Logits, tail_tokens: int = 0) -> float:
     """Estimate the log-odds of acceptance from the top token's probability. `scratch` must be as long as `logits`.
 
-    If `logits` are only the highest ones, the others count as `tail_tokens` more tokens with the lowest of them.
+    If `logits` holds only the top-k, the rest of the vocabulary counts as `tail_tokens` tokens with the k-th logit.
     """
     np.exp(np.subtract(logits, logits.max(), out=scratch), out=scratch)
-    others = float(scratch.sum()) - 1
+    odds_against_top = float(scratch.sum()) - 1
     if tail_tokens:
-        others += tail_tokens * float(scratch.min())
+        odds_against_top += tail_tokens * float(scratch.min())
     offset, slope = GREEDY_CALIBRATION if policy.nearly_greedy else SAMPLED_CALIBRATION
-    return offset + slope * max(min(-log(max(others, 1e-9)), MAX_LOG_ODDS), -MAX_LOG_ODDS)
+    return offset + slope * max(min(-log(max(odds_against_top, 1e-9)), MAX_LOG_ODDS), -MAX_LOG_ODDS)

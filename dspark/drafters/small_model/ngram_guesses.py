@@ -68,19 +68,19 @@ class NgramGuesser:
         Prompt lookup takes its share of the probability first, and then each context from the longest down.
         """
         probabilities: dict[int, float] = {}
-        remaining = 1.0
-        if looked_up := guess_continuation(text):  # it has one token for each that matches
-            probabilities[looked_up[0]] = LOOKUP_WEIGHTS[len(looked_up) - 1]
-            remaining -= probabilities[looked_up[0]]
+        remaining_probability = 1.0
+        if lookup_guess := guess_continuation(text):  # its length is the length of the match
+            probabilities[lookup_guess[0]] = LOOKUP_WEIGHTS[len(lookup_guess) - 1]
+            remaining_probability -= probabilities[lookup_guess[0]]
         for matches in self._find_matches(text):
             next_tokens = (matches & _TOKEN_MASK).tolist()
             counts = Counter(next_tokens)
             backoff = BACKOFF_COUNT * len(counts)
-            per_count = remaining / (len(next_tokens) + backoff)
+            probability_per_count = remaining_probability / (len(next_tokens) + backoff)
             for token, count in counts.items():
-                probabilities[token] = probabilities.get(token, 0.0) + per_count * count
-            remaining = per_count * backoff
-            if remaining < max(probabilities.values()):  # shorter contexts would seldom change the choice
+                probabilities[token] = probabilities.get(token, 0.0) + probability_per_count * count
+            remaining_probability = probability_per_count * backoff
+            if remaining_probability < max(probabilities.values()):  # shorter contexts would seldom change the choice
                 break
         return max(probabilities.items(), key=itemgetter(1), default=(0, 0.0))
 
@@ -107,9 +107,9 @@ class NgramGuesser:
         corpus = self._read_corpus()
         tokens = corpus.astype(np.uint16)
         keys = np.zeros(len(corpus), np.uint64)
-        for back, bits in enumerate(CONTEXT_BITS, start=1):
+        for lag, bits in enumerate(CONTEXT_BITS, start=1):
             keys <<= bits
-            keys[back:] |= tokens[:-back] & ((1 << bits) - 1)
+            keys[lag:] |= tokens[:-lag] & ((1 << bits) - 1)
         keys <<= TOKEN_BITS
         keys |= tokens
         keys = keys[corpus >= 0]

@@ -29,7 +29,10 @@ END is the anchor's position. LAST is the token before the anchor, which may not
 
 
 class DeviceModelDrafter(rules.ModelDrafter):
-    """A `DeviceDrafter`. Line `slots` of the cache takes the padding."""
+    """A `DeviceDrafter` that drafts up to `depth` tokens a round, from the first `drafted` token ids.
+
+    Each of its `slots` holds `capacity` positions. One extra line of the KV cache takes the batch's padding.
+    """
 
     works_ahead = False
     eager_because = None
@@ -42,7 +45,7 @@ class DeviceModelDrafter(rules.ModelDrafter):
         description = model.description
         super().__init__(contexts, description.vocab_size, drafted, stop_below, even_passes=description.even_passes)
         self._network = model.network
-        self._spare = slots
+        self._padding_line = slots
         self._cache: KVCache = self._contexts.cache
         self.buffers = RoundBuffers(model.network.device, slots, depth, drafted, WORDS)
         self.spans = doublings(SHORTEST_SPAN, capacity)
@@ -57,7 +60,7 @@ class DeviceModelDrafter(rules.ModelDrafter):
     def stage(self, chains: Sequence[DraftChain], batch: int) -> int:
         lines = self._contexts.rewind([chain.slot for chain in chains])
         _, records = self.buffers.host_records(batch)
-        records[:] = self._spare, 0, 0, 0, 0, 1
+        records[:] = self._padding_line, 0, 0, 0, 0, 1
         for record, chain, line in zip(records, chains, lines, strict=False):
             text = self._contexts.text(chain.slot)
             (anchor,) = self._embeddable(chain.tokens)
@@ -80,16 +83,19 @@ class DeviceModelDrafter(rules.ModelDrafter):
     def first(self, shape: GpuRoundShape) -> None:
         _, records = self.buffers.records(shape.batch)
         positions = torch.stack([(records[:, END] - 1).clamp(min=0), records[:, END]], dim=1)
-        self._pass(shape, records[:, LINE], records[:, LAST : ANCHOR + 1], positions)
+        self._run_pass(shape, records[:, LINE], records[:, LAST : ANCHOR + 1], positions)
 
     def next(self, shape: GpuRoundShape) -> None:
         """Run the pass for the next draft. A chain that is shorter than the batch's longest continues as padding."""
         buffers = self.buffers
         _, records = self.buffers.records(shape.batch)
-        grows = buffers.position < records[:, DEPTH]
-        positions = (records[:, END] + buffers.position) * grows
-        self._pass(
-            shape, records[:, LINE].where(grows, self._spare), buffers.previous[: shape.batch], positions[:, None]
+        is_growing = buffers.position < records[:, DEPTH]
+        positions = (records[:, END] + buffers.position) * is_growing
+        self._run_pass(
+            shape,
+            records[:, LINE].where(is_growing, self._padding_line),
+            buffers.previous[: shape.batch],
+            positions[:, None],
         )
 
     def record_drafts(self, chain: DraftChain, drafts: Sequence[int]) -> int:
@@ -97,15 +103,17 @@ class DeviceModelDrafter(rules.ModelDrafter):
         self._contexts.claim(chain.slot, self._embeddable([*chain.tokens, *drafts][:count]))
         return count
 
-    def _pass(self, shape: GpuRoundShape, lines: Tensor, tokens: Tensor, positions: Tensor) -> None:
+    def _run_pass(self, shape: GpuRoundShape, lines: Tensor, tokens: Tensor, positions: Tensor) -> None:
         """Run the model at `positions` [requests, tokens], and write the output after each request's last token."""
         network = self._network
         buffers = self.buffers
-        width = positions.shape[1]
+        tokens_per_request = positions.shape[1]
         attention = even_attention(self._cache, lines, positions, shape.span)
-        x = network.run_layers(tokens.flatten(), positions.flatten(), attention, ())[0][width - 1 :: width]
+        x = network.run_layers(tokens.flatten(), positions.flatten(), attention, ())[0][
+            tokens_per_request - 1 :: tokens_per_request
+        ]
         logits = buffers.logits[: shape.batch].copy_(network.head(x)[0][:, : len(self.draft_ids)])
-        others = (logits - logits.amax(1, keepdim=True)).exp_().sum(1) - 1
-        odds = -others.clamp(min=1e-9).log().clamp(-rules.MAX_LOG_ODDS, rules.MAX_LOG_ODDS)
+        odds_against_top = (logits - logits.amax(1, keepdim=True)).exp_().sum(1) - 1
+        log_odds = -odds_against_top.clamp(min=1e-9).log().clamp(-rules.MAX_LOG_ODDS, rules.MAX_LOG_ODDS)
         offset, slope = self._calibrations[buffers.records(shape.batch)[1][:, NEARLY_GREEDY]].unbind(1)
-        buffers.confidence_logits[: shape.batch].copy_(offset + slope * odds)
+        buffers.confidence_logits[: shape.batch].copy_(offset + slope * log_odds)

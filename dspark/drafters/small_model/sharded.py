@@ -59,7 +59,7 @@ _AnyPlan = _NewCache | _CopyRows | _SaveState | _RestoreState | _Forward
 
 
 @dataclass(frozen=True)
-class _State:
+class _StateHandle:
     """The leader's handle to a state that all ranks have saved."""
 
     name: int
@@ -77,7 +77,7 @@ class ShardedModel:
         self._shards = VocabularyShards.even(vocab_size, group.size)
         self._cache: Any = None
         self._states: dict[int, Any] = {}
-        self._live_handles: WeakValueDictionary[int, _State] = WeakValueDictionary()
+        self._live_handles: WeakValueDictionary[int, _StateHandle] = WeakValueDictionary()
         self._logits = np.empty((0, vocab_size), np.float32)
         group.start()
 
@@ -93,15 +93,15 @@ class ShardedModel:
     def copy_kv(self, cache: None, source: int, slot: int, count: int) -> None:
         self._lead(_CopyRows(source, slot, count))
 
-    def save_state(self, cache: None, slot: int, position: int) -> _State:
-        state = _State(max(self._states, default=0) + 1)
+    def save_state(self, cache: None, slot: int, position: int) -> _StateHandle:
+        state = _StateHandle(max(self._states, default=0) + 1)
         self._lead(
             _SaveState(slot, position, state.name, [name for name in self._states if name not in self._live_handles])
         )
         self._live_handles[state.name] = state
         return state
 
-    def restore_state(self, cache: None, state: _State, slot: int) -> None:
+    def restore_state(self, cache: None, state: _StateHandle, slot: int) -> None:
         self._lead(_RestoreState(state.name, slot))
 
     def forward(
@@ -122,13 +122,17 @@ class ShardedModel:
             case _CopyRows(source, slot, count):
                 self._share.copy_kv(self._cache, source, slot, count)
             case _SaveState(slot, position, name, gone):
-                self._states = {other: state for other, state in self._states.items() if other not in gone}
+                self._states = {
+                    state_number: state for state_number, state in self._states.items() if state_number not in gone
+                }
                 self._states[name] = cast(RecurrentTarget, self._share).save_state(self._cache, slot, position)
             case _RestoreState(name, slot):
                 cast(RecurrentTarget, self._share).restore_state(self._cache, self._states[name], slot)
             case _Forward(segments, logit_rows):
-                parts = self._share.forward(self._cache, segments, logit_rows=logit_rows).logits
+                shard_logits = self._share.forward(self._cache, segments, logit_rows=logit_rows).logits
                 if len(logit_rows) > len(self._logits):
                     self._logits = np.empty((len(logit_rows), self._logits.shape[1]), np.float32)
-                for shard, whole in zip(parts, self._logits, strict=False):  # the confidence reads a whole row
-                    merge_best(self._group, self._shards, shard, 0, -1, whole)
+                for shard_row, merged_row in zip(
+                    shard_logits, self._logits, strict=False
+                ):  # the confidence reads a whole row
+                    merge_best(self._group, self._shards, shard_row, 0, -1, merged_row)

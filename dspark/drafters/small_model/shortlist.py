@@ -34,9 +34,9 @@ _COMMON_IDS = range(256, 1024)
 """The first merges of a byte-level BPE vocabulary, which are mostly English function words and pieces of code."""
 _COMMON_WEIGHT = 0.5
 _MIN_FOREIGN_SCORE = 4
-"""English and code have three to six common tokens for each rare one, and other languages at most one.
+"""English and code have three to six common tokens for each rare token, and other languages at most one.
 
-So a passage counts as foreign if its distinct rare tokens, less `_COMMON_WEIGHT` for each common one, reach this score.
+So a passage is foreign if its distinct rare tokens, less `_COMMON_WEIGHT` for each common token, reach this score.
 """
 _GAP_EVIDENCE_TOKENS = 8
 """A gap stays out only if the passage would have had this many tokens in it, were the gap just worth its cost.
@@ -46,7 +46,7 @@ That errs towards longer lists, since a text's tokens come in clusters, and a ga
 _PRIOR_TOKENS = 32
 """Tokens that are added to a passage's length, so that its first few words do not fill every gap."""
 _MARGIN_PAGES = 8
-"""The pages after a used one that always join a foreign text's list. They hold the rarer words of its language."""
+"""The pages after a used page that always join a foreign text's list. They hold the rarer words of its language."""
 _MAX_PAGES = 256
 _MIN_PAGE_SIZE = 32
 
@@ -63,10 +63,10 @@ class Shortlists:
     """Builds the shortlists of one vocabulary.
 
     Every list includes the `first` leading ids, where 0 means the whole vocabulary and None means `USUAL`. With
-    `falls_back`, a text that those cover badly gets the whole vocabulary.
+    `falls_back`, a text that these ids cover badly gets the whole vocabulary.
 
-    With `logit_cost`, a foreign text gets the further pages that pay. That is the share of a round's time that one more
-    id in the list costs.
+    With `logit_cost`, a foreign text gets the further pages that pay. `logit_cost` is the share of a round's time that
+    one more id in the list costs.
     """
 
     def __init__(
@@ -86,13 +86,13 @@ class Shortlists:
         """Return the shortlist for the token after `recent`. This is the object `last` if nothing has changed."""
         pages = self.minimal.pages.copy()
         tokens = np.array(recent, np.int64)
-        used = tokens // self._page_size
-        pages[used[-FALLBACK_TOKENS:]] = True
+        token_pages = tokens // self._page_size
+        pages[token_pages[-FALLBACK_TOKENS:]] = True
         if self._falls_back and np.count_nonzero(pages != self.minimal.pages) >= FALLBACK_PAGES:
             pages[:] = True
-        pages[used] = True
-        if self._logit_cost is not None and (length := self._measure_foreign_passage(tokens)):
-            pages |= self._fill_gaps(used[-length:], self._logit_cost)
+        pages[token_pages] = True
+        if self._logit_cost is not None and (passage_length := self._measure_foreign_passage(tokens)):
+            pages |= self._fill_gaps(token_pages[-passage_length:], self._logit_cost)
         return last if np.array_equal(pages, last.pages) else self._from_pages(pages)
 
     def _measure_foreign_passage(self, tokens: NDArray[np.int64]) -> int:
@@ -125,8 +125,11 @@ class Shortlists:
         return pages
 
     def union(self, lists: list[Shortlist]) -> Shortlist:
-        pages = np.logical_or.reduce([one.pages for one in lists])
-        return next((one for one in lists if np.array_equal(one.pages, pages)), None) or self._from_pages(pages)
+        """Return the shortlist with the pages of all `lists`, reusing one of them if it has all those pages."""
+        pages = np.logical_or.reduce([shortlist.pages for shortlist in lists])
+        return next(
+            (shortlist for shortlist in lists if np.array_equal(shortlist.pages, pages)), None
+        ) or self._from_pages(pages)
 
     def columns(self, subset: Shortlist, superset: Shortlist) -> NDArray[np.bool_] | slice:
         """Return the index that selects the tokens of `subset` from logits that were computed for `superset`."""
@@ -150,10 +153,11 @@ class SlotShortlists:
         self._shortlists = shortlists
         self._restrict_logits = restrict_logits
         self._by_slot: dict[int, Shortlist] = {}
-        self._computed: Shortlist | None = None
+        self._computed_shortlist: Shortlist | None = None
         self._computed_slots: set[int] = set()
 
     def of(self, slot: int) -> Shortlist:
+        """Return the slot's shortlist, which is the minimal shortlist before its first round."""
         return self._by_slot.get(slot, self._shortlists.minimal)
 
     def begin_round(self, recent_by_slot: Mapping[int, Sequence[int]]) -> None:
@@ -164,7 +168,7 @@ class SlotShortlists:
         self.prepare_pass(recent_by_slot)
 
     def prepare_pass(self, slots: Collection[int]) -> None:
-        """Make the next pass cover these slots, which may be those of an earlier round when the worker works ahead.
+        """Make the next pass cover these slots, which may belong to an earlier round when the worker works ahead.
 
         The union never shrinks within a round. Otherwise one request's passes would get shorter when another's chain
         ends.
@@ -172,13 +176,13 @@ class SlotShortlists:
         if self._computed_slots.issuperset(slots):
             return
         union = self._shortlists.union([self.of(slot) for slot in slots])
-        if union is not self._computed:
+        if union is not self._computed_shortlist:
             self._restrict_logits(union)
-        self._computed = union
+        self._computed_shortlist = union
         self._computed_slots = set(slots)
 
     def select(self, slot: int, logits: Logits) -> tuple[Logits, NDArray[np.int32]]:
         """Return a slot's part of one row of the last pass, and the token id of each of those logits."""
-        assert self._computed is not None
+        assert self._computed_shortlist is not None
         shortlist = self.of(slot)
-        return logits[self._shortlists.columns(shortlist, self._computed)], shortlist.ids
+        return logits[self._shortlists.columns(shortlist, self._computed_shortlist)], shortlist.ids

@@ -41,7 +41,7 @@ TRANSLATED_AT_ONCE = 1024
 """The number of target tokens that are translated in one chunk, which takes a few milliseconds."""
 _TAIL_RESERVE = 96
 """The positions reserved for the unfinished word and the drafts. A chain that needs more than are left ends early."""
-_BROKEN = DraftOutput(None, nan)
+_FAILED_OUTPUT = DraftOutput(None, nan)
 """A draft output with a confidence of NaN, which fails the step of that request alone."""
 type _Estimate = Generator[Question, None, Distribution]
 
@@ -56,13 +56,18 @@ class _DistributionCache:
     """The estimates of this round's guesses that wait for a pass, by the tokens of their chains."""
 
     def has_answer(self, question: Question) -> bool:
+        """Return whether all distributions that the question asks for are cached."""
         tail, count = question
         return all(tail[: len(tail) - back] in self.by_tail for back in range(count))
 
     def move_to(self, text: list[int]) -> None:
         """Keep only the distributions that may still follow `text`, which has grown."""
-        new = tuple(text[self.text_length :]) if self.by_tail else ()
-        self.by_tail = {tail[len(new) :]: value for tail, value in self.by_tail.items() if tail[: len(new)] == new}
+        new_tokens = tuple(text[self.text_length :]) if self.by_tail else ()
+        self.by_tail = {
+            tail[len(new_tokens) :]: distribution
+            for tail, distribution in self.by_tail.items()
+            if tail[: len(new_tokens)] == new_tokens
+        }
         self.text_length = len(text)
         self.waiting.clear()
 
@@ -87,7 +92,7 @@ class TranslatingDrafter(ModelSlots):
         self._views: dict[int, TranslatedText] = {}
         self._distributions: dict[int, _DistributionCache] = {}
         self._logits = np.full(len(self.draft_ids), -np.inf, np.float32)
-        self._likely = list[int]()
+        self._candidate_tokens = list[int]()
         self._scratch = np.empty(len(translator.draft.pieces), np.float32)
         translator.target.longer_share(b" ")  # sorts the vocabulary, which no round should wait for
 
@@ -127,35 +132,40 @@ class TranslatingDrafter(ModelSlots):
             self._choose_shortlists(self._shortlists, chains)
 
     def _choose_shortlists(self, shortlists: SlotShortlists, chains: Sequence[DraftChain]) -> None:
-        """Choose them from the drafter's own tokens, and forget the distributions over a slot's previous shortlist."""
-        previous = {chain.slot: shortlists.of(chain.slot) for chain in chains}
-        recent = {}
+        """Choose each slot's shortlist from the drafter's tokens. If it has changed, drop the cached distributions."""
+        previous_shortlists = {chain.slot: shortlists.of(chain.slot) for chain in chains}
+        recent_tokens = {}
         for chain in chains:
             view = self._views[chain.slot]
             tail, _ = view.tail(chain.tokens)
-            recent[chain.slot] = [*view.draft_tokens[-RECENT:], *tail]
-        shortlists.begin_round(recent)
-        for slot, shortlist in previous.items():
+            recent_tokens[chain.slot] = [*view.draft_tokens[-RECENT:], *tail]
+        shortlists.begin_round(recent_tokens)
+        for slot, shortlist in previous_shortlists.items():
             if shortlists.of(slot) is not shortlist:
                 self._distributions[slot].by_tail.clear()
 
     def next_logits(self, chains: Sequence[DraftChain]) -> Iterator[DraftOutput | None]:
         """Advance one generator for each chain, and batch the forward passes that they ask for."""
-        found: dict[int, Distribution] = {}
-        asking = {chain.slot: self._estimate_next_token(chain) for chain in chains}
-        while asking:
+        finished_distributions: dict[int, Distribution] = {}
+        running_estimates = {chain.slot: self._estimate_next_token(chain) for chain in chains}
+        while running_estimates:
             questions: dict[int, Question] = {}
-            for slot, work in asking.items():
+            for slot, estimate in running_estimates.items():
                 try:
-                    questions[slot] = next(work)
+                    questions[slot] = next(estimate)
                 except StopIteration as end:
-                    found[slot] = end.value
+                    finished_distributions[slot] = end.value
                     continue
                 if len(questions[slot][0]) >= self._contexts.rollback:  # it could not be rolled back
-                    found[slot] = {}
+                    finished_distributions[slot] = {}
                     del questions[slot]
-            asking = {slot: asking[slot] for slot in self._answer(questions)}
-        return (self._make_output(chain, found[chain.slot]) if chain.slot in found else _BROKEN for chain in chains)
+            running_estimates = {slot: running_estimates[slot] for slot in self._answer(questions)}
+        return (
+            self._make_output(chain, finished_distributions[chain.slot])
+            if chain.slot in finished_distributions
+            else _FAILED_OUTPUT
+            for chain in chains
+        )
 
     def branch_logits(self, chains: Sequence[DraftChain]) -> Iterator[tuple[int, DraftOutput | None]]:
         """Finish the chains that need no more pass, or if there are none, run the next pass of as many as fit.
@@ -184,15 +194,15 @@ class TranslatingDrafter(ModelSlots):
     def _answer_in_tree(self, slot: int, questions: list[Question]) -> bool:
         """Answer the first question and as many more as fit into its pass. Return False if that is impossible."""
         # A tree begins after the committed text, so it can neither prefill that nor give the logits of its last token.
-        after_text = [(tail, count) for tail, count in questions if count <= len(tail)]
-        if self._contexts.backlog(slot) or questions[0] not in after_text:
+        tree_questions = [(tail, count) for tail, count in questions if count <= len(tail)]
+        if self._contexts.backlog(slot) or questions[0] not in tree_questions:
             return bool(self._answer({slot: questions[0]}))
         if self._shortlists:
             self._shortlists.prepare_pass([slot])
-        answers = self._contexts.branch_logits(slot, after_text, self.branches_per_pass)
+        answers = self._contexts.branch_logits(slot, tree_questions, self.branches_per_pass)
         return bool(answers) and all(
             self._cache_distributions(slot, tail, logits)
-            for (tail, _), logits in zip(after_text, answers, strict=False)
+            for (tail, _), logits in zip(tree_questions, answers, strict=False)
         )
 
     def _backlog(self, slot: int) -> int:
@@ -206,14 +216,14 @@ class TranslatingDrafter(ModelSlots):
     def _estimate_next_token(self, chain: DraftChain) -> _Estimate:
         view = self._views[chain.slot]
         translator = self._translator
-        tail, unfinished = view.tail(chain.tokens)
+        tail, unfinished_count = view.tail(chain.tokens)
         length = len(view.draft_tokens) + len(tail)
         if chain.slot in self._unready or not 0 < length < self._contexts.capacity - LOOK_AHEAD:
             return {}
-        position = NextToken(
+        estimator = NextToken(
             translator.target, translator.draft, self._distributions[chain.slot].by_tail, chain.tokens[-1]
         )
-        return (yield from position.estimate(tail, min(unfinished, length - 1), _stop_probability(chain)))
+        return (yield from estimator.estimate(tail, min(unfinished_count, length - 1), _stop_probability(chain)))
 
     def _answer(self, questions: dict[int, Question]) -> list[int]:
         """Answer all questions in one pass, and cache the distributions. Return the slots whose logits are finite."""
@@ -251,15 +261,17 @@ class TranslatingDrafter(ModelSlots):
         return True
 
     def _make_output(self, chain: DraftChain, probabilities: Distribution) -> DraftOutput | None:
-        self._logits[self._likely] = -np.inf
-        self._likely = [token for token, probability in probabilities.items() if probability > 0]
-        if not self._likely:
+        self._logits[self._candidate_tokens] = -np.inf
+        self._candidate_tokens = [token for token, probability in probabilities.items() if probability > 0]
+        if not self._candidate_tokens:
             return None
-        self._logits[self._likely] = [log(probabilities[token]) for token in self._likely]
-        best = max(probabilities.values())
+        self._logits[self._candidate_tokens] = [log(probabilities[token]) for token in self._candidate_tokens]
+        top_probability = max(probabilities.values())
         offset, slope = _calibration(chain)
         return DraftOutput(
-            self._logits, offset + slope * max(min(log(best / max(1 - best, 1e-9)), MAX_LOG_ODDS), -MAX_LOG_ODDS)
+            self._logits,
+            offset
+            + slope * max(min(log(top_probability / max(1 - top_probability, 1e-9)), MAX_LOG_ODDS), -MAX_LOG_ODDS),
         )
 
 

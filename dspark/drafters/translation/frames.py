@@ -1,8 +1,8 @@
-"""Translates the markup of the target's chat template into that of a draft model with another tokenizer.
+"""Translates the markup of the target's chat template into the markup of a draft model with another tokenizer.
 
 A frame is a run of such markup: what a template writes between messages, or the special tokens around reasoning and
 tool calls. The target's frames are recognized from their tokens alone, since a worker may have only the target's
-vocabulary. The drafter's come from its own template. A misread frame lowers the acceptance rate, and nothing else.
+vocabulary. The drafter's frames come from its template. A misread frame only lowers the acceptance rate.
 """
 
 import re
@@ -19,7 +19,7 @@ _ROLES = {
     **dict.fromkeys(("assistant", "model"), "assistant"),
 }
 _CHANNELS = ("analysis", "commentary", "final", "thought")
-_MISTRAL = {"[SYSTEM_PROMPT]": "system", "[INST]": "user", "[/INST]": "assistant", "[/TOOL_RESULTS]": "assistant"}
+_MISTRAL_ROLES = {"[SYSTEM_PROMPT]": "system", "[INST]": "user", "[/INST]": "assistant", "[/TOOL_RESULTS]": "assistant"}
 _ROLE_IN_CONTROL = re.compile(rf"<\W*({'|'.join(_ROLES)})\W*>", re.IGNORECASE)
 _REASONING_MARKERS = {
     **dict.fromkeys(("<think>", "[THINK]", "<|channel>"), b"<think>"),
@@ -34,7 +34,7 @@ _SYSTEM = "Qsystemq"
 _USER = "Quserq"
 _ANSWER = "Qanswerq"
 _LATER = "Qlaterq"
-_PLAIN = "User: ", "User: ", "\n\nUser: ", "\n\nAssistant:"
+_PLAIN_TURNS = "User: ", "User: ", "\n\nUser: ", "\n\nAssistant:"
 """The turns of a model without a template."""
 
 
@@ -59,8 +59,8 @@ class FrameTranslator:
         self.start = tuple(probe[:1]) if probe[0] in draft.controls else ()
         if turns is None:
             turns = turns_of(draft.tokenizer)
-        before_system, before_first_user, before_user, before_answer = turns or _PLAIN
-        texts = {  # by role, and by whether the turn is the first
+        before_system, before_first_user, before_user, before_answer = turns or _PLAIN_TURNS
+        turn_headers = {  # by role, and by whether the turn is the first
             ("system", True): before_system,
             ("user", True): before_first_user,
             ("assistant", True): before_first_user + before_answer,
@@ -68,7 +68,7 @@ class FrameTranslator:
             ("user", False): before_user,
             ("assistant", False): before_answer,
         }
-        self._turns = {place: self._encode_turn(text, *place) for place, text in texts.items()}
+        self._turns = {turn_key: self._encode_turn(text, *turn_key) for turn_key, text in turn_headers.items()}
 
     def goes_on(self, frame: Sequence[int], token: int) -> bool:
         """Return whether `token` continues the frame, as a marker, white space, or the name of a role or channel."""
@@ -76,12 +76,12 @@ class FrameTranslator:
             return False
         if token in self.markers:
             return True
-        *before, (marker, text) = self._parts([*frame, token])
+        *earlier_parts, (marker, text) = self._parts([*frame, token])
         if not text.strip():
             return True
-        names = _CHANNELS if "channel" in marker else () if _role([*before, (marker, b"")]) else _ROLES
+        allowed_names = _CHANNELS if "channel" in marker else () if _role([*earlier_parts, (marker, b"")]) else _ROLES
         word = text.decode(errors="replace")
-        return any(name.startswith(word) or name == word.rstrip() for name in names)
+        return any(name.startswith(word) or name == word.rstrip() for name in allowed_names)
 
     def translate(self, frame: Sequence[int], is_first: bool) -> tuple[int, ...]:
         """Return the draft model's tokens for a frame of the target's."""
@@ -117,20 +117,20 @@ class FrameTranslator:
 def _role(parts: Sequence[tuple[str, bytes]]) -> str | None:
     """Return the role of the chat turn that these parts open, or None if they open none."""
     for marker, text in reversed(parts):
-        named = _ROLE_IN_CONTROL.fullmatch(marker)
-        word = named[1].lower() if named else text.decode(errors="replace").strip()
-        if role := _MISTRAL.get(marker) or _ROLES.get(word):
+        role_match = _ROLE_IN_CONTROL.fullmatch(marker)
+        word = role_match[1].lower() if role_match else text.decode(errors="replace").strip()
+        if role := _MISTRAL_ROLES.get(marker) or _ROLES.get(word):
             return role
     return None
 
 
 def turns_of(tokenizer: ChatTokenizer) -> tuple[str, str, str, str]:
-    """Return what the template writes before a system message, the first user message, a later one, and an answer."""
+    """Return what the template writes before a system message, a first and a later user message, and an answer."""
     system, user, answer, later = (
         {"role": role, "content": text}
         for role, text in (("system", _SYSTEM), ("user", _USER), ("assistant", _ANSWER), ("user", _LATER))
     )
-    _, before_first_user, before_user, before_answer = _PLAIN
+    _, before_first_user, before_user, before_answer = _PLAIN_TURNS
     with suppress(ChatTemplateError, ValueError):
         text = tokenizer.apply_chat_template([user, answer, later])
         before_first_user, _, before_user, before_answer = re.split(f"{_USER}|{_ANSWER}|{_LATER}", text)

@@ -1,12 +1,12 @@
 """Estimates the distribution of the target's next token with a model that has another tokenizer.
 
-The target's last token may end inside one of the drafter's. So the drafter is also asked a few tokens earlier, for
-tokens that begin with what has been written since (token healing). The target's next token may also span several of the
-drafter's. So the likeliest continuation is followed until it cannot become a longer target token, or has
+The target's last token may end inside a drafter token. So the drafter is also asked a few tokens earlier, for
+tokens that begin with what has been written since (token healing). The target's next token may also span several
+drafter tokens. So the likeliest continuation is followed until it cannot become a longer target token, or has
 become too unlikely to be worth a pass.
 
-The estimate need not be the true distribution of either model. The output stays exact because the draft distribution
-that is made from it is both the one that is sampled and the one that is sent.
+The estimate need not be the true distribution of either model. The output stays exact because the verifier gets the
+same draft distribution that the draft was sampled from.
 """
 
 import re
@@ -48,17 +48,17 @@ type Question = tuple[Tail, int]
 def top_probabilities(logits: Logits, ids: Int32s | None, scratch: Logits) -> Distribution | None:
     """Return the softmax probabilities of the top tokens, or None if the largest logit is not finite.
 
-    `ids` holds the token of each logit, if they are those of a shortlist.
+    `ids` holds the token of each logit, if the logits cover only a shortlist.
     """
     if not np.isfinite(logits.max()):
         return None
-    best = top_indices(logits, _TOP_K)
-    best = best[np.argsort(-logits[best], kind="stable")]
-    top_logit: np.float32 = logits[best[0]]
+    top_k_indices = top_indices(logits, _TOP_K)
+    top_k_indices = top_k_indices[np.argsort(-logits[top_k_indices], kind="stable")]
+    top_logit: np.float32 = logits[top_k_indices[0]]
     np.subtract(logits, top_logit, out=scratch)
     np.exp(scratch, out=scratch)
-    tokens = best if ids is None else ids[best]
-    return dict(zip(tokens.tolist(), (scratch[best] / scratch.sum()).tolist(), strict=True))
+    tokens = top_k_indices if ids is None else ids[top_k_indices]
+    return dict(zip(tokens.tolist(), (scratch[top_k_indices] / scratch.sum()).tolist(), strict=True))
 
 
 class _Continuation(NamedTuple):
@@ -85,8 +85,9 @@ class NextToken:
     ) -> None:
         self._target = target
         self._draft = draft
-        self._known = known
+        self._known_distributions = known
         self._last = target.pieces[last]
+        """The bytes of the last target token."""
 
     def estimate(self, tail: Tail, unfinished: int, ends_below: float) -> Generator[Question, None, Distribution]:
         """Return the probabilities of target tokens, in no order, or none if the drafter would end its message.
@@ -94,51 +95,61 @@ class NextToken:
         `tail` and `unfinished` come from `TranslatedText.tail`. A draft with a probability below `ends_below` ends the
         chain.
         """
-        first = len(tail) - min(unfinished, MAX_HEALED_TOKENS)
-        missing = [at for at in range(first, len(tail)) if tail[:at] not in self._known]
-        if missing:
-            yield tail, len(tail) - missing[0] + 1
-        continuations, spellings = self._heal(tail, first)
+        heal_start = len(tail) - min(unfinished, MAX_HEALED_TOKENS)
+        unknown_lengths = [
+            length for length in range(heal_start, len(tail)) if tail[:length] not in self._known_distributions
+        ]
+        if unknown_lengths:
+            yield tail, len(tail) - unknown_lengths[0] + 1
+        continuations, spellings = self._heal(tail, heal_start)
         weight, tail = max(spellings)
-        if tail not in self._known:
+        if tail not in self._known_distributions:
             yield tail, 1
-        distribution = self._known[tail]
+        distribution = self._known_distributions[tail]
         continuations += self._continuations(tail, b"", weight)
         # A control token has no bytes, and is taken to end the message.
-        ending = next((share for token, share in distribution.items() if not self._draft.pieces[token]), 0.0)
-        best = max(continuations, default=None)
-        if best is None or best.probability <= weight * ending:
+        end_probability = next((share for token, share in distribution.items() if not self._draft.pieces[token]), 0.0)
+        best_continuation = max(continuations, default=None)
+        if best_continuation is None or best_continuation.probability <= weight * end_probability:
             return {}
-        unseen = sum(probability for probability, _ in spellings) - weight * (sum(distribution.values()) - ending)
-        total = max(unseen, 0.0) + sum(continuation.probability for continuation in continuations)
+        unlisted_probability = sum(probability for probability, _ in spellings) - weight * (
+            sum(distribution.values()) - end_probability
+        )
+        total_probability = max(unlisted_probability, 0.0) + sum(
+            continuation.probability for continuation in continuations
+        )
         probabilities = defaultdict[int, float](float)
         for continuation in continuations:
-            probabilities[continuation.token] += 0.0 if continuation is best else continuation.probability / total
-        is_last = probabilities[best.token] + best.probability / total < ends_below
+            probabilities[continuation.token] += (
+                0.0 if continuation is best_continuation else continuation.probability / total_probability
+            )
+        is_last = (
+            probabilities[best_continuation.token] + best_continuation.probability / total_probability < ends_below
+        )
         min_share = LIKELY_LONGER if is_last else 0.0
         min_probability = min(ends_below, MIN_FOLLOWED_PROBABILITY)
-        best = best._replace(probability=best.probability / total)
-        yield from self._follow(best, min_share, min_probability, probabilities)
+        best_continuation = best_continuation._replace(probability=best_continuation.probability / total_probability)
+        yield from self._follow(best_continuation, min_share, min_probability, probabilities)
         return probabilities
 
-    def _heal(self, tail: Tail, first: int) -> tuple[list[_Continuation], list[tuple[float, Tail]]]:
-        """Return the continuations that replace tokens from `first` on, and the text's likely tokenizations."""
+    def _heal(self, tail: Tail, heal_start: int) -> tuple[list[_Continuation], list[tuple[float, Tail]]]:
+        """Return the continuations that replace tokens from `heal_start` on, and the text's likely tokenizations."""
         pieces = self._draft.pieces
         continuations = list[_Continuation]()
         spellings = []
         weight = 1.0
-        for at in range(first, len(tail)):
-            distribution = self._known[tail[:at]]
-            written = b"".join([pieces[token] for token in tail[at:]])
-            continuations += self._continuations(tail[:at], written, weight)
-            if at < len(tail) - 1 and (whole := self._draft.ids.get(written, -1)) in distribution:
-                spellings.append((weight * distribution[whole], (*tail[:at], whole)))
-            weight *= distribution.get(tail[at]) or max(min(distribution.values()) / 2, 1e-12)
+        for length in range(heal_start, len(tail)):
+            distribution = self._known_distributions[tail[:length]]
+            written_bytes = b"".join([pieces[token] for token in tail[length:]])
+            continuations += self._continuations(tail[:length], written_bytes, weight)
+            if length < len(tail) - 1 and (merged_token := self._draft.ids.get(written_bytes, -1)) in distribution:
+                spellings.append((weight * distribution[merged_token], (*tail[:length], merged_token)))
+            weight *= distribution.get(tail[length]) or max(min(distribution.values()) / 2, 1e-12)
         return continuations, [*spellings, (weight, tail)]
 
     def _continuations(self, tail: Tail, written: bytes, weight: float) -> Iterator[_Continuation]:
         """Yield the likely tokens after `tail` that begin with the bytes `written` and add more."""
-        for draft_token, probability in self._known[tail].items():
+        for draft_token, probability in self._known_distributions[tail].items():
             piece = self._draft.pieces[draft_token]
             if len(piece) > len(written) and piece.startswith(written):
                 text = piece[len(written) :]
@@ -146,17 +157,17 @@ class NextToken:
                     yield _Continuation(weight * probability, (*tail, draft_token), text, token)
 
     def _would_join(self, token: int) -> bool:
-        """Return whether `token` would merge with the last one, so that the target would have written both as one."""
-        both = self._last + self._target.pieces[token]
+        """Return whether the target's tokenizer would merge `token` with the last token."""
+        joined_bytes = self._last + self._target.pieces[token]
         target = self._target
-        if both.isspace():
-            return self._joins(both + b"a")
-        is_token = both in target.ids
-        if is_token and _SPACE_OR_PUNCTUATION.fullmatch(both):
-            return self._joins(both + b"\n\n")
+        if joined_bytes.isspace():
+            return self._absorbs_last_token(joined_bytes + b"a")
+        is_token = joined_bytes in target.ids
+        if is_token and _SPACE_OR_PUNCTUATION.fullmatch(joined_bytes):
+            return self._absorbs_last_token(joined_bytes + b"\n\n")
         return is_token and bool(self._last)
 
-    def _joins(self, text: bytes) -> bool:
+    def _absorbs_last_token(self, text: bytes) -> bool:
         return bool(self._last) and self._target.pieces[self._target.spell(text)[0]] != self._last
 
     def _follow(
@@ -171,19 +182,19 @@ class NextToken:
                 break
             if probability < min_probability:
                 break
-            if tail not in self._known:
+            if tail not in self._known_distributions:
                 yield tail, 1
-            likely = list(islice(self._known[tail].items(), _LOOK_AHEAD_TOP_K))
-            (best, share), *others = likely
-            probability /= sum(other for _, other in likely)
-            for draft_token, other in others:
+            top_candidates = list(islice(self._known_distributions[tail].items(), _LOOK_AHEAD_TOP_K))
+            (top_token, top_probability), *other_candidates = top_candidates
+            probability /= sum(candidate_probability for _, candidate_probability in top_candidates)
+            for draft_token, candidate_probability in other_candidates:
                 is_exact = bool(_SPACE_OR_PUNCTUATION.fullmatch(text))
                 target_token = self._first_target_token(text + pieces[draft_token], is_exact=is_exact)
-                probabilities[target_token] += probability * other
-            probability = probability * share
-            tail = (*tail, best)
-            text = text + pieces[best]
-            if not pieces[best]:
+                probabilities[target_token] += probability * candidate_probability
+            probability = probability * top_probability
+            tail = (*tail, top_token)
+            text = text + pieces[top_token]
+            if not pieces[top_token]:
                 break
         if text != self._target.pieces[token]:
             token = self._first_target_token(text, is_exact=True)

@@ -71,8 +71,8 @@ class TranslatedText:
     """One slot's committed text in the drafter's tokens.
 
     `draft_tokens` holds the drafter's tokens for the finished words. If they exceed the capacity, it keeps the first
-    `opening` and the most recent ones. `target_token_count` counts the target tokens received, and `untranslated` holds
-    those still waiting.
+    `opening` tokens and the most recent tokens. `target_token_count` counts the target tokens received, and
+    `untranslated` holds the target tokens that are still waiting.
     """
 
     def __init__(self, translator: WordTranslator, draft_tokens: list[int], capacity: int, opening: int = 0) -> None:
@@ -81,21 +81,23 @@ class TranslatedText:
         self.untranslated = list[int]()
         self._translator = translator
         self._capacity = capacity
-        self._word = TranslatedWord()
+        self._unfinished_word = TranslatedWord()
         self._opening = max(opening, len(translator.frames.start))
 
     def add(self, first: int, tokens: Sequence[int]) -> None:
         """Queue target tokens from position `first` on, skipping those that are already known."""
-        new = tokens[self.target_token_count - first :]
-        self.untranslated += new
-        self.target_token_count += len(new)
+        new_tokens = tokens[self.target_token_count - first :]
+        self.untranslated += new_tokens
+        self.target_token_count += len(new_tokens)
 
     def translate(self, count: int) -> bool:
         """Translate up to `count` queued tokens. Return whether the window slid, which drops about half of it."""
-        *finished, self._word = self._translator.words(self._word, self.untranslated[:count])
+        *finished_words, self._unfinished_word = self._translator.words(
+            self._unfinished_word, self.untranslated[:count]
+        )
         del self.untranslated[:count]
         has_moved = False
-        for word in finished:
+        for word in finished_words:
             self.draft_tokens += self._translator.spell(word)
             if len(self.draft_tokens) > self._capacity:
                 del self.draft_tokens[self._opening : self._opening + len(self.draft_tokens) - self._capacity // 2]
@@ -105,11 +107,13 @@ class TranslatedText:
     def tail(self, tokens: Sequence[int]) -> tuple[tuple[int, ...], int]:
         """Translate the unfinished word followed by `tokens`, without committing anything.
 
-        Return the drafter's tokens, and how many of the last ones could still merge with later text.
+        Return the drafter's tokens, and how many of them, at the end, could still merge with later text.
         """
-        *finished, last = self._translator.words(self._word, tokens)
-        tail = tuple(token for word in finished for token in self._translator.spell(word))
-        if not last.text:
-            return (*tail, *self._translator.spell(last)), 0
-        unfinished = self._translator.draft.spell_unfinished(last.text)
-        return (*tail, *(self._translator.frames.start if last.is_first else ()), *unfinished), len(unfinished)
+        *finished_words, last_word = self._translator.words(self._unfinished_word, tokens)
+        tail = tuple(token for word in finished_words for token in self._translator.spell(word))
+        if not last_word.text:
+            return (*tail, *self._translator.spell(last_word)), 0
+        unfinished_tokens = self._translator.draft.spell_unfinished(last_word.text)
+        return (*tail, *(self._translator.frames.start if last_word.is_first else ()), *unfinished_tokens), len(
+            unfinished_tokens
+        )

@@ -26,6 +26,8 @@ class TranslationVocabulary:
 
     `pieces` holds the bytes of each id, and is empty for control tokens and padding. `controls` holds the text of each
     control token. For a target, a `TokenTable` that can encode may replace the tokenizer.
+
+    `ids` maps a piece to its token. `spell` and `first` are the cached forms of `_spell` and `_first`.
     """
 
     def __init__(self, tokenizer: ChatTokenizer | TokenTable, size: int) -> None:
@@ -37,7 +39,7 @@ class TranslationVocabulary:
         else:
             # Of two tokens with the same bytes the later is the usual one: SentencePiece's single bytes come first.
             self.ids = {piece: token for token, piece in enumerate(self.pieces) if piece}
-        self._longest = max(map(len, self.ids))
+        self._max_piece_bytes = max(map(len, self.ids))
         self.spell = lru_cache(REMEMBERED_WORDS)(self._spell)
         self.first = lru_cache(REMEMBERED_WORDS)(self._first)
 
@@ -65,24 +67,24 @@ class TranslationVocabulary:
 
         SentencePiece puts a space before a text. The second attempt prevents that with a leading line break.
         """
-        for lead in ("", "\n"):
-            tokens = self.tokenizer.encode(lead + text)
-            left = data
-            for at in reversed(range(len(tokens))):
-                piece = self.pieces[tokens[at]] if tokens[at] < len(self.pieces) else b""
-                if not (piece and left.endswith(piece)):
+        for prefix in ("", "\n"):
+            tokens = self.tokenizer.encode(prefix + text)
+            unmatched_bytes = data
+            for index in reversed(range(len(tokens))):
+                piece = self.pieces[tokens[index]] if tokens[index] < len(self.pieces) else b""
+                if not (piece and unmatched_bytes.endswith(piece)):
                     break
-                if not (left := left.removesuffix(piece)):
-                    return tokens[at:]
+                if not (unmatched_bytes := unmatched_bytes.removesuffix(piece)):
+                    return tokens[index:]
         return []
 
     def _longest_matches(self, data: bytes) -> list[int]:
         tokens = []
-        at = 0
-        while at < len(data):
-            token = self._first(data[at : at + self._longest])
+        offset = 0
+        while offset < len(data):
+            token = self._first(data[offset : offset + self._max_piece_bytes])
             tokens += [] if token is None else [token]
-            at += 1 if token is None else len(self.pieces[token])
+            offset += 1 if token is None else len(self.pieces[token])
         return tokens
 
     def _first(self, data: bytes) -> int | None:
@@ -91,16 +93,19 @@ class TranslationVocabulary:
 
     def longer_share(self, data: bytes) -> float:
         """Estimate the probability that a token which begins with `data` is longer than it. Return 0 if none is."""
-        ordered, sums = self._ordered
-        first = bisect_left(ordered, data)
-        end = bisect_left(ordered, data + b"\xff" * self._longest, first)
+        sorted_pieces, cumulative_shares = self._sorted_pieces
+        first = bisect_left(sorted_pieces, data)
+        end = bisect_left(sorted_pieces, data + b"\xff" * self._max_piece_bytes, first)
         if first == end:
             return 0.0
-        first_longer = first + 1 if ordered[first] == data else first
-        return float((sums[end] - sums[first_longer]) / (sums[end] - sums[first]))
+        first_longer = first + 1 if sorted_pieces[first] == data else first
+        return float(
+            (cumulative_shares[end] - cumulative_shares[first_longer])
+            / (cumulative_shares[end] - cumulative_shares[first])
+        )
 
     @cached_property
-    def _ordered(self) -> tuple[list[bytes], NDArray[np.float64]]:
+    def _sorted_pieces(self) -> tuple[list[bytes], NDArray[np.float64]]:
         """The pieces in lexicographic order, and the total share of the tokens before each."""
         tokens = sorted(self.ids.values(), key=self.pieces.__getitem__)
         shares = 1 / (np.array(tokens) + _ZIPF_OFFSET)

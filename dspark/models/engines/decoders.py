@@ -26,6 +26,8 @@ logger = logging.getLogger(__name__)
 
 
 class DecoderEngine(ModelEngine):
+    """A `ModelEngine` that computes a `DecoderConfig` with dspark's code, as opposed to llama.cpp's."""
+
     supports_tensor_parallel = True
     reads_ternary_formats = False
     """Whether the engine takes ternary weights. An engine that would expand their two bits to sixteen does not."""
@@ -40,11 +42,12 @@ class DecoderEngine(ModelEngine):
             if source.config.ngrams:
                 source.ngram_table()  # this checks the n-gram table, for which more formats are allowed
 
-    def _check_format(self, name: str, kind: int) -> None:
-        check_format(name, kind)
-        if kind in TERNARY_FORMATS and not self.reads_ternary_formats:
+    def _check_format(self, name: str, ggml_type: int) -> None:
+        check_format(name, ggml_type)
+        if ggml_type in TERNARY_FORMATS and not self.reads_ternary_formats:
             raise ModelConfigError(
-                f"{name} is stored in {format_name(kind)}, which this engine does not run: use --engine packed on a CPU"
+                f"{name} is stored in {format_name(ggml_type)}, which this engine does not run: "
+                "use --engine packed on a CPU"
             )
 
     @staticmethod

@@ -38,6 +38,7 @@ class EmbeddingModel(ABC):
     stated_pooling: str | None
     """The pooling that the model's files name. --pooling may have replaced it."""
     trained_context: int
+    """The context length that the model was trained for, in tokens."""
     weight_bytes: int
     is_normalized = True
     """Whether the model's vectors are to be scaled to length 1."""
@@ -79,19 +80,22 @@ class EmbeddingModel(ABC):
         return None
 
     @abstractmethod
-    def load(self) -> Embed: ...
+    def load(self) -> Embed:
+        """Load the weights, and return the function that runs a pass."""
 
     def list_warnings(self) -> list[str]:
         """Return the options that have no effect, or that make the vectors differ from the published model's."""
         options = self._options
-        ignored = []
+        ignored_options = []
         if options.engine not in (AUTO, self.engine_name):
-            ignored.append(f"--engine {options.engine}")
+            ignored_options.append(f"--engine {options.engine}")
         if options.device != "cpu" and not self.gpus:
-            ignored.append(f"--device {options.device}")
+            ignored_options.append(f"--device {options.device}")
         if options.quantization != "none" and not self.can_quantize:
-            ignored.append(f"--quantization {options.quantization}")
-        warnings = [f"{option} does not apply to this model, which runs on {self.engine_name}" for option in ignored]
+            ignored_options.append(f"--quantization {options.quantization}")
+        warnings = [
+            f"{option} does not apply to this model, which runs on {self.engine_name}" for option in ignored_options
+        ]
         if self.stated_pooling not in (None, self.pooling):
             warnings.append(
                 f"--pooling {options.pooling} replaces the {self.stated_pooling} pooling that this model names, which "

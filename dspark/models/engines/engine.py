@@ -44,7 +44,7 @@ _ACTIVATION_BYTES_PER_HIDDEN_UNIT = 90
 
 
 class OutOfScopeError(ModelConfigError):
-    """A refusal that is not specific to the given files or options. It is shown only if no engine has a better one."""
+    """A refusal that is not specific to the given files or options. It is shown only for lack of a better reason."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,11 +140,11 @@ class ModelEngineOptions:
             return f"--n-gpu-layers {'all' if layers == ALL_LAYERS else layers}"
         if self.mmap_experts:
             return "--mmap-experts"
-        names = ["rpc", "n_cpu_moe", "moe_cache_mib", "cache_type_k", "cache_type_v"]
+        llama_only_names = ["rpc", "n_cpu_moe", "moe_cache_mib", "cache_type_k", "cache_type_v"]
         if self.role != "draft model":  # a draft model inherits its target's split without asking for it
-            names.append("tensor_split")
-        given = [name for name in names if getattr(self, name) != getattr(defaults, name)]
-        return f"--{given[0].replace('_', '-')} {getattr(self, given[0])}" if given else None
+            llama_only_names.append("tensor_split")
+        changed_names = [name for name in llama_only_names if getattr(self, name) != getattr(defaults, name)]
+        return f"--{changed_names[0].replace('_', '-')} {getattr(self, changed_names[0])}" if changed_names else None
 
 
 def refuse_holes(source: TargetSource, options: ModelEngineOptions) -> None:
@@ -212,7 +212,7 @@ class ModelEngine(ABC):
     def tokenizer(source: TargetSource) -> ChatTokenizer:
         """Load the model's tokenizer.
 
-        The first engine that can load one provides it, whichever engine computes, so that all peers use the same.
+        The first engine that can load one provides it, whichever engine computes, so that all peers agree on it.
         """
         return source.tokenizer()
 
@@ -262,11 +262,14 @@ class ModelEngine(ABC):
         self._refuse_holes()
         if self.choice_reason:
             logger.info("%s runs on the engine %s, because %s", self.source.name, self.name, self.choice_reason)
-        suppressed = self.source.suppressed_ids() if self.options.role == "verifier" else ()
-        return self._finish_load(self._load(positions, share), suppressed, share.predicted if share else None)
+        suppressed_ids = self.source.suppressed_ids() if self.options.role == "verifier" else ()
+        return self._finish_load(self._load(positions, share), suppressed_ids, share.predicted if share else None)
 
     def _finish_load(self, model: Target, suppressed: Sequence[int], predicted: range | None = None) -> Target:
-        """Close the files, name the model's layout, and keep it from giving the `suppressed` tokens."""
+        """Close the files, name the model's layout, and keep it from giving the `suppressed` tokens.
+
+        `predicted` is the range of token ids for which this rank computes logits, or None for all.
+        """
         from dspark.models.engines.suppressing import suppressing  # `--help` must not import numpy
         from dspark.models.files import kept_files
 

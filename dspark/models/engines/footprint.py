@@ -67,11 +67,12 @@ class Offload:
         """What the GPUs hold of the model."""
         with_experts = self.parts[self.gpu_layers]
         first_gpu_layer = self.total_layers - self.gpu_layers
-        left_behind_bytes = sum(self.expert_bytes[first_gpu_layer : self.cpu_moe_layers])
-        return OffloadedPart(with_experts.weight_bytes - left_behind_bytes, with_experts.kv_fraction)
+        experts_on_host_bytes = sum(self.expert_bytes[first_gpu_layer : self.cpu_moe_layers])
+        return OffloadedPart(with_experts.weight_bytes - experts_on_host_bytes, with_experts.kv_fraction)
 
     @property
     def host_expert_bytes(self) -> int:
+        """The size of the MoE experts that stay on the host, with their layers or because of `cpu_moe_layers`."""
         first_gpu_layer = self.total_layers - self.gpu_layers
         return sum(self.expert_bytes[: max(first_gpu_layer, self.cpu_moe_layers)])
 

@@ -94,14 +94,14 @@ def holds_tensor(config: DecoderConfig, layers: range, name: str) -> bool:
 
 def slice_tensors[Tensor](config: DecoderConfig, layers: range, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return a pipeline stage's tensors, under the names that they have in `slice_config`."""
-    sliced = {}
+    stage_tensors = {}
     for name, tensor in tensors.items():
         if not holds_tensor(config, layers, name):
             continue
         if (layer := find_layer(name)) is not None:
             name = name.replace(f"{_LAYER_PREFIX}{layer}.", f"{_LAYER_PREFIX}{layer - layers.start}.", 1)
-        sliced[name] = tensor
-    return sliced
+        stage_tensors[name] = tensor
+    return stage_tensors
 
 
 def select_taps(layer_count: int, layers: range, tap_layers: Iterable[int]) -> list[int]:

@@ -76,7 +76,7 @@ class DeviceBlockDrafter(BlockSlots):
     def add_taps(self, slot: int, first: int, taps: Taps) -> None:
         """Queue the taps of the positions from `first` on. They wait for the next round unless the buffer is full."""
         self._ends[slot] = first + len(taps)
-        # `first`, `_starts` and `_ends` are positions in the text. Those in the KV cache count from the slot's start.
+        # `first`, `_starts` and `_ends` are positions in the text. KV cache positions count from the slot's start.
         context_length = self._ends[slot] - self._starts[slot]
         if self._window_tokens:
             taps = taps[-self._window_tokens :]

@@ -1,8 +1,8 @@
 """The GPU side of a block drafter, which computes all draft positions of a request (a block) in one forward pass.
 
 `first` writes the target's new hidden states (taps) into the KV cache, runs that pass, and gives the logits of the
-first draft. `next` gives those of each further draft, for which only the small heads run. Both add a logit bonus for
-the token that prompt lookup finds, by the rules of `blocks.drafter`.
+first draft. `next` gives the logits of each further draft, for which only the small heads run. Both add a logit bonus
+for the token that prompt lookup finds, by the rules of `blocks.drafter`.
 
 Both work on the whole batch in fixed `RoundBuffers`, so they can be captured as CUDA graphs. `block_drafter` fills
 those buffers with one *record* per request, and one *context row* per newly committed token.
@@ -54,6 +54,7 @@ class BlockSteps:
     """
 
     eager_because: str | None = None
+    """Why the steps must run without CUDA graphs, or None if they can be captured."""
 
     def __init__(
         self,
@@ -62,16 +63,16 @@ class BlockSteps:
         draft_ids: NDArray[np.int32],
         slots: int,
         length: int,
-        searched: int,
+        searched_tokens: int,
     ) -> None:
         self.whole = whole
         self.padding_slot = slots
-        self.searched_tokens = searched
+        self.searched_tokens = searched_tokens
         self._network = network
         self._kv_cache = network.new_memory(slots + 1, length)
         rows = max(MIN_UPLOAD_TOKENS, self.rows_of_round(min(slots, MAX_REQUESTS)))
-        words = TEXT + searched, rows, ROW_TAPS + -(-whole.tap_width // 4)
-        self.buffers = RoundBuffers(network.device, slots, whole.block_size, whole.draft_vocab_size, *words)
+        buffer_sizes = TEXT + searched_tokens, rows, ROW_TAPS + -(-whole.tap_width // 4)
+        self.buffers = RoundBuffers(network.device, slots, whole.block_size, whole.draft_vocab_size, *buffer_sizes)
         logit_indices = np.full(whole.vocab_size + 1, -1)
         logit_indices[draft_ids] = np.arange(len(draft_ids))
         bonuses = [
@@ -97,6 +98,7 @@ class BlockSteps:
         self._write(rows, rows[:, ROW_SLOT])
 
     def first(self, shape: GpuRoundShape) -> None:
+        """Write the round's context rows into the KV cache, run the forward pass, and predict the first draft."""
         network = self._network
         _, records = self.buffers.records(shape.batch)
         rows = self.buffers.rows[: self.rows_of_round(shape.batch)]
@@ -105,18 +107,26 @@ class BlockSteps:
         hidden = network.blocks(
             self._kv_cache, records[:, SLOT], records[:, CONTEXT_LENGTH], records[:, ANCHOR], shape.span
         )
-        base = self._save("base", network.base_logits(hidden))
+        base_logits = self._save("base", network.base_logits(hidden))
         hidden = self._save("hidden", hidden)
-        recent = records[:, -MAX_NGRAM:]
+        recent_tokens = records[:, -MAX_NGRAM:]
         # An unknown token is -1 in the text. It becomes -2 in the query, so that two unknown tokens do not match.
-        self._predict(shape, base[:, 0], hidden[:, 0], records[:, ANCHOR], None, recent.where(recent >= 0, -2))
+        self._predict(
+            shape,
+            base_logits[:, 0],
+            hidden[:, 0],
+            records[:, ANCHOR],
+            None,
+            recent_tokens.where(recent_tokens >= 0, -2),
+        )
 
     def next(self, shape: GpuRoundShape) -> None:
+        """Predict the draft at `buffers.position`, from the saved pass and the tokens that were just sampled."""
         saved = {name: rows[: shape.batch] for name, rows in self._saved.items()}
         base, hidden = (saved[name].index_select(1, self.buffers.position)[:, 0] for name in ("base", "hidden"))
-        previous = self.buffers.previous[: shape.batch]
-        recent = torch.cat([saved["recent"][:, 1:], previous[:, None]], dim=1)
-        self._predict(shape, base, hidden, previous, saved.get("state"), recent)
+        previous_tokens = self.buffers.previous[: shape.batch]
+        recent_tokens = torch.cat([saved["recent"][:, 1:], previous_tokens[:, None]], dim=1)
+        self._predict(shape, base, hidden, previous_tokens, saved.get("state"), recent_tokens)
 
     def _write(self, rows: Tensor, slots: Tensor) -> None:
         taps = rows[:, ROW_TAPS:].view(torch.bfloat16)[:, : self.whole.tap_width]
@@ -131,22 +141,28 @@ class BlockSteps:
         return self._saved[name][: len(values)].copy_(values)
 
     def _predict(
-        self, shape: GpuRoundShape, base: Tensor, hidden: Tensor, previous: Tensor, state: Tensor | None, recent: Tensor
+        self,
+        shape: GpuRoundShape,
+        base_logits: Tensor,
+        hidden: Tensor,
+        previous_tokens: Tensor,
+        state: Tensor | None,
+        recent_tokens: Tensor,
     ) -> None:
         """Write one position's logits and confidences into the buffers.
 
-        `recent` holds the last tokens of each text and chain, where an unknown token matches nothing.
+        `recent_tokens` holds the last tokens of each text and chain, where an unknown token matches nothing.
         """
         buffers = self.buffers
         _, records = self.buffers.records(shape.batch)
-        logits, state = self._network.steer(base, hidden, previous, state)
+        logits, state = self._network.steer(base_logits, hidden, previous_tokens, state)
         if state is not None:
             self._save("state", state)
-        self._save("recent", recent)
+        self._save("recent", recent_tokens)
         logits = logits.float()
         forced_tokens = buffers.forced_tokens[: shape.batch]
         if self.searched_tokens:
-            lookup_tokens, match_lengths = _look_up_ngrams(records[:, TEXT:], recent)
+            lookup_tokens, match_lengths = _look_up_ngrams(records[:, TEXT:], recent_tokens)
             logit_indices = self._tables.logit_indices[lookup_tokens.clamp(max=self.whole.vocab_size)]
             logits = self._add_bonuses(
                 logits, logit_indices, self._tables.bonuses[records[:, NEARLY_GREEDY], match_lengths]
@@ -155,12 +171,12 @@ class BlockSteps:
             has_no_logit = (logit_indices < 0) & (lookup_tokens < self.whole.vocab_size)
             forced_tokens.copy_(lookup_tokens.where((match_lengths == MAX_NGRAM) & has_no_logit, -1))
         logits = buffers.logits[: shape.batch].copy_(self._gather_logits(logits, shape))
-        if (head_logits := self._network.confidence_logits(hidden, previous)) is not None:
-            best, second = logits.topk(2).values.unbind(1)
+        if (head_logits := self._network.confidence_logits(hidden, previous_tokens)) is not None:
+            top_logit, second_logit = logits.topk(2).values.unbind(1)
             greedy_confidence_logits = (
                 rules.GREEDY_OFFSET
                 + rules.GREEDY_HEAD_WEIGHT * head_logits.float()
-                + rules.GREEDY_LEAD_WEIGHT * (best - second).log1p()
+                + rules.GREEDY_LEAD_WEIGHT * (top_logit - second_logit).log1p()
             )
             confidence_logits = greedy_confidence_logits.where(records[:, NEARLY_GREEDY] > 0, head_logits)
             buffers.confidence_logits[: shape.batch].copy_(
@@ -178,15 +194,17 @@ class BlockSteps:
         return logits
 
 
-def _look_up_ngrams(texts: Tensor, recent: Tensor) -> tuple[Tensor, Tensor]:
+def _look_up_ngrams(texts: Tensor, recent_tokens: Tensor) -> tuple[Tensor, Tensor]:
     """Return each text's `TokenHistory.continuation`: the next token, and the match's length, or 0 for no match."""
     next_tokens = texts[:, MAX_NGRAM:]
-    earliest, *others = (texts[:, :-1].unfold(1, MAX_NGRAM, 1) == recent[:, None]).unbind(2)
+    first_token_matches, *later_token_matches = (
+        texts[:, :-1].unfold(1, MAX_NGRAM, 1) == recent_tokens[:, None]
+    ).unbind(2)
     count = next_tokens.shape[1]
     # A later match outranks an earlier one, and any 3-gram match outranks all 2-gram matches.
-    priority = torch.arange(1, count + 1, device=texts.device) + count * earliest
-    best, index = (priority * (others[0] & others[1] & (next_tokens >= 0))).max(1)
+    priority = torch.arange(1, count + 1, device=texts.device) + count * first_token_matches
+    best_priority, index = (priority * (later_token_matches[0] & later_token_matches[1] & (next_tokens >= 0))).max(1)
     tokens = next_tokens.gather(1, index[:, None])[:, 0].clamp(min=0)
-    bigram_mask = best > 0
-    trigram_mask = best > count
+    bigram_mask = best_priority > 0
+    trigram_mask = best_priority > count
     return tokens, 2 * bigram_mask + trigram_mask

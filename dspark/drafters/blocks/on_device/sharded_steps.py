@@ -76,9 +76,9 @@ class ShardedSteps(BlockSteps):
             shape = GpuRoundShape(*plan.numbers)
             buffers = self.buffers
             # Only the leader has sampled, so every rank takes its position and tokens.
-            drawn = self._all_gather(torch.cat([buffers.position, buffers.previous]).float())[0]
-            buffers.position.copy_(drawn[:1])
-            buffers.previous.copy_(drawn[1:])
+            position_and_tokens = self._all_gather(torch.cat([buffers.position, buffers.previous]).float())[0]
+            buffers.position.copy_(position_and_tokens[:1])
+            buffers.previous.copy_(position_and_tokens[1:])
             super().next(shape)
 
     def _add_bonuses(self, logits: Tensor, logit_indices: Tensor, bonuses: Tensor) -> Tensor:
@@ -86,18 +86,18 @@ class ShardedSteps(BlockSteps):
 
     def _gather_logits(self, logits: Tensor, shape: GpuRoundShape) -> Tensor:
         """Merge every rank's top-k logits, which include the global top-k. All other logits become -inf."""
-        size = self._group.size
+        rank_count = self._group.size
         vocab_size = self.whole.draft_vocab_size
-        count = max(shape.width, 2)  # a greedy request's confidence needs the second best logit
-        if count >= vocab_size // size:
-            whole = logits.new_zeros(shape.batch, vocab_size)
-            whole[:, self._local_ids.start : self._local_ids.stop] = logits
-            return self._group.sum_tensor(whole)
+        top_k = max(shape.width, 2)  # a greedy request's confidence needs the second best logit
+        if top_k >= vocab_size // rank_count:
+            full_logits = logits.new_zeros(shape.batch, vocab_size)
+            full_logits[:, self._local_ids.start : self._local_ids.stop] = logits
+            return self._group.sum_tensor(full_logits)
         # Top-k would drop a NaN, so it becomes +inf, which makes the leader refuse the row.
         logits = logits.nan_to_num(torch.inf, torch.inf, -torch.inf)
-        logit_indices = best_places(logits, count)
-        local = torch.stack([(logit_indices + self._local_ids.start).float(), logits.gather(1, logit_indices)])
-        ids, values = self._all_gather(local).permute(1, 2, 0, 3).flatten(2)
+        logit_indices = best_places(logits, top_k)
+        local_top_k = torch.stack([(logit_indices + self._local_ids.start).float(), logits.gather(1, logit_indices)])
+        ids, values = self._all_gather(local_top_k).permute(1, 2, 0, 3).flatten(2)
         return logits.new_full((shape.batch, vocab_size), -torch.inf).scatter_(1, ids.long(), values)
 
     def _all_gather(self, local: Tensor) -> Tensor:

@@ -76,7 +76,11 @@ class TorchBlockNetwork[Memory](ABC):
     def draft_logits(
         self, block: tuple[Tensor, Tensor], previous: Sequence[int], best: int = 0, also: int = -1
     ) -> np.ndarray:
-        """Return the logits [draft vocabulary] after `previous`, which is the anchor and the drafts so far."""
+        """Return the logits [draft vocabulary] after `previous`, which is the anchor and the drafts so far.
+
+        `block` is one result of `HostContexts.blocks`. `best` and `also` let a sharded network return fewer logits, and
+        are ignored here.
+        """
         base, hidden = block
         last = len(previous) - 1
         tokens = torch.tensor(previous, device=self.device)
@@ -95,7 +99,7 @@ class TorchBlockNetwork[Memory](ABC):
 
 
 class HostContexts:
-    """The `DrafterKvCache` of such a network, for a sampler on the host."""
+    """The `DrafterKvCache` of a `TorchBlockNetwork`, for a sampler on the host."""
 
     def __init__(self, network: TorchBlockNetwork[Any], slots: int, length: int) -> None:
         self._network = network
@@ -124,6 +128,6 @@ class HostContexts:
         network = self._network
         slots, ends, anchors = torch.tensor(places, device=network.device).unbind(1)
         hidden = network.blocks(self._memory, slots, ends, anchors, max(end for _, end, _ in places))
-        wanted = [rows[:depth] for rows, depth in zip(hidden, depths, strict=True)]
-        base = network.base_logits(torch.cat(wanted))  # the head is read once for all
-        return list(zip(torch.split(base, list(depths)), wanted, strict=True))
+        draft_hidden_states = [rows[:depth] for rows, depth in zip(hidden, depths, strict=True)]
+        base_logits = network.base_logits(torch.cat(draft_hidden_states))  # the head is read once for all
+        return list(zip(torch.split(base_logits, list(depths)), draft_hidden_states, strict=True))

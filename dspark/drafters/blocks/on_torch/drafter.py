@@ -41,7 +41,7 @@ from dspark.models.engines.on_torch.rotation import RopeTable
 from dspark.models.engines.shares import RankShare
 from dspark.models.shapes import EMBED
 
-_SELECTOR = ("hidden_projection.weight", "predecessor_codebook", "successor_codebook")
+_SELECTOR_TENSOR_NAMES = ("hidden_projection.weight", "predecessor_codebook", "successor_codebook")
 
 
 class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
@@ -78,7 +78,7 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         if config.markov_rank:
             self.markov_w1 = weights["markov_head.markov_w1.weight"]
             self._markov_w2 = linear(weights["markov_head.markov_w2.weight"])
-        self._selector = [weights[f"candidate_selector.{name}"] for name in _SELECTOR if config.selector]
+        self._selector = [weights[f"candidate_selector.{name}"] for name in _SELECTOR_TENSOR_NAMES if config.selector]
         self._confidence_weight = weights.get("confidence_head.proj.weight")
         self._confidence_bias = weights.get("confidence_head.proj.bias")
         mixer = MARKOV_MIXERS.get(config.markov_head)
@@ -138,12 +138,12 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         rows, state = self._markov_features(hidden, previous, state)
         return base + self._markov_w2(rows), state
 
-    def _rescore_top_k(self, base: Tensor, hidden: Tensor, previous: Tensor, count: int) -> Tensor:
-        """Apply DFlash 2's selector to the `count` largest logits. All others become -inf."""
+    def _rescore_top_k(self, base: Tensor, hidden: Tensor, previous: Tensor, top_k: int) -> Tensor:
+        """Apply DFlash 2's selector to the `top_k` largest logits. All others become -inf."""
         projection, predecessors, successors = self._selector
-        best, candidates = base.topk(count, sorted=False)
+        top_logits, candidates = base.topk(top_k, sorted=False)
         query = predecessors[previous] * F.linear(hidden, projection)
-        scores = best + (successors[candidates] @ query[..., None]).squeeze(-1)
+        scores = top_logits + (successors[candidates] @ query[..., None]).squeeze(-1)
         return torch.full_like(base, -torch.inf).scatter_(-1, candidates, scores)
 
     def state_after(self, hidden: Tensor, previous: Tensor, state: Tensor | None) -> Tensor | None:
@@ -151,13 +151,17 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
 
     def _markov_features(self, hidden: Tensor, previous: Tensor, state: Tensor | None) -> tuple[Tensor, Tensor | None]:
         """Return the Markov head's input to W2 for the previous tokens, and its next state if it is recurrent."""
-        rows = self.markov_w1[previous]
+        previous_embeddings = self.markov_w1[previous]
         if self.config.markov_head == "vanilla":
-            return rows, None
+            return previous_embeddings, None
         if self.config.markov_head == "gated":
-            return rows * F.linear(torch.cat([hidden, rows], dim=-1), *self._mixer).sigmoid(), None
-        state = torch.zeros_like(rows) if state is None else state
-        gate, candidate, output = F.linear(torch.cat([state, rows, hidden], dim=-1), *self._mixer).chunk(3, dim=-1)
+            return previous_embeddings * F.linear(
+                torch.cat([hidden, previous_embeddings], dim=-1), *self._mixer
+            ).sigmoid(), None
+        state = torch.zeros_like(previous_embeddings) if state is None else state
+        gate, candidate, output = F.linear(torch.cat([state, previous_embeddings, hidden], dim=-1), *self._mixer).chunk(
+            3, dim=-1
+        )
         return output.tanh(), torch.lerp(candidate.tanh(), state, gate.sigmoid())
 
     def base_logits(self, hidden: Tensor) -> Tensor:
@@ -206,5 +210,5 @@ class DrafterCheckpoint:
     ) -> DrafterNetwork:
         """Build the network for serving; `embedding` is the target's, used unless the checkpoint brings its own."""
         weights = {EMBED: embedding} | self.tensors
-        placed = {name: t.to(device=device, dtype=dtype) for name, t in weights.items()}
-        return DrafterNetwork(self.config, placed, max_positions=max_positions)
+        device_weights = {name: t.to(device=device, dtype=dtype) for name, t in weights.items()}
+        return DrafterNetwork(self.config, device_weights, max_positions=max_positions)

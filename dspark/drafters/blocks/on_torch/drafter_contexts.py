@@ -48,13 +48,13 @@ class ContextMemory:
     def places(self, slots: Tensor, positions: Tensor) -> list[Tensor]:
         """Return, for each layer, the indices in the KV cache where these positions are stored."""
         cache_indices = {self.length: positions}
-        if windows := set(self.capacities) - {self.length}:
-            last = positions.new_zeros(self.slots).scatter_reduce_(0, slots, positions, "amax")[slots]
-            # Two writes to one index have no defined order. So a position that a later one of this batch replaces in
+        if ring_capacities := set(self.capacities) - {self.length}:
+            last_positions = positions.new_zeros(self.slots).scatter_reduce_(0, slots, positions, "amax")[slots]
+            # Two writes to one index have no defined order. So a position that this batch also overwrites in
             # the ring is diverted to the block's area, which is overwritten anyway.
             cache_indices |= {
-                capacity: torch.where(positions > last - capacity, positions % capacity, capacity)
-                for capacity in windows
+                capacity: torch.where(positions > last_positions - capacity, positions % capacity, capacity)
+                for capacity in ring_capacities
             }
         return [cache_indices[capacity] for capacity in self.capacities]
 
@@ -75,27 +75,27 @@ class SlotAttention:
     def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         memory = self._memory
         slots = self._slots
-        requests, block, kv_heads, head_dim = k.shape
+        requests, block_rows, kv_heads, head_dim = k.shape
         c = memory.config
-        kind = memory.capacities[layer], layer in c.causal, c.windows[layer] if c.window_slides else 0
-        if kind not in self._plans:
-            self._plans[kind] = self._plan(*kind, q)
-        cache_indices, mask = self._plans[kind]
+        plan_key = memory.capacities[layer], layer in c.causal, c.windows[layer] if c.window_slides else 0
+        if plan_key not in self._plans:
+            self._plans[plan_key] = self._plan(*plan_key, q)
+        cache_indices, mask = self._plans[plan_key]
         memory.keys[layer][slots[:, None], :, cache_indices] = k
         memory.values[layer][slots[:, None], :, cache_indices] = v
         scale = 1.0 if c.gemma else None
         if isinstance(mask, RequestTokenRuns):
             attended = memory.split_keys(q.flatten(0, 1), memory.keys[layer], memory.values[layer], mask, scale=scale)
-            return attended.view(requests, block, -1)
+            return attended.view(requests, block_rows, -1)
         keys, values = (rows[layer][:, :, : mask.shape[-1]] for rows in (memory.keys, memory.values))
         # For GQA, the query heads of one KV head become extra query rows, so that the keys need not be repeated.
-        rows = q.view(requests, block, kv_heads, -1, head_dim).permute(0, 2, 3, 1, 4).flatten(2, 3)
+        rows = q.view(requests, block_rows, kv_heads, -1, head_dim).permute(0, 2, 3, 1, 4).flatten(2, 3)
         attend = partial(F.scaled_dot_product_attention, attn_mask=mask, scale=scale)
         if self._in_place:
             attended = attend(self._scatter_to_slots(rows), keys, values)[slots]
         else:
             attended = attend(rows, keys[slots], values[slots])
-        return torch.unflatten(attended, 2, (-1, block)).permute(0, 3, 1, 2, 4).flatten(2)
+        return torch.unflatten(attended, 2, (-1, block_rows)).permute(0, 3, 1, 2, 4).flatten(2)
 
     def _plan(self, capacity: int, causal: bool, window: int, q: Tensor) -> tuple[Tensor, Tensor | RequestTokenRuns]:
         """Return the cache indices of the block, and either the key ranges for `SplitKeys` or an additive mask.
@@ -104,21 +104,27 @@ class SlotAttention:
         buffer, which only a mask can do.
         """
         c = self._memory.config
-        block = q.shape[1]
-        rows, keys = (torch.arange(size, device=q.device) for size in (block, min(self._span, capacity) + block))
-        first = self._ends.clamp(max=capacity)[:, None]
+        block_rows = q.shape[1]
+        row_indices, key_indices = (
+            torch.arange(size, device=q.device) for size in (block_rows, min(self._span, capacity) + block_rows)
+        )
+        anchor_indices = self._ends.clamp(max=capacity)[:, None]
         if not (window or self._memory.split_keys.unused_because):
-            latest = first + (rows if causal else torch.full_like(rows, block - 1))
-            return first + rows, RequestTokenRuns.even(self._slots, latest, len(keys))
-        offsets = (keys - first)[:, None]  # each key's offset from the anchor: [requests, 1, keys]
-        is_masked = offsets > (rows[:, None] if causal else block - 1)
+            last_key_indices = anchor_indices + (
+                row_indices if causal else torch.full_like(row_indices, block_rows - 1)
+            )
+            return anchor_indices + row_indices, RequestTokenRuns.even(self._slots, last_key_indices, len(key_indices))
+        offsets = (key_indices - anchor_indices)[:, None]  # each key's offset from the anchor: [requests, 1, keys]
+        is_masked = offsets > (row_indices[:, None] if causal else block_rows - 1)
         if window:
-            ring_offsets = -1 - (self._ends[:, None, None] - 1 - keys) % capacity
-            is_masked = is_masked | ((torch.where(offsets < 0, ring_offsets, offsets) - rows[:, None]).abs() >= window)
+            ring_offsets = -1 - (self._ends[:, None, None] - 1 - key_indices) % capacity
+            is_masked = is_masked | (
+                (torch.where(offsets < 0, ring_offsets, offsets) - row_indices[:, None]).abs() >= window
+            )
         mask = q.new_zeros(is_masked.shape).masked_fill_(is_masked, -torch.inf)[:, None]
         if causal or window:
             mask = mask.repeat(1, 1, c.heads // c.kv_heads, 1)
-        return first + rows, self._scatter_to_slots(mask) if self._in_place else mask
+        return anchor_indices + row_indices, self._scatter_to_slots(mask) if self._in_place else mask
 
     def _scatter_to_slots(self, rows: Tensor) -> Tensor:
         scattered = rows.new_zeros(self._memory.slots, *rows.shape[1:])

@@ -18,7 +18,7 @@ Attention = Callable[[Tensor, Tensor, Tensor], Tensor]
 
 
 class DraftLayer:
-    """One layer of a drafter. `weights` are named relative to the layer, and `all_reduce` is the all-reduce over ranks.
+    """One layer of a drafter. `weights` are named relative to the layer, and `all_reduce` sums over ranks.
 
     k and v are separate from q, because the context's tokens need only those two.
     """
@@ -94,15 +94,15 @@ class _Convolution:
 
     def around(self, sublayer: Operator, h: Tensor) -> Tensor:
         """Convolve `h` [requests, block positions, d], apply the sublayer, and convolve its output."""
-        dynamic = self._projection(h).view(*h.shape[:-1], *self._base.shape[:-1], 1)
-        before, after = (self._base + dynamic).unbind(2)
-        return _causal_convolve(sublayer(_causal_convolve(h, before)), after)
+        dynamic_kernel = self._projection(h).view(*h.shape[:-1], *self._base.shape[:-1], 1)
+        input_kernel, output_kernel = (self._base + dynamic_kernel).unbind(2)
+        return _causal_convolve(sublayer(_causal_convolve(h, input_kernel)), output_kernel)
 
 
 def _causal_convolve(rows: Tensor, weights: Tensor) -> Tensor:
     """Convolve along a block with per-position `weights` [requests, block positions, kernel size, groups, group]."""
     weights = weights.flatten(3)
     mixed = rows * weights[:, :, 0]
-    for back in range(1, min(weights.shape[2], rows.shape[1])):
-        mixed[:, back:].addcmul_(rows[:, :-back], weights[:, back:, back])
+    for lag in range(1, min(weights.shape[2], rows.shape[1])):
+        mixed[:, lag:].addcmul_(rows[:, :-lag], weights[:, lag:, lag])
     return mixed

@@ -82,6 +82,7 @@ class LlamaEmbeddingModel(EmbeddingModel):
         return embed
 
     def load_context(self) -> EmbeddingContext:
+        """Load the weights, and create the llama.cpp context that computes the vectors."""
         refuse_holes(self.source, self._options)
         path = gguf_paths(self.source.path)[0]
         setup = self._setup if self.gpus else replace(self._setup, gpu_layers=0)
@@ -111,15 +112,15 @@ class LlamaEmbeddingModel(EmbeddingModel):
         """Return the GPUs to use. Unless the user has asked for them, a model that does not fit runs on the CPU."""
         gpus = select_gpus(self._options)
         is_requested = self._options.n_gpu_layers not in (None, AUTO_LAYERS) or self._options.device != "cpu"
-        fits = self._count_device_bytes() <= sum(max(gpu.free - VRAM_MARGIN_BYTES, 0) for gpu in gpus)
-        return gpus if is_requested or fits else []
+        fits_vram = self._count_device_bytes() <= sum(max(gpu.free - VRAM_MARGIN_BYTES, 0) for gpu in gpus)
+        return gpus if is_requested or fits_vram else []
 
     def _count_device_bytes(self) -> int:
         """Estimate the weights, the KV cache and the buffers of the longest pass."""
         hidden_size = self._read_size("embedding_length")
         heads = self._read_size("attention.head_count", 1)
         feed_forward_size = self._read_size("feed_forward_length", 4 * hidden_size)
-        # Layers reuse each other's buffers, so one layer's count. The next line adds the outputs.
+        # Layers reuse each other's buffers, so only one layer's activations count. The outputs are added below.
         activations = self._micro_batch_tokens * (6 * hidden_size + 3 * feed_forward_size)
         activations += self._max_pass_tokens * hidden_size
         if self._setup.flash_attention == "off":

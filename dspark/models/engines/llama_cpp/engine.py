@@ -161,15 +161,17 @@ class LlamaCppEngine(ModelEngine):
         return LlamaLoadSettings.of(options).micro_batch_tokens if has_local_gpu else super().prefill_chunk_tokens()
 
     def footprint(self) -> Footprint:
-        general = super().footprint()
-        head_bytes = offload.mtp_head_bytes(self) if self.gpus else 0  # with a GPU, the drafter's footprint has them
+        base_footprint = super().footprint()
+        mtp_head_bytes = (
+            offload.mtp_head_bytes(self) if self.gpus else 0
+        )  # with a GPU, the drafter's footprint has them
         ring_cell_bytes = self._facts.window_bytes if self.description.window else 0  # rings hold a micro-batch too
         return replace(
-            general,
-            weight_bytes=general.weight_bytes - head_bytes,
+            base_footprint,
+            weight_bytes=base_footprint.weight_bytes - mtp_head_bytes,
             pageable_bytes=sum(offload.list_expert_bytes(self)) if self.options.mmap_experts else 0,
             micro_batch_tokens=LlamaLoadSettings.of(self.options).micro_batch_tokens,
-            activation_bytes=general.activation_bytes + ring_cell_bytes,
+            activation_bytes=base_footprint.activation_bytes + ring_cell_bytes,
             logits_bytes=MAX_BATCH_OUTPUTS * self.description.vocab_size * _FP32_BYTES,
             mask_bytes=_MASK_BYTES,
             states_per_slot=1 if self._facts.recurrent else 0,  # the checkpoint of `RecurrentSlots`
@@ -229,7 +231,7 @@ class LlamaCppEngine(ModelEngine):
         saved_state_bytes = 0
         rollback = None
         if facts.recurrent:
-            # llama.cpp reports no window for DeepSeek-V4, but saves one with its state.
+            # llama.cpp reports no window for DeepSeek-V4, but saves the window with its state.
             window = facts.window if facts.moves_rows else file.required(f"{architecture}.attention.sliding_window")
             header_bytes = HEADER_BYTES * (window + sizes.layers)
             saved_state_bytes = facts.state_bytes + window * facts.position_bytes + header_bytes
@@ -276,21 +278,21 @@ class LlamaCppEngine(ModelEngine):
 
     def _describe_for_length(self, positions: int) -> ModelDescription:
         """Describe the model for slots of this length. Sliding-window layers keep only a window if that is smaller."""
-        full = self._full_cache_description
+        full_description = self._full_cache_description
         window = self._facts.window
         window_bytes = self._facts.window_bytes
         rollback = WINDOW_ROLLBACK * (2 if self.options.role == "draft model" else 1)
         if not window_bytes or positions <= window + rollback:
-            return full
+            return full_description
         padding_cells = -window % TRANSFER_BLOCK  # llama.cpp allocates cells in multiples of this
         timing_cells = TRANSFER_BLOCK if self.options.role == "verifier" else 0  # it times passes in a second cache
         spare_cells = RING_SPARE_TOKENS - rollback + padding_cells + timing_cells
         return replace(
-            full,
-            position_bytes=full.position_bytes - window_bytes,
+            full_description,
+            position_bytes=full_description.position_bytes - window_bytes,
             slot_bytes=(window + rollback) * window_bytes,
             spare_bytes=spare_cells * window_bytes,
-            saved_state_bytes=window * (window_bytes + HEADER_BYTES) + HEADER_BYTES * full.layers,
+            saved_state_bytes=window * (window_bytes + HEADER_BYTES) + HEADER_BYTES * full_description.layers,
             rollback=rollback,
             saves_states=True,
             window=window,
@@ -346,10 +348,10 @@ def select_gpus(options: ModelEngineOptions) -> list[EngineDevice]:
     if options.gpus is not None:
         return list(options.gpus)
     gpus = library.gpus() if options.n_gpu_layers != 0 else []
-    kind, _, number = options.device.partition(":")
-    if number:
-        gpus = [gpu for gpu in gpus if gpu.name in (f"CUDA{number}", f"ROCm{number}")]
-    if kind != "cpu" and options.n_gpu_layers != 0 and not gpus:
+    device_type, _, device_number = options.device.partition(":")
+    if device_number:
+        gpus = [gpu for gpu in gpus if gpu.name in (f"CUDA{device_number}", f"ROCm{device_number}")]
+    if device_type != "cpu" and options.n_gpu_layers != 0 and not gpus:
         raise ModelConfigError(
             f"--device {options.device}: this build of llama.cpp finds no such GPU: use --device cpu"
         )
@@ -359,8 +361,8 @@ def select_gpus(options: ModelEngineOptions) -> list[EngineDevice]:
 def _count_snapshots(facts: probe.LlamaModelFacts, options: ModelEngineOptions, *, displaces_experts: bool) -> int:
     """Return how many snapshots of its recurrent state each slot keeps.
 
-    Snapshots cover only the last pass, so they are useless to a draft model, which rolls back several. They do not
-    include a sliding window either.
+    Snapshots cover only the last pass, so they are useless to a draft model, which rolls back several passes. They do
+    not include a sliding window either. `displaces_experts` says that their VRAM could hold MoE experts instead.
     """
     if not facts.has_snapshots or facts.window or options.role == "draft model":
         return 0

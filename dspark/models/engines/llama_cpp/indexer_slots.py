@@ -20,12 +20,12 @@ from dspark.models.saved import TRANSFER_BLOCK, Bytes
 from dspark.models.segments import Segment
 
 INDEXER_ARCHITECTURES = frozenset({"glm5-next", "kimi-k31", "qwen4exp"})
-"""The architectures whose cache is a `llama_memory_hybrid_idx`, as is that of their MTP heads."""
+"""The architectures whose cache is a `llama_memory_hybrid_idx`, in the model and in its MTP head."""
 STAGED_POSITIONS = 16 * TRANSFER_BLOCK
 """The number of positions that are cut out of a slot at once while it is being offloaded."""
 
 
-class _Staged(NamedTuple):
+class _StagedRange(NamedTuple):
     """The positions [start, end) of a slot."""
 
     slot: int
@@ -45,7 +45,8 @@ class _RangeCutter:
         self._scratch = scratch
         self._empty_state = empty_state
         self._staging = scratch + 1
-        self._staged: _Staged | None = None
+        """The id of the undeclared sequence that holds the staged range."""
+        self._staged_range: _StagedRange | None = None
 
     def share(self, source: int, sequence: int, start: int, end: int) -> None:
         """Add the cells [start, end) of `source` to `sequence`, without a state. Either may be the scratch sequence."""
@@ -64,28 +65,28 @@ class _RangeCutter:
         """Return a short sequence with one block [start, end) of a slot of `length` positions. It may be the slot."""
         if length <= STAGED_POSITIONS or self._staging >= MAX_SEQUENCES:
             return slot
-        staged = self._staged
+        staged = self._staged_range
         if staged is None or staged.slot != slot or not staged.start <= start <= end <= staged.end:
             self.unstage()
             first = start - start % STAGED_POSITIONS
             # After an image with M-RoPE, blocks no longer begin at multiples of their size.
-            staged = _Staged(slot, first, max(min(first + STAGED_POSITIONS, length), end))
+            staged = _StagedRange(slot, first, max(min(first + STAGED_POSITIONS, length), end))
             self.share(slot, self._staging, staged.start, staged.end)
-            self._staged = staged
+            self._staged_range = staged
         return self._staging
 
     def unstage(self) -> None:
         """Release the staged cells."""
-        if self._staged is not None:
+        if self._staged_range is not None:
             # `forget_undeclared` would zero the cells that have no other owner, one write to the device at a time.
             self._context.share(self._staging, self._scratch)
             self._context.forget_undeclared(self._staging)
             self._context.truncate(self._scratch)
-            self._staged = None
+            self._staged_range = None
 
 
 class IndexerSlots(RecurrentSlots):
-    """The slots of `INDEXER_ARCHITECTURES`, which can drop a range of positions although they cannot share one.
+    """The slots of `INDEXER_ARCHITECTURES`, which can drop a range of positions but cannot share a range.
 
     Invariant: nothing is staged during a pass, or while a slot receives KV entries. The staged cells may be needed or
     outdated then. A pass would also pool the indexer's keys from the range's start on, in cells that a slot shares.
@@ -127,7 +128,7 @@ class CompressedSlots(RecurrentSlots):
     def _share(self, source: int, sequence: int, start: int, end: int) -> None:
         """Copy the whole source. The state that the caller restores next drops the positions after it.
 
-        The copy goes through host memory, because llama.cpp would postpone its own until the next pass, and then
+        The copy goes through host memory, because llama.cpp would postpone its own copy until the next pass, and then
         overwrite that state.
         """
         self.context.restore(self.context.save(source), sequence)

@@ -1,4 +1,4 @@
-"""Chooses the build of llama.cpp for this machine, says how to install it, and inspects the installed one.
+"""Chooses the build of llama.cpp for this machine, says how to install it, and inspects the installed build.
 
 Nothing here loads the library.
 
@@ -121,6 +121,7 @@ def lacks_gpu_build() -> bool:
 
 
 def built_for_gpus() -> bool:
+    """Return whether the installed llama.cpp has a back end for any kind of GPU."""
     return _has_backend(*GPU_LIBRARIES)
 
 
@@ -145,7 +146,7 @@ def install_advice() -> str:
 
 
 def is_language_model(source: GgufSource) -> bool:
-    """Return whether a GGUF is readable and has what every language model has. llama.cpp refuses any other too."""
+    """Return whether a GGUF is readable and has what every language model has. llama.cpp refuses other files too."""
     try:
         source.file.sizes()
         container = source.file.container

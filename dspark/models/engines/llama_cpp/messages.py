@@ -16,7 +16,7 @@ logger = logging.getLogger(__name__)
 _LEVELS = {3: logging.WARNING, 4: logging.ERROR}
 """Python's level for each `ggml_log_level`. INFO is hundreds of lines for each model, so it counts as DEBUG."""
 _GGML_LOG_LEVEL_CONT = 5
-_HARMLESS = (
+_HARMLESS_PHRASES = (
     "possible training context overflow",  # it mistakes the KV cache of all slots for one sequence's
     "using full-size SWA cache",  # windows are kept whole on purpose
     "model has unused tensor",  # an MTP head that is not used
@@ -33,10 +33,10 @@ class CapturedLog(list[tuple[int, str]]):
     """The lines that llama.cpp has logged during a call, as pairs of level and text."""
 
     def reason(self) -> str:
-        """Return why the call failed. The first error is the cause, and later ones only pass it on."""
-        for wanted in (logging.ERROR, logging.WARNING):
+        """Return why the call failed. The first error is the cause, and later errors only pass it on."""
+        for reason_level in (logging.ERROR, logging.WARNING):
             for level, line in self:
-                if level == wanted:
+                if level == reason_level:
                     return line
         return "it gives no reason"
 
@@ -61,7 +61,7 @@ def on_log(level: int, text: bytes | None, _: object = None) -> None:
     for line in filter(None, (part.decode(errors="replace").strip() for part in lines)):
         for watcher in watchers:
             watcher(line)
-        line_level = logging.DEBUG if any(phrase in line for phrase in _HARMLESS) else _state.level
+        line_level = logging.DEBUG if any(phrase in line for phrase in _HARMLESS_PHRASES) else _state.level
         if _state.captured is None:
             logger.log(line_level, "llama.cpp: %s", line)
         else:
@@ -87,7 +87,7 @@ def capture_log() -> Iterator[CapturedLog]:
 
 @contextmanager
 def defer_interrupt() -> Iterator[threading.Event]:
-    """Delay Ctrl-C and the termination signals until the block ends, and yield an event that is set once one has come.
+    """Delay Ctrl-C and the termination signals until the block ends, and yield an event that any of them sets.
 
     ctypes would drop the KeyboardInterrupt or SystemExit that their handlers raise inside a callback.
     """

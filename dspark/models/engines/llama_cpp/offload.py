@@ -27,8 +27,8 @@ _LOGITS_BYTES_PER_ROUND = 4 * 4
 _LAZY_TENSOR = "per_layer_token_embd.weight"  # see `lazy_bytes`
 _LAZY_ARCHITECTURES = frozenset({"deepseek41", "gemma4", "qwen4exp"})
 _LAZY_ABOVE_BYTES = 4 << 30
-_LAYER = re.compile(r"blk\.(\d+)\.")
-_EXPERTS = re.compile(rf"\.{EXPERTS_PATTERN}")
+_LAYER_TENSOR_NAME = re.compile(r"blk\.(\d+)\.")
+_EXPERT_TENSOR_NAME = re.compile(rf"\.{EXPERTS_PATTERN}")
 _FLOAT_TYPES = ("F32", "F16", "BF16")
 
 
@@ -40,8 +40,8 @@ def gpu_reason(source: TargetSource, options: ModelEngineOptions) -> str | None:
         return None
     gpu_name = f"{gpus[0].name} ({gpus[0].description})"
     if options.device == "cpu":  # this is the default, since an explicit `--device cpu` turns `auto` into 0 layers
-        unless = " without --device cuda" if gpus[0].backend == "CUDA" else ""
-        return f"no other engine can use the GPU {gpu_name}{unless}"
+        condition = " without --device cuda" if gpus[0].backend == "CUDA" else ""
+        return f"no other engine can use the GPU {gpu_name}{condition}"
     if any(tensor.tensor_type.name not in _FLOAT_TYPES for tensor in source.file.container.tensors.values()):
         return f"no other engine keeps a GGUF quantised on the GPU {gpu_name}"
     return None
@@ -82,7 +82,10 @@ def _lm_head_bytes(engine: ModelEngine) -> int:
 
 
 def describe(engine: ModelEngine, *, cpu_lm_head: bool = False) -> Offload | None:
-    """Return the ways to offload this model and the one that its options ask for, or None without a GPU."""
+    """Return the ways to offload this model and the choice that its options ask for, or None without a GPU.
+
+    `cpu_lm_head` keeps the LM head on this machine's CPU (see `keeps_lm_head_local`).
+    """
     if not engine.gpus:
         return None
     parts = _list_parts(engine, cpu_lm_head)
@@ -112,7 +115,7 @@ def list_expert_bytes(engine: ModelEngine) -> list[int]:
     """Return the size of each layer's MoE experts, or an empty list for a dense model."""
     sizes = [0] * engine.description.layers
     for layer, name, size_bytes in _layer_tensors(engine):
-        if layer < len(sizes) and _EXPERTS.search(name):
+        if layer < len(sizes) and _EXPERT_TENSOR_NAME.search(name):
             sizes[layer] += size_bytes
     return sizes if any(sizes) else []
 
@@ -148,7 +151,7 @@ def _layer_tensors(engine: ModelEngine) -> Iterator[tuple[int, str, int]]:
     """Yield the layer, the name and the size in bytes of each tensor that belongs to a layer."""
     assert isinstance(engine.source, GgufSource)
     for name, tensor in engine.source.file.container.tensors.items():
-        if match := _LAYER.match(name):
+        if match := _LAYER_TENSOR_NAME.match(name):
             yield int(match[1]), name, int(tensor.n_bytes)
 
 
@@ -161,21 +164,21 @@ def _list_parts(engine: ModelEngine, cpu_lm_head: bool) -> list[OffloadedPart]:
     assert isinstance(engine.source, GgufSource)
     tensors = engine.source.file.container.tensors
     layer_count = engine.description.layers
-    blocks = _read_hyperparameter(engine, "block_count")
-    block_bytes = [0] * (blocks + 1)  # the last entry is the LM head
+    block_count = _read_hyperparameter(engine, "block_count")
+    block_bytes = [0] * (block_count + 1)  # the last entry is the LM head
     for layer, _, size_bytes in _layer_tensors(engine):
         if layer < layer_count:
             block_bytes[layer] += size_bytes
     for name, tensor in tensors.items():
         if name.startswith("output") or (name == "token_embd.weight" and "output.weight" not in tensors):
-            block_bytes[blocks] += int(tensor.n_bytes)
+            block_bytes[block_count] += int(tensor.n_bytes)
     if cpu_lm_head:
-        block_bytes[blocks] -= _lm_head_bytes(engine)
-    blocks_without_kv = 1 + blocks - layer_count
+        block_bytes[block_count] -= _lm_head_bytes(engine)
+    blocks_without_kv = 1 + block_count - layer_count
     parts = []
-    for offloaded in range(blocks + 2):
-        weight_bytes = sum(block_bytes[blocks + 1 - offloaded :])
-        kv_fraction = max(offloaded - blocks_without_kv, 0) / layer_count
+    for offloaded_count in range(block_count + 2):
+        weight_bytes = sum(block_bytes[block_count + 1 - offloaded_count :])
+        kv_fraction = max(offloaded_count - blocks_without_kv, 0) / layer_count
         parts.append(OffloadedPart(weight_bytes, kv_fraction))
     return parts
 

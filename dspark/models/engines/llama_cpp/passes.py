@@ -93,20 +93,20 @@ class LlamaPasses:
     def _run_text(self, chunks: Sequence[SlotChunk]) -> None:
         batch = list[SlotChunk]()
         token_count = 0
-        outputs = 0
-        for chunk in (part for whole in chunks for part in self._split(whole)):
-            chunk_outputs = len(self._logit_indices_in(chunk))
+        output_count = 0
+        for chunk in (part for unsplit_chunk in chunks for part in self._split(unsplit_chunk)):
+            chunk_output_count = len(self._logit_indices_in(chunk))
             if (
                 token_count + len(chunk.tokens) > self._context.max_tokens
-                or outputs + chunk_outputs > self._context.max_outputs
+                or output_count + chunk_output_count > self._context.max_outputs
             ):
                 self._run_batch(batch)
                 batch = []
                 token_count = 0
-                outputs = 0
+                output_count = 0
             batch.append(chunk)
             token_count += len(chunk.tokens)
-            outputs += chunk_outputs
+            output_count += chunk_output_count
         if batch:
             self._run_batch(batch)
 
@@ -134,11 +134,11 @@ class LlamaPasses:
         spans = []
         computed_before = len(self._computed_indices)
         for chunk in batch:
-            outputs = self._logit_indices_in(chunk)
-            shift = chunk.replayed - chunk.first_index
+            logit_indices = self._logit_indices_in(chunk)
+            index_offset = chunk.replayed - chunk.first_index
             start = chunk.images.translate(chunk.start)
-            spans.append(TokenSpan(chunk.slot, start, chunk.tokens, [index + shift for index in outputs]))
-            self._computed_indices += outputs
+            spans.append(TokenSpan(chunk.slot, start, chunk.tokens, [index + index_offset for index in logit_indices]))
+            self._computed_indices += logit_indices
         if image is None:
             self._context.run(spans)
         else:
@@ -150,21 +150,21 @@ class LlamaPasses:
         elif self._tap_layers:
             self._store_taps(batch)
 
-    def _store_output_taps(self, batch: list[SlotChunk], outputs: list[int]) -> None:
+    def _store_output_taps(self, batch: list[SlotChunk], logit_indices: list[int]) -> None:
         """Store the taps of the tokens with logits, and zeros for the other tokens."""
         for chunk in batch:
             self._taps[chunk.first_index : chunk.first_index + len(chunk.tokens) - chunk.replayed] = 0
-        if outputs:
-            self._taps[outputs] = _bf16_bits(self._context.read_tap(FINAL_NORM, len(outputs)))
+        if logit_indices:
+            self._taps[logit_indices] = _bf16_bits(self._context.read_tap(FINAL_NORM, len(logit_indices)))
 
     def _store_taps(self, batch: list[SlotChunk]) -> None:
         token_count = sum(len(chunk.tokens) for chunk in batch)
-        first = 0
-        bits = _bf16_bits(np.hstack([self._context.read_tap(layer, token_count) for layer in self._tap_layers]))
+        first_row = 0
+        tap_bits = _bf16_bits(np.hstack([self._context.read_tap(layer, token_count) for layer in self._tap_layers]))
         for chunk in batch:
-            new_taps = bits[first + chunk.replayed : first + len(chunk.tokens)]
+            new_taps = tap_bits[first_row + chunk.replayed : first_row + len(chunk.tokens)]
             self._taps[chunk.first_index : chunk.first_index + len(new_taps)] = new_taps
-            first += len(chunk.tokens)
+            first_row += len(chunk.tokens)
 
 
 def _bf16_bits(values: NDArray[np.float32]) -> NDArray[np.uint32]:

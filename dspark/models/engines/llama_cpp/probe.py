@@ -105,9 +105,9 @@ def _ask_cached(
     `failure` follows the file's name in the error if the child gives no answer.
     """
     with path.open("rb") as file:  # the identity covers less than a header with a large vocabulary
-        header = hashlib.sha256(file.read(1 << 24)).hexdigest()
+        header_digest = hashlib.sha256(file.read(1 << 24)).hexdigest()
     release = library.PINNED + user_build.identify()
-    key = hashlib.sha256(json.dumps([_PROBE_VERSION, release, identity, header, question]).encode()).hexdigest()
+    key = hashlib.sha256(json.dumps([_PROBE_VERSION, release, identity, header_digest, question]).encode()).hexdigest()
     cache_file = user_folder("cache") / "llama.cpp" / key
     with suppress(OSError, ValueError):
         answer = json.loads(cache_file.read_bytes())
@@ -171,9 +171,9 @@ def _examine_model(path: Path, setup: LlamaLoadSettings) -> None:
 def _read_facts(model: library.LlamaWeights, context: library.LlamaContext) -> LlamaModelFacts:
     """Collect the facts from the model, and from what llama.cpp logged while it created the context."""
     lines = [line for _, line in context.init_log]
-    sizes = [(line, re.search(r"\bsize = +([\d.]+) MiB", line)) for line in lines if "buffer" not in line]
-    kv_caches_mib = [float(match[1]) for line, match in sizes if match and line.startswith("llama_kv_cache")]
-    states_mib = sum(float(match[1]) for line, match in sizes if match and " rs_seq" in line)
+    size_matches = [(line, re.search(r"\bsize = +([\d.]+) MiB", line)) for line in lines if "buffer" not in line]
+    kv_caches_mib = [float(match[1]) for line, match in size_matches if match and line.startswith("llama_kv_cache")]
+    states_mib = sum(float(match[1]) for line, match in size_matches if match and " rs_seq" in line)
     states_mib += 0.005  # the log may have rounded down
     is_compressed = any("DSV4" in line for line in lines)  # DeepSeek-V4's KV cache compresses positions
     shares_entries = not (is_compressed or model.needs_separate_sequences)

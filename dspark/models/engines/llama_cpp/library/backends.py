@@ -20,15 +20,15 @@ _DEVICE_KINDS = ("cpu", "gpu", "igpu", "accel", "meta")
 
 def devices() -> list[EngineDevice]:
     """Return all devices that this build can compute on. Raises ModelConfigError."""
-    found = []
+    all_devices = []
     for index in range(bind("ggml_backend_dev_count", c_size_t)()):
         handle = bind("ggml_backend_dev_get", c_void_p, c_size_t)(index)
         kind = _DEVICE_KINDS[bind("ggml_backend_dev_type", c_int, c_void_p)(handle)]
         name = _read_string("ggml_backend_dev_name", handle)
         description = _read_string("ggml_backend_dev_description", handle)
         backend = _read_string("ggml_backend_reg_name", _backend_of(handle))
-        found.append(EngineDevice(name, description, kind, *query_memory(handle), backend))
-    return found
+        all_devices.append(EngineDevice(name, description, kind, *query_memory(handle), backend))
+    return all_devices
 
 
 def query_memory(device: int) -> tuple[int, int]:
@@ -40,9 +40,11 @@ def query_memory(device: int) -> tuple[int, int]:
 
 
 def gpus() -> list[EngineDevice]:
-    """Return the GPUs that take layers. As in llama.cpp, integrated ones count only if there is no discrete one."""
-    found = devices()
-    return [device for device in found if device.kind == "gpu"] or [device for device in found if device.kind == "igpu"]
+    """Return the GPUs that take layers. As in llama.cpp, integrated GPUs count only without a discrete GPU."""
+    all_devices = devices()
+    return [device for device in all_devices if device.kind == "gpu"] or [
+        device for device in all_devices if device.kind == "igpu"
+    ]
 
 
 def _read_string(function: str, handle: int) -> str:
@@ -83,9 +85,9 @@ def open_device(device: EngineDevice) -> int | None:
 
 def serve_rpc(endpoint: str, served_devices: Sequence[EngineDevice], threads: int) -> None:
     """Run llama.cpp's RPC server, without its tensor cache. This returns only if the server cannot listen."""
-    start = _bind_rpc("ggml_backend_rpc_start_server", None, c_char_p, c_char_p, c_size_t, c_size_t, c_void_p)
+    start_server = _bind_rpc("ggml_backend_rpc_start_server", None, c_char_p, c_char_p, c_size_t, c_size_t, c_void_p)
     handles = (c_void_p * len(served_devices))(*map(open_device, served_devices))
-    start(endpoint.encode(), None, threads, len(handles), handles)
+    start_server(endpoint.encode(), None, threads, len(handles), handles)
 
 
 class _ThreadPoolParams(ctypes.Structure):
@@ -106,12 +108,12 @@ def create_thread_pool(owner: object, threads: int) -> int:
 
     Its threads sleep between forward passes and do not poll, because a worker may need their cores.
     """
-    cpu = _backend_of(bind("ggml_backend_dev_by_type", c_void_p, c_int)(_DEVICE_KINDS.index("cpu")))
+    cpu_backend = _backend_of(bind("ggml_backend_dev_by_type", c_void_p, c_int)(_DEVICE_KINDS.index("cpu")))
     get_proc_address = bind("ggml_backend_reg_get_proc_address", c_void_p, c_void_p, c_char_p)
     new_thread_pool = ctypes.CFUNCTYPE(c_void_p, POINTER(_ThreadPoolParams))(
-        get_proc_address(cpu, b"ggml_threadpool_new")
+        get_proc_address(cpu_backend, b"ggml_threadpool_new")
     )
     thread_pool = int(new_thread_pool(_ThreadPoolParams(n_threads=threads, poll=0)))
-    free_thread_pool = ctypes.CFUNCTYPE(None, c_void_p)(get_proc_address(cpu, b"ggml_threadpool_free"))
+    free_thread_pool = ctypes.CFUNCTYPE(None, c_void_p)(get_proc_address(cpu_backend, b"ggml_threadpool_free"))
     weakref.finalize(owner, free_thread_pool, thread_pool)
     return thread_pool

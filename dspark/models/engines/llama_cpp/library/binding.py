@@ -58,7 +58,7 @@ def load_api() -> Any:
     api.dspark_callbacks = log_callback, abort_callback  # ctypes frees a callback that nothing refers to
     api.llama_log_set(log_callback, None)
     # The library's static destructors outlive the interpreter, so the log callback has to be removed at exit.
-    # Finalizers run in reverse order, so this one runs after all models have been freed.
+    # Finalizers run in reverse order, so this finalizer runs after all models have been freed.
     weakref.finalize(api, api.llama_log_set, api.llama_log_callback(), None)
     set_abort_callback = ctypes.CFUNCTYPE(c_void_p, c_void_p)(find_symbol(api, "ggml_set_abort_callback"))
     set_abort_callback(abort_callback)
@@ -108,10 +108,10 @@ def bind_short_call(name: str) -> Any:
     After releasing the GIL, a round could wait milliseconds to get it back. A function that may wait for an RPC server
     still releases it, because the thread that forwards its requests needs it.
     """
-    bound = getattr(load_api(), name)
+    original_function = getattr(load_api(), name)
     if remote_devices and not name.startswith(("llama_batch", "llama_vocab", "llama_token")):
-        return bound
-    return ctypes.PYFUNCTYPE(bound.restype, *bound.argtypes)(find_symbol(load_api(), name))
+        return original_function
+    return ctypes.PYFUNCTYPE(original_function.restype, *original_function.argtypes)(find_symbol(load_api(), name))
 
 
 def version() -> str:

@@ -66,10 +66,10 @@ class LlamaEmbd(ctypes.Structure):
 class LlamaContext:
     """A KV cache of `cells` positions, which all sequences share. It is not thread-safe.
 
-    If the model `needs_separate_sequences`, each sequence has that many instead.
+    If the model `needs_separate_sequences`, each sequence has `cells` positions to itself instead.
 
     Args:
-        sequences: the number of sequences to declare. Those with higher ids can hold cells, but cannot run passes.
+        sequences: the number of sequences to declare. A sequence with a higher id can hold cells, but runs no pass.
         max_tokens: the maximum number of tokens in one `run`.
         max_outputs: the maximum number of tokens with logits in one `run`.
         snapshots: how many earlier states a recurrent model keeps for rolling back drafts.
@@ -147,14 +147,14 @@ class LlamaContext:
 
     def set_taps(self, layers: Iterable[int]) -> None:
         """Choose the taps that later passes give. A tap that the architecture lacks aborts the process."""
-        wanted = tuple(layers)
-        if wanted != self._taps:
-            for layer in set(wanted) ^ set(self._taps):
+        tap_layers = tuple(layers)
+        if tap_layers != self._taps:
+            for layer in set(tap_layers) ^ set(self._taps):
                 if layer == FINAL_NORM:
-                    load_api().llama_set_embeddings_nextn(self._handle, layer in wanted, self.taps_only_outputs)
+                    load_api().llama_set_embeddings_nextn(self._handle, layer in tap_layers, self.taps_only_outputs)
                 else:  # a layer's output is the next one's input
-                    load_api().llama_set_embeddings_layer_inp(self._handle, layer + 1, layer in wanted)
-            self._taps = wanted
+                    load_api().llama_set_embeddings_layer_inp(self._handle, layer + 1, layer in tap_layers)
+            self._taps = tap_layers
 
     def run(self, spans: Sequence[TokenSpan]) -> None:
         """Run one forward pass.
@@ -244,6 +244,7 @@ class LlamaContext:
         return np.asarray(_FloatView(self, pointer, (token_count, self.tap_width(layer))))
 
     def tap_width(self, layer: int) -> int:
+        """Return the number of values in one token's tap of this layer."""
         return self._model.state_size if layer == FINAL_NORM else self._model.hidden_size
 
     def truncate(self, sequence: int, length: int = 0) -> bool:
@@ -272,7 +273,7 @@ class LlamaContext:
         return saved
 
     def save_undeclared(self, sequence: int, cells: int, *, state_only: bool = False) -> NDArray[np.uint8]:
-        """Serialise a sequence as `save` does, even if its id is beyond the declared ones.
+        """Serialise a sequence as `save` does, even if its id is beyond the declared ids.
 
         The sequence has at most `cells` cells, either in sliding-window layers or in the others, and the model must
         not have M-RoPE. For an undeclared sequence, llama.cpp writes each cell as (position, 0 owners), which it
@@ -287,13 +288,13 @@ class LlamaContext:
         self._transfer(load_api().llama_state_seq_get_data_ext, saved[padding_bytes:], sequence, state_only)
         words = np.frombuffer(saved, np.int32, len(saved) // 4)
         cell_count = int(words[cells + _HEADER_WORDS - 1])
-        original = words[cells : cells + _HEADER_WORDS + 2 * cell_count].copy()
+        original_words = words[cells : cells + _HEADER_WORDS + 2 * cell_count].copy()
 
         unused_words = cells - cell_count
-        rewritten = words[unused_words:]
-        rewritten[:_HEADER_WORDS] = original[:_HEADER_WORDS]
-        entries = rewritten[_HEADER_WORDS : _HEADER_WORDS + 3 * cell_count].reshape(cell_count, 3)
-        entries[:, 0] = original[_HEADER_WORDS::2]
+        rewritten_words = words[unused_words:]
+        rewritten_words[:_HEADER_WORDS] = original_words[:_HEADER_WORDS]
+        entries = rewritten_words[_HEADER_WORDS : _HEADER_WORDS + 3 * cell_count].reshape(cell_count, 3)
+        entries[:, 0] = original_words[_HEADER_WORDS::2]
         entries[:, 1:] = (1, sequence)
         return saved[4 * unused_words :]
 
@@ -302,7 +303,7 @@ class LlamaContext:
         bind_short_call("llama_memory_seq_rm")(self._memory, sequence, 0, position)
 
     def forget_window(self, sequence: int) -> None:
-        """Remove a sequence's cells in the sliding-window layers, and keep those in the other layers."""
+        """Remove a sequence's cells in the sliding-window layers, and keep its cells in the other layers."""
         self._restore_invalid_state(sequence, state_only=True)
 
     def forget_undeclared(self, sequence: int) -> None:

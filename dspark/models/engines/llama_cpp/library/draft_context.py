@@ -79,7 +79,7 @@ class DraftContext(LlamaContext):
         """Return a row for each output of the last pass: the selected `CANDIDATE`s in any order, or else all logits."""
         if not self._top_k:
             return self.logits(outputs)
-        indices = range(-outputs, 0)  # a negative index counts outputs, while a positive one would count tokens
+        indices = range(-outputs, 0)  # a negative index counts outputs, while a positive index counts tokens
         if bind_short_call("llama_get_sampled_candidates_count_ith")(self._handle, -1) != self._top_k:
             # A backend without a top-k operator has passed all logits through.
             logits = _read_rows(self._handle, "llama_get_logits_ith", indices, self._model.vocab_size)
@@ -110,8 +110,8 @@ class DraftContext(LlamaContext):
         bind_short_call("llama_batch_ext_clear")(batch)
         for sequence, start, tokens, outputs in spans:
             for position[0], token in enumerate(tokens, start):
-                added = add_token(batch, sequence, token) if token >= 0 else add_without_token(batch, sequence)
-                if added < 0 or not self._attach_state(batch, index, embedding):
+                batch_index = add_token(batch, sequence, token) if token >= 0 else add_without_token(batch, sequence)
+                if batch_index < 0 or not self._attach_state(batch, index, embedding):
                     raise ValueError(f"llama.cpp refuses token {token} with {embedding.width} values at index {index}")
                 position[1] = position[2] = position[0]  # an entry without a token must give all axes of M-RoPE
                 set_position(batch, index, position)

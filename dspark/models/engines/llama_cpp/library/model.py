@@ -24,7 +24,7 @@ from dspark.models.engines.llama_cpp.setup import MAX_DEVICES, LlamaLoadSettings
 from dspark.models.files import kept_files
 from dspark.process.memory import huge_pages
 
-_NEWER_LLAMA_CPP = (
+_UPGRADE_ADVICE = (
     ": the model may be newer than this llama.cpp, so upgrade dspark, or see "
     "docs/guides/mac-or-pc.md#use-a-newer-llamacpp"
 )
@@ -57,7 +57,7 @@ def load_model_file(
         model = load_api().llama_model_load_from_file(bytes(kept_files.locate(path)), params)
         if not model:
             reason = log.reason().rpartition("error loading model: ")[2]
-            remedy = _NEWER_LLAMA_CPP if "unknown" in reason else ""  # an architecture, a tokenizer or the like
+            remedy = _UPGRADE_ADVICE if "unknown" in reason else ""  # an architecture, a tokenizer or the like
             raise ModelConfigError(f"llama.cpp cannot load {path} ({reason}){remedy}")
     return model
 
@@ -132,6 +132,7 @@ class LlamaWeights:
         self.continues_text = not (
             api.llama_model_has_encoder(self.handle) or api.llama_model_is_diffusion(self.handle)
         )
+        """Whether the model is decoder-only, and neither has an encoder nor generates by diffusion."""
 
     def check(self) -> None:
         """Raise GroupBrokenError if an RPC server is lost, because all results since then are placeholders."""

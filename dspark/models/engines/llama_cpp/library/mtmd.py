@@ -26,7 +26,7 @@ from dspark.models.engines.llama_cpp.setup import FLASH_ATTENTION, LlamaLoadSett
 CROSSED_LIMITS = "is less than image_min_pixels"
 """The words with which libmtmd refuses a maximum of tokens that is below the minimum."""
 _TEXT_CHUNK = 0
-_MARKER = b"<__media__>"
+_MEDIA_MARKER = b"<__media__>"
 _DEFAULT_BATCH_MAX_TOKENS = 1024
 
 
@@ -127,6 +127,9 @@ class TokenizedImage:
 class VisionTower:
     """The image encoder in the file `mmproj`, for the target in the GGUF `target`. It lives as long as its process.
 
+    `min_tokens` and `max_tokens` bound the tokens of an image, and None keeps the model's default. `width` is the size
+    of a token's embedding.
+
     `tokenize` may run while another thread is in `encode`. Every method raises ModelConfigError.
     """
 
@@ -154,7 +157,7 @@ class VisionTower:
         params.warmup = on_gpu  # it reserves the compute buffers, so that a lack of VRAM shows now
         params.print_timings = False
         params.n_threads = threads
-        params.media_marker = _MARKER
+        params.media_marker = _MEDIA_MARKER
         params.flash_attn_type = FLASH_ATTENTION[flash_attention]
         params.image_min_tokens = min_tokens or -1
         params.image_max_tokens = max_tokens or -1
@@ -173,7 +176,7 @@ class VisionTower:
         if pixels is not None and len(pixels) != 3 * width * height:
             raise ModelConfigError(f"{len(pixels)} bytes are no image of {width} x {height} pixels")
         image = TokenizedImage()
-        text = _InputText(_MARKER, len(_MARKER), add_special=False, parse_special=True)
+        text = _InputText(_MEDIA_MARKER, len(_MEDIA_MARKER), add_special=False, parse_special=True)
         bitmap = c_void_p(library.mtmd_bitmap_init(width, height, pixels))
         try:
             with messages.capture_log() as log:
@@ -210,9 +213,9 @@ class VisionTower:
             return TileGrid(token_count, 1)
         image_tokens = library.mtmd_input_chunk_get_tokens_image(chunk)
         origin = 1  # unlike 0, this shows whether the coordinates are relative to the image's position
-        last = library.mtmd_image_tokens_get_decoder_pos(image_tokens, origin, token_count - 1)
-        grid = TileGrid(last.x - origin + 1, last.y - origin + 1)
+        last_position = library.mtmd_image_tokens_get_decoder_pos(image_tokens, origin, token_count - 1)
+        grid = TileGrid(last_position.x - origin + 1, last_position.y - origin + 1)
         position_count = library.mtmd_input_chunk_get_n_pos(chunk)
-        if last.t != origin or grid.width * grid.height != token_count or position_count != max(grid):
+        if last_position.t != origin or grid.width * grid.height != token_count or position_count != max(grid):
             raise ModelConfigError("dspark does not support this model's variant of M-RoPE")
         return grid

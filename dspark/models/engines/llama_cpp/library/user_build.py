@@ -42,25 +42,26 @@ def identify() -> str:
         return ""
     folder = Path(os.environ[FOLDER_VARIABLE])
     files = sorted(file for pattern in ("*llama.*", "*ggml*") for file in folder.glob(pattern) if file.is_file())
-    facts = [(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in files]
-    return hashlib.sha256(repr(facts).encode()).hexdigest()[:12]
+    file_stamps = [(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in files]
+    return hashlib.sha256(repr(file_stamps).encode()).hexdigest()[:12]
 
 
 def adapt(api: Any) -> None:
     """Extend the structures in the binding's module `api`, and raise ModelConfigError if their layout has changed."""
-    for make_defaults, consumer, expected in (
+    for make_defaults, consumer, expected_defaults in (
         (api.llama_model_default_params, api.llama_model_load_from_file, _MODEL_DEFAULTS),
         (api.llama_context_default_params, api.llama_init_from_model, _CONTEXT_DEFAULTS),
     ):
-        pinned = make_defaults.restype
-        fields = [*pinned._fields_, ("spare", ctypes.c_ubyte * _SPARE_BYTES)]
-        extended = type(pinned.__name__, (ctypes.Structure,), {"_fields_": fields})
-        make_defaults.restype = extended
-        consumer.argtypes = [*consumer.argtypes[:-1], extended]
+        pinned_structure = make_defaults.restype
+        fields = [*pinned_structure._fields_, ("spare", ctypes.c_ubyte * _SPARE_BYTES)]
+        extended_structure = type(pinned_structure.__name__, (ctypes.Structure,), {"_fields_": fields})
+        make_defaults.restype = extended_structure
+        consumer.argtypes = [*consumer.argtypes[:-1], extended_structure]
         defaults = make_defaults()
-        for name, _ in pinned._fields_:
-            found = getattr(defaults, name) or 0  # a null pointer is false, but does not equal 0
-            if found != expected.get(name, 0):
+        for name, _ in pinned_structure._fields_:
+            actual_default = getattr(defaults, name) or 0  # a null pointer is false, but does not equal 0
+            if actual_default != expected_defaults.get(name, 0):
                 raise ModelConfigError(
-                    f"{FOLDER_VARIABLE}: that llama.cpp has changed {pinned.__name__} at or before {name}: {REMEDY}"
+                    f"{FOLDER_VARIABLE}: that llama.cpp has changed {pinned_structure.__name__} "
+                    f"at or before {name}: {REMEDY}"
                 )

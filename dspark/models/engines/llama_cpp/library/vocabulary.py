@@ -69,7 +69,7 @@ class LlamaVocabulary:
         return pieces
 
     def end_tokens(self) -> list[tuple[int, str]]:
-        """Return the id and spelling of each end-of-generation token, except those that separate files in infill."""
+        """Return the id and spelling of each end-of-generation token, except the file separators of infill."""
         return _end_tokens(self._handle)
 
     def tokenize(self, text: str, *, control_tokens: bool = False) -> list[int]:
@@ -99,7 +99,11 @@ def _end_tokens(vocab: Any) -> list[tuple[int, str]]:
     is_end = bind_short_call("llama_vocab_is_eog")
     if api.llama_vocab_type(vocab) == api.LLAMA_VOCAB_TYPE_NONE:
         return []
-    infill = {getattr(api, f"llama_vocab_fim_{name}")(vocab) for name in ("pad", "rep", "sep")}
-    infill -= {api.llama_vocab_eos(vocab), api.llama_vocab_eot(vocab)}
+    infill_separator_ids = {getattr(api, f"llama_vocab_fim_{name}")(vocab) for name in ("pad", "rep", "sep")}
+    infill_separator_ids -= {api.llama_vocab_eos(vocab), api.llama_vocab_eot(vocab)}
     tokens = range(api.llama_vocab_n_tokens(vocab))
-    return [(token, _spelling(vocab, token)) for token in tokens if is_end(vocab, token) and token not in infill]
+    return [
+        (token, _spelling(vocab, token))
+        for token in tokens
+        if is_end(vocab, token) and token not in infill_separator_ids
+    ]
