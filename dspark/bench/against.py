@@ -5,7 +5,7 @@ its two factors, tokens per step and the time of a step, each with an error of i
 since pauses of speculation and lucky lookup drafts fall into few of them, and a median would hide those.
 
 Both builds run at once and with drafts, so the memory must hold the target twice. They get the same prompts in
-alternating order, and their greedy texts are compared. More `--prompts` than the set has repeat it.
+alternating order, and their greedy texts are compared. If `--prompts` exceeds the set's size, prompts repeat.
 
 Under `cases`, each figure has the values `this` and `other` over all repetitions together, their `ratio`, and its
 standard `error`. The figures are `tok_s` (whole requests), `decode_tok_s` (after the first token), `tokens_per_step`,
@@ -68,36 +68,49 @@ def other_build(path: Path) -> Path:
 
 
 def run(options: BenchOptions, other: Path, log: Callable[[str], None]) -> dict[str, Any]:
-    """Run the benchmark, and return the result, whose keys the module's docstring lists."""
-    served = (
+    """Run the benchmark, and return the result, whose keys the module's docstring lists.
+
+    `other` is the executable of the other build.
+    """
+    server_arguments = (
         options.target,
         options.speculative,
         options.capacity,
         [*options.verifier_arguments, *options.local_arguments],
     )
-    ours = DsparkServer("this build", *served)
-    theirs = DsparkServer(f"the other build ({other})", *served, other)
-    serial: dict[str, dict[str, list[float]]] = {}
+    this_server = DsparkServer("this build", *server_arguments)
+    other_server = DsparkServer(f"the other build ({other})", *server_arguments, other)
+    serial_ms_by_case: dict[str, dict[str, list[float]]] = {}
     with pass_logs() as our_logs, pass_logs() as their_logs, BenchRunner(log) as runner:
-        ours.child.environment = our_logs.add_to(ours.child.environment)
-        theirs.child.environment = their_logs.add_to(theirs.child.environment)
-        runner.start(theirs, ours)  # first the one that may refuse an option
-        builds = {THIS: ours.facts(), OTHER: theirs.facts() | {"program": str(other)}}
-        prompts = options.prompts_for(ours)
+        this_server.child.environment = our_logs.add_to(this_server.child.environment)
+        other_server.child.environment = their_logs.add_to(other_server.child.environment)
+        runner.start(other_server, this_server)  # the other build first, since it may refuse an option
+        builds = {THIS: this_server.facts(), OTHER: other_server.facts() | {"program": str(other)}}
+        prompts = options.prompts_for(this_server)
         for case in options.cases:
-            count = options.prompts if case.one_by_one else options.repetitions
-            arms = runner.measure(case, [BenchArm(THIS, ours), BenchArm(OTHER, theirs)], prompts, count)
+            repetition_count = options.prompts if case.one_by_one else options.repetitions
+            arms = runner.measure(
+                case, [BenchArm(THIS, this_server), BenchArm(OTHER, other_server)], prompts, repetition_count
+            )
             if case.one_by_one:
-                our_ms = our_logs.serial_ms_per_step([one.answers[0] for one in arms[THIS]])
-                their_ms = their_logs.serial_ms_per_step([one.answers[0] for one in arms[OTHER]])
-                serial[case.name] = _compare_serial_times(our_ms, their_ms)
+                our_ms = our_logs.serial_ms_per_step([repetition.answers[0] for repetition in arms[THIS]])
+                their_ms = their_logs.serial_ms_per_step([repetition.answers[0] for repetition in arms[OTHER]])
+                serial_ms_by_case[case.name] = _compare_serial_times(our_ms, their_ms)
     cases = {case: compared(arms[THIS], arms[OTHER]) for case, arms in runner.record.repetitions.items()}
-    return {"builds": builds, **options.facts, "cases": cases, "serial_ms": serial, **runner.record.shared_keys()}
+    return {
+        "builds": builds,
+        **options.facts,
+        "cases": cases,
+        "serial_ms": serial_ms_by_case,
+        **runner.record.shared_keys(),
+    }
 
 
-def _compare_serial_times(ours: Sequence[float | None], theirs: Sequence[float | None]) -> dict[str, list[float]]:
+def _compare_serial_times(
+    this_build_ms: Sequence[float | None], other_build_ms: Sequence[float | None]
+) -> dict[str, list[float]]:
     """Return the quartiles of both builds and of their ratio, or nothing if no repetition has both."""
-    pairs = [(this, other) for this, other in zip(ours, theirs, strict=True) if this and other]
+    pairs = [(this, other) for this, other in zip(this_build_ms, other_build_ms, strict=True) if this and other]
     if not pairs:
         return {}
     return {
@@ -108,30 +121,30 @@ def _compare_serial_times(ours: Sequence[float | None], theirs: Sequence[float |
 
 
 def compared(ours: Sequence[Repetition], theirs: Sequence[Repetition]) -> dict[str, dict[str, float | None]]:
-    """Every figure of both builds, and ours over theirs with its standard error."""
-    found = {}
-    for key, (_, shares) in _FIGURES.items():
-        this = [shares(repetition) for repetition in ours]
-        other = [shares(repetition) for repetition in theirs]
-        ratio, error = pooled_ratio(this, other)
-        found[key] = {THIS: pooled(this), OTHER: pooled(other), "ratio": ratio, "error": error}
-    return found
+    """Return every figure of this build (`ours`) and of the other (`theirs`), and their ratio with its error."""
+    figures = {}
+    for key, (_, read_fraction) in _FIGURES.items():
+        this_fractions = [read_fraction(repetition) for repetition in ours]
+        other_fractions = [read_fraction(repetition) for repetition in theirs]
+        ratio, error = pooled_ratio(this_fractions, other_fractions)
+        figures[key] = {THIS: pooled(this_fractions), OTHER: pooled(other_fractions), "ratio": ratio, "error": error}
+    return figures
 
 
 def as_table(result: Mapping[str, Any]) -> str:
     """Format the result as text."""
     lines = [f"{result['speculative_config']}, answers of up to {result['max_tokens']} tokens, through HTTP"]
     for name, build in result["builds"].items():
-        where = f", {build['program']}" if "program" in build else ""
-        lines.append("{}: dspark {version}{}; {model} ({dtype}, {device})".format(name, where, **build))
+        program_text = f", {build['program']}" if "program" in build else ""
+        lines.append("{}: dspark {version}{}; {model} ({dtype}, {device})".format(name, program_text, **build))
     for case, figures in result["cases"].items():
-        count = len(result["raw"][case][THIS]["tok_s"])
-        rows = [[f"{case}, {count} repetitions", THIS, OTHER, "ratio", "standard error"]]
-        for key, one in figures.items():
-            ratio = shown(one["ratio"], 3), shown(one["error"], 3)
-            rows.append([f"  {_FIGURES[key][0]}", shown(one[THIS]), shown(one[OTHER]), *ratio])
+        repetition_count = len(result["raw"][case][THIS]["tok_s"])
+        rows = [[f"{case}, {repetition_count} repetitions", THIS, OTHER, "ratio", "standard error"]]
+        for key, figure in figures.items():
+            ratio = shown(figure["ratio"], 3), shown(figure["error"], 3)
+            rows.append([f"  {_FIGURES[key][0]}", shown(figure[THIS]), shown(figure[OTHER]), *ratio])
         lines += ["", tables.as_columns(rows)]
-        if serial := result["serial_ms"].get(case):
-            quartiles = (f"{name} {' '.join(shown(cut, 3) for cut in cuts)}" for name, cuts in serial.items())
+        if serial_ms := result["serial_ms"].get(case):
+            quartiles = (f"{name} {' '.join(shown(cut, 3) for cut in cuts)}" for name, cuts in serial_ms.items())
             lines.append(f"  serial ms per step, quartiles: {'; '.join(quartiles)}")
     return "\n".join([*lines, "", *remarks(result)])

@@ -1,7 +1,7 @@
 """Generates three kinds of repetitive traffic for `dspark bench answers`, and measures how repetitive they are.
 
 That benchmark tests `--remember-answers`, by which a server drafts from its earlier answers. The prompts are
-model-written, and those of a kind share a few templates, so they are more alike than most real traffic.
+model-written, and the prompts of one kind share a few templates, so they are more alike than most real traffic.
 """
 
 import random
@@ -17,14 +17,14 @@ running a marathon; black holes; coffee; learning Spanish; recycling; elections;
 passwords; camping; tea; bridges; migraine; the Silk Road; electric cars; poetry; glaciers; wine; taxes; meditation;
 satellites; knitting; the Vikings; allergies; public speaking; bees; cheese; rainforests; insurance; piano practice;
 maps; trains"""
-_ASKS = """Explain {} to a beginner.; What do people get wrong about {}?; Give me practical advice on {}.;
+_CHAT_TEMPLATES = """Explain {} to a beginner.; What do people get wrong about {}?; Give me practical advice on {}.;
 Write a short paragraph about {}.; Why should I care about {}?; Tell me three surprising facts about {}."""
 _GERMAN_TOPICS = """Vulkane; Sauerteig; Inflation; das Römische Reich; Schlaf; Fahrräder; Jazz; Impfungen;
 Ebbe und Flut; Schach; Solaranlagen; einen Umzug; Bewerbungen; Zimmerpflanzen; den Buchdruck; Korallenriffe; Kredite;
 Marathonläufe; Schwarze Löcher; Kaffee; Fremdsprachen; Mülltrennung; Wahlen; Hunde; Erdbeben; Fotografie; Passwörter;
 Zelten; Tee; Brücken; Migräne; die Seidenstraße; Elektroautos; Gedichte; Gletscher; Wein; Steuern; Satelliten; Bienen;
 Käse"""
-_GERMAN_ASKS = """Erkläre mir kurz etwas über {}.; Was sollte man über {} wissen?; Nenne drei Fakten über {}.;
+_GERMAN_TEMPLATES = """Erkläre mir kurz etwas über {}.; Was sollte man über {} wissen?; Nenne drei Fakten über {}.;
 Schreibe einen kurzen Absatz über {}."""
 _GOODS = """kettle; desk lamp; backpack; printer; winter coat; bookshelf; phone case; blender; rug; headset; tent;
 monitor; toaster; office chair; watch"""
@@ -33,15 +33,15 @@ stopped working after a month; came without a manual; is smaller than shown; sme
 was sent to my old address; is missing a part"""
 
 
-def _items(text: str) -> list[str]:
+def _split_items(text: str) -> list[str]:
     return re.split(r";\s", text)
 
 
-_COMPLAINTS = [f"Answer this customer of our shop: My {{}} (order #) {trouble}." for trouble in _items(_TROUBLES)]
+_COMPLAINTS = [f"Answer this customer of our shop: My {{}} (order #) {trouble}." for trouble in _split_items(_TROUBLES)]
 KINDS = {
-    "shop": (_COMPLAINTS, _items(_GOODS)),
-    "german": (_items(_GERMAN_ASKS), _items(_GERMAN_TOPICS)),
-    "chat": (_items(_ASKS), _items(_TOPICS)),
+    "shop": (_COMPLAINTS, _split_items(_GOODS)),
+    "german": (_split_items(_GERMAN_TEMPLATES), _split_items(_GERMAN_TOPICS)),
+    "chat": (_split_items(_CHAT_TEMPLATES), _split_items(_TOPICS)),
 }
 """The prompt templates of each kind, and the topics that fill them."""
 
@@ -54,22 +54,27 @@ def prompts(kind: str, count: int) -> list[str]:
     rng = random.Random(1)
     if count > len(pairs):
         raise UserError(f"the traffic {kind} has {len(pairs)} prompts: give fewer --earlier and --prompts")
-    chosen = rng.sample(pairs, count)
-    return [template.format(topic).replace("#", str(rng.randrange(10_000, 100_000))) for template, topic in chosen]
+    chosen_pairs = rng.sample(pairs, count)
+    return [
+        template.format(topic).replace("#", str(rng.randrange(10_000, 100_000))) for template, topic in chosen_pairs
+    ]
 
 
 def likeness(new: Sequence[str], earlier: Sequence[str]) -> float:
-    """The mean share of a new prompt's words that the most similar earlier prompt has too."""
-    known = [set(_words(text)) for text in earlier]
-    shares = [max(len(words & other) for other in known) / len(words) for words in map(set, map(_words, new))]
+    """Return the mean share of a new prompt's words that the most similar earlier prompt has too."""
+    earlier_word_sets = [set(_words(text)) for text in earlier]
+    shares = [
+        max(len(words & earlier_words) for earlier_words in earlier_word_sets) / len(words)
+        for words in map(set, map(_words, new))
+    ]
     return sum(shares) / len(shares)
 
 
 def repeated(new: Sequence[str], earlier: Sequence[str]) -> float:
-    """The share of the new texts' runs of four words that stand in an earlier text."""
-    known = {run for text in earlier for run in _runs(text)}
-    runs = [run for text in new for run in _runs(text)]
-    return sum(run in known for run in runs) / max(1, len(runs))
+    """Return the share of the new texts' word 4-grams that occur in an earlier text."""
+    earlier_ngrams = {ngram for text in earlier for ngram in _runs(text)}
+    new_ngrams = [ngram for text in new for ngram in _runs(text)]
+    return sum(ngram in earlier_ngrams for ngram in new_ngrams) / max(1, len(new_ngrams))
 
 
 def _words(text: str) -> list[str]:
@@ -78,4 +83,4 @@ def _words(text: str) -> list[str]:
 
 def _runs(text: str) -> list[tuple[str, ...]]:
     words = _words(text)
-    return [tuple(words[at : at + 4]) for at in range(len(words) - 3)]
+    return [tuple(words[start : start + 4]) for start in range(len(words) - 3)]

@@ -40,10 +40,12 @@ MAX_TEMPERATURE = 2.0
 JSON_SET = "json"
 """The set of prompts whose answers must fit a JSON schema."""
 _CASE_SETS = {**PROMPT_SETS, JSON_SET: tuple(SCHEMA_BY_QUESTION)}
-_ANSWERS = re.compile(rf"(?:({'|'.join(_CASE_SETS)})_)?(?:([1-9][0-9]{{0,2}})_)?(?:t([0-9](?:\.[0-9]+)?)|(chat))")
-_AGENT = re.compile(r"agent_([1-9][0-9]{0,5})_([2-9]|[1-9][0-9]{1,4})")
-_PREFILL = re.compile(r"(prefill|after)_([1-9][0-9]{0,5})")
-_HISTORY = re.compile(r"(?:behind|(about)(?!_0))_(0|[1-9][0-9]{0,5})")
+_ANSWER_CASE_NAME = re.compile(
+    rf"(?:({'|'.join(_CASE_SETS)})_)?(?:([1-9][0-9]{{0,2}})_)?(?:t([0-9](?:\.[0-9]+)?)|(chat))"
+)
+_AGENT_CASE_NAME = re.compile(r"agent_([1-9][0-9]{0,5})_([2-9]|[1-9][0-9]{1,4})")
+_PREFILL_CASE_NAME = re.compile(r"(prefill|after)_([1-9][0-9]{0,5})")
+_HISTORY_CASE_NAME = re.compile(r"(?:behind|(about)(?!_0))_(0|[1-9][0-9]{0,5})")
 QUESTION_TOKENS = 128
 """The context that is reserved for a question after a chat history."""
 _QUESTION_PLACES = 12
@@ -100,14 +102,16 @@ class BenchCase:
 
 def named_case(name: str) -> BenchCase:
     """Return the case with this name, in one of the forms that the error lists. Raises UserError."""
-    if found := _AGENT.fullmatch(name):
-        return BenchCase(name, 1, source_tokens=int(found[1]), answer_tokens=int(found[2]))
-    if found := _HISTORY.fullmatch(name):
-        return BenchCase(name, 1, history=int(found[2]), about=bool(found[1]))
-    if found := _PREFILL.fullmatch(name):
-        return BenchCase(name, 1, prefill=int(found[2]), alone=found[1] == "after", answered=found[1] == "after")
-    found = _ANSWERS.fullmatch(name)
-    if not found or int(found[2] or 1) > MAX_STREAMS or float(found[3] or 0) > MAX_TEMPERATURE:
+    if name_match := _AGENT_CASE_NAME.fullmatch(name):
+        return BenchCase(name, 1, source_tokens=int(name_match[1]), answer_tokens=int(name_match[2]))
+    if name_match := _HISTORY_CASE_NAME.fullmatch(name):
+        return BenchCase(name, 1, history=int(name_match[2]), about=bool(name_match[1]))
+    if name_match := _PREFILL_CASE_NAME.fullmatch(name):
+        return BenchCase(
+            name, 1, prefill=int(name_match[2]), alone=name_match[1] == "after", answered=name_match[1] == "after"
+        )
+    name_match = _ANSWER_CASE_NAME.fullmatch(name)
+    if not name_match or int(name_match[2] or 1) > MAX_STREAMS or float(name_match[3] or 0) > MAX_TEMPERATURE:
         raise UserError(
             f"--case {name}: write [SET_][REQUESTS_]tTEMPERATURE, such as t0, code_t0.7 or people_16_t0, or "
             "[SET_][REQUESTS_]chat, agent_TOKENS_TOKENS, "
@@ -115,7 +119,11 @@ def named_case(name: str) -> BenchCase:
             f"with at most {MAX_STREAMS} requests and a temperature of at most {MAX_TEMPERATURE:g}"
         )
     return BenchCase(
-        name, int(found[2] or 1), float(found[3] or 0), prompt_set=found[1], uses_chat_sampling=bool(found[4])
+        name,
+        int(name_match[2] or 1),
+        float(name_match[3] or 0),
+        prompt_set=name_match[1],
+        uses_chat_sampling=bool(name_match[4]),
     )
 
 
@@ -191,9 +199,11 @@ class BenchPrompts:
                 self._agent_request(case, repetition)
 
     def texts(self, case: BenchCase) -> Sequence[str]:
+        """Return the case's prompt set, or the run's prompts if the case names none."""
         return _CASE_SETS[case.prompt_set] if case.prompt_set else self._texts
 
     def have_predictions(self, case: BenchCase) -> bool:
+        """Return whether every request of the case has a predicted output, which it can send as `prediction`."""
         asks_its_set = not case.prefill and not case.source_tokens and case.history is None
         return asks_its_set and all(text in PREDICTIONS for text in self.texts(case))
 
@@ -203,26 +213,35 @@ class BenchPrompts:
         if case.source_tokens:
             return [self._agent_request(case, repetition)]
         if case.history is not None:
-            earlier = self._history(case.history)
+            earlier_messages = self._history(case.history)
             question = (
-                question_about(earlier, repetition, _QUESTION_PLACES) if case.about else texts[repetition % len(texts)]
+                question_about(earlier_messages, repetition, _QUESTION_PLACES)
+                if case.about
+                else texts[repetition % len(texts)]
             )
             return [self._request_after_history(case.history, question, self._max_tokens)]
         if case.prefill:
-            whole = [token for text in texts for token in self._tokens(text)]
+            all_tokens = [token for text in texts for token in self._tokens(text)]
             # Each repetition starts 61 tokens later, so that the prompts begin differently.
-            excerpt = [whole[at % len(whole)] for at in range(61 * repetition, 61 * repetition + case.prefill)]
-            length = self._max_tokens if case.answered else self._after_prefill
-            return [BenchRequest(excerpt, length, case.temperature, ignore_eos=True)]
-        count = case.requests or case.streams
+            excerpt = [
+                all_tokens[position % len(all_tokens)]
+                for position in range(61 * repetition, 61 * repetition + case.prefill)
+            ]
+            answer_tokens = self._max_tokens if case.answered else self._after_prefill
+            return [BenchRequest(excerpt, answer_tokens, case.temperature, ignore_eos=True)]
+        request_count = case.requests or case.streams
         seed = repetition if case.seeded else None
-        chosen = [texts[number % len(texts)] for number in range(repetition * count, (repetition + 1) * count)]
+        chosen_texts = [
+            texts[number % len(texts)] for number in range(repetition * request_count, (repetition + 1) * request_count)
+        ]
         requests = [
             BenchRequest(self._tokens(text), self._max_tokens, case.temperature, self._ignore_eos, text, seed)
-            for text in chosen
+            for text in chosen_texts
         ]
         sampling = self._sampling(case)
-        return [replace(one, schema=SCHEMA_BY_QUESTION.get(one.question), sampling=sampling) for one in requests]
+        return [
+            replace(request, schema=SCHEMA_BY_QUESTION.get(request.question), sampling=sampling) for request in requests
+        ]
 
     def _sampling(self, case: BenchCase) -> Mapping[str, float]:
         if not case.uses_chat_sampling:
@@ -241,29 +260,35 @@ class BenchPrompts:
         if case.prompt_set != JSON_SET:
             return []
         tokens = self._tokens("Answer in JSON.")
-        return [BenchRequest(tokens, WARM_UP_TOKENS, case.temperature, ignore_eos=False, schema=one) for one in SCHEMAS]
+        return [
+            BenchRequest(tokens, WARM_UP_TOKENS, case.temperature, ignore_eos=False, schema=schema)
+            for schema in SCHEMAS
+        ]
 
     def earlier_turn(self, case: BenchCase) -> list[BenchRequest]:
         """Return the request that makes a server and its drafter prefill the case's chat history, if it has one."""
         return [self._request_after_history(case.history, "Count to ten.", WARM_UP_TOKENS)] if case.history else []
 
-    def _request_after_history(self, length: int, question: str, max_tokens: int) -> BenchRequest:
+    def _request_after_history(self, history_tokens: int, question: str, max_tokens: int) -> BenchRequest:
         assert self._tokenize_chat is not None
-        tokens = self._tokenize_chat([*self._history(length), {"role": "user", "content": question}])
+        tokens = self._tokenize_chat([*self._history(history_tokens), {"role": "user", "content": question}])
         return BenchRequest(tokens, max_tokens, 0.0, self._ignore_eos, question, cached=True)
 
-    def _history(self, length: int) -> Messages:
+    def _history(self, history_tokens: int) -> Messages:
         tokenize = self._tokenize_chat
         assert tokenize is not None
-        if length not in self._histories:
-            self._histories[length] = history(length, lambda messages: len(tokenize(messages)))
-        return self._histories[length]
+        if history_tokens not in self._histories:
+            self._histories[history_tokens] = history(history_tokens, lambda messages: len(tokenize(messages)))
+        return self._histories[history_tokens]
 
     def warm_up(self, case: BenchCase) -> list[BenchRequest]:
-        """Return warm-up requests from the tails of the last chat prompts. Whole ones take a large model too long."""
+        """Return warm-up requests from the tails of the last chat prompts. Whole prompts would take too long."""
         texts = PROMPT_SETS["people"]
-        tokens = min(WARM_UP_TOKENS, self._max_tokens)
-        ends = [self._tokens(texts[-1 - number % len(texts)])[-WARM_UP_TOKENS:] for number in range(case.streams)]
+        answer_tokens = min(WARM_UP_TOKENS, self._max_tokens)
+        prompt_tails = [
+            self._tokens(texts[-1 - number % len(texts)])[-WARM_UP_TOKENS:] for number in range(case.streams)
+        ]
         return [
-            BenchRequest(end, tokens, case.temperature, ignore_eos=True, sampling=self._sampling(case)) for end in ends
+            BenchRequest(prompt_tail, answer_tokens, case.temperature, ignore_eos=True, sampling=self._sampling(case))
+            for prompt_tail in prompt_tails
         ]

@@ -34,7 +34,7 @@ def list_drivers() -> DoctorOutcome:
     for index, section in enumerate(re.split(r"(?m)^GPU\d+:", _run_tool("vulkaninfo", "--summary"))[1:]):
         values = re.findall(r"(?m)^\s*(?:deviceName|driverName|driverInfo|apiVersion)\s*= (.+)$", section)
         rows.append([f"vulkaninfo, GPU {index}", ", ".join(values)])
-    return _list(rows or [["driver", "unknown, since neither nvidia-smi, ROCm nor vulkaninfo names one"]])
+    return _passed_with_table(rows or [["driver", "unknown, since neither nvidia-smi, ROCm nor vulkaninfo names one"]])
 
 
 def list_torch_gpus(device: str) -> DoctorOutcome:
@@ -57,7 +57,7 @@ def list_torch_gpus(device: str) -> DoctorOutcome:
         card = torch.cuda.get_device_properties(index)
         memory = f"{card.total_memory / 2**30:.0f} GiB"
         rows.append([f"torch, cuda:{index}", f"{card.name}, {memory}, compute capability {card.major}.{card.minor}"])
-    return _list(rows)
+    return _passed_with_table(rows)
 
 
 def list_llama_gpus(backend: str, index: int) -> DoctorOutcome:
@@ -79,11 +79,11 @@ def list_llama_gpus(backend: str, index: int) -> DoctorOutcome:
         remedy = f"give --device auto, or run `dspark install llama --backend {backend}`"
         reason = f"this llama.cpp computes with {gpus[index].backend}: {remedy}"
     else:
-        return _list(rows)
+        return _passed_with_table(rows)
     return DoctorOutcome(DoctorVerdict.NOT_CHECKED, reason, table=[["", "this machine"], *rows])
 
 
-def _list(rows: list[list[str]]) -> DoctorOutcome:
+def _passed_with_table(rows: list[list[str]]) -> DoctorOutcome:
     summary = "; ".join(f"{name}: {value}" for name, value in rows)
     return DoctorOutcome(DoctorVerdict.PASSED, summary, table=[["", "this machine"], *rows])
 

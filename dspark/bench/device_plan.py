@@ -95,9 +95,11 @@ def _plan_llama(backend: str, gpu: int, target: str | None) -> DeviceCheckGroup:
             DoctorCheck("a worker's round at full size", f"{_PACKAGE}.drafter_round:time_llama_mtp_head", arguments)
         ),
     ]
-    where = {"backend": backend, "index": gpu}
+    gpu_arguments = {"backend": backend, "index": gpu}
     return DeviceCheckGroup(
-        LLAMA, DoctorCheck("GPUs of llama.cpp", f"{_PACKAGE}.device_inventory:list_llama_gpus", where, 60), steps
+        LLAMA,
+        DoctorCheck("GPUs of llama.cpp", f"{_PACKAGE}.device_inventory:list_llama_gpus", gpu_arguments, 60),
+        steps,
     )
 
 
@@ -112,11 +114,11 @@ def _plan_vllm(device: str) -> DeviceCheckGroup:
 
 def _plan_server(target: str | None, smollm2: str, engine: str, options: list[str]) -> DeviceCheckStep:
     """Plan the server with the user's model, or else with `smollm2`."""
-    served = target or smollm2
-    arguments = {"target": served, "options": options, "is_smollm2": target is None, "timing_s": TIMING_S}
+    served_model = target or smollm2
+    arguments = {"target": served_model, "options": options, "is_smollm2": target is None, "timing_s": TIMING_S}
     title = f"a server with {'your model' if target else 'SmolLM2'}"
     check = DoctorCheck(title, f"{_PACKAGE}.server_check:check_server", arguments, limit_s=240)
-    return DeviceCheckStep(check, _download(served, engine))
+    return DeviceCheckStep(check, _download(served_model, engine))
 
 
 def _list_torch_gpus(device: str) -> DoctorCheck:

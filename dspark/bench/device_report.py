@@ -76,12 +76,12 @@ class DeviceReport:
     def run(self, output: Path, log: Log) -> None:
         """Run all checks. After each, log its result, and write the page so far to `output`.
 
-        A pipe or a terminal gets only the last page, because it cannot take an earlier one back.
+        A pipe or a terminal gets only the last page, because it cannot take an earlier page back.
         """
         is_stream = output.exists() and not output.is_file()
-        self._list(device_plan.LIST_DRIVERS, log)
+        self._run_listing(device_plan.LIST_DRIVERS, log)
         for group in self._groups:
-            self._list(group.list_gpus, log)
+            self._run_listing(group.list_gpus, log)
         if not is_stream:
             self._save(output)
         for group in self._groups:
@@ -96,7 +96,7 @@ class DeviceReport:
         if is_stream:
             self._save(output)
 
-    def _list(self, check: DoctorCheck, log: Log) -> None:
+    def _run_listing(self, check: DoctorCheck, log: Log) -> None:
         if check.title not in self._listings:
             self._listings[check.title] = self._run_in_time(check)
             log(f"{check.title}: {self._listings[check.title].summary}")
@@ -120,7 +120,7 @@ class DeviceReport:
         return self._run_in_time(step.check)
 
     def _run_in_time(self, check: DoctorCheck) -> DoctorOutcome:
-        """Run a check. One that the report's deadline cuts short has not shown a hang, and so has not failed."""
+        """Run a check. If the report's deadline cuts it short, it has not shown a hang, and so has not failed."""
         remaining_s = self._deadline_s - time.monotonic()
         if remaining_s < _MIN_CHECK_S:
             return _OUT_OF_TIME
@@ -140,7 +140,9 @@ class DeviceReport:
 
     def _list_results(self) -> dict[str, DoctorOutcome]:
         """Return the outcomes by their titles. A listing is no check, and counts only if it has failed."""
-        failed_listings = {title: one for title, one in self._listings.items() if one.verdict is DoctorVerdict.FAILED}
+        failed_listings = {
+            title: listing for title, listing in self._listings.items() if listing.verdict is DoctorVerdict.FAILED
+        }
         return failed_listings | self._outcomes
 
     def _count_verdicts(self) -> Counter[DoctorVerdict]:
@@ -158,7 +160,9 @@ class DeviceReport:
             verdict = (
                 "**Passed,** as far as the checks could run." if counts[DoctorVerdict.NOT_CHECKED] else "**Passed.**"
             )
-        totals = ", ".join(f"{counts[one]} {one}" for one in DoctorVerdict if counts[one])
+        totals = ", ".join(
+            f"{counts[check_verdict]} {check_verdict}" for check_verdict in DoctorVerdict if counts[check_verdict]
+        )
         return f"{verdict} In all: {totals}."
 
     def as_page(self) -> str:
@@ -166,10 +170,12 @@ class DeviceReport:
         gpu_rows = [row for listing in self._listings.values() for row in listing.table[1:]]
         gpu_rows = [[name, self._format_line(value)] for name, value in gpu_rows]
         results = self._list_results()
-        checks = [[title, f"**{one.verdict}**", self._format_line(one.summary)] for title, one in results.items()]
+        check_rows = [
+            [title, f"**{result.verdict}**", self._format_line(result.summary)] for title, result in results.items()
+        ]
         sections = {
             "The machine": as_markdown([*self._machine, *gpu_rows]),
-            "Checks": as_markdown([["check", "result", "what it saw"], *checks]),
+            "Checks": as_markdown([["check", "result", "what it saw"], *check_rows]),
         }
         for title, outcome in self._outcomes.items():
             if outcome.table:
@@ -187,7 +193,7 @@ class DeviceReport:
         return line.replace("<", "&lt;").replace("@", "(at)")
 
     def _format_block(self, text: str) -> str:
-        """Redact a text, and fence it as code. A long one loses its middle, since its end often holds the cause."""
+        """Redact a text, and fence it as code. A long text loses its middle, since its end often holds the cause."""
         block = "\n".join(line[:_MAX_LINE_CHARACTERS] for line in self._redactor.redact(text).splitlines())
         if len(block) > _MAX_DETAILS_CHARACTERS:
             half = _MAX_DETAILS_CHARACTERS // 2

@@ -80,10 +80,10 @@ def time_dspark_drafter(device: str) -> DoctorOutcome:
             weights[name] = torch.ones(shape, device=device, dtype=torch.bfloat16)
         else:
             weights[name] = torch.randn(shape, device=device, dtype=torch.bfloat16).mul_(shape[-1] ** -0.5)
-    loading = LoadSettings(device, "bf16", REQUESTS, _SLOT_TOKENS, stop_below=0.0)
+    load_settings = LoadSettings(device, "bf16", REQUESTS, _SLOT_TOKENS, stop_below=0.0)
     network = DrafterNetwork(config, weights, max_positions=_SLOT_TOKENS)
-    drafter = blocks.lead(network, config, draft_ids(config, None), loading)
-    drafting = DraftedRounds(drafter, CheckpointSpec(Path(), config), loading)
+    drafter = blocks.lead(network, config, draft_ids(config, None), load_settings)
+    drafting = DraftedRounds(drafter, CheckpointSpec(Path(), config), load_settings)
     table = _time_rounds(drafting, config.block_size, config.vocab_size)
     sizes = f"a DSpark drafter with {weight_bytes / 1e9:.2f} GB of weights"
     return DoctorOutcome(DoctorVerdict.PASSED, f"{sizes} drafts whole chains; {describe_graphs(drafting)}", table=table)
@@ -92,15 +92,17 @@ def time_dspark_drafter(device: str) -> DoctorOutcome:
 def time_llama_mtp_head(gpu: int) -> DoctorOutcome:
     """Time the rounds of an MTP head with the sizes of Qwen3.5-4B's on a GPU of llama.cpp."""
     options = ModelEngineOptions(LLAMA, n_gpu_layers=ALL_LAYERS, tensor_split="0," * gpu + "1")
-    loading = LoadSettings("cpu", "auto", REQUESTS, _SLOT_TOKENS, stop_below=0.0, engine=LLAMA, engine_options=options)
+    load_settings = LoadSettings(
+        "cpu", "auto", REQUESTS, _SLOT_TOKENS, stop_below=0.0, engine=LLAMA, engine_options=options
+    )
     with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         if shutil.disk_usage(folder).free < 2 * _QWEN_FILE_BYTES:  # the worker makes a copy of the head
             raise CannotCheckError("it needs 2 GiB of free disk space for temporary files")
         target = write_qwen_with_head(Path(folder))
         outline = open_outline(str(target))
-        head = mtp.name_of(str(target))
-        spec = on_llama_cpp.read(head, outline.config)
-        drafting = DraftedRounds(on_llama_cpp.load(Path(head), outline, loading), spec, loading)
+        head_name = mtp.name_of(str(target))
+        spec = on_llama_cpp.read(head_name, outline.config)
+        drafting = DraftedRounds(on_llama_cpp.load(Path(head_name), outline, load_settings), spec, load_settings)
         table = _time_rounds(drafting, _MTP_DEPTH, spec.vocab_size)
     sizes = f"an MTP head of width {outline.config.hidden_size} with {spec.vocab_size:,} tokens"
     return DoctorOutcome(DoctorVerdict.PASSED, f"{sizes} drafts whole chains", table=table)
@@ -108,21 +110,26 @@ def time_llama_mtp_head(gpu: int) -> DoctorOutcome:
 
 def write_qwen_with_head(folder: Path, sizes: Mapping[str, int] | None = None, vocab_size: int | None = None) -> Path:
     """Write a random GGUF with the first layers and the MTP head of Qwen3.5-4B, optionally with other sizes."""
-    like = random_gguf.named("qwen3.5-4b", layers=4)
-    model = replace(like, vocab=vocab_size or like.vocab, thinks=False, metadata={**like.metadata, **(sizes or {})})
+    base_model = random_gguf.named("qwen3.5-4b", layers=4)
+    model = replace(
+        base_model,
+        vocab=vocab_size or base_model.vocab,
+        thinks=False,
+        metadata={**base_model.metadata, **(sizes or {})},
+    )
     file = folder / "qwen.gguf"
     random_gguf.write(file, model, "Q4_K_M", print, vocabulary=tiny_gguf.make_vocabulary("qwen35"))
     return file
 
 
 def _time_rounds(drafting: DraftedRounds, depth: int, vocab_size: int) -> list[list[str]]:
-    """Tabulate the median time of a round, after one that warms up. Raises MismatchError for an incomplete chain."""
+    """Tabulate the median time of a round, after a warm-up round. Raises MismatchError for an incomplete chain."""
 
-    def time_round_ms(requests: int, policy: DraftPolicy) -> float:
+    def time_round_ms(request_count: int, policy: DraftPolicy) -> float:
         started_s = time.perf_counter()
-        for slot in range(requests):
+        for slot in range(request_count):
             drafting.commit(slot, _COMMITTED_TOKENS)
-        drafts = drafting.draft([(slot, depth, policy) for slot in range(requests)])
+        drafts = drafting.draft([(slot, depth, policy) for slot in range(request_count)])
         elapsed_s = time.perf_counter() - started_s
         for draft in drafts:
             if draft.error is not None:
@@ -135,10 +142,10 @@ def _time_rounds(drafting: DraftedRounds, depth: int, vocab_size: int) -> list[l
     for slot in range(REQUESTS):
         drafting.open(slot, CONTEXT_TOKENS)
     rows = [["requests", f"ms for {depth} greedy drafts", f"ms for {depth} sampled drafts"]]
-    for requests in (1, REQUESTS):
+    for request_count in (1, REQUESTS):
         medians_ms = []
         for policy in (GREEDY, SPARSE):
-            time_round_ms(requests, policy)
-            medians_ms.append(median(time_round_ms(requests, policy) for _ in range(TIMED_ROUNDS)))
-        rows.append([str(requests), *format_figures(*medians_ms)])
+            time_round_ms(request_count, policy)
+            medians_ms.append(median(time_round_ms(request_count, policy) for _ in range(TIMED_ROUNDS)))
+        rows.append([str(request_count), *format_figures(*medians_ms)])
     return rows

@@ -36,12 +36,12 @@ class MetricsReading:
         return MetricsReading({name.removeprefix(_PREFIX): float(value) for name, _, value in lines if name})
 
     def total(self, name: str, /, **labels: str) -> float:
-        """Sum over the labels that are not given; 0 when there is no such series."""
-        wanted = [f'{label}="{value}"' for label, value in labels.items()]
+        """Return the sum of the series called `name` that have these `labels`, or 0 if there are none."""
+        label_filters = [f'{label}="{value}"' for label, value in labels.items()]
         return sum(
             value
             for series, value in self.series.items()
-            if series.partition("{")[0] == name and all(label in series for label in wanted)
+            if series.partition("{")[0] == name and all(label in series for label in label_filters)
         )
 
     def has(self, name: str) -> bool:
@@ -49,7 +49,7 @@ class MetricsReading:
         return any(series.partition("{")[0] == name for series in self.series)
 
     def trouble(self) -> dict[str, float]:
-        """Series of `TROUBLE`, with their labels, that are not 0."""
+        """Return the fault counters (`TROUBLE`) that are not 0, by their names with labels."""
         return {name: value for name, value in self.series.items() if value and name.partition("{")[0] in TROUBLE}
 
 
@@ -65,7 +65,7 @@ class EndpointView:
         return MetricsReading.parse(self._get("/metrics"))
 
     def model(self) -> str:
-        """Name of the served model. Raises OSError."""
+        """Return the name of the served model. Raises OSError."""
         return str(json.loads(self._get("/v1/models"))["data"][0]["id"])
 
     def facts(self) -> dict[str, Any]:
@@ -73,15 +73,15 @@ class EndpointView:
         return dict(json.loads(self._get("/version"))["engine"])
 
     def dtype(self) -> str:
-        """What the target runs in. Raises OSError."""
+        """Return the dtype in which the target computes. Raises OSError."""
         return str(self.facts()["dtype"])
 
     def workers(self) -> dict[str, dict[str, Any]]:
-        """State, leases and last error of each worker, by address. Raises OSError."""
+        """Return the state, leases and last error of each worker, by address. Raises OSError."""
         return {worker["address"]: worker for worker in self.facts().get("workers") or ()}
 
     def state(self, address: str) -> str:
-        """State of a worker; "gone" when the endpoint does not know it (any more)."""
+        """Return the state of a worker, or "gone" if the endpoint does not know it."""
         return str(self.workers().get(address, {"state": "gone"})["state"])
 
     def _get(self, path: str) -> str:

@@ -38,30 +38,35 @@ def ask_greedily(url: str, **fields: object) -> list[GreedyAnswer]:
     for prompt in PROMPTS:
         reply = call(url, "/v1/completions", {"prompt": prompt, **body}, SILENCE_S)
         choice = reply["choices"][0]
-        margins = [_margin_nats(best) for best in (choice.get("logprobs") or {}).get("top_logprobs", ())]
+        margins = [
+            _margin_nats(top_logprobs) for top_logprobs in (choice.get("logprobs") or {}).get("top_logprobs", ())
+        ]
         answers.append(GreedyAnswer(choice["text"], choice["token_ids"], margins, reply.get("speculation") or {}))
     return answers
 
 
 def _margin_nats(logprobs: dict[str, float]) -> float:
     """Return the best token's lead. It is unknown, and taken for 0, if two partial characters share one key."""
-    best, *others = sorted(logprobs.values(), reverse=True)
-    return best - others[0] if others else 0.0
+    best_logprob, *other_logprobs = sorted(logprobs.values(), reverse=True)
+    return best_logprob - other_logprobs[0] if other_logprobs else 0.0
 
 
 def compare(reference: Sequence[GreedyAnswer], answers: Sequence[GreedyAnswer], cause: str) -> str:
-    """Say how many answers equal the reference. Raises MismatchError if `cause` has changed one without a near-tie."""
+    """Say how many answers equal the reference. Raises MismatchError if an answer changes without a near-tie.
+
+    `cause` begins each message, and says what differs from the reference's run, such as "with drafts".
+    """
     near_tie_count = 0
-    for wanted, found in zip(reference, answers, strict=True):
-        if len(found.token_ids) != len(wanted.token_ids):
-            raise MismatchError(f"{cause}, an answer has {len(found.token_ids)} of {len(wanted.token_ids)} tokens")
-        pairs = enumerate(zip(wanted.token_ids, found.token_ids, strict=True))
-        position = next((position for position, (one, other) in pairs if one != other), None)
+    for expected, actual in zip(reference, answers, strict=True):
+        if len(actual.token_ids) != len(expected.token_ids):
+            raise MismatchError(f"{cause}, an answer has {len(actual.token_ids)} of {len(expected.token_ids)} tokens")
+        pairs = enumerate(zip(expected.token_ids, actual.token_ids, strict=True))
+        position = next((position for position, (expected_id, actual_id) in pairs if expected_id != actual_id), None)
         if position is None:
             continue
-        margin_nats = wanted.margins_nats[position]
+        margin_nats = expected.margins_nats[position]
         if not margin_nats <= NEAR_TIE_NATS:
             raise MismatchError(f"{cause}, greedy token {position} changes, although it led by {margin_nats:.1f} nats")
         near_tie_count += 1
-    same = f"{cause}, {len(answers) - near_tie_count} of {len(answers)} greedy answers stay the same"
-    return f"{same}, and the others part at a near-tie" if near_tie_count else same
+    summary = f"{cause}, {len(answers) - near_tie_count} of {len(answers)} greedy answers stay the same"
+    return f"{summary}, and the others part at a near-tie" if near_tie_count else summary

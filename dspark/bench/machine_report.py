@@ -57,7 +57,10 @@ class MachineReport:
         """Return the page in Markdown. The checks come last, where a terminal still shows them."""
         sections = dict(self.sections)
         if self.findings:
-            lines = [f"- {question} **{one.verdict}**: {one.reason}." for question, one in self.findings.items()]
+            lines = [
+                f"- {question} **{question_finding.verdict}**: {question_finding.reason}."
+                for question, question_finding in self.findings.items()
+            ]
             counts = Counter(finding.verdict for finding in self.findings.values())
             totals = ", ".join(f"{counts[verdict]} {verdict}" for verdict in DoctorVerdict if counts[verdict])
             sections["Checks"] = "\n".join([*lines, "", f"In all: {totals}."])
@@ -82,20 +85,21 @@ def run(target: str | None, seconds: float, log: Log) -> MachineReport:
         default_sizes = "the default model"
         report.findings["Does the default model run?"] = report_error(error, "the packed engine", log)
     try:
-        gains, drafts = _measure_drafts(model, seconds, log)
-        report.sections[f"The gain of drafts, with {model.sizes if model else default_sizes}"] = gains
+        gains_section, drafts_finding = _measure_drafts(model, seconds, log)
+        report.sections[f"The gain of drafts, with {model.sizes if model else default_sizes}"] = gains_section
     except UserError as error:
         report.findings["Does the server answer?"] = report_error(error, "`dspark serve`", log)
-        drafts = ModelFinding(DoctorVerdict.NOT_CHECKED, "this needs the server")
+        drafts_finding = ModelFinding(DoctorVerdict.NOT_CHECKED, "this needs the server")
     if model:
         findings, speeds = check_model(model, 0.01 * seconds, log)
         report.sections[f"Speed by engine on the CPU, with {model.sizes}"] = as_markdown(speeds)
         report.findings.update(findings)
-        report.findings[DRAFTS_QUESTION] = drafts
+        report.findings[DRAFTS_QUESTION] = drafts_finding
     return report
 
 
 def describe_machine() -> Rows:
+    """Return a table of this machine's system, cores, memory and usable kernels."""
     all_cores = topology.cores()
     return [
         ["", "this machine"],
@@ -114,6 +118,7 @@ def describe_machine() -> Rows:
 
 
 def thread_counts(chosen: int, physical: int, cpus: int) -> list[int]:
+    """Return the thread counts to time: dspark's default, the physical cores, the CPUs, and the powers of two."""
     return sorted({chosen, physical, cpus, *(1 << n for n in range(cpus.bit_length()))})
 
 
@@ -122,36 +127,36 @@ def _time_default_model(seconds: float) -> tuple[str, Rows]:
     options, _ = default_pair.choose(ModelOptions(default_pair.TARGET), HttpOptions(), "{}", lambda name: False)
     process_setup.prepare(options)
     engine = model_setup.open_engine(options)
-    return model_runs.describe_sizes(engine), _by_threads(engine, seconds, log_from_child)
+    return model_runs.describe_sizes(engine), _tabulate_speed_by_threads(engine, seconds, log_from_child)
 
 
-def _by_threads(engine: ModelEngine, seconds: float, log: Log) -> Rows:
+def _tabulate_speed_by_threads(engine: ModelEngine, seconds: float, log: Log) -> Rows:
     """Time prefill and decode for each thread count. The counts alternate, so that drift of the machine cancels."""
-    text = engine.source.tokenizer().encode(OWN_TEXT.read_text("utf-8"))[: PROMPT_TOKENS + 6]
-    if not isinstance(model := engine.load(len(text)), PackedTarget):
+    token_ids = engine.source.tokenizer().encode(OWN_TEXT.read_text("utf-8"))[: PROMPT_TOKENS + 6]
+    if not isinstance(model := engine.load(len(token_ids)), PackedTarget):
         raise UserError("the compiled kernels are missing: `dspark doctor` says how to get them")
-    cache = model.new_cache(1, len(text))
-    weights = model.read_weights()
-    cases: list[Callable[[], object]] = [
-        lambda: model.forward(cache, [Segment(0, 0, text[:PROMPT_TOKENS])], logit_rows=()),
-        lambda: model.forward(cache, [Segment(0, PROMPT_TOKENS, text[PROMPT_TOKENS:][:1])]),
-        lambda: model.forward(cache, [Segment(0, PROMPT_TOKENS, text[PROMPT_TOKENS:])]),
+    cache = model.new_cache(1, len(token_ids))
+    weight_bytes = model.read_weights()
+    workloads: list[Callable[[], object]] = [
+        lambda: model.forward(cache, [Segment(0, 0, token_ids[:PROMPT_TOKENS])], logit_rows=()),
+        lambda: model.forward(cache, [Segment(0, PROMPT_TOKENS, token_ids[PROMPT_TOKENS:][:1])]),
+        lambda: model.forward(cache, [Segment(0, PROMPT_TOKENS, token_ids[PROMPT_TOKENS:])]),
         model.read_weights,
     ]
     counts = thread_counts(step_library.threads(), len(topology.cores()), len(system.allowed_cpus()))
     log(f"timing passes on {', '.join(map(str, counts))} threads, for {seconds:.0f} s")
-    timed: dict[int, list[list[float]]] = {threads: [] for threads in counts}
+    times_by_threads: dict[int, list[list[float]]] = {threads: [] for threads in counts}
     for _ in repeat_for(seconds):
         for threads in counts:
             model.use_threads(threads)
-            timed[threads].append([_seconds(case) for case in cases])
+            times_by_threads[threads].append([_seconds(workload) for workload in workloads])
     rows: list[Sequence[object]] = [
         ["threads", "prefill, tokens/s", "decode, tokens/s", "time of 6 tokens / 1", "GB/s read"]
     ]
-    for threads, repetitions in timed.items():
-        prompt, one, six, reading = map(median, zip(*repetitions, strict=True))
-        figures = format_figures(1 / one, six / one, weights / 1e9 / reading)
-        rows.append([threads, round(PROMPT_TOKENS / prompt), *figures])
+    for threads, repetitions in times_by_threads.items():
+        prefill_s, one_token_s, six_tokens_s, read_weights_s = map(median, zip(*repetitions, strict=True))
+        figures = format_figures(1 / one_token_s, six_tokens_s / one_token_s, weight_bytes / 1e9 / read_weights_s)
+        rows.append([threads, round(PROMPT_TOKENS / prefill_s), *figures])
     return rows
 
 
@@ -163,13 +168,15 @@ def _measure_drafts(model: model_runs.PreparedModel | None, seconds: float, log:
         facts = call(url, "/version")["engine"]
         answers = {temperature: ask_both_ways(url, temperature, is_chat, 0.3 * seconds, log) for temperature in (0, 1)}
         gains = as_markdown(tabulate_gains(answers, logs))
-    how = ", ".join(f"{key} {facts[key]}" for key in ("engine", "kernels", "dtype", "num_speculative_tokens"))
-    greedy = answers[0]
-    finding = judge_drafts(greedy[False], greedy[True], facts["engine"], facts["dtype"])
-    return f"{how}\n\n{gains}\n\n{SERIAL_NOTE}", finding
+    engine_summary = ", ".join(
+        f"{key} {facts[key]}" for key in ("engine", "kernels", "dtype", "num_speculative_tokens")
+    )
+    greedy_arms = answers[0]
+    finding = judge_drafts(greedy_arms[False], greedy_arms[True], facts["engine"], facts["dtype"])
+    return f"{engine_summary}\n\n{gains}\n\n{SERIAL_NOTE}", finding
 
 
 def _seconds(work: Callable[[], object]) -> float:
-    started = time.perf_counter()
+    started_s = time.perf_counter()
     work()
-    return time.perf_counter() - started
+    return time.perf_counter() - started_s

@@ -30,7 +30,7 @@ from dspark.process.output.tables import Rows
 
 MAX_PERPLEXITY = 100.0
 MAX_DIVERGENCE_NATS = 0.05
-# The next three are ratios of the perplexity with a changed RoPE to that with the model's own.
+# The next three are ratios of the perplexity with a changed RoPE to the perplexity with the model's RoPE.
 _DECISIVE_RATIO = 0.5
 _HELPFUL_RATIO = 0.95
 _HARMFUL_RATIO = 1.1
@@ -59,21 +59,27 @@ Outcome = BackendMeasurement | ModelFinding
 def check_model(model: PreparedModel, timing_s: float, log: Log) -> tuple[Findings, Rows]:
     """Run the model on every backend, timing each for `timing_s`. Return the findings and the table of speeds."""
     outcomes = _run_backends(model, timing_s, log)
-    backend = _find_reference(outcomes)
-    reference = outcomes[backend] if backend else None
-    sanity = ModelFinding(DoctorVerdict.NOT_CHECKED, "no engine has run the model")
-    rope = ModelFinding(DoctorVerdict.NOT_CHECKED, "this needs the packed engine")
-    if backend and isinstance(reference, BackendMeasurement):
-        sanity = judge_perplexity(reference.perplexity, model.vocab_size)
-        if backend.engine == "packed":
-            changed = {change: _run(model, backend, log, rope_change=change) for change in ROPE_CHANGES}
-            rope = judge_rope(reference, changed, model.vocab_size)
-    findings = {"Is the perplexity sane?": sanity, "Does the RoPE fit the weights?": rope}
-    for other, outcome in outcomes.items():
-        question = f"Does {other} agree with {backend}?" if backend else f"Does {other} run?"
+    reference_backend = _find_reference(outcomes)
+    reference = outcomes[reference_backend] if reference_backend else None
+    perplexity_finding = ModelFinding(DoctorVerdict.NOT_CHECKED, "no engine has run the model")
+    rope_finding = ModelFinding(DoctorVerdict.NOT_CHECKED, "this needs the packed engine")
+    if reference_backend and isinstance(reference, BackendMeasurement):
+        perplexity_finding = judge_perplexity(reference.perplexity, model.vocab_size)
+        if reference_backend.engine == "packed":
+            outcomes_by_rope_change = {
+                change: _run(model, reference_backend, log, rope_change=change) for change in ROPE_CHANGES
+            }
+            rope_finding = judge_rope(reference, outcomes_by_rope_change, model.vocab_size)
+    findings = {"Is the perplexity sane?": perplexity_finding, "Does the RoPE fit the weights?": rope_finding}
+    for other_backend, outcome in outcomes.items():
+        question = (
+            f"Does {other_backend} agree with {reference_backend}?"
+            if reference_backend
+            else f"Does {other_backend} run?"
+        )
         if isinstance(outcome, ModelFinding):
             findings[question] = outcome
-        elif other != backend and isinstance(reference, BackendMeasurement):
+        elif other_backend != reference_backend and isinstance(reference, BackendMeasurement):
             findings[question] = judge_agreement(reference, outcome)
     return findings, _tabulate_speeds(outcomes)
 
@@ -86,10 +92,10 @@ def _run_backends(model: PreparedModel, timing_s: float, log: Log) -> dict[Measu
         text_ids = model.text_ids[:_PLAIN_SCORED_TOKENS] if is_shortened else model.text_ids
         outcomes[backend] = _run(replace(model, text_ids=text_ids), backend, log, timing_s)
     # torch must not be blamed for the crash of an instruction set.
-    working = _find_reference(outcomes) or next(iter(outcomes))
+    working_backend = _find_reference(outcomes) or next(iter(outcomes))
     for engine in model.obstacles:
         if engine != "packed":
-            backend = MeasuredBackend(engine, working.instructions)
+            backend = MeasuredBackend(engine, working_backend.instructions)
             outcomes[backend] = _run(model, backend, log, timing_s)
     return outcomes
 
@@ -110,17 +116,17 @@ def _run(
     purpose = f"to try RoPE with {rope_change.label}" if rope_change else "and timing it"
     log(f"scoring {len(model.text_ids)} tokens on {backend}, {purpose}")
     try:
-        measured = call_isolated(partial(measure, model, backend, timing_s, rope_change), _RUN_TIMEOUT_S)
+        measurement = call_isolated(partial(measure, model, backend, timing_s, rope_change), _RUN_TIMEOUT_S)
     except ChildTimeoutError:
         return ModelFinding(
             DoctorVerdict.NOT_CHECKED, f"it hangs or is too slow: stopped after {_RUN_TIMEOUT_S // 60} minutes"
         )
     except UserError as error:
         return report_error(error, str(backend), log)
-    log(f"  perplexity {measured.perplexity:,.1f}")
-    if math.isnan(measured.perplexity):
+    log(f"  perplexity {measurement.perplexity:,.1f}")
+    if math.isnan(measurement.perplexity):
         return ModelFinding(DoctorVerdict.FAILED, f"{backend} computes logits that are NaN or infinite")
-    return measured
+    return measurement
 
 
 def report_error(error: UserError, subject: str, log: Log) -> ModelFinding:
@@ -137,18 +143,20 @@ def _is_guessing(perplexity: float, vocab_size: int) -> bool:
 
 def judge_perplexity(perplexity: float, vocab_size: int) -> ModelFinding:
     """Judge the reference's perplexity. Random weights do not fail, because people use them to measure speed."""
-    measured = f"it is {perplexity:,.1f} on English prose"
+    perplexity_text = f"it is {perplexity:,.1f} on English prose"
     if _is_guessing(perplexity, vocab_size):
-        reason = f"{measured}, which is mere guessing: unless its weights are random, THE MODEL IS BROKEN here"
+        reason = f"{perplexity_text}, which is mere guessing: unless its weights are random, THE MODEL IS BROKEN here"
         return ModelFinding(DoctorVerdict.INCONCLUSIVE, reason)
     if perplexity > MAX_PERPLEXITY:
         causes = "the file is damaged or too coarsely quantised, dspark misreads it, or the model knows little English"
-        return ModelFinding(DoctorVerdict.FAILED, f"{measured}, above the limit of {MAX_PERPLEXITY:.0f}: {causes}")
-    return ModelFinding(DoctorVerdict.PASSED, f"{measured}, and the limit is {MAX_PERPLEXITY:.0f}")
+        return ModelFinding(
+            DoctorVerdict.FAILED, f"{perplexity_text}, above the limit of {MAX_PERPLEXITY:.0f}: {causes}"
+        )
+    return ModelFinding(DoctorVerdict.PASSED, f"{perplexity_text}, and the limit is {MAX_PERPLEXITY:.0f}")
 
 
 def judge_rope(reference: BackendMeasurement, changed: Mapping[RopeChange, Outcome], vocab_size: int) -> ModelFinding:
-    """Judge a model's RoPE by whether another one predicts the text better.
+    """Judge a model's RoPE by whether a changed RoPE predicts the text better. `changed` has those runs.
 
     A wrong base can leave the perplexity within the range of healthy models. And if the file itself states it, all
     engines agree on it.
@@ -157,19 +165,19 @@ def judge_rope(reference: BackendMeasurement, changed: Mapping[RopeChange, Outco
     an overconfident model gains from whatever flattens its distributions. So such a gain fails the check only if the
     other changes do harm, and if the right tokens also rank higher.
     """
-    measured = {change: one for change, one in changed.items() if isinstance(one, BackendMeasurement)}
-    if len(measured) < len(changed):
+    measurements = {change: outcome for change, outcome in changed.items() if isinstance(outcome, BackendMeasurement)}
+    if len(measurements) < len(changed):
         return ModelFinding(DoctorVerdict.NOT_CHECKED, "a run with a changed RoPE gave no result")
-    best_change = min(measured, key=lambda change: measured[change].perplexity)
-    best = measured.pop(best_change)
-    if _is_guessing(min(reference.perplexity, best.perplexity), vocab_size):
+    best_change = min(measurements, key=lambda change: measurements[change].perplexity)
+    best_run = measurements.pop(best_change)
+    if _is_guessing(min(reference.perplexity, best_run.perplexity), vocab_size):
         return ModelFinding(DoctorVerdict.INCONCLUSIVE, "the model only guesses with every RoPE that was tried")
-    effect = f"{best_change.label} takes the perplexity from {reference.perplexity:,.1f} to {best.perplexity:,.1f}"
-    ratio = best.perplexity / reference.perplexity
+    effect = f"{best_change.label} takes the perplexity from {reference.perplexity:,.1f} to {best_run.perplexity:,.1f}"
+    ratio = best_run.perplexity / reference.perplexity
     if ratio > _HELPFUL_RATIO:
         return ModelFinding(DoctorVerdict.PASSED, f"no change to it clearly helps: at best, {effect}")
-    others_harm = all(other.perplexity > _HARMFUL_RATIO * reference.perplexity for other in measured.values())
-    ranks_higher = reference.mean_log_rank - best.mean_log_rank > _MIN_LOG_RANK_GAIN
+    others_harm = all(other.perplexity > _HARMFUL_RATIO * reference.perplexity for other in measurements.values())
+    ranks_higher = reference.mean_log_rank - best_run.mean_log_rank > _MIN_LOG_RANK_GAIN
     if ratio < _DECISIVE_RATIO or (others_harm and ranks_higher):
         return ModelFinding(
             DoctorVerdict.FAILED, f"{effect}: probably the file has a wrong RoPE, or dspark misreads it"
@@ -196,19 +204,25 @@ def judge_drafts(
     alone: Sequence[TimedCompletion], drafted: Sequence[TimedCompletion], engine: str, dtype: str
 ) -> ModelFinding:
     """Compare a server's greedy answers to the same prompts, without and with drafts."""
-    changed_count = sum(1 for one, other in zip(alone, drafted, strict=True) if one.text != other.text)
+    changed_count = sum(
+        1
+        for undrafted_answer, drafted_answer in zip(alone, drafted, strict=True)
+        if undrafted_answer.text != drafted_answer.text
+    )
     if changed_count:
-        changed = f"{changed_count} of {len(alone)} greedy answers changed"
+        changed_text = f"{changed_count} of {len(alone)} greedy answers changed"
         if engine == LLAMA or dtype == "bf16":
             cause = "this engine's logits depend on the batch, so two nearly tied tokens can swap places"
-            return ModelFinding(DoctorVerdict.INCONCLUSIVE, f"{changed}, but {cause}")
-        return ModelFinding(DoctorVerdict.FAILED, f"{changed}, which must never happen on this engine")
-    verified = sum(answer.speculation.get("verified", 0) for answer in drafted)
-    accepted = sum(answer.speculation.get("accepted", 0) for answer in drafted)
-    if not verified:
+            return ModelFinding(DoctorVerdict.INCONCLUSIVE, f"{changed_text}, but {cause}")
+        return ModelFinding(DoctorVerdict.FAILED, f"{changed_text}, which must never happen on this engine")
+    verified_tokens = sum(answer.speculation.get("verified", 0) for answer in drafted)
+    accepted_tokens = sum(answer.speculation.get("accepted", 0) for answer in drafted)
+    if not verified_tokens:
         return ModelFinding(DoctorVerdict.NOT_CHECKED, "the server verified no drafts in these answers")
-    unchanged = f"{len(alone)} of {len(alone)} greedy answers stayed the same"
-    return ModelFinding(DoctorVerdict.PASSED, f"{unchanged}, with {accepted} of {verified} draft tokens accepted")
+    unchanged_text = f"{len(alone)} of {len(alone)} greedy answers stayed the same"
+    return ModelFinding(
+        DoctorVerdict.PASSED, f"{unchanged_text}, with {accepted_tokens} of {verified_tokens} draft tokens accepted"
+    )
 
 
 def _tabulate_speeds(outcomes: Mapping[MeasuredBackend, Outcome]) -> Rows:

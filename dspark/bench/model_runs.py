@@ -37,9 +37,9 @@ PLAIN = "plain"
 """The instruction set of the portable C kernels, which are many times slower than the others."""
 SCORED_TOKENS = 1024
 TOKEN_BUCKETS = 1024
-"""A distribution is kept as the probabilities of its token ids modulo this, since whole ones would take gigabytes.
+"""A distribution is kept as the probabilities of its token ids modulo this, since whole distributions take gigabytes.
 
-Merging tokens can only lower a KL divergence, and hardly does so while the likely ones fall into different buckets.
+Merging tokens can only lower a KL divergence, and hardly does so while the likely tokens fall into different buckets.
 """
 _TIMED_PREFILL_TOKENS = 128
 _TIMED_DECODE_TOKENS = 8
@@ -54,6 +54,7 @@ class PreparedModel:
 
     target: str
     sizes: str
+    """A phrase with its weights' size, its layers and its width, which stands for the model's name in a report."""
     vocab_size: int
     has_chat_template: bool
     prompt_ids: Sequence[int]
@@ -169,17 +170,17 @@ def measure(
     source = open_target(model.target)
     if rope_change:
         source = cast(TargetSource, _SourceWithOtherRope(source, rope_change))
-    ids = [*model.prompt_ids, *model.text_ids]
-    loaded = _choose_engine(source, backend.engine).load(len(ids))
+    token_ids = [*model.prompt_ids, *model.text_ids]
+    loaded_model = _choose_engine(source, backend.engine).load(len(token_ids))
     buckets = np.arange(model.vocab_size) % TOKEN_BUCKETS
     losses = []
     ranks = []
     distributions = []
-    for log_p, token in islice(predictions(loaded, ids, len(ids)), len(model.prompt_ids) - 1, None):
+    for log_p, token in islice(predictions(loaded_model, token_ids, len(token_ids)), len(model.prompt_ids) - 1, None):
         losses.append(-log_p[token])
         ranks.append(1 + np.count_nonzero(log_p > log_p[token]))
         distributions.append(np.bincount(buckets, weights=np.exp(log_p)).tolist())
-    speed = _time_passes(loaded, model.text_ids, timing_s) if timing_s else None
+    speed = _time_passes(loaded_model, model.text_ids, timing_s) if timing_s else None
     return BackendMeasurement(float(np.exp(np.mean(losses))), float(np.log(ranks).mean()), distributions, speed)
 
 

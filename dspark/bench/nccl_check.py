@@ -46,8 +46,8 @@ def exchange(backend: str, device: str, other_device: str) -> DoctorOutcome:
         command = child_processes.module_command(__name__, *arguments)
         other_rank = Child(command, has_link=False, stdin=subprocess.DEVNULL)
         try:
-            with _accept(listener, other_rank) as route:
-                rows = _add_tensors(backend, 0, device, route)
+            with _accept(listener, other_rank) as rank_socket:
+                rows = _time_all_reduces(backend, 0, device, rank_socket)
             if not other_rank.wait(_EXIT_TIMEOUT_S) or other_rank.process.returncode != 0:
                 raise MismatchError(f"rank 1 has failed on {other_device}: see its output")
         finally:
@@ -65,16 +65,16 @@ def _accept(listener: socket.socket, other_rank: Child) -> socket.socket:
     raise MismatchError(f"rank 1 has ended at its start ({other_rank.explain_end()})")
 
 
-def _add_tensors(backend: str, rank: int, device: str, route: socket.socket) -> list[list[str]]:
+def _time_all_reduces(backend: str, rank: int, device: str, rank_socket: socket.socket) -> list[list[str]]:
     """Take part in the all-reduces as `rank`, and tabulate their times."""
 
     def from_leader(number: int) -> int:
         if rank == 0:
-            route.sendall(number.to_bytes(_NUMBER_BYTES))
+            rank_socket.sendall(number.to_bytes(_NUMBER_BYTES))
             return number
-        return int.from_bytes(route.recv(_NUMBER_BYTES, socket.MSG_WAITALL))
+        return int.from_bytes(rank_socket.recv(_NUMBER_BYTES, socket.MSG_WAITALL))
 
-    group = TorchBackend(backend, rank, 2, route, from_leader, device)
+    group = TorchBackend(backend, rank, 2, rank_socket, from_leader, device)
     rows = [[f"tokens of width {_HIDDEN_SIZE}", "ms for an all-reduce"]]
     for tokens in _TOKEN_COUNTS:
         # Small integers add up exactly in bf16.
@@ -94,8 +94,8 @@ def _add_tensors(backend: str, rank: int, device: str, route: socket.socket) -> 
 
 def _run_other_rank(backend: str, device: str, port: str, parent_pid: str) -> None:
     link.end_with_parent(int(parent_pid))
-    with socket.create_connection(("127.0.0.1", int(port))) as route:
-        _add_tensors(backend, 1, device, route)
+    with socket.create_connection(("127.0.0.1", int(port))) as rank_socket:
+        _time_all_reduces(backend, 1, device, rank_socket)
     os._exit(0)  # NCCL's teardown can wait for the other rank
 
 

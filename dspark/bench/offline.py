@@ -1,7 +1,7 @@
 """`dspark bench offline`: times one batch of greedy chats through the `LLM` class and through HTTP, and compares them.
 
 Both engines stay loaded with the same options, and take turns in alternating order. Every request has a new
-`cache_salt`, so that no repetition reuses the prefixes or the answers of an earlier one.
+`cache_salt`, so that no repetition reuses the prefixes or the answers of an earlier repetition.
 """
 
 import statistics
@@ -73,7 +73,10 @@ def run(
                 answers[name] = arms[name](batch)
                 elapsed_s = time.perf_counter() - start_s
                 tokens_per_s[name].append(sum(tokens for _, tokens in answers[name]) / elapsed_s)
-            matches += [ours == theirs for ours, theirs in zip(answers["LLM"], answers["HTTP"], strict=True)]
+            matches += [
+                llm_answer == http_answer
+                for llm_answer, http_answer in zip(answers["LLM"], answers["HTTP"], strict=True)
+            ]
     return OfflineThroughput(tokens_per_s, matches.count(True), len(matches))
 
 

@@ -41,8 +41,8 @@ class ComparedCapacity:
 
     def arguments(self, target: str) -> list[str]:
         """Return the options that give any dspark role this capacity and `target`, which is empty for the default."""
-        named = ["--target", target] if target else []
-        return [*named, "--slots", str(self.slots), "--max-context", str(self.context)]
+        target_arguments = ["--target", target] if target else []
+        return [*target_arguments, "--slots", str(self.slots), "--max-context", str(self.context)]
 
 
 class RunningBenchServer:
@@ -53,7 +53,10 @@ class RunningBenchServer:
         self.url = url
 
     def ask(self, bodies: Sequence[Body], streams: int = 1) -> tuple[float, list[TimedCompletion], list[str]]:
-        """Seconds until the last request has ended, answers and failures. Raises UserError if none is answered."""
+        """Send the requests, `streams` at a time. Return the seconds that all took, the answers and the failures.
+
+        Raises UserError if no request is answered.
+        """
         seconds, answers, failures = ask_together(self._answer, [self._adapted(body) for body in bodies], streams)
         if not answers:
             raise self.failed(failures[0])
@@ -67,6 +70,7 @@ class RunningBenchServer:
         return {"cache_salt": uuid.uuid4().hex, **body}
 
     def failed(self, failure: str) -> UserError:
+        """Return the error that reports a failed request to this server."""
         return UserError(f"{self.name} failed: {failure}")
 
     def tokenize(self, question: str) -> list[int]:
@@ -80,14 +84,14 @@ class RunningBenchServer:
         """Return the temperature and the truncations with which dspark's own chats sample from this server's model."""
         properties = call(self.url, "/props")
         defaults = properties["default_generation_settings"]["params"]
-        chosen = defaults | (properties.get("dspark_chat", {}).get("sampling") or {})
-        return {name: chosen[name] for name in ("temperature", "top_k", "top_p", "min_p")}
+        sampling = defaults | (properties.get("dspark_chat", {}).get("sampling") or {})
+        return {name: sampling[name] for name in ("temperature", "top_k", "top_p", "min_p")}
 
     def wait_until_idle(self) -> None:
         """Wait for the end of any work that a start leaves behind."""
 
     def counters(self) -> dict[str, float]:
-        """The series of its `/metrics`, where a report needs them. Raises UserError."""
+        """Return the series of its `/metrics`, or nothing if no report needs them. Raises UserError."""
         return {}
 
 
@@ -107,6 +111,7 @@ class ChildServer(RunningBenchServer):
         super().__init__(name)
         self.child = child
         self.far: RemoteLayerHolder | None = None
+        """The process that holds some of this server's layers, if there is one."""
 
     def start(self) -> None:
         """Start, and wait until it answers. Raises UserError."""
@@ -123,11 +128,11 @@ class ChildServer(RunningBenchServer):
 
     def failed(self, failure: str) -> UserError:
         status = self.child.ended(1.0)
-        what = f"failed: {failure}" if status is None else f"ended with {status} while it answered"
-        return UserError(self.child.with_last_lines(what))
+        problem = f"failed: {failure}" if status is None else f"ended with {status} while it answered"
+        return UserError(self.child.with_last_lines(problem))
 
     def resident_mib(self) -> list[float]:
-        """Resident memory of the process that listens, then of its descendants."""
+        """Return the resident memory of the process that listens, and then of each descendant."""
         return [round(rss_kib(pid) / 1024, 1) for pid in process_tree(self.child.pid)]
 
     def peak_mib(self) -> float:
@@ -135,7 +140,7 @@ class ChildServer(RunningBenchServer):
         return round(sum(map(peak_rss_kib, process_tree(self.child.pid))) / 1024, 1)
 
     def cpu_seconds(self) -> float:
-        """Processor time used so far, descendants included."""
+        """Return the CPU time used so far, including the descendants and the holder of remote layers."""
         return sum(cpu_seconds(pid) for pid in process_tree(self.child.pid)) + (
             self.far.cpu_seconds() if self.far else 0
         )
@@ -173,9 +178,9 @@ class DsparkServer(ChildServer):
     def wait_until_idle(self) -> None:
         """Wait until the server has finished profiling its forward pass, which would slow down the first arm."""
         for _ in range(round(IDLE_TIMEOUT_S / IDLE_WINDOW_S)):
-            before = self.cpu_seconds()
+            earlier_cpu_s = self.cpu_seconds()
             time.sleep(IDLE_WINDOW_S)
-            if self.cpu_seconds() - before < IDLE_CORES * IDLE_WINDOW_S:
+            if self.cpu_seconds() - earlier_cpu_s < IDLE_CORES * IDLE_WINDOW_S:
                 return
 
     def counters(self) -> dict[str, float]:
@@ -183,16 +188,17 @@ class DsparkServer(ChildServer):
 
     def facts(self) -> dict[str, Any]:
         """Return the server's version, model and engine facts, including the dtype that it really computes in."""
-        about = call(self.url, "/version")
+        version_reply = call(self.url, "/version")
         models = call(self.url, "/v1/models")
-        return {**about["engine"], "version": about["version"], "model": models["data"][0]["id"]}
+        return {**version_reply["engine"], "version": version_reply["version"], "model": models["data"][0]["id"]}
 
 
 def dspark_child(name: str, words: Sequence[str], ready_prefix: str, program: Path | None = None) -> RestartableProcess:
     """Prepare the process for a dspark command of this build, or of the build whose executable is `program`.
 
+    `words` follow `dspark` on the command line. The process is ready when a line begins with `ready_prefix`.
     Neither it nor its worker may import the other build: not from the working directory, nor through our PYTHONPATH.
-    Nor may a machine join it that the user has paired: its folder of pairings is one that cannot exist.
+    The user's paired machines must not join it, so it gets a folder of pairings that cannot exist.
     """
     command = [str(program)] if program else [sys.executable, "-P", "-m", "dspark.cli"]
     environment = {"PYTHONSAFEPATH": "1", **({"PYTHONPATH": ""} if program else {})}
@@ -207,8 +213,8 @@ def download_models(target: str, speculative: str) -> ModelPair:
     from dspark.startup import steps
     from dspark.startup.speculative import parse
 
-    described = model_setup.describe(ModelOptions(target=target))
-    pair = steps.choose(described, parse(speculative), lambda line: None, local_workers=1)
+    described_target = model_setup.describe(ModelOptions(target=target))
+    pair = steps.choose(described_target, parse(speculative), lambda line: None, local_workers=1)
     return steps.download(pair, lambda line: None)
 
 

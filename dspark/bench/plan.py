@@ -27,13 +27,15 @@ from dspark_spark.build import LoadedVerifier
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
 
 ROUNDS = 16
+"""The number of rounds that are timed in each load."""
 SEVERAL = 4
+"""The number of concurrent requests in the load from which the cost of batching is fitted."""
 PREDICTED = ((1, 20.0), (2, 0.0), (3, 5.0), (6, 0.0))
 """The loads to predict, as (concurrent requests, milliseconds added to the round trip to the worker)."""
 
 
 class MeanRoundTimes(NamedTuple):
-    """Means of a round while all requests decode: its length, its wait for drafts, and a request's tokens."""
+    """The means of a round while all requests decode: its time, its wait for drafts, and its tokens per request."""
 
     ms: float
     wait_ms: float
@@ -48,10 +50,16 @@ def measured(
     `build` takes a worker's address, and returns the target's engine, which has not been started.
     """
     depth = drafter.depth
-    cases = [(1, 0.0, 0), (1, 0.0, depth), (SEVERAL, 0.0, depth), *((n, ms, depth) for n, ms in PREDICTED)]
+    # Each load is (concurrent requests, added round trip in ms, draft depth). Depth 0 turns speculation off.
+    loads = [
+        (1, 0.0, 0),
+        (1, 0.0, depth),
+        (SEVERAL, 0.0, depth),
+        *((request_count, rtt_ms, depth) for request_count, rtt_ms in PREDICTED),
+    ]
     if depth > 1 and drafter.in_passes:
-        cases.append((1, 0.0, 1))
-    runs: list[list[MeanRoundTimes]] = [[] for _ in cases]
+        loads.append((1, 0.0, 1))
+    rounds_by_load: list[list[MeanRoundTimes]] = [[] for _ in loads]
     with DelayedLink(worker) as link:
         spark = build(link.endpoint)
         spark.engine.groups.fixed = 1
@@ -60,70 +68,102 @@ def measured(
             if spark.engine.link is None or not spark.engine.link.wait_up(30):
                 raise RuntimeError("the drafter worker did not come up")
             for _ in range(repetitions):
-                for run, (requests, delay_ms, deepest) in zip(runs, cases, strict=True):
+                for load_rounds, (requests, delay_ms, load_depth) in zip(rounds_by_load, loads, strict=True):
                     link.delay(delay_ms)
-                    spark.engine.core.rounds.max_depth = deepest or depth
-                    run.append(_decode(spark, requests, speculate=deepest > 0))
+                    spark.engine.core.rounds.max_depth = load_depth or depth
+                    load_rounds.append(_decode(spark, requests, speculate=load_depth > 0))
         finally:
             spark.engine.stop()
-    alone, one, several, *others = (MeanRoundTimes(*map(median, zip(*run, strict=True))) for run in runs)
-    first_ms = min(one.wait_ms, others.pop().wait_ms) if len(others) > len(PREDICTED) else one.wait_ms
+    undrafted, one_request, several_requests, *predicted_loads = (
+        MeanRoundTimes(*map(median, zip(*load_rounds, strict=True))) for load_rounds in rounds_by_load
+    )
+    first_draft_ms = (
+        min(one_request.wait_ms, predicted_loads.pop().wait_ms)
+        if len(predicted_loads) > len(PREDICTED)
+        else one_request.wait_ms
+    )
     inputs: dict[str, Any] = {
-        "step_ms": alone.ms,
-        "row_ms": max(0, several.ms - several.wait_ms - alone.ms) / (SEVERAL * (depth + 1) - 1),
-        "draft_ms": first_ms,
-        "draft_request_ms": max(0, several.wait_ms - one.wait_ms) / (SEVERAL - 1) * first_ms / one.wait_ms,
-        "draft_depth_ms": (one.wait_ms - first_ms) / max(1, depth - 1),
-        "acceptance": capacity.acceptance_for(several.tokens, depth),
+        "step_ms": undrafted.ms,
+        "row_ms": max(0, several_requests.ms - several_requests.wait_ms - undrafted.ms) / (SEVERAL * (depth + 1) - 1),
+        "draft_ms": first_draft_ms,
+        "draft_request_ms": max(0, several_requests.wait_ms - one_request.wait_ms)
+        / (SEVERAL - 1)
+        * first_draft_ms
+        / one_request.wait_ms,
+        "draft_depth_ms": (one_request.wait_ms - first_draft_ms) / max(1, depth - 1),
+        "acceptance": capacity.acceptance_for(several_requests.tokens, depth),
         "depth": depth,
         "tap_bytes": 2 * drafter.config.tap_width,
     }
     results = [
         compared(
-            CapacityInputs(**inputs, sessions=requests, rtt_ms=ms), 1000 * requests * seen.tokens / seen.ms, seen.tokens
+            CapacityInputs(**inputs, sessions=requests, rtt_ms=rtt_ms),
+            1000 * requests * measured_round.tokens / measured_round.ms,
+            measured_round.tokens,
         )
-        for (requests, ms), seen in zip(PREDICTED, others, strict=True)
+        for (requests, rtt_ms), measured_round in zip(PREDICTED, predicted_loads, strict=True)
     ]
     return {"inputs": {name: round(value, 3) for name, value in inputs.items()}, "cases": results}
 
 
-def _decode(spark: LoadedVerifier, requests: int, speculate: bool) -> MeanRoundTimes:
+def _decode(spark: LoadedVerifier, request_count: int, speculate: bool) -> MeanRoundTimes:
+    """Run concurrent greedy requests, and return the means of `ROUNDS` rounds in which all of them decode."""
+    # Each step is (its end time, its seconds of waiting for drafts, all tokens so far, the last request's delta).
     steps: queue.SimpleQueue[tuple[float, float, int, Delta]] = queue.SimpleQueue()
-    ends: queue.SimpleQueue[None] = queue.SimpleQueue()
-    made = 0
+    finished_requests: queue.SimpleQueue[None] = queue.SimpleQueue()
+    generated_tokens = 0
 
-    def sink(last: bool, delta: Delta) -> None:
-        nonlocal made
-        made += len(delta.token_ids)
-        if last:  # when the last request has its first token, no prefill is left
-            stages = spark.engine.stopwatch.take()[1]
-            steps.put((time.perf_counter(), stages.get("drafter", 0) + stages.get("link", 0), made, delta))
+    def sink(is_last_request: bool, delta: Delta) -> None:
+        nonlocal generated_tokens
+        generated_tokens += len(delta.token_ids)
+        if is_last_request:  # when the last request has its first token, no prefill is left
+            stage_times_s = spark.engine.stopwatch.take()[1]
+            steps.put(
+                (
+                    time.perf_counter(),
+                    stage_times_s.get("drafter", 0) + stage_times_s.get("link", 0),
+                    generated_tokens,
+                    delta,
+                )
+            )
         if delta.finish_reason:
-            ends.put(None)
+            finished_requests.put(None)
 
     params = SamplingParams(temperature=0.0, max_tokens=180, ignore_eos=True)
-    for number, prompt in enumerate(PROMPT_SETS["self"][:requests], 1):
+    for number, prompt in enumerate(PROMPT_SETS["self"][:request_count], 1):
         ids = spark.tokenizer.encode(spark.tokenizer.apply_chat_template([{"role": "user", "content": prompt}]))
         request = GenerateRequest(f"plan-{number}", tuple(ids[-64:]), params, speculate=speculate)
-        spark.engine.submit(request, partial(sink, number == requests))
-    seen = [steps.get()]
-    while len(seen) < ROUNDS + 3 and not seen[-1][3].finish_reason:
-        seen.append(steps.get())
-    if seen[-1][3].error:
-        raise RuntimeError(f"the engine failed: {seen[-1][3].error}")
-    for number in range(1, requests + 1):
+        spark.engine.submit(request, partial(sink, number == request_count))
+    recorded_steps = [steps.get()]
+    while len(recorded_steps) < ROUNDS + 3 and not recorded_steps[-1][3].finish_reason:
+        recorded_steps.append(steps.get())
+    if recorded_steps[-1][3].error:
+        raise RuntimeError(f"the engine failed: {recorded_steps[-1][3].error}")
+    for number in range(1, request_count + 1):
         spark.engine.cancel(f"plan-{number}")
-        ends.get()
-    first, *rest = seen[2:]  # the first round also sends the prompt's hidden states to the worker
-    ms = 1000 * (rest[-1][0] - first[0])
-    wait_ms = 1000 * sum(step[1] for step in rest)
-    return MeanRoundTimes(ms / len(rest), wait_ms / len(rest), (rest[-1][2] - first[2]) / len(rest) / requests)
+        finished_requests.get()
+    first_step, *timed_steps = recorded_steps[2:]  # the first round also sends the prompt's hidden states to the worker
+    total_ms = 1000 * (timed_steps[-1][0] - first_step[0])
+    wait_ms = 1000 * sum(step[1] for step in timed_steps)
+    return MeanRoundTimes(
+        total_ms / len(timed_steps),
+        wait_ms / len(timed_steps),
+        (timed_steps[-1][2] - first_step[2]) / len(timed_steps) / request_count,
+    )
 
 
 def compared(setup: CapacityInputs, tok_s: float, tokens_per_step: float) -> dict[str, float]:
-    planned = capacity.tok_s(replace(setup, acceptance=capacity.acceptance_for(tokens_per_step, setup.depth)))
+    """Return a result row that compares the measured `tok_s` with the speed that is planned for `setup`.
+
+    The plan uses the acceptance rate that the measured `tokens_per_step` implies.
+    """
+    planned_tok_s = capacity.tok_s(replace(setup, acceptance=capacity.acceptance_for(tokens_per_step, setup.depth)))
     case = {name: getattr(setup, name) for name in ("sessions", "groups", "workers", "rtt_ms")}
-    return case | {"tok_s": round(tok_s, 1), "planned_tok_s": round(planned, 1), "ratio": round(planned / tok_s, 3)}
+    return case | {
+        "tok_s": round(tok_s, 1),
+        "planned_tok_s": round(planned_tok_s, 1),
+        "ratio": round(planned_tok_s / tok_s, 3),
+    }
 
 
 def as_table(result: dict[str, Any]) -> str:

@@ -26,7 +26,7 @@ class BenchChildStartError(UserError):
 
 
 class RestartableProcess:
-    """One process at a time: after it has ended, `start` starts its successor with the same command."""
+    """A child process that can be started again with the same command, once it has ended."""
 
     def __init__(
         self,
@@ -37,13 +37,17 @@ class RestartableProcess:
         on_line: Callable[[str], None] | None = None,
         environment: Mapping[str, str] | None = None,
     ) -> None:
-        """`on_line` gets every line but the ready one; `log` is appended to; `environment` is added to this one's."""
+        """Prepare the process, which counts as ready once it prints a line that begins with `ready_prefix`.
+
+        Its output is appended to the file `log`. If `on_line` is given, that gets all lines but the ready line instead.
+        `environment` is added to this process's environment.
+        """
         self.name = name
         self.command = list(command)
-        self._prefix = ready_prefix
+        self._ready_prefix = ready_prefix
         self._log = log
         self._on_line = on_line
-        # The key of the user's own servers would make this one refuse a benchmark's requests.
+        # The key of the user's own servers would make the child refuse a benchmark's requests.
         inherited = {variable: value for variable, value in os.environ.items() if variable != KEY_VARIABLE}
         self.environment = {**inherited, **(environment or {})}
         self._ready = threading.Event()
@@ -62,7 +66,7 @@ class RestartableProcess:
         return self.process.pid
 
     def start(self) -> None:
-        """Spawn; returns at once."""
+        """Spawn the process, without waiting for it to be ready."""
         self._ready.clear()
         with signals_held():
             self._child = child.Child(
@@ -75,32 +79,32 @@ class RestartableProcess:
             )
 
     def wait_ready(self, timeout_s: float = 120.0) -> str:
-        """What follows the prefix on the ready line. Raises BenchChildStartError."""
+        """Wait for the ready line, and return what follows its prefix. Raises BenchChildStartError."""
         self.wait_until(lambda: self._ready.wait(0.05), timeout_s)
         return self._ready_text
 
     def wait_until(self, ready: Callable[[], bool], timeout_s: float) -> None:
         """Poll `ready`, which must wait a moment itself. Raises BenchChildStartError if the child ends or is late."""
-        until = time.monotonic() + timeout_s
+        deadline_s = time.monotonic() + timeout_s
         while not ready():
             if self._child is not None and self._child.has_ended:
                 raise BenchChildStartError(self.with_last_lines("ended at start"))
-            if time.monotonic() > until:
+            if time.monotonic() > deadline_s:
                 raise BenchChildStartError(self.with_last_lines(f"was not ready after {timeout_s:.0f} s"))
 
     def with_last_lines(self, what: str) -> str:
-        """The child's name, what befell it, and the last lines that it printed."""
+        """Return an error text with the child's name, `what` has happened to it, and its last lines of output."""
         return f"{self.name} {what}:\n" + "\n".join(self._child.tail if self._child else ())
 
     def _read_line(self, line: str) -> None:
-        is_ready_line = line.startswith(self._prefix)
+        is_ready_line = line.startswith(self._ready_prefix)
         if self._on_line is not None and not is_ready_line:
             self._on_line(line)
             return
         with self._log.open("a", encoding="utf-8") as log:
             log.write(line + "\n")
         if is_ready_line:
-            self._ready_text = line.removeprefix(self._prefix)
+            self._ready_text = line.removeprefix(self._ready_prefix)
             self._ready.set()
 
     def signal(self, number: int) -> None:
@@ -109,7 +113,7 @@ class RestartableProcess:
             self.process.send_signal(number)
 
     def ended(self, timeout_s: float) -> int | None:
-        """The exit status once the process has ended and was waited for; None when it still runs."""
+        """Wait up to `timeout_s` for the process to end. Return its exit status, or None if it still runs."""
         assert self._child is not None
         self._child.wait(timeout_s)
         return self._child.process.returncode
@@ -125,21 +129,24 @@ class RestartableProcess:
 def signals_held() -> Iterator[None]:
     """Defer interrupts until the end of the block.
 
-    Otherwise one that comes between the birth of a child and the note of its process id leaves the child behind.
+    Otherwise an interrupt between spawning a child and storing its process id would leave the child behind.
     """
     if threading.current_thread() is not threading.main_thread():  # where no signal is handled
         yield
         return
-    came: list[int] = []
-    numbers = (signal.SIGINT, *termination_signals())
-    before = {number: signal.signal(number, lambda number, frame: came.append(number)) for number in numbers}
+    deferred_signals: list[int] = []
+    signal_numbers = (signal.SIGINT, *termination_signals())
+    previous_handlers = {
+        number: signal.signal(number, lambda number, frame: deferred_signals.append(number))
+        for number in signal_numbers
+    }
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
-        for one in came:
-            signal.raise_signal(one)
+        for deferred_signal in deferred_signals:
+            signal.raise_signal(deferred_signal)
 
 
 @contextmanager
@@ -148,12 +155,12 @@ def bound_to(cores: Sequence[int]) -> Iterator[None]:
     if not cores:
         yield
         return
-    before = os.sched_getaffinity(0)
+    previous_affinity = os.sched_getaffinity(0)
     os.sched_setaffinity(0, cores)
     try:
         yield
     finally:
-        os.sched_setaffinity(0, before)
+        os.sched_setaffinity(0, previous_affinity)
 
 
 def ask_process[Value](pid: int, read: Callable[[psutil.Process], Value], if_ended: Value) -> Value:

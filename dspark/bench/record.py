@@ -46,11 +46,12 @@ class Repetition:
         *,
         prefill: bool = False,
     ) -> Repetition:
-        written = sum(answer.completion_tokens for answer in answers)
-        firsts = [answer.first_s for answer in answers]
-        rate = sum(answer.prompt_tokens for answer in answers) / max(firsts) if prefill else written / seconds
-        decode_rate = (written - len(answers)) / (seconds - min(firsts))
-        return Repetition(rate, statistics.median(firsts), decode_rate, seconds, answers, counts or {}, failures)
+        """Compute the rates of `answers` that took `seconds` in all. With `prefill`, `rate` counts prompt tokens."""
+        output_tokens = sum(answer.completion_tokens for answer in answers)
+        ttfts_s = [answer.first_s for answer in answers]
+        rate = sum(answer.prompt_tokens for answer in answers) / max(ttfts_s) if prefill else output_tokens / seconds
+        decode_rate = (output_tokens - len(answers)) / (seconds - min(ttfts_s))
+        return Repetition(rate, statistics.median(ttfts_s), decode_rate, seconds, answers, counts or {}, failures)
 
     @property
     def work(self) -> tuple[float, float]:
@@ -63,11 +64,12 @@ class Repetition:
 
     @property
     def decoded(self) -> int:
-        """Tokens that steps brought: an answer's first one comes from its prefill."""
+        """The tokens from decode steps. That leaves out each answer's first token, which comes from its prefill."""
         return sum(answer.completion_tokens - 1 for answer in self.answers)
 
     @property
     def steps(self) -> int:
+        """The number of decode steps, with or without drafts. Only a dspark server reports them."""
         return self.speculation_total("rounds") + self.speculation_total("target_only_steps")
 
 
@@ -92,10 +94,14 @@ class CpuTimeUsage:
 class BenchRecord:
     """Everything that a benchmark has measured.
 
-    `repetitions` is keyed by case and arm. `idle` is the CPU use of each server while another one worked, and `others`
-    that of unrelated programs. `memory` has the MiB of each process of a server, the listening one first, and `peaks`
-    the sum of their peaks. `differences` lists the greedy answers that differ from their case's first arm, and
-    `compared` counts each arm's answers that were compared with it.
+    Attributes:
+        repetitions: the measurements, by case and arm.
+        idle: the CPU use of each server while another server worked.
+        others: the CPU use of unrelated programs.
+        memory: the resident MiB of each process of a server, the listening process first.
+        peaks: the sum of the peak MiB of a server's processes.
+        compared: the number of each arm's greedy answers that were compared with their case's first arm.
+        differences: the greedy answers that differ from their case's first arm.
     """
 
     repetitions: dict[str, dict[str, list[Repetition]]] = field(default_factory=dict)
@@ -108,17 +114,23 @@ class BenchRecord:
 
     def compare_texts(self, case: str, repetition: int) -> None:
         """Compare each arm's answers in `repetition` (from 0) with the first arm's, unless a request has failed."""
-        (first, expected), *others = self.repetitions[case].items()
+        (first_arm, first_arm_repetitions), *other_arms = self.repetitions[case].items()
         if any(repetitions[repetition].failures for repetitions in self.repetitions[case].values()):
             return
-        for arm, repetitions in others:
-            for ours, theirs in zip(expected[repetition].answers, repetitions[repetition].answers, strict=True):
+        for arm, repetitions in other_arms:
+            for expected_answer, answer in zip(
+                first_arm_repetitions[repetition].answers, repetitions[repetition].answers, strict=True
+            ):
                 self.compared[arm] += 1
                 # Some tokenizers begin a completion with a space, and a chat's answer without.
-                texts = [ours.text.lstrip(), theirs.text.lstrip()]
+                texts = [expected_answer.text.lstrip(), answer.text.lstrip()]
                 if texts[0] != texts[1]:
-                    at = next(at for at, (a, b) in enumerate(zip_longest(*texts)) if a != b)
-                    self.differences.append({"case": case, "turn": repetition + 1, "arm": arm, "from": first, "at": at})
+                    character_index = next(
+                        character_index for character_index, (a, b) in enumerate(zip_longest(*texts)) if a != b
+                    )
+                    self.differences.append(
+                        {"case": case, "turn": repetition + 1, "arm": arm, "from": first_arm, "at": character_index}
+                    )
 
     def shared_keys(self) -> dict[str, object]:
         """Return the keys that every result has: text differences, other CPU use, and the raw measurements."""
@@ -128,13 +140,13 @@ class BenchRecord:
             "idle_cores": {name: cores.used for name, cores in self.idle.items()},
             "other_programs_cores": self.others.used,
             "raw": {
-                case: {arm: _raw(repetitions) for arm, repetitions in arms.items()}
+                case: {arm: _list_raw_figures(repetitions) for arm, repetitions in arms.items()}
                 for case, arms in self.repetitions.items()
             },
         }
 
 
-def _raw(repetitions: Sequence[Repetition]) -> dict[str, list[float]]:
+def _list_raw_figures(repetitions: Sequence[Repetition]) -> dict[str, list[float]]:
     return {
         "tok_s": [round(repetition.rate, 2) for repetition in repetitions],
         "decode_tok_s": [round(repetition.decode_rate, 2) for repetition in repetitions],
@@ -149,7 +161,7 @@ def ratios(ours: Sequence[Repetition], theirs: Sequence[Repetition], figure: str
 
 
 def pooled(shares: Shares) -> float | None:
-    """The figure of all repetitions together, rounded for a report; None without a denominator."""
+    """Return the sum of the numerators over the sum of the denominators, rounded, or None if the latter is 0."""
     numerator, denominator = map(sum, zip(*shares, strict=True))
     return round(numerator / denominator, 3) if denominator else None
 
@@ -160,7 +172,7 @@ def pooled_ratio(ours: Shares, theirs: Shares) -> tuple[float | None, float | No
     The error is the delta method's. Whatever affects both sides of a repetition alike, such as its prompt or the
     machine's speed, cancels in it.
     """
-    repetitions = [(*own, *other) for own, other in zip(ours, theirs, strict=True)]
+    repetitions = [(*our_share, *their_share) for our_share, their_share in zip(ours, theirs, strict=True)]
     sums = [sum(column) for column in zip(*repetitions, strict=True)]
     if not all(sums):
         return None, None
@@ -178,22 +190,24 @@ def median(values: Sequence[float]) -> float | None:
 
 
 def shown(value: float | None, digits: int = 2) -> str:
+    """Format a figure for a table, with "-" for None."""
     return "-" if value is None else f"{value:.{digits}f}"
 
 
 def remarks(result: Mapping[str, Any]) -> list[str]:
-    """The lines for people about `BenchRecord.shared_keys`."""
+    """Return the report's closing lines on differing texts and other CPU use, from `BenchRecord.shared_keys`."""
     differences = result["text_differences"]
-    others = result["other_programs_cores"]
-    found = [f"greedy texts: {result['greedy_texts_compared']} compared, {len(differences)} differ"]
-    found += [
-        "  {case}, repetition {turn}: '{arm}' leaves '{from}' at character {at}".format(**one) for one in differences
+    other_programs_cores = result["other_programs_cores"]
+    lines = [f"greedy texts: {result['greedy_texts_compared']} compared, {len(differences)} differ"]
+    lines += [
+        "  {case}, repetition {turn}: '{arm}' leaves '{from}' at character {at}".format(**difference)
+        for difference in differences
     ]
-    found += [
+    lines += [
         f"{name} used {cores:.2f} cores while it had nothing to do: the other side was slowed down"
         for name, cores in result["idle_cores"].items()
         if cores > NOTABLE_CORES
     ]
-    if others > NOTABLE_CORES:
-        found.append(f"other programs used {others:.2f} cores meanwhile: repeat this on a quiet machine")
-    return found
+    if other_programs_cores > NOTABLE_CORES:
+        lines.append(f"other programs used {other_programs_cores:.2f} cores meanwhile: repeat this on a quiet machine")
+    return lines

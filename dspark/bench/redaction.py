@@ -66,6 +66,7 @@ class Redactor:
         self._names = {name: label for label, group in names.items() for name in group}
 
     def redact(self, text: str) -> str:
+        """Return `text` with each private part replaced by a label such as `[path]`."""
         text = "\n".join(map(streams.escape, text.splitlines()))
         for secret in self._secrets:
             text = text.replace(secret, "[key]")
@@ -114,7 +115,7 @@ def _list_user_names() -> list[str]:
 
 
 def _list_host_names() -> list[str]:
-    """Return this machine's name, and those of the proxies and mirrors that the environment names."""
+    """Return this machine's name, and the names of the proxies and mirrors that the environment names."""
     name = socket.gethostname()
     names = [name, name.partition(".")[0]]
     for value in os.environ.values():

@@ -1,10 +1,11 @@
 """A TCP relay on loopback that delays bytes or cuts connections: a long or a bad link on one machine.
 
 It passes bytes unchanged and in order, so it serves any transport over TCP, encrypted or not. One `select` waits for
-the next arrival or departure, because an asyncio loop rounds a delay of 0.1 ms up to a whole one.
+the next arrival or departure, because an asyncio loop rounds a delay of 0.1 ms up to 1 ms.
 
 `DelayedLink` runs a relay in a process, which reads a new delay from each line of its standard input and ends when
-that closes. `RelayThread` runs one in a thread. `dspark_proto.capture` has a proxy that corrupts messages.
+that closes. `RelayThread` runs a relay in a thread. `dspark_proto.capture` has a proxy that corrupts messages.
+The *near* end is the side that connects to the relay, and the *far* end is the relay's target.
 """
 
 import contextlib
@@ -50,8 +51,8 @@ class BenchLinkRelay:
         self._seconds_per_byte = 8e-6 / rate_mbit if rate_mbit else 0.0
         self.target = target
         self.accepted = self.round_trips = 0
-        """A round trip is counted when the far end speaks after the near one has."""
-        self._is_asked = False
+        """A round trip is counted when the far end speaks after the near end has."""
+        self._near_end_spoke_last = False
         self.delay_ms = delay_ms
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._lanes: list[_Lane] = []  # two for each connection, first the one from the side that connected
@@ -62,35 +63,42 @@ class BenchLinkRelay:
         return port
 
     def turn(self, *others: int) -> list[int]:
-        """Wait for bytes or for a departure; returns those descriptors of `others` that are ready."""
-        reading = {lane.source: lane for lane in self._lanes if lane.open and len(lane.chunks) < LANE_CHUNKS_MAX}
-        due = min((lane.chunks[0][0] for lane in self._lanes if lane.chunks and not lane.sink_is_full), default=None)
-        wait_s = None if due is None else max(0.0, due - time.perf_counter())
-        watched: list[socket.socket | int] = [self._listener, *reading, *others]
-        ready, _, _ = select.select(watched, [lane.sink for lane in self._lanes if lane.sink_is_full], [], wait_s)
-        for one in ready:
-            if one is self._listener:
+        """Run one iteration: wait until bytes arrive or are due, and relay them.
+
+        `others` are further file descriptors that end the wait. Return the ones that are readable.
+        """
+        lane_by_source = {lane.source: lane for lane in self._lanes if lane.open and len(lane.chunks) < LANE_CHUNKS_MAX}
+        next_due_s = min(
+            (lane.chunks[0][0] for lane in self._lanes if lane.chunks and not lane.sink_is_full), default=None
+        )
+        wait_s = None if next_due_s is None else max(0.0, next_due_s - time.perf_counter())
+        watched_sockets: list[socket.socket | int] = [self._listener, *lane_by_source, *others]
+        ready, _, _ = select.select(
+            watched_sockets, [lane.sink for lane in self._lanes if lane.sink_is_full], [], wait_s
+        )
+        for readable in ready:
+            if readable is self._listener:
                 self._accept()
-            elif one in reading:
-                self._read(reading[one])
+            elif readable in lane_by_source:
+                self._read(lane_by_source[readable])
         for lane in self._lanes:
             self._deliver(lane)
-        self._sweep()
-        return [one for one in ready if one in others]
+        self._close_ended_connections()
+        return [readable for readable in ready if readable in others]
 
     def cut(self, how: str) -> int:
         """Send RST ("reset") or FIN ("half_close") to every side that connected; returns how many there were."""
         connections = list(zip(self._lanes[::2], self._lanes[1::2], strict=True))
-        for up, down in connections:
+        for upstream_lane, downstream_lane in connections:
             with contextlib.suppress(OSError):
                 if how == "reset":
-                    up.source.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+                    upstream_lane.source.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
                 else:
-                    up.source.shutdown(socket.SHUT_WR)
-            for lane in (up, down) if how == "reset" else (down,):
+                    upstream_lane.source.shutdown(socket.SHUT_WR)
+            for lane in (upstream_lane, downstream_lane) if how == "reset" else (downstream_lane,):
                 lane.open = False
                 lane.chunks.clear()
-        self._sweep()
+        self._close_ended_connections()
         return len(connections)
 
     def _accept(self) -> None:
@@ -114,23 +122,23 @@ class BenchLinkRelay:
         lane.open = bool(data)
         if data:
             is_near = self._lanes.index(lane) % 2 == 0
-            if self._is_asked and not is_near:
+            if self._near_end_spoke_last and not is_near:
                 self.round_trips += 1
-            self._is_asked = is_near
-        after = lane.chunks[-1][0] if lane.chunks else 0.0
+            self._near_end_spoke_last = is_near
+        previous_due_s = lane.chunks[-1][0] if lane.chunks else 0.0
         lane.busy_until_s = max(lane.busy_until_s, time.perf_counter()) + len(data) * self._seconds_per_byte
-        lane.chunks.append((max(after, lane.busy_until_s + self.delay_ms / 2000), data))
+        lane.chunks.append((max(previous_due_s, lane.busy_until_s + self.delay_ms / 2000), data))
 
     def _deliver(self, lane: _Lane) -> None:
         """Send what is due; an empty chunk is the end of the stream."""
         lane.sink_is_full = False
         try:
             while lane.chunks and lane.chunks[0][0] <= time.perf_counter():
-                due, data = lane.chunks[0]
+                due_s, data = lane.chunks[0]
                 if not data:
                     lane.sink.shutdown(socket.SHUT_WR)
-                elif (sent := lane.sink.send(data)) < len(data):
-                    lane.chunks[0] = (due, data[sent:])
+                elif (sent_bytes := lane.sink.send(data)) < len(data):
+                    lane.chunks[0] = (due_s, data[sent_bytes:])
                     continue
                 lane.chunks.popleft()
         except BlockingIOError:
@@ -139,13 +147,13 @@ class BenchLinkRelay:
             lane.open = False
             lane.chunks.clear()
 
-    def _sweep(self) -> None:
+    def _close_ended_connections(self) -> None:
         """Close connections both of whose directions have ended."""
-        live = {end for lane in self._lanes if lane.open or lane.chunks for end in (lane.source, lane.sink)}
+        live_sockets = {end for lane in self._lanes if lane.open or lane.chunks for end in (lane.source, lane.sink)}
         for lane in self._lanes:
-            if lane.source not in live:
+            if lane.source not in live_sockets:
                 lane.source.close()
-        self._lanes = [lane for lane in self._lanes if lane.source in live]
+        self._lanes = [lane for lane in self._lanes if lane.source in live_sockets]
 
     def close(self) -> None:
         """Close everything; bytes under way are lost."""
@@ -167,10 +175,10 @@ class RelayThread:
 
     def cut(self, how: str) -> int:
         """`BenchLinkRelay.cut`, done by the relay's thread. Raises KeyError for a `how` that is not in `CUTS`."""
-        before = self.cut_connections[how]
+        earlier_count = self.cut_connections[how]
         self._caller.sendall(bytes([CUTS.index(how)]))
         self._caller.recv(1)
-        return self.cut_connections[how] - before
+        return self.cut_connections[how] - earlier_count
 
     def close(self) -> None:
         self._caller.close()
@@ -204,7 +212,7 @@ class DelayedLink:
         self.endpoint = f"{scheme}://{line.removeprefix(READY_PREFIX)}"
 
     def delay(self, round_trip_ms: float) -> int:
-        """Add this much to a round trip from now on. Returns how many there have been."""
+        """Add this delay to each round trip from now on, and return the number of round trips so far."""
         assert self._process.stdin is not None
         self._process.stdin.write(f"{round_trip_ms}\n")
         self._process.stdin.flush()
@@ -230,15 +238,15 @@ def main(address: str, rate_mbit: str = "0") -> None:
     host, _, port = address.rpartition(":")
     relay = BenchLinkRelay((host, int(port)), rate_mbit=float(rate_mbit))
     print(f"{READY_PREFIX}127.0.0.1:{relay.port}", flush=True)
-    commands = sys.stdin.fileno()
-    pending = b""
+    stdin_descriptor = sys.stdin.fileno()
+    partial_line = b""
     while True:
-        if not relay.turn(commands):
+        if not relay.turn(stdin_descriptor):
             continue
-        data = os.read(commands, CHUNK_BYTES)
+        data = os.read(stdin_descriptor, CHUNK_BYTES)
         if not data:
             break
-        *lines, pending = (pending + data).split(b"\n")
+        *lines, partial_line = (partial_line + data).split(b"\n")
         if lines:
             relay.delay_ms = float(lines[-1])
             print(relay.round_trips, flush=True)

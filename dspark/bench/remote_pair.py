@@ -16,7 +16,7 @@ from dspark.errors import UserError
 from dspark.process.hardware import topology
 
 WORKER_SHARE = 4
-"""The worker gets one core in so many, and at least one: its model is the much smaller one."""
+"""The worker gets one in this many cores, and at least one, since its model is much smaller than the target."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,8 +34,13 @@ def split_cores(cores: Sequence[tuple[int, ...]] | None = None, share: int = WOR
         cores = [(cpu,) for cpu in cores[0]]
     if len(cores) < 2:
         raise UserError("--link-ms needs a core for each role, and this process may run on one alone")
-    cut = len(cores) - max(1, len(cores) // share)
-    return RoleCpus(*(tuple(cpu for core in part for cpu in core) for part in (cores[:cut], cores[cut:])))
+    target_core_count = len(cores) - max(1, len(cores) // share)
+    return RoleCpus(
+        *(
+            tuple(cpu for core in part for cpu in core)
+            for part in (cores[:target_core_count], cores[target_core_count:])
+        )
+    )
 
 
 class ServerOnShare(DsparkServer):

@@ -40,16 +40,16 @@ def bench_report(
     if not output.parent.is_dir() or output.is_dir() or not os.access(output.parent, os.W_OK):
         raise typer.BadParameter("name a file in a directory that can be written", param_hint="--output")
     if device != "cpu":
-        checked = device_report.DeviceReport(device, target, 2 * seconds)
+        gpu_report = device_report.DeviceReport(device, target, 2 * seconds)
         try:
             with exit_on_signals():
-                checked.run(output, progress)
+                gpu_report.run(output, progress)
         except KeyboardInterrupt:
-            if checked.is_saved:
+            if gpu_report.is_saved:
                 progress(f"stopped; {output} has the results so far")
             raise
-        page = checked.as_page()
-        has_failed = not checked.has_passed
+        page = gpu_report.as_page()
+        has_failed = not gpu_report.has_passed
     else:
         with exit_on_signals():
             report = machine_report.run(target, seconds, progress)

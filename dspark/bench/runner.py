@@ -2,7 +2,7 @@
 
 In each repetition the arms answer one after the other, in a shuffled order. Ratios are taken within a repetition,
 so that drift of the machine cancels. Arms may share a server, and then differ only in their requests. An idle server
-must not take CPU time from the one that works, so its CPU use is recorded, and so is that of other programs.
+must not take CPU time from the working server, so its CPU use is recorded, as is other programs' CPU use.
 """
 
 import os
@@ -59,14 +59,14 @@ class BenchRunner(ExitStack):
         self._log = log
         self._counts_failures = counts_failures
         self._servers: list[ChildServer] = []
-        self._warm: set[tuple[RunningBenchServer, int, bool]] = set()
+        self._finished_warm_ups: set[tuple[RunningBenchServer, int, bool]] = set()
 
     def __enter__(self) -> Self:
         self.enter_context(exit_on_signals())
         return self
 
     def start(self, *servers: RunningBenchServer) -> None:
-        """Start those of `servers` that are not running yet. Raises UserError."""
+        """Start the `servers` that are not running yet. Raises UserError."""
         for server in servers:
             if isinstance(server, ChildServer) and server not in self._servers:
                 self._log(f"starting {server.name}")
@@ -83,7 +83,9 @@ class BenchRunner(ExitStack):
         name = server.name
         record.memory[name] = max(server.resident_mib(), record.memory.get(name, []), key=sum)
         record.peaks[name] = max(server.peak_mib(), record.peaks.get(name, 0.0))
-        self._warm = {kind for kind in self._warm if kind[0] is not server}
+        self._finished_warm_ups = {
+            warm_up_key for warm_up_key in self._finished_warm_ups if warm_up_key[0] is not server
+        }
         self._servers.remove(server)
         server.stop()
 
@@ -96,10 +98,10 @@ class BenchRunner(ExitStack):
         logged_rate: RateOf = _overall_rate,
     ) -> dict[str, list[Repetition]]:
         """Return each arm's repetitions. Raises UserError if a server fails, or if answers cannot be compared."""
-        found = self.record.repetitions[case.name] = {}
+        repetitions_by_arm = self.record.repetitions[case.name] = {}
         self._measure_interleaved(case, arms, prompts, range(repetitions), logged_rate)
-        self._compare(case, repetitions)
-        return found
+        self._compare_greedy_texts(case, repetitions)
+        return repetitions_by_arm
 
     def measure_one_at_a_time(
         self, plan: Mapping[BenchCase, Sequence[BenchArm]], prompts: BenchPrompts, repetitions: int, starts: int
@@ -110,20 +112,20 @@ class BenchRunner(ExitStack):
         time.
         """
         for case, arms in plan.items():
-            self.record.repetitions[case.name] = {arm.name: [] for arm in _taking_part(case, arms, prompts)}
-        everyone = dict.fromkeys(arm.server for arms in plan.values() for arm in arms)
-        servers = [server for server in everyone if isinstance(server, ChildServer)]
+            self.record.repetitions[case.name] = {arm.name: [] for arm in _select_arms(case, arms, prompts)}
+        all_servers = dict.fromkeys(arm.server for arms in plan.values() for arm in arms)
+        servers = [server for server in all_servers if isinstance(server, ChildServer)]
         for start in range(starts):
-            first = start % len(servers)
-            numbers = range(start * repetitions // starts, (start + 1) * repetitions // starts)
-            for server in (*servers[first:], *servers[:first]):
+            first_server_index = start % len(servers)
+            repetition_numbers = range(start * repetitions // starts, (start + 1) * repetitions // starts)
+            for server in (*servers[first_server_index:], *servers[:first_server_index]):
                 self.start(server)
                 for case, arms in plan.items():
                     if server_arms := [arm for arm in arms if arm.server is server]:
-                        self._measure_interleaved(case, server_arms, prompts, numbers)
+                        self._measure_interleaved(case, server_arms, prompts, repetition_numbers)
                 self.stop(server)
         for case in plan:
-            self._compare(case, repetitions)
+            self._compare_greedy_texts(case, repetitions)
 
     def _measure_interleaved(
         self,
@@ -133,45 +135,47 @@ class BenchRunner(ExitStack):
         repetitions: range,
         logged_rate: RateOf = _overall_rate,
     ) -> None:
-        arms = _taking_part(case, arms, prompts)
+        arms = _select_arms(case, arms, prompts)
         self._warm_up(case, arms, prompts)
-        found = {arm.name: self.record.repetitions[case.name].setdefault(arm.name, []) for arm in arms}
+        repetitions_by_arm = {arm.name: self.record.repetitions[case.name].setdefault(arm.name, []) for arm in arms}
         for repetition in repetitions:
             requests = prompts.requests(case, repetition)
             for arm in order_arms(arms, repetition):
-                found[arm.name].append(self._measure_once(case, arm, requests))
-            rates = ", ".join(f"{name} {logged_rate(of_arm[-1]):.1f}" for name, of_arm in found.items())
+                repetitions_by_arm[arm.name].append(self._measure_once(case, arm, requests))
+            rates = ", ".join(
+                f"{name} {logged_rate(arm_repetitions[-1]):.1f}" for name, arm_repetitions in repetitions_by_arm.items()
+            )
             self._log(f"{case.name}, repetition {repetition + 1}/{repetitions.stop}, tokens/s: {rates}")
 
-    def _compare(self, case: BenchCase, repetitions: int) -> None:
+    def _compare_greedy_texts(self, case: BenchCase, repetitions: int) -> None:
         for repetition in range(0 if case.is_sampled else repetitions):
             self.record.compare_texts(case.name, repetition)
 
     def _warm_up(self, case: BenchCase, arms: Sequence[BenchArm], prompts: BenchPrompts) -> None:
         """Warm each server up once for each concurrency and sampling mode, since it tunes its drafting for each."""
         for server in dict.fromkeys(arm.server for arm in arms):
-            kind = (server, case.streams, case.is_sampled)
-            if kind not in self._warm:
-                self._warm.add(kind)
+            warm_up_key = (server, case.streams, case.is_sampled)
+            if warm_up_key not in self._finished_warm_ups:
+                self._finished_warm_ups.add(warm_up_key)
                 self._ask(BenchArm("warm-up", server), prompts.warm_up(case), case.streams)
                 server.wait_until_idle()
-            if compiling := prompts.schema_warm_up(case):
-                self._ask(BenchArm("schemas", server), compiling, 1)
-            if earlier := prompts.earlier_turn(case):
-                self._ask(BenchArm("history", server), earlier, 1)
+            if schema_requests := prompts.schema_warm_up(case):
+                self._ask(BenchArm("schemas", server), schema_requests, 1)
+            if history_requests := prompts.earlier_turn(case):
+                self._ask(BenchArm("history", server), history_requests, 1)
 
     def _measure_once(self, case: BenchCase, arm: BenchArm, requests: Sequence[BenchRequest]) -> Repetition:
         arm.prepare()
-        before = arm.server.counters()
+        earlier_counters = arm.server.counters()
         with self.cores_watched(arm.server):
-            asked = self._ask(arm, requests, case.streams)
-        counts = {name: value - before.get(name, 0.0) for name, value in arm.server.counters().items()}
-        return Repetition.of(*asked, counts, prefill=bool(case.prefill))
+            ask_result = self._ask(arm, requests, case.streams)
+        counts = {name: value - earlier_counters.get(name, 0.0) for name, value in arm.server.counters().items()}
+        return Repetition.of(*ask_result, counts, prefill=bool(case.prefill))
 
     def _ask(
         self, arm: BenchArm, requests: Sequence[BenchRequest], streams: int
     ) -> tuple[float, list[TimedCompletion], list[str]]:
-        bodies = [{**one.body(arm.predicts), **arm.fields} for one in requests]
+        bodies = [{**request.body(arm.predicts), **arm.fields} for request in requests]
         seconds, answers, failures = arm.server.ask(bodies, streams)
         if not failures:
             _check_comparable(arm, requests, answers)
@@ -181,16 +185,19 @@ class BenchRunner(ExitStack):
 
     @contextmanager
     def cores_watched(self, working: RunningBenchServer) -> Iterator[None]:
-        """Account the processor time that is used by anything but the server that works."""
-        began = time.perf_counter()
-        machine = _machine_cpu_seconds()
-        before = [server.cpu_seconds() for server in self._servers]
+        """Record the CPU time that anything but the `working` server uses during the block."""
+        started_s = time.perf_counter()
+        machine_cpu_s = _machine_cpu_seconds()
+        earlier_cpu_s = [server.cpu_seconds() for server in self._servers]
         yield
-        used = [server.cpu_seconds() - earlier for server, earlier in zip(self._servers, before, strict=True)]
-        machine = _machine_cpu_seconds() - machine
-        seconds = time.perf_counter() - began
-        self.record.others.add(machine - sum(used), seconds)
-        for server, cpu_s in zip(self._servers, used, strict=True):
+        used_cpu_s = [
+            server.cpu_seconds() - server_earlier_s
+            for server, server_earlier_s in zip(self._servers, earlier_cpu_s, strict=True)
+        ]
+        machine_cpu_s = _machine_cpu_seconds() - machine_cpu_s
+        seconds = time.perf_counter() - started_s
+        self.record.others.add(machine_cpu_s - sum(used_cpu_s), seconds)
+        for server, cpu_s in zip(self._servers, used_cpu_s, strict=True):
             if server is not working:
                 self.record.idle.setdefault(server.name, CpuTimeUsage()).add(cpu_s, seconds)
 
@@ -208,7 +215,7 @@ def order_arms[Arm](arms: Sequence[Arm], repetition: int) -> list[Arm]:
     return [shuffled[(row + column) % len(arms)] for column in columns]
 
 
-def _taking_part(case: BenchCase, arms: Sequence[BenchArm], prompts: BenchPrompts) -> list[BenchArm]:
+def _select_arms(case: BenchCase, arms: Sequence[BenchArm], prompts: BenchPrompts) -> list[BenchArm]:
     return [arm for arm in arms if not arm.predicts or prompts.have_predictions(case)]
 
 
@@ -226,11 +233,11 @@ def _check_comparable(arm: BenchArm, requests: Sequence[BenchRequest], answers: 
 
 
 def _machine_cpu_seconds() -> float:
-    """Processor time used on the whole machine, without this process; 0 where Linux does not tell."""
+    """Return the CPU time used on the whole machine, without this process, or 0 without Linux's /proc/stat."""
     try:
-        first = Path("/proc/stat").read_text("utf-8").partition("\n")[0]
+        first_line = Path("/proc/stat").read_text("utf-8").partition("\n")[0]
     except OSError:
         return 0.0
-    user, nice, system, _idle, _waiting, hard, soft = map(int, first.split()[1:8])
+    user, nice, system, _idle, _waiting, irq, softirq = map(int, first_line.split()[1:8])
     process = os.times()
-    return (user + nice + system + hard + soft) / os.sysconf("SC_CLK_TCK") - process.user - process.system
+    return (user + nice + system + irq + softirq) / os.sysconf("SC_CLK_TCK") - process.user - process.system

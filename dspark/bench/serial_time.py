@@ -1,6 +1,6 @@
-"""Measures the *serial time* of served steps: what is left of them without the target's and the drafter's passes.
+"""Measures the *serial time* of served steps: their time outside the target's and the drafter's forward passes.
 
-More cores shorten the passes, but hardly this rest: Python in the server and the drafter's process, their messages,
+More cores shorten the passes, but hardly the serial time: Python in the server and the drafter, their messages,
 drawing the drafts, and sampling. The passes are timed inside the server's processes (`pass_log`), and the answers by
 their client. Only the passes of dspark's CPU engine, the *packed* engine, can be timed.
 
@@ -58,11 +58,11 @@ def pass_logs() -> Iterator[PassLogs]:
 
 
 def _serial_ms_per_step(passes: np.ndarray, answer: TimedCompletion) -> float | None:
-    """`passes` is [count, 2], with starts and ends in the order of the starts."""
+    """Return one answer's serial time per step. `passes` is [count, 2], as `PassLogs.read` returns it."""
     start_s = answer.began_s + answer.first_s
     end_s = answer.began_s + answer.total_s
     starts, ends = passes.clip(start_s, end_s).T
-    # A worker's pass may overlap one of the target, and that time must count once.
+    # A worker's pass may overlap a pass of the target, and that time must count once.
     covered_until = np.maximum.accumulate([start_s, *ends])[:-1]
     in_passes_s = float((ends - np.maximum(starts, covered_until)).clip(min=0).sum())
     steps: int = answer.speculation.get("rounds", 0) + answer.speculation.get("target_only_steps", 0)

@@ -40,22 +40,26 @@ def ask_both_ways(url: str, temperature: int, is_chat: bool, seconds: float, log
     answer("Say hello.", max_tokens=16)
     for repetition in repeat_for(seconds):
         prompt = prompts[repetition % len(prompts)]
-        for drafts in (repetition % 2 == 0, repetition % 2 == 1):
-            # With a salt of its own, an answer gets nothing from an earlier one.
-            salt = f"{temperature} {repetition} {drafts}"
-            arms[drafts].append(answer(prompt, max_tokens=ANSWER_TOKENS, dspark_speculate=drafts, cache_salt=salt))
+        for uses_drafts in (repetition % 2 == 0, repetition % 2 == 1):
+            # With a unique salt, an answer reuses nothing from an earlier answer.
+            salt = f"{temperature} {repetition} {uses_drafts}"
+            arms[uses_drafts].append(
+                answer(prompt, max_tokens=ANSWER_TOKENS, dspark_speculate=uses_drafts, cache_salt=salt)
+            )
     return arms
 
 
 def tabulate_gains(arms_by_temperature: dict[int, Arms], logs: PassLogs | None = None) -> Rows:
     """Tabulate the speeds with and without drafts. The column of the serial time needs the `logs` of the passes."""
-    head = ["temperature", "prompts", "alone, tokens/s", "with drafts", "gain", "tokens per step"]
-    rows: list[Sequence[object]] = [[*head, "serial ms per step"] if logs else head]
+    header = ["temperature", "prompts", "alone, tokens/s", "with drafts", "gain", "tokens per step"]
+    rows: list[Sequence[object]] = [[*header, "serial ms per step"] if logs else header]
     for temperature, arms in arms_by_temperature.items():
-        tokens = {drafts: sum(one.completion_tokens for one in arm) for drafts, arm in arms.items()}
-        alone, drafted = (tokens[drafts] / sum(one.total_s for one in arm) for drafts, arm in arms.items())
-        steps = tokens[True] - sum(one.speculation.get("accepted", 0) for one in arms[True])
-        figures = format_figures(alone, drafted, drafted / alone, tokens[True] / steps)
+        tokens = {uses_drafts: sum(answer.completion_tokens for answer in arm) for uses_drafts, arm in arms.items()}
+        undrafted_tok_s, drafted_tok_s = (
+            tokens[uses_drafts] / sum(answer.total_s for answer in arm) for uses_drafts, arm in arms.items()
+        )
+        steps = tokens[True] - sum(answer.speculation.get("accepted", 0) for answer in arms[True])
+        figures = format_figures(undrafted_tok_s, drafted_tok_s, drafted_tok_s / undrafted_tok_s, tokens[True] / steps)
         if logs:
             serial_ms = [ms for ms in logs.serial_ms_per_step(arms[True]) if ms is not None]
             figures.append(f"{median(serial_ms):.2f}" if serial_ms else "-")
@@ -73,7 +77,7 @@ def serve(
     """
     options = ["--join-listen=off", "--port", "0", "--parent-pid", str(os.getpid()), *arguments]
     command = child_processes.module_command("dspark.cli", "serve", *options)
-    # The key of the user's own servers would make this one refuse the benchmark's requests.
+    # The key of the user's own servers would make this server refuse the benchmark's requests.
     environment = {name: value for name, value in environment.items() if name != KEY_VARIABLE}
     is_starting = True
 
@@ -94,10 +98,10 @@ def serve(
         env=environment,
     )
     try:
-        ready = server.wait_ready()
-        if ready is None:
+        ready_message = server.wait_ready()
+        if ready_message is None:
             raise UserError(f"`dspark serve` has ended ({server.explain_end()}): see its last lines")
         is_starting = False
-        yield ready["url"]
+        yield ready_message["url"]
     finally:
         children.stop(server)

@@ -51,18 +51,23 @@ def download(target: str, engine: str = AUTO) -> str:
 
 
 def check_server(target: str, options: Sequence[str], is_smollm2: bool, timing_s: float) -> DoctorOutcome:
-    """Serve a model, compare its greedy text with and without drafts, and time both for about `timing_s`."""
+    """Serve a model, compare its greedy text with and without drafts, and time both for about `timing_s`.
+
+    With `is_smollm2`, the model is known, so its drafter must work and its answer must make sense.
+    """
     started_s = time.monotonic()
     with _serve_on_gpu(["--target", target, *options]) as (url, placement):
-        start_s = time.monotonic() - started_s
-        text = _compare_greedy_text(url, needs_drafter=is_smollm2, knows_paris=is_smollm2)
+        startup_s = time.monotonic() - started_s
+        comparison = _compare_greedy_text(url, needs_drafter=is_smollm2, knows_paris=is_smollm2)
         # A user's model may have no chat template.
         arms = {
             temperature: served_drafts.ask_both_ways(url, temperature, is_smollm2, timing_s / 2, print)
             for temperature in (0, 1)
         }
     table = [[str(cell) for cell in row] for row in served_drafts.tabulate_gains(arms)]
-    return DoctorOutcome(DoctorVerdict.PASSED, f"it starts in {start_s:.0f} s, {placement}; {text}", table=table)
+    return DoctorOutcome(
+        DoctorVerdict.PASSED, f"it starts in {startup_s:.0f} s, {placement}; {comparison}", table=table
+    )
 
 
 def check_llama_mtp_head(options: Sequence[str]) -> str:
@@ -98,20 +103,20 @@ def _describe_placement(url: str, start_lines: Sequence[str]) -> str:
 
 
 def _compare_greedy_text(url: str, *, needs_drafter: bool, knows_paris: bool) -> str:
-    alone = greedy_answers.ask_greedily(url, dspark_speculate=False, logprobs=2, cache_salt="alone")
-    drafted = greedy_answers.ask_greedily(url, cache_salt="drafted")
-    if knows_paris and "Paris" not in alone[0].text:  # nonsense can be the same with and without drafts
-        raise MismatchError(f"the model continues {greedy_answers.PROMPTS[0]!r} with {alone[0].text!r}")
-    comparison = greedy_answers.compare(alone, drafted, "with drafts")
+    undrafted_answers = greedy_answers.ask_greedily(url, dspark_speculate=False, logprobs=2, cache_salt="alone")
+    drafted_answers = greedy_answers.ask_greedily(url, cache_salt="drafted")
+    if knows_paris and "Paris" not in undrafted_answers[0].text:  # nonsense can be the same with and without drafts
+        raise MismatchError(f"the model continues {greedy_answers.PROMPTS[0]!r} with {undrafted_answers[0].text!r}")
+    comparison = greedy_answers.compare(undrafted_answers, drafted_answers, "with drafts")
     # A server outlives its drafter, and goes on with prompt lookup.
     facts = call(url, "/version")["engine"]
     if facts["worker"] == "down" or (needs_drafter and facts["worker"] != "up"):
         raise MismatchError(f"the server has lost its drafter: {facts.get('worker_error', 'see its output')}")
-    verified = sum(answer.speculation.get("verified", 0) for answer in drafted)
-    accepted = sum(answer.speculation.get("accepted", 0) for answer in drafted)
-    if not verified:
-        error = MismatchError if needs_drafter else CannotCheckError
-        raise error("the server answers, but has verified no drafts")
-    if knows_paris and not accepted:
-        raise MismatchError(f"none of {verified} draft tokens was accepted, so the drafter computes nonsense")
-    return f"{comparison}; {accepted} of {verified} draft tokens were accepted"
+    verified_tokens = sum(answer.speculation.get("verified", 0) for answer in drafted_answers)
+    accepted_tokens = sum(answer.speculation.get("accepted", 0) for answer in drafted_answers)
+    if not verified_tokens:
+        error_type = MismatchError if needs_drafter else CannotCheckError
+        raise error_type("the server answers, but has verified no drafts")
+    if knows_paris and not accepted_tokens:
+        raise MismatchError(f"none of {verified_tokens} draft tokens was accepted, so the drafter computes nonsense")
+    return f"{comparison}; {accepted_tokens} of {verified_tokens} draft tokens were accepted"

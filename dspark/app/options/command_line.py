@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 
 ROLES = ("serve", "spark", "worker")
 """The commands that run a model. Only they accept the harmless options of other servers."""
-_FLAG = re.compile(r"--?[A-Za-z]")
-_IGNORED = "dspark.ignored_options"
+_FLAG_PATTERN = re.compile(r"--?[A-Za-z]")
+_IGNORE_REASONS_KEY = "dspark.ignored_options"
 """The key in a context's `meta` of the reasons why options were ignored, by their flags."""
 
 
 def options_of(command: Any) -> dict[str, Any]:
     """Return a command's options, keyed by each of their flags."""
-    options = [one for one in command.params if one.param_type_name == "option"]
+    options = [parameter for parameter in command.params if parameter.param_type_name == "option"]
     return {flag: option for option in options for flag in (*option.opts, *option.secondary_opts)}
 
 
@@ -44,30 +44,30 @@ def resolve_aliases(context: Any, words: list[str]) -> list[str]:
     """
     options = options_of(context.command)
     remaining = deque(words)
-    offered = [*options, *context.help_option_names]
-    result: list[str] = []
+    known_flags = [*options, *context.help_option_names]
+    resolved_words: list[str] = []
     while remaining:
         word = remaining.popleft()
         if word == "--":
-            return [*result, word, *remaining]
-        if not _FLAG.match(word):
-            result.append(word)
+            return [*resolved_words, word, *remaining]
+        if not _FLAG_PATTERN.match(word):
+            resolved_words.append(word)
             continue
         flag, value = _split_option(word)
         if _is_role(context) and _ignore_harmless_flag(context, flag, value, remaining):
             continue
-        canonical = aliases.canonical_flag(flag, offered)
+        canonical_flag = aliases.canonical_flag(flag, known_flags)
         combines_short_options = flag[:2] in options and not (_is_role(context) and aliases.instead(flag))  # as in -fn5
-        if canonical is None and not combines_short_options:
+        if canonical_flag is None and not combines_short_options:
             context.fail(f"No such option: {flag}: {hint(context, flag) or 'see --help-all'}")
-        if canonical is None or canonical == flag:
-            result.append(word)
+        if canonical_flag is None or canonical_flag == flag:
+            resolved_words.append(word)
         else:
-            result.append(canonical if value is None else f"{canonical}={value}")
-        if canonical in options and value is None and not options[canonical].is_flag:
-            value_count = min(options[canonical].nargs, len(remaining))
-            result += [remaining.popleft() for _ in range(value_count)]  # a value may look like a flag
-    return result
+            resolved_words.append(canonical_flag if value is None else f"{canonical_flag}={value}")
+        if canonical_flag in options and value is None and not options[canonical_flag].is_flag:
+            value_count = min(options[canonical_flag].nargs, len(remaining))
+            resolved_words += [remaining.popleft() for _ in range(value_count)]  # a value may look like a flag
+    return resolved_words
 
 
 def _split_option(word: str) -> tuple[str, str | None]:
@@ -79,12 +79,13 @@ def _split_option(word: str) -> tuple[str, str | None]:
 
 
 def _ignore_harmless_flag(context: Any, flag: str, value: str | None, remaining: deque[str]) -> bool:
-    """Return whether the option is ignored. If so, and its value is the next of the `remaining` words, remove that."""
+    """Return whether the option is ignored. If so, also remove its value from the `remaining` words."""
     if value is not None:
         return _ignore_if_harmless(context, flag, value)
     if not ignored_options.takes_value(aliases.own_name(flag)):
         return _ignore_if_harmless(context, flag, "true")
-    if not remaining or _FLAG.match(remaining[0]):  # the next option, which may be the API key, must not vanish with it
+    # the next option, which may be the API key, must not vanish with it
+    if not remaining or _FLAG_PATTERN.match(remaining[0]):
         context.fail(f"Option '{flag}' requires an argument.")
     is_ignored = _ignore_if_harmless(context, flag, remaining[0])
     if is_ignored:
@@ -94,14 +95,14 @@ def _ignore_harmless_flag(context: Any, flag: str, value: str | None, remaining:
 
 def ignore_harmless_key(context: Any, flag: str, value: ConfigValue) -> bool:
     """Return whether the key for `flag` in a `--config` file is ignored."""
-    written = value.node.value
-    return _is_role(context) and _ignore_if_harmless(context, flag, written if isinstance(written, str) else "")
+    raw_value = value.node.value
+    return _is_role(context) and _ignore_if_harmless(context, flag, raw_value if isinstance(raw_value, str) else "")
 
 
 def _ignore_if_harmless(context: Any, flag: str, value: str) -> bool:
     reason = aliases.reason_to_ignore(flag, value)
     if reason is not None:
-        context.meta.setdefault(_IGNORED, {})[flag.replace("_", "-")] = reason
+        context.meta.setdefault(_IGNORE_REASONS_KEY, {})[flag.replace("_", "-")] = reason
     return reason is not None
 
 
@@ -109,7 +110,9 @@ def list_warnings(context: Any) -> list[str]:
     """Return a warning for each ignored option of the parsed command line and its `--config` file."""
     if context.params.get("background_folder") or context.params.get("replica_ram_bytes"):  # its parent has shown them
         return []
-    return [f"warning: {flag} is ignored: {reason}" for flag, reason in context.meta.get(_IGNORED, {}).items()]
+    return [
+        f"warning: {flag} is ignored: {reason}" for flag, reason in context.meta.get(_IGNORE_REASONS_KEY, {}).items()
+    ]
 
 
 def expand_home(value: Any) -> Any:
@@ -127,13 +130,15 @@ def hint(context: Any, flag: str) -> str | None:
     if _is_role(context):
         if sentence := aliases.instead(flag):
             return sentence
-        roles = {name: options_of(context.parent.command.get_command(context, name)) for name in ROLES}
-        roles_with_flag = [f"`dspark {name}`" for name in roles if aliases.canonical_flag(flag, roles[name])]
+        options_by_role = {name: options_of(context.parent.command.get_command(context, name)) for name in ROLES}
+        roles_with_flag = [
+            f"`dspark {name}`" for name in options_by_role if aliases.canonical_flag(flag, options_by_role[name])
+        ]
         if roles_with_flag:
             sentence = f"it belongs to {' and '.join(roles_with_flag)}"
             if context.command.name == "worker" and flag[2:] in ("host", "port"):
                 sentence += "; a worker's address is --listen"
             return sentence
-    shown = [name for name, option in options_of(context.command).items() if not option.hidden]
-    similar = aliases.similar(flag, shown)
-    return f"did you mean {similar}?" if similar else None
+    visible_flags = [name for name, option in options_of(context.command).items() if not option.hidden]
+    similar_flag = aliases.similar(flag, visible_flags)
+    return f"did you mean {similar_flag}?" if similar_flag else None

@@ -26,8 +26,8 @@ DEFAULT_SPECULATIVE = "{}"
 DEFAULT_URL = "http://127.0.0.1:8000"
 DEFAULT_TARGET = "HuggingFaceTB/SmolLM2-360M-Instruct"
 LONGEST_CONTEXT = 1 << 24
-_UNITS = {"": 1, "k": 1000, "K": 1024, "m": 1000**2, "M": 1024**2}
-_OTHER_DTYPES = {"bfloat16": "bf16", "float32": "fp32", "float": "fp32", "f32": "fp32"}
+_TOKENS_PER_SUFFIX = {"": 1, "k": 1000, "K": 1024, "m": 1000**2, "M": 1024**2}
+_DTYPE_ALIASES = {"bfloat16": "bf16", "float32": "fp32", "float": "fp32", "f32": "fp32"}
 _MAX_LAYERS = 1 << 20
 _UNLIMITED_GIB = float(1 << 30)
 
@@ -41,6 +41,7 @@ def complete_model(incomplete: str) -> list[str]:
 
 
 def known_device(value: str) -> str:
+    """Validate the value of --device, and return it."""
     if value != "cpu" and not value.startswith("cuda"):
         raise typer.BadParameter("use 'cpu' or 'cuda'")
     return value
@@ -52,8 +53,8 @@ def _engine(value: str) -> str:
     return value
 
 
-def _dtype(value: str) -> str:
-    value = _OTHER_DTYPES.get(value, value)
+def _check_dtype(value: str) -> str:
+    value = _DTYPE_ALIASES.get(value, value)
     if value in ("half", "float16", "fp16", "f16"):
         raise typer.BadParameter("dspark does not compute in fp16: use 'bf16', or 'auto', which reads fp16 weights too")
     if value not in ("auto", "packed", "packed16", "fp32", "bf16"):
@@ -61,13 +62,13 @@ def _dtype(value: str) -> str:
     return value
 
 
-def _kv_cache_dtype(value: str) -> str:
+def _check_kv_cache_dtype(value: str) -> str:
     if value not in get_args(KvCacheDtypeName):
         raise typer.BadParameter("use 'f16' or 'int8', or leave it out")
     return value
 
 
-def _quantization(value: str) -> str:
+def _check_quantization(value: str) -> str:
     if value not in get_args(QuantizationName):
         raise typer.BadParameter(
             "use 'none', 'int8' or 'int4', which dspark applies to weights in floats; a quantised GGUF needs no option"
@@ -78,20 +79,20 @@ def _quantization(value: str) -> str:
 def _context(value: str) -> int:
     """Parse a context length, where 0 leaves it to dspark.
 
-    The units and the words for 0 are vLLM's and llama.cpp's.
+    As in vLLM and llama.cpp, `8k` is 8000, `8K` is 8192, and `auto` and `-1` mean the same as 0.
     """
     text = str(value).strip()
     if text in ("auto", "0", "-1"):
         return 0
     number = re.fullmatch(r"(\d{1,12}(?:\.\d+(?=[kKmM]))?)([kKmM]?)", text.replace("_", ""))
-    tokens = round(float(number[1]) * _UNITS[number[2]]) if number else 0
+    tokens = round(float(number[1]) * _TOKENS_PER_SUFFIX[number[2]]) if number else 0
     if not 16 <= tokens <= LONGEST_CONTEXT:
         raise typer.BadParameter(f"give 16 to {LONGEST_CONTEXT} tokens, as in 8192 or 8K, or 'auto'")
     return tokens
 
 
-def _gpu_layers(value: str) -> int:
-    """Parse a number of GPU layers, with llama.cpp's words and its numbers for them."""
+def _parse_gpu_layers(value: str) -> int:
+    """Parse a number of GPU layers. The words `auto` and `all` become llama.cpp's special numbers."""
     text = str(value).strip()
     if text in ("auto", "all"):
         return AUTO_LAYERS if text == "auto" else ALL_LAYERS
@@ -100,7 +101,7 @@ def _gpu_layers(value: str) -> int:
     return max(ALL_LAYERS, min(int(text), _MAX_LAYERS))
 
 
-def _tensor_split(value: str) -> str:
+def _check_tensor_split(value: str) -> str:
     try:
         LlamaLoadSettings.of(ModelEngineOptions(tensor_split=value))
     except UserError as error:
@@ -108,7 +109,7 @@ def _tensor_split(value: str) -> str:
     return value
 
 
-def _cache_type(value: str | None) -> str | None:
+def _check_cache_type(value: str | None) -> str | None:
     if value is not None and value not in CACHE_TYPES:
         raise typer.BadParameter(f"use one of {', '.join(CACHE_TYPES)}")
     return value
@@ -120,23 +121,25 @@ def finite_gib(limit_gib: float) -> float:
 
 
 def llama_option(text: str, *flags: str, **settings: Any) -> Any:
-    """Declare an option that means what it means in llama.cpp."""
+    """Declare an option that means what it means in llama.cpp. `text` is its help."""
     return typer.Option(*flags, help=text, rich_help_panel="The engine llama.cpp", **settings)
 
 
 def gpu_layers(text: str) -> Any:
-    return llama_option(text, parser=_gpu_layers, metavar="N|all|auto", show_default="auto")
+    """Declare an option that takes a number of GPU layers. `text` is its help."""
+    return llama_option(text, parser=_parse_gpu_layers, metavar="N|all|auto", show_default="auto")
 
 
 def cache_type(text: str) -> Any:
-    return llama_option(text, callback=_cache_type, metavar="TYPE")
+    """Declare an option that takes one of llama.cpp's KV cache types. `text` is its help."""
+    return llama_option(text, callback=_check_cache_type, metavar="TYPE")
 
 
 TensorSplit = Annotated[
     str,
     llama_option(
         "The share of the layers that each GPU gets, such as 3,1.",
-        callback=_tensor_split,
+        callback=_check_tensor_split,
         show_default="by their free memory",
     ),
 ]
@@ -187,7 +190,7 @@ Dtype = Annotated[
     str,
     typer.Option(
         "--dtype",
-        callback=_dtype,
+        callback=_check_dtype,
         help="How to compute. On a CPU, 'packed' uses the weights as the file stores them, and 'packed16' adds "
         "finer activations, which give nearly the logits of fp32 and are up to a third slower. 'fp32' and "
         "'bf16' convert the weights. 'auto' takes the fastest.",
@@ -203,7 +206,7 @@ AllowZeroWeights = Annotated[
 Quantization = Annotated[
     str,
     typer.Option(
-        callback=_quantization,
+        callback=_check_quantization,
         help="'int8' or 'int4' quantises weights that are stored in bf16, fp16 or fp32 while they are loaded "
         "(packed dtypes only). 'none' leaves them as they are.",
     ),
@@ -211,7 +214,7 @@ Quantization = Annotated[
 KvCacheDtype = Annotated[
     str,
     typer.Option(
-        callback=_kv_cache_dtype,
+        callback=_check_kv_cache_dtype,
         help="The type of the target's KV cache beside packed weights: 'f16', or 'int8' for half the memory at some "
         "cost in quality. The default is faster 16-bit integers, or else f16. It is int8 only where memory is short, "
         "and on llama.cpp never for a model with key biases, such as Qwen2.5. Other weights have a cache in --dtype.",

@@ -16,7 +16,7 @@ from dspark.errors import UserError
 from dspark_proto.transports import settings_files
 from dspark_proto.transports.text_file import TextFileError, decode
 
-_NULL, _MERGE, _BOOL = (f"tag:yaml.org,2002:{name}" for name in ("null", "merge", "bool"))
+_NULL_TAG, _MERGE_TAG, _BOOL_TAG = (f"tag:yaml.org,2002:{name}" for name in ("null", "merge", "bool"))
 _SPACE_AFTER_COLON = "with a space after the colon"
 
 
@@ -26,17 +26,19 @@ class ConfigValue:
 
     node: yaml.Node
     file: str
+    """The option and the path, as an error shows them: `--config serve.yaml`."""
     line: int = 1
     field: str = ""
     key: str = ""
     """The last key of `field`, which may itself have dots, as a model's name does."""
 
     def error(self, text: str) -> UserError:
+        """Return an error that puts this value's file, line and field before `text`."""
         return UserError(": ".join(part for part in (self.file, f"line {self.line}", self.field, text) if part))
 
     @property
     def is_empty(self) -> bool:
-        return bool(self.node.tag == _NULL)
+        return bool(self.node.tag == _NULL_TAG)
 
     def fields(self, example: str = "NAME: VALUE") -> dict[str, ConfigValue]:
         """Return the fields of a mapping by their keys, with those that `<<` merges in.
@@ -48,20 +50,20 @@ class ConfigValue:
             return {}
         if not isinstance(self.node, yaml.MappingNode):
             raise self.error(self._explain_mapping(example))
-        merged: dict[str, ConfigValue] = {}
-        direct: dict[str, ConfigValue] = {}
+        merged_fields: dict[str, ConfigValue] = {}
+        direct_fields: dict[str, ConfigValue] = {}
         for key, node in self.node.value:
             name = str(key.value)
             field = f"{self.field}.{name}" if self.field else name
             value = ConfigValue(node, self.file, key.start_mark.line + 1, field, name)
-            if name in direct:
-                raise value.error(f"line {direct[name].line} has it too: keep one of them")
-            if key.tag == _MERGE:
+            if name in direct_fields:
+                raise value.error(f"line {direct_fields[name].line} has it too: keep one of them")
+            if key.tag == _MERGE_TAG:
                 for base in reversed(value.items()):
-                    merged |= base.fields()
+                    merged_fields |= base.fields()
             else:
-                direct[name] = value
-        return merged | direct
+                direct_fields[name] = value
+        return merged_fields | direct_fields
 
     def _explain_mapping(self, example: str) -> str:
         is_list = isinstance(self.node, yaml.SequenceNode)
@@ -104,7 +106,7 @@ class ConfigValue:
             return None
         text = self.text()
         try:
-            return text if self.node.style else json.loads(text.lower() if self.node.tag == _BOOL else text)
+            return text if self.node.style else json.loads(text.lower() if self.node.tag == _BOOL_TAG else text)
         except ValueError:
             return text
 
@@ -128,7 +130,7 @@ def parse(content: bytes, path: Path, option: str) -> ConfigValue:
     try:
         # YAML forbids tabs, which editors put into JSON and before comments; web pages bring no-break spaces.
         node = yaml.compose(text.expandtabs(4).replace("\xa0", " "), yaml.SafeLoader)
-        _visit(node, finished=set())
+        _check_for_cycles(node, finished=set())
     except RecursionError:
         raise UserError(f"{file}: a value contains its own anchor, or is nested too deeply: write it out") from None
     except yaml.MarkedYAMLError as error:
@@ -139,14 +141,14 @@ def parse(content: bytes, path: Path, option: str) -> ConfigValue:
         ) from None
     except yaml.YAMLError as error:
         raise UserError(f"{file}: it is not valid YAML or JSON: {str(error).splitlines()[0]}") from None
-    return ConfigValue(node or yaml.ScalarNode(_NULL, ""), file)
+    return ConfigValue(node or yaml.ScalarNode(_NULL_TAG, ""), file)
 
 
-def _visit(node: yaml.Node | None, finished: set[int]) -> None:
+def _check_for_cycles(node: yaml.Node | None, finished: set[int]) -> None:
     """Descend into every value once. An alias inside its own anchor raises RecursionError here, and not in a reader."""
     if not isinstance(node, yaml.CollectionNode) or id(node) in finished:
         return
     children = [value for _, value in node.value] if isinstance(node, yaml.MappingNode) else node.value
     for child in children:
-        _visit(child, finished)
+        _check_for_cycles(child, finished)
     finished.add(id(node))

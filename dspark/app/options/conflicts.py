@@ -13,12 +13,12 @@ from dspark.app.options.settings import JoiningOptions
 from dspark.errors import UserError
 
 Values = Mapping[str, Any]
-"""The values of a command's parameters by their names, parsed or as a file has them. Absent ones ask for nothing."""
+"""The values of a command's parameters by their names, parsed or as a file has them. Unset ones may be absent."""
 
 IS_GATEWAY = "is_gateway"
 IS_PYTHON_API = "is_python_api"
 HAS_FOREIGN_RANKS = "has_foreign_ranks"
-"""The keys of three circumstances that are no option. The last says that this process does not start all ranks."""
+"""Keys of `Values` that are not options. `HAS_FOREIGN_RANKS` means that this process does not start all ranks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +30,7 @@ class RequestedFeature:
     shown_parameter: str | None = None
 
     def describe(self, values: Values) -> str:
+        """Return the feature as an error names it, such as `--data-parallel-size 2`."""
         return f"{self.name.split()[0]} {values[self.shown_parameter]}" if self.shown_parameter else self.name
 
 
@@ -47,7 +48,7 @@ def _is_set(parameter: str, *neutral_values: object) -> Callable[[Values], bool]
     return lambda values: bool(values.get(parameter)) and str(values[parameter]) not in map(str, (0, *neutral_values))
 
 
-def _option(parameter: str, *neutral_values: object) -> RequestedFeature:
+def _feature_of_option(parameter: str, *neutral_values: object) -> RequestedFeature:
     return RequestedFeature(f"--{parameter.replace('_', '-')}", _is_set(parameter, *neutral_values))
 
 
@@ -58,18 +59,18 @@ STAGES = RequestedFeature("--pipeline-parallel-size", _is_set("pipeline_parallel
 _COLLECTIVES = RequestedFeature(
     "--distributed-backend", _is_set("distributed_backend", "auto", "tcp"), "distributed_backend"
 )
-_NODES = _option("nnodes", 1)
+_NODES = _feature_of_option("nnodes", 1)
 _TORCHRUN = RequestedFeature("torchrun", _is_set(HAS_FOREIGN_RANKS))
-_RPC = _option("rpc")
-_INVITE = _option("invite")
-_LENDERS = _option("lenders")
+_RPC = _feature_of_option("rpc")
+_INVITE = _feature_of_option("invite")
+_LENDERS = _feature_of_option("lenders")
 _FORCED_COMPUTE = RequestedFeature("--compute ranks or stages", _is_set("compute", "auto", "off"), "compute")
-_JOIN_PORT = _option("join_listen", JoiningOptions.OFF, JoiningOptions().join_listen)
+_JOIN_PORT = _feature_of_option("join_listen", JoiningOptions.OFF, JoiningOptions().join_listen)
 _NO_JOIN_PORT = RequestedFeature(
     f"--join-listen {JoiningOptions.OFF}", lambda values: values.get("join_listen") == JoiningOptions.OFF
 )
 _NUMBERED_DEVICE = RequestedFeature("--device cuda:N", lambda values: ":" in values.get("device", ""), "device")
-_WORKERS_FILE = _option("workers_file")
+_WORKERS_FILE = _feature_of_option("workers_file")
 _INVITED_DRAFTER = RequestedFeature("--invite", lambda values: _INVITE.is_used(values) and not _LENDERS.is_used(values))
 _NO_PREFIX_CACHE = RequestedFeature(
     "--no-enable-prefix-caching", lambda values: values.get("enable_prefix_caching") is False
@@ -94,35 +95,41 @@ CONFLICTS = (
     FeatureConflict(_REPLICAS, _PYTHON_API, "leave it out, or run `dspark serve --data-parallel-size`"),
     FeatureConflict(_REPLICAS, _NODES, _USE_CLUSTER),
     FeatureConflict(_REPLICAS, _TORCHRUN, _USE_CLUSTER),
-    FeatureConflict(_REPLICAS, _option("master_port"), "leave it out, so that each replica takes a free port"),
+    FeatureConflict(
+        _REPLICAS, _feature_of_option("master_port"), "leave it out, so that each replica takes a free port"
+    ),
     FeatureConflict(_REPLICAS, _RPC, "an RPC server works for one client at a time"),
     FeatureConflict(_REPLICAS, _INVITE, _USE_WORKER),
     FeatureConflict(_REPLICAS, _LENDERS, _USE_CLUSTER),
     FeatureConflict(_REPLICAS, _FORCED_COMPUTE, _USE_CLUSTER),
     FeatureConflict(_REPLICAS, _JOIN_PORT, _USE_WORKER),
     FeatureConflict(_REPLICAS, _NUMBERED_DEVICE, "give --device cuda, and the GPUs in CUDA_VISIBLE_DEVICES"),
-    FeatureConflict(STAGES, _option("tensor_parallel_size", 1), _LEAVE_ONE_OUT),
+    FeatureConflict(STAGES, _feature_of_option("tensor_parallel_size", 1), _LEAVE_ONE_OUT),
     FeatureConflict(STAGES, _REPLICAS, _USE_CLUSTER),
     FeatureConflict(STAGES, _RPC, _LEAVE_ONE_OUT),
     FeatureConflict(STAGES, _LENDERS, _LEAVE_ONE_OUT),
     FeatureConflict(STAGES, _FORCED_COMPUTE, _LEAVE_ONE_OUT),
     FeatureConflict(STAGES, _COLLECTIVES, "pipeline stages always use tcp, so leave it out"),
-    FeatureConflict(STAGES, _option("rank_exchange", "auto"), _ONLY_FOR_TENSOR_PARALLELISM),
-    FeatureConflict(STAGES, _option("tp_sampler", "vocabulary"), _ONLY_FOR_TENSOR_PARALLELISM),
-    FeatureConflict(_WORKERS_FILE, _option("worker"), "only the file's workers draft, so leave out --worker"),
-    FeatureConflict(_WORKERS_FILE, _option("workers"), "only the file's workers draft, so leave out --workers"),
+    FeatureConflict(STAGES, _feature_of_option("rank_exchange", "auto"), _ONLY_FOR_TENSOR_PARALLELISM),
+    FeatureConflict(STAGES, _feature_of_option("tp_sampler", "vocabulary"), _ONLY_FOR_TENSOR_PARALLELISM),
+    FeatureConflict(
+        _WORKERS_FILE, _feature_of_option("worker"), "only the file's workers draft, so leave out --worker"
+    ),
+    FeatureConflict(
+        _WORKERS_FILE, _feature_of_option("workers"), "only the file's workers draft, so leave out --workers"
+    ),
     FeatureConflict(
         _WORKERS_FILE, _INVITED_DRAFTER, "only the file's workers draft, so leave out --invite or add --lenders"
     ),
     FeatureConflict(_INVITE, _NO_JOIN_PORT, f"an invitation needs a port, so {_LEAVE_ONE_OUT}"),
-    FeatureConflict(_option("prefix_cache_dir"), _NO_PREFIX_CACHE, _LEAVE_ONE_OUT),
-    FeatureConflict(_option("mmproj"), _option("no_mmproj"), _LEAVE_ONE_OUT),
+    FeatureConflict(_feature_of_option("prefix_cache_dir"), _NO_PREFIX_CACHE, _LEAVE_ONE_OUT),
+    FeatureConflict(_feature_of_option("mmproj"), _feature_of_option("no_mmproj"), _LEAVE_ONE_OUT),
 )
-"""The conflicts, in the order in which they are reported. --nnodes precedes torchrun, whose test it meets too."""
+"""The conflicts, in the order in which they are reported. --nnodes precedes torchrun, as it also has foreign ranks."""
 
 
 def check(values: Values, only: RequestedFeature | None = None) -> None:
-    """Raise UserError for the first conflict among the `values`. With `only`, consider just that feature's."""
+    """Raise UserError for the first conflict among the `values`. With `only`, check just that feature's conflicts."""
     for conflict in CONFLICTS:
         first = conflict.first
         second = conflict.second

@@ -34,7 +34,7 @@ def collect_for_command(parameters: Mapping[str, object]) -> dict[str, SettingsF
         flag = aliases.as_flag(name)
         # The parser has read --config, and a second read might find other settings than this process has.
         if flag != "--config" and flag in (*FIXED_FILE_OPTIONS, *WATCHED_FILE_OPTIONS) and (path := _as_path(value)):
-            with _blaming(flag, path):
+            with _as_user_error(flag, path):
                 settings_files.read(path, is_watched=flag in WATCHED_FILE_OPTIONS)
     return settings_files.snapshot()
 
@@ -43,23 +43,23 @@ def collect_for_keywords(keywords: Mapping[str, object]) -> dict[str, SettingsFi
     """Return the pipes that the keywords of an `LLM`, or its `config`, name. Raises UserError.
 
     A script may create several `LLM`s, and the same path may be another pipe each time. So each pipe is read anew, and
-    only one that is already drained gives its earlier content.
+    its earlier content is used only if the pipe is already drained.
     """
-    paths = _paths_by_flag(keywords)
-    configured = {}
+    keyword_paths = _paths_by_flag(keywords)
+    paths_in_config = {}
     files = {}
-    if config_path := paths.pop("--config", None):
+    if config_path := keyword_paths.pop("--config", None):
         from dspark.app.options import config_file
 
         config = _read_keyword_file("--config", config_path)
         files[os.path.abspath(config_path)] = config
         fields = config_file.parse(config.content, config_path, "--config").fields()
         # The parser checks the file's values even where a keyword overrides them.
-        configured = _paths_by_flag({name: value.node.value for name, value in fields.items()})
-    for flag, path in (*paths.items(), *configured.items()):
-        key = os.path.abspath(path)
-        if key not in files and settings_files.is_transient(path):
-            files[key] = _read_keyword_file(flag, path)
+        paths_in_config = _paths_by_flag({name: value.node.value for name, value in fields.items()})
+    for flag, path in (*keyword_paths.items(), *paths_in_config.items()):
+        absolute_path = os.path.abspath(path)
+        if absolute_path not in files and settings_files.is_transient(path):
+            files[absolute_path] = _read_keyword_file(flag, path)
     return files
 
 
@@ -75,14 +75,14 @@ def _paths_by_flag(options: Mapping[str, object]) -> dict[str, Path]:
 
 
 def _read_keyword_file(flag: str, path: Path) -> SettingsFile:
-    with _blaming(flag, path):
+    with _as_user_error(flag, path):
         file = settings_files.read_afresh(path)
     if file.is_regular:
         return file
-    key = os.path.abspath(path)
+    absolute_path = os.path.abspath(path)
     if file.content:
-        _pipes_of_keywords[key] = file
-    return _pipes_of_keywords.get(key, file)
+        _pipes_of_keywords[absolute_path] = file
+    return _pipes_of_keywords.get(absolute_path, file)
 
 
 def _as_path(value: object) -> Path | None:
@@ -90,7 +90,7 @@ def _as_path(value: object) -> Path | None:
 
 
 @contextmanager
-def _blaming(flag: str, path: Path) -> Iterator[None]:
+def _as_user_error(flag: str, path: Path) -> Iterator[None]:
     """Turn a failure to read `path` into a UserError that names its option."""
     try:
         yield

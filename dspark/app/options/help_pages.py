@@ -2,7 +2,7 @@
 
 `--help-all` lists every option of a command. `--help` does the same, unless the command has so many options that
 `SHORT_PAGES` selects the everyday ones. Both take their texts from the options' declarations. In a list of commands,
-only `--help-all` has those that test dspark itself.
+only `--help-all` has the commands that test dspark itself.
 
 The pages are plain text under headings, because typer's tables truncate long option names and give every flag a value.
 """
@@ -143,12 +143,12 @@ class PlainHelpGroup(TyperGroup):
         self.format_usage(ctx, formatter)
         self.format_help_text(ctx, formatter)
         topics = TOPICS if ctx.parent is None else {"Commands": tuple(self.commands)}
-        hidden = self._list_hidden_commands(ctx)
+        hidden_names = self._list_hidden_commands(ctx)
         sections: _Sections = {}
         for topic, names in topics.items():
-            if shown := [name for name in names if name in self.commands and name not in hidden]:
-                sections[topic] = [(name, self._summary(name)) for name in shown]
-        if hidden:
+            if visible_names := [name for name in names if name in self.commands and name not in hidden_names]:
+                sections[topic] = [(name, self._summary(name)) for name in visible_names]
+        if hidden_names:
             sections["More commands"] = [(HELP_ALL, "Also list the commands that test dspark itself.")]
         _write_sections(formatter, sections | _list_all_options(ctx))
 
@@ -183,7 +183,7 @@ def _list_all_options(context: Any) -> _Sections:
     for parameter in context.command.params:
         if not parameter.hidden:
             heading = parameter.rich_help_panel or f"{parameter.param_type_name.title()}s"
-            sections.setdefault(heading, []).append(_describe(context, parameter))
+            sections.setdefault(heading, []).append(_describe_parameter(context, parameter))
     options = sections.setdefault("Options", [])
     options.append(("-h, --help", "Show help and exit."))
     options.append((HELP_ALL, "Show help with every option and exit."))
@@ -194,13 +194,13 @@ def _list_everyday_options(context: Any, page: ShortPage) -> _Sections:
     arguments = [parameter for parameter in context.command.params if parameter.param_type_name == "argument"]
     options = command_line.options_of(context.command)
     return {
-        "Arguments": [_describe(context, argument) for argument in arguments],
-        "Everyday options": [_describe(context, options[flag]) for flag in page.everyday_options],
+        "Arguments": [_describe_parameter(context, argument) for argument in arguments],
+        "Everyday options": [_describe_parameter(context, options[flag]) for flag in page.everyday_options],
         "More options": [(HELP_ALL, "Show every option of this command.")],
     }
 
 
-def _describe(context: Any, parameter: Any) -> _Entry:
+def _describe_parameter(context: Any, parameter: Any) -> _Entry:
     name, explanation = parameter.get_help_record(context)
     other_names = aliases.other_names(parameter.opts[0], command_line.options_of(context.command))
     if other_names:

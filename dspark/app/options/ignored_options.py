@@ -1,8 +1,8 @@
 """The options of vLLM, SGLang and `llama-server` that dspark ignores with a warning.
 
-An option is harmless if it tunes the other server's internals, or asks for what dspark does anyway. One that chooses
-the weights, changes the distribution of answers or protects the server is never ignored: `aliases` explains why it is
-refused. Some options are harmless only with certain values, such as `--pipeline-parallel-size 1`.
+An option is harmless if it tunes the other server's internals, or asks for what dspark does anyway. An option that
+chooses the weights, changes the distribution of answers or protects the server is never ignored: `aliases` explains why
+it is refused. Some options are harmless only with certain values, such as `--pipeline-parallel-size 1`.
 
 The Python API imports this module in the caller's process, so it imports nothing slow.
 """
@@ -20,6 +20,7 @@ class IgnoredOptions:
     switches: str = ""
     """The flags that take no value. Each also stands for its form with `--no-`."""
     with_value: str = ""
+    """The flags that take a value."""
     only_values: str = ""
     """The harmless values, if not all are. A switch has the value `true` or `false`."""
 
@@ -147,27 +148,27 @@ GROUPS = (
         only_values="auto generate",
     ),
 )
-_SWITCHES = {flag: group for group in GROUPS for flag in group.switches.split()}
-_WITH_VALUE = {flag: group for group in GROUPS for flag in group.with_value.split()}
-FLAGS = _SWITCHES | _WITH_VALUE
+_GROUP_BY_SWITCH = {flag: group for group in GROUPS for flag in group.switches.split()}
+_GROUP_BY_VALUE_FLAG = {flag: group for group in GROUPS for flag in group.with_value.split()}
+FLAGS = _GROUP_BY_SWITCH | _GROUP_BY_VALUE_FLAG
 
 
 def takes_value(flag: str) -> bool:
     """Return whether `flag` is listed here, and is followed by a value on a command line."""
-    return _without_field(flag) in _WITH_VALUE
+    return _without_field(flag) in _GROUP_BY_VALUE_FLAG
 
 
 def reason_to_ignore(flag: str, value: str) -> str | None:
     """Return why `flag` can be ignored with this value, or None if it cannot. A bare switch has the value `true`."""
     flag = _without_field(flag)
     value = value.lower()
-    group = _WITH_VALUE.get(flag)
+    group = _GROUP_BY_VALUE_FLAG.get(flag)
     if group is None and value in _BOOLEANS:
         is_on = _BOOLEANS[value]
-        if flag not in _SWITCHES:
+        if flag not in _GROUP_BY_SWITCH:
             flag = flag.replace("--no-", "--", 1)
             is_on = not is_on
-        group = _SWITCHES.get(flag)
+        group = _GROUP_BY_SWITCH.get(flag)
         value = "true" if is_on else "false"
     if group is None or (group.only_values and value not in group.only_values.split()):
         return None

@@ -15,6 +15,7 @@ EVERY_LAYER = 9999
 def apply_defaults(options: ModelOptions, device_is_given: bool, *, is_worker: bool = False) -> ModelOptions:
     """Return the options with the default GPU layers, and with --cpu-moe written as --n-cpu-moe.
 
+    `device_is_given` says whether the user has set --device.
     A worker's model is the draft model, so there the `-draft` options override the plain ones.
     """
     default_layers = _default_gpu_layers(options, device_is_given)

@@ -56,6 +56,7 @@ def describe(
     """Describe the target, and wait for lenders if it needs them or --lenders asks for them. Raises UserError.
 
     The returned options say which layers the lenders hold. A caller that has described the `target` may pass it.
+    To *describe* a target is to read its configuration and choose its backend, without loading its weights.
     `report_wait` gets the reason for which the server cannot answer yet.
     """
     if joining.lenders:
@@ -80,12 +81,12 @@ def describe(
     shortage = f"the model needs {needed_bytes / GIB:.1f} GiB, and this machine can give it {local_bytes / GIB:.1f}"
     report_wait(f"{shortage}, so it waits for machines that run `dspark join --lend`")
     for lenders in _wait_for_lenders(host, joining, shortage):
-        working = _connect_lenders(lenders, host)
-        if len(working) < max(joining.lenders, 1):
+        working_lenders = _connect_lenders(lenders, host)
+        if len(working_lenders) < max(joining.lenders, 1):
             continue
-        offloaded = _try_lenders(working, options, place, host, shortage)
-        if offloaded:
-            return offloaded
+        options_and_target = _try_lenders(working_lenders, options, place, host, shortage)
+        if options_and_target:
+            return options_and_target
     raise UserError(f"{shortage}, and no lender has come: start again with --invite, or take a smaller model")
 
 
@@ -108,9 +109,9 @@ def _find_obstacle(options: ModelOptions) -> str | None:
 
 def _wait_for_lenders(host: PairingHost, joining: JoiningOptions, shortage: str) -> Iterator[list[GuestState]]:
     """Yield the connected lenders whenever they are worth trying. Stop when no machine is paired or invited."""
-    wanted = f"{joining.lenders} lenders" if joining.lenders > 1 else "a lender"
-    code = f" {host.code}" if host.code else ""
-    say(f"{shortage}: waiting for {wanted}. On the other machine, run:  dspark join{code} --lend")
+    lender_count_text = f"{joining.lenders} lenders" if joining.lenders > 1 else "a lender"
+    code_argument = f" {host.code}" if host.code else ""
+    say(f"{shortage}: waiting for {lender_count_text}. On the other machine, run:  dspark join{code_argument} --lend")
     previous_keys: list[bytes] = []
     reported_names: set[str] = set()
     arrival_deadline_s = 0.0
@@ -122,8 +123,10 @@ def _wait_for_lenders(host: PairingHost, joining: JoiningOptions, shortage: str)
         elif not guests and time.monotonic() >= arrival_deadline_s:
             return
         lenders = [guest for guest in guests if MEMORY in guest.services]
-        others = [guest for guest in guests if guest.address and MEMORY not in guest.services + guest.denied_services]
-        for name in {guest.name for guest in others} - reported_names:
+        non_lenders = [
+            guest for guest in guests if guest.address and MEMORY not in guest.services + guest.denied_services
+        ]
+        for name in {guest.name for guest in non_lenders} - reported_names:
             say(_explain_missing_offer(name))
             reported_names.add(name)
         keys = [lender.key for lender in lenders]
@@ -137,7 +140,7 @@ def _wait_for_lenders(host: PairingHost, joining: JoiningOptions, shortage: str)
 def _connect_lenders(lenders: list[GuestState], host: PairingHost) -> list[GuestState]:
     """Return the lenders with a working RPC server, and print the errors of the others."""
     servers.close_all()
-    working = []
+    working_lenders = []
     for lender in lenders:
         servers.lenders[lender.name] = partial(_open_memory, host, lender.name)
         try:
@@ -145,8 +148,8 @@ def _connect_lenders(lenders: list[GuestState], host: PairingHost) -> list[Guest
         except servers.ServerUnreachableError as error:
             say(str(error))
         else:
-            working.append(lender)
-    return working
+            working_lenders.append(lender)
+    return working_lenders
 
 
 def _open_memory(host: PairingHost, name: str) -> socket.socket:
@@ -179,56 +182,64 @@ def _try_lenders(
     """Place the layers on these connected lenders. If they do not suffice, say why and return None."""
     # GPUs are sorted last, because llama.cpp gives the output head to the last device.
     names = sorted((lender.name for lender in lenders), key=_lends_gpu)
-    with_all_lenders = replace(options, rpc=",".join(names), n_gpu_layers=options.n_gpu_layers or AUTO_LAYERS)
-    target = model_setup.describe(with_all_lenders, place)
-    if with_all_lenders.n_gpu_layers != AUTO_LAYERS or options.tensor_split:  # the user has placed the layers
-        _reserve(lenders, host)
-        return with_all_lenders, target
+    all_lenders_options = replace(options, rpc=",".join(names), n_gpu_layers=options.n_gpu_layers or AUTO_LAYERS)
+    target = model_setup.describe(all_lenders_options, place)
+    if all_lenders_options.n_gpu_layers != AUTO_LAYERS or options.tensor_split:  # the user has placed the layers
+        _reserve_lent_gpus(lenders, host)
+        return all_lenders_options, target
 
-    divided = _divide_layers(target.engine.footprint(), names, options, shortage)
-    used_names = servers.parse_names(divided.rpc) if divided and divided.rpc else []
+    divided_options = _divide_layers(target.engine.footprint(), names, options, shortage)
+    used_names = servers.parse_names(divided_options.rpc) if divided_options and divided_options.rpc else []
     servers.close_all(keep=used_names)
-    if divided is None:
+    if divided_options is None:
         return None
     if used_names:
-        used = [lender for lender in lenders if lender.name in used_names]
-        _reserve(used, host)
-        _set_aside_drafter_ram(used, model_setup.describe(divided, place).engine.footprint(), options, host)
-    return divided, model_setup.describe(divided, place)
+        used_lenders = [lender for lender in lenders if lender.name in used_names]
+        _reserve_lent_gpus(used_lenders, host)
+        _set_aside_drafter_ram(
+            used_lenders, model_setup.describe(divided_options, place).engine.footprint(), options, host
+        )
+    return divided_options, model_setup.describe(divided_options, place)
 
 
-def _divide_layers(model: Footprint, names: list[str], options: ModelOptions, shortage: str) -> ModelOptions | None:
+def _divide_layers(footprint: Footprint, names: list[str], options: ModelOptions, shortage: str) -> ModelOptions | None:
     """Return options that divide the layers between this machine and the named lenders, or None if they do not fit."""
-    offload = model.offload
+    offload = footprint.offload
     assert offload is not None
     devices = offload.gpus
     if options.n_gpu_layers == 0:  # the user keeps the model off this machine's GPUs
         devices = [device if device.backend == RPC else device._replace(free=0) for device in devices]
-    model = replace(model, offload=replace(offload, gpus=devices))
-    counts = spread.divide(model, memory.free_memory("cpu"), model_setup.memory_request(options))
-    if counts is None:
+    footprint = replace(footprint, offload=replace(offload, gpus=devices))
+    layer_counts = spread.divide(footprint, memory.free_memory("cpu"), model_setup.memory_request(options))
+    if layer_counts is None:
         say(f"{shortage}; {_explain_too_little_memory(devices)}")
         return None
 
-    placement = list(zip(devices, counts, strict=True))
+    placement = list(zip(devices, layer_counts, strict=True))
     used_names = [name for name in names if any(count for device, count in placement if device.description == name)]
     if not used_names:
         say("the model fits this machine after all, so no lender is used")
         return options
-    total = offload.total_layers
-    shares = [f"{device.name} ({device.free / GIB:.1f} GiB free) takes {count}" for device, count in placement if count]
+    total_layers = offload.total_layers
+    share_texts = [
+        f"{device.name} ({device.free / GIB:.1f} GiB free) takes {count}" for device, count in placement if count
+    ]
     say(
-        f"{shortage}, so its {total} layers are spread: {', '.join(shares)}, "
-        f"and {total - sum(counts)} stay in this machine's memory"
+        f"{shortage}, so its {total_layers} layers are spread: {', '.join(share_texts)}, "
+        f"and {total_layers - sum(layer_counts)} stay in this machine's memory"
     )
-    split = [str(count) for device, count in placement if device.backend != RPC or device.description in used_names]
-    return replace(options, rpc=",".join(used_names), n_gpu_layers=sum(counts), tensor_split=",".join(split))
+    tensor_split = [
+        str(count) for device, count in placement if device.backend != RPC or device.description in used_names
+    ]
+    return replace(
+        options, rpc=",".join(used_names), n_gpu_layers=sum(layer_counts), tensor_split=",".join(tensor_split)
+    )
 
 
 def _explain_too_little_memory(devices: Sequence[EngineDevice]) -> str:
     lent_devices = [device for device in devices if device.backend == RPC]
-    free = " and ".join(f"{device.free / GIB:.1f} GiB on {device.name}" for device in lent_devices)
-    explanation = f"with {free}, it does not fit: free memory there, or add a lender"
+    free_memory_text = " and ".join(f"{device.free / GIB:.1f} GiB on {device.name}" for device in lent_devices)
+    explanation = f"with {free_memory_text}, it does not fit: free memory there, or add a lender"
     if any(device.kind != RAM for device in lent_devices):
         explanation += ". With `dspark join --lend --device cpu`, a machine lends its RAM instead of its GPU"
     return explanation
@@ -238,7 +249,7 @@ def _lends_gpu(name: str) -> bool:
     return servers.get_proxy(name).devices[0].kind != RAM
 
 
-def _reserve(lenders: list[GuestState], host: PairingHost) -> None:
+def _reserve_lent_gpus(lenders: list[GuestState], host: PairingHost) -> None:
     """Keep drafters off the lent GPUs. The plan fills them, so a drafter there would make every load fail."""
     say(f"as lenders do, {' and '.join(lender.name for lender in lenders)} can read and change the texts")
     for lender in lenders:
@@ -247,14 +258,14 @@ def _reserve(lenders: list[GuestState], host: PairingHost) -> None:
 
 
 def _set_aside_drafter_ram(
-    lenders: list[GuestState], model: Footprint, options: ModelOptions, host: PairingHost
+    lenders: list[GuestState], footprint: Footprint, options: ModelOptions, host: PairingHost
 ) -> None:
     """Reserve RAM on each lender for a drafter, and let the lender draft only if the drafter fits into it."""
-    reserves = spread.drafter_reserves(model, model_setup.memory_request(options))
+    reserve_bytes_by_lender = spread.drafter_reserves(footprint, model_setup.memory_request(options))
     for lender in lenders:
-        if lender.name not in reserves:
+        if lender.name not in reserve_bytes_by_lender:
             continue
-        reserve_bytes = reserves[lender.name]
+        reserve_bytes = reserve_bytes_by_lender[lender.name]
         proxy = servers.get_proxy(lender.name)
         proxy.devices = [device._replace(free=device.free - reserve_bytes) for device in proxy.devices]
         reason = "the plan gives this machine's RAM to the target"

@@ -29,7 +29,7 @@ class DraftingGuests:
 
     def __init__(self, host: PairingHost, pair: ModelPair) -> None:
         self._host = host
-        self._told_unused: set[bytes] = set()
+        self._keys_told_unused: set[bytes] = set()
         self._logged_failures: dict[bytes, str] = {}
         self._has_companion = pair.companion_method is not None
         # Each call of `endpoint_for` opens a new listening socket, and a guest needs only a single socket.
@@ -40,7 +40,7 @@ class DraftingGuests:
 
     def _describe_guest(self, guest: GuestState) -> DraftingMachine:
         if guest.address is None:
-            self._told_unused.discard(guest.key)
+            self._keys_told_unused.discard(guest.key)
             because = f", because {guest.disconnect_reason}" if guest.disconnect_reason else ""
             return DraftingMachine(WorkerStatus(guest.name, "away", 0, None, note=f"It is away{because}."))
 
@@ -67,11 +67,11 @@ class DraftingGuests:
         logger.warning("%s cannot draft: %s%s", guest.name, reason, remedy, extra=extra)
 
     def _pass_verdict_on(self, guest: GuestState, rejection_reason: str | None) -> None:
-        if rejection_reason and guest.key not in self._told_unused:
-            self._told_unused.add(guest.key)
+        if rejection_reason and guest.key not in self._keys_told_unused:
+            self._keys_told_unused.add(guest.key)
             self._host.tell_unused(guest.key, rejection_reason)
-        elif not rejection_reason and guest.key in self._told_unused:
-            self._told_unused.remove(guest.key)
+        elif not rejection_reason and guest.key in self._keys_told_unused:
+            self._keys_told_unused.remove(guest.key)
             self._host.tell_unused(guest.key, "")
 
 

@@ -60,18 +60,18 @@ class TaskDownload:
         It yields often, even while the link is down. Raises UserError or OSError if the download fails.
         """
         done_bytes = 0
-        missing = []
-        for model, file in self._task.files():
-            path = self._folder / model / file.name
+        missing_pieces = []
+        for model_folder_name, file in self._task.files():
+            path = self._folder / model_folder_name / file.name
             for piece in file.pieces:
                 if _contains_piece(path, piece):
                     done_bytes += piece.size
                 else:
-                    missing.append((file, path, piece))
+                    missing_pieces.append((file, path, piece))
                 yield done_bytes
 
         self._cache.ensure_disk_space(self._folder, self._task.size - done_bytes)
-        for file, path, piece in missing:
+        for file, path, piece in missing_pieces:
             partial_path = self._folder / piece.digest.hex()
             local_copy = self._find_local_copy(file, piece, destination=path)
             if local_copy is not None:
@@ -140,20 +140,24 @@ class TaskDownload:
         The request goes to the hub if there is an `origin`, and otherwise to the host.
         """
         with partial_path.open("ab", buffering=0) as partial_file:
-            length = partial_file.tell()
-            if length >= piece.size:
-                return length
-            chunks = self._read_from_hub(origin, piece, length) if origin else self._read_from_host(piece, length)
+            partial_bytes = partial_file.tell()
+            if partial_bytes >= piece.size:
+                return partial_bytes
+            chunks = (
+                self._read_from_hub(origin, piece, partial_bytes)
+                if origin
+                else self._read_from_host(piece, partial_bytes)
+            )
             with closing(chunks):
                 for chunk in chunks:
-                    written = partial_file.write(chunk[: piece.size - length])
-                    length += written
-                    self.bytes_by_source[FROM_HUB if origin else FROM_HOST] += written
-                    yield length
+                    written_bytes = partial_file.write(chunk[: piece.size - partial_bytes])
+                    partial_bytes += written_bytes
+                    self.bytes_by_source[FROM_HUB if origin else FROM_HOST] += written_bytes
+                    yield partial_bytes
                     # After a short write, the next chunk would leave a gap.
-                    if length == piece.size or written < len(chunk):
+                    if partial_bytes == piece.size or written_bytes < len(chunk):
                         break
-        return length
+        return partial_bytes
 
     def _read_from_hub(self, origin: HubOrigin, piece: TaskFilePiece, start: int) -> Generator[bytes]:
         """Yield the piece from its byte `start` on. After any error, leave this repository's files to the host."""

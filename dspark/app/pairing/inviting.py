@@ -24,7 +24,10 @@ if TYPE_CHECKING:
 def hosting(
     joining: JoiningOptions, services: Mapping[str, Service], on_change: Callable[[], None] = lambda: None
 ) -> Iterator[PairingHost | None]:
-    """Listen during the block, or yield None if no machine can join. Raises UserError for unusable options."""
+    """Listen during the block, or yield None if no machine can join. Raises UserError for unusable options.
+
+    Guests may open streams to the `services`. `on_change` is passed on to the `PairingHost`.
+    """
     host = _open_host(joining, services, on_change)
     try:
         yield host
@@ -43,7 +46,7 @@ def _open_host(
     if joining.join_listen == JoiningOptions.OFF:
         return None
     try:
-        listening = parse_address(joining.join_listen)
+        listen_address = parse_address(joining.join_listen)
     except UserError as error:
         raise UserError(f"--join-listen {error}") from None
     try:
@@ -55,13 +58,13 @@ def _open_host(
         from dspark.app.pairing.network.ports import PortError
 
         try:
-            host = PairingHost(store, listening, services, on_change, invite=joining.invite)
+            host = PairingHost(store, listen_address, services, on_change, invite=joining.invite)
         except PortError as error:
             if joining.invite or joining.lenders or (error.is_in_use and joining != JoiningOptions()):
                 raise
             # The usual causes are a second server on this machine, and a laptop that is away from that network.
             say(f"warning: paired machines cannot join this server until it gets its port: {error}")
-            return PairingHost(store, listening, services, on_change, waits_for_port=True)
+            return PairingHost(store, listen_address, services, on_change, waits_for_port=True)
     except UserError as error:
         if joining.invite or joining != JoiningOptions():
             raise
@@ -69,7 +72,7 @@ def _open_host(
         say(f"warning: paired machines cannot join this server: {error}")
         return None
     if guests:
-        say(f"paired machines may join at {listening}: {', '.join(guest.name for guest in guests)}")
+        say(f"paired machines may join at {listen_address}: {', '.join(guest.name for guest in guests)}")
     say(*invitation_lines(host))
     return host
 
@@ -81,6 +84,7 @@ def invitation_lines(host: PairingHost) -> list[str]:
 
 
 def format_invitation(listening: HostAddress, code: PairingCode) -> list[str]:
+    """Return the lines that tell the user how to join the server at the address `listening` with this code."""
     from dspark.app.pairing.network.addresses import ALL_INTERFACES, DEFAULT_PORT, HostAddress
     from dspark.app.pairing.network.discovery import local_addresses
 

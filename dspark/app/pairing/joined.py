@@ -118,7 +118,7 @@ class JoinClient:
             while True:
                 is_idle = self._runner_steps is None
                 self._handle_event(self._events.get(timeout=POLL_INTERVAL_S if is_idle else 0))
-        self._follow_rank()
+        self._restart_task_on_rank_change()
         self._protect_part_while_wanted()
         self.guest.set_computing(self._compute is not None and self._compute.is_computing)
         if self._runner_steps is not None:
@@ -200,7 +200,7 @@ class JoinClient:
                 self._runner_steps = None
                 self._report_status(event.status)
 
-    def _follow_rank(self) -> None:
+    def _restart_task_on_rank_change(self) -> None:
         """Restart the worker when a rank starts or ends here, because it may work ahead only on idle cores."""
         if self._compute is None or self._compute.is_rank_running == self._shares_cores:
             return

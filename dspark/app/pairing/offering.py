@@ -59,16 +59,16 @@ class TaskPublisher:
         """The published task, or None until a guest has connected and the files have been hashed."""
         self.services: dict[str, Service] = {PIECE: self._serve_piece}
         self._pieces_by_digest: dict[bytes | None, _PieceLocation] = {}
-        self._weights_by_digest: dict[bytes | None, _PieceLocation] = {}
+        self._target_pieces_by_digest: dict[bytes | None, _PieceLocation] = {}
 
     @contextmanager
     def serve_weights(self, files: Sources) -> Iterator[None]:
         """Serve the pieces of `files` too, during the block."""
-        self._weights_by_digest = _locate_pieces(files)
+        self._target_pieces_by_digest = _locate_pieces(files)
         try:
             yield
         finally:
-            self._weights_by_digest = {}
+            self._target_pieces_by_digest = {}
 
     @contextmanager
     def publish(
@@ -129,23 +129,27 @@ class TaskPublisher:
             if not pair.speculative.enabled:
                 raise _NothingToDraftError("speculation is off: serve without --num-speculative-tokens 0")
             raise _NothingToDraftError("this target is served without a drafter: name one with --drafter")
-        spec = pair.drafter.config
-        if not isinstance(spec, Portable):
-            raise _NothingToDraftError(f"{spec.location} runs on no other machine: name another with --drafter")
+        drafter_config = pair.drafter.config
+        if not isinstance(drafter_config, Portable):
+            raise _NothingToDraftError(
+                f"{drafter_config.location} runs on no other machine: name another with --drafter"
+            )
 
         # Open the target again for a moment, as a worker would, because the verifier has released a GGUF's header.
         target_path = pair.outline.path
-        needs = spec.needs(open_outline(str(target_path), task_options.digest_whole_files))
-        target_files, drafter_files = task_files.describe_files(target_path, needs, task_options.digest_whole_files)
+        required_tensors = drafter_config.needs(open_outline(str(target_path), task_options.digest_whole_files))
+        target_files, drafter_files = task_files.describe_files(
+            target_path, required_tensors, task_options.digest_whole_files
+        )
         task = Task.model_validate(
             {
                 "number": 0,
                 "target": shown(pair.outline.name),
                 "target_files": tuple(target_files),
                 "drafter_files": tuple(drafter_files),
-                "form": AS_HEAD if needs.is_head else AS_GIVEN,
+                "form": AS_HEAD if required_tensors.is_head else AS_GIVEN,
                 "options": task_options,
-                "turns": tuple(text[-TURN_CHARACTERS:] for text in needs.turns) or None,
+                "turns": tuple(text[-TURN_CHARACTERS:] for text in required_tensors.turns) or None,
             }
         )
         self._pieces_by_digest |= _locate_pieces(target_files | drafter_files)
@@ -153,7 +157,7 @@ class TaskPublisher:
 
     def _serve_piece(self, request: Open) -> socket.socket:
         """Return a socket from which the link reads the requested piece, or raise OSError to refuse the request."""
-        piece = self._pieces_by_digest.get(request.digest) or self._weights_by_digest.get(request.digest)
+        piece = self._pieces_by_digest.get(request.digest) or self._target_pieces_by_digest.get(request.digest)
         if piece is None or request.offset >= piece.size:
             raise OSError("no piece of the task")
         sender_end, link_end = socket.socketpair()

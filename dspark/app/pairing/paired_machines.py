@@ -45,9 +45,11 @@ class PairedMachines:
     fixed_split: FixedSplit | None = None
     """The guests without which the target does not fit, once `describe_target` has found them."""
     first_wait: FirstWait = field(default_factory=FirstWait)
+    """Reports why the server cannot answer yet, while it waits for guests at start-up."""
 
     @property
     def allows_compute(self) -> bool:
+        """Whether the options let a guest be a rank or a pipeline stage."""
         return self.joining.compute is not ComputeMode.OFF and not self.joining.lenders
 
     @property
@@ -71,7 +73,7 @@ class PairedMachines:
             target = model_setup.describe(options, place)
             request = model_setup.memory_request(options)
             self.fixed_split = oversized.wait_for_guests(
-                self._list_guests(place),
+                self._make_paired_guests(place),
                 target.engine,
                 request,
                 self.joining,
@@ -81,9 +83,9 @@ class PairedMachines:
             if self.fixed_split:
                 self.first_wait.report_arrival()
                 return options, target
-        described = borrowing.describe(options, place, self.host, self.joining, target, self.first_wait.report)
+        options_and_target = borrowing.describe(options, place, self.host, self.joining, target, self.first_wait.report)
         self.first_wait.report_arrival()
-        return described
+        return options_and_target
 
     def serve(self, verifier: VerifierRunner, place: RankPlacement, endpoint: BoundEndpoint) -> None:
         """Load the target and serve it until a signal, split with the guests where that is worthwhile."""
@@ -99,16 +101,16 @@ class PairedMachines:
         if not self.allows_compute:
             refusal = f"the server was started with {'--lenders' if self.joining.lenders else '--compute off'}"
         if refusal:
-            spark = verifier.load()
+            loaded_verifier = verifier.load()
             self.first_wait.end()
-            with self.refuse_compute(refusal, spark.group_facts):
-                verifier.serve(spark, endpoint)
+            with self.refuse_compute(refusal, loaded_verifier.group_facts):
+                verifier.serve(loaded_verifier, endpoint)
             return
         if has_image_encoder and mode.forces_ranks:
             say(f"warning: with --compute {mode}, images are refused while a machine computes: give --compute stages")
         is_forced = mode is not ComputeMode.AUTO
         supervisor = ComputeSupervisor(
-            self._list_guests(place), verifier, obstacles, self.fixed_split, is_forced=is_forced
+            self._make_paired_guests(place), verifier, obstacles, self.fixed_split, is_forced=is_forced
         )
         supervisor.serve(endpoint, self.first_wait.end)
 
@@ -119,7 +121,7 @@ class PairedMachines:
 
         return refuse_offers(self.host, GuestRoster({} if facts is None else facts), reason)
 
-    def _list_guests(self, place: RankPlacement) -> PairedGuests:
+    def _make_paired_guests(self, place: RankPlacement) -> PairedGuests:
         from dspark.app.pairing.compute.negotiation import PairedGuests
 
         return PairedGuests(self.host, self.publisher, place.options)

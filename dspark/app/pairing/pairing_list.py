@@ -16,19 +16,19 @@ from dspark.errors import UserError
 def set_permission(store: PairingStore, name: str, service: str, *, is_allowed: bool) -> None:
     """Grant or withdraw the permission of the guest `name` for a service. Raises UserError."""
     option = f"--{'allow' if is_allowed else 'deny'}-{permissions.VERBS[service]}"
-    guests = [pairing for pairing in _find(store, name, option) if pairing.role == "guest"]
+    guests = [pairing for pairing in _find_by_name(store, name, option) if pairing.role == "guest"]
     if not guests:
         raise UserError(f"{option} {name}: this machine joins {name}, whose owner decides that: run the command there")
     for guest in guests:
-        allowed = set(guest.allowed)
-        store.set_allowed(guest, allowed | {service} if is_allowed else allowed - {service})
+        allowed_services = set(guest.allowed)
+        store.set_allowed(guest, allowed_services | {service} if is_allowed else allowed_services - {service})
 
 
 def revoke(store: PairingStore, name_or_key: str) -> str:
     """Revoke the pairings with a machine, and return the message for the user. Raises UserError."""
-    with_key = [pairing for pairing in store.pairings() if fingerprint(pairing.public_key) == name_or_key]
+    pairings_with_key = [pairing for pairing in store.pairings() if fingerprint(pairing.public_key) == name_or_key]
     lines = []
-    for pairing in with_key or _find_with_namesakes(store, name_or_key):
+    for pairing in pairings_with_key or _find_with_namesakes(store, name_or_key):
         name = pairing.name
         lines.append(f"the pairing with {name} is revoked")
         # The host is told first. A running `dspark join` would otherwise do that, and this attempt be refused.
@@ -46,23 +46,25 @@ def _find_with_namesakes(store: PairingStore, name: str) -> list[Pairing]:
     A machine `laptop` that pairs again becomes `laptop-2`, and `laptop` stands for both. But `node-2` and `node-3` may
     as well be two machines.
     """
-    named = _find(store, name, "--revoke")
-    namesakes = [other for other in store.pairings() if any(pairing.is_namesake(other) for pairing in named)]
+    pairings_with_name = _find_by_name(store, name, "--revoke")
+    namesakes = [
+        other for other in store.pairings() if any(pairing.is_namesake(other) for pairing in pairings_with_name)
+    ]
     if all(other.name.startswith(f"{name}-") for other in namesakes):
-        return [*named, *namesakes]
+        return [*pairings_with_name, *namesakes]
     lines = [f"--revoke {name}: nothing is revoked, since these may be one machine. Revoke each by its key:"]
-    for pairing in (*named, *namesakes):
+    for pairing in (*pairings_with_name, *namesakes):
         key = fingerprint(pairing.public_key)
         lines.append(f"  dspark pairings --revoke {key}  # {pairing.name}, {pairing.describe_last_seen()}")
     raise UserError("\n".join(lines))
 
 
-def _find(store: PairingStore, name: str, option: str) -> list[Pairing]:
+def _find_by_name(store: PairingStore, name: str, option: str) -> list[Pairing]:
     """Return the pairings with the machine `name`, which may be both a host and a guest of this machine."""
-    stored = store.pairings()
-    matches = [pairing for pairing in stored if pairing.name == name]
+    stored_pairings = store.pairings()
+    matches = [pairing for pairing in stored_pairings if pairing.name == name]
     if not matches:
-        known_names = ", ".join(pairing.name for pairing in stored) or "none"
+        known_names = ", ".join(pairing.name for pairing in stored_pairings) or "none"
         raise UserError(f"{option} {name}: no paired machine has this name (paired: {known_names})")
     return matches
 
@@ -87,10 +89,10 @@ def format_table(pairings: Sequence[Pairing]) -> str:
     if not pairings:
         return "no machine is paired: `dspark serve --invite` invites one"
     width = max(len(pairing.name) for pairing in pairings)
-    return "\n".join(f"{pairing.name:<{width}}  {_describe(pairing)}" for pairing in pairings)
+    return "\n".join(f"{pairing.name:<{width}}  {_describe_pairing(pairing)}" for pairing in pairings)
 
 
-def _describe(pairing: Pairing) -> str:
+def _describe_pairing(pairing: Pairing) -> str:
     if pairing.role == "guest":
         verbs = ["draft", *permissions.to_verbs(pairing.allowed)]
         role = f"joins this machine, may {' and '.join(verbs)}"

@@ -112,57 +112,59 @@ class TaskCache:
                 yield folder
                 return
 
-    def protect_part(self, drafting: Task) -> None:
+    def protect_part(self, drafter_task: Task) -> None:
         """Keep a drafter's download from evicting the latest part of its target. Call it before `lock_folder`.
 
         Raises UserError if both do not fit, and OSError if the disk fails.
         """
         if not self.protects_parts or not self.root.is_dir():
             return
-        parts = (folder for folder in self._list_other_folders(self.root) if _is_part_of(folder, drafting.target))
-        part = next(parts, None)
-        if part is None or _is_in_use(part):
+        part_folders = (
+            folder for folder in self._list_other_folders(self.root) if _is_part_of(folder, drafter_task.target)
+        )
+        part_folder = next(part_folders, None)
+        if part_folder is None or _is_in_use(part_folder):
             return
 
-        drafter_bytes = _count_task_bytes(drafting, is_sparse=_supports_sparse_files(self.root))
+        drafter_bytes = _count_task_bytes(drafter_task, is_sparse=_supports_sparse_files(self.root))
         fault = f"its {drafter_bytes / GIB:.2f} GiB do not fit beside the part of the model that this machine keeps"
         fault += f" for {PROTECT_PART_S:g} s after the server has last wanted it"
-        if drafter_bytes + _folder_bytes(part) > self._capacity_gib * GIB:
+        if drafter_bytes + _full_size_bytes(part_folder) > self._capacity_gib * GIB:
             raise RefusedTaskError(
                 f"{fault}: give `dspark join` more than --cache-gib {self._capacity_gib:g}, or leave out --compute"
             )
-        if drafter_bytes + _count_stored_bytes(part) > self.measure_space().free_bytes:
+        if drafter_bytes + _count_stored_bytes(part_folder) > self.measure_space().free_bytes:
             raise UserError(f"{fault}: free some disk space, or leave out --compute")
-        (part / _LOCK_FILE).touch()  # now every other folder is evicted first
+        (part_folder / _LOCK_FILE).touch()  # now every other folder is evicted first
 
     def ensure_disk_space(self, folder: Path, extra_bytes: int) -> None:
         """Evict other folders until `folder` can grow by `extra_bytes`. Raises UserError if that is not enough."""
         if not extra_bytes:
             return
         needed_bytes = extra_bytes + _RESERVED_BYTES
-        others = self._list_other_folders(folder)
+        other_folders = self._list_other_folders(folder)
         while (free_bytes := shutil.disk_usage(folder).free) < needed_bytes:
-            if not others:
+            if not other_folders:
                 raise UserError(
                     f"{needed_bytes / 1e6:,.0f} MB are needed in {self.root}, and "
                     f"{free_bytes / 1e6:,.0f} MB are free: free some disk space, or set HF_ASSETS_CACHE"
                 )
-            _try_evict(others.pop())
+            _try_evict(other_folders.pop())
 
-    def evict_over_capacity(self, current: Path) -> None:
-        """Evict the least recently used folders other than `current`, until the cache is within its limits."""
-        others = self._list_other_folders(current)
-        kept = [current, *others]
-        for folder in reversed(others):
-            kept_bytes = sum(map(_folder_bytes, kept))
-            if len(kept) <= MAX_FOLDERS and kept_bytes <= self._capacity_gib * GIB:
+    def evict_over_capacity(self, current_folder: Path) -> None:
+        """Evict the least recently used folders other than `current_folder`, until the cache is within its limits."""
+        other_folders = self._list_other_folders(current_folder)
+        kept_folders = [current_folder, *other_folders]
+        for folder in reversed(other_folders):
+            kept_bytes = sum(map(_full_size_bytes, kept_folders))
+            if len(kept_folders) <= MAX_FOLDERS and kept_bytes <= self._capacity_gib * GIB:
                 return
             if _try_evict(folder):
-                kept.remove(folder)
+                kept_folders.remove(folder)
 
-    def _list_other_folders(self, current: Path) -> list[Path]:
+    def _list_other_folders(self, current_folder: Path) -> list[Path]:
         """Return the folders of all other tasks, the most recently used first."""
-        folders = [path for path in self.root.iterdir() if path != current and _FOLDER_NAME.fullmatch(path.name)]
+        folders = [path for path in self.root.iterdir() if path != current_folder and _FOLDER_NAME.fullmatch(path.name)]
         return sorted(folders, key=_last_used_s, reverse=True)
 
 
@@ -194,13 +196,13 @@ def _hash_file_list(task: Task) -> str:
 
 def _create_files(folder: Path, task: Task) -> None:
     """Give each file of the task its full size, and keep what an earlier download has written."""
-    for model, file in task.files():
-        (folder / model).mkdir(exist_ok=True)
-        path = folder / model / file.name
+    for model_folder_name, file in task.files():
+        (folder / model_folder_name).mkdir(exist_ok=True)
+        path = folder / model_folder_name / file.name
         path.touch()
         if path.stat().st_size != file.size:
-            with path.open("r+b") as opened:
-                system.extend_sparse_file(opened.fileno(), file.size)
+            with path.open("r+b") as sparse_file:
+                system.extend_sparse_file(sparse_file.fileno(), file.size)
 
 
 def _supports_sparse_files(folder: Path) -> bool:
@@ -209,7 +211,7 @@ def _supports_sparse_files(folder: Path) -> bool:
         return system.supports_sparse_files(file.fileno())
 
 
-def _folder_bytes(folder: Path) -> int:
+def _full_size_bytes(folder: Path) -> int:
     return int(folder.name.split("-")[1])
 
 

@@ -43,14 +43,14 @@ Sources = dict[TaskFile, Source]
 
 def read_chunks(source: Source, offset: int, size: int) -> Iterator[bytes]:
     """Yield `size` bytes from `offset` on, or fewer if the file ends first. Raises OSError."""
-    with io.BytesIO(source) if isinstance(source, bytes) else _open_kept(source) as file:
+    with io.BytesIO(source) if isinstance(source, bytes) else _open_kept_file(source) as file:
         file.seek(offset)
         while chunk := file.read(min(size, CHUNK_BYTES)):
             size -= len(chunk)
             yield chunk
 
 
-def _open_kept(path: Path) -> io.FileIO:
+def _open_kept_file(path: Path) -> io.FileIO:
     try:
         return kept_files.locate(path).open("rb", buffering=0)
     except WeightsChangedError as error:
@@ -66,8 +66,9 @@ def hash_range(path: Path, offset: int, size: int) -> bytes:
 
 
 def describe_files(target: Path, needs: RequiredTensors, digest_whole_files: bool) -> tuple[Sources, Sources]:
-    """Return the target's files and the drafter's. The latter are empty if the target's files contain the drafter.
+    """Return the target's files and the drafter's. The drafter has none if the target's files contain it.
 
+    `needs` says where the drafter is, and which tensors of both models it reads.
     With `digest_whole_files`, a model's identity covers all bytes of its weight files and not only their two ends.
     Raises UserError, OSError or ValueError if a file cannot be read, or exceeds the limits of a task.
     """
@@ -98,24 +99,28 @@ def describe_model(
     cross, which are multiples of `BLOCK_BYTES`.
     """
     path = kept_files.locate(path)
-    metadata: dict[str, Source] = {}
+    metadata_sources: dict[str, Source] = {}
     if is_gguf(path):
-        weights = _name_gguf_shards(path)
+        weight_paths = _name_gguf_shards(path)
     else:
         files = ModelFiles(path, hub_cache.repository_of(path))
         weight_names = files.weights()
-        weights = {name: path / name for name in weight_names if (path / name).is_file()}
+        weight_paths = {name: path / name for name in weight_names if (path / name).is_file()}
         # A task has no folders, so the files of `tokenizer-compat/` arrive at the top.
-        paths = {name: tokenizer_file(path, name) if name in _TOKENIZER_FILES else path / name for name in DESCRIPTIONS}
-        metadata = {name: file for name, file in paths.items() if file.is_file()}
-        if "tokenizer.json" in metadata:
-            metadata.pop("tekken.json", None)  # one tokenizer is enough
-        if is_outline or len(weights) < len(weight_names):
-            metadata[IDENTITY] = identity_record(files, digest_whole_files, has_drafter=bool(files.drafter_weights()))
+        metadata_paths = {
+            name: tokenizer_file(path, name) if name in _TOKENIZER_FILES else path / name for name in DESCRIPTIONS
+        }
+        metadata_sources = {name: file for name, file in metadata_paths.items() if file.is_file()}
+        if "tokenizer.json" in metadata_sources:
+            metadata_sources.pop("tekken.json", None)  # one tokenizer is enough
+        if is_outline or len(weight_paths) < len(weight_names):
+            metadata_sources[IDENTITY] = identity_record(
+                files, digest_whole_files, has_drafter=bool(files.drafter_weights())
+            )
 
-    sources = {_describe_file(name, source): source for name, source in metadata.items()}
-    for name, weight_path in weights.items():
-        if is_outline and IDENTITY in metadata:
+    sources = {_describe_file(name, source): source for name, source in metadata_sources.items()}
+    for name, weight_path in weight_paths.items():
+        if is_outline and IDENTITY in metadata_sources:
             identity_bytes = 0
         elif digest_whole_files:
             identity_bytes = weight_path.stat().st_size
@@ -168,17 +173,17 @@ def _find_needed_ranges(path: Path, is_needed: TensorFilter, identity_bytes: int
 
 def _split_into_pieces(ranges: list[ByteRange], file_size: int, cuts: Collection[int] = ()) -> Iterator[ByteRange]:
     """Align `ranges` to whole blocks, merge adjacent ranges, and split them at `cuts` and at the size limit."""
-    merged: list[range] = []
+    merged_spans: list[range] = []
     for offset, size in sorted(ranges):
         start = offset // BLOCK_BYTES * BLOCK_BYTES
         aligned_stop = (offset + size + BLOCK_BYTES - 1) // BLOCK_BYTES * BLOCK_BYTES
         stop = min(aligned_stop, file_size)
-        if merged and start <= merged[-1].stop:
-            previous = merged.pop()
-            start = previous.start
-            stop = max(previous.stop, stop)
-        merged.append(range(start, stop))
-    for span in merged:
+        if merged_spans and start <= merged_spans[-1].stop:
+            previous_span = merged_spans.pop()
+            start = previous_span.start
+            stop = max(previous_span.stop, stop)
+        merged_spans.append(range(start, stop))
+    for span in merged_spans:
         for start, stop in pairwise(sorted({span.start, span.stop, *(cut for cut in cuts if cut in span)})):
             for offset in range(start, stop, PIECE_BYTES_MAX):
                 yield offset, min(PIECE_BYTES_MAX, stop - offset)
@@ -193,7 +198,7 @@ def _hash_pieces(path: Path, ranges: list[ByteRange]) -> list[str]:
     def compute() -> str:
         return " ".join(hash_range(path, offset, size).hex() for offset, size in ranges)
 
-    with _open_kept(path) as file:
+    with _open_kept_file(path) as file:
         return file_cache.cached(f"sha256 of {ranges}", [file.fileno()], compute).split()
 
 

@@ -151,12 +151,12 @@ class DraftTaskRunner:
     def _download(self, folder: Path) -> Iterator[Status]:
         task = self.task
         say(f"preparing to draft for {task.target}")
-        files = TaskDownload(task, self._cache, folder, self._open_stream)
-        with download.bar(task.size) as show_progress, closing(files.run()) as progress:
+        task_download = TaskDownload(task, self._cache, folder, self._open_stream)
+        with download.bar(task.size) as show_progress, closing(task_download.run()) as progress:
             for done_bytes in progress:
                 show_progress(done_bytes)
                 yield Status(task=task.number, phase="fetching", done=done_bytes, total=task.size)
-        amounts = files.describe_sources()
+        amounts = task_download.describe_sources()
         summary = f"fetched {amounts}" if amounts else "nothing to fetch"
         say(f"{summary}; loading the drafter")
 
@@ -217,9 +217,9 @@ class DraftTaskRunner:
             draft_shortlist=task.options.draft_shortlist,
             draft_reach=task.options.draft_reach,
         )
-        remembering = AnswerMemoryOptions(task.options.remember_answers)
+        answer_memory_options = AnswerMemoryOptions(task.options.remember_answers)
         arguments = binding.arguments(
-            options, drafting, remembering, without=ModelOptions.TARGET_ONLY + ModelOptions.DRAFT_ONLY
+            options, drafting, answer_memory_options, without=ModelOptions.TARGET_ONLY + ModelOptions.DRAFT_ONLY
         )
         # Pass this even if it is empty. Otherwise the worker would run the chat template, which is code from the host.
         arguments += ["--draft-turns", json.dumps(task.turns or ())]

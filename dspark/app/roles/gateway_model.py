@@ -18,23 +18,24 @@ from dspark.startup.described_target import DescribedTarget
 
 
 def run(request: ServeRequest) -> None:
+    """Wait until the gateway has made room for the model, then load it and serve it through the gateway."""
     gateway = gateway_link.GatewayLink(request.options.http)
-    start = single.ServerStartup(
+    startup = single.ServerStartup(
         request, gateway_link.without_access_rules(request.options.http), transport=gateway.serve
     )
-    start.endpoint = replace(start.endpoint, checks_model_names=False)
-    start.configure_process()
-    with suppress(EmbeddingModelError):  # raised as soon as the model turns out to be one
-        start.serve(_wait_for_memory(start, gateway))
+    startup.endpoint = replace(startup.endpoint, checks_model_names=False)
+    startup.configure_process()
+    with suppress(EmbeddingModelError):  # raised as soon as the model turns out to be an embedding model
+        startup.serve(_wait_for_memory(startup, gateway))
         return
-    _serve_embeddings(start, gateway)
+    _serve_embeddings(startup, gateway)
 
 
-def _serve_embeddings(start: single.ServerStartup, gateway: gateway_link.GatewayLink) -> None:
+def _serve_embeddings(startup: single.ServerStartup, gateway: gateway_link.GatewayLink) -> None:
     """Serve an embedding model. It never has another model evicted for VRAM, since it can run on the CPU."""
     from dspark.app.serving.embedding_server import PROCESS_BYTES
 
-    server = start.open_embedding_server()
+    server = startup.open_embedding_server()
     model = None
 
     def plan() -> MemoryFit:
@@ -44,19 +45,19 @@ def _serve_embeddings(start: single.ServerStartup, gateway: gateway_link.Gateway
         return MemoryFit(peak_ram_bytes <= host_memory.free_bytes(), peak_ram_bytes, uses_vram=bool(model.gpus))
 
     gateway.wait_for_memory(plan)
-    server.serve(start.endpoint, model)
+    server.serve(startup.endpoint, model)
 
 
-def _wait_for_memory(start: single.ServerStartup, gateway: gateway_link.GatewayLink) -> DescribedTarget:
+def _wait_for_memory(startup: single.ServerStartup, gateway: gateway_link.GatewayLink) -> DescribedTarget:
     """Check the start, plan as often as the gateway asks, and return the target of the last plan."""
     planner = TrialPlanner(
-        options=start.rank_options,
-        speculative=start.request.speculative,
-        place=start.request.place,
-        workers=start.worker_count,
-        names_workers=start.verifier_options.names_workers,
-        draft_shortlist=start.verifier_options.drafting.draft_shortlist,
-        draft_block_size=start.verifier_options.drafting.draft_block_size,
+        options=startup.rank_options,
+        speculative=startup.request.speculative,
+        place=startup.request.place,
+        workers=startup.worker_count,
+        names_workers=startup.verifier_options.names_workers,
+        draft_shortlist=startup.verifier_options.drafting.draft_shortlist,
+        draft_block_size=startup.verifier_options.drafting.draft_block_size,
     )
     target: DescribedTarget | None = None
 
@@ -64,12 +65,12 @@ def _wait_for_memory(start: single.ServerStartup, gateway: gateway_link.GatewayL
         nonlocal target
         is_first_plan = target is None
         # It is described anew each time, since an engine measures the free VRAM when it is chosen.
-        target = model_setup.describe(start.rank_options, start.request.place)
+        target = model_setup.describe(startup.rank_options, startup.request.place)
         pair = planner.choose_pair(target)
         fit = planner.plan(pair)
         if is_first_plan:
             start_checks.check(
-                pair, start.request.place, start.rank_options, start.verifier_options, start.endpoint.http
+                pair, startup.request.place, startup.rank_options, startup.verifier_options, startup.endpoint.http
             )
         return fit
 

@@ -36,9 +36,9 @@ if TYPE_CHECKING:
 MAX_LOCAL_WORKERS = 16
 
 
-def _parse_worker_count(typed: str) -> int:
+def _parse_worker_count(text: str) -> int:
     try:
-        count = int(typed)
+        count = int(text)
     except ValueError:
         raise typer.BadParameter("give a number of processes; a worker's address goes with --worker") from None
     if not 0 <= count <= MAX_LOCAL_WORKERS:
@@ -90,7 +90,7 @@ Detach = Annotated[
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServeOptions(binding.OptionBundle):
-    """All options of `dspark serve`. The hidden ones are given by a parent."""
+    """All options of `dspark serve`. The hidden options are given by a parent process."""
 
     model_options: ModelOptions
     http: HttpOptions
@@ -193,10 +193,10 @@ def find_place(ranks: ParallelismOptions, parent_pid: int | None) -> RankPlaceme
 
 
 def read_model_options(
-    context: typer.Context, parsed: ModelOptions, model: str | None, *, is_worker: bool = False
+    context: typer.Context, parsed_options: ModelOptions, model: str | None, *, is_worker: bool = False
 ) -> ModelOptions:
     """Complete the parsed options with the positional model name, and with defaults that depend on other options."""
-    options = llama_options.apply_defaults(parsed, binding.is_given(context, "device"), is_worker=is_worker)
+    options = llama_options.apply_defaults(parsed_options, binding.is_given(context, "device"), is_worker=is_worker)
     has_default_cache = not is_worker and options.kv_cache_dtype == "auto"
     if has_default_cache and any(binding.is_given(context, name) for name in ModelOptions.KV_CACHE_TYPES):
         options = replace(options, kv_cache_dtype="f16")  # the planner must not quantise a type that is given

@@ -81,10 +81,10 @@ class ServerStartup:
         security = link_keys.link_security(options.link)
         self.endpoint = endpoints.open_endpoint(http, transport=transport)
         self._join_port = request.context.with_resource(ExitStack())
-        self._paired = _listen_for_paired_machines(request, self._join_port) if lets_machines_join else None
-        if self._paired:
-            self.endpoint = replace(self.endpoint, last_lines=self._paired.invitation_lines)
-            self._paired.first_wait.endpoint = self.endpoint
+        self._paired_machines = _listen_for_paired_machines(request, self._join_port) if lets_machines_join else None
+        if self._paired_machines:
+            self.endpoint = replace(self.endpoint, last_lines=self._paired_machines.invitation_lines)
+            self._paired_machines.first_wait.endpoint = self.endpoint
         self.verifier_options = VerifierOptions(
             decoding=replace(options.decoding, speculative=request.speculative),
             drafting=_match_depth_policy(options.drafting, options.decoding),
@@ -97,7 +97,7 @@ class ServerStartup:
             chat_template=self.endpoint.chat_template,
             single_answer=options.single_answer,
         )
-        self._has_remote_workers = self.verifier_options.names_workers or self._paired is not None
+        self._has_remote_workers = self.verifier_options.names_workers or self._paired_machines is not None
         if self.worker_count == 0 and not self._has_remote_workers:
             remedy = "0 leaves the drafts to others: add --invite or a --worker"
             raise typer.BadParameter(remedy, param_hint="--workers")
@@ -132,25 +132,32 @@ class ServerStartup:
         """Plan, download, load and serve until a signal. `target` is given if it has been described already."""
         request = self.request
         options = self.verifier_options
-        paired = self._paired
-        resolved = self._resolve(target)
-        if resolved.pair.drafter is not None:
-            pinned_names.keep_drafter(resolved.pair.drafter)
+        paired_machines = self._paired_machines
+        resolved_model = self._resolve_model(target)
+        if resolved_model.pair.drafter is not None:
+            pinned_names.keep_drafter(resolved_model.pair.drafter)
         loaded_model.record_for_this_server()
         list_paired_machines = None
-        if paired and not options.workers_file:
-            list_paired_machines = request.context.with_resource(paired.offer_drafting(resolved, options))
-        is_alone = paired is None and request.place.size == 1
+        if paired_machines and not options.workers_file:
+            list_paired_machines = request.context.with_resource(
+                paired_machines.offer_drafting(resolved_model, options)
+            )
+        is_alone = paired_machines is None and request.place.size == 1
         if is_alone:
-            resolved.pair.engine.prepare_load()
-        late = None
-        if options.single_answer and is_alone and not options.names_workers and late_drafter.is_possible(resolved):
-            late = late_drafter.LateDrafter(resolved, options.drafting, options.remembering)
+            resolved_model.pair.engine.prepare_load()
+        deferred_drafter = None
+        if (
+            options.single_answer
+            and is_alone
+            and not options.names_workers
+            and late_drafter.is_possible(resolved_model)
+        ):
+            deferred_drafter = late_drafter.LateDrafter(resolved_model, options.drafting, options.remembering)
         # The drafters load while the target does.
         with worker_setup.local_workers(
-            replace(resolved.child_options, threads=self._worker_threads),
-            resolved.pair,
-            0 if late else self.worker_count,
+            replace(resolved_model.child_options, threads=self._worker_threads),
+            resolved_model.pair,
+            0 if deferred_drafter else self.worker_count,
             options.drafting,
             restart=request.options.restart_worker,
             scheme=QUICKEST_SCHEME,
@@ -158,9 +165,11 @@ class ServerStartup:
             remembering=options.remembering,
             drains=not options.single_answer,
         ) as local_workers:
-            sampling_defaults = read_sampling_defaults(resolved, self.endpoint.http)
-            verifier = VerifierRunner(resolved, options, sampling_defaults, local_workers, list_paired_machines, late)
-            run_verifier(verifier, request.place, self.endpoint, paired)
+            sampling_defaults = read_sampling_defaults(resolved_model, self.endpoint.http)
+            verifier = VerifierRunner(
+                resolved_model, options, sampling_defaults, local_workers, list_paired_machines, deferred_drafter
+            )
+            run_verifier(verifier, request.place, self.endpoint, paired_machines)
 
     def serve_any_kind(self) -> None:
         """Serve the model as `serve` does, or on /v1/embeddings if it turns out to be an embedding model."""
@@ -176,25 +185,27 @@ class ServerStartup:
         head_start.cancel()
         self._join_port.close()  # paired machines can then work for a server of a language model
         joining = self.request.options.joining
-        helpers = {
+        unsupported_options = {
             "--invite": joining.invite,
             "--lenders": joining.lenders,
             f"--compute {joining.compute}": joining.compute not in (ComputeMode.AUTO, ComputeMode.OFF),
             "workers": self.verifier_options.names_workers,
         }
-        server = EmbeddingServer(self.rank_options, self.request.place, next(filter(helpers.get, helpers), None))
+        server = EmbeddingServer(
+            self.rank_options, self.request.place, next(filter(unsupported_options.get, unsupported_options), None)
+        )
         circumstance = "by an embedding model, so this server needs no port for them"
         public.warn_of_unused_pairings(self.request, circumstance)
         return server
 
-    def _resolve(self, target: DescribedTarget | None) -> ResolvedModel:
+    def _resolve_model(self, target: DescribedTarget | None) -> ResolvedModel:
         """Choose the engine and the drafter, plan the memory, and download."""
         place = self.request.place
-        paired = self._paired
+        paired_machines = self._paired_machines
         placed_options = self.rank_options
         if target is None:
-            placed_options, target = describe_target(self.rank_options, place, paired)
-        split = paired.fixed_split if paired else None
+            placed_options, target = describe_target(self.rank_options, place, paired_machines)
+        split = paired_machines.fixed_split if paired_machines else None
         unused_gpu.mention(placed_options, target.engine)
         return model_setup.resolve(
             placed_options,
@@ -206,10 +217,10 @@ class ServerStartup:
             has_remote_workers=self._has_remote_workers,
             draft_shortlist=self.verifier_options.drafting.draft_shortlist,
             draft_block_size=self.verifier_options.drafting.draft_block_size,
-            has_guests=paired is not None,
+            has_guests=paired_machines is not None,
             free=split.memory if split else None,
             has_paired_rank=split is not None and split.has_ranks,
-            may_get_stages=paired is not None and paired.forces_stages,
+            may_get_stages=paired_machines is not None and paired_machines.forces_stages,
         )
 
 
@@ -261,17 +272,17 @@ def run_verifier(
     if verifier.options.names_workers and model.pair.speculative.is_prompt_lookup:
         console.say("warning: prompt lookup needs no drafter, so the workers are not asked")
     model_setup.announce_loading(model)
-    source: PartSource
+    part_source: PartSource
     if rpc := model.pair.engine.options.rpc:
         from dspark.app.serving.rpc_servers import RpcServers
 
-        source = RpcServers(rpc)
-        refusal = "the model has layers on other machines"
+        part_source = RpcServers(rpc)
+        compute_refusal = "the model has layers on other machines"
     elif place.size > 1:
         from dspark.app.serving.placed_ranks import PlacedRanks
 
-        source = PlacedRanks(place, verifier)
-        refusal = f"the server has {'pipeline stages' if place.is_pipeline else 'several ranks'} already"
+        part_source = PlacedRanks(place, verifier)
+        compute_refusal = f"the server has {'pipeline stages' if place.is_pipeline else 'several ranks'} already"
     elif paired:
         paired.serve(verifier, place, endpoint)
         return
@@ -280,5 +291,5 @@ def run_verifier(
         return
     from dspark.app.serving.split_server import SplitServer
 
-    with paired.refuse_compute(refusal) if paired else nullcontext():
-        SplitServer(source, verifier, endpoint, paired.first_wait.end if paired else lambda: None).run()
+    with paired.refuse_compute(compute_refusal) if paired else nullcontext():
+        SplitServer(part_source, verifier, endpoint, paired.first_wait.end if paired else lambda: None).run()

@@ -39,9 +39,11 @@ class RouterClient:
             self.has_headers = True
 
     async def send_frames(self, frames: bytes) -> None:
+        """Send a part of the body, and keep the answer open."""
         await self._send({"type": "http.response.body", "body": frames, "more_body": True})
 
     async def end(self, frames: bytes) -> None:
+        """Send the last part of the body."""
         await self.send({"type": "http.response.body", "body": frames})
 
     async def fail(self, error: ApiError) -> None:
@@ -55,26 +57,26 @@ class RouterClient:
         self, search: ReplicaSearch, rival: Coroutine[Any, Any, Result] | None = None
     ) -> ReplicaAttempt | LossReason | Result:
         """Run a search while keeping the connection alive. If `rival` ends first, return its result instead."""
-        searching = asyncio.create_task(search.run())
-        racing = asyncio.create_task(rival) if rival else None
-        tasks: list[asyncio.Task[Any]] = [searching, racing] if racing else [searching]
-        is_claimed = False
+        search_task = asyncio.create_task(search.run())
+        rival_task = asyncio.create_task(rival) if rival else None
+        tasks: list[asyncio.Task[Any]] = [search_task, rival_task] if rival_task else [search_task]
+        is_search_result_used = False
         try:
             while not any(task.done() for task in tasks):
                 done, _ = await asyncio.wait(tasks, timeout=self._keepalive_s, return_when=asyncio.FIRST_COMPLETED)
                 if not done and self.has_headers:
                     await self.send_frames(KEEPALIVE_COMMENT)
-            if racing and racing.done():
-                return racing.result()
-            is_claimed = True
-            return searching.result()
+            if rival_task and rival_task.done():
+                return rival_task.result()
+            is_search_result_used = True
+            return search_task.result()
         finally:
             for task in tasks:
                 task.cancel()
-            if not is_claimed:
-                searching.add_done_callback(_close_unclaimed)
+            if not is_search_result_used:
+                search_task.add_done_callback(_close_unused_attempt)
 
 
-def _close_unclaimed(searching: asyncio.Task[ReplicaAttempt | LossReason]) -> None:
-    if not searching.cancelled() and isinstance(attempt := searching.result(), ReplicaAttempt):
+def _close_unused_attempt(search_task: asyncio.Task[ReplicaAttempt | LossReason]) -> None:
+    if not search_task.cancelled() and isinstance(attempt := search_task.result(), ReplicaAttempt):
         attempt.close()

@@ -30,9 +30,9 @@ DSPARK_SCHEME = "dspark"
 """The URL scheme of a replica that is a dspark verifier. Any other server, such as vLLM, has `http`."""
 ACCESS_FLAGS = ("--api-key-file", "--allowed-host", "--allowed-origins", "--public-metrics")
 LIMIT_FLAGS = ("--max-requests", "--max-requests-per-key", "--requests-per-minute", "--client-timeout")
-"""These two list the options of `dspark serve` that a router has too."""
+"""`ACCESS_FLAGS` and `LIMIT_FLAGS` are the options of `dspark serve` that a router has too."""
 KEYS_VARIABLE = "_DSPARK_ROUTER_API_KEYS"
-"""Has the hashes of a parent's --api-key options, which must not appear in a command line."""
+"""The environment variable for the hashes of a parent's --api-key options, which must not appear in a command line."""
 TIMEOUT_S = 8.0
 _MAX_SOCKET_PATH_BYTES = 100
 _MAX_LISTENERS = 16
@@ -88,8 +88,8 @@ def find_pid(folder: str) -> int | None:
 
 def take_over(folder: str) -> tuple[list[socket.socket], dict[int, str]]:
     """Return the running router's listening sockets, and the URL of each conversation's replica. Raises OSError."""
-    homes, descriptors = _call(folder, call="hand_over")
-    return [socket.socket(fileno=descriptor) for descriptor in descriptors], dict(homes)
+    url_by_conversation, descriptors = _call(folder, call="hand_over")
+    return [socket.socket(fileno=descriptor) for descriptor in descriptors], dict(url_by_conversation)
 
 
 @contextmanager
@@ -98,9 +98,9 @@ def socket_path(folder: str, name: str = CONTROL_SOCKET) -> Iterator[str]:
     if len(bytes(Path(folder, name))) <= _MAX_SOCKET_PATH_BYTES:
         yield str(Path(folder, name))
         return
-    with tempfile.TemporaryDirectory() as temporary:
-        Path(temporary, "folder").symlink_to(Path(folder).absolute())
-        yield str(Path(temporary, "folder", name))
+    with tempfile.TemporaryDirectory() as temporary_folder:
+        Path(temporary_folder, "folder").symlink_to(Path(folder).absolute())
+        yield str(Path(temporary_folder, "folder", name))
 
 
 def _call(folder: str, **request: object) -> tuple[Any, list[int]]:
@@ -109,9 +109,9 @@ def _call(folder: str, **request: object) -> tuple[Any, list[int]]:
         connection.settimeout(TIMEOUT_S)
         connection.connect(path)
         connection.sendall(json.dumps(request).encode() + b"\n")
-        beginning, descriptors, _, _ = socket.recv_fds(connection, 1, _MAX_LISTENERS)
-        with connection.makefile("rb") as rest:
+        first_byte, descriptors, _, _ = socket.recv_fds(connection, 1, _MAX_LISTENERS)
+        with connection.makefile("rb") as reply_stream:
             try:
-                return json.loads(beginning + rest.read()), descriptors
+                return json.loads(first_byte + reply_stream.read()), descriptors
             except ValueError:
                 raise ConnectionError("the router has ended in the middle of its answer") from None

@@ -63,12 +63,12 @@ def _is_abandoned(folder: str) -> bool:
 async def _listen(folder: str, answer: Callable[..., Awaitable[None]]) -> asyncio.Server:
     Path(folder).mkdir(0o700, parents=True, exist_ok=True)
     # The socket gets its name only when it is private and listens, so a caller always reaches one of the two routers.
-    own_path = Path(folder, f"router-{os.getpid()}.sock")
-    own_path.unlink(missing_ok=True)
+    temporary_path = Path(folder, f"router-{os.getpid()}.sock")
+    temporary_path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX)
-    with control.socket_path(folder, own_path.name) as path:
+    with control.socket_path(folder, temporary_path.name) as path:
         listener.bind(path)
-    own_path.chmod(0o600)
+    temporary_path.chmod(0o600)
     server = await asyncio.start_server(answer, sock=listener, limit=1 << 20)
-    own_path.replace(Path(folder, control.CONTROL_SOCKET))
+    temporary_path.replace(Path(folder, control.CONTROL_SOCKET))
     return server

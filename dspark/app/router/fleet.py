@@ -39,7 +39,7 @@ class RouterTiming:
     max_silence_s: float = 14.0
     """The time without an entry of its journal after which a stream looks for another replica."""
     no_replica_s: float = 1.0
-    """How long a new request waits if no replica is up. One that has lost a connection is down until it reports."""
+    """How long a new request waits if no replica is up. A replica that lost a connection is down until it reports."""
     move_timeout_s: float = 20.0
     """How long a stream that must move waits if no replica is up, or all are busy."""
     retry_interval_s: float = 0.1
@@ -78,7 +78,7 @@ class ReplicaFleet:
         self.scheduler = RouterScheduler(self._wake)
         self.metrics = RouterMetrics(self.scheduler)
         self.journal_budget = JournalBudget()
-        self._id = secrets.token_hex(8)
+        self._router_id = secrets.token_hex(8)
         self._secret = secret
         self._tls = tls_context(secret.encode(), "tls router", is_server=False)
         self._links: dict[str, ReplicaLink] = {}
@@ -89,15 +89,15 @@ class ReplicaFleet:
     def set_replicas(self, backends: Iterable[tuple[int, str]]) -> None:
         """Send new requests only to these (backend id, URL) pairs. Running requests are not disturbed."""
         self.scheduler.set_replicas(backends)
-        listed = {url: replica for url, replica in self.scheduler.replicas.items() if replica.is_listed}
-        for url in self._links.keys() - listed.keys():
+        listed_replicas = {url: replica for url, replica in self.scheduler.replicas.items() if replica.is_listed}
+        for url in self._links.keys() - listed_replicas.keys():
             self._watchers.pop(url).cancel()
             self._first_reports.pop(url).set()
             self._links.pop(url).close()
-        for url in listed.keys() - self._links.keys():
+        for url in listed_replicas.keys() - self._links.keys():
             self._links[url] = ReplicaLink(url, self._secret, self._tls)
             self._first_reports[url] = asyncio.Event()
-            self._watchers[url] = asyncio.create_task(self._watch(listed[url]))
+            self._watchers[url] = asyncio.create_task(self._poll_reports(listed_replicas[url]))
 
     async def wait_for_reports(self) -> None:
         """Wait until each replica has been asked once."""
@@ -111,6 +111,7 @@ class ReplicaFleet:
         }
 
     def describe(self) -> RouterStatus:
+        """Return the state and the open requests of each backend, and the length of the queue."""
         backends: dict[int, BackendStatus] = {}
         for replica in self.scheduler.replicas.values():  # a successor may have the backend id of a replica that drains
             status = backends.setdefault(
@@ -129,11 +130,12 @@ class ReplicaFleet:
         return placement
 
     def release(self, ticket: RoutingTicket) -> None:
+        """Give back a ticket's slots, or take it out of the queue."""
         self._placements.pop(ticket, None)
         self.scheduler.release(ticket)
 
     def suspend(self, replica: ReplicaState) -> None:
-        """Send a replica nothing until its next report. A dead one would seem idle, and take the whole queue."""
+        """Send a replica nothing until its next report. A dead replica would seem idle, and take the queue."""
         self.scheduler.record_report(replica, None)
 
     def _wake(self, ticket: RoutingTicket) -> None:
@@ -142,7 +144,7 @@ class ReplicaFleet:
         if ticket.slots:
             self.metrics.queue_time.observe(self.scheduler.clock() - ticket.submitted_s)
 
-    async def _watch(self, replica: ReplicaState) -> None:
+    async def _poll_reports(self, replica: ReplicaState) -> None:
         link = self._links[replica.url]
         logged_problem = None
         report: LoadReport | None
@@ -151,10 +153,10 @@ class ReplicaFleet:
                 report = await self._fetch_report(link)
                 problem = None
             except (OSError, msgspec.DecodeError) as error:
-                is_own_fault = isinstance(error, OSError) and error.errno in LOCAL_SHORTAGES
-                report = replica.report if is_own_fault else None
+                is_router_fault = isinstance(error, OSError) and error.errno in LOCAL_SHORTAGES
+                report = replica.report if is_router_fault else None
                 problem = str(error) or f"it has not answered for {self.timing.report_timeout_s:g} s"
-                link.close_idle()  # its host may have restarted, and know none of them
+                link.close_idle()  # its host may have restarted, and know none of these connections
                 is_frozen = isinstance(error.__cause__ if isinstance(error, UnreachableError) else error, TimeoutError)
                 if is_frozen and self.scheduler.has_candidate(RoutingTicket(excluded_urls=frozenset({replica.url}))):
                     link.abort_unanswered()
@@ -170,8 +172,8 @@ class ReplicaFleet:
 
     async def _fetch_report(self, link: ReplicaLink) -> LoadReport:
         route = "/ready" if link.is_dspark else "/health"
-        share = len(self.scheduler.queue) / max(1, self.scheduler.count_ready_replicas())
-        headers = [(router_protocol.QUEUE_HEADER, f"{self._id} {share}".encode())]
+        queued_per_replica = len(self.scheduler.queue) / max(1, self.scheduler.count_ready_replicas())
+        headers = [(router_protocol.QUEUE_HEADER, f"{self._router_id} {queued_per_replica}".encode())]
         status, body = await link.fetch(route.encode(), headers, self.timing.report_timeout_s)
         if status != 200:
             raise ConnectionError(f"it answers {route} with status {status}")

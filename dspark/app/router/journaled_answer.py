@@ -4,9 +4,9 @@ A replica follows each server-sent event (*frame*) with an *entry* for the route
 *journal*, from which another replica can continue it. A replica that stops on purpose *hands* its streams *back*.
 The `guard` counts a request's lost replicas, so that a request that crashes them cannot take down all.
 
-A stream leaves a replica that is gone, or that has given up. It also looks for another replica while its own is silent,
-which may only be slow, and while it waits in the queue of a replica that drains. In those two cases it keeps listening,
-and stays if its own replica goes on first, or if no other takes it.
+A stream leaves a replica that is gone, or that has given up. It also looks for another replica in two cases: its
+replica is silent but may only be slow, or the stream waits in the queue of a replica that drains. It then keeps
+listening, and stays if its replica goes on first, or if no other replica takes it.
 """
 
 import asyncio
@@ -62,10 +62,10 @@ class JournaledAnswer:
                         return None
                     if frames:
                         await self._client.send_frames(frames)
-            found = await self._leave_lost_replica()
-            if isinstance(found, LossReason):
-                return found
-            data = found
+            data_or_loss = await self._leave_lost_replica()
+            if isinstance(data_or_loss, LossReason):
+                return data_or_loss
+            data = data_or_loss
 
     async def _end(self, frames: bytes) -> None:
         self._attempt.release_slots()
@@ -106,10 +106,10 @@ class JournaledAnswer:
             loss = self._classify_crash()
         if not self._request.guard.count(loss, journal.delta_count):
             return LossReason.SUSPECTED
-        found: ReplicaAttempt | LossReason = await self._client.wait_for(
+        search_result: ReplicaAttempt | LossReason = await self._client.wait_for(
             ReplicaSearch(self._fleet, self._request, lost_replica)
         )
-        return found if isinstance(found, LossReason) else self._move_to(found, cause)
+        return search_result if isinstance(search_result, LossReason) else self._move_to(search_result, cause)
 
     async def _try_to_leave(self, cause: MoveCause, loss: LossKind) -> bytes | None:
         """Return the next data of this replica or of another, or None if no other takes the stream. Raises OSError."""
@@ -117,13 +117,13 @@ class JournaledAnswer:
         if not guard.would_allow(loss, self._journal.delta_count):
             return None
         search = ReplicaSearch(self._fleet, self._request, self._attempt.replica, may_leave=True)
-        found = await self._client.wait_for(search, rival=self._read_news())
-        if isinstance(found, ReplicaAttempt):
+        search_result = await self._client.wait_for(search, rival=self._read_current_replica())
+        if isinstance(search_result, ReplicaAttempt):
             guard.count(loss, self._journal.delta_count)
-            return self._move_to(found, cause)
-        return None if isinstance(found, LossReason) else found
+            return self._move_to(search_result, cause)
+        return None if isinstance(search_result, LossReason) else search_result
 
-    async def _read_news(self) -> bytes:
+    async def _read_current_replica(self) -> bytes:
         """Wait for data from the present replica. The pings of a replica that drains are no reason to stay."""
         exchange = self._attempt.exchange
         while True:

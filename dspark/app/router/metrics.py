@@ -14,7 +14,7 @@ from dspark.app.router.scheduler import RouterScheduler
 disable_created_metrics()  # type: ignore[no-untyped-call]
 
 _PREFIX = "dspark:router_"
-_QUEUE_SECONDS = (0.001, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0)
+_QUEUE_TIME_BUCKETS_S = (0.001, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0)
 
 
 class MoveCause(StrEnum):
@@ -50,10 +50,10 @@ class RouterMetrics:
 
     def __init__(self, scheduler: RouterScheduler) -> None:
         self._registry = CollectorRegistry()
-        ready = Gauge(f"{_PREFIX}replicas_ready", "Replicas that get requests", registry=self._registry)
-        ready.set_function(scheduler.count_ready_replicas)
-        waiting = Gauge(f"{_PREFIX}requests_waiting", "Requests in the router's queue", registry=self._registry)
-        waiting.set_function(lambda: len(scheduler.queue))
+        ready_gauge = Gauge(f"{_PREFIX}replicas_ready", "Replicas that get requests", registry=self._registry)
+        ready_gauge.set_function(scheduler.count_ready_replicas)
+        waiting_gauge = Gauge(f"{_PREFIX}requests_waiting", "Requests in the router's queue", registry=self._registry)
+        waiting_gauge.set_function(lambda: len(scheduler.queue))
         self._responses = self._count("responses", "Answers by their class of status", "code", ("2xx", "4xx", "5xx"))
         self.moved = self._count("streams_moved", "Moves of streams to another replica", "cause", MoveCause)
         self.lost = self._count("streams_lost", "Streams that ended for a lost replica", "reason", LossReason)
@@ -61,11 +61,12 @@ class RouterMetrics:
         self.queue_time = Histogram(
             f"{_PREFIX}queue_time_seconds",
             "Wait of requests in the router's queue",
-            buckets=_QUEUE_SECONDS,
+            buckets=_QUEUE_TIME_BUCKETS_S,
             registry=self._registry,
         )
 
     def count_response(self, status: object) -> None:
+        """Count an answer under the class of its HTTP status, such as 2xx."""
         self._responses.labels(f"{str(status)[0]}xx").inc()
 
     def collect(self) -> list[Metric]:
@@ -75,8 +76,8 @@ class RouterMetrics:
         """Return all series in Prometheus's text format."""
         return generate_latest(self._registry)
 
-    def _count(self, name: str, text: str, label: str, values: Iterable[str]) -> Counter:
-        counter = Counter(_PREFIX + name, text, [label], registry=self._registry)
-        for value in values:
+    def _count(self, name: str, help_text: str, label: str, label_values: Iterable[str]) -> Counter:
+        counter = Counter(_PREFIX + name, help_text, [label], registry=self._registry)
+        for value in label_values:
             counter.labels(value)
         return counter

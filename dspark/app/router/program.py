@@ -66,74 +66,74 @@ def parse_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def _read_settings(given: argparse.Namespace, listeners: list[socket.socket]) -> EndpointSettings:
+def _read_settings(args: argparse.Namespace, listeners: list[socket.socket]) -> EndpointSettings:
     keys = os.environ.get(control.KEYS_VARIABLE, "").split()
-    if not (keys or given.api_key_file) and (variable_key := read_key_variable()):
+    if not (keys or args.api_key_file) and (variable_key := read_key_variable()):
         keys = [variable_key]
     return EndpointSettings(
         api_key=keys,
-        api_key_file=given.api_key_file,
+        api_key_file=args.api_key_file,
         is_loopback=all(ipaddress.ip_address(listener.getsockname()[0]).is_loopback for listener in listeners),
-        allowed_host=given.allowed_host,
-        allowed_origins=given.allowed_origins,
-        max_requests=given.max_requests,
-        max_requests_per_key=given.max_requests_per_key,
-        requests_per_minute=given.requests_per_minute,
-        public_metrics=given.public_metrics,
+        allowed_host=args.allowed_host,
+        allowed_origins=args.allowed_origins,
+        max_requests=args.max_requests,
+        max_requests_per_key=args.max_requests_per_key,
+        requests_per_minute=args.requests_per_minute,
+        public_metrics=args.public_metrics,
     )
 
 
-def _open_ports(given: argparse.Namespace, fleet: ReplicaFleet) -> tuple[list[socket.socket], list[socket.socket]]:
+def _open_ports(args: argparse.Namespace, fleet: ReplicaFleet) -> tuple[list[socket.socket], list[socket.socket]]:
     """Return the sockets of the endpoint and of the metrics. Raises UserError or OSError."""
-    inherited: list[socket.socket] = []
-    if given.take_over:
-        inherited, homes = control.take_over(given.folder)
-        fleet.scheduler.homes.update(homes)
-    elif pid := control.find_pid(given.folder):
-        raise UserError(f"a router already runs in {given.folder}, as process {pid}: stop it first")
+    inherited_listeners: list[socket.socket] = []
+    if args.take_over:
+        inherited_listeners, url_by_conversation = control.take_over(args.folder)
+        fleet.scheduler.homes.update(url_by_conversation)
+    elif pid := control.find_pid(args.folder):
+        raise UserError(f"a router already runs in {args.folder}, as process {pid}: stop it first")
 
     def take(port: int) -> list[socket.socket]:
-        return [listener for listener in inherited if listener.getsockname()[1] == port] or ports.take_port(
-            given.host, port
+        return [listener for listener in inherited_listeners if listener.getsockname()[1] == port] or ports.take_port(
+            args.host, port
         )
 
-    listeners = take(given.port)
-    metrics_listeners = take(given.metrics_port) if given.metrics_port else []
-    for unused in set(inherited) - {*listeners, *metrics_listeners}:
+    listeners = take(args.port)
+    metrics_listeners = take(args.metrics_port) if args.metrics_port else []
+    for unused in set(inherited_listeners) - {*listeners, *metrics_listeners}:
         unused.close()
     ports.allow_restart([*listeners, *metrics_listeners])
     return listeners, metrics_listeners
 
 
-def _make_server(given: argparse.Namespace, fleet: ReplicaFleet, settings: EndpointSettings) -> EndpointServer:
+def _make_server(args: argparse.Namespace, fleet: ReplicaFleet, settings: EndpointSettings) -> EndpointServer:
     # Each request also has a connection to a replica.
-    max_connections = count_affordable_connections(given.max_requests, files_per_connection=2)
+    max_connections = count_affordable_connections(args.max_requests, files_per_connection=2)
     return make_server(
         routes.build_app(fleet, settings),
-        given.host,
-        given.port,
-        drain_s=given.shutdown_timeout,
-        limits=ConnectionLimits(given.client_timeout, max_connections=max_connections, linger_s=LINGER_S),
-        tls=tls.load_context(given.tls_certificate, given.tls_key) if given.tls_certificate else None,
+        args.host,
+        args.port,
+        drain_s=args.shutdown_timeout,
+        limits=ConnectionLimits(args.client_timeout, max_connections=max_connections, linger_s=LINGER_S),
+        tls=tls.load_context(args.tls_certificate, args.tls_key) if args.tls_certificate else None,
     )
 
 
-async def _serve(given: argparse.Namespace, secret: str) -> None:
+async def _serve(args: argparse.Namespace, secret: str) -> None:
     loop = asyncio.get_running_loop()
-    fleet = ReplicaFleet(secret, moves_streams=given.moves_streams)
-    listeners, metrics_listeners = _open_ports(given, fleet)
-    server = _make_server(given, fleet, _read_settings(given, listeners))
-    fleet.set_replicas((int(backend_id), url) for backend_id, url in (word.split("=", 1) for word in given.replica))
+    fleet = ReplicaFleet(secret, moves_streams=args.moves_streams)
+    listeners, metrics_listeners = _open_ports(args, fleet)
+    server = _make_server(args, fleet, _read_settings(args, listeners))
+    fleet.set_replicas((int(backend_id), url) for backend_id, url in (word.split("=", 1) for word in args.replica))
     await asyncio.wait([asyncio.create_task(fleet.wait_for_reports())], timeout=FIRST_REPORTS_TIMEOUT_S)
 
     with ExitStack() as until_signal, event_loop_watch.exiting_if_hung(), garbage.freeze_existing_objects():
-        metrics_app = routes.build_metrics_app(fleet, Path(given.folder))
-        metrics_server = make_server(metrics_app, given.host, given.metrics_port, limits=_METRICS_LIMITS)
+        metrics_app = routes.build_metrics_app(fleet, Path(args.folder))
+        metrics_server = make_server(metrics_app, args.host, args.metrics_port, limits=_METRICS_LIMITS)
         for listener in metrics_listeners:
             until_signal.callback((await loop.create_server(metrics_server.make_connection, sock=listener)).close)
         for listener in listeners:  # a supervisor announces the endpoint as soon as the control socket answers
             listener.listen(server.config.backlog)
-        until_signal.callback((await control_server.serve(given.folder, fleet, listeners + metrics_listeners)).cancel)
+        until_signal.callback((await control_server.serve(args.folder, fleet, listeners + metrics_listeners)).cancel)
         until_signal.callback(fleet.scheduler.stop_queueing)
 
         def begin_drain() -> None:
@@ -141,30 +141,32 @@ async def _serve(given: argparse.Namespace, secret: str) -> None:
             loop.call_soon_threadsafe(until_signal.close)
 
         server.on_signal = begin_drain
-        if given.parent_pid:
+        if args.parent_pid:
             server.interruption = link.watch_for_interruption(sys.stdin.fileno())
         link.send(link.ChildEvent.READY)
         family = listeners[0].family
-        following = loop.create_task(discovery.follow_services(fleet, given.service, family)) if given.service else None
+        discovery_task = (
+            loop.create_task(discovery.follow_services(fleet, args.service, family)) if args.service else None
+        )
         await server.serve(listeners)
-        if following is not None:
-            following.cancel()
+        if discovery_task is not None:
+            discovery_task.cancel()
 
 
 def main() -> None:
     system.fork_if_first_process()  # as in a pod
     link.connect()
     streams.prepare()
-    given = parse_arguments()
-    logs.configure(given.log_level, given.log_format, "router", given.access_log)
-    if given.parent_pid:
-        link.end_with_parent(given.parent_pid)
+    args = parse_arguments()
+    logs.configure(args.log_level, args.log_format, "router", args.access_log)
+    if args.parent_pid:
+        link.end_with_parent(args.parent_pid)
     try:
         handover.receive()
         if not (secret := os.environ.get(router_protocol.SECRET_VARIABLE)):
             raise UserError(f"the router needs the same {router_protocol.SECRET_VARIABLE} as its replicas: set it")
         loop_factory = uvicorn.Config("", loop=system.EVENT_LOOP, log_config=None).get_loop_factory()
-        asyncio.run(_serve(given, secret), loop_factory=loop_factory)
+        asyncio.run(_serve(args, secret), loop_factory=loop_factory)
     except (UserError, OSError) as error:
         raise SystemExit(f"dspark: {error}") from None
 

@@ -18,7 +18,7 @@ from dspark_spark.requests import router_protocol
 CONNECT_TIMEOUT_S = 10.0
 MAX_IDLE_CONNECTIONS = 32
 _LOST_HOST_OPTIONS = {"TCP_KEEPIDLE": 5, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 5, "TCP_USER_TIMEOUT": 15_000}
-"""A host without power sends no reset. These end its connections after 15 s, as far as the system has them."""
+"""A host without power sends no reset. These options, where they exist, end its connections after 15 s."""
 
 
 class UnreachableError(OSError):
@@ -26,7 +26,7 @@ class UnreachableError(OSError):
 
 
 class ReplicaLink:
-    """The way to the replica at `url`."""
+    """A pool of HTTP connections to the replica at `url`."""
 
     def __init__(self, url: str, secret: str, tls: ssl.SSLContext) -> None:
         parts = urlsplit(url)
@@ -34,21 +34,21 @@ class ReplicaLink:
         self._host = parts.hostname or ""
         self._port = parts.port or 80
         self._host_header = (b"host", parts.netloc.encode())
-        self._own_headers = [(router_protocol.SECRET_HEADER, secret.encode())] if self.is_dspark else []
+        self._secret_headers = [(router_protocol.SECRET_HEADER, secret.encode())] if self.is_dspark else []
         self._tls = tls
-        self._idle: list[ForwardedExchange] = []
-        self._unanswered: set[ForwardedExchange] = set()
+        self._idle_exchanges: list[ForwardedExchange] = []
+        self._unanswered_exchanges: set[ForwardedExchange] = set()
         self._is_closed = False
 
     async def send(
         self, method: str, target: bytes, headers: Headers, body: Sequence[bytes | memoryview]
     ) -> ForwardedExchange:
         """Send a whole request, and wait for its answer to begin. `release` must follow. Raises OSError."""
-        headers = [*headers, *self._own_headers, (b"content-length", b"%d" % sum(map(len, body)))]
+        headers = [*headers, *self._secret_headers, (b"content-length", b"%d" % sum(map(len, body)))]
         if all(name != b"host" for name, _ in headers):
             headers.append(self._host_header)
         exchange = self._take_idle() or await self._connect()
-        self._unanswered.add(exchange)
+        self._unanswered_exchanges.add(exchange)
         try:
             exchange.write_head(method, target, headers)
             for piece in body:
@@ -58,13 +58,13 @@ class ReplicaLink:
             exchange.close()
             raise
         finally:
-            self._unanswered.remove(exchange)
+            self._unanswered_exchanges.remove(exchange)
         return exchange
 
     def release(self, exchange: ForwardedExchange) -> None:
-        """Keep the connection of a complete answer. Close any other, which tells the replica that its client left."""
-        if exchange.is_reusable and not self._is_closed and len(self._idle) < MAX_IDLE_CONNECTIONS:
-            self._idle.append(exchange)
+        """Keep the connection if its answer is complete. Else close it, so the replica learns that the client left."""
+        if exchange.is_reusable and not self._is_closed and len(self._idle_exchanges) < MAX_IDLE_CONNECTIONS:
+            self._idle_exchanges.append(exchange)
         else:
             exchange.close()
 
@@ -79,12 +79,12 @@ class ReplicaLink:
 
     def abort_unanswered(self) -> None:
         """Fail the requests that wait for an answer, so that they are sent to another replica."""
-        for exchange in list(self._unanswered):
+        for exchange in list(self._unanswered_exchanges):
             exchange.close()
 
     def close_idle(self) -> None:
-        while self._idle:
-            self._idle.pop().close()
+        while self._idle_exchanges:
+            self._idle_exchanges.pop().close()
 
     def close(self) -> None:
         """Keep no connection from now on. Requests that are under way go on."""
@@ -92,9 +92,9 @@ class ReplicaLink:
         self.close_idle()
 
     def _take_idle(self) -> ForwardedExchange | None:
-        while self._idle:
-            if (previous := self._idle.pop()).is_reusable:
-                return ForwardedExchange.on(previous.transport)
+        while self._idle_exchanges:
+            if (idle_exchange := self._idle_exchanges.pop()).is_reusable:
+                return ForwardedExchange.on(idle_exchange.transport)
         return None
 
     async def _connect(self) -> ForwardedExchange:
@@ -114,12 +114,14 @@ class ReplicaLink:
         except OSError as error:
             raise UnreachableError(*error.args or ["no connection could be made"]) from error
 
-    async def _start_tls(self, clear: ForwardedExchange) -> ForwardedExchange:
-        await clear.write(router_protocol.TLS_REQUEST)
-        await clear.wait_for_answer()
-        if clear.status != router_protocol.TLS_STATUS:
+    async def _start_tls(self, plaintext_exchange: ForwardedExchange) -> ForwardedExchange:
+        await plaintext_exchange.write(router_protocol.TLS_REQUEST)
+        await plaintext_exchange.wait_for_answer()
+        if plaintext_exchange.status != router_protocol.TLS_STATUS:
             raise ConnectionError(f"it lacks {router_protocol.SECRET_VARIABLE}, or is of another release")
-        transport = await asyncio.get_running_loop().start_tls(clear.transport, clear, self._tls)
+        transport = await asyncio.get_running_loop().start_tls(
+            plaintext_exchange.transport, plaintext_exchange, self._tls
+        )
         return ForwardedExchange.on(cast(asyncio.Transport, transport))
 
 

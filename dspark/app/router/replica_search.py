@@ -35,6 +35,7 @@ class OutgoingRequest:
     request_id: str
     method: str
     target: bytes
+    """The HTTP request target: the path and the query string."""
     headers: Headers
     body: bytes | memoryview
     ticket: RoutingTicket
@@ -52,6 +53,7 @@ class ReplicaAttempt:
         self._fleet = fleet
         self._ticket: RoutingTicket | None = ticket
         self.placement = fleet.submit(ticket)
+        """Resolves to the link of the replica that the scheduler chooses."""
         self.replica: ReplicaState
         self.exchange: ForwardedExchange
         self._link: ReplicaLink | None = None
@@ -86,7 +88,11 @@ class ReplicaAttempt:
 
 
 class ReplicaSearch:
-    """One search for a replica. A stream that moves names the replica that it has `left`, or that it `may_leave`."""
+    """One search for a replica that takes a request.
+
+    For a stream that moves, `left` is its previous replica, which is avoided. With `may_leave`, the stream is still
+    on that replica, which is then excluded.
+    """
 
     def __init__(
         self,
@@ -105,7 +111,7 @@ class ReplicaSearch:
         self._is_move = left is not None
         self._avoided_urls = {left.url} if left else set()
         self._excluded_urls = set(self._avoided_urls) if may_leave else set()
-        self._reason = LossReason.NO_REPLICA
+        self._loss_reason = LossReason.NO_REPLICA
         self._busy_count = 0
         self._first_busy_s = math.inf
 
@@ -125,7 +131,7 @@ class ReplicaSearch:
             outcome: ReplicaAttempt | LossReason | None = None
             try:
                 if not await self._wait_for_slot(attempt, ticket):
-                    return self._reason
+                    return self._loss_reason
                 async with asyncio.timeout(answer_timeout_s):
                     await attempt.send(self._request)
                     if self._is_move:
@@ -183,7 +189,7 @@ class ReplicaSearch:
             "replica %d refuses the stream %s: %r", attempt.replica.backend_id, self._request.request_id, refusal
         )
         self._excluded_urls.add(attempt.replica.url)
-        self._reason = LossReason.REFUSED
+        self._loss_reason = LossReason.REFUSED
         return None
 
     def _judge_failure(self, attempt: ReplicaAttempt, error: OSError) -> LossReason | None:

@@ -73,36 +73,38 @@ class RoutedRequest(Response):
 
     async def _answer(self) -> None:
         search = ReplicaSearch(self._fleet, self._request)
-        checking = self._check_while_queued(search) if self._request.ticket.slots else None
-        found = await self._client.wait_for(search, rival=checking)
-        if isinstance(found, Response):
-            await found(self._scope, self._client.receive, self._client.send)
-        elif isinstance(found, ReplicaAttempt):
-            with closing(found):
-                await self._pass_on(found)
+        validation = self._check_while_queued(search) if self._request.ticket.slots else None
+        search_result = await self._client.wait_for(search, rival=validation)
+        if isinstance(search_result, Response):
+            await search_result(self._scope, self._client.receive, self._client.send)
+        elif isinstance(search_result, ReplicaAttempt):
+            with closing(search_result):
+                await self._pass_on(search_result)
         elif search.has_lost_replica:
-            self._report_loss(found)
+            self._report_loss(search_result)
             await self._client.fail(_describe_loss("before it answered"))
         else:
             message = "no replica is ready; try again later, or see `dspark status`"
             await self._client.fail(unavailable(message, "no_replica", retry_after_s=1))
 
     async def _check_while_queued(self, search: ReplicaSearch) -> Response:
-        """Have a replica validate a request that waits. Return its refusal, or else never."""
+        """Have a replica validate a request that waits. Return its refusal, or never return if it is valid."""
         await asyncio.sleep(self._fleet.timing.check_after_s)
         while not search.is_queued:
             await asyncio.sleep(self._fleet.timing.check_after_s)
         headers: dict[str, str] = {}
-        with suppress(OSError), closing(ReplicaAttempt(self._fleet, RoutingTicket())) as check:
-            if check.placement.done() and check.placement.result().is_dspark:
-                marked = [*self._request.headers, (router_protocol.CHECK_HEADER, b"1")]
+        with suppress(OSError), closing(ReplicaAttempt(self._fleet, RoutingTicket())) as check_attempt:
+            if check_attempt.placement.done() and check_attempt.placement.result().is_dspark:
+                check_headers = [*self._request.headers, (router_protocol.CHECK_HEADER, b"1")]
                 async with asyncio.timeout(self._fleet.timing.max_silence_s):
-                    await check.send(replace(self._request, headers=marked))
-                    body = await check.exchange.read()
-                headers = {name.decode(): value.decode("latin-1") for name, value in check.exchange.headers.items()}
+                    await check_attempt.send(replace(self._request, headers=check_headers))
+                    body = await check_attempt.exchange.read()
+                headers = {
+                    name.decode(): value.decode("latin-1") for name, value in check_attempt.exchange.headers.items()
+                }
                 # The Responses API reports too long a prompt in a stream, which arrives whole.
-                if 400 <= check.exchange.status < 500 or check.exchange.is_stream:
-                    return Response(body, check.exchange.status, headers)
+                if 400 <= check_attempt.exchange.status < 500 or check_attempt.exchange.is_stream:
+                    return Response(body, check_attempt.exchange.status, headers)
         if self._is_stream and search.is_queued:
             headers = {name: value for name, value in headers.items() if name.startswith("x-dspark-")}
             headers |= STREAM_HEADERS | {"content-type": "text/event-stream; charset=utf-8"}

@@ -50,10 +50,10 @@ def build_app(fleet: ReplicaFleet, settings: EndpointSettings) -> ASGIApp:
         Route(OLLAMA_PREFIX + "{path:path}", answer_missing_route, methods=_METHODS),
         Route("/{path:path}", router.forward, methods=_METHODS),
     ]
-    guarded = guarded_app(routes, settings)
+    guarded_endpoint = guarded_app(routes, settings)
 
     async def count_answers(scope: Scope, receive: Receive, send: Send) -> None:
-        await guarded(scope, receive, send)
+        await guarded_endpoint(scope, receive, send)
         fleet.metrics.count_response(access_record(scope)["status"])
 
     return count_answers
@@ -96,18 +96,20 @@ class _RouterRoutes:
     async def render_metrics(self, request: Request) -> Response:
         """Report the series of the router and all replicas, or with `?replica=N` only that replica's."""
         links = {str(backend_id): link for backend_id, link in self._fleet.list_links().items()}
-        chosen = request.query_params.get("replica")
-        if chosen is not None:
-            links = {chosen: links[chosen]} if chosen in links else {}
+        requested_backend_id = request.query_params.get("replica")
+        if requested_backend_id is not None:
+            links = {requested_backend_id: links[requested_backend_id]} if requested_backend_id in links else {}
         headers = [header for header in _forwarded_headers(request) if not header[0].startswith(b"accept")]
         fetches = [link.fetch(b"/metrics", headers, SCRAPE_TIMEOUT_S) for link in links.values()]
         answers = zip(links, await asyncio.gather(*fetches, return_exceptions=True), strict=True)
-        texts = {
+        metrics_by_backend = {
             backend_id: answer[1] for backend_id, answer in answers if isinstance(answer, tuple) and answer[0] == 200
         }
-        if chosen is None:
-            text = await asyncio.to_thread(merged_metrics.render, self._fleet.metrics.collect(), "replica", texts)
-        elif (text := texts.get(chosen, b"")) == b"":
+        if requested_backend_id is None:
+            text = await asyncio.to_thread(
+                merged_metrics.render, self._fleet.metrics.collect(), "replica", metrics_by_backend
+            )
+        elif (text := metrics_by_backend.get(requested_backend_id, b"")) == b"":
             raise ApiError(404, "replica: give the number of a ready replica, from 0", code="unknown_replica")
         return Response(text, headers={"content-type": CONTENT_TYPE})
 
@@ -122,7 +124,7 @@ class _RouterRoutes:
     ) -> Response:
         scope = request.scope
         ticket.arrived_s = self._fleet.scheduler.clock()
-        outgoing = OutgoingRequest(
+        outgoing_request = OutgoingRequest(
             request_id=str(access_record(scope)["request_id"]),
             method="GET" if request.method == "HEAD" else request.method,  # uvicorn drops the answer's body
             target=scope["raw_path"] + (b"?" + scope["query_string"] if scope["query_string"] else b""),
@@ -132,19 +134,19 @@ class _RouterRoutes:
             journal=StreamJournal(self._fleet.journal_budget),
             guard=LossGuard(),
         )
-        return RoutedRequest(self._fleet, outgoing, is_stream=is_stream)
+        return RoutedRequest(self._fleet, outgoing_request, is_stream=is_stream)
 
 
 def _forwarded_headers(request: Request) -> list[tuple[bytes, bytes]]:
     """Return the headers for a replica. They keep the API key, which it checks again and takes as the cache scope."""
     record = access_record(request.scope)
-    kept = [
+    client_headers = [
         (name, value)
         for name, value in request.scope["headers"]
         if name not in _REPLACED_HEADERS and not name.startswith(router_protocol.HEADER_PREFIX)
     ]
     return [
-        *kept,
+        *client_headers,
         (REQUEST_ID_HEADER.encode(), str(record["request_id"]).encode()),
         (b"x-forwarded-for", str(record["client"]).encode("latin-1", "replace")),
         (b"via", b"1.1 dspark"),  # the router has guarded against DNS rebinding already

@@ -51,7 +51,9 @@ class RoutingTicket:
     slots: int = 0
     """The slots that it takes. A request that generates nothing takes none, and never waits for one."""
     priority: int = 0
+    """Its priority. A smaller number is served first."""
     conversation: int | None = None
+    """A hash that all turns of its conversation share."""
     is_later_turn: bool = False
     prompt_tokens: int = 0
     """An estimate of the prompt's length, from the size of the body."""
@@ -62,6 +64,7 @@ class RoutingTicket:
     arrived_s: float = 0.0
     """When the request reached the router. A request that is sent again keeps its place in the queue."""
     submitted_s: float = 0.0
+    """When this ticket entered the queue."""
     passed_over_s: float | None = None
     """When it first declined a free slot in order to wait for its home."""
     replica: ReplicaState | None = None
@@ -96,9 +99,12 @@ class ReplicaState:
 
     def count_used_slots(self, priority: float = math.inf) -> int:
         """Return the slots that a request of this priority cannot take."""
-        return self.foreign_slots + sum(count for held, count in self.slots_by_priority.items() if held <= priority)
+        return self.foreign_slots + sum(
+            count for slot_priority, count in self.slots_by_priority.items() if slot_priority <= priority
+        )
 
     def has_room(self, priority: int) -> bool:
+        """Return whether a request of this priority finds a free slot. The replica must be up."""
         assert self.report is not None
         return self.report.slots is None or self.count_used_slots(priority) < self.report.slots
 
@@ -197,41 +203,43 @@ class RouterScheduler:
 
     def _dispatch(self, *, ignores_slots: bool = False) -> None:
         now_s = self.clock()
-        up = [replica for replica in self.replicas.values() if replica.is_up]
+        up_replicas = [replica for replica in self.replicas.values() if replica.is_up]
         blocked_priority = math.inf
         """No replica can take a request of this priority or a lower one. That keeps a long queue cheap."""
-        waiting = []
+        waiting_tickets = []
         for ticket in self.queue:
             is_overdue = now_s - ticket.submitted_s >= MAX_WAIT_S
             needs_slot = ticket.slots > 0 and not (ignores_slots or self.is_stopping or is_overdue)
             replica = None
             if not needs_slot or ticket.priority < blocked_priority:
-                replica = self._choose(ticket, up, now_s, needs_slot)
-                if replica is None and all(other.open_requests and not other.has_room(ticket.priority) for other in up):
+                replica = self._choose_replica(ticket, up_replicas, now_s, needs_slot)
+                if replica is None and all(
+                    other.open_requests and not other.has_room(ticket.priority) for other in up_replicas
+                ):
                     blocked_priority = min(blocked_priority, ticket.priority)
             if replica is None:
-                waiting.append(ticket)
+                waiting_tickets.append(ticket)
             else:
                 self._place(ticket, replica)
-        self.queue = waiting
+        self.queue = waiting_tickets
 
-    def _choose(
-        self, ticket: RoutingTicket, up: list[ReplicaState], now_s: float, needs_slot: bool
+    def _choose_replica(
+        self, ticket: RoutingTicket, up_replicas: list[ReplicaState], now_s: float, needs_slot: bool
     ) -> ReplicaState | None:
         takes_second_choice = now_s - ticket.submitted_s >= SECOND_CHOICE_AFTER_S
-        candidates = [replica for replica in up if replica.url not in ticket.excluded_urls]
+        candidates = [replica for replica in up_replicas if replica.url not in ticket.excluded_urls]
         if not takes_second_choice:
             candidates = [replica for replica in candidates if replica.url not in ticket.avoided_urls] or candidates
-        free = [replica for replica in candidates if replica.has_room(ticket.priority)]
-        if not free and not needs_slot:
-            free = candidates
-        elif not free and takes_second_choice:  # or a busier router could starve this one
-            free = [replica for replica in candidates if not replica.open_requests]
-        if not free:
+        replicas_with_room = [replica for replica in candidates if replica.has_room(ticket.priority)]
+        if not replicas_with_room and not needs_slot:
+            replicas_with_room = candidates
+        elif not replicas_with_room and takes_second_choice:  # or a busier router could starve this one
+            replicas_with_room = [replica for replica in candidates if not replica.open_requests]
+        if not replicas_with_room:
             return None
 
         home = self._find_home(ticket, candidates)
-        if home in free:
+        if home in replicas_with_room:
             return home
         if home is not None and needs_slot:
             assert home.report is not None
@@ -240,7 +248,7 @@ class RouterScheduler:
             prefill_s = ticket.prompt_tokens * home.report.prefill_s_per_token
             if now_s - ticket.passed_over_s < min(prefill_s, MAX_HOME_WAIT_S):
                 return None
-        return _find_least_loaded(free, ticket)
+        return _find_least_loaded(replicas_with_room, ticket)
 
     def _find_home(self, ticket: RoutingTicket, candidates: list[ReplicaState]) -> ReplicaState | None:
         """Return the replica that has the ticket's prefix, unless following it would pile requests up there."""
@@ -273,11 +281,13 @@ class RouterScheduler:
 
 def _find_least_loaded(replicas: list[ReplicaState], ticket: RoutingTicket) -> ReplicaState:
     """Return the replica with the smallest share of its slots in use, or else with the fewest open requests."""
-    slots = {replica: replica.report.slots for replica in replicas if replica.report and replica.report.slots}
-    is_by_slots = ticket.slots > 0 and len(slots) == len(replicas)
+    slots_by_replica = {
+        replica: replica.report.slots for replica in replicas if replica.report and replica.report.slots
+    }
+    compares_slots = ticket.slots > 0 and len(slots_by_replica) == len(replicas)
 
     def rank(replica: ReplicaState) -> tuple[bool, bool, float, float]:
-        load = (replica.count_used_slots() + 1) / slots[replica] if is_by_slots else replica.open_requests
+        load = (replica.count_used_slots() + 1) / slots_by_replica[replica] if compares_slots else replica.open_requests
         return replica.url in ticket.avoided_urls, replica.is_kv_cache_full, load, replica.last_used_s
 
     return min(replicas, key=rank)

@@ -17,9 +17,9 @@ from dspark_spark.requests import router_protocol
 
 BUDGET_BYTES = 256 << 20
 SMALL_STREAM_BYTES = 1 << 20
-"""The size above which a stream may use only half of the budget, so that a few long ones leave room for the rest."""
+"""The size above which a stream may use only half of the budget, so that a few long streams leave room for the rest."""
 
-_ENTRY = re.compile(rb"^:(.*)\n", re.MULTILINE)
+_ENTRY_PATTERN = re.compile(rb"^:(.*)\n", re.MULTILINE)
 
 
 @dataclass(slots=True)
@@ -35,9 +35,11 @@ class StreamJournal:
 
     def __init__(self, budget: JournalBudget) -> None:
         self.lines = bytearray()
+        """The kept entries, one on each line."""
         self.is_whole = True
         """Whether everything so far has been kept."""
         self.delta_count = 0
+        """The number of entries that add tokens, by which the stream's progress is measured."""
         self.has_ended = False
         """Whether the last frame has been returned."""
         self.failure: bytes | None = None
@@ -47,7 +49,7 @@ class StreamJournal:
         self.queue_notice = router_protocol.RUNNING
         """What the current replica has last said of the stream's place in its queue."""
         self._budget = budget
-        self._held_bytes = 0
+        self._reserved_bytes = 0
         self._partial_line = bytearray()
         self._partial_frame = bytearray()
 
@@ -57,15 +59,15 @@ class StreamJournal:
         if not line_end:
             self._partial_line += data
             return b""
-        *parts, rest = _ENTRY.split(bytes(self._partial_line) + data[:line_end])
+        *frames_and_entries, unfinished_frame = _ENTRY_PATTERN.split(bytes(self._partial_line) + data[:line_end])
         self._partial_line[:] = data[line_end:]
-        if parts and self._partial_frame:
-            parts[0] = bytes(self._partial_frame) + parts[0]
+        if frames_and_entries and self._partial_frame:
+            frames_and_entries[0] = bytes(self._partial_frame) + frames_and_entries[0]
             self._partial_frame.clear()
-        self._partial_frame += rest
+        self._partial_frame += unfinished_frame
 
         frames = []
-        for frame, entry in zip(parts[::2], parts[1::2], strict=True):
+        for frame, entry in zip(frames_and_entries[::2], frames_and_entries[1::2], strict=True):
             if entry in (router_protocol.FAILURE, router_protocol.HANDED_BACK):
                 self.failure = frame
                 self.is_handed_back = entry == router_protocol.HANDED_BACK
@@ -91,8 +93,8 @@ class StreamJournal:
         """Give up the journal and its share of the budget."""
         self.is_whole = False
         self.lines = bytearray()
-        self._budget.used_bytes -= self._held_bytes
-        self._held_bytes = 0
+        self._budget.used_bytes -= self._reserved_bytes
+        self._reserved_bytes = 0
 
     def _add_entry(self, entry: bytes) -> None:
         if entry.startswith(router_protocol.DELTA_PREFIX):
@@ -108,10 +110,10 @@ class StreamJournal:
         if not self.is_whole:
             return False
         budget = self._budget
-        is_small = self._held_bytes + size_bytes <= SMALL_STREAM_BYTES
+        is_small = self._reserved_bytes + size_bytes <= SMALL_STREAM_BYTES
         if budget.used_bytes + size_bytes > (budget.limit_bytes if is_small else budget.limit_bytes // 2):
             self.discard()
             return False
         budget.used_bytes += size_bytes
-        self._held_bytes += size_bytes
+        self._reserved_bytes += size_bytes
         return True

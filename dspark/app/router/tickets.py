@@ -26,24 +26,24 @@ _MAX_OPENING_ITEMS = 16
 def read_ticket(headers: Headers, fields: Mapping[str, object], body_bytes: int) -> RoutingTicket:
     """Return the ticket of a request that needs slots, whose JSON has these `fields`."""
     if session := headers.get(SESSION_HEADER):
-        opening, is_later_turn = [session], True
+        opening_texts, is_later_turn = [session], True
     else:
-        opening, is_later_turn = _read_opening(fields.get("messages") or fields.get("input"))
-    keys = [headers.get("authorization", ""), headers.get("x-api-key", "")]
-    digest = hashlib.blake2b("\0".join([*keys, *opening]).encode(errors="replace"), digest_size=8).digest()
+        opening_texts, is_later_turn = _read_opening(fields.get("messages") or fields.get("input"))
+    api_keys = [headers.get("authorization", ""), headers.get("x-api-key", "")]
+    digest = hashlib.blake2b("\0".join([*api_keys, *opening_texts]).encode(errors="replace"), digest_size=8).digest()
     return RoutingTicket(
         slots=_count_slots(fields),
         priority=_read_integer(fields.get("priority")),
-        conversation=int.from_bytes(digest) if opening else None,
+        conversation=int.from_bytes(digest) if opening_texts else None,
         is_later_turn=is_later_turn,
         prompt_tokens=body_bytes // _BYTES_PER_TOKEN,
     )
 
 
 def _count_slots(fields: Mapping[str, object]) -> int:
-    read_texts = fields.get("documents") if "query" in fields else fields.get("questions")
-    if isinstance(read_texts, list | dict):  # reranking and decisions run a prompt for each
-        return min(CHOICES_AT_ONCE, max(1, len(read_texts)))
+    scored_texts = fields.get("documents") if "query" in fields else fields.get("questions")
+    if isinstance(scored_texts, list | dict):  # reranking and decisions run a prompt for each
+        return min(CHOICES_AT_ONCE, max(1, len(scored_texts)))
     prompt = fields.get("prompt")
     prompt_count = len(prompt) if isinstance(prompt, list) and prompt and isinstance(prompt[0], str | list) else 1
     return min(CHOICES_AT_ONCE, prompt_count * max(1, _read_integer(fields.get("n"))))
@@ -60,10 +60,12 @@ def _read_opening(messages: object) -> tuple[list[str], bool]:
         return [messages], False
     texts: list[str] = []
     for message in _list_objects(messages):
-        kind = message.get("role") or message.get("type")  # that API's reasoning and calls have no role
-        if kind == "user":
+        role_or_type = message.get("role") or message.get("type")  # that API's reasoning and calls have no role
+        if role_or_type == "user":
             texts += _read_texts(message.get("content"))
-        elif isinstance(kind, str) and (kind in ("assistant", "reasoning") or kind.endswith("_call")):
+        elif isinstance(role_or_type, str) and (
+            role_or_type in ("assistant", "reasoning") or role_or_type.endswith("_call")
+        ):
             return texts, True
     return texts, False
 

@@ -35,12 +35,17 @@ def advise(
     if generation_config != AUTO or defaults.is_sampling_chosen_by_operator:
         return ChatAdvice({}, note)
     if entry := _find_entry_with_sampling(model_name, defaults):
-        kept_names = defaults.operator_names if _is_own_repository(model_name, entry) else defaults.chosen_names
-        sampling = _without(entry.sampling, kept_names)
+        fixed_parameter_names = (
+            defaults.operator_names if _is_catalog_repository(model_name, entry) else defaults.chosen_names
+        )
+        sampling = _omit_parameters(entry.sampling, fixed_parameter_names)
         if entry.sampling_without_reasoning is None:
             return ChatAdvice(sampling, note)
-        by_reasoning = {"on": sampling, "off": _without(entry.sampling_without_reasoning, kept_names)}
-        return ChatAdvice(by_reasoning["on" if reasons_by_default else "off"], note, by_reasoning)
+        sampling_by_reasoning = {
+            "on": sampling,
+            "off": _omit_parameters(entry.sampling_without_reasoning, fixed_parameter_names),
+        }
+        return ChatAdvice(sampling_by_reasoning["on" if reasons_by_default else "off"], note, sampling_by_reasoning)
     if defaults.is_sampling_chosen:
         return ChatAdvice({}, note)
     return ChatAdvice(DEMONSTRATION_SAMPLING if is_demonstration else FALLBACK_SAMPLING, note)
@@ -55,7 +60,7 @@ def is_reasoning_default(settings: EndpointSettings, tokenizer: ServingTokenizer
     )
     if (is_enabled := switches.is_enabled(None, {})) is not None:
         return is_enabled
-    # The template decides, and copies of one model differ in that. One without a switch counts as reasoning.
+    # The template decides, and copies of one model differ in that. A template without a switch counts as reasoning.
     prompt_on = render(**variables | dict.fromkeys(switches.names, True))
     prompt_off = render(**variables | dict.fromkeys(switches.names, False))
     return prompt_on == prompt_off or render(**variables) != prompt_off
@@ -64,33 +69,33 @@ def is_reasoning_default(settings: EndpointSettings, tokenizer: ServingTokenizer
 def _find_entry_with_sampling(model_name: str, defaults: SamplingDefaults) -> catalog.CatalogModel | None:
     """Return the catalog's entry whose sampling applies to a model, or None.
 
-    For the very repository that the entry names, it outranks the model's files, which cannot have separate values for
-    answers without reasoning. Any other copy may have been tuned or edited, so its own values win.
+    For the repository that the entry names, the entry outranks the model's files, which cannot have separate values for
+    answers without reasoning. Any other copy of the model may have been tuned or edited, so that copy's values win.
     """
     entry = family_names.find_namesake(model_name)
     if entry is None or not entry.sampling:
         return None
-    return entry if _is_own_repository(model_name, entry) or not defaults.is_sampling_chosen else None
+    return entry if _is_catalog_repository(model_name, entry) or not defaults.is_sampling_chosen else None
 
 
-def _is_own_repository(model_name: str, entry: catalog.CatalogModel) -> bool:
+def _is_catalog_repository(model_name: str, entry: catalog.CatalogModel) -> bool:
     return model_name.partition(":")[0].lower() == entry.name.partition(":")[0].lower()
 
 
-def _without(sampling: dict[str, float], names: frozenset[str]) -> dict[str, float]:
+def _omit_parameters(sampling: dict[str, float], names: frozenset[str]) -> dict[str, float]:
     """Return `sampling` without some parameters, such as a penalty that the operator has set."""
     return {name: value for name, value in sampling.items() if name not in names}
 
 
 def _write_demonstration_note() -> str:
     # Only the RAM counts, because measuring a GPU can take seconds, and would leave a context on it.
-    better = catalog_fit.recommend(host_memory.free_bytes())
-    if better is None:
+    model = catalog_fit.recommend(host_memory.free_bytes())
+    if model is None:
         return "This model is a small demonstration. `dspark ls --suggest` shows whether a better one fits."
     note = (
-        f"This model is a small demonstration. For better answers, try `dspark run {short_names.name_to_type(better)}` "
-        f"({better.download_bytes / 1e9:.1f} GB), or see `dspark ls --suggest`."
+        f"This model is a small demonstration. For better answers, try `dspark run {short_names.name_to_type(model)}` "
+        f"({model.download_bytes / 1e9:.1f} GB), or see `dspark ls --suggest`."
     )
-    if not better.has_run:
+    if not model.has_run:
         note += f" That model is untested. {catalog.TESTED_ALTERNATIVE}"
     return note

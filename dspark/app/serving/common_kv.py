@@ -65,10 +65,13 @@ class KvSettings:
 
 def find_common(all_facts: Iterable[Mapping[str, Any]]) -> KvSettings | None:
     """Return the settings for which all these replicas have memory, or None if none reports any."""
-    reported = [settings for facts in all_facts if (settings := KvSettings.of(facts))]
-    if not reported:
+    reported_settings = [settings for facts in all_facts if (settings := KvSettings.of(facts))]
+    if not reported_settings:
         return None
-    return KvSettings(min(one.context_tokens for one in reported), any(one.is_int8 for one in reported))
+    return KvSettings(
+        min(replica_settings.context_tokens for replica_settings in reported_settings),
+        any(replica_settings.is_int8 for replica_settings in reported_settings),
+    )
 
 
 def takes_advice(facts: Mapping[str, Any]) -> bool:
@@ -96,24 +99,29 @@ class ReplicaKvAdvice:
     @classmethod
     def from_facts(cls, peers: Iterable[Mapping[str, Any]], earlier: Mapping[str, Any]) -> ReplicaKvAdvice:
         """Return the advice for a replica beside these serving `peers`. `earlier` are the facts of its last process."""
-        common = find_common(peers)
-        if common is None:  # the others may be starting too, and then they choose what they had
+        common_settings = find_common(peers)
+        if common_settings is None:  # the others may be starting too, and then they choose what they had
             return cls(KvSettings.of(earlier))
-        return cls(common, earlier.get(WEIGHTS_FACT) if common == KvSettings.of(earlier) else None)
+        return cls(common_settings, earlier.get(WEIGHTS_FACT) if common_settings == KvSettings.of(earlier) else None)
 
     @classmethod
     def read(cls, environment: Mapping[str, str] = os.environ) -> ReplicaKvAdvice:
         """Return the advice in this process's environment. Raises UserError."""
         try:
             fields = json.loads(environment.get(VARIABLE) or "{}")
-            given = fields.get("settings")
-            settings = KvSettings(int(given["context_tokens"]), bool(given["is_int8"])) if given else None
+            settings_fields = fields.get("settings")
+            settings = (
+                KvSettings(int(settings_fields["context_tokens"]), bool(settings_fields["is_int8"]))
+                if settings_fields
+                else None
+            )
             peer_urls = tuple(fields.get("peer_urls", ()))
             return cls(settings, fields.get("binding_for"), peer_urls, int(fields.get("predecessor_ram_bytes", 0)))
         except ValueError, TypeError, KeyError, AttributeError:
             raise UserError(f"{VARIABLE} is not as the launcher sets it: remove it from the environment") from None
 
     def as_variables(self) -> dict[str, str]:
+        """Return the environment variable that carries this advice to a replica, or none if there is no advice."""
         fields = {name: value for name, value in asdict(self).items() if value}
         return {VARIABLE: json.dumps(fields, separators=(",", ":"))} if fields else {}
 
@@ -128,23 +136,23 @@ def plan_like_peers(
     if settings.is_int8 and request.allows_int8_kv_cache:
         pair = _with_int8_kv_cache(pair)
         request = replace(request, allows_int8_kv_cache=False)
-    same_context = request
+    same_context_request = request
     model_tokens = pair.engine.description.max_context
     longest_tokens = min(model_tokens, given_or(request.kv_cache_tokens, model_tokens))
     if request.max_context is AUTO and settings.context_tokens <= longest_tokens:
-        same_context = replace(request, max_context=settings.context_tokens)
-    same_settings = replace(same_context, allows_int8_kv_cache=False)
-    if same_settings == request:
+        same_context_request = replace(request, max_context=settings.context_tokens)
+    same_settings_request = replace(same_context_request, allows_int8_kv_cache=False)
+    if same_settings_request == request:
         return make_plan(pair, request, say)
 
     announcement = f"planning for {settings}, like the endpoint's other replicas"
     if advice.binding_for and advice.binding_for == _digest_weights(pair):
         say(announcement)
-        return make_plan(pair, same_settings, say)
-    for trial in dict.fromkeys((same_settings, same_context)):
-        lines = [announcement] if trial == same_settings else []
+        return make_plan(pair, same_settings_request, say)
+    for trial_request in dict.fromkeys((same_settings_request, same_context_request)):
+        lines = [announcement] if trial_request == same_settings_request else []
         with suppress(UserError):
-            fitted_pair, plan = make_plan(pair, trial, lines.append)
+            fitted_pair, plan = make_plan(pair, trial_request, lines.append)
             if plan.fits:
                 say(*lines)
                 return fitted_pair, plan

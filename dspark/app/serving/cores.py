@@ -45,7 +45,7 @@ class CorePlacement:
         return {**PASSIVE, "OMP_NUM_THREADS": str(self.threads), "MKL_NUM_THREADS": str(self.threads)}
 
 
-_prepared: CorePlacement | None = None
+_prepared_placement: CorePlacement | None = None
 """The placement of this process. After `prepare`, OMP_NUM_THREADS no longer shows whether the user has set it."""
 
 
@@ -54,34 +54,34 @@ def choose(threads: int | None = None, environment: Mapping[str, str] = os.envir
 
     The replicas of a cluster that share this host divide that default among them.
     """
-    wished = environment.get("OMP_NUM_THREADS", "")
-    requested = threads or (int(wished) if wished.isdigit() else 0)
-    if not requested and (replica_count := host_share.count_replicas(environment)) > 1:
-        requested = max(1, topology.default_threads() // replica_count)
+    omp_num_threads = environment.get("OMP_NUM_THREADS", "")
+    requested_threads = threads or (int(omp_num_threads) if omp_num_threads.isdigit() else 0)
+    if not requested_threads and (replica_count := host_share.count_replicas(environment)) > 1:
+        requested_threads = max(1, topology.default_threads() // replica_count)
     return CorePlacement(
-        requested or topology.default_threads(), tuple(system.allowed_cpus()), is_default=not requested
+        requested_threads or topology.default_threads(), tuple(system.allowed_cpus()), is_default=not requested_threads
     )
 
 
 def prepare(placement: CorePlacement) -> None:
     """Set up this process. Must be called before torch is imported."""
-    global _prepared
+    global _prepared_placement
     if "torch" in sys.modules:
         raise RuntimeError("cores.prepare() was called after torch was imported: OpenMP is set up by then")
     os.environ.update(placement.environment())
-    _prepared = placement
+    _prepared_placement = placement
     keep_big_buffers()
 
 
 def may_use_efficiency_cores() -> bool:
     """Return whether this process was prepared without a requested number of threads."""
-    return _prepared is not None and _prepared.is_default
+    return _prepared_placement is not None and _prepared_placement.is_default
 
 
 def keep_big_buffers(environment: Mapping[str, str] = os.environ) -> None:
     """Let glibc keep freed buffers up to 1 GiB instead of unmapping them, unless the user has tuned that."""
-    tuned = any(name.startswith(("MALLOC_MMAP_", "MALLOC_TRIM_", "MALLOC_TOP_")) for name in environment)
-    if tuned or "glibc.malloc." in environment.get("GLIBC_TUNABLES", "") or platform.libc_ver()[0] != "glibc":
+    is_tuned = any(name.startswith(("MALLOC_MMAP_", "MALLOC_TRIM_", "MALLOC_TOP_")) for name in environment)
+    if is_tuned or "glibc.malloc." in environment.get("GLIBC_TUNABLES", "") or platform.libc_ver()[0] != "glibc":
         return
     libc = system.c_library()
     assert libc is not None
@@ -92,15 +92,15 @@ def keep_big_buffers(environment: Mapping[str, str] = os.environ) -> None:
 
 def cpu_flags() -> frozenset[str]:
     """Return the first CPU's feature flags as Linux names them, or none on another system."""
-    return frozenset(_cpu_info("flags", "Features").split())
+    return frozenset(_read_cpu_info("flags", "Features").split())
 
 
 def cpu_name() -> str:
     """Return the first CPU's model name, or else its architecture."""
-    return _cpu_info("model name") or system.processor_name() or platform.machine()
+    return _read_cpu_info("model name") or system.processor_name() or platform.machine()
 
 
-def _cpu_info(*keys: str) -> str:
+def _read_cpu_info(*keys: str) -> str:
     info = Path("/proc/cpuinfo")
     lines = info.read_text("utf-8", errors="replace").splitlines() if info.is_file() else []
     return next((line.partition(":")[2].strip() for line in lines if line.startswith(keys)), "")

@@ -43,27 +43,27 @@ class EmbeddingServer:
 
     def __init__(self, options: ModelOptions, place: RankPlacement, other_machines: str | None = None) -> None:
         self._options = options
-        self._located = locate(options.target, options.digest_whole_files)
+        self._located_model = locate(options.target, options.digest_whole_files)
         obstacle = "ranks or pipeline stages" if place.size > 1 else "--rpc" if options.rpc else other_machines
         if obstacle:
             raise UserError(
                 f"{options.target} is an embedding model, which runs in one process: serve it without {obstacle}"
             )
-        with self._located.files.named():
+        with self._located_model.files.named():
             ram_bytes = self.plan().ram_bytes
         if ram_bytes > host_memory.free_bytes(steady=True):
             raise UserError(
                 f"{options.target} needs about {ram_bytes / 1e9:,.1f} GB, which exceeds this machine's memory: "
                 "take a smaller file, or a smaller --max-context"
             )
-        self._located.download()
+        self._located_model.download()
         self._tokenizer = self.plan().read_tokenizer()
 
     def plan(self) -> EmbeddingModel:
         """Size the model, and place it by the VRAM that is free now."""
         max_context = given_or(self._options.max_context, DEFAULT_EMBEDDING_CONTEXT_TOKENS)
         options = process_setup.engine_options(self._options)
-        return register.choose_embedding_model(self._located.source, options, max_context)
+        return register.choose_embedding_model(self._located_model.source, options, max_context)
 
     def serve(self, endpoint: endpoints.BoundEndpoint, model: EmbeddingModel | None = None) -> None:
         """Load the model, by an earlier plan if one is given, and serve it until a signal.
@@ -75,7 +75,7 @@ class EmbeddingServer:
         loaded_model.record_for_this_server()
         self._announce(model)
         embedder = _load(model)
-        facts = _describe(model, embedder)
+        facts = _collect_facts(model, embedder)
         name = endpoint.http.served_model_name[0] if endpoint.http.served_model_name else model.source.name
         model.source.close()
         metrics = ServerMetrics(num_speculative_tokens=0)
@@ -100,18 +100,20 @@ class EmbeddingServer:
         for warning in model.list_warnings():
             say(f"warning: {warning}")
         threads = process_setup.resolve_runtime(options).threads
-        place = " and ".join(gpu.name for gpu in model.gpus) or f"{threads} CPU thread{'' if threads == 1 else 's'}"
-        name = self._located.name
+        devices = " and ".join(gpu.name for gpu in model.gpus) or f"{threads} CPU thread{'' if threads == 1 else 's'}"
+        name = self._located_model.name
         if model.is_cross_encoder:
-            say(f"loading the reranker {name!r} ({model.engine_name} engine, {place})")
+            say(f"loading the reranker {name!r} ({model.engine_name} engine, {devices})")
         else:
-            say(f"loading the embedding model {name!r} ({model.engine_name} engine, {model.pooling} pooling, {place})")
-        limit = f"an input may have {model.max_context:,} tokens"
+            say(
+                f"loading the embedding model {name!r} ({model.engine_name} engine, {model.pooling} pooling, {devices})"
+            )
+        input_limit_note = f"an input may have {model.max_context:,} tokens"
         if options.auto_truncate:
-            limit += " before it is cut"
+            input_limit_note += " before it is cut"
         if model.max_context < model.trained_context:
-            limit += f", and --max-context allows up to {model.trained_context:,}"
-        say(limit)
+            input_limit_note += f", and --max-context allows up to {model.trained_context:,}"
+        say(input_limit_note)
 
 
 def _load(model: EmbeddingModel) -> Embedder:
@@ -136,7 +138,7 @@ def _load(model: EmbeddingModel) -> Embedder:
     )
 
 
-def _describe(model: EmbeddingModel, embedder: Embedder) -> dict[str, object]:
+def _collect_facts(model: EmbeddingModel, embedder: Embedder) -> dict[str, object]:
     """Return the engine's facts for /ready and /version."""
     return {
         "task": "score" if model.is_cross_encoder else "embed",

@@ -147,12 +147,12 @@ def read_chat_template(file: Path) -> str:
     return template
 
 
-def check_template_variables(typed: str) -> None:
+def check_template_variables(variables_json: str) -> None:
     """Check the --default-chat-template-kwargs. Raises UserError."""
-    if typed != "{}":  # the import is slow
+    if variables_json != "{}":  # the import is slow
         from dspark_spark.chat.format_detection import default_variables
 
-        default_variables(typed)
+        default_variables(variables_json)
 
 
 def parse_override_defaults(override: str) -> dict[str, object]:
@@ -161,18 +161,18 @@ def parse_override_defaults(override: str) -> dict[str, object]:
 
     option = "--override-generation-config"
     try:
-        typed = json.loads(override)
+        overrides = json.loads(override)
     except ValueError as error:
         raise UserError(f'{option}: {error}: give a JSON object such as {{"temperature": 0.5}}') from None
-    if not isinstance(typed, dict):
+    if not isinstance(overrides, dict):
         raise UserError(f'{option}: give a JSON object such as {{"temperature": 0.5}}')
-    defaults.check_names(typed, option)
-    defaults.read_defaults(typed, option)
-    return typed
+    defaults.check_names(overrides, option)
+    defaults.read_defaults(overrides, option)
+    return overrides
 
 
 def merge_sampling_options(http: HttpOptions) -> str:
-    """Return the --override-generation-config, overridden in turn by --temperature and its kin. Raises UserError."""
+    """Return the --override-generation-config, overridden by options such as --temperature. Raises UserError."""
     options = {
         "temperature": http.temperature,
         "top_p": http.top_p,
@@ -183,20 +183,23 @@ def merge_sampling_options(http: HttpOptions) -> str:
         "repetition_penalty": http.repetition_penalty or http.repeat_penalty,
         "max_tokens": http.max_tokens,
     }
-    given = {name: value for name, value in options.items() if value is not None}
-    return json.dumps(parse_override_defaults(http.override_generation_config) | given)
+    given_options = {name: value for name, value in options.items() if value is not None}
+    return json.dumps(parse_override_defaults(http.override_generation_config) | given_options)
 
 
 def read_sampling_defaults(
     target: str, generation_config: str, override: str, gguf: GgufContainer | None = None
 ) -> tuple[SamplingDefaults, Mapping[str, object]]:
-    """Return the default sampling parameters, and the generation config that they come from. Raises UserError."""
+    """Return the default sampling parameters, and the generation config that they come from. Raises UserError.
+
+    `generation_config` and `override` are the values of --generation-config and --override-generation-config.
+    """
     from dspark.targets.generation_config import generation_config as recommended
     from dspark_spark.requests import defaults
 
-    typed = parse_override_defaults(override)
+    overrides = parse_override_defaults(override)
     config = recommended(generation_config, target, gguf)
-    return defaults.read_defaults(config, f"--generation-config {generation_config}", typed), config
+    return defaults.read_defaults(config, f"--generation-config {generation_config}", overrides), config
 
 
 def check_sampling_options(generation_config: str, override: str) -> None:
@@ -216,25 +219,25 @@ def sampling_defaults(
     from dspark.targets import ignored_keys
     from dspark_spark.requests.defaults import OBEYED
 
-    chosen, config = read_sampling_defaults(target, generation_config, override, gguf)
-    is_targets = generation_config in (configs.AUTO, configs.NOTHING)
-    target_config = config if is_targets else configs.generation_config(configs.AUTO, target, gguf)
-    unsupported = ignored_keys.of_sampling(config, OBEYED, target_config)
+    chosen_defaults, config = read_sampling_defaults(target, generation_config, override, gguf)
+    is_from_target = generation_config in (configs.AUTO, configs.NOTHING)
+    target_config = config if is_from_target else configs.generation_config(configs.AUTO, target, gguf)
+    unsupported_keys = ignored_keys.of_sampling(config, OBEYED, target_config)
     # A publisher only recommends its settings, but a Modelfile defines the model that its author has created.
     if (
-        unsupported
+        unsupported_keys
         and generation_config == configs.AUTO
-        and (of_modelfile := sorted(configs.read_ollama_parameters(target).keys() & unsupported))
+        and (modelfile_keys := sorted(configs.read_ollama_parameters(target).keys() & unsupported_keys))
     ):
         raise UserError(
-            f"the Modelfile of {target} sets {', '.join(of_modelfile)}, which dspark lacks: "
+            f"the Modelfile of {target} sets {', '.join(modelfile_keys)}, which dspark lacks: "
             f"create the model without it, or drop all its parameters with --generation-config {configs.NOTHING}"
         )
-    if keys := [*unsupported, *ignored]:
+    if keys := [*unsupported_keys, *ignored]:
         say(f"warning: these settings of the model's files are ignored: {', '.join(keys)}")
-    changed = ", ".join(f"{name} {value}" for name, value in chosen.changed().items())
-    say(f"default sampling parameters: {changed or 'those of the API'}")
-    return chosen
+    changes_text = ", ".join(f"{name} {value}" for name, value in chosen_defaults.changed().items())
+    say(f"default sampling parameters: {changes_text or 'those of the API'}")
+    return chosen_defaults
 
 
 def ignored_by_tokenizer(target: SourceOutline) -> list[str]:
@@ -254,12 +257,12 @@ def ignored_by_tokenizer(target: SourceOutline) -> list[str]:
 def _select_deciding_facts(engine_facts: Mapping[str, object]) -> dict[str, object]:
     """Return the facts that can change an answer.
 
-    The packed engine's instruction sets cannot. Nor can the target's name in the handshake with a drafter worker.
+    This leaves out the packed engine's instruction sets, and the target's name in the handshake with a drafter worker.
     """
-    omitted = ["target_identity"]
+    omitted_names = ["target_identity"]
     if engine_facts.get("engine") == "packed":
-        omitted += ["kernels", "stage_kernels"]
-    return {name: value for name, value in engine_facts.items() if name not in omitted}
+        omitted_names += ["kernels", "stage_kernels"]
+    return {name: value for name, value in engine_facts.items() if name not in omitted_names}
 
 
 def endpoint_settings(
@@ -276,12 +279,12 @@ def endpoint_settings(
 
     if http.repeat_penalty is not None and http.repetition_penalty is None:
         defaults = replace(defaults, repetition_window=DEFAULT_REPEAT_LAST_N)
-    changed: dict[str, object] = dict(defaults.changed())
+    changed_defaults: dict[str, object] = dict(defaults.changed())
     if http.reasoning_budget != HttpOptions().reasoning_budget:
-        changed["reasoning_budget"] = http.reasoning_budget
+        changed_defaults["reasoning_budget"] = http.reasoning_budget
     if http.default_chat_template_kwargs != HttpOptions().default_chat_template_kwargs:
-        changed["default_chat_template_kwargs"] = http.default_chat_template_kwargs
-    default_facts = {"defaults": changed} if changed else {}
+        changed_defaults["default_chat_template_kwargs"] = http.default_chat_template_kwargs
+    default_facts = {"defaults": changed_defaults} if changed_defaults else {}
     hashed_facts: dict[str, object] | None = None
     digest = ""
 
@@ -333,7 +336,10 @@ def _digest_request_defaults(settings: EndpointSettings, tokenizer: ChatTokenize
     values = {
         common_kv.TEMPLATE_FACT: template,
         common_kv.DEFAULTS_FACT: [
-            {name: one if isinstance(one, tuple) else float(one) for name, one in settings.defaults.changed().items()},
+            {
+                name: default_value if isinstance(default_value, tuple) else float(default_value)
+                for name, default_value in settings.defaults.changed().items()
+            },
             settings.reasoning_budget,
         ],
     }
@@ -388,8 +394,8 @@ def serve_endpoint(
         if spark.watch is not None:
             spark.watch.start()
         if endpoint.waits_for_worker and spark.engine.link is not None and not spark.engine.link.wait_up(LINK_WAIT_S):
-            why = spark.engine.link.last_error or "none is listed or has joined"
-            say(f"serving without a worker until there is one: {why}")
+            reason = spark.engine.link.last_error or "none is listed or has joined"
+            say(f"serving without a worker until there is one: {reason}")
         with certificates.watch_expiry(tls, spark.metrics.alarms), garbage.freeze_existing_objects():
             if endpoint.transport:
                 app.state.with_chat_template = lambda template: build_app(
@@ -533,16 +539,16 @@ def ready_lines(http: HttpOptions, model: str) -> list[str]:
     """Return the last lines of a start. Programs wait for the first, whose second word is the endpoint's URL."""
     url = local_url(http.host, http.port)
     script = Path(sys.executable).with_name("dspark")  # `make serve` runs it from an environment that is not active
-    words = ["dspark" if shutil.which("dspark") or not script.is_file() else _shorten_path(script), "chat"]
+    chat_command = ["dspark" if shutil.which("dspark") or not script.is_file() else _shorten_path(script), "chat"]
     if url != DEFAULT_URL:
-        words += ["--url", url]
+        chat_command += ["--url", url]
     if key_file := key_file_for_clients(http):
-        words += ["--api-key-file", str(key_file)]
+        chat_command += ["--api-key-file", str(key_file)]
     elif http.api_key or http.api_key_file:
-        words += ["--api-key", "KEY"]
+        chat_command += ["--api-key", "KEY"]
     return [
         f"ready: {url} (open it in a browser to chat)" if http.ui else f"ready: {url}",
-        f"  in a terminal:   {packages.quote_command(words)}",
+        f"  in a terminal:   {packages.quote_command(chat_command)}",
         f"  OpenAI clients:  {url}/v1",
         f"  the model:       {model}",
     ]

@@ -44,7 +44,7 @@ _REMEDIES = {
 def _rank_process(
     place: RankPlacement, options: ModelOptions, link: LinkOptions, command: list[str], facts: dict[str, str]
 ) -> RankProcess:
-    """Describe this rank, adding to `facts` those that verifiers and workers both compare. Raises UserError."""
+    """Describe this rank, with `facts` plus the facts that verifiers and workers both compare. Raises UserError."""
     from dspark.app.serving.rank_process import RankProcess
     from dspark.native import step_library
     from dspark_proto.transports import TransportError
@@ -56,7 +56,7 @@ def _rank_process(
     except TransportError as error:
         raise UserError(f"--secret-file {error}") from None
     dtype = process_setup.resolve_runtime(options).dtype
-    common = {
+    common_facts = {
         "dspark's version": __version__,
         "the role": command[0],
         "--pipeline-parallel-size": str(place.options.pipeline_parallel_size),
@@ -67,10 +67,10 @@ def _rank_process(
         "--dtype": dtype,
     }
     if options.device == "cpu" and dtype != "bf16":
-        common["the compiled library"] = "none" if step_library.library() is None else "one"
+        common_facts["the compiled library"] = "none" if step_library.library() is None else "one"
     if not dtype.startswith("packed"):
-        common[_TORCH_VERSION] = packages.torch_version() or "none"
-    return RankProcess(place, command, options.device, common | facts, secret, _REMEDIES, link.private_network)
+        common_facts[_TORCH_VERSION] = packages.torch_version() or "none"
+    return RankProcess(place, command, options.device, common_facts | facts, secret, _REMEDIES, link.private_network)
 
 
 def _digest(config: object) -> str:
@@ -89,39 +89,44 @@ def run_worker(place: RankPlacement, options: ModelOptions, link: LinkOptions, s
     from dspark.targets.identity import tokenizer_hash
     from dspark_workers.server import find_drafter, follow, plan_drafter
 
-    source, kind, spec, loading = find_drafter(settings)
+    source, kind, drafter_spec, load_settings = find_drafter(settings)
     if kind is mtp:
         raise UserError(mtp.ONE_RANK)
-    if isinstance(spec, ModelSpec):
-        spec.engine(replace(loading.options, ranks=place.size))  # raises where no engine lets ranks share it
-    sizes = kind.sizes(spec.location)
-    identity = spec.compatibility(source, tokenizer_hash(source.tokenizer()))
+    if isinstance(drafter_spec, ModelSpec):
+        # raises where no engine lets ranks share it
+        drafter_spec.engine(replace(load_settings.options, ranks=place.size))
+    sizes = kind.sizes(drafter_spec.location)
+    identity = drafter_spec.compatibility(source, tokenizer_hash(source.tokenizer()))
     check_ranks(sizes, place.size)
     if options.max_context is AUTO:
         # Ranks that are started separately must choose the same context, so they plan from their total memory.
         device_count = place.device_count(options.device)
-        plan = plan_drafter(spec, loading, chooses_context=True, device_count=device_count, total=not place.owns_group)
+        plan = plan_drafter(
+            drafter_spec, load_settings, chooses_context=True, device_count=device_count, total=not place.owns_group
+        )
         options = replace(options, max_context=plan.shape.max_context)
         settings = replace(settings, max_context=plan.shape.max_context)
-    weights = spec.weights_digest(source.digest_whole_files) if isinstance(spec, CheckpointSpec) else None
+    drafter_digest = (
+        drafter_spec.weights_digest(source.digest_whole_files) if isinstance(drafter_spec, CheckpointSpec) else None
+    )
     facts = {
         "--target (digest of its weights)": identity.target_identity,
-        "--drafter (digest of its weights)": weights or identity.draft_identity,
+        "--drafter (digest of its weights)": drafter_digest or identity.draft_identity,
         "--drafter (digest of its config)": _digest(sizes),
         "--engine": options.engine,
         "--max-context": str(options.max_context),
-        "--draft-block-size": str(loading.block_size),
-        "--draft-reach": str(spec.draft_window or 0),
+        "--draft-block-size": str(load_settings.block_size),
+        "--draft-reach": str(drafter_spec.draft_window or 0),
     }
     del source  # it holds the target's vocabulary
-    words = [
+    arguments = [
         *binding.arguments(process_setup.pin_runtime(options), without=ModelOptions.TARGET_ONLY),
         "--drafter",
-        spec.location.as_posix(),
+        drafter_spec.location.as_posix(),
     ]
-    words += ["--draft-block-size", str(settings.draft_block_size)] if settings.draft_block_size else []
-    words += ["--draft-reach", str(settings.draft_reach)] if settings.draft_reach is not None else []
-    with _rank_process(place, options, link, ["worker", *words], facts).joined() as group:
+    arguments += ["--draft-block-size", str(settings.draft_block_size)] if settings.draft_block_size else []
+    arguments += ["--draft-reach", str(settings.draft_reach)] if settings.draft_reach is not None else []
+    with _rank_process(place, options, link, ["worker", *arguments], facts).joined() as group:
         if place.rank == 0:
             worker_setup.serve_drafts(replace(settings, group=group))
         else:
@@ -148,11 +153,12 @@ def verifier_process(
         facts[_TORCH_VERSION] = packages.torch_version() or "none"
     if place.is_pipeline:  # it sizes the ring buffers of sliding windows
         facts["the longest image span (--image-max-tokens)"] = str(engine.description.max_image_span_tokens)
-    omitted = set(ModelOptions.DRAFT_ONLY)
+    omitted_options = set(ModelOptions.DRAFT_ONLY)
     if options.kv_cache_dtype == "auto":
-        omitted.update(ModelOptions.KV_CACHE_TYPES)  # or the other ranks would get fp16 instead of rank 0's default
-    words = binding.arguments(process_setup.pin_runtime(options), without=omitted)
-    return _rank_process(place, options, link, ["spark", *words], facts)
+        # or the other ranks would get fp16 instead of rank 0's default
+        omitted_options.update(ModelOptions.KV_CACHE_TYPES)
+    arguments = binding.arguments(process_setup.pin_runtime(options), without=omitted_options)
+    return _rank_process(place, options, link, ["spark", *arguments], facts)
 
 
 def follow_verifier(place: RankPlacement, options: ModelOptions, link: LinkOptions) -> None:

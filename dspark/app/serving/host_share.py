@@ -1,6 +1,6 @@
 """Divides a host's cores and RAM among the replicas that a cluster file puts on it.
 
-The rule is that of --data-parallel-size: equal parts, unless the user has chosen otherwise. `dspark launch` only
+As with --data-parallel-size, they get equal parts, unless the user has chosen otherwise. `dspark launch` only
 counts the replicas, and passes that number in `VARIABLE`. Each replica computes its own part, because the host's size
 is unknown when a systemd unit is written. During a rolling update, a replica starts beside its *predecessor*.
 """

@@ -32,11 +32,15 @@ def is_possible(model: ResolvedModel) -> bool:
     pair = model.pair
     if pair.drafter is None or pair.is_named or not pair.drafts_locally or pair.engine.name != PACKED:
         return False
-    spec = pair.drafter.config
+    drafter_config = pair.drafter.config
     options = process_setup.draft_engine_options(model.requested)
-    if isinstance(spec, ModelSpec):
-        return spec.engine(options).name == PACKED
-    return isinstance(spec, CheckpointSpec) and options.packed and packed_drafter.is_supported(spec.network)
+    if isinstance(drafter_config, ModelSpec):
+        return drafter_config.engine(options).name == PACKED
+    return (
+        isinstance(drafter_config, CheckpointSpec)
+        and options.packed
+        and packed_drafter.is_supported(drafter_config.network)
+    )
 
 
 class LateDrafter:

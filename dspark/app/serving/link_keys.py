@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 
 def check_key_sets(link: LinkOptions) -> None:
     """Raise UserError for an incomplete set of CURVE or TLS files."""
-    curve = (link.curve_secret_key, link.curve_clients or link.curve_server_key)
-    tls = (link.tls_ca, link.tls_certificate, link.tls_key)
-    if any(curve) and not all(curve):
+    curve_files = (link.curve_secret_key, link.curve_clients or link.curve_server_key)
+    tls_files = (link.tls_ca, link.tls_certificate, link.tls_key)
+    if any(curve_files) and not all(curve_files):
         raise UserError("--curve-*: give both the secret key and the file of public keys")
-    if any(tls) and not all(tls):
+    if any(tls_files) and not all(tls_files):
         raise UserError("--tls-*: give all of --tls-ca, --tls-certificate and --tls-key")
 
 
@@ -45,27 +45,31 @@ def link_security(link: LinkOptions) -> Security:
     from dspark_proto.transports.security import read_secret
 
     check_key_sets(link)
-    secret = link.secret_file
-    secret_key = link.curve_secret_key
-    peers = link.curve_clients or link.curve_server_key
+    secret_file = link.secret_file
+    curve_key_file = link.curve_secret_key
+    peer_keys_file = link.curve_clients or link.curve_server_key
     ca = link.tls_ca
     certificate = link.tls_certificate
-    key = link.tls_key
-    if secret:
-        _readable("--secret-file", read_secret, secret)
-    if secret_key and peers:
+    tls_key_file = link.tls_key
+    if secret_file:
+        _check_readable("--secret-file", read_secret, secret_file)
+    if curve_key_file and peer_keys_file:
         from dspark_proto.transports.curve import read_public_keys, read_secret_key
 
-        _readable("--curve-secret-key", read_secret_key, secret_key)
-        _readable("--curve-clients" if link.curve_clients else "--curve-server-key", read_public_keys, peers)
-        if not link.curve_clients and (count := len(read_public_keys(peers))) > 1:
-            raise UserError(f"--curve-server-key {peers}: holds {count} keys: give the worker's public key alone")
-    tls = TlsFiles(ca, certificate, key) if ca and certificate and key else None
+        _check_readable("--curve-secret-key", read_secret_key, curve_key_file)
+        _check_readable(
+            "--curve-clients" if link.curve_clients else "--curve-server-key", read_public_keys, peer_keys_file
+        )
+        if not link.curve_clients and (count := len(read_public_keys(peer_keys_file))) > 1:
+            raise UserError(
+                f"--curve-server-key {peer_keys_file}: holds {count} keys: give the worker's public key alone"
+            )
+    tls = TlsFiles(ca, certificate, tls_key_file) if ca and certificate and tls_key_file else None
     if tls:
         _check_tls(tls)
     return Security(
-        psk_file=secret,
-        curve=CurveFiles(secret_key, peers) if secret_key and peers else None,
+        psk_file=secret_file,
+        curve=CurveFiles(curve_key_file, peer_keys_file) if curve_key_file and peer_keys_file else None,
         tls=tls,
         private_network=link.private_network,
     )
@@ -78,12 +82,15 @@ def _check_tls(files: TlsFiles) -> None:
     try:
         client_context(files)
     except TransportError as error:
-        options = {f"{files.key}:": "--tls-key", f"{files.ca}:": "--tls-ca"}
-        option = next((flag for start, flag in options.items() if str(error).startswith(start)), "--tls-certificate")
+        flag_by_error_prefix = {f"{files.key}:": "--tls-key", f"{files.ca}:": "--tls-ca"}
+        option = next(
+            (flag for prefix, flag in flag_by_error_prefix.items() if str(error).startswith(prefix)),
+            "--tls-certificate",
+        )
         raise UserError(f"{option} {error}") from None
 
 
-def _readable(option: str, read: Callable[[Path], object], path: Path) -> None:
+def _check_readable(option: str, read: Callable[[Path], object], path: Path) -> None:
     from dspark_proto.transports import TransportError
 
     try:

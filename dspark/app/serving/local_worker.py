@@ -96,7 +96,7 @@ class LocalWorkers:
 
     def __init__(self, workers: Sequence[LocalWorker]) -> None:
         self._workers = list(workers)
-        self._stopped: list[LocalWorker] = []
+        self._stopped_workers: list[LocalWorker] = []
         self.endpoints = [worker.endpoint for worker in workers]
 
     def security_of(self, endpoint: str) -> Security:
@@ -106,13 +106,13 @@ class LocalWorkers:
     @property
     def is_ready(self) -> bool:
         """Whether all workers have been started, and at least one has become ready since."""
-        return not self._stopped and any(worker.was_ready_since_start for worker in self._workers)
+        return not self._stopped_workers and any(worker.was_ready_since_start for worker in self._workers)
 
     def start(self) -> None:
-        """Start the stopped workers again. If one fails to spawn, the next call continues with that one."""
-        while self._stopped:
-            self._stopped[0].start()
-            del self._stopped[0]
+        """Start the stopped workers again. If a worker fails to spawn, the next call continues with that worker."""
+        while self._stopped_workers:
+            self._stopped_workers[0].start()
+            del self._stopped_workers[0]
 
     def drop(self, worker: LocalWorker) -> None:
         """Stop a worker for good. Call this before the verifier starts to serve."""
@@ -123,7 +123,7 @@ class LocalWorkers:
     def stop(self) -> int | None:
         """Stop all workers. Return the bytes of memory that this frees, or None if that is unknown."""
         freed_bytes = sum(worker.private_bytes() for worker in self._workers)
-        self._stopped = list(self._workers)
+        self._stopped_workers = list(self._workers)
         stop_all(self._workers)
         return freed_bytes or None
 

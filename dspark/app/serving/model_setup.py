@@ -154,19 +154,25 @@ def resolve(
 ) -> ResolvedModel:
     """Choose the drafter and the image encoder, plan the memory, and download all of them.
 
-    `workers` counts the local workers, and `has_remote_workers` says that other machines can draft if those do not
-    fit. `free` replaces this machine's free memory in the plan, because paired machines compute parts of the target:
-    as pipeline stages, or with `has_paired_rank` as a rank. `draft_block_size` and `has_guests` may rule out a drafter.
+    `workers` counts the local workers, and `has_remote_workers` says that other machines can draft if the local
+    workers do not fit. `draft_block_size` and `has_guests` may rule out a drafter.
+    `free` replaces this machine's free memory in the plan, because paired machines compute parts of the target:
+    as pipeline stages, or with `has_paired_rank` as a rank.
     With `may_get_stages`, paired machines become pipeline stages whenever they come, so the caches can grow with them.
     """
     from dspark.startup import encoder_choice, steps
     from dspark.startup.drafter_choice import CompanionTerms
     from dspark.startup.speculative import parse
 
-    llama_workers = workers if draft_shortlist is None else 0  # llama.cpp cannot draft from a shortlist
-    terms = CompanionTerms(process_setup.draft_engine_options(options), draft_block_size, has_guests)
+    llama_worker_count = workers if draft_shortlist is None else 0  # llama.cpp cannot draft from a shortlist
+    companion_terms = CompanionTerms(process_setup.draft_engine_options(options), draft_block_size, has_guests)
     pair = steps.choose(
-        target, parse(speculative), say, worker_origin=worker_origin, local_workers=llama_workers, terms=terms
+        target,
+        parse(speculative),
+        say,
+        worker_origin=worker_origin,
+        local_workers=llama_worker_count,
+        terms=companion_terms,
     )
     encoder = encoder_choice.choose(target, image_request(options), say, has_paired_rank=has_paired_rank)
     pair = replace(pair, encoder=encoder)
@@ -184,7 +190,7 @@ def resolve(
     return replace(model, pair=pair, image_encoder=encoder_choice.open_encoder(pair.encoder, pair.engine, say))
 
 
-def _allow_growth(model: ResolvedModel, workers: int, options: ModelOptions) -> ResolvedModel:
+def _allow_growth(model: ResolvedModel, worker_count: int, options: ModelOptions) -> ResolvedModel:
     """Return the model with the largest sizes that other machines could allow. The planned ones become its limits."""
     from dspark.startup import steps
     from dspark.startup.memory_use import CacheShape
@@ -193,20 +199,20 @@ def _allow_growth(model: ResolvedModel, workers: int, options: ModelOptions) -> 
         return model
     worker_options = process_setup.draft_engine_options(options)
     try:
-        plan = steps.plan_last_stage(model.pair, memory_request(options), worker_options, workers)
+        plan = steps.plan_last_stage(model.pair, memory_request(options), worker_options, worker_count)
     except UserError:  # this machine is too small for the drafter's cache, whatever the others have
         return model
-    planned = model.planned
+    planned_limits = model.planned
     shape = CacheShape(
-        slots=max(planned.slots, plan.shape.slots),
-        max_context=max(planned.max_context, min(plan.shape.max_context, _find_common_context(model))),
-        kv_cache_tokens=max(planned.kv_cache_tokens, plan.shape.kv_cache_tokens),
+        slots=max(planned_limits.slots, plan.shape.slots),
+        max_context=max(planned_limits.max_context, min(plan.shape.max_context, _find_common_context(model))),
+        kv_cache_tokens=max(planned_limits.kv_cache_tokens, plan.shape.kv_cache_tokens),
     )
     return replace(
         model,
         shape=shape,
         prefix_cache_gib=max(model.prefix_cache_gib, plan.prefix_cache_gib),
-        first_limits=planned,
+        first_limits=planned_limits,
     )
 
 
@@ -218,7 +224,7 @@ def _find_common_context(model: ResolvedModel) -> int:
     return model.shape.max_context if advice.peer_urls else UNLIMITED  # the plan has taken those peers' context
 
 
-def _allow_preferred_context(model: ResolvedModel, workers: int) -> ResolvedModel:
+def _allow_preferred_context(model: ResolvedModel, worker_count: int) -> ResolvedModel:
     """Let guests lengthen the short context of a model that fits this machine, up to the preferred length."""
     from dspark.startup.layout import PREFERRED_CONTEXT_TOKENS
 
@@ -230,7 +236,7 @@ def _allow_preferred_context(model: ResolvedModel, workers: int) -> ResolvedMode
     )
     if not is_short:
         return model
-    return _allow_growth(model, workers, replace(options, kv_cache_tokens=kv_cache_tokens))
+    return _allow_growth(model, worker_count, replace(options, kv_cache_tokens=kv_cache_tokens))
 
 
 def fit(
@@ -241,7 +247,7 @@ def fit(
     has_remote_workers: bool = False,
     free: MemoryAmount | None = None,
 ) -> ResolvedModel:
-    """Plan the memory for a pair and its local `workers`."""
+    """Plan the memory for a pair and its local `workers`. The parameters are as in `resolve`."""
     from dspark.startup import steps
 
     advice = common_kv.ReplicaKvAdvice.read()

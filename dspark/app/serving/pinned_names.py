@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def of_target(located: LocatedTarget) -> str:
-    """Return the path of a model that was downloaded from the hub, and the name of any other."""
+    """Return the path of a model that was downloaded from the hub, and the name of any other model."""
     from dspark.targets.source import DirectorySource
 
     if not located.files.is_whole or "snapshots" not in located.files.path.parts:
@@ -54,12 +54,12 @@ def locate_models(arguments: Sequence[str]) -> list[str]:
     """Return the arguments of a child that starts now, so that it opens the kept files. Raises WeightsChangedError."""
     from dspark.models.files import kept_files
 
-    located = list(arguments)
+    located_arguments = list(arguments)
     for index, option in enumerate(arguments[:-1]):
         if option in ("--target", "--drafter"):
             prefix, model = _split_method(arguments[index + 1])
-            located[index + 1] = prefix + kept_files.locate_name(model)
-    return located
+            located_arguments[index + 1] = prefix + kept_files.locate_name(model)
+    return located_arguments
 
 
 def _split_method(name: str) -> tuple[str, str]:

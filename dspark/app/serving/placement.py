@@ -13,7 +13,7 @@ from dspark.process.access import host_names
 from dspark.startup.request import AUTO
 
 MASTER_PORT = 29500
-_TORCHRUN = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
+_TORCHRUN_VARIABLES = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ class RankPlacement:
 
     @property
     def meeting_address(self) -> str:
-        """The address at which the ranks meet. Those of one node stay off the network, whatever torchrun names."""
+        """The address at which the ranks meet. Ranks on one node stay off the network, whatever torchrun names."""
         return "127.0.0.1" if self.is_one_node and not self.options.master_addr else self.address
 
     @property
@@ -80,44 +80,44 @@ class RankPlacement:
         device = requested.device
         if threads is AUTO and "OMP_NUM_THREADS" not in os.environ:
             threads = max(1, cores.choose().threads // self.local_size)
-        kind, _, first = device.partition(":")
-        if kind == "cuda" and (first.isdigit() or not first):
-            device = f"cuda:{int(first or 0) + self.local_rank}"
+        device_type, _, first_gpu_index = device.partition(":")
+        if device_type == "cuda" and (first_gpu_index.isdigit() or not first_gpu_index):
+            device = f"cuda:{int(first_gpu_index or 0) + self.local_rank}"
         return replace(requested, threads=threads, device=device)
 
 
 def place(options: ParallelismOptions, environment: MutableMapping[str, str] = os.environ) -> RankPlacement:
     """Return this process's place. Raises UserError for options that contradict each other or the environment."""
-    if all(name in environment for name in _TORCHRUN) and environment["WORLD_SIZE"] != "1":
+    if all(name in environment for name in _TORCHRUN_VARIABLES) and environment["WORLD_SIZE"] != "1":
         systems.need_posix("a rank of torchrun")
         return _from_torchrun(options, environment)
-    nodes = options.nnodes
-    node = options.node_rank
+    node_count = options.nnodes
+    node_rank = options.node_rank
     address = options.master_addr
     size_flag, given_size = _read_size(options)
-    size = given_size or nodes
+    size = given_size or node_count
     if size > 1:
         systems.need_posix(f"{size_flag} {size}")
-    if size % nodes:
-        raise UserError(f"{size_flag} {size} counts the ranks of all nodes: give a multiple of {nodes}")
-    if node >= nodes:
-        raise UserError(f"--node-rank {node}: nodes count from 0, and --nnodes is {nodes}")
-    if options.headless and not node:
+    if size % node_count:
+        raise UserError(f"{size_flag} {size} counts the ranks of all nodes: give a multiple of {node_count}")
+    if node_rank >= node_count:
+        raise UserError(f"--node-rank {node_rank}: nodes count from 0, and --nnodes is {node_count}")
+    if options.headless and not node_rank:
         raise UserError("--headless: node 0 serves; give this node its --node-rank")
-    if nodes > 1 and not address:
-        raise UserError(f"--nnodes {nodes}: give every node the address of node 0 as --master-addr")
+    if node_count > 1 and not address:
+        raise UserError(f"--nnodes {node_count}: give every node the address of node 0 as --master-addr")
     if address and not host_names.is_well_formed(address):
         raise UserError(f"--master-addr {address}: it is malformed: give the address or the name of node 0")
     local_rank = options.local_rank
-    local_size = size // nodes
+    local_size = size // node_count
     return RankPlacement(
         options,
-        node * local_size + local_rank,
+        node_rank * local_size + local_rank,
         size,
         local_rank,
         local_size,
         (address or "127.0.0.1").strip("[]"),
-        options.master_port or (MASTER_PORT if nodes > 1 else 0),
+        options.master_port or (MASTER_PORT if node_count > 1 else 0),
         starts_others=local_rank == 0,
     )
 
@@ -135,9 +135,9 @@ def ignore_torchrun(environment: MutableMapping[str, str] = os.environ) -> None:
 
 
 def _from_torchrun(options: ParallelismOptions, environment: MutableMapping[str, str]) -> RankPlacement:
-    def number(name: str, default: str = "") -> int:
-        if not (text := environment.get(name, default)).isdecimal():
-            raise UserError(f"{name}={text!r} in the environment is not a number: correct or unset it")
+    def number(variable: str, default: str = "") -> int:
+        if not (text := environment.get(variable, default)).isdecimal():
+            raise UserError(f"{variable}={text!r} in the environment is not a number: correct or unset it")
         return int(text)
 
     rank = number("RANK")
@@ -149,15 +149,17 @@ def _from_torchrun(options: ParallelismOptions, environment: MutableMapping[str,
     has_address = bool(address) and host_names.is_well_formed(address)
     if rank >= size or not has_address or not 0 < port < 65536:
         raise UserError("the environment needs a RANK below WORLD_SIZE, a MASTER_ADDR, and a MASTER_PORT up to 65535")
-    for flag, given, name, found in (
+    for flag, option_value, variable, environment_value in (
         (*_read_size(options), "WORLD_SIZE", size),
         ("--nnodes", options.nnodes > 1 and options.nnodes, "WORLD_SIZE", size // local_size),
         ("--node-rank", options.node_rank, "RANK", rank // local_size),
         ("--master-addr", options.master_addr, "MASTER_ADDR", address),
         ("--master-port", options.master_port, "MASTER_PORT", port),
     ):
-        if given and given != found:
-            raise UserError(f"{flag} {given} contradicts {name}={environment[name]} in the environment: remove one")
+        if option_value and option_value != environment_value:
+            raise UserError(
+                f"{flag} {option_value} contradicts {variable}={environment[variable]} in the environment: remove one"
+            )
     ignore_torchrun(environment)  # for the workers that `serve` starts
     port_is_torchruns = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     return RankPlacement(

@@ -23,25 +23,25 @@ def take_port(host: str, port: int) -> list[socket.socket]:
 
     Port 0 takes a free one, the same on every address. Raises UserError that names the option and the remedy.
     """
-    taken: list[socket.socket] = []
-    for family, address in _addresses(host, port):
-        if port == 0 and taken:
-            address = (address[0], number(taken), *address[2:])
+    bound_sockets: list[socket.socket] = []
+    for family, address in _resolve_addresses(host, port):
+        if port == 0 and bound_sockets:
+            address = (address[0], number(bound_sockets), *address[2:])
         try:
-            taken.append(_bound(family, address))
+            bound_sockets.append(_bind_socket(family, address))
         except OSError as error:
-            if taken and error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
+            if bound_sockets and error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
                 continue  # a name may stand for an IPv6 address that this machine does not have
-            for other in taken:
-                other.close()
-            raise _explained(error, host, address[1]) from None
-    return taken
+            for bound_socket in bound_sockets:
+                bound_socket.close()
+            raise _explain_bind_error(error, host, address[1]) from None
+    return bound_sockets
 
 
 def allow_restart(sockets: list[socket.socket]) -> None:
     """Let the next server bind the port while closed connections linger. Call this just before the sockets listen."""
-    for one in sockets:
-        system.allow_rebinding(one)
+    for bound_socket in sockets:
+        system.allow_rebinding(bound_socket)
 
 
 def number(sockets: list[socket.socket]) -> int:
@@ -64,17 +64,17 @@ def port_in_use(host: str, port: object) -> UserError:
     return UserError(f"--port {port}: another program has it on {host}: end that one, or give another port")
 
 
-def _addresses(host: str, port: int) -> list[Address]:
+def _resolve_addresses(host: str, port: int) -> list[Address]:
     if not host_names.is_well_formed(host):
         raise UserError(f"--host {host}: it is malformed: give an address or a name of this machine")
     try:
-        found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        address_infos = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except OSError as error:
         raise UserError(f"--host {host}: {error.strerror}: give an address or a name of this machine") from None
-    return list(dict.fromkeys((family, address) for family, _, _, _, address in found))
+    return list(dict.fromkeys((family, address) for family, _, _, _, address in address_infos))
 
 
-def _bound(family: int, address: tuple[Any, ...]) -> socket.socket:
+def _bind_socket(family: int, address: tuple[Any, ...]) -> socket.socket:
     """Return a bound socket, with SO_REUSEADDR only if that is needed.
 
     Without it, the port is held against a second server that loads at the same time. With it, a port can be bound while
@@ -84,16 +84,16 @@ def _bound(family: int, address: tuple[Any, ...]) -> socket.socket:
     for reuse in (0, 1):
         if reuse and _has_listener(family, address):
             raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
-        new = socket.socket(family, socket.SOCK_STREAM)
+        new_socket = socket.socket(family, socket.SOCK_STREAM)
         if reuse:
-            system.allow_rebinding(new)
+            system.allow_rebinding(new_socket)
         if family == socket.AF_INET6:
-            new.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            new_socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         try:
-            new.bind(address)
-            return new
+            new_socket.bind(address)
+            return new_socket
         except OSError as error:
-            new.close()
+            new_socket.close()
             if reuse or error.errno != errno.EADDRINUSE:
                 raise
     raise AssertionError("the second try returns or raises")
@@ -107,7 +107,7 @@ def _has_listener(family: int, address: tuple[Any, ...]) -> bool:
         return probe.connect_ex((host, *address[1:])) == 0
 
 
-def _explained(error: OSError, host: str, port: object) -> UserError:
+def _explain_bind_error(error: OSError, host: str, port: object) -> UserError:
     if error.errno == errno.EADDRINUSE:
         return port_in_use(host, port)
     if error.errno == errno.EACCES:

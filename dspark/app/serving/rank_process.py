@@ -36,7 +36,7 @@ _FOLLOWER_GRACE_S = 1.0
 """The time that a rank gets to exit by itself after its group has ended."""
 _LEADER_GRACE_S = 4.0
 """The same time for rank 0, which must also tell its clients."""
-_FOLLOWER_PATIENCE_S = 1e6
+_FOLLOWER_STEP_DEADLINE_S = 1e6
 """The step deadline of a rank that rank 0 has started, which is in effect none.
 
 Ctrl-Z stops only rank 0, which is no failure. Such a rank ends with rank 0 anyway, which enforces the real deadline.
@@ -70,22 +70,24 @@ class RankProcess:
         """
         options = self.place.options
         is_child_of_rank_0 = options.local_rank > 0 and self.place.is_one_node
-        left = threading.Event()
+        has_left_block = threading.Event()
 
         def end_if_stuck(reason: str) -> None:
-            if not left.wait(_FOLLOWER_GRACE_S if self.place.rank else _LEADER_GRACE_S) and is_stuck():
+            if not has_left_block.wait(_FOLLOWER_GRACE_S if self.place.rank else _LEADER_GRACE_S) and is_stuck():
                 _exit(reason)
 
         with ExitStack() as stack:
             group = RankGroup(
                 self._meet(stack),
                 options.load_deadline_s,
-                _FOLLOWER_PATIENCE_S if is_child_of_rank_0 else options.step_deadline_s,
+                _FOLLOWER_STEP_DEADLINE_S if is_child_of_rank_0 else options.step_deadline_s,
                 compact=options.rank_exchange == "compact",
             )
             stack.callback(group.close)
-            stack.callback(left.set)
-            group.heartbeats.on_end(lambda why: threading.Thread(target=end_if_stuck, args=[why], daemon=True).start())
+            stack.callback(has_left_block.set)
+            group.heartbeats.on_end(
+                lambda end_reason: threading.Thread(target=end_if_stuck, args=[end_reason], daemon=True).start()
+            )
             if not self.is_quiet:
                 group.on_start = lambda: _on_group_start(group)
             group.on_idle = device_health.DeviceWatch(self.device).poll
@@ -115,34 +117,42 @@ class RankProcess:
             from dspark.parallel.torch_backend import torchrun_port
 
             port = torchrun_port(place.address, place.port, port if listener else None, place.options.join_deadline_s)
-        others = range(1, place.local_size if place.starts_others else 1)
-        children = {number: stack.enter_context(self._child(number, port, secret)) for number in others}
+        child_local_ranks = range(1, place.local_size if place.starts_others else 1)
+        children = {
+            local_rank: stack.enter_context(self._child(local_rank, port, secret)) for local_rank in child_local_ranks
+        }
 
         def check() -> None:
-            for number, child in children.items():
+            for local_rank, child in children.items():
                 if (status := child.poll()) is not None:
-                    error = UserError if status == 2 else GroupBrokenError
-                    raise error(f"rank {number} ended with status {status} before it joined: see its lines above")
+                    error_type = UserError if status == 2 else GroupBrokenError
+                    raise error_type(
+                        f"rank {local_rank} ended with status {status} before it joined: see its lines above"
+                    )
 
         if not place.owns_group and not place.options.local_rank:
             console.say(
                 f"rank {place.rank} of {place.size} waits for the others at {place.meeting_address} port {port}"
             )
         encrypts = not (place.is_one_node or self.private_network)
-        me = rendezvous.RankInfo(
+        rank_info = rendezvous.RankInfo(
             place.rank, place.size, self.facts, place.options.join_deadline_s, secret, self.remedies, encrypts
         )
-        return rendezvous.gather(listener, me, check) if listener else rendezvous.join(place.meeting_address, port, me)
+        return (
+            rendezvous.gather(listener, rank_info, check)
+            if listener
+            else rendezvous.join(place.meeting_address, port, rank_info)
+        )
 
     @contextmanager
     def _child(self, local_rank: int, port: int, secret: bytes) -> Iterator[subprocess.Popen[bytes]]:
         """Run another rank. It reads the secret from its standard input, and exits when that pipe closes."""
         options = replace(self.place.options, local_rank=local_rank, master_port=port)
-        without = options.SPARK_ONLY if self.command[0] == "worker" else ()
-        words = [*pinned_names.locate_models(self.command), *binding.arguments(options, without=without)]
-        words += logs.child_arguments()
-        words += ["--private-network"] if self.private_network else []
-        command = [sys.executable, "-P", "-m", "dspark.cli", *words]
+        omitted_options = options.SPARK_ONLY if self.command[0] == "worker" else ()
+        arguments = [*pinned_names.locate_models(self.command), *binding.arguments(options, without=omitted_options)]
+        arguments += logs.child_arguments()
+        arguments += ["--private-network"] if self.private_network else []
+        command = [sys.executable, "-P", "-m", "dspark.cli", *arguments]
         stdout = subprocess.DEVNULL if self.is_quiet else None
         with system.Subprocess(command, stdin=subprocess.PIPE, stdout=stdout, bufsize=0) as child:
             try:

@@ -68,7 +68,7 @@ class PartSource(ABC):
     keeps_engine = True
     """Whether a lost target can be replaced within its engine."""
     never_gives_up = True
-    """Whether the server goes on after too many losses. Those then end only the running requests."""
+    """Whether the server goes on after too many losses. Too many losses then end only the running requests."""
     can_serve_alone = False
     """Whether the host can load the whole target instead, so that no number of losses has to end a request."""
     max_wait_s = math.inf
@@ -102,7 +102,7 @@ class PartSource(ABC):
 
 
 class SplitServer:
-    """The owner of a split model. It calls `on_taking_port` before anything of its own answers on the port."""
+    """Loads and serves a split model. It calls `on_taking_port` before its engine or placeholder takes the port."""
 
     def __init__(
         self,
@@ -120,7 +120,7 @@ class SplitServer:
         self._placeholder_lock = threading.Lock()
         self._spark: LoadedVerifier | None = None
         self._group = ExitStack()
-        self._losses = LossLimit()
+        self._loss_limit = LossLimit()
         self._has_given_up = False
         self._waiting_since_s: float | None = None
 
@@ -157,7 +157,7 @@ class SplitServer:
         """
         spark = self._spark
         if spark is None:
-            self._show(reason)
+            self._start_placeholder(reason)
             return
         spark.load_target.forget_group()
         spark.engine.outage = f"{self._source.what} is down: {reason}" if refuses_requests else None
@@ -173,7 +173,7 @@ class SplitServer:
     def report_loading(self, note: str) -> None:
         """Say that the wait is over, and what is being loaded."""
         if self._spark is None:
-            self._show(note)
+            self._start_placeholder(note)
 
     def replace_target(self, hand_over: HandOverLimits | None) -> Future[None] | None:
         """Have the engine end its group between two steps, and load the next one. Return None if there is no engine."""
@@ -184,7 +184,7 @@ class SplitServer:
         """End the engine and its requests because a part is lost. Any thread may call this."""
         if (spark := self._spark) is not None:
             if not self.is_draining:
-                self._show(reason)
+                self._start_placeholder(reason)
             spark.engine.fail(GroupBrokenError(reason))
 
     @property
@@ -197,28 +197,28 @@ class SplitServer:
         """End any group, and `load` on the next one."""
         self._group.close()
         with ExitStack() as on_failure:
-            parts = on_failure.enter_context(self._source.form_group(self))
+            placement = on_failure.enter_context(self._source.form_group(self))
             self._waiting_since_s = None
-            loaded = load(parts)
+            loaded = load(placement)
             self._group.push(on_failure.pop_all())
-        parts.on_loaded()
+        placement.on_loaded()
         return loaded
 
-    def _load_engine(self, parts: TargetPlacement) -> LoadedVerifier:
-        self._spark = self._verifier.load(parts.group, parts.stage_layers, parts.limits)
+    def _load_engine(self, placement: TargetPlacement) -> LoadedVerifier:
+        self._spark = self._verifier.load(placement.group, placement.stage_layers, placement.limits)
         self._has_given_up = False
         return self._spark
 
     def _load_target(self, spark: LoadedVerifier) -> Target:
         """Load the next target of a running engine, in its thread."""
 
-        def load(parts: TargetPlacement) -> Target:
+        def load(placement: TargetPlacement) -> Target:
             core = spark.engine.core
             spark.engine.outage = None
-            core.cache_limits = parts.limits or core.cache_limits
+            core.cache_limits = placement.limits or core.cache_limits
             if core.rounds.choice:
                 core.rounds.choice.change_target()  # another drafter may be the best one for passes of another length
-            return spark.load_target(parts.group, layers=parts.stage_layers)
+            return spark.load_target(placement.group, layers=placement.stage_layers)
 
         return self._load(load)
 
@@ -226,13 +226,13 @@ class SplitServer:
         """Load a target in place of one that was lost. A loss during the load counts as one more."""
         requests = spark.engine.core.scheduler.list_requests()
         tokens_by_request = {sequence.request.request_id: len(sequence.tokens) for sequence in requests}
-        self._losses.note_progress(spark.engine.decode_pass_count, tokens_by_request)
-        while self._source.can_serve_alone or self._losses.allows_another(time.monotonic()):
+        self._loss_limit.note_progress(spark.engine.decode_pass_count, tokens_by_request)
+        while self._source.can_serve_alone or self._loss_limit.allows_another(time.monotonic()):
             try:
                 return self._load_target(spark)
             except (GroupBrokenError, OSError) as error:
-                has_whole_failed = self._source.can_serve_alone and isinstance(error, OSError)
-                if self._has_given_up or has_whole_failed:
+                has_unsplit_load_failed = self._source.can_serve_alone and isinstance(error, OSError)
+                if self._has_given_up or has_unsplit_load_failed:
                     raise
                 self._source.report_retry(str(error))
             free_unloaded_model()
@@ -256,7 +256,7 @@ class SplitServer:
             if reason is None:
                 raise
             if not self.is_draining:
-                self._show(reason)
+                self._start_placeholder(reason)
                 raise GroupBrokenError(reason) from exit_request
         finally:
             spark.engine.fallback = None  # it would keep the weights through a cycle
@@ -266,7 +266,7 @@ class SplitServer:
         self._source.drain()
         self._endpoint.release_port()
 
-    def _show(self, reason: str) -> None:
+    def _start_placeholder(self, reason: str) -> None:
         with self._placeholder_lock:
             self._on_taking_port()
             self._placeholder.start(reason)
@@ -278,11 +278,11 @@ class SplitServer:
         if pause_s is None:
             return None
         if source.never_gives_up:
-            self._losses = LossLimit()
-        elif not source.restarts or self._has_given_up or not self._losses.allows_another(time.monotonic()):
+            self._loss_limit = LossLimit()
+        elif not source.restarts or self._has_given_up or not self._loss_limit.allows_another(time.monotonic()):
             time.sleep(LAST_ANSWERS_S)
             return None
-        self._show(str(error))
+        self._start_placeholder(str(error))
         source.report_retry(str(error))  # a log record of the error would keep its traceback, and with it the weights
         return pause_s
 

@@ -60,10 +60,10 @@ def open_pair(
     from dspark.startup import steps
     from dspark.startup.speculative import parse
 
-    requested = parse(speculative)
+    speculative_config = parse(speculative)
     target = model_setup.describe(options)
     steps.admit(target)
-    return steps.download(steps.choose(target, requested, log, worker_origin=worker_origin), log)
+    return steps.download(steps.choose(target, speculative_config, log, worker_origin=worker_origin), log)
 
 
 def resolve_drafter(target: str, speculative: str) -> ResolvedDrafter | None:

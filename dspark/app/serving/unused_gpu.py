@@ -44,8 +44,8 @@ def remark(options: ModelOptions, engine: ModelEngine | None) -> str | None:
 def _llama_remedy() -> str:
     if llama_install.built_for_gpus():
         return f"give --engine {LLAMA}, after `dspark doctor` has shown that it finds the GPU"
-    why = llama_install.obstacle() or f"its build is for the CPU: {llama_install.install_advice()}"
-    return f"{LLAMA} would run this GGUF on it, but {why}"
+    obstacle = llama_install.obstacle() or f"its build is for the CPU: {llama_install.install_advice()}"
+    return f"{LLAMA} would run this GGUF on it, but {obstacle}"
 
 
 def explain_missing_gpu() -> str:

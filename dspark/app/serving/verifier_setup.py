@@ -120,14 +120,15 @@ class VerifierRunner:
     ) -> LoadedVerifier:
         """Load the target, as rank 0 of `group` if there is one. The first load also waits for the local workers.
 
-        `limits` are those of the group's machines, and replace the sizes of the memory plan.
+        `limits` are the cache limits of the group's machines, and replace the sizes of the memory plan.
+        `stage_layers` has the layers of each pipeline stage, if they have been divided already.
         """
-        in_process = worker_setup.in_process_worker(self.model, self.options.drafting, self.options.remembering)
+        in_process_worker = worker_setup.in_process_worker(self.model, self.options.drafting, self.options.remembering)
         if self._late_drafter:
-            in_process = self._late_drafter.worker
+            in_process_worker = self._late_drafter.worker
         settings = replace(
             spark_settings(self.model, self.options),
-            local_drafter=self._local_workers or in_process,
+            local_drafter=self._local_workers or in_process_worker,
             list_paired_machines=self._list_paired_machines,
             group=group,
             stage_layers=stage_layers,
@@ -138,8 +139,8 @@ class VerifierRunner:
         spark = load_spark(self.model.pair, settings)
         weights_watch = _WeightsWatch(self.model.pair.engine, spark.engine)
         spark.engine.on_delivered.append(weights_watch.poll)
-        if (files := spark.engine.core.files) is not None:
-            files.are_weights_intact = weights_watch.are_loaded_weights_intact
+        if (prefix_files := spark.engine.core.files) is not None:
+            prefix_files.are_weights_intact = weights_watch.are_loaded_weights_intact
         if group is None:
             self._restore_profile(spark)
         spark.engine.profiles_while_idle = not self.options.single_answer
@@ -153,16 +154,18 @@ class VerifierRunner:
     def _restore_profile(self, spark: LoadedVerifier) -> None:
         """Give the planner, which chooses the number of draft tokens, the forward-pass times of earlier starts.
 
-        Only the packed engine keeps them. The times of the others also depend on GPUs, drivers and offloaded layers.
+        Only the packed engine keeps them. Other engines' times also depend on GPUs, drivers and offloaded layers.
         """
         from dspark_spark.engine.pacing.stored_profile import StoredProfile
 
         planner = spark.engine.core.planner
         if planner is None or spark.facts["engine"] != "packed":
             return
-        model = [spark.facts[name] for name in ("weights_digest", "kernels", "dtype", "quantization", "kv_cache_dtype")]
-        machine = [cores.cpu_name(), len(system.allowed_cpus()), self.model.pair.engine.options.threads]
-        planner.stored_profile = StoredProfile(repr([model, machine]).encode())
+        model_facts = [
+            spark.facts[name] for name in ("weights_digest", "kernels", "dtype", "quantization", "kv_cache_dtype")
+        ]
+        machine_facts = [cores.cpu_name(), len(system.allowed_cpus()), self.model.pair.engine.options.threads]
+        planner.stored_profile = StoredProfile(repr([model_facts, machine_facts]).encode())
 
     def _await_worker(self, worker: LocalWorker, deadline_s: float) -> None:
         """Wait until a local worker is ready. Its failure ends the start only if an option of the user has caused it.

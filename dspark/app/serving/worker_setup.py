@@ -136,17 +136,17 @@ def in_process_worker(
 
     It is loaded with the target, so every load of the target needs a new one.
     """
-    spec = model.pair.in_process
-    if spec is None:
+    drafter_spec = model.pair.in_process
+    if drafter_spec is None:
         return None
     from dspark_workers.in_process import ColocatedWorker
 
-    say(f"llama.cpp computes the {spec.graph.form.value} beside the target, in this process")
+    say(f"llama.cpp computes the {drafter_spec.graph.form.value} beside the target, in this process")
     options = llama_options.for_local_worker(model.child_options)
     settings = worker_settings(
-        options, drafting, LinkOptions(), WorkerHttp(), spec.location, IN_PROCESS, None, remembering
+        options, drafting, LinkOptions(), WorkerHttp(), drafter_spec.location, IN_PROCESS, None, remembering
     )
-    return ColocatedWorker(settings, model.pair.outline, replace(spec, location=spec.pinned_location))
+    return ColocatedWorker(settings, model.pair.outline, replace(drafter_spec, location=drafter_spec.pinned_location))
 
 
 def worker_settings(
@@ -159,7 +159,10 @@ def worker_settings(
     parent_pid: int | None,
     remembering: AnswerMemoryOptions | None = None,
 ) -> WorkerSettings:
-    """Return the settings of a worker. Raises UserError for keys or a device that cannot be used."""
+    """Return the settings of a worker. Raises UserError for keys or a device that cannot be used.
+
+    `listen` is the address at which it listens. With `parent_pid`, it is a child of that server.
+    """
     security = link_keys.link_security(link)
     check_device(options.device)
     from dspark.hub import hub

@@ -20,19 +20,22 @@ from dspark.models.files.weight_files import for_text, gguf_files, listed_weight
 
 _SHARED_BLOB = re.compile(r"blobs/[0-9a-f]{2}/[0-9a-f]{64}")
 """The path in the cache of a file that the client stores once for all repositories, whose blobs link to it."""
-_BOOKKEEPING = ("refs", "trees", notes.FOLDER)
+_BOOKKEEPING_FOLDERS = ("refs", "trees", notes.FOLDER)
 """The visible folders of a repository that only describe its files."""
 
 
 def list_items() -> Iterator[StoredItem]:
+    """Yield the items of all model repositories in the cache."""
     folders = hub_cache.list_repositories()
     if not folders:
         return
-    scanned = {repository: scan(folder) for repository, folder in folders.items()}
-    cache = next(iter(folders.values())).parent
-    shared_blobs = _find_shared_blobs(cache, {path for entries in scanned.values() for path in entries})
+    entries_by_repository = {repository: scan(folder) for repository, folder in folders.items()}
+    cache_folder = next(iter(folders.values())).parent
+    shared_blobs = _find_shared_blobs(
+        cache_folder, {path for entries in entries_by_repository.values() for path in entries}
+    )
     for repository, folder in folders.items():
-        for item in _split_repository(_describe_repository(repository, folder, scanned[repository])):
+        for item in _split_repository(_describe_repository(repository, folder, entries_by_repository[repository])):
             for link in item.entries.keys() & shared_blobs.keys():
                 item.entries.update(shared_blobs[link])
             yield item
@@ -64,54 +67,63 @@ def _find_shared_blobs(cache: Path, model_paths: set[Path]) -> dict[Path, Entrie
     return shared_blobs
 
 
-def _split_repository(whole: StoredItem) -> Iterator[StoredItem]:
+def _split_repository(repository_item: StoredItem) -> Iterator[StoredItem]:
     """Yield a repository's items. Each needs its folders and refs, which are thus deleted with the last item."""
-    files = {path for path, entry in whole.entries.items() if not is_folder(entry) and not path.name.startswith("._")}
-    blobs = {path for path in files if path.parent == whole.path / "blobs"}
-    snapshot_files = {path for path in files if (whole.path / "snapshots") in path.parent.parents}
-    unknown_files = {path for path in files - blobs - snapshot_files if not _is_bookkeeping(path, whole.path)}
-    bookkeeping = whole.entries.keys() - blobs - snapshot_files - unknown_files
+    files = {
+        path
+        for path, entry in repository_item.entries.items()
+        if not is_folder(entry) and not path.name.startswith("._")
+    }
+    blobs = {path for path in files if path.parent == repository_item.path / "blobs"}
+    snapshot_files = {path for path in files if (repository_item.path / "snapshots") in path.parent.parents}
+    unknown_files = {path for path in files - blobs - snapshot_files if not _is_bookkeeping(path, repository_item.path)}
+    bookkeeping_paths = repository_item.entries.keys() - blobs - snapshot_files - unknown_files
     real_paths = {path: real_path(path) for path in files}
 
     def entries_of(paths: set[Path]) -> Entries:
         contents = {real_paths[path] for path in paths}
         linked_blobs = {blob for blob in blobs if real_paths[blob] in contents}
-        return {path: whole.entries[path] for path in paths | linked_blobs | bookkeeping}
+        return {path: repository_item.entries[path] for path in paths | linked_blobs | bookkeeping_paths}
 
-    ggufs = defaultdict(set)
+    paths_by_gguf = defaultdict(set)
     for path in sorted(snapshot_files):
         if path.suffix == ".gguf":
-            name = "/".join(path.relative_to(whole.path / "snapshots").parts[1:])
-            ggufs[gguf_files(name)[0]].add(path)
-    others = blobs | snapshot_files | unknown_files
-    known_names = sorted({*choices.list_known_files(whole.name), *ggufs})
-    for name, paths in ggufs.items():
+            name = "/".join(path.relative_to(repository_item.path / "snapshots").parts[1:])
+            paths_by_gguf[gguf_files(name)[0]].add(path)
+    remaining_paths = blobs | snapshot_files | unknown_files
+    known_names = sorted({*choices.list_known_files(repository_item.name), *paths_by_gguf})
+    for name, paths in paths_by_gguf.items():
         entries = entries_of(paths)
-        others -= entries.keys()
-        tags = choices.list_tags(whole.name, name, known_names)
-        in_use = versions.find(whole.name, name)
+        remaining_paths -= entries.keys()
+        tags = choices.list_tags(repository_item.name, name, known_names)
+        version_in_use = versions.find(repository_item.name, name)
         yield replace(
-            whole,
-            name=f"{whole.name}:{tags[0]}",
+            repository_item,
+            name=f"{repository_item.name}:{tags[0]}",
             other_tags=frozenset(map(str.lower, tags)),
-            path=whole.path / "snapshots" / in_use.name / name if in_use else min(paths),
+            path=repository_item.path / "snapshots" / version_in_use.name / name if version_in_use else min(paths),
             entries=entries,
             is_complete=any(_has_all_parts(path) for path in paths),
         )
-    has_checkpoint = any(map(_has_weights, visible_files(whole.path, "snapshots/*")))
+    has_checkpoint = any(map(_has_weights, visible_files(repository_item.path, "snapshots/*")))
     if has_checkpoint:
-        partial_files = {path for path in others if path.suffix == ".incomplete"}
-        yield replace(whole, entries=entries_of(others - partial_files))
-        others = partial_files
-    if not has_checkpoint and not ggufs:
-        yield replace(whole, entries=entries_of(others), is_complete=False)
-    elif others:  # they need a tag, because the repository's name stands for all of its items
-        yield replace(whole, name=f"{whole.name}:other-files", entries=entries_of(others), is_complete=False)
+        partial_files = {path for path in remaining_paths if path.suffix == ".incomplete"}
+        yield replace(repository_item, entries=entries_of(remaining_paths - partial_files))
+        remaining_paths = partial_files
+    if not has_checkpoint and not paths_by_gguf:
+        yield replace(repository_item, entries=entries_of(remaining_paths), is_complete=False)
+    elif remaining_paths:  # they need a tag, because the repository's name stands for all of its items
+        yield replace(
+            repository_item,
+            name=f"{repository_item.name}:other-files",
+            entries=entries_of(remaining_paths),
+            is_complete=False,
+        )
 
 
 def _is_bookkeeping(file: Path, repository_folder: Path) -> bool:
     parts = file.relative_to(repository_folder).parts
-    return not parts or parts[0] in _BOOKKEEPING or any(part.startswith(".") for part in parts)
+    return not parts or parts[0] in _BOOKKEEPING_FOLDERS or any(part.startswith(".") for part in parts)
 
 
 def list_other_paths() -> list[Path]:

@@ -29,6 +29,7 @@ from dspark.startup.model_summary import ModelSummary
 
 
 def list_items() -> list[StoredItem]:
+    """Return all models, the caches that are not empty, and the add-ons."""
     caches = [cache for cache in _list_caches() if size_bytes(cache.entries) or os.path.islink(cache.path)]
     return [*hub_items.list_items(), *_list_models_of_other_programs(), *caches, *_list_addons()]
 
@@ -58,27 +59,29 @@ def _list_caches() -> Iterator[StoredItem]:
         path = next(filter(os.path.lexists, folders), folders[0])
         return StoredItem(name=name, kind="cache", path=path, entries=_scan_all(folders), note=note, locks=locks)
 
-    lent = tensor_cache.default_folder()
+    lent_folder = tensor_cache.default_folder()
     yield cache("joined", "weights that `dspark join` has fetched", assets_folder("joined"))
-    yield cache("lent", "layers that other machines have offloaded to this one", lent)
+    yield cache("lent", "layers that other machines have offloaded to this one", lent_folder)
     yield cache("worker-parts", "the parts of targets that workers read", assets_folder("parts"))
-    metadata = [*map(assets_folder, ("identities", "pieces", "refusals")), lent.with_name("llama.cpp")]
-    yield cache("metadata", "digests and facts about models", *metadata)
+    metadata_folders = [*map(assets_folder, ("identities", "pieces", "refusals")), lent_folder.with_name("llama.cpp")]
+    yield cache("metadata", "digests and facts about models", *metadata_folders)
     yield from _list_logs()
 
 
 def _list_logs() -> Iterator[StoredItem]:
     try:
-        state = registry.state_root()
+        state_folder = registry.state_root()
     except RuntimeError:  # a user without a home has none
         return
-    logs = {path: entry for path, entry in scan(state).items() if path.name.endswith((".log", ".log.1"))}
+    log_entries = {path: entry for path, entry in scan(state_folder).items() if path.name.endswith((".log", ".log.1"))}
     note = "logs of clusters and background servers"
-    yield StoredItem(name="logs", kind="cache", path=state, entries=logs, note=note, locks=[(state, "**/*lock")])
+    yield StoredItem(
+        name="logs", kind="cache", path=state_folder, entries=log_entries, note=note, locks=[(state_folder, "**/*lock")]
+    )
 
 
 def _scan_all(paths: Sequence[Path]) -> Entries:
-    return {found: entry for path in paths for found, entry in scan(path).items()}
+    return {entry_path: entry for path in paths for entry_path, entry in scan(path).items()}
 
 
 def total_bytes(items: Sequence[StoredItem]) -> int:
@@ -88,7 +91,7 @@ def total_bytes(items: Sequence[StoredItem]) -> int:
 
 def summarize_models(items: Sequence[StoredItem]) -> dict[StoredItem, ModelSummary]:
     """Return what is known of each item that is a complete model."""
-    return {item: stored.summary for item in items if (stored := stored_models.inspect_item(item))}
+    return {item: stored_model.summary for item in items if (stored_model := stored_models.inspect_item(item))}
 
 
 def as_json(item: StoredItem, summary: ModelSummary | None = None) -> dict[str, object]:

@@ -39,13 +39,13 @@ class StoredItem:
 def scan(path: Path) -> Entries:
     """List `path` and everything below it, without following a symbolic link or one of Windows' junctions."""
     entries = {}
-    pending = [real_path(path.parent) / path.name]
-    while pending:
-        current = pending.pop()
+    pending_paths = [real_path(path.parent) / path.name]
+    while pending_paths:
+        current_path = pending_paths.pop()
         with suppress(OSError):  # it has just been deleted, or this user may not read it
-            entries[current] = current.lstat()
-            if is_folder(entries[current]) and real_path(current) == current:
-                pending.extend(current.iterdir())
+            entries[current_path] = current_path.lstat()
+            if is_folder(entries[current_path]) and real_path(current_path) == current_path:
+                pending_paths.extend(current_path.iterdir())
     return entries
 
 
@@ -62,7 +62,7 @@ def merge_entries(items: Sequence[StoredItem]) -> Entries:
 
 
 def size_bytes(entries: Entries) -> int:
-    """Return the size of the regular files, without the holes of sparse ones."""
+    """Return the size of the regular files, without the holes of sparse files."""
     return sum(system.stored_bytes(path, entry) for path, entry in entries.items() if stat.S_ISREG(entry.st_mode))
 
 

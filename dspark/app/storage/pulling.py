@@ -28,11 +28,12 @@ from dspark.targets import source
 def pull(name: str, *, updates: bool, checks: bool, with_drafter: bool, with_mmproj: bool) -> Path:
     """Download a model unless it is on this machine, and return its path. Raises UserError.
 
+    With `updates`, a downloaded model is replaced by the hub's newest version.
     With `checks`, a model that could not be served here is refused by its headers. Only then is a drafter chosen.
     """
     if model_names.resolve(name).store is not model_names.ModelStore.HUB:
         located = source.locate(name)
-        return _download(located, _check(located), with_drafter)
+        return _download(located, _describe_if_servable(located), with_drafter)
     with hub_cache.mark_downloading(name.partition(":")[0]):
         if updates and hub.locate(name).is_whole:
             check = partial(_check_update, name) if checks else None
@@ -44,7 +45,7 @@ def pull(name: str, *, updates: bool, checks: bool, with_drafter: bool, with_mmp
             return files.download()
         with _add_remedy(f"`dspark pull --no-check {name}` downloads it anyway"):
             located = source.locate(name)
-            target = _check(located)
+            target = _describe_if_servable(located)
         if with_mmproj and target:
             _pull_mmproj(located.files)
         return _download(located, target, with_drafter)
@@ -53,13 +54,13 @@ def pull(name: str, *, updates: bool, checks: bool, with_drafter: bool, with_mmp
 def _check_update(name: str, newest: hub.LocatedModel) -> None:
     """Raise UserError if this machine could not serve the newest version of a model."""
     with _add_remedy(f"The cached version stays in use; `dspark pull --update --no-check {name}` replaces it anyway"):
-        if target := _check(source.LocatedTarget(name, newest, digest_whole_files=False)):
+        if target := _describe_if_servable(source.LocatedTarget(name, newest, digest_whole_files=False)):
             target.outline.tokenizer()  # from a mirror without byte ranges, it has not been read yet
 
 
 @contextmanager
 def _add_remedy(remedy: str) -> Iterator[None]:
-    """Add a remedy to the refusal of a model. A failed download has its own."""
+    """Add a remedy to the refusal of a model. A failed download already has a remedy."""
     try:
         yield
     except hub.UnavailableError:
@@ -93,7 +94,7 @@ def _pull_mmproj(model: hub.LocatedModel) -> None:
         file.download()
 
 
-def _check(located: source.LocatedTarget) -> DescribedTarget | None:
+def _describe_if_servable(located: source.LocatedTarget) -> DescribedTarget | None:
     """Describe a model, or raise UserError if it cannot be served. An embedding model has no such description."""
     options = llama_options.apply_defaults(ModelOptions(located.name), device_is_given=False)
     try:

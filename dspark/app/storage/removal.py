@@ -13,7 +13,7 @@ Invariants:
 Another spelling of a name means the model that it means for `run`. A short name needs its size, and must fit a single
 downloaded model. A name that is also the path of a model in the working directory is ambiguous.
 
-Files that a cached data set needs stay too, and so do those that Ollama or LM Studio link to. A model that is being
+Files that a cached data set needs stay too, and so do files that Ollama or LM Studio link to. A model that is being
 downloaded is refused, also while the download waits for the hub, and so is a cache that a running process has locked.
 Running servers that use the model, or may still need the add-on, cause a warning.
 """
@@ -56,6 +56,7 @@ class Removal:
     entries: Entries
 
     def describe(self) -> str:
+        """Return the text that the user confirms: the items, what stays, and the servers that may be affected."""
         rows = [[item.name, format_size(size_bytes(item.entries)), item.path] for item in self.items]
         lines = [tables.as_columns(rows, str.ljust)]
         if any(item.repository for item in self.items):
@@ -79,22 +80,25 @@ class Removal:
         return "\n".join(lines)
 
     def without_needed(self, stored: Sequence[StoredItem]) -> Removal:
-        """Return the removal without the entries that the other items need. Raises UserError for another program's."""
-        removed = {(item.kind, item.path, item.name) for item in self.items}
-        needed = links.find_targets(path for folder in hub_items.list_other_paths() for path in scan(folder))
-        for other in stored:
-            if (other.kind, other.path, other.name) in removed:
+        """Return the removal without the entries that the other `stored` items need.
+
+        Raises UserError if a model of Ollama or LM Studio needs an entry.
+        """
+        removed_item_keys = {(item.kind, item.path, item.name) for item in self.items}
+        needed_paths = links.find_targets(path for folder in hub_items.list_other_paths() for path in scan(folder))
+        for other_item in stored:
+            if (other_item.kind, other_item.path, other_item.name) in removed_item_keys:
                 continue
-            paths = other.entries.keys() | links.find_targets(other.entries)
-            if other.owner != DSPARK:
-                if shared := paths & self.entries.keys():
-                    owner = other.owner
-                    raise UserError(f"{owner}'s {other.name} uses {min(shared)}: remove it in {owner} first")
-                paths |= links.find_targets(visible_files(other.path.parent, "*"))  # such as its image encoder
-            needed |= paths
+            paths = other_item.entries.keys() | links.find_targets(other_item.entries)
+            if other_item.owner != DSPARK:
+                if shared_paths := paths & self.entries.keys():
+                    owner = other_item.owner
+                    raise UserError(f"{owner}'s {other_item.name} uses {min(shared_paths)}: remove it in {owner} first")
+                paths |= links.find_targets(visible_files(other_item.path.parent, "*"))  # such as its image encoder
+            needed_paths |= paths
         # The hub's client calls a repository corrupt that has blobs and no folder of snapshots.
-        needed |= {path.parent.with_name("snapshots") for path in needed if path.parent.name == "blobs"}
-        return Removal(self.items, {path: entry for path, entry in self.entries.items() if path not in needed})
+        needed_paths |= {path.parent.with_name("snapshots") for path in needed_paths if path.parent.name == "blobs"}
+        return Removal(self.items, {path: entry for path, entry in self.entries.items() if path not in needed_paths})
 
     def execute(self) -> tuple[int, list[str]]:
         """Delete the entries, and return the freed bytes and the failures. Raises UserError if an item is in use."""
@@ -113,22 +117,22 @@ class Removal:
 
 def plan(names: Sequence[str], stored: Sequence[StoredItem]) -> Removal:
     """Work out what removing these names would delete. Raises UserError unless all of them can be removed."""
-    chosen = list(dict.fromkeys(item for name in names for item in _select(name, stored)))
-    _refuse_items_in_use(chosen)
-    return Removal(chosen, merge_entries(chosen)).without_needed(stored)
+    chosen_items = list(dict.fromkeys(item for name in names for item in _select(name, stored)))
+    _refuse_items_in_use(chosen_items)
+    return Removal(chosen_items, merge_entries(chosen_items)).without_needed(stored)
 
 
-def _select(name: str, stored: Sequence[StoredItem]) -> list[StoredItem]:
+def _select(name: str, stored_items: Sequence[StoredItem]) -> list[StoredItem]:
     """Return the items of dspark that a name stands for, or raise UserError.
 
-    A name in `dspark ls` stands for its item, which need not be a model. `model_names` decides what any other means.
+    A name in `dspark ls` stands for its item, which need not be a model. `model_names` resolves any other name.
     """
-    removable = [item for item in stored if item.owner == DSPARK]
-    items = _select_listed(name, name, removable) or _select_resolved(name, removable)
+    removable_items = [item for item in stored_items if item.owner == DSPARK]
+    items = _select_listed(name, name, removable_items) or _select_resolved(name, removable_items)
     if not items:
-        if foreign := [item for item in stored if item.name == name]:  # its name may resolve to nothing
-            raise _foreign_model_error(name, foreign[0].owner)
-        hint = wrong_names.near_match(addresses.to_name(name) or name, [item.name for item in stored])
+        if foreign_items := [item for item in stored_items if item.name == name]:  # its name may resolve to nothing
+            raise _foreign_model_error(name, foreign_items[0].owner)
+        hint = wrong_names.near_match(addresses.to_name(name) or name, [item.name for item in stored_items])
         raise UserError(f"dspark has stored nothing named {name!r}{hint}: give a name that `dspark ls` shows")
     if items[0].repository and _is_path_of_model(name):
         raise UserError(
@@ -138,33 +142,33 @@ def _select(name: str, stored: Sequence[StoredItem]) -> list[StoredItem]:
     return items
 
 
-def _select_listed(name: str, listed_name: str, removable: Sequence[StoredItem]) -> list[StoredItem]:
+def _select_listed(name: str, listed_name: str, removable_items: Sequence[StoredItem]) -> list[StoredItem]:
     """Return the item that has `listed_name`, or all items of that repository. Errors quote the user's `name`."""
-    if whole_repository := [item for item in removable if item.repository == listed_name]:
+    if whole_repository := [item for item in removable_items if item.repository == listed_name]:
         return whole_repository
-    matches = [item for item in removable if item.name == listed_name]
+    matches = [item for item in removable_items if item.name == listed_name]
     if len(matches) > 1:
         raise _ambiguity_error(name, matches)
     return matches
 
 
-def _select_resolved(name: str, removable: Sequence[StoredItem]) -> list[StoredItem]:
+def _select_resolved(name: str, removable_items: Sequence[StoredItem]) -> list[StoredItem]:
     """Return the items of the model that the other commands mean by a name. Raise UserError in any doubt."""
     if short_names.is_short(name):
         # Unlike ORG/NAME, a short name never stands for a whole repository.
         full_name = _expand_short_name(name)
-        return [item for item in removable if item.name == full_name]
+        return [item for item in removable_items if item.name == full_name]
     resolved = model_names.resolve_stored(name)
     if resolved.store in (ModelStore.OLLAMA, ModelStore.LM_STUDIO):
         raise _foreign_model_error(resolved.name, resolved.store)
     if short_names.list_meanings(name):  # it is a path too
         return []
-    if listed := _select_listed(name, resolved.name, removable):
-        if len(listed) > 1 and name.casefold().endswith(":latest"):  # a tag stands for one file
-            raise _ambiguity_error(name, listed)
-        return listed
+    if listed_items := _select_listed(name, resolved.name, removable_items):
+        if len(listed_items) > 1 and name.casefold().endswith(":latest"):  # a tag stands for one file
+            raise _ambiguity_error(name, listed_items)
+        return listed_items
     repository, _, tag = resolved.name.partition(":")
-    in_repository = [item for item in removable if item.repository == repository]
+    in_repository = [item for item in removable_items if item.repository == repository]
     is_address = addresses.to_name(name) is not None
     matches = [item for item in in_repository if _has_tag(item, tag, is_address=is_address)]
     if len(matches) == 1 and _holds_model(matches[0], resolved):
@@ -186,8 +190,8 @@ def _is_path_of_model(name: str) -> bool:
 
 
 def _ambiguity_error(name: str, items: Sequence[StoredItem]) -> UserError:
-    offered = " or ".join(item.name for item in items)
-    return UserError(f"{name} may stand for several files, so nothing was deleted: give {offered}")
+    item_names = " or ".join(item.name for item in items)
+    return UserError(f"{name} may stand for several files, so nothing was deleted: give {item_names}")
 
 
 def _foreign_model_error(name: str, owner: str) -> UserError:
@@ -201,15 +205,17 @@ def _expand_short_name(name: str) -> str | None:
     The size is required, or `dspark rm llama` could delete a Llama when the add-on of that name is not installed. The
     model must also be the one that other commands mean by the name, which may be the catalog's.
     """
-    downloaded = short_names.list_downloaded(name) if short_names.is_short(name) else []
-    if not downloaded:
+    downloaded_names = short_names.list_downloaded(name) if short_names.is_short(name) else []
+    if not downloaded_names:
         return None
-    is_specific = ":" in name and len(downloaded) == 1
+    is_specific = ":" in name and len(downloaded_names) == 1
     if is_specific and model_names.is_same_model(
-        ResolvedName(downloaded[0], ModelStore.HUB), model_names.resolve(name)
+        ResolvedName(downloaded_names[0], ModelStore.HUB), model_names.resolve(name)
     ):
-        return downloaded[0]
-    raise UserError(f"{name} does not clearly name one model, so nothing was deleted: give {' or '.join(downloaded)}")
+        return downloaded_names[0]
+    raise UserError(
+        f"{name} does not clearly name one model, so nothing was deleted: give {' or '.join(downloaded_names)}"
+    )
 
 
 def _has_tag(item: StoredItem, tag: str, *, is_address: bool) -> bool:
@@ -233,17 +239,17 @@ def _is_locked(path: Path) -> bool:
     return False
 
 
-def _delete(path: Path, listed: os.stat_result) -> int:
+def _delete(path: Path, listed_stat: os.stat_result) -> int:
     """Delete one entry, and return the bytes that this frees. Raises OSError."""
-    current = path.lstat()
-    if not os.path.samestat(current, listed) or real_path(path.parent) != path.parent:
+    current_stat = path.lstat()
+    if not os.path.samestat(current_stat, listed_stat) or real_path(path.parent) != path.parent:
         raise OSError("it was replaced after it was listed")
-    if is_folder(listed):
+    if is_folder(listed_stat):
         with suppress(OSError):  # it holds something that stays
             path.rmdir()
         return 0
-    if (current.st_size, current.st_mtime_ns) != (listed.st_size, listed.st_mtime_ns):
+    if (current_stat.st_size, current_stat.st_mtime_ns) != (listed_stat.st_size, listed_stat.st_mtime_ns):
         raise OSError("it was changed after it was listed")
-    freed_bytes = size_bytes({path: listed})
+    freed_bytes = size_bytes({path: listed_stat})
     path.unlink()
     return freed_bytes

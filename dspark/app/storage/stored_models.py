@@ -49,7 +49,7 @@ def inspect_foreign_model(name: str, file: Path, owner: ModelStore) -> StoredMod
 
 
 def _check_name(name: str, store: ModelStore, model: StoredModel) -> StoredModel:
-    """Return the model, as a refused one if commands and requests do not reach it by the name that is listed."""
+    """Return the model, marked as refused if commands and requests do not reach it by the name that is listed."""
     if model.summary.refusal and not model.summary.is_damaged_gguf:
         return model
     problem = "commands do not accept its name"
@@ -64,7 +64,7 @@ def _check_name(name: str, store: ModelStore, model: StoredModel) -> StoredModel
 
 
 def _inspect_checkpoint(repository: str, repository_folder: Path) -> StoredModel:
-    incomplete = ModelSummary(
+    incomplete_summary = ModelSummary(
         refusal="the cache lacks its safetensors weights, its tokenizer or its configuration: `dspark pull` fetches "
         "them if the hub has them"
     )
@@ -72,11 +72,11 @@ def _inspect_checkpoint(repository: str, repository_folder: Path) -> StoredModel
         path = model_names.find_cached(repository)
         is_whole = hub.is_cached(repository)
     except ModelConfigError, OSError:  # a damaged repository must not hide the others
-        return StoredModel(repository_folder, incomplete)
+        return StoredModel(repository_folder, incomplete_summary)
     if path is None:
-        return StoredModel(repository_folder, incomplete)
+        return StoredModel(repository_folder, incomplete_summary)
     summary = summarize(path)
-    return StoredModel(path, summary if is_whole or summary.refusal else incomplete)
+    return StoredModel(path, summary if is_whole or summary.refusal else incomplete_summary)
 
 
 def describe_refusals(refusals: dict[str, str]) -> list[str]:

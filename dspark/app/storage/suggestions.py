@@ -31,8 +31,10 @@ def measure_machine() -> FreeModelMemory:
     """Return this machine's free memory. Without llama.cpp, only the VRAM of NVIDIA's cards is known."""
     if llama_install.built_for_gpus():
         return FreeModelMemory(host_memory.free_bytes(), library.gpus())
-    visible = nvidia.visible()
-    cards = [card for card in nvidia.list_gpus() if card["free"] and {card["index"], card["uuid"]} & set(visible)]
+    visible_gpu_ids = nvidia.visible()
+    cards = [
+        card for card in nvidia.list_gpus() if card["free"] and {card["index"], card["uuid"]} & set(visible_gpu_ids)
+    ]
     gpus = [EngineDevice(f"CUDA{card['index']}", "", "gpu", card["free"], card["total"], "CUDA") for card in cards]
     return FreeModelMemory(host_memory.free_bytes(), gpus, llama_install.detect_backend() is not llama_install.CPU)
 
@@ -64,15 +66,15 @@ def as_json(machine: FreeModelMemory, suggestions: Sequence[Suggestion]) -> dict
 
 
 def as_text(machine: FreeModelMemory, suggestions: Sequence[Suggestion]) -> str:
-    memory = f"{format_size(machine.free_ram_bytes)} of free RAM"
+    memory_text = f"{format_size(machine.free_ram_bytes)} of free RAM"
     if vram_bytes := _free_vram_bytes(machine):
-        memory += f" and {format_size(vram_bytes)} of free VRAM"
+        memory_text += f" and {format_size(vram_bytes)} of free VRAM"
     if not suggestions:
-        return f"No suggested model fits into {memory}. Close other programs, or try `dspark run embedded`."
+        return f"No suggested model fits into {memory_text}. Close other programs, or try `dspark run embedded`."
     recommended = catalog_fit.recommend(machine.free_ram_bytes, machine.gpus)
     rows = [["  NAME", "SIZE", "CONTEXT", "ON", "TESTED", "GOOD FOR"]]
-    ordered = sorted(suggestions, key=lambda suggestion: suggestion.model != recommended)
-    for suggestion in ordered:
+    ordered_suggestions = sorted(suggestions, key=lambda suggestion: suggestion.model != recommended)
+    for suggestion in ordered_suggestions:
         model = suggestion.model
         mark = "*" if model == recommended else " "
         name = f"{mark} {short_names.name_to_type(model)}"
@@ -80,8 +82,8 @@ def as_text(machine: FreeModelMemory, suggestions: Sequence[Suggestion]) -> str:
         tested = "yes" if model.has_run else "no"
         rows.append([name, format_size(model.download_bytes), context, suggestion.runs_on, tested, model.about])
     heading, *table = tables.as_columns(rows, str.ljust).splitlines()
-    lines = [f"These models fit into {memory}:\n", heading]
-    for row, suggestion in zip(table, ordered, strict=True):
+    lines = [f"These models fit into {memory_text}:\n", heading]
+    for row, suggestion in zip(table, ordered_suggestions, strict=True):
         lines += [row, f"    {suggestion.model.name}"]
     lines.append("")
     if recommended:

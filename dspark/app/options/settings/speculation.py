@@ -25,6 +25,7 @@ class RequestGroups(StrEnum):
 
     @property
     def number(self) -> int | None:
+        """The number of groups, or None for `auto`."""
         return None if self is RequestGroups.AUTO else int(self.value)
 
 
@@ -95,13 +96,13 @@ class SpeculativeShorthands:
             ("--num-speculative-tokens", "num_speculative_tokens", self.num_speculative_tokens),
             ("--spec-method", "method", self.spec_method),
         ]
-        given = [(flag, name, value) for flag, name, value in shorthands if value is not None]
-        if not given:
+        given_shorthands = [(flag, name, value) for flag, name, value in shorthands if value is not None]
+        if not given_shorthands:
             return speculative
         from dspark.startup.speculative import parse  # slow, and would delay the worker's early start
 
         fields = parse(speculative).model_dump(exclude_defaults=True)
-        for flag, name, value in given:
+        for flag, name, value in given_shorthands:
             if fields.setdefault(name, value) != value:
                 raise UserError(f"{flag} {value}: --speculative-config has {name} {fields[name]}: keep one of them")
         return json.dumps(fields)

@@ -27,15 +27,15 @@ class _GuestBackoff:
 
 
 class GuestBackoffs:
-    """The retry backoffs, by guest key. Reconnecting clears most, since a new link may be faster or pass a firewall."""
+    """The retry backoffs, by guest key. Most end on reconnecting, as a new link may be faster or pass a firewall."""
 
     def __init__(self) -> None:
         self._backoffs: dict[bytes, _GuestBackoff] = {}
-        self._links: Mapping[bytes, str] = {}
+        self._link_addresses: Mapping[bytes, str] = {}
 
     def note_links(self, links: Mapping[bytes, str]) -> None:
         """Record the address of each connected guest that offers to compute, and clear the backoffs of closed links."""
-        self._links = dict(links)
+        self._link_addresses = dict(links)
         self._backoffs = {
             key: backoff for key, backoff in self._backoffs.items() if backoff.link in (None, links.get(key))
         }
@@ -48,35 +48,39 @@ class GuestBackoffs:
                 return True
             return not backoff.is_standby and now_s >= backoff.since_s + min(backoff.wait_s, max_wait_s)
 
-        return [key for key in self._links if is_due(self._backoffs.get(key))]
+        return [key for key in self._link_addresses if is_due(self._backoffs.get(key))]
 
     def add_failure(self, now_s: float, key: bytes, *, outlasts_link: bool) -> None:
         """Back off from a guest after a failure. With `outlasts_link`, reconnecting does not clear the backoff."""
-        link = None if outlasts_link else self._links.get(key, "")
-        self._backoffs[key] = _GuestBackoff(now_s, self._grow_wait_s(key), link)
+        link = None if outlasts_link else self._link_addresses.get(key, "")
+        self._backoffs[key] = _GuestBackoff(now_s, self._next_wait_s(key), link)
 
     def add_refusal(self, now_s: float, key: bytes, *, is_hopeless: bool) -> bool:
-        """Back off from a guest with too low a speedup, and return whether this is its first refusal in a row."""
-        is_first = self._read_wait_s(key) < DECLINED_RETRY_S
-        wait_s = math.inf if is_hopeless else max(self._grow_wait_s(key), DECLINED_RETRY_S)
-        self._backoffs[key] = _GuestBackoff(now_s, wait_s, self._links.get(key, ""))
+        """Back off from a guest with too low a speedup, and return whether this is its first refusal in a row.
+
+        With `is_hopeless`, the backoff lasts until the guest reconnects.
+        """
+        is_first = self._current_wait_s(key) < DECLINED_RETRY_S
+        wait_s = math.inf if is_hopeless else max(self._next_wait_s(key), DECLINED_RETRY_S)
+        self._backoffs[key] = _GuestBackoff(now_s, wait_s, self._link_addresses.get(key, ""))
         return is_first
 
     def add_standby(self, key: bytes) -> None:
         """Leave a guest untried until `wake_standby` is called."""
         self._backoffs[key] = _GuestBackoff(
-            -math.inf, self._read_wait_s(key), self._links.get(key, ""), is_standby=True
+            -math.inf, self._current_wait_s(key), self._link_addresses.get(key, ""), is_standby=True
         )
 
     def wake_standby(self) -> None:
+        """Let every guest on standby be tried again."""
         for backoff in self._backoffs.values():
             backoff.is_standby = False
 
     def reset(self, key: bytes) -> None:
         self._backoffs.pop(key, None)
 
-    def _read_wait_s(self, key: bytes) -> float:
+    def _current_wait_s(self, key: bytes) -> float:
         return self._backoffs[key].wait_s if key in self._backoffs else 0.0
 
-    def _grow_wait_s(self, key: bytes) -> float:
-        return min(max(_BACKOFF_FACTOR * self._read_wait_s(key), MIN_RETRY_S), MAX_RETRY_S)
+    def _next_wait_s(self, key: bytes) -> float:
+        return min(max(_BACKOFF_FACTOR * self._current_wait_s(key), MIN_RETRY_S), MAX_RETRY_S)

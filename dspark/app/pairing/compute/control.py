@@ -53,7 +53,7 @@ GUEST_LEAVES = "its `dspark join` was stopped, or moves to a better route"
 _UNLIMITED_BYTES = 1 << 62
 """The default for a limit that the guest does not report. No disk reaches it."""
 _MAX_MESSAGE_BYTES = 2 << 20
-_LENGTH = struct.Struct("<I")
+_LENGTH_PREFIX = struct.Struct("<I")
 
 Count = Annotated[int, Meta(ge=0)]
 Name = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._-]{1,63}\Z")]
@@ -111,6 +111,7 @@ class GroupSettings(msgspec.Struct, tag=True, frozen=True, kw_only=True):
     """The settings that all machines of a group must share. `hosts` has their names, indexed by rank."""
 
     epoch: Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
+    """The id of this group, which tells it apart from earlier groups of the same machines."""
     hosts: Annotated[tuple[Name, ...], Meta(min_length=2, max_length=MAX_GUESTS + 1)]
     dtype: Literal["packed", "packed16", "fp32"]
     quantization: QuantizationName
@@ -123,6 +124,7 @@ class RankSettings(GroupSettings, frozen=True, kw_only=True):
     """The settings of two tensor-parallel ranks."""
 
     guest_parts: Annotated[int, Meta(gt=0, lt=SHARE_PARTS)]
+    """The guest's share of the model, out of `SHARE_PARTS`."""
     sampler: RankSamplingMode
 
     def __post_init__(self) -> None:
@@ -178,6 +180,8 @@ class Assign(ComputeMessage, frozen=True):
 
 
 class Progress(ComputeMessage, frozen=True):
+    """The guest's report of how far its download is."""
+
     done_bytes: Count
 
 
@@ -207,6 +211,8 @@ class Leaving(ComputeMessage, frozen=True):
 
 
 class Stop(ComputeMessage, frozen=True):
+    """The last message of either end, which says why it ends the negotiation."""
+
     reason: str
 
 
@@ -228,13 +234,13 @@ class ControlChannel:
 
     def compare_releases(self) -> None:
         """Refuse a peer that runs another release, since its arithmetic might differ."""
-        local = f"{__version__} (arithmetic {arithmetic.ALL_VERSIONS})"
-        self.send(Release(local))
-        remote = self.receive(Release).name
-        remote_version = shown(remote.partition(" ")[0])
+        local_release = f"{__version__} (arithmetic {arithmetic.ALL_VERSIONS})"
+        self.send(Release(local_release))
+        remote_release = self.receive(Release).name
+        remote_version = shown(remote_release.partition(" ")[0])
         if remote_version != __version__:
             raise StoppedError(f"the machines run dspark {__version__} and {remote_version}: install the same on both")
-        if remote != local:
+        if remote_release != local_release:
             raise StoppedError(f"the machines run different commits of dspark {__version__}: install the same on both")
 
     def send(self, message: ComputeMessage) -> None:
@@ -252,7 +258,7 @@ class ControlChannel:
 
     def receive[Expected: ComputeMessage](self, *kinds: type[Expected]) -> Expected:
         """Return the next message, which must have a type in `kinds`."""
-        (length,) = _LENGTH.unpack(self._read(_LENGTH.size))
+        (length,) = _LENGTH_PREFIX.unpack(self._read(_LENGTH_PREFIX.size))
         if length > _MAX_MESSAGE_BYTES:
             raise StoppedError(f"the other machine sent a message of {length} bytes")
         try:
@@ -303,4 +309,4 @@ class ControlChannel:
 
 def _frame(message: ComputeMessage) -> bytes:
     body = msgspec.msgpack.encode(message)
-    return _LENGTH.pack(len(body)) + body
+    return _LENGTH_PREFIX.pack(len(body)) + body

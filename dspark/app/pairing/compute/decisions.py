@@ -62,7 +62,7 @@ HOPELESS_SPEEDUP = 0.6
 """The predicted speedup of decoding below which a refusal is not attributed to measurement noise."""
 MAX_FAILED_LOADS = 2
 """The number of loads in a row that may fail with a guest, before the other kind of layout is tried with it."""
-_FETCHING_SHARE = 0.25
+_FETCH_TIME_FRACTION = 0.25
 """The share of a departing guest's remaining time that other guests get for downloads. The hand-over needs the rest."""
 
 
@@ -131,10 +131,13 @@ class _CurrentSplit:
     earlier_keys: Collection[bytes]
     """The keys of the guests of the previous layout."""
     stable_at_s: float
+    """The time from which the split counts as stable, which resets its guests' backoffs."""
     timing_at_s: float
+    """The time at which its passes are timed next."""
     failed_timings: int = 0
     is_balance_due: bool = False
     is_accepted: bool = False
+    """Whether the split has passed its timing, or needs none."""
     is_announced: bool = False
     end_by_s: float = math.inf
     """The deadline at which the split ends even if the next layout is not ready. It is infinite unless it must end."""
@@ -184,7 +187,7 @@ class LayoutPolicy:
 
     @property
     def is_settled(self) -> bool:
-        """Whether no change is pending, and no choice or measurement that could lead to a change."""
+        """Whether nothing is pending: no change of layout, and no choice or measurement that could lead to a change."""
         return self._change is None and not self._is_choice_due and MeasureStep not in self._waits.holds
 
     @property
@@ -201,12 +204,13 @@ class LayoutPolicy:
     ) -> LayoutStep:
         """Return the next step. `running` has the ids of the requests that run or wait.
 
+        `offers` has the connected guests, by key.
         With `awaits`, a further guest is expected soon, for which the choice of a layout waits a little.
         """
         self._backoffs.note_links({key: offer.link for key, offer in offers.items()})
-        has_answered = self._waits.note_requests(now_s, frozenset(running))
-        if self._split and (now_s >= self._split.stable_at_s or (has_answered and not self._needs_speedup)):
-            for key in set(_list_keys(self.layout)) - self._departures.keys():  # the split is stable
+        has_request_finished = self._waits.note_requests(now_s, frozenset(running))
+        if self._split and (now_s >= self._split.stable_at_s or (has_request_finished and not self._needs_speedup)):
+            for key in set(_list_guest_keys(self.layout)) - self._departures.keys():  # the split is stable
                 self._backoffs.reset(key)
         if self._dismissals:
             return self._dismissals.popleft()
@@ -215,27 +219,28 @@ class LayoutPolicy:
         if is_steady and (step := self._decide_trial(now_s) or self._decide_measurement(now_s)):
             return step
         if self._is_choice_due and not (awaits and now_s < self._measured_at_s + GATHERING_S):
-            self._choose(now_s)
+            self._choose_layout(now_s)
         if self._dismissals:
             return self._dismissals.popleft()
         if self._change is not None:
             return self._decide_change(now_s, self._change)
         if self._is_choice_due or not self._is_down:
             return WaitStep()
-        missing = [machine for machine in self._last_guests if machine.key not in self.machines]
+        missing_guests = [machine for machine in self._last_guests if machine.key not in self.machines]
         faults = {offer.name: self._faults[key] for key, offer in offers.items() if key in self._faults}
-        return WaitStep(explanations.explain_shortage(self.machines.values(), missing, faults))
+        return WaitStep(explanations.explain_shortage(self.machines.values(), missing_guests, faults))
 
     # Events of a guest.
 
     def on_measured(self, now_s: float, machine: MeasuredGuest) -> None:
+        """Record that a `MeasureStep` has succeeded."""
         self.machines[machine.key] = machine
         self._measured_at_s = now_s
         self._choose_again()  # together with the newcomer, a guest on standby may be worth a stage
 
     def on_failed(self, now_s: float, key: bytes, reason: str, *, has_paused_server: bool = True) -> None:
         """Record that a guest's negotiation has failed or ended. If the guest is in the group, the group is lost."""
-        if key in _list_keys(self.layout):
+        if key in _list_guest_keys(self.layout):
             self.on_lost(now_s, key, reason)
             return
         if key in self.machines:
@@ -247,9 +252,9 @@ class LayoutPolicy:
         if key not in self.machines or key in self._departures:
             return
         dismissal = _dismiss_departing(key)
-        if self._split is not None and key in _list_keys(self.layout):
+        if self._split is not None and key in _list_guest_keys(self.layout):
             self._departures[key] = dismissal
-            self._split.end_by_s = min(self._split.end_by_s, now_s + _FETCHING_SHARE * within_s)
+            self._split.end_by_s = min(self._split.end_by_s, now_s + _FETCH_TIME_FRACTION * within_s)
         else:
             self._backoffs.add_failure(now_s, key, outlasts_link=False)
             self._dismiss(dismissal)
@@ -260,7 +265,7 @@ class LayoutPolicy:
         layout = self._change.layout if self._change else None
         assert layout is not None
         machine = self.machines[key]
-        if key in _list_keys(self.layout):
+        if key in _list_guest_keys(self.layout):
             self.on_host_failed(now_s, f"{machine.name} cannot fetch another part of the model: {reason}")
             return
         # A smaller part may still fit: a pipeline stage stores only its layers, while a rank stores the whole model.
@@ -271,12 +276,13 @@ class LayoutPolicy:
     # Events of a pending change.
 
     def on_fetched(self) -> None:
+        """Record that the guests of the next layout have their files."""
         assert self._change is not None
         self._change.is_fetched = True
 
     def on_host_failed(self, now_s: float, reason: str) -> None:
         """Record that the host cannot prepare the next layout, through no fault of the guests. The target stays."""
-        computing_keys = _list_keys(self.layout)
+        computing_keys = _list_guest_keys(self.layout)
         for key in [key for key in self.machines if key not in computing_keys]:
             self._faults[key] = reason
             self._dismiss(_decline(self._backoffs, now_s, key, reason))
@@ -287,7 +293,7 @@ class LayoutPolicy:
 
     def on_loaded(self, now_s: float, layout: Layout | None) -> None:
         """Record that a `LoadStep` has succeeded."""
-        earlier_keys = _list_keys(self.layout)
+        earlier_keys = _list_guest_keys(self.layout)
         has_departures = bool(self._departures)
         self._drop_split(now_s)
         if layout is None:
@@ -299,7 +305,7 @@ class LayoutPolicy:
             earlier_keys,
             stable_at_s=now_s + RECHECK_INTERVAL_S,
             timing_at_s=now_s if self._fits_alone else math.inf,  # only an unsplit target gives a baseline
-            is_balance_due=self._fits_alone and not self._rebalanced_keys.issuperset(_list_keys(layout)),
+            is_balance_due=self._fits_alone and not self._rebalanced_keys.issuperset(_list_guest_keys(layout)),
             is_accepted=not self._fits_alone,
         )
         for machine in layout.guests:
@@ -308,7 +314,7 @@ class LayoutPolicy:
             self._failed_loads.pop((machine.key, type(layout)), None)
         if has_departures:
             self._backoffs.wake_standby()
-        self._put_others_on_standby(now_s, layout, _list_keys(layout))
+        self._put_others_on_standby(now_s, layout, _list_guest_keys(layout))
 
     def on_load_failed(
         self, now_s: float, layout: Layout, key: bytes | None, reason: str, *, is_leaving: bool = False
@@ -320,7 +326,7 @@ class LayoutPolicy:
         if key is not None and is_leaving:
             self._departures[key] = _dismiss_departing(key)
         else:
-            for blamed_key in _list_keys(layout) if key is None else [key]:
+            for blamed_key in _list_guest_keys(layout) if key is None else [key]:
                 self._failed_loads[blamed_key, type(layout)] += 1
         self._lose(now_s, layout, key, reason)
 
@@ -339,10 +345,10 @@ class LayoutPolicy:
         split = self._split
         assert split is not None
         split.is_balance_due = False
-        if speeds is not None and (better := _rebalance(self._make_planner(), split.layout, speeds)):
-            self._rebalanced_keys.update(_list_keys(better))
-            self.machines |= {machine.key: machine for machine in better.guests}
-            self._change = _LayoutChange(better)
+        if speeds is not None and (rebalanced_layout := _rebalance(self._make_planner(), split.layout, speeds)):
+            self._rebalanced_keys.update(_list_guest_keys(rebalanced_layout))
+            self.machines |= {machine.key: machine for machine in rebalanced_layout.guests}
+            self._change = _LayoutChange(rebalanced_layout)
             return True
         return False
 
@@ -379,8 +385,8 @@ class LayoutPolicy:
         return TimePassesStep(split.layout)
 
     def _decide_measurement(self, now_s: float) -> LayoutStep | None:
-        are_too_few = self._is_down and bool(self.machines) and not self._is_choice_due
-        if are_too_few and now_s >= self._measured_at_s + REMEASURING_INTERVAL_S:
+        has_too_few_guests = self._is_down and bool(self.machines) and not self._is_choice_due
+        if has_too_few_guests and now_s >= self._measured_at_s + REMEASURING_INTERVAL_S:
             for key in list(self.machines):
                 self._dismiss(
                     DismissStep(key, "standby", "the model does not fit yet, so its memory is measured again")
@@ -403,13 +409,13 @@ class LayoutPolicy:
             return FetchStep(change.layout)
         if self._is_down or math.isfinite(end_by_s):
             return LoadStep(change.layout)
-        keys = _list_keys(change.layout)
+        keys = _list_guest_keys(change.layout)
         if self._waits.would_interrupt_again(now_s, keys):
             return WaitStep()
         # A loss or a load has just interrupted the requests, so the same guests may as well go on at once.
         has_newcomers = not {machine.key for machine in self._last_guests}.issuperset(keys)
-        is_fresh = self._split is None or not self._split.is_accepted
-        if (has_newcomers or not is_fresh) and self._waits.must_wait(now_s, LoadStep):
+        has_no_accepted_split = self._split is None or not self._split.is_accepted
+        if (has_newcomers or not has_no_accepted_split) and self._waits.must_wait(now_s, LoadStep):
             return WaitStep()
         return LoadStep(change.layout)
 
@@ -424,23 +430,25 @@ class LayoutPolicy:
         self._is_choice_due = True
         self._backoffs.wake_standby()
 
-    def _choose(self, now_s: float) -> None:
+    def _choose_layout(self, now_s: float) -> None:
         """Plan a change to the best layout of the measured guests, unless the current layout is about as good."""
         self._is_choice_due = False
         if not self.machines:
             return
         planner = self._make_planner()
-        current = self.layout
-        staying = [machine for machine in self.machines.values() if machine.key not in self._departures]
-        best = _find_best_layout(planner, staying, current, self._failed_loads)
-        may_stay = self._split is not None and math.isinf(self._split.end_by_s)
-        if current and may_stay and not (best and planner.is_better(best, current)):
-            best = current
-        if best is not current:
-            self._change = _LayoutChange(best)
-        if best is not None:
-            self._put_others_on_standby(now_s, best, [*_list_keys(best), *_list_keys(current)])
-        elif current is None:
+        current_layout = self.layout
+        staying_guests = [machine for machine in self.machines.values() if machine.key not in self._departures]
+        best_layout = _find_best_layout(planner, staying_guests, current_layout, self._failed_loads)
+        may_keep_split = self._split is not None and math.isinf(self._split.end_by_s)
+        if current_layout and may_keep_split and not (best_layout and planner.is_better(best_layout, current_layout)):
+            best_layout = current_layout
+        if best_layout is not current_layout:
+            self._change = _LayoutChange(best_layout)
+        if best_layout is not None:
+            self._put_others_on_standby(
+                now_s, best_layout, [*_list_guest_keys(best_layout), *_list_guest_keys(current_layout)]
+            )
+        elif current_layout is None:
             self._decline_all(now_s, planner)
 
     def _decline_all(self, now_s: float, planner: LayoutPlanner) -> None:
@@ -453,30 +461,30 @@ class LayoutPolicy:
             elif fault:  # it may hold enough together with a further guest
                 self._faults[key] = fault
             elif self._fits_alone:
-                best = planner.predict_best(machine)
-                is_hopeless = best is not None and best.speedup.chat < HOPELESS_SPEEDUP
+                best_layout = planner.predict_best(machine)
+                is_hopeless = best_layout is not None and best_layout.speedup.chat < HOPELESS_SPEEDUP
                 reason = explanations.explain_refusal(planner, machine)
                 self._dismiss(_decline(self._backoffs, now_s, key, reason, is_hopeless=is_hopeless))
             else:
                 self._faults.pop(key, None)
 
     def _end_slow_split(self, now_s: float, split: _CurrentSplit, speedup: LayoutSpeedup) -> None:
-        """End a layout that is too slow. Decline its newest and slowest guest, unless the other kind may be faster."""
+        """End a layout that is too slow. Decline its newest and slowest guest, or try the other layout type."""
         layout = split.layout
-        suspect = min(layout.guests, key=lambda guest: (guest.key in split.earlier_keys, guest.prefill_speed))
-        suspect = replace(suspect, failed_kinds=suspect.failed_kinds | {type(layout)})
-        if len(layout.guests) == 1 and self._make_planner().choose([suspect]):
-            self.machines[suspect.key] = suspect
+        suspect_guest = min(layout.guests, key=lambda guest: (guest.key in split.earlier_keys, guest.prefill_speed))
+        suspect_guest = replace(suspect_guest, failed_kinds=suspect_guest.failed_kinds | {type(layout)})
+        if len(layout.guests) == 1 and self._make_planner().choose([suspect_guest]):
+            self.machines[suspect_guest.key] = suspect_guest
         else:
             reason = f"the split model's passes made only {speedup}: a faster link or idle machines would help"
-            self._departures[suspect.key] = _decline(self._backoffs, now_s, suspect.key, reason)
+            self._departures[suspect_guest.key] = _decline(self._backoffs, now_s, suspect_guest.key, reason)
         split.end_by_s = min(split.end_by_s, now_s + IDLE_WAIT_S)
         self._choose_again()
 
     # Dismissing.
 
     def _lose(self, now_s: float, layout: Layout, key: bytes | None, reason: str) -> None:
-        for lost_key in _list_keys(layout) if key is None else [key]:
+        for lost_key in _list_guest_keys(layout) if key is None else [key]:
             if lost_key not in self._departures:
                 self._waits.newly_lost_keys.append(lost_key)
                 self._dismiss_failed(now_s, lost_key, reason)
@@ -518,7 +526,7 @@ class LayoutPolicy:
         self._dismissals.append(dismissal)
 
 
-def _list_keys(layout: Layout | None) -> list[bytes]:
+def _list_guest_keys(layout: Layout | None) -> list[bytes]:
     return [machine.key for machine in layout.guests] if layout else []
 
 
@@ -550,8 +558,8 @@ def _find_best_layout(
             return machine
         return replace(machine, failed_kinds=machine.failed_kinds | {RankLayout if ranks > stages else StageLayout})
 
-    cautious = [avoid_failing_kind(machine) for machine in machines]
-    if cautious != machines and (layout := planner.choose(cautious, current)):
+    restricted_machines = [avoid_failing_kind(machine) for machine in machines]
+    if restricted_machines != machines and (layout := planner.choose(restricted_machines, current)):
         return layout
     return planner.choose(machines, current)
 
@@ -561,16 +569,16 @@ def _rebalance(planner: LayoutPlanner, layout: Layout, speeds: Sequence[float]) 
     if isinstance(layout, RankLayout):
         guest = replace(layout.guests[0], decode_speed=speeds[0], remembered_parts=layout.guest_parts)
         try:
-            ranks = planner.plan_ranks(guest)
+            rank_layout = planner.plan_ranks(guest)
         except UserError:
             return None
-        return ranks if ranks.guest_parts != layout.guest_parts else None
+        return rank_layout if rank_layout.guest_parts != layout.guest_parts else None
 
     def find_bottleneck(all_layers: Sequence[range]) -> float:
         return max(len(layers) / speed for layers, speed in zip(all_layers, [*speeds, 1.0], strict=True))
 
     guests = [replace(machine, prefill_speed=speed) for machine, speed in zip(layout.guests, speeds, strict=True)]
-    stages = planner.plan_stages(guests, planner.limit_caches(layout).max_context)
-    if stages is None or find_bottleneck(layout.layers) < MIN_TURN_SPEEDUP * find_bottleneck(stages.layers):
+    stage_layout = planner.plan_stages(guests, planner.limit_caches(layout).max_context)
+    if stage_layout is None or find_bottleneck(layout.layers) < MIN_TURN_SPEEDUP * find_bottleneck(stage_layout.layers):
         return None
-    return stages
+    return stage_layout

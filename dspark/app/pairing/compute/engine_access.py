@@ -64,12 +64,14 @@ class EngineAccess:
             finally:
                 self.log.record_pause()
 
-        return self._await(self._runner.call_with_target(run, probes.EXPECTED_DURATION_S))
+        return self._wait_for_result(self._runner.call_with_target(run, probes.EXPECTED_DURATION_S))
 
     def time_passes(self, decode_tokens: int, threads: int) -> probes.ProbedPassTimes:
+        """Run `probes.time_passes` on the current target."""
         return self.call(lambda target: probes.time_passes(target, decode_tokens, threads))
 
     def time_decode_passes(self, token_counts: Sequence[int]) -> list[tuple[int, float]]:
+        """Run `probes.time_decode_passes` on the current target."""
         return self.call(lambda target: probes.time_decode_passes(target, token_counts))
 
     def measure_imbalance(self, decode_tokens: int) -> float | None:
@@ -88,6 +90,7 @@ class EngineAccess:
         """Begin to log the passes of a target that is about to be loaded in this layout, or unsplit."""
 
         def extrapolate_s() -> float | None:
+            """Estimate a pass of the unsplit target from the time for one layer of the host's pipeline stage."""
             target = self._runner.core.model
             if not (isinstance(layout, StageLayout) and isinstance(target, PipelineTarget)):
                 return None
@@ -106,7 +109,7 @@ class EngineAccess:
         with suppress(GroupBrokenError):
             self.call(lambda target: target.check() if isinstance(target, DistributedTarget) else None)
 
-    def _await[Result](self, future: Future[Result]) -> Result:
+    def _wait_for_result[Result](self, future: Future[Result]) -> Result:
         while not wait([future], _POLL_INTERVAL_S).done:
             if self._is_closed:
                 raise UserError(STOPPED)

@@ -43,7 +43,7 @@ class StartupGuestSearch:
         self._invites = invites
         self._introduced_keys: set[bytes] = set()
         self._has_newcomers = False
-        self._shortage: str | None = None
+        self._last_shortage: str | None = None
         self._arrival_deadline_s = 0.0
 
     def find_layout(self, engine: ModelEngine, host_speed: MachineSpeed, patience_s: float = math.inf) -> Layout | None:
@@ -52,19 +52,21 @@ class StartupGuestSearch:
         It also gives up once no pairing code has been open for `patience_s`.
         """
         give_up_at_s = time.monotonic() + patience_s
-        decisions = LayoutPolicy(lambda: self._planner, is_forced=self._planner.is_forced, fits_alone=False)
-        negotiations = GuestNegotiations(self._guests, engine, decisions, stops_drafting=False)
+        policy = LayoutPolicy(lambda: self._planner, is_forced=self._planner.is_forced, fits_alone=False)
+        negotiations = GuestNegotiations(self._guests, engine, policy, stops_drafting=False)
         with closing(negotiations):
             while True:
                 negotiations.watch()
-                awaits = any(COMPUTE in guest.last_services and guest.address is None for guest in self._host.guests)
-                match step := decisions.decide(time.monotonic(), negotiations.list_offers(), awaits=awaits):
+                is_guest_expected = any(
+                    COMPUTE in guest.last_services and guest.address is None for guest in self._host.guests
+                )
+                match step := policy.decide(time.monotonic(), negotiations.list_offers(), awaits=is_guest_expected):
                     case steps.FetchStep(layout):
                         negotiations.close("the server is still preparing the model")
                         return layout
                     case steps.MeasureStep(key):
                         negotiations.measure(key, lambda negotiation: (negotiation.measure_link(), host_speed))
-                        self._announce_new_guests(decisions.machines.values())
+                        self._announce_new_guests(policy.machines.values())
                     case steps.DismissStep():
                         negotiations.dismiss(step)
                     case steps.WaitStep(shortage):
@@ -73,7 +75,7 @@ class StartupGuestSearch:
                         if shortage is not None:
                             if not self._may_guest_come() or time.monotonic() >= give_up_at_s:
                                 return None
-                            self._report_shortage(shortage, has_guests=bool(decisions.machines))
+                            self._report_shortage(shortage, has_guests=bool(policy.machines))
                         time.sleep(POLL_INTERVAL_S)
 
     def _may_guest_come(self) -> bool:
@@ -95,12 +97,12 @@ class StartupGuestSearch:
     def _report_shortage(self, shortage: str, *, has_guests: bool) -> None:
         """Pass the reason to clients, and print it whenever the connected guests change it."""
         self._report_wait(shortage)
-        if has_guests and (self._has_newcomers or shortage != self._shortage):
-            say(f"the model does not fit yet: {shortage}{self._ask_for_more()}")
+        if has_guests and (self._has_newcomers or shortage != self._last_shortage):
+            say(f"the model does not fit yet: {shortage}{self._suggest_further_guest()}")
         self._has_newcomers = False
-        self._shortage = shortage
+        self._last_shortage = shortage
 
-    def _ask_for_more(self) -> str:
+    def _suggest_further_guest(self) -> str:
         if self._planner.obstacles.stages:
             return f". It can take only one machine, because {self._planner.obstacles.stages}"
         if self._invites and self._has_newcomers and not self._host.code:
@@ -111,4 +113,5 @@ class StartupGuestSearch:
 
 
 def format_join(host: PairingHost) -> str:
+    """Return the command that a guest has to run, with the pairing code if an invitation is open."""
     return f"dspark join {host.code} --compute" if host.code else "dspark join --compute"

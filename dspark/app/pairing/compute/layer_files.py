@@ -25,7 +25,7 @@ from dspark.models.files.target_source import TargetSource
 from dspark_proto.join.fields import shown
 from dspark_proto.join.task import BLOCK_BYTES, WEIGHTS, Task, TaskFile
 
-_TOO_LARGE = "the model's files exceed what a link can transfer: use --nnodes instead"
+_TOO_LARGE_MESSAGE = "the model's files exceed what a link can transfer: use --nnodes instead"
 _EVERY_STAGE = -1
 _NO_GUEST = -2
 """Pseudo layer numbers: for the header and the rotary tables, and for the tensors that only the host reads."""
@@ -51,7 +51,7 @@ class LayerFiles:
                 source.path, lambda tensor: True, False, is_outline=False, list_cuts=self._list_cuts
             )
         except ValueError:
-            raise UserError(_TOO_LARGE) from None
+            raise UserError(_TOO_LARGE_MESSAGE) from None
 
     def build_task(self, layers: range | None) -> Task:
         """Return the task of a pipeline stage with these layers, or for None the task of a rank, which reads all."""
@@ -59,7 +59,7 @@ class LayerFiles:
         try:
             return Task(number=0, target=self._name, target_files=tuple(files)).numbered()
         except ValueError:
-            raise UserError(_TOO_LARGE) from None
+            raise UserError(_TOO_LARGE_MESSAGE) from None
 
     def _select(self, file: TaskFile, layers: range) -> TaskFile:
         path = self.sources[file]
@@ -84,14 +84,16 @@ class LayerFiles:
 
 
 def _find_spans(path: Path, config: DecoderConfig) -> Iterator[_Span]:
-    tensors = sorted((offset, size, _find_owner(name, config)) for name, (offset, size) in places_in(path).items())
+    tensors = sorted(
+        (offset, size, _find_tensor_layer(name, config)) for name, (offset, size) in places_in(path).items()
+    )
     yield _Span(_EVERY_STAGE, 0, tensors[0][0] if tensors else path.stat().st_size)
     for layer, group in groupby(tensors, key=lambda tensor: tensor[2]):
-        places = [(offset, offset + size) for offset, size, _ in group]
-        yield _Span(layer, places[0][0], max(stop for _, stop in places))
+        byte_ranges = [(offset, offset + size) for offset, size, _ in group]
+        yield _Span(layer, byte_ranges[0][0], max(stop for _, stop in byte_ranges))
 
 
-def _find_owner(name: str, config: DecoderConfig) -> int:
+def _find_tensor_layer(name: str, config: DecoderConfig) -> int:
     """Return the layer of a tensor, by its name in a GGUF or in a safetensors file."""
     if name in ROPE_TENSORS:
         return _EVERY_STAGE

@@ -80,7 +80,7 @@ class MeasuredGuest:
     remembered_parts: int | None = None
     """Its last share of this model as a rank, in units of 1 / `SHARE_PARTS`."""
     was_stage: bool = False
-    """Whether it has been a pipeline stage of this model since."""
+    """Whether it has been a pipeline stage of this model since it last was a rank."""
     failed_kinds: frozenset[type[Layout]] = frozenset()
     """The kinds of layout that turned out too slow with this guest."""
 
@@ -113,6 +113,7 @@ class StageLayout:
     layers: tuple[range, ...]
     speedup: LayoutSpeedup
     trial_prefill_speedup: float
+    """The predicted speedup of a prefill of `PREFILL_TOKENS`, as in `RankLayout`."""
 
     def __str__(self) -> str:
         return f"{len(self.layers)} pipeline stages with {list_names(self.guests)}"
@@ -122,6 +123,7 @@ Layout = RankLayout | StageLayout
 
 
 def list_names(machines: Iterable[MeasuredGuest]) -> str:
+    """Return the machines' names as a phrase, such as "a, b and c"."""
     *others, last = [machine.name for machine in machines]
     return f"{', '.join(others)} and {last}" if others else last
 
@@ -149,32 +151,38 @@ class LayoutPlanner:
     def choose(self, machines: Sequence[MeasuredGuest], current: Layout | None = None) -> Layout | None:
         """Return the best layout with some of the machines, or None if no layout is worthwhile or fits.
 
-        It holds the context of the `current` layout if it can, since running requests may need that.
+        The result keeps the context length of the `current` layout if it can, since running requests may need it.
         """
         wanted_tokens = self._find_wanted_context(current)
         if self.is_starting:
-            wanted_tokens = max(wanted_tokens, self._count_tokens_of_largest(machines))
-        takes_any = self.is_forced or self.needs_guests
+            wanted_tokens = max(wanted_tokens, self._count_tokens_on_largest_guests(machines))
+        accepts_any_speedup = self.is_forced or self.needs_guests
         layouts = [
             layout
             for layout in self._list_layouts(machines, wanted_tokens)
-            if takes_any or layout.speedup.is_worthwhile
+            if accepts_any_speedup or layout.speedup.is_worthwhile
         ]
         return max(
-            layouts, key=lambda layout: (self._rate_context(layout, wanted_tokens), _score(layout)), default=None
+            layouts,
+            key=lambda layout: (self._round_held_context(layout, wanted_tokens), _score_layout(layout)),
+            default=None,
         )
 
     def is_better(self, layout: Layout, current: Layout) -> bool:
         """Return whether `layout` is worth loading the target again."""
         wanted_tokens = self._find_wanted_context(current)
-        gained_tokens = self._rate_context(layout, wanted_tokens) - self._rate_context(current, wanted_tokens)
+        gained_tokens = self._round_held_context(layout, wanted_tokens) - self._round_held_context(
+            current, wanted_tokens
+        )
         if gained_tokens:
             return gained_tokens > 0
         if self.is_forced and len(layout.guests) > len(current.guests):
             return True
         # The baseline may have changed since the current layout was planned.
-        now = self.plan_ranks(*current.guests) if isinstance(current, RankLayout) else self.plan_stages(current.guests)
-        return layout.speedup.turn >= MIN_TURN_SPEEDUP * (now or current).speedup.turn
+        replanned_layout = (
+            self.plan_ranks(*current.guests) if isinstance(current, RankLayout) else self.plan_stages(current.guests)
+        )
+        return layout.speedup.turn >= MIN_TURN_SPEEDUP * (replanned_layout or current).speedup.turn
 
     def plan_ranks(self, guest: MeasuredGuest) -> RankLayout:
         """Return two ranks with this guest. Raises UserError if their memory or its disk is too small."""
@@ -238,7 +246,7 @@ class LayoutPlanner:
             capacities = self._list_capacities(layout.guests)
             return stage_caches.limit_stage_caches(self.sizes.costs, capacities, layout.layers, caches)
         max_context = caches.choose_context(self._count_held_tokens(layout))
-        return stage_caches.limit_caches(self._list_spaces(layout), caches, max_context)
+        return stage_caches.limit_caches(self._list_cache_spaces(layout), caches, max_context)
 
     def count_host_cache_bytes(self, layout: Layout | None) -> float:
         """Return the memory that the host has for caches beside its weights, in a layout or unsplit."""
@@ -246,7 +254,7 @@ class LayoutPlanner:
             return self.host_bytes
         if layout is None:
             return max(0, self.host_bytes - self.sizes.weight_bytes)
-        return max(0, self._list_spaces(layout)[-1].spare_bytes)
+        return max(0, self._list_cache_spaces(layout)[-1].spare_bytes)
 
     def count_file_bytes(self, machine: MeasuredGuest, layout: Layout) -> int:
         """Return the disk space that `machine` needs in this layout."""
@@ -262,16 +270,18 @@ class LayoutPlanner:
 
     def find_disk_faults(self, machines: Sequence[MeasuredGuest]) -> dict[str, str]:
         """Return the disk shortage of each guest by name, if only disk space keeps every layout from fitting."""
-        forced = replace(self, is_forced=True)
-        if forced.choose(machines):
+        forced_planner = replace(self, is_forced=True)
+        if forced_planner.choose(machines):
             return {}
-        layout = forced.choose([replace(machine, disk_bytes=math.inf) for machine in machines])
+        layout = forced_planner.choose([replace(machine, disk_bytes=math.inf) for machine in machines])
         if layout is None:
             return {}
         keys = {guest.key for guest in layout.guests}
-        needs = [(machine, self.count_file_bytes(machine, layout)) for machine in machines if machine.key in keys]
+        disk_needs = [(machine, self.count_file_bytes(machine, layout)) for machine in machines if machine.key in keys]
         return {
-            machine.name: _describe_disk_shortage(machine, size) for machine, size in needs if size > machine.disk_bytes
+            machine.name: _describe_disk_shortage(machine, file_bytes)
+            for machine, file_bytes in disk_needs
+            if file_bytes > machine.disk_bytes
         }
 
     def predict_best(self, machine: MeasuredGuest) -> Layout | None:
@@ -286,10 +296,10 @@ class LayoutPlanner:
         for name, link in _CABLES.items():
             if self.choose([replace(machine, link=link)]):
                 return f"a direct cable with {name} would help"
-        wired = replace(machine, link=_CABLES["10-gigabit Ethernet"], disk_bytes=math.inf)
-        if self.choose([replace(wired, usable_bytes=self.sizes.needed_bytes)]):
+        wired_machine = replace(machine, link=_CABLES["10-gigabit Ethernet"], disk_bytes=math.inf)
+        if self.choose([replace(wired_machine, usable_bytes=self.sizes.needed_bytes)]):
             return f"{machine.memory_remedy} there would help"
-        if self.choose([replace(wired, usable_bytes=self.sizes.needed_bytes, decode_speed=1, prefill_speed=1)]):
+        if self.choose([replace(wired_machine, usable_bytes=self.sizes.needed_bytes, decode_speed=1, prefill_speed=1)]):
             return f"it has {machine.decode_speed:.0%} of this machine's speed, and a faster one would help"
         return "only a larger model would gain"
 
@@ -302,54 +312,56 @@ class LayoutPlanner:
             if not (self.obstacles.ranks or RankLayout in machine.failed_kinds):
                 with suppress(UserError):
                     layouts.append(self.plan_ranks(machine))
-        for_stages = [machine for machine in machines if StageLayout not in machine.failed_kinds]
-        if not self.obstacles.stages and (stages := self._choose_stages(for_stages, wanted_tokens)):
-            layouts.append(stages)
+        stage_candidates = [machine for machine in machines if StageLayout not in machine.failed_kinds]
+        if not self.obstacles.stages and (stage_layout := self._choose_stages(stage_candidates, wanted_tokens)):
+            layouts.append(stage_layout)
         return layouts
 
     def _choose_stages(self, machines: Sequence[MeasuredGuest], wanted_tokens: int) -> StageLayout | None:
         """Return the best pipeline stages with any subset of the machines."""
-        rated = []
-        for group in _list_groups(machines):
-            if layout := self.plan_stages(group, wanted_tokens):
-                max_context = self._rate_context(layout, wanted_tokens)
-                if self.is_forced and max_context == wanted_tokens and len(group) == min(len(machines), MAX_GUESTS):
+        contexts_and_layouts = []
+        for subset in _list_subsets(machines):
+            if layout := self.plan_stages(subset, wanted_tokens):
+                max_context = self._round_held_context(layout, wanted_tokens)
+                if self.is_forced and max_context == wanted_tokens and len(subset) == min(len(machines), MAX_GUESTS):
                     return layout
-                rated.append((max_context, layout))
-        longest_tokens = max((tokens for tokens, _ in rated), default=0)
-        layouts = [layout for tokens, layout in rated if tokens == longest_tokens]
+                contexts_and_layouts.append((max_context, layout))
+        longest_tokens = max((tokens for tokens, _ in contexts_and_layouts), default=0)
+        layouts = [layout for tokens, layout in contexts_and_layouts if tokens == longest_tokens]
         if self.is_forced:
             return max(layouts, key=lambda layout: (len(layout.guests), layout.speedup.turn), default=None)
 
         layouts.sort(key=lambda layout: (len(layout.guests), -layout.speedup.turn))
-        best = layouts[0] if layouts and self.needs_guests else None
-        first_speedup = best.speedup if best else NO_SPEEDUP
+        best_layout = layouts[0] if layouts and self.needs_guests else None
+        first_speedup = best_layout.speedup if best_layout else NO_SPEEDUP
         for layout in layouts:
-            further_guests = len(layout.guests) - (len(best.guests) if best else 0)
-            needed_turn_speedup = (best.speedup if best else NO_SPEEDUP).turn * MIN_TURN_SPEEDUP**further_guests
+            further_guests = len(layout.guests) - (len(best_layout.guests) if best_layout else 0)
+            needed_turn_speedup = (
+                best_layout.speedup if best_layout else NO_SPEEDUP
+            ).turn * MIN_TURN_SPEEDUP**further_guests
             if (
                 layout.speedup.turn > needed_turn_speedup
                 and layout.speedup.chat >= MIN_CHAT_SPEEDUP * first_speedup.chat
             ):
-                best = layout
-        return best
+                best_layout = layout
+        return best_layout
 
     def _find_wanted_context(self, current: Layout | None) -> int:
         return max(self.sizes.caches.wanted_context_tokens, self.limit_caches(current).max_context)
 
-    def _count_tokens_of_largest(self, machines: Sequence[MeasuredGuest]) -> int:
+    def _count_tokens_on_largest_guests(self, machines: Sequence[MeasuredGuest]) -> int:
         """Return the KV cache tokens that the fewest and largest machines hold, as far as that lengthens the context.
 
         At start-up, context length is not traded for speed: a user who prefers speed gives a shorter --max-context.
         """
         caches = self.sizes.caches
-        for group in _list_largest_groups(machines):
+        for group in _list_largest_subsets(machines):
             capacities = self._list_capacities(_sort_stages(group))
             if can_hold(self.sizes.costs, capacities, caches.smallest):
                 return count_most_tokens(self.sizes.costs, capacities, caches.smallest, caches.saturating_tokens)
         return 0
 
-    def _rate_context(self, layout: Layout, wanted_tokens: int) -> int:
+    def _round_held_context(self, layout: Layout, wanted_tokens: int) -> int:
         """Return how much of the wanted context a layout holds, rounded so that noise in free memory rarely matters."""
         return stage_caches.round_context(self._count_held_tokens(layout), wanted_tokens)
 
@@ -365,10 +377,10 @@ class LayoutPlanner:
         return [*capacities, StageCapacity(1.0, self.host_bytes)]
 
     def _count_held_tokens(self, layout: Layout) -> float:
-        return stage_caches.count_held_tokens(self._list_spaces(layout), self.sizes.caches.smallest.slots)
+        return stage_caches.count_held_tokens(self._list_cache_spaces(layout), self.sizes.caches.smallest.slots)
 
-    def _list_spaces(self, layout: Layout) -> list[CacheSpace]:
-        """Return the memory for caches of each guest of a layout, and last that of the host."""
+    def _list_cache_spaces(self, layout: Layout) -> list[CacheSpace]:
+        """Return each machine's memory for caches in a layout: first the guests', and last the host's."""
         if isinstance(layout, RankLayout):
             return self._list_rank_spaces(layout.guests[0], layout.guest_parts)
         return stage_caches.list_stage_spaces(self.sizes.costs, self._list_capacities(layout.guests), layout.layers)
@@ -388,23 +400,27 @@ class LayoutPlanner:
                 offload_share=state_share,
             )
 
-        host = find_space(self.host_bytes, math.inf, 1 - guest_share, host_kv_share)
-        host = host._replace(position_bytes=host.position_bytes + sizes.costs.ends.position_bytes)
-        return [find_space(guest.usable_bytes, guest.margin_bytes, guest_share, guest_kv_share), host]
+        host_space = find_space(self.host_bytes, math.inf, 1 - guest_share, host_kv_share)
+        host_space = host_space._replace(position_bytes=host_space.position_bytes + sizes.costs.ends.position_bytes)
+        return [find_space(guest.usable_bytes, guest.margin_bytes, guest_share, guest_kv_share), host_space]
 
     def _find_fitting_parts(self, guest: MeasuredGuest) -> range:
         """Return the guest's shares as a rank that both machines hold. Raises UserError if there is none."""
         needed_bytes = self.sizes.needed_bytes
-        fitting = shares.find_fitting_parts(needed_bytes, min(self.host_bytes, needed_bytes), guest.usable_bytes)
-        smallest = self.sizes.caches.smallest
-        while fitting and not self.needs_guests:  # KV heads are not split, which can exceed its share of the KV cache
-            spaces = self._list_rank_spaces(guest, fitting[-1])
-            if stage_caches.count_held_tokens(spaces, smallest.slots, borrows_margin=True) >= smallest.kv_cache_tokens:
+        fitting_parts = shares.find_fitting_parts(needed_bytes, min(self.host_bytes, needed_bytes), guest.usable_bytes)
+        smallest_cache = self.sizes.caches.smallest
+        # KV heads are not split, which can exceed its share of the KV cache
+        while fitting_parts and not self.needs_guests:
+            spaces = self._list_rank_spaces(guest, fitting_parts[-1])
+            if (
+                stage_caches.count_held_tokens(spaces, smallest_cache.slots, borrows_margin=True)
+                >= smallest_cache.kv_cache_tokens
+            ):
                 break
-            fitting = fitting[:-1]
-        if not fitting:
+            fitting_parts = fitting_parts[:-1]
+        if not fitting_parts:
             raise UserError("its memory does not hold one KV head for the whole context: free some memory there")
-        return fitting
+        return fitting_parts
 
 
 def _sort_stages(machines: Iterable[MeasuredGuest]) -> tuple[MeasuredGuest, ...]:
@@ -412,38 +428,40 @@ def _sort_stages(machines: Iterable[MeasuredGuest]) -> tuple[MeasuredGuest, ...]
     return tuple(sorted(machines, key=lambda machine: (machine.name, machine.key)))
 
 
-def _list_groups(machines: Sequence[MeasuredGuest]) -> Iterator[Sequence[MeasuredGuest]]:
+def _list_subsets(machines: Sequence[MeasuredGuest]) -> Iterator[Sequence[MeasuredGuest]]:
     """Yield the subsets of the machines, the largest subsets first.
 
     With more than `MAX_GUESTS` machines, yield only the subsets of the fastest, and the groups with the most memory.
     """
-    fastest = sorted(machines, key=lambda machine: (-machine.prefill_speed, machine.link.round_trip_s))[:MAX_GUESTS]
-    for count in range(len(fastest), 0, -1):
-        yield from combinations(fastest, count)
+    fastest_machines = sorted(machines, key=lambda machine: (-machine.prefill_speed, machine.link.round_trip_s))[
+        :MAX_GUESTS
+    ]
+    for count in range(len(fastest_machines), 0, -1):
+        yield from combinations(fastest_machines, count)
     if len(machines) > MAX_GUESTS:
-        yield from _list_largest_groups(machines)
+        yield from _list_largest_subsets(machines)
 
 
-def _list_largest_groups(machines: Sequence[MeasuredGuest]) -> list[list[MeasuredGuest]]:
+def _list_largest_subsets(machines: Sequence[MeasuredGuest]) -> list[list[MeasuredGuest]]:
     """Return the machine with the most memory, the two with the most, and so on."""
-    largest = sorted(machines, key=lambda machine: -machine.usable_bytes)[:MAX_GUESTS]
-    return [largest[:count] for count in range(1, len(largest) + 1)]
+    largest_machines = sorted(machines, key=lambda machine: -machine.usable_bytes)[:MAX_GUESTS]
+    return [largest_machines[:count] for count in range(1, len(largest_machines) + 1)]
 
 
 def _describe_disk_shortage(machine: MeasuredGuest, file_bytes: int) -> str:
     return f"its part of the model takes {file_bytes / GIB:.2f} GiB of disk space, and {machine.disk_note}"
 
 
-def _score(layout: Layout) -> float:
+def _score_layout(layout: Layout) -> float:
     """Return a layout's turn speedup, with a bonus for the kind that its guests had last.
 
     Tensor parallelism changes the logits' last bits, so measurement noise must not change the kind between starts.
     """
     if isinstance(layout, StageLayout):
-        is_usual = any(guest.was_stage for guest in layout.guests)
+        has_previous_kind = any(guest.was_stage for guest in layout.guests)
     else:
-        is_usual = layout.guests[0].remembered_parts is not None and not layout.guests[0].was_stage
-    return layout.speedup.turn * (MIN_TURN_SPEEDUP if is_usual else 1)
+        has_previous_kind = layout.guests[0].remembered_parts is not None and not layout.guests[0].was_stage
+    return layout.speedup.turn * (MIN_TURN_SPEEDUP if has_previous_kind else 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -472,16 +490,23 @@ class _PipelineTimes:
         return self.baseline.predict_prefill_s(prompt_tokens) / total_s
 
     def _predict_prefill_s(self, tokens: int, position: int) -> float:
-        """Return the time of a prefill pass: the first micro-batch's latency, plus the bottleneck for each other."""
+        """Return the time of a prefill pass: one micro-batch's latency, plus the bottleneck for each further one."""
         work = self.baseline.work
-        count = math.ceil(tokens / micro_batches.choose_size(tokens, len(self.layers), work.overhead_tokens))
-        size = tokens / count
-        whole_s = self.baseline.token_s * (size + work.overhead_tokens + work.count_attention(tokens, position) / count)
+        micro_batch_count = math.ceil(
+            tokens / micro_batches.choose_size(tokens, len(self.layers), work.overhead_tokens)
+        )
+        micro_batch_tokens = tokens / micro_batch_count
+        unsplit_batch_s = self.baseline.token_s * (
+            micro_batch_tokens + work.overhead_tokens + work.count_attention(tokens, position) / micro_batch_count
+        )
         speeds = [guest.prefill_speed for guest in self.guests]
-        stages_s = [whole_s * products / self.sizes.layer_products for products in self._divide_products(speeds)]
-        first_s = sum(stages_s) + sum(self._predict_trip_s(guest, size) for guest in self.guests)
-        relay_s = sum(self._predict_transfer_s(guest, size) for guest in self.guests)  # all share the host's link
-        return first_s + (count - 1) * max(*stages_s, relay_s)
+        stages_s = [
+            unsplit_batch_s * products / self.sizes.layer_products for products in self._divide_products(speeds)
+        ]
+        first_batch_s = sum(stages_s) + sum(self._predict_trip_s(guest, micro_batch_tokens) for guest in self.guests)
+        # all share the host's link
+        relay_s = sum(self._predict_transfer_s(guest, micro_batch_tokens) for guest in self.guests)
+        return first_batch_s + (micro_batch_count - 1) * max(*stages_s, relay_s)
 
     def _divide_products(self, guest_speeds: Sequence[float]) -> list[float]:
         """Return the multiplications in each pipeline stage's layers, divided by that stage's speed."""

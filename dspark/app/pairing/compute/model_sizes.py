@@ -47,27 +47,27 @@ class LayoutObstacles(NamedTuple):
 
 def find_obstacles(engine: ModelEngine, mode: ComputeMode, *, has_image_encoder: bool = False) -> LayoutObstacles:
     """Return what rules out the layouts of this engine's target."""
-    if common := _find_common_obstacle(engine):
-        return LayoutObstacles(common, common)
-    ranks = None
-    stages = None
+    if common_obstacle := _find_common_obstacle(engine):
+        return LayoutObstacles(common_obstacle, common_obstacle)
+    rank_obstacle = None
+    stage_obstacle = None
     try:
         check_ranks(engine.source.config, 2)
     except UserError as error:
-        ranks = error.reason  # without the option, which the user has not given
+        rank_obstacle = error.reason  # without the option, which the user has not given
     try:
         check_stages(engine.source.config, 2)
     except UserError as error:
-        stages = error.reason
+        stage_obstacle = error.reason
 
-    forced = f"the server was started with --compute {mode}"
+    forced_mode_obstacle = f"the server was started with --compute {mode}"
     if mode.forces_ranks:
-        return LayoutObstacles(ranks, forced)
+        return LayoutObstacles(rank_obstacle, forced_mode_obstacle)
     if mode is ComputeMode.STAGES:
-        return LayoutObstacles(forced, stages)
+        return LayoutObstacles(forced_mode_obstacle, stage_obstacle)
     if has_image_encoder:
-        return LayoutObstacles(ranks or "ranks take no images", stages)
-    return LayoutObstacles(ranks, stages)
+        return LayoutObstacles(rank_obstacle or "ranks take no images", stage_obstacle)
+    return LayoutObstacles(rank_obstacle, stage_obstacle)
 
 
 def _find_common_obstacle(engine: ModelEngine) -> str | None:
@@ -101,8 +101,8 @@ class ModelSizes:
         """Read the sizes of a target for which `find_obstacles` allows some layout."""
         assert isinstance(engine, PackedEngine)
         config = engine.source.config
-        stored = dict(engine.source.stored())
-        costs = _add_file_bytes(engine.list_costs(caches.largest.max_context), config, stored)
+        stored_tensors = dict(engine.source.stored())
+        costs = _add_file_bytes(engine.list_costs(caches.largest.max_context), config, stored_tensors)
         products = sum(layer.products for layer in costs.layers)
         doubling_tokens = products / (_ATTENTION_PRODUCT_COST * _count_attention_products(config))
         return cls(
@@ -111,7 +111,7 @@ class ModelSizes:
             caches=caches,
             rank_bytes_per_token=compact_bytes_per_token(config),
             stage_bytes_per_token=_FP32_BYTES * config.residual_width,
-            kv_shares_by_parts=_list_kv_shares(config, stored),
+            kv_shares_by_parts=_list_kv_shares(config, stored_tensors),
         )
 
     @property
@@ -147,9 +147,9 @@ class ModelSizes:
         return self.costs.ends.weight_bytes + sum(layer_bytes)
 
 
-def _add_file_bytes(costs: ModelCosts, config: DecoderConfig, stored: Mapping[str, StoredTensor]) -> ModelCosts:
+def _add_file_bytes(costs: ModelCosts, config: DecoderConfig, stored_tensors: Mapping[str, StoredTensor]) -> ModelCosts:
     file_bytes: Counter[int | None] = Counter()
-    for name, tensor in stored.items():
+    for name, tensor in stored_tensors.items():
         if not (config.tied_embeddings and name.startswith("lm_head.")):
             file_bytes[find_layer(name)] += stored_bytes(tensor.kind, tensor.shape) or 0
     layers = [layer._replace(file_bytes=file_bytes[index]) for index, layer in enumerate(costs.layers)]
@@ -163,17 +163,21 @@ class _RanksStub(NamedTuple):
     size: int = 2
 
 
-def _list_kv_shares(config: DecoderConfig, stored: Mapping[str, StoredTensor]) -> dict[int, tuple[float, float]]:
+def _list_kv_shares(
+    config: DecoderConfig, stored_tensors: Mapping[str, StoredTensor]
+) -> dict[int, tuple[float, float]]:
     try:
-        host = RankShare.of(config, cast(NetworkRanks, _RanksStub(0)), compact=True).aligned_to(stored)
+        host_share = RankShare.of(config, cast(NetworkRanks, _RanksStub(0)), compact=True).aligned_to(stored_tensors)
     except UserError:  # the target cannot have ranks
         return {}
-    guest = replace(host, ranks=cast(NetworkRanks, _RanksStub(1)))
+    guest_share = replace(host_share, ranks=cast(NetworkRanks, _RanksStub(1)))
 
     def find_kv_share(share: RankShare, guest_parts: int) -> float:
         return len(replace(share, weights=(SHARE_PARTS - guest_parts, guest_parts)).kv_heads) / config.kv_heads
 
-    return {parts: (find_kv_share(host, parts), find_kv_share(guest, parts)) for parts in range(1, SHARE_PARTS)}
+    return {
+        parts: (find_kv_share(host_share, parts), find_kv_share(guest_share, parts)) for parts in range(1, SHARE_PARTS)
+    }
 
 
 def _count_attention_products(config: DecoderConfig) -> int:

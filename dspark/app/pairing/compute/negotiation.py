@@ -2,7 +2,7 @@
 
 The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. The host measures the
 guest, assigns it a *task* (the files to download), and has it start the process that joins the *group* of ranks or
-pipeline stages. The session lasts until the guest is dismissed. `control` draws the messages.
+pipeline stages. The session lasts until the guest is dismissed. `control` has a diagram of the messages.
 """
 
 import socket
@@ -70,7 +70,7 @@ class GuestNegotiation:
         self._leave_lock = threading.Lock()
         self._stack = ExitStack()
         self._channel = self._stack.enter_context(closing(control.ControlChannel(guests.host.open(guest.key, COMPUTE))))
-        self._set_waiting(True)
+        self._set_awaiting_reply(True)
 
     def close(self, reason: str) -> None:
         """Tell the guest why it does not compute, release everything, and let it draft again."""
@@ -128,6 +128,7 @@ class GuestNegotiation:
         self._stack.callback(reader.join)
 
     def measure_link(self) -> probes.LinkSpeed:
+        """Measure the link over the connection that `connect` has accepted, and close that connection."""
         with self._probe_connection:
             return probes.measure_link(self._probe_connection)
 
@@ -142,9 +143,9 @@ class GuestNegotiation:
             self._fetched_task_number = None
             self._refusal = None
             self.fetched_bytes = 0
-            self._set_waiting(not is_in_group)  # the sending may block
+            self._set_awaiting_reply(not is_in_group)  # the sending may block
             self._channel.send(control.Assign(encode(task)))
-        self._set_waiting(not is_in_group and self._fetched_task_number != task.number)
+        self._set_awaiting_reply(not is_in_group and self._fetched_task_number != task.number)
         self._progress_at_s = time.monotonic()
 
     def has_fetched(self) -> bool:
@@ -162,17 +163,17 @@ class GuestNegotiation:
 
     def start(self, settings: control.RankSettings | control.StageSettings) -> tuple[socket.socket, socket.socket]:
         """Ask the guest to start a process on the latest task, and return its work and heartbeat connections."""
-        self._set_waiting(True)
+        self._set_awaiting_reply(True)
         with self._listen(self._port) as listener, ExitStack() as on_failure:
             self._channel.send(control.Start(settings))
             work = on_failure.enter_context(listener.accept(self._tls_context, self.check))
             heartbeats = listener.accept(self._tls_context, self.check)
             on_failure.pop_all()
         self._has_started = True
-        self._set_waiting(False)
+        self._set_awaiting_reply(False)
         return work, heartbeats
 
-    def _set_waiting(self, is_waiting: bool) -> None:
+    def _set_awaiting_reply(self, is_waiting: bool) -> None:
         """Let the link survive an outage only while the guest has a process, and the host awaits no reply from it."""
         self._guests.host.set_computing(self.guest.key, self._has_started and not is_waiting)
 
@@ -187,10 +188,10 @@ class GuestNegotiation:
                 self._channel.wait(None)
                 message = self._channel.receive(control.Progress, control.Fetched, control.Refused, control.Leaving)
                 if isinstance(message, control.Fetched):
-                    self._set_waiting(not self._is_in_group and message.task_number != self._task_number)
+                    self._set_awaiting_reply(not self._is_in_group and message.task_number != self._task_number)
                     self._fetched_task_number = message.task_number
                 elif isinstance(message, control.Refused):
-                    self._set_waiting(not self._is_in_group and message.task_number != self._task_number)
+                    self._set_awaiting_reply(not self._is_in_group and message.task_number != self._task_number)
                     self._refusal = message
                 elif isinstance(message, control.Leaving):
                     self._note_departure(message)

@@ -64,9 +64,9 @@ class GuestNegotiations:
         self._decisions = decisions
         self._stops_drafting = stops_drafting
         self._negotiations: dict[bytes, GuestNegotiation] = {}
-        self._fetched_layout: Layout | None = None
+        self._layout_being_fetched: Layout | None = None
         self._tasks: dict[MeasuredGuest, Task] = {}
-        """The download task of each guest of `_fetched_layout`."""
+        """The download task of each guest of `_layout_being_fetched`."""
         self._serving_weights = ExitStack()
         self._is_serving_weights = False
 
@@ -82,10 +82,12 @@ class GuestNegotiations:
 
     def list_offers(self) -> dict[bytes, ComputeOffer]:
         """Return the connected guests that offer to compute."""
-        paired = self._guests.host.guests
-        self.roster.forget_absent(paired)
+        paired_guests = self._guests.host.guests
+        self.roster.forget_absent(paired_guests)
         return {
-            guest.key: ComputeOffer(guest.name, guest.address or "") for guest in paired if COMPUTE in guest.services
+            guest.key: ComputeOffer(guest.name, guest.address or "")
+            for guest in paired_guests
+            if COMPUTE in guest.services
         }
 
     def watch(self) -> None:
@@ -118,17 +120,18 @@ class GuestNegotiations:
         negotiation = self._negotiations.pop(dismissal.key, None)
         if negotiation:
             negotiation.close(dismissal.reason)
-        paired = next((guest for guest in self._guests.host.guests if guest.key == dismissal.key), None)
-        if paired and COMPUTE in paired.denied_services:  # its stream has then ended as if the link were lost
-            remedy = f"`dspark pairings --allow-compute {paired.name}` grants it again"
+        paired_guest = next((guest for guest in self._guests.host.guests if guest.key == dismissal.key), None)
+        # its stream has then ended as if the link were lost
+        if paired_guest and COMPUTE in paired_guest.denied_services:
+            remedy = f"`dspark pairings --allow-compute {paired_guest.name}` grants it again"
             dismissal = replace(dismissal, reason=f"its permission was withdrawn: {remedy}")
-        if guest := negotiation.guest if negotiation else paired:
+        if guest := negotiation.guest if negotiation else paired_guest:
             self.roster.report_dismissal(guest, dismissal)
 
     # Measuring.
 
     def measure(self, key: bytes, measure_here: HostProbe) -> None:
-        """Execute a `MeasureStep`."""
+        """Open a negotiation with the guest that has `key`, and report its measured speeds (a `MeasureStep`)."""
         negotiation = None
         try:
             guest = next(guest for guest in self._guests.host.guests if guest.key == key)
@@ -168,7 +171,10 @@ class GuestNegotiations:
             self.roster.report(negotiation.guest, **changes)
 
     def report_computing(self, layout: Layout, remark: str, **figures: Any) -> None:
-        """Set each guest's status to the part that it computes. `remark` continues that sentence."""
+        """Set each guest's status to the part that it computes. `remark` continues that sentence.
+
+        `figures` are further fields of the status, such as speedups.
+        """
         for index, machine in enumerate(layout.guests):
             if isinstance(layout, RankLayout):
                 share = layout.guest_parts / control.SHARE_PARTS
@@ -198,17 +204,17 @@ class GuestNegotiations:
     def fetch(self, layout: Layout) -> str | None:
         """Advance a `FetchStep` without waiting. Return a note on an unfinished download, or None."""
         try:
-            if layout is not self._fetched_layout:
+            if layout is not self._layout_being_fetched:
                 self._assign_downloads(layout)
             notes = [self._check_download(machine, task) for machine, task in self._tasks.items()]
         except GuestFailedError as error:
-            self._fetched_layout = None
+            self._layout_being_fetched = None
             is_refusal = isinstance(error.__cause__, TaskRefusedError)
-            report = self._decisions.on_refused if is_refusal else self._decisions.on_failed
-            report(time.monotonic(), error.key, str(error))
+            report_failure = self._decisions.on_refused if is_refusal else self._decisions.on_failed
+            report_failure(time.monotonic(), error.key, str(error))
             return None
         if not any(notes):
-            self._fetched_layout = None
+            self._layout_being_fetched = None
             self._serving_weights.close()
             self._is_serving_weights = False
             self._decisions.on_fetched()
@@ -218,8 +224,8 @@ class GuestNegotiations:
         return next(filter(None, notes), None)
 
     def _list_computing_keys(self) -> list[bytes]:
-        current = self._decisions.layout
-        return [machine.key for machine in current.guests] if current else []
+        current_layout = self._decisions.layout
+        return [machine.key for machine in current_layout.guests] if current_layout else []
 
     def _assign_downloads(self, layout: Layout) -> None:
         files = self._layer_files
@@ -232,7 +238,7 @@ class GuestNegotiations:
             logger.info("%s is getting its part of the model, over a link with %s", machine.name, machine.link)
             with self._blaming_guest(machine) as negotiation:
                 negotiation.assign(task, is_in_group=machine.key in self._list_computing_keys())
-        self._fetched_layout = layout
+        self._layout_being_fetched = layout
 
     def _check_download(self, machine: MeasuredGuest, task: Task) -> str | None:
         with self._blaming_guest(machine) as negotiation:
@@ -244,13 +250,13 @@ class GuestNegotiations:
         return note
 
     def start(self, layout: Layout) -> RankGroup:
-        """Have the guests start their processes, and return the group. Raises PartnerFailedError.
+        """Have the guests start their processes, and return the group. Raises GuestFailedError.
 
         They load nothing before the host does, so an earlier group can compute until then.
         """
-        common = self._list_common_settings(layout)
+        common_settings = self._list_common_settings(layout)
         if isinstance(layout, RankLayout):
-            fields = common | {"guest_parts": layout.guest_parts, "sampler": self._guests.ranks.tp_sampler}
+            fields = common_settings | {"guest_parts": layout.guest_parts, "sampler": self._guests.ranks.tp_sampler}
             rank_settings = msgspec.convert(fields, control.RankSettings)
             with self._blaming_guest(layout.guests[0]) as negotiation:
                 group = rank_settings.create_group(0, *negotiation.start(rank_settings))
@@ -258,7 +264,7 @@ class GuestNegotiations:
             sockets = []
             with ExitStack() as on_failure:
                 for rank, (machine, layers) in enumerate(zip(layout.guests, layout.layers, strict=False), 1):
-                    fields = common | {"rank": rank, "first_layer": layers.start, "end_layer": layers.stop}
+                    fields = common_settings | {"rank": rank, "first_layer": layers.start, "end_layer": layers.stop}
                     fields["image_span_tokens"] = self._engine.options.image_span_tokens
                     settings = msgspec.convert(fields, control.StageSettings)
                     with self._blaming_guest(machine) as negotiation:

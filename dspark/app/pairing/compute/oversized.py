@@ -49,8 +49,8 @@ class FixedSplit:
         host_bytes = self.planner.host_bytes
         guest_bytes = sum(machine.usable_bytes for machine in self.layout.guests)
         if isinstance(self.layout, RankLayout):
-            share = self.layout.guest_parts / SHARE_PARTS
-            pooled_bytes = min(host_bytes / (1 - share), guest_bytes / share)
+            guest_share = self.layout.guest_parts / SHARE_PARTS
+            pooled_bytes = min(host_bytes / (1 - guest_share), guest_bytes / guest_share)
         else:
             sizes = self.planner.sizes
             layer_bytes = max(count_layer_bytes(layer, sizes.caches.smallest) for layer in sizes.costs.layers)
@@ -120,8 +120,8 @@ def wait_for_guests(
         is_starting=True,
     )
     fits_ram = needed_bytes <= spread.local_capacity_bytes(footprint, memory.free_memory("cpu", total=True))
-    gathering = StartupGuestSearch(guests, planner, report_wait, invites=joining.invite)
-    layout = gathering.find_layout(engine, host_speed, PATIENCE_S if fits_ram else math.inf)
+    guest_search = StartupGuestSearch(guests, planner, report_wait, invites=joining.invite)
+    layout = guest_search.find_layout(engine, host_speed, PATIENCE_S if fits_ram else math.inf)
     if layout is None:
         return None
     say(f"the model will be split into {layout}. Whoever computes can read and change the texts")

@@ -1,6 +1,6 @@
 """Passes the rank groups that `supervisor` forms with paired machines (*guests*) to the thread that loads the target.
 
-That is the main thread until there is an engine, and then the engine thread. Neither negotiates or decides anything.
+The loading thread is the main thread until there is an engine, and then the engine thread. It decides nothing.
 A *layout* says how a group splits the target: as tensor-parallel ranks or as pipeline stages. A *delivery* is a group
 with its layout. `SplitServer` is the server that reloads its target for each new group, and asks a `PartSource` for it.
 """
@@ -62,6 +62,7 @@ class GroupDelivery:
             raise GroupBrokenError(self._abort_reason)
 
     def report(self, failure: str | None) -> None:
+        """Publish why the load has failed, or None for success. Only the first report counts."""
         if not self.failure.done():
             self.failure.set_result(failure)
 
@@ -86,16 +87,16 @@ class PairedParts(PartSource):
         """The number of loads that have begun, including reloads of the unsplit target after a lost guest."""
         self.settled_load_count: int | None = None
         """The `load_count` at which the supervisor found no change of layout pending, or None while one may be."""
-        self._whole_limits = whole_limits
+        self._unsplit_limits = whole_limits
         self._delivery: GroupDelivery | None = None
-        self._delivered = threading.Condition()
+        self._delivery_condition = threading.Condition()
 
     def deliver(self, delivery: GroupDelivery, server: SplitServer, hand_over: HandOverLimits | None) -> None:
         """Ask the loading thread to load the target in the delivery's layout, and to take over its group."""
-        with self._delivered:
+        with self._delivery_condition:
             self._delivery = delivery
             delivery.replacement = server.replace_target(hand_over)
-            self._delivered.notify()
+            self._delivery_condition.notify()
 
     @contextmanager
     def form_group(self, server: SplitServer) -> Iterator[TargetPlacement]:
@@ -124,12 +125,12 @@ class PairedParts(PartSource):
 
     def _await_delivery(self, server: SplitServer) -> GroupDelivery:
         while True:
-            with self._delivered:
-                if self._delivery is None and self._whole_limits is not None:
-                    return GroupDelivery(None, None, self._whole_limits)
+            with self._delivery_condition:
+                if self._delivery is None and self._unsplit_limits is not None:
+                    return GroupDelivery(None, None, self._unsplit_limits)
                 if self._delivery is None:
                     server.report_wait(self.shortage or self.progress, refuses_requests=self.shortage is not None)
-                    self._delivered.wait(POLL_INTERVAL_S)
+                    self._delivery_condition.wait(POLL_INTERVAL_S)
                     continue
                 delivery = self._delivery
                 self._delivery = None

@@ -60,16 +60,17 @@ class PassLog:
         self.chat_steps: deque[ChatStep] = deque(maxlen=_KEPT_DECODE_PASSES)
         self._clock = clock
         self._extrapolate_s = extrapolate_s
-        self._previous: _PreviousPass | None = None
+        self._previous_pass: _PreviousPass | None = None
 
     @property
     def knows_chats(self) -> bool:
+        """Whether the log has enough decode steps for a chat speedup."""
         return len(self.chat_steps) >= MIN_CHAT_STEPS
 
     def record_pass(self, batch: ForwardBatch, pass_s: float) -> None:
         """Record a pass that has just ended."""
-        previous = self._previous
-        self._previous = None
+        previous_pass = self._previous_pass
+        self._previous_pass = None
         if len(batch.decoding) + len(batch.prefilling) != 1:
             return
         if batch.prefilling:
@@ -79,14 +80,14 @@ class PassLog:
             return
 
         sequence, _ = batch.decoding[0]
-        timed = TimedPass(batch.decode_rows(), sequence.computed, pass_s)
+        timed_pass = TimedPass(batch.decode_rows(), sequence.computed, pass_s)
         end_s = self._clock()
-        self.decode_passes.append(timed)
-        if previous is not None and previous.request_id == sequence.request.request_id:
-            unsplit_s = end_s - pass_s - previous.end_s
-            self.chat_steps.append(ChatStep(timed, unsplit_s, timed.position - previous.position))
-        self._previous = _PreviousPass(sequence.request.request_id, timed.position, end_s)
+        self.decode_passes.append(timed_pass)
+        if previous_pass is not None and previous_pass.request_id == sequence.request.request_id:
+            unsplit_s = end_s - pass_s - previous_pass.end_s
+            self.chat_steps.append(ChatStep(timed_pass, unsplit_s, timed_pass.position - previous_pass.position))
+        self._previous_pass = _PreviousPass(sequence.request.request_id, timed_pass.position, end_s)
 
     def record_pause(self) -> None:
         """Leave out the time until the next pass, because the engine does other work meanwhile."""
-        self._previous = None
+        self._previous_pass = None

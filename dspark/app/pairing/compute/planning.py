@@ -30,20 +30,21 @@ _TAP_BYTES = 4
 def make_planner(
     verifier: VerifierRunner, start: FixedSplit | None, obstacles: LayoutObstacles, *, is_forced: bool
 ) -> LayoutPlanner:
-    """Return the planner of a server's target. `start` is given if the target does not fit this machine.
+    """Return the planner of a server's target.
 
-    Otherwise the caller replaces the planner's baseline with a fit to real passes.
+    `start` is the first layout of a target that does not fit this machine, or None if the target fits.
+    With None, the caller replaces the planner's baseline with a fit to real passes.
     """
     model = verifier.model
     caches = model.cache_sizes
     if start is None:
         # The planned context must fit every layout. Within that limit, layers are divided by the machines' speeds.
-        one_context = CacheShape(model.planned.slots, model.planned.max_context, model.planned.max_context)
-        caches = replace(caches, smallest=one_context, preferred=one_context)
+        one_context_shape = CacheShape(model.planned.slots, model.planned.max_context, model.planned.max_context)
+        caches = replace(caches, smallest=one_context_shape, preferred=one_context_shape)
     else:
         offloaded_tokens = int(caches.planned.offload_bytes / max(1, start.planner.sizes.position_bytes))
-        preferred = caches.preferred._replace(kv_cache_tokens=caches.planned.kv_cache_tokens + offloaded_tokens)
-        caches = replace(caches, smallest=start.planner.sizes.caches.smallest, preferred=preferred)
+        preferred_shape = caches.preferred._replace(kv_cache_tokens=caches.planned.kv_cache_tokens + offloaded_tokens)
+        caches = replace(caches, smallest=start.planner.sizes.caches.smallest, preferred=preferred_shape)
     sizes = ModelSizes.of(model.pair.engine, caches)
     model.pair.engine.source.close()  # the sizes have read a GGUF's large header again
     drafter_bytes, drafter_position_bytes = _count_drafter_bytes(verifier)
@@ -63,8 +64,8 @@ def make_planner(
     # safety margin, and so do its weights if the first guests leave no room for them.
     host_bytes = start.planner.host_bytes + drafter_position_bytes * caches.smallest.kv_cache_tokens
     planner = replace(start.planner, sizes=sizes, obstacles=obstacles, host_bytes=host_bytes, is_starting=False)
-    beside_drafter = replace(planner, host_bytes=host_bytes - drafter_bytes)
-    return beside_drafter if beside_drafter.choose(start.layout.guests) else planner
+    planner_with_drafter = replace(planner, host_bytes=host_bytes - drafter_bytes)
+    return planner_with_drafter if planner_with_drafter.choose(start.layout.guests) else planner
 
 
 def _count_drafter_bytes(verifier: VerifierRunner) -> tuple[float, int]:
@@ -72,20 +73,20 @@ def _count_drafter_bytes(verifier: VerifierRunner) -> tuple[float, int]:
     model = verifier.model
     if model.pair.drafter is None:
         return 0, 0
-    spec = model.pair.drafter.config
+    drafter_config = model.pair.drafter.config
     weight_bytes: float = 0
-    position_bytes = _TAP_BYTES * spec.tap_width
+    position_bytes = _TAP_BYTES * drafter_config.tap_width
     if verifier.drafts_locally:
-        footprint = spec.footprint(process_setup.draft_engine_options(model.requested))
+        footprint = drafter_config.footprint(process_setup.draft_engine_options(model.requested))
         weight_bytes = footprint.weight_bytes
         position_bytes += int(footprint.position_bytes)
     # a draft window keeps both within the safety margin
-    return weight_bytes, 0 if spec.draft_window else position_bytes
+    return weight_bytes, 0 if drafter_config.draft_window else position_bytes
 
 
 def _count_planned_bytes(sizes: ModelSizes) -> float:
     """Return the memory that the plan has given to the whole target and its caches."""
-    planned = sizes.caches.planned
-    shape = CacheShape(planned.slots, planned.max_context, planned.kv_cache_tokens)
+    planned_limits = sizes.caches.planned
+    shape = CacheShape(planned_limits.slots, planned_limits.max_context, planned_limits.kv_cache_tokens)
     parts = (*sizes.costs.layers, sizes.costs.ends)
-    return sum(count_layer_bytes(part, shape) for part in parts) + planned.offload_bytes
+    return sum(count_layer_bytes(part, shape) for part in parts) + planned_limits.offload_bytes

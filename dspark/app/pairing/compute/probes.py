@@ -31,7 +31,7 @@ EXPECTED_DURATION_S = 5.0
 MAX_LINK_PROBE_S = 20.0
 """The timeout of the link probe. Requests wait meanwhile, and a socket's timeout catches only a total stall."""
 
-_REQUEST = struct.Struct("<II")
+_PROBE_HEADER = struct.Struct("<II")
 """The number of bytes that follow, and the number to send back. A request for no bytes ends the measurement."""
 _MIN_TRANSFER_BYTES = 64 << 10
 _MAX_TRANSFER_BYTES = 4 << 20
@@ -89,21 +89,21 @@ def measure_link(connection: socket.socket) -> LinkSpeed:
     deadline_s = time.monotonic() + MAX_LINK_PROBE_S
 
     def request(sent_bytes: int, received_bytes: int) -> None:
-        _send(connection, _REQUEST.pack(sent_bytes, received_bytes) + bytes(sent_bytes), deadline_s)
+        _send(connection, _PROBE_HEADER.pack(sent_bytes, received_bytes) + bytes(sent_bytes), deadline_s)
         _receive(connection, received_bytes, deadline_s)
 
     round_trips_s = _time_calls(lambda: request(0, 1), max_calls=100, budget_s=0.3)
     round_trip_s = statistics.median(round_trips_s)
-    upstream = _measure_rate(lambda size: request(size, 1), round_trip_s)
-    downstream = _measure_rate(lambda size: request(0, size), round_trip_s)
+    upload_bytes_per_s = _measure_rate(lambda size: request(size, 1), round_trip_s)
+    download_bytes_per_s = _measure_rate(lambda size: request(0, size), round_trip_s)
     request(0, 0)
-    return LinkSpeed(round_trip_s, min(upstream, downstream))
+    return LinkSpeed(round_trip_s, min(upload_bytes_per_s, download_bytes_per_s))
 
 
 def answer_link_probe(connection: socket.socket) -> None:
     """Answer `measure_link` until it is done. Raises OSError."""
     while True:
-        incoming_bytes, outgoing_bytes = _REQUEST.unpack(_receive(connection, _REQUEST.size))
+        incoming_bytes, outgoing_bytes = _PROBE_HEADER.unpack(_receive(connection, _PROBE_HEADER.size))
         if not outgoing_bytes:
             return
         if max(incoming_bytes, outgoing_bytes) > _MAX_TRANSFER_BYTES:
@@ -114,15 +114,15 @@ def answer_link_probe(connection: socket.socket) -> None:
 
 def _measure_rate(transfer: Callable[[int], None], round_trip_s: float) -> float:
     """Return the best rate of transfers that grow until they take long enough, which also opens TCP's window."""
-    size = _MIN_TRANSFER_BYTES
+    transfer_bytes = _MIN_TRANSFER_BYTES
     while True:
         started_s = time.perf_counter()
-        transfer(size)
-        if time.perf_counter() - started_s > _MIN_TRANSFER_S + round_trip_s or size == _MAX_TRANSFER_BYTES:
+        transfer(transfer_bytes)
+        if time.perf_counter() - started_s > _MIN_TRANSFER_S + round_trip_s or transfer_bytes == _MAX_TRANSFER_BYTES:
             break
-        size *= 2
-    duration_s = min(_time_calls(lambda: transfer(size), max_calls=3, budget_s=0.2))
-    return size / max(duration_s - round_trip_s, duration_s / 2)
+        transfer_bytes *= 2
+    duration_s = min(_time_calls(lambda: transfer(transfer_bytes), max_calls=3, budget_s=0.2))
+    return transfer_bytes / max(duration_s - round_trip_s, duration_s / 2)
 
 
 def _check_deadline(deadline_s: float) -> None:
@@ -139,13 +139,13 @@ def _send(connection: socket.socket, data: bytes, deadline_s: float) -> None:
 
 def _receive(connection: socket.socket, size: int, deadline_s: float = math.inf) -> bytearray:
     data = bytearray(size)
-    missing = memoryview(data)
-    while missing:
+    unfilled_view = memoryview(data)
+    while unfilled_view:
         _check_deadline(deadline_s)
-        count = connection.recv_into(missing)
-        if not count:
+        received_bytes = connection.recv_into(unfilled_view)
+        if not received_bytes:
             raise ConnectionError("the connection ended while the link was measured")
-        missing = missing[count:]
+        unfilled_view = unfilled_view[received_bytes:]
     return data
 
 

@@ -3,7 +3,7 @@
 The *guest* is this machine, which runs `dspark join --compute`. The *host* is the server, and rank 0 of their group.
 
 It reads its `RankJob` from standard input, and exits when that pipe closes. Its last line of output says why it has
-ended. Once it is in the group, it exits as soon as that ends, with the status of a GroupBrokenError.
+ended. Once it is in the group, it exits as soon as the group ends, with the status of a GroupBrokenError.
 """
 
 import os
@@ -79,12 +79,14 @@ def _follow_as_rank(job: RankJob, settings: RankSettings, engine: ModelEngine) -
         group_target.follow(group, engine.source.config, settings.sampler, engine.load, max_bytes=cache_bytes)
 
 
-def _follow_as_stage(job: RankJob, settings: StageSettings, whole: ModelEngine) -> None:
+def _follow_as_stage(job: RankJob, settings: StageSettings, unsplit_engine: ModelEngine) -> None:
     from dspark.models.engines.packed.engine import PackedEngine
     from dspark_spark.stages import follower
 
     # The longest image span sizes the ring buffers of sliding windows, and must be the host's.
-    engine = PackedEngine(whole.source, replace(whole.options, image_span_tokens=settings.image_span_tokens))
+    engine = PackedEngine(
+        unsplit_engine.source, replace(unsplit_engine.options, image_span_tokens=settings.image_span_tokens)
+    )
     layer_costs = engine.list_costs().layers[settings.first_layer : settings.end_layer]
     cache_bytes = _count_spare_bytes(job, sum(layer.weight_bytes for layer in layer_costs))
     group = settings.create_group(settings.rank, [(job.dialer.connect(), job.dialer.connect())])

@@ -36,10 +36,10 @@ class RankProcesses:
 
     def start(self, job: rank_main.RankJob) -> None:
         """Start a process. Raises OSError."""
-        ended = [process for process in self._processes if process.has_ended]
+        ended_processes = [process for process in self._processes if process.has_ended]
         # The host gives up a group that has not loaded, so of several that still run, only the oldest can be computing.
-        abandoned = [process for process in self._processes if process not in ended][1:]
-        for process in ended + abandoned:
+        abandoned_processes = [process for process in self._processes if process not in ended_processes][1:]
+        for process in ended_processes + abandoned_processes:
             self._processes.remove(process)
             process.close()
         self._processes.append(_RankProcess(job))

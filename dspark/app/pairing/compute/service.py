@@ -1,6 +1,6 @@
 """The `compute` service of `dspark join --compute`, through which a server gives this machine a part of its model.
 
-The server is the *host*, and this machine its *guest*. In a *negotiation*, whose messages `control` draws, the service
+The server is the *host*, and this machine its *guest*. In a *negotiation*, whose messages are in `control`, the service
 answers the host's speed probes, downloads weights, and starts the process of a rank or pipeline stage.
 Before it leaves, it lets the host take over its KV cache, so that cached prefixes survive.
 """
@@ -67,6 +67,7 @@ class ComputeService:
         self._is_closed = False
         self._departing_channels: list[control.ControlChannel] = []
         self.is_rank_running = False
+        """Whether the current negotiation has started a process for a rank or a pipeline stage."""
 
     @property
     def is_computing(self) -> bool:
@@ -82,14 +83,14 @@ class ComputeService:
         """Start a negotiation, and return the link's end of its stream. Raises OSError to refuse it."""
         if self._is_closed:
             raise OSError(control.GUEST_STOPPED)
-        running = {thread: channel for thread, channel in self._negotiations.items() if thread.is_alive()}
-        if len(running) >= _MAX_NEGOTIATIONS:
+        open_negotiations = {thread: channel for thread, channel in self._negotiations.items() if thread.is_alive()}
+        if len(open_negotiations) >= _MAX_NEGOTIATIONS:
             raise OSError("this machine is computing already")
         service_end, link_end = socket.socketpair()
         channel = control.ControlChannel(service_end)
         thread = threading.Thread(target=self._serve, args=(channel,), name="compute", daemon=True)
         thread.start()
-        self._negotiations = {**running, thread: channel}
+        self._negotiations = {**open_negotiations, thread: channel}
         return link_end
 
     def announce_departure(self) -> None:
@@ -203,61 +204,62 @@ class _Downloads:
     def __init__(self, cache: TaskCache, open_stream: OpenStream) -> None:
         self._cache = cache
         self._open_stream = open_stream
-        self._latest: _LockedTask | None = None
-        self._in_use: _LockedTask | None = None
+        self._latest_task: _LockedTask | None = None
+        self._task_in_use: _LockedTask | None = None
 
     def close(self) -> None:
-        for locked in filter(None, (self._latest, self._in_use)):
-            locked.lock.close()
-        if kept := self._in_use or self._latest:
+        for locked_task in filter(None, (self._latest_task, self._task_in_use)):
+            locked_task.lock.close()
+        if kept_task := self._task_in_use or self._latest_task:
             with suppress(OSError):
-                self._cache.evict_over_capacity(kept.folder)
+                self._cache.evict_over_capacity(kept_task.folder)
 
     def fetch(self, task: object, channel: control.ControlChannel) -> None:
         """Download a task, and tell the host whether that has worked. Return early if the host sends anything."""
         if not isinstance(task, Task) or not task.target_files:
             raise UserError("the server has named no model")
-        if self._latest is not None and self._latest is not self._in_use:
-            self._latest.lock.close()
-        if self._in_use is not None and self._in_use.task == task:  # a second lock would get a separate folder
-            self._latest = self._in_use
+        if self._latest_task is not None and self._latest_task is not self._task_in_use:
+            self._latest_task.lock.close()
+        # a second lock would get a separate folder
+        if self._task_in_use is not None and self._task_in_use.task == task:
+            self._latest_task = self._task_in_use
             channel.send(control.Fetched(task.number))
             return
 
         say(f"preparing to compute {task.target}")
-        self._latest = None
+        self._latest_task = None
         try:
             lock = ExitStack()
             folder = lock.enter_context(self._cache.lock_folder(task, evicts=False))
-            self._latest = _LockedTask(task, folder, lock)
+            self._latest_task = _LockedTask(task, folder, lock)
             mark_part(folder, task.target)  # before the download, so that a partial download survives a lost link
-            self._latest.is_complete = self._download(task, folder, channel)
+            self._latest_task.is_complete = self._download(task, folder, channel)
         except control.StoppedError:
             raise
         except (UserError, OSError) as error:
-            if self._latest is not None:
-                mark_part(self._latest.folder, None)
+            if self._latest_task is not None:
+                mark_part(self._latest_task.folder, None)
             say(f"its part of the model cannot be fetched, because {shown(str(error))}")
             channel.send(control.Refused(task.number, str(error)))
             return
-        if self._latest.is_complete:
+        if self._latest_task.is_complete:
             channel.send(control.Fetched(task.number))
 
     def take_latest(self) -> tuple[Task, Path]:
         """Return the latest task and the path of its model, which a new process is to open."""
-        latest = self._latest
-        if latest is None or not latest.is_complete:
+        latest_task = self._latest_task
+        if latest_task is None or not latest_task.is_complete:
             raise UserError("the server has started a rank before its files were here")
-        if self._in_use is not None and self._in_use is not latest:
-            self._in_use.lock.close()
-        self._in_use = latest
-        self._cache.evict_over_capacity(latest.folder)
-        return latest.task, model_path(latest.folder / "target", latest.task.target_files)
+        if self._task_in_use is not None and self._task_in_use is not latest_task:
+            self._task_in_use.lock.close()
+        self._task_in_use = latest_task
+        self._cache.evict_over_capacity(latest_task.folder)
+        return latest_task.task, model_path(latest_task.folder / "target", latest_task.task.target_files)
 
     def _download(self, task: Task, folder: Path, channel: control.ControlChannel) -> bool:
-        files = TaskDownload(task, self._cache, folder, self._open_stream)
+        task_download = TaskDownload(task, self._cache, folder, self._open_stream)
         report_at_s = 0.0
-        with download.bar(task.size) as show_progress, closing(files.run()) as progress:
+        with download.bar(task.size) as show_progress, closing(task_download.run()) as progress:
             for done_bytes in progress:
                 show_progress(done_bytes)
                 if time.monotonic() >= report_at_s:
@@ -265,6 +267,6 @@ class _Downloads:
                         return False
                     channel.send(control.Progress(done_bytes))
                     report_at_s = time.monotonic() + PROGRESS_INTERVAL_S
-        amounts = files.describe_sources()
+        amounts = task_download.describe_sources()
         say(f"fetched its part of the model: {amounts}" if amounts else "its part of the model is on this disk already")
         return True

@@ -43,7 +43,10 @@ def find_fitting_parts(model_bytes: float, host_bytes: float, guest_bytes: float
 
 
 def choose_parts(guest_speed: float, fitting_parts: range, remembered_parts: int | None) -> int:
-    """Return the guest's share with which both ranks finish together, as far as their memory allows."""
+    """Return the guest's share with which both ranks finish together, as far as their memory allows.
+
+    `fitting_parts` are the shares that the memory allows. `remembered_parts` is kept if it is close to the best share.
+    """
     ideal_parts = min(max(_balance_parts(guest_speed), fitting_parts[0]), fitting_parts[-1])
     for preferred_parts, tolerance in ((remembered_parts, _MAX_DRIFT_PARTS), (SHARE_PARTS // 2, _NEARLY_EQUAL_PARTS)):
         if preferred_parts and preferred_parts in fitting_parts and abs(preferred_parts - ideal_parts) <= tolerance:
@@ -67,6 +70,7 @@ class RememberedPart:
         self._stage_file = self._share_file.with_suffix(".stage")
 
     def read_share(self) -> int | None:
+        """Return the guest's last share as a rank, in parts, or None if none is stored."""
         try:
             return int(self._share_file.read_bytes())
         except OSError, ValueError:
@@ -76,11 +80,13 @@ class RememberedPart:
         return os.path.exists(self._stage_file)
 
     def write_share(self, guest_parts: int) -> None:
+        """Remember that the guest is a rank with this share."""
         self._write(self._share_file, str(guest_parts).encode())
         with suppress(OSError):
             self._stage_file.unlink()
 
     def write_stage(self) -> None:
+        """Remember that the guest is a pipeline stage. Its last share as a rank is kept."""
         self._write(self._stage_file, b"")
 
     def _write(self, file: Path, content: bytes) -> None:

@@ -36,7 +36,7 @@ MIN_CHAT_SPEEDUP = 0.9
 """The lowest chat speedup that a layout may have."""
 _USUAL_TOKENS_PER_STEP = 2.5
 _USUAL_DRAFTING_SHARE = 0.25
-"""Drafting time divided by target pass time. Both figures assume a draft model, and apply until a chat has run."""
+"""Drafting time divided by target pass time. It and the tokens per step assume a draft model, until a chat has run."""
 _USUAL_SAMPLING_SHARE = 0.03
 
 
@@ -78,6 +78,7 @@ class PassWork:
     """The prefill chunk size of the unsplit target."""
 
     def count_attention(self, tokens: float, position: float) -> float:
+        """Return the work of attention in a pass over `tokens`, starting at `position`."""
         return tokens * (position + tokens / 2) / self.doubling_tokens
 
     def count_prefill(self, tokens: int, position: int) -> float:
@@ -127,6 +128,7 @@ class HostBaseline:
 
     @property
     def usual_decode_s(self) -> float:
+        """The time of a typical decode pass without context."""
         return self.predict_decode_s(self.step_tokens, position=0)
 
     def with_chats_of(self, log: PassLog) -> HostBaseline:
@@ -143,9 +145,11 @@ class HostBaseline:
 
     def predict_decode_s(self, tokens: float, position: int) -> float:
         """Return the time of a decode pass. Beyond the largest timed size, each token costs as much as in prefill."""
-        sizes = list(self.decode_s_by_tokens)
-        known_s = float(np.interp(tokens, sizes, list(self.decode_s_by_tokens.values())))
-        return known_s + self.token_s * (max(0, tokens - sizes[-1]) + self.work.count_attention(tokens, position))
+        timed_token_counts = list(self.decode_s_by_tokens)
+        interpolated_s = float(np.interp(tokens, timed_token_counts, list(self.decode_s_by_tokens.values())))
+        return interpolated_s + self.token_s * (
+            max(0, tokens - timed_token_counts[-1]) + self.work.count_attention(tokens, position)
+        )
 
     def predict_prefill_s(self, tokens: int, position: int = 0) -> float:
         return self.token_s * self.work.count_prefill(tokens, position)
@@ -162,24 +166,26 @@ class HostBaseline:
         turn_speedup = (prompt_s + answer_s) / (prompt_s / prefill_speedup + answer_s / chat_speedup)
         return LayoutSpeedup(decode_speedup, prefill_speedup, chat_speedup, turn_speedup)
 
-    def compare(self, split: PassLog, expected: LayoutSpeedup, max_decode_speedup: float = math.inf) -> LayoutSpeedup:
+    def compare(
+        self, split_log: PassLog, expected: LayoutSpeedup, max_decode_speedup: float = math.inf
+    ) -> LayoutSpeedup:
         """Return the speedups that a split target's log shows, with `expected` for phases that it lacks.
 
         The decode speedup is capped at `max_decode_speedup`, since more can only mean that the host has become faster.
         """
         prefill_speedup = expected.prefill
-        if prefill_passes := split.prefill_passes.copy():
-            alone_s = sum(map(self._estimate_prefill_s, prefill_passes))
-            prefill_speedup = alone_s / sum(timed.pass_s for timed in prefill_passes)
-        if not split.knows_chats:
+        if prefill_passes := split_log.prefill_passes.copy():
+            host_alone_s = sum(map(self._estimate_prefill_s, prefill_passes))
+            prefill_speedup = host_alone_s / sum(timed.pass_s for timed in prefill_passes)
+        if not split_log.knows_chats:
             return self.combine_speedups(expected.decode, prefill_speedup)
 
-        steps = split.chat_steps.copy()
+        steps = split_log.chat_steps.copy()
         split_s = sum(step.timed.pass_s for step in steps)
-        alone_s = min(sum(self._predict_s(step.timed) for step in steps), max_decode_speedup * split_s)
-        unsplit_s = sum(step.unsplit_s for step in steps)
-        chat_speedup = (alone_s + unsplit_s) / (split_s + unsplit_s)
-        return self.with_chats_of(split).combine_speedups(alone_s / split_s, prefill_speedup, chat_speedup)
+        host_alone_s = min(sum(self._predict_decode_pass_s(step.timed) for step in steps), max_decode_speedup * split_s)
+        between_passes_s = sum(step.unsplit_s for step in steps)
+        chat_speedup = (host_alone_s + between_passes_s) / (split_s + between_passes_s)
+        return self.with_chats_of(split_log).combine_speedups(host_alone_s / split_s, prefill_speedup, chat_speedup)
 
     def _estimate_prefill_s(self, timed: TimedPass) -> float:
         """Return the unsplit time of a prefill pass. Extrapolating from the host's stage beats a short trial."""
@@ -187,7 +193,7 @@ class HostBaseline:
             return self.predict_prefill_s(timed.tokens, timed.position)
         return timed.whole_s
 
-    def _predict_s(self, timed: TimedPass) -> float:
+    def _predict_decode_pass_s(self, timed: TimedPass) -> float:
         return self.predict_decode_s(timed.tokens, timed.position)
 
 

@@ -82,11 +82,14 @@ class ComputeSupervisor:
         )
         whole_limits = None if start else verifier.model.planned
         self._parts = PairedParts(self._negotiations.roster, whole_limits, guests.ranks.load_deadline_s)
-        self._loaded: tuple[Layout, RankGroup] | None = None
+        self._layout_and_group: tuple[Layout, RankGroup] | None = None
         self._stop = threading.Event()
 
     def serve(self, endpoint: BoundEndpoint, on_taking_port: Callable[[], None]) -> None:
-        """Serve until a signal. Raises UserError if the target itself cannot be loaded."""
+        """Serve until a signal. Raises UserError if the target itself cannot be loaded.
+
+        `on_taking_port` is passed on to the `SplitServer`.
+        """
         self._server = SplitServer(self._parts, self._verifier, endpoint, on_taking_port)
         thread = threading.Thread(target=self._supervise, name="compute", daemon=True)
         thread.start()
@@ -120,8 +123,8 @@ class ComputeSupervisor:
         negotiations.watch()
         self._end_abandoned_group()
         access = self._parts.access
-        running = access.list_requests() if access else ()
-        step = self._decisions.decide(time.monotonic(), negotiations.list_offers(), running)
+        request_ids = access.list_requests() if access else ()
+        step = self._decisions.decide(time.monotonic(), negotiations.list_offers(), request_ids)
         is_settled = isinstance(step, steps.WaitStep) and self._decisions.is_settled
         self._parts.settled_load_count = load_count if is_settled else None
         if isinstance(step, steps.FetchStep | steps.LoadStep) and step.layout is not None and self._is_a_guest_silent():
@@ -132,7 +135,7 @@ class ComputeSupervisor:
                 self._report_speedup()
                 return True
             case steps.MeasureStep(key):
-                negotiations.measure(key, self._measure_here)
+                negotiations.measure(key, self._measure_link_and_host)
                 system.trim_heap()  # the probes leave freed buffers behind
             case steps.DismissStep():
                 negotiations.dismiss(step)
@@ -152,9 +155,9 @@ class ComputeSupervisor:
         return False
 
     def _is_a_guest_silent(self) -> bool:
-        if self._loaded is None:
+        if self._layout_and_group is None:
             return False
-        _, group = self._loaded
+        _, group = self._layout_and_group
         return any(group.heartbeats.is_silent(rank) for rank in range(1, group.size))
 
     def _run_trial(self, step: steps.MeasureRealSpeedsStep | steps.TimePassesStep) -> None:
@@ -188,7 +191,7 @@ class ComputeSupervisor:
     def _make_planner(self) -> LayoutPlanner:
         return self._planner if self._start else replace(self._planner, baseline=self._trials.fit_baseline())
 
-    def _measure_here(self, negotiation: GuestNegotiation) -> tuple[LinkSpeed, MachineSpeed]:
+    def _measure_link_and_host(self, negotiation: GuestNegotiation) -> tuple[LinkSpeed, MachineSpeed]:
         if self._start is not None:
             return negotiation.measure_link(), self._start.host_speed
         # The host is measured again unless other guests' speeds are relative to it, since its load may have changed.
@@ -201,7 +204,7 @@ class ComputeSupervisor:
         if layout is not None:  # keep a working target if its weights can no longer be loaded
             kept_files.check(self._verifier.model.pair.engine.source.path)
         limits = self._planner.limit_caches(layout)
-        hand_over = self._limit_hand_over(layout)
+        hand_over = self._find_hand_over_limits(layout)
         try:
             group = self._negotiations.start(layout) if layout else None
         except GuestFailedError as error:
@@ -222,13 +225,13 @@ class ComputeSupervisor:
         if layout is None or group is None:
             self._decisions.on_loaded(time.monotonic(), None)
         elif failure is None:
-            self._loaded = (layout, group)
+            self._layout_and_group = (layout, group)
             self._decisions.on_loaded(time.monotonic(), layout)
         else:
-            key = _find_fault(layout, group)
-            departing = self._negotiations.find_departing_guest(layout)
-            is_leaving = departing is not None and departing.key == key
-            self._decisions.on_load_failed(time.monotonic(), layout, key, failure, is_leaving=is_leaving)
+            faulty_guest_key = _find_faulty_guest_key(layout, group)
+            departing_guest = self._negotiations.find_departing_guest(layout)
+            is_leaving = departing_guest is not None and departing_guest.key == faulty_guest_key
+            self._decisions.on_load_failed(time.monotonic(), layout, faulty_guest_key, failure, is_leaving=is_leaving)
             self._report_ended(layout)
 
     def _abort_load_if_unneeded(self, delivery: GroupDelivery) -> None:
@@ -238,53 +241,53 @@ class ComputeSupervisor:
             return
         if self._server.is_draining and access.is_stopping:
             delivery.abandon(STOPPED)
-            if self._loaded is not None:
-                _, previous_group = self._loaded
+            if self._layout_and_group is not None:
+                _, previous_group = self._layout_and_group
                 previous_group.heartbeats.end(STOPPED)
             return
         layout = delivery.layout
         group = delivery.group
         if layout is None or group is None:
             return
-        departing = self._negotiations.find_departing_guest(layout)
-        lost_key = _find_fault(*self._loaded) if self._loaded else None
+        departing_guest = self._negotiations.find_departing_guest(layout)
+        lost_key = _find_faulty_guest_key(*self._layout_and_group) if self._layout_and_group else None
         for rank, guest in enumerate(layout.guests, 1):
-            if guest is departing:
+            if guest is departing_guest:
                 delivery.abandon(f"{guest.name} is leaving", rank)
             elif guest.key == lost_key and group.heartbeats.is_silent(rank):
                 delivery.abandon(f"{guest.name} has fallen silent during the hand-over", rank)
 
-    def _limit_hand_over(self, layout: Layout | None) -> HandOverLimits | None:
+    def _find_hand_over_limits(self, layout: Layout | None) -> HandOverLimits | None:
         """Return the budget for moving cached prefixes into `layout`, or None if they cannot be reused there."""
         if isinstance(layout, RankLayout):  # tensor parallelism computes different bits
             return None
-        current = self._decisions.layout
-        guests = [guest for split in (current, layout) if split for guest in split.guests]
+        current_layout = self._decisions.layout
+        guests = [guest for split in (current_layout, layout) if split for guest in split.guests]
         times_left_s = [
             time_s - time.monotonic() - _HAND_OVER_MARGIN_S for time_s in self._negotiations.list_departure_times_s()
         ]
         return HandOverLimits(
             time_s=min([HandOverLimits().time_s, *times_left_s]),
-            host_bytes=min(self._planner.count_host_cache_bytes(split) for split in (current, layout)),
+            host_bytes=min(self._planner.count_host_cache_bytes(split) for split in (current_layout, layout)),
             link_bytes_per_s=min((guest.link.bytes_per_s for guest in guests), default=math.inf),
         )
 
     def _report_lost_group(self) -> bool:
         """Tell the policy if the group has ended by itself, and return whether it has."""
-        if self._loaded is None:
+        if self._layout_and_group is None:
             return False
-        layout, group = self._loaded
+        layout, group = self._layout_and_group
         if (reason := group.heartbeats.reason) is None:
             return False
-        self._decisions.on_lost(time.monotonic(), _find_fault(layout, group), reason)
+        self._decisions.on_lost(time.monotonic(), _find_faulty_guest_key(layout, group), reason)
         self._end_abandoned_group()
         return True
 
     def _end_abandoned_group(self) -> None:
         """End the group if the policy counts it as lost, and make sure that the engine knows."""
-        if self._loaded is None or self._decisions.layout is not None:
+        if self._layout_and_group is None or self._decisions.layout is not None:
             return
-        _, group = self._loaded
+        _, group = self._layout_and_group
         group.heartbeats.end("one of its machines has left")
         self._forget_group()
         if self._start is None and self._parts.access is not None:
@@ -292,9 +295,9 @@ class ComputeSupervisor:
                 self._parts.access.drop_lost_target()
 
     def _forget_group(self) -> None:
-        if self._loaded is not None and self._decisions.layout is None:
-            self._report_ended(self._loaded[0])
-        self._loaded = None
+        if self._layout_and_group is not None and self._decisions.layout is None:
+            self._report_ended(self._layout_and_group[0])
+        self._layout_and_group = None
 
     # Statuses.
 
@@ -326,7 +329,7 @@ class ComputeSupervisor:
         self._parts.shortage = shortage
 
 
-def _find_fault(layout: Layout, group: RankGroup) -> bytes | None:
+def _find_faulty_guest_key(layout: Layout, group: RankGroup) -> bytes | None:
     """Return the key of the guest that has ended the group, or None if none has."""
     rank = group.heartbeats.rank_at_fault
     return layout.guests[rank - 1].key if rank else None

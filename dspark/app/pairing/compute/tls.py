@@ -1,14 +1,14 @@
 """Mutually authenticated TLS 1.3 connections between the host and the process that computes on a guest.
 
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. They carry the
-activations of ranks or pipeline stages, for which the tunnel of the *paired link* is too slow. A *negotiation* is the
-control session that sets this up.
+The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. These connections
+carry the activations of ranks or pipeline stages, for which the tunnel of the *paired link* is too slow. A
+*negotiation* is the control session that sets them up.
 
 For each negotiation both machines make a new self-signed certificate, and exchange it over their paired link. Each
 trusts the peer's certificate and nothing else, so the pairing authenticates these connections too. The guest dials, as
 it does for the link, and the host's port is open only while it expects a connection.
 
-The port is that of `--join-listen` plus two, or any free port if that is taken. Guests never talk to each other.
+The port is the `--join-listen` port plus two, or a free port if that is taken. Guests never talk to each other.
 """
 
 import ipaddress

@@ -55,7 +55,7 @@ class LayoutTrials:
         self._has_drafter = model.pair.drafter is not None
         self._decode_tokens = probes.VERIFIED_TOKENS if self._has_drafter else 1
         self._host_speed: probes.MachineSpeed | None = None
-        self._whole_times: probes.ProbedPassTimes | None = None
+        self._unsplit_times: probes.ProbedPassTimes | None = None
         self._report = _SpeedupReportState(access.log)
 
     def measure_here(
@@ -66,15 +66,16 @@ class LayoutTrials:
         link = access.call(lambda target: negotiation.measure_link())
         if is_first or self._host_speed is None:
             log = access.whole_log
-            self._whole_times = access.time_passes(self._decode_tokens, self._threads)
-            log.prefill_passes.append(TimedPass(probes.PREFILL_TOKENS, 0, self._whole_times.prefill_s))
+            self._unsplit_times = access.time_passes(self._decode_tokens, self._threads)
+            log.prefill_passes.append(TimedPass(probes.PREFILL_TOKENS, 0, self._unsplit_times.prefill_s))
             if not log.knows_chats:
-                trials = access.time_decode_passes(_TRIAL_DECODE_TOKENS)
-                log.decode_passes.extend(TimedPass(tokens, 0, pass_s) for tokens, pass_s in trials)
+                decode_timings = access.time_decode_passes(_TRIAL_DECODE_TOKENS)
+                log.decode_passes.extend(TimedPass(tokens, 0, pass_s) for tokens, pass_s in decode_timings)
             self._host_speed = access.call(lambda target: probes.measure_speed(self._threads))
         return link, self._host_speed
 
     def fit_baseline(self) -> HostBaseline:
+        """Return the baseline that fits the logged passes of the unsplit target."""
         return HostBaseline.fit(self._work, self._access.whole_log, has_drafter=self._has_drafter)
 
     def measure_real_speeds(self, layout: Layout) -> list[float] | None:
@@ -86,15 +87,17 @@ class LayoutTrials:
 
     def time_passes(self, layout: Layout) -> LayoutSpeedup:
         """Time the passes of the split target, and return the expected speedup."""
-        assert self._whole_times is not None
-        predicted = layout.speedup
-        times = self._access.time_passes(self._decode_tokens, self._threads)
-        whole = self._whole_times.at_speed_of(times)
-        prefill_speedup = predicted.prefill * whole.prefill_s / times.prefill_s / layout.trial_prefill_speedup
+        assert self._unsplit_times is not None
+        predicted_speedup = layout.speedup
+        split_times = self._access.time_passes(self._decode_tokens, self._threads)
+        unsplit_times = self._unsplit_times.at_speed_of(split_times)
+        prefill_speedup = (
+            predicted_speedup.prefill * unsplit_times.prefill_s / split_times.prefill_s / layout.trial_prefill_speedup
+        )
         # A short trial is noisy, and the prediction is optimistic, so take the lower of the two.
-        decode_speedup = min(predicted.decode, whole.decode_s / times.decode_s)
+        decode_speedup = min(predicted_speedup.decode, unsplit_times.decode_s / split_times.decode_s)
         self.expected_speedup = self.fit_baseline().combine_speedups(
-            decode_speedup, min(predicted.prefill, prefill_speedup)
+            decode_speedup, min(predicted_speedup.prefill, prefill_speedup)
         )
         system.trim_heap()  # the probes and the transfer leave freed buffers behind
         return self.expected_speedup
@@ -105,15 +108,15 @@ class LayoutTrials:
         log = access.log
         if self._report.log is not log:
             self._report = _SpeedupReportState(log)
-        report = self._report
-        report.is_due |= access.is_busy
+        report_state = self._report
+        report_state.is_due |= access.is_busy
         latest_passes = [passes[-1] for passes in (log.decode_passes, log.prefill_passes) if passes]
-        can_wait = access.is_busy and time.monotonic() < report.next_at_s
-        if not is_due and (can_wait or (latest_passes == report.passes and not report.is_due)):
+        can_wait = access.is_busy and time.monotonic() < report_state.next_at_s
+        if not is_due and (can_wait or (latest_passes == report_state.passes and not report_state.is_due)):
             return
-        report.passes = latest_passes
-        report.is_due = access.is_busy
-        report.next_at_s = time.monotonic() + BUSY_REPORT_INTERVAL_S
+        report_state.passes = latest_passes
+        report_state.is_due = access.is_busy
+        report_state.next_at_s = time.monotonic() + BUSY_REPORT_INTERVAL_S
         # Pipeline stages run a decode pass in sequence, so their speeds bound its speedup.
         max_decode_speedup = math.inf if isinstance(layout, RankLayout) else layout.speedup.decode
         speedup = self.fit_baseline().compare(log, self.expected_speedup, max_decode_speedup)
@@ -126,6 +129,6 @@ class LayoutTrials:
             turn_gain=round(speedup.turn, 2),
             exchange_seconds=access.gather_exchange_times() if isinstance(layout, RankLayout) else None,
         )
-        if log.knows_chats and not report.has_logged_chats:
+        if log.knows_chats and not report_state.has_logged_chats:
             logger.info("by the first answers, %s make %s", layout, speedup)
-            report.has_logged_chats = True
+            report_state.has_logged_chats = True

@@ -63,7 +63,7 @@ def parse_host_and_code(text: str) -> tuple[str | None, PairingCode | None]:
     words = (match["first"].lower(), match["second"].lower())
     for word in words:
         if word not in WORDS:
-            similar = difflib.get_close_matches(word, WORDS, n=1)
-            suggestion = f" Did you mean {similar[0]!r}?" if similar else ""
+            similar_words = difflib.get_close_matches(word, WORDS, n=1)
+            suggestion = f" Did you mean {similar_words[0]!r}?" if similar_words else ""
             raise UserError(f"no code has the word {word!r}: compare it with the other machine's screen.{suggestion}")
     return match["host"], PairingCode(int(match["number"]), words)

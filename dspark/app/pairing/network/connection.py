@@ -39,7 +39,7 @@ class PairingConnection:
         self.link: PairedLink | None = None
         """The receiver of incoming frames, which the owner sets after the handshake."""
         self.handshake: asyncio.Future[PairingConnection | None] = asyncio.get_running_loop().create_future()
-        """A future for this connection if the handshake succeeds, and for None if the attempt fails."""
+        """Resolves to this connection if the handshake succeeds, and to None if the attempt fails."""
 
         public_key, secret_key = keys
         dealer = create_link_socket(context, zmq.DEALER, secret_key, ipv6=False)

@@ -2,7 +2,7 @@
 
 A new guest looks for the host that knows its pairing code. A paired guest knows its host's public key.
 
-A guest dials all candidate addresses at once: the one that the user gave, the one that worked last, and those from
+A guest dials all candidates at once: the address that the user gave, the address that worked last, and the results of
 mDNS. Only the owner of the host's key can complete ZeroMQ's CURVE handshake, so a wrong address costs one connection.
 
 All servers of one user on a machine have the same key, and only their ports differ. So a guest keeps to one port.
@@ -35,7 +35,7 @@ ATTEMPT_INTERVAL_S = 0.25
 """The time after which the code is tried at the next address, without waiting for the earlier ones (RFC 8305)."""
 HANDSHAKE_TIMEOUT_S = 3.0
 BETTER_ROUTE_WAIT_S = 1.5
-"""How long a connection waits for one over a better route, which mDNS may have to find first."""
+"""How long the guest, once connected, waits for a connection over a better route, which mDNS may have to find first."""
 
 
 async def redeem_code(code: PairingCode, identity: Party, given: HostAddress | None) -> DialedHost:
@@ -55,24 +55,28 @@ async def redeem_code(code: PairingCode, identity: Party, given: HostAddress | N
 
 async def _search_for_code(client: PairingClient, code: PairingCode) -> DialedHost | None:
     deadline_s = time.monotonic() + SEARCH_TIMEOUT_S
-    running: dict[HostAddress, asyncio.Task[Party | None]] = {}
+    running_attempts: dict[HostAddress, asyncio.Task[Party | None]] = {}
     attempt_counts: Counter[HostAddress] = Counter()
     try:
         async with discovery.searching(discovery.select_invitation(code.number), enabled=True) as discovered:
-            while running or time.monotonic() < deadline_s:
-                idle = [address for address in discovered if address not in running]
-                if idle and time.monotonic() < deadline_s:
-                    address = min(idle, key=attempt_counts.__getitem__)
+            while running_attempts or time.monotonic() < deadline_s:
+                idle_addresses = [address for address in discovered if address not in running_attempts]
+                if idle_addresses and time.monotonic() < deadline_s:
+                    address = min(idle_addresses, key=attempt_counts.__getitem__)
                     attempt_counts[address] += 1
-                    running[address] = asyncio.create_task(client.try_address(address))
+                    running_attempts[address] = asyncio.create_task(client.try_address(address))
                 await asyncio.sleep(ATTEMPT_INTERVAL_S)
-                for address in [address for address, attempt in running.items() if attempt.done()]:
-                    if host := running.pop(address).result():
+                for address in [address for address, attempt in running_attempts.items() if attempt.done()]:
+                    if host := running_attempts.pop(address).result():
                         return DialedHost(host, None, address)
-                if client.has_connected and not running and all(address in attempt_counts for address in discovered):
+                if (
+                    client.has_connected
+                    and not running_attempts
+                    and all(address in attempt_counts for address in discovered)
+                ):
                     deadline_s = min(deadline_s, time.monotonic() + SEARCH_AFTER_REFUSAL_S)
     finally:
-        for attempt in running.values():
+        for attempt in running_attempts.values():
             attempt.cancel()
     return None
 
@@ -91,9 +95,10 @@ class DialedHost:
 
     @classmethod
     def of(cls, pairing: Pairing, given: HostAddress | None = None) -> DialedHost:
-        typed = parse_address(pairing.typed) if pairing.typed else None
-        last = parse_address(pairing.reached) if pairing.reached else None
-        return cls(Party(pairing.public_key, pairing.name), given or typed, last, pairing)
+        """Return the host of a stored pairing. `given` replaces the address that the user typed earlier."""
+        typed_address = parse_address(pairing.typed) if pairing.typed else None
+        last_address = parse_address(pairing.reached) if pairing.reached else None
+        return cls(Party(pairing.public_key, pairing.name), given or typed_address, last_address, pairing)
 
     @property
     def name(self) -> str:
@@ -101,21 +106,23 @@ class DialedHost:
 
     def search(self) -> AbstractAsyncContextManager[Candidates]:
         """Search for the host by mDNS during the block, unless it is on loopback."""
-        known = self.given or self.last
-        return discovery.searching(discovery.select_host(self.host.key), enabled=not (known and known.is_local))
+        known_address = self.given or self.last
+        return discovery.searching(
+            discovery.select_host(self.host.key), enabled=not (known_address and known_address.is_local)
+        )
 
     def list_candidates(self, discovered: Candidates) -> list[HostAddress]:
         """Return the addresses to dial, which all have the port of the server that was chosen."""
-        known = [address for address in (self.given, self.last) if address is not None]
-        addresses = dict.fromkeys([*known, *discovered])
-        return [address for address in addresses if not known or address.port == known[0].port]
+        known_addresses = [address for address in (self.given, self.last) if address is not None]
+        addresses = dict.fromkeys([*known_addresses, *discovered])
+        return [address for address in addresses if not known_addresses or address.port == known_addresses[0].port]
 
     def rank(self, address: HostAddress, source_ip: str | None, discovered: Candidates) -> RouteRank:
         """Rank the route from this machine's `source_ip` to the host's `address`."""
         if address == self.given:
             return RouteRank(RouteMedium.GIVEN)
-        own_end = networks.rank_route(address.host, networks.list_interfaces(), source_ip)
-        return own_end._replace(ends_on_wifi=discovered.get(address, False))
+        local_rank = networks.rank_route(address.host, networks.list_interfaces(), source_ip)
+        return local_rank._replace(ends_on_wifi=discovered.get(address, False))
 
     def may_have_better_route(self, current: PairingConnection) -> bool:
         """Return whether `current` is not to the given address, or does not use this machine's best interface."""
@@ -139,43 +146,49 @@ class PairingDialer:
 
     async def dial(self, destination: DialedHost, discovered: Candidates) -> PairingConnection | None:
         """Return a connection over the best route that works, or None. mDNS may add to `discovered` meanwhile."""
-        best = await self._dial_first(destination, destination.list_candidates(discovered), HANDSHAKE_TIMEOUT_S)
+        best_connection = await self._dial_first(
+            destination, destination.list_candidates(discovered), HANDSHAKE_TIMEOUT_S
+        )
         deadline_s = time.monotonic() + BETTER_ROUTE_WAIT_S
-        while best is not None and time.monotonic() < deadline_s:
-            if better := await self.dial_better(destination, discovered, best):
-                best.close()
-                best = better
-            elif destination.may_have_better_route(best):
+        while best_connection is not None and time.monotonic() < deadline_s:
+            if better_connection := await self.dial_better(destination, discovered, best_connection):
+                best_connection.close()
+                best_connection = better_connection
+            elif destination.may_have_better_route(best_connection):
                 await asyncio.sleep(ATTEMPT_INTERVAL_S)
             else:
                 break
-        return best
+        return best_connection
 
     async def dial_better(
         self, destination: DialedHost, discovered: Candidates, current: PairingConnection
     ) -> PairingConnection | None:
         """Return a connection over a better route than that of `current`, or None. It may be to the same address."""
         current_rank = destination.rank(current.address, current.source_ip, discovered)
-        better = [
+        better_addresses = [
             address
             for address in destination.list_candidates(discovered)
             if destination.rank(address, networks.find_source_ip(address.host), discovered) < current_rank
         ]
-        return await self._dial_first(destination, better, BETTER_ROUTE_WAIT_S)
+        return await self._dial_first(destination, better_addresses, BETTER_ROUTE_WAIT_S)
 
     async def dial_detour(
         self, destination: DialedHost, discovered: Candidates, current: PairingConnection
     ) -> PairingConnection | None:
-        """Return a connection over another route than that of the silent `current`, unless its own route works again.
+        """Return a connection that avoids the route of the silent `current`, or None if that route works again.
 
         After an outage, `current` stays silent until TCP's next retransmission, and is still worth waiting for.
         """
         has_same_source = networks.find_source_ip(current.address.host) == current.source_ip
-        own_route = [current.address] if has_same_source else []
-        others = [address for address in destination.list_candidates(discovered) if address not in own_route]
-        detour = await self._dial_first(destination, others, HANDSHAKE_TIMEOUT_S)
-        if detour is not None and (again := await self._dial_first(destination, own_route, HANDSHAKE_TIMEOUT_S)):
-            again.close()
+        same_route_addresses = [current.address] if has_same_source else []
+        other_addresses = [
+            address for address in destination.list_candidates(discovered) if address not in same_route_addresses
+        ]
+        detour = await self._dial_first(destination, other_addresses, HANDSHAKE_TIMEOUT_S)
+        if detour is not None and (
+            same_route_connection := await self._dial_first(destination, same_route_addresses, HANDSHAKE_TIMEOUT_S)
+        ):
+            same_route_connection.close()
             detour.close()
             return None
         return detour
@@ -191,7 +204,7 @@ class PairingDialer:
             for address in addresses:
                 attempts.append(PairingConnection(self._context, self._keys, destination.host.key, address))
             with suppress(TimeoutError):
-                for handshake in asyncio.as_completed([one.handshake for one in attempts], timeout=timeout_s):
+                for handshake in asyncio.as_completed([attempt.handshake for attempt in attempts], timeout=timeout_s):
                     winner = await handshake
                     if winner is not None:
                         self._connections.append(winner)

@@ -51,16 +51,17 @@ def local_addresses(host: str = ALL_INTERFACES) -> list[str]:
 
 def _select_interfaces(host: str) -> list[networks.NetworkInterface]:
     """Return the interfaces on which a socket that is bound to `host` listens, with only those addresses."""
-    selected = []
+    selected_interfaces = []
     for rank, addresses in networks.list_interfaces():
-        if bound := [address for address in addresses if host in (ALL_INTERFACES, "::", str(address.ip))]:
-            selected.append(
-                networks.NetworkInterface(RouteRank(rank.medium), bound)
+        if bound_addresses := [address for address in addresses if host in (ALL_INTERFACES, "::", str(address.ip))]:
+            selected_interfaces.append(
+                networks.NetworkInterface(RouteRank(rank.medium), bound_addresses)
             )  # a new speed needs no new announcement
-    return selected
+    return selected_interfaces
 
 
 def compute_tag(host_key: bytes, name: str) -> str:
+    """Return the tag by which a paired guest recognises its host's announcement with this `name`."""
     return hmac.digest(host_key, f"dspark join tag {name}".encode(), "sha256").hex()[:16]
 
 
@@ -70,6 +71,7 @@ def select_host(host_key: bytes) -> Filter:
 
 
 def select_invitation(number: int) -> Filter:
+    """Return the filter for a host whose open pairing code begins with `number`."""
     return lambda name, properties: properties.get("invitation") == str(number)
 
 
@@ -116,8 +118,8 @@ async def _announce_until_change(
 
     async def announce_on(interface: networks.NetworkInterface) -> None:
         addresses = interface.addresses
-        medium = {_WIFI_PROPERTY: "1"} if interface.rank.medium is RouteMedium.WIRELESS else {}
-        ips = [str(one.ip) for one in addresses]
+        wifi_property = {_WIFI_PROPERTY: "1"} if interface.rank.medium is RouteMedium.WIRELESS else {}
+        ips = [str(interface_address.ip) for interface_address in addresses]
         async with _open_mdns(ips) as mdns:
             if mdns is None:
                 return
@@ -130,7 +132,7 @@ async def _announce_until_change(
                 SERVICE_TYPE,
                 f"{name}.{SERVICE_TYPE}",
                 address.port,
-                properties={**properties, **medium, "tag": compute_tag(host_key, name)},
+                properties={**properties, **wifi_property, "tag": compute_tag(host_key, name)},
                 server=f"{name}.local.",
                 parsed_addresses=ips,
             )
@@ -150,7 +152,7 @@ async def _announce_until_change(
 class _SubnetFilter(asyncio.DatagramProtocol):
     """Passes on only the datagrams from one interface's subnets.
 
-    zeroconf hears the queries of all interfaces, and would answer by unicast with this one's addresses.
+    zeroconf hears the queries of all interfaces, and would answer by unicast with this interface's addresses.
     """
 
     def __init__(self, protocol: asyncio.BaseProtocol, addresses: list[ipaddress.IPv4Interface]) -> None:
@@ -201,11 +203,16 @@ async def _resolve(mdns: AsyncZeroconf, name: str, selects: Filter, candidates: 
         add_candidates(candidates, {HostAddress(ip, info.port): is_on_wifi for ip in ips})
 
 
-def add_candidates(candidates: Candidates, found: Candidates) -> None:
-    """Merge `found` into `candidates`. The best routes come first, and among equal ones the newest."""
+def add_candidates(candidates: Candidates, new_candidates: Candidates) -> None:
+    """Merge `new_candidates` into `candidates`. The best routes come first, and among equal ones the newest."""
     interfaces = networks.list_interfaces()
-    older = [(address, is_on_wifi) for address, is_on_wifi in candidates.items() if address not in found]
-    merged = sorted([*found.items(), *older], key=lambda candidate: networks.rank_route(candidate[0].host, interfaces))
+    older_candidates = [
+        (address, is_on_wifi) for address, is_on_wifi in candidates.items() if address not in new_candidates
+    ]
+    merged = sorted(
+        [*new_candidates.items(), *older_candidates],
+        key=lambda candidate: networks.rank_route(candidate[0].host, interfaces),
+    )
     candidates.clear()
     candidates.update(merged[:MAX_CANDIDATES])
 

@@ -90,7 +90,7 @@ class Moving:
 
 
 HostChoice = PairingCode | Pairing | list[Pairing]
-"""The host to join: the one that has a code, a paired one, or whichever of several answers first."""
+"""The host to join: the host that has a code, a paired host, or whichever of several paired hosts answers first."""
 Event = Connected | Disconnected | Moving | Task | RefusedTask | Unused | UserError
 """What a guest reports to its owner. A UserError means that the guest has given up."""
 
@@ -122,7 +122,10 @@ class PairingGuest:
         self._client.is_computing = is_computing
 
     def open(self, service: str, digest: bytes | None = None, offset: int = 0) -> socket.socket:
-        """Open a stream to a service of the host. It ends early if the link goes down, or if the host refuses it."""
+        """Open a stream to a service of the host. It ends early if the link goes down, or if the host refuses it.
+
+        For a download, `digest` names the piece of a file, and `offset` is the first byte that is wanted.
+        """
         caller_end, link_end = socket.socketpair()
         self._loop.call_soon(self._client.attach, link_end, service, digest, offset)
         return caller_end
@@ -272,7 +275,7 @@ class _LinkClient:
                     bye = Bye(reason="replaced")
                     return better_route.result()
                 if self.link is not None:
-                    self._save_note(destination)
+                    self._update_stored_pairing(destination)
         except _RevokedError:
             bye = Bye(reason="revoked")
             raise
@@ -306,8 +309,8 @@ class _LinkClient:
                     continue
                 async with destination.search() as discovered:
                     while should_move():
-                        if better := await self._dial_next_route(destination, discovered, current, link):
-                            return better
+                        if better_connection := await self._dial_next_route(destination, discovered, current, link):
+                            return better_connection
                         await asyncio.sleep(BETTER_ROUTE_INTERVAL_S)
 
     async def _dial_next_route(
@@ -316,10 +319,10 @@ class _LinkClient:
         """Return the connection to move to, if any. A guest that computes first lets the host take over its caches."""
         if _is_cut_off(link):
             return await self._dialer.dial_detour(destination, discovered, current)
-        better = await self._dialer.dial_better(destination, discovered, current)
-        if better is None or not self.is_computing:
-            return better
-        better.close()  # the host would not wait for its HELLO as long as a hand-over may take
+        better_connection = await self._dialer.dial_better(destination, discovered, current)
+        if better_connection is None or not self.is_computing:
+            return better_connection
+        better_connection.close()  # the host would not wait for its HELLO as long as a hand-over may take
         self._on_event(Moving(destination.name))
         deadline_s = time.monotonic() + HAND_OVER_S
         while self.is_computing and not _is_cut_off(link) and time.monotonic() < deadline_s:
@@ -336,25 +339,27 @@ class _LinkClient:
                 self._on_event(error)
                 return
         self._first_link_deadline_s = math.inf
-        typed = str(destination.given) if destination.given else None
-        self._save_note(destination, reached=str(address), typed=typed, release=hello.release)
-        allowed = self._services if hello.allowed is None else hello.allowed  # the field is optional
-        denied = tuple(service for service in self._services if not permissions.is_permitted(service, allowed))
-        self._on_event(Connected(destination.name, address, is_new, hello.release, denied))
+        typed_address = str(destination.given) if destination.given else None
+        self._update_stored_pairing(destination, reached=str(address), typed=typed_address, release=hello.release)
+        allowed_services = self._services if hello.allowed is None else hello.allowed  # the field is optional
+        denied_services = tuple(
+            service for service in self._services if not permissions.is_permitted(service, allowed_services)
+        )
+        self._on_event(Connected(destination.name, address, is_new, hello.release, denied_services))
 
-    def _save_note(self, destination: DialedHost, **changes: object) -> None:
-        stored = destination.pairing
-        if stored is None:
+    def _update_stored_pairing(self, destination: DialedHost, **changes: object) -> None:
+        stored_pairing = destination.pairing
+        if stored_pairing is None:
             return
-        destination.pairing = stored.seen_now(**changes)
-        if destination.pairing != stored:
+        destination.pairing = stored_pairing.seen_now(**changes)
+        if destination.pairing != stored_pairing:
             try:
                 self._store.update(destination.pairing)
             except UserError as error:
-                logger.warning("cannot save the address of %s for the next start: %s", stored.name, error)
+                logger.warning("cannot save the address of %s for the next start: %s", stored_pairing.name, error)
 
     def _is_suspended(self, destination: DialedHost) -> bool:
-        """Return whether the pairings' folder is missing. Raises _RevokedError if only this pairing is."""
+        """Return whether the pairings' folder is missing. Raises _RevokedError if only this pairing is gone."""
         pairing = destination.pairing
         if pairing is None or self._store.has(pairing):
             return False

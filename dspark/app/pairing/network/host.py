@@ -112,10 +112,11 @@ class PairingHost:
 
     @property
     def task(self) -> Task | None:
+        """The task that `set_task` has set for all guests, or None before that."""
         return self._server.tasks.common
 
     def invite(self) -> None:
-        """Make a new `code`, in place of any other. Raises PortError."""
+        """Make a new `code`, which replaces any open invitation's code. Raises PortError."""
 
         async def invite() -> None:
             self._server.invite()
@@ -189,8 +190,8 @@ class _LinkServer:
         self._on_change = on_change
         self._public_key, self._secret_key = store.keys
         self._pairings: dict[bytes, Pairing] = {}
-        self._suspended: set[bytes] = set()
-        """The keys of those `_pairings` that the store neither lists nor has revoked."""
+        self._suspended_keys: set[bytes] = set()
+        """The keys of the `_pairings` that the store neither lists nor has revoked."""
         self._states: dict[bytes, GuestState] = {}
         self._links: dict[bytes, PairedLink] = {}
         self.tasks = GuestTasks(self._links)
@@ -220,7 +221,7 @@ class _LinkServer:
 
     async def stop(self) -> None:
         self._end_invitation()
-        self._suspended = set(self._pairings)  # a handshake may still be under way
+        self._suspended_keys = set(self._pairings)  # a handshake may still be under way
         for key in list(self._links):
             self._end_link(key, Bye(reason="leaving"))
         await self._cleanup.aclose()
@@ -230,12 +231,12 @@ class _LinkServer:
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
             self._reload_pairings()
-            if self._invitation and (why := self._invitation.explain_expiry()):
+            if self._invitation and (expiry_reason := self._invitation.explain_expiry()):
                 remedy = "run `dspark pairings --invite` for a new code"
-                logger.warning("the invitation has ended without a pairing, because %s: %s", why, remedy)
+                logger.warning("the invitation has ended without a pairing, because %s: %s", expiry_reason, remedy)
                 self._end_invitation()
 
-            is_needed = bool(self._pairings.keys() - self._suspended or self._invitation)
+            is_needed = bool(self._pairings.keys() - self._suspended_keys or self._invitation)
             if is_needed and not self._port.is_open:
                 self._port.retry()
             elif self._port.is_open and not is_needed:
@@ -250,7 +251,7 @@ class _LinkServer:
         return {"invitation": str(code.number)} if code else {}
 
     def invite(self) -> PairingCode:
-        """Open an invitation in place of any other, and return its code. Raises PortError."""
+        """Open an invitation that replaces any earlier invitation, and return its code. Raises PortError."""
         self._end_invitation()
         self._port.open()
         self._invitation = InvitationPort(self._address, Party(self._public_key, machine_name()))
@@ -267,26 +268,26 @@ class _LinkServer:
         try:
             pairings = self._store.pairings("guest")
         except UserError:  # the error may be transient, and revocation must work in the meantime
-            active = [pairing for key, pairing in self._pairings.items() if key not in self._suspended]
-            pairings = [pairing for pairing in active if self._store.has(pairing)]
+            active_pairings = [pairing for key, pairing in self._pairings.items() if key not in self._suspended_keys]
+            pairings = [pairing for pairing in active_pairings if self._store.has(pairing)]
         self._sync_pairings(pairings)
 
     def _sync_pairings(self, pairings: Iterable[Pairing]) -> None:
         """Disconnect the guests that are no longer among `pairings`, and refresh the states of the others."""
-        listed = {pairing.public_key: pairing for pairing in pairings}
-        for key in self._pairings.keys() - listed.keys():
+        listed_pairings = {pairing.public_key: pairing for pairing in pairings}
+        for key in self._pairings.keys() - listed_pairings.keys():
             pairing = self._pairings[key]
             if self._store.is_revoked(pairing):
                 logger.info("the pairing with %s is revoked", pairing.name)
                 self._end_link(key, Bye(reason="revoked"))
                 del self._pairings[key]
                 del self._states[key]
-            elif key not in self._suspended:
+            elif key not in self._suspended_keys:
                 self._end_link(key, Bye(reason="fault"))
                 self._mark_away(key, f"its pairing cannot be read from {self._store.folder}", "suspended")
-        self._suspended = self._pairings.keys() - listed.keys()
-        self._pairings |= listed
-        for key, pairing in listed.items():
+        self._suspended_keys = self._pairings.keys() - listed_pairings.keys()
+        self._pairings |= listed_pairings
+        for key, pairing in listed_pairings.items():
             round_trip_ms = self._links[key].round_trip_ms if key in self._links else None
             state = self._states.get(key) or GuestState(pairing.name, key)
             self._states[key] = replace(state, name=pairing.name, round_trip_ms=round_trip_ms, allowed=pairing.allowed)
@@ -294,34 +295,38 @@ class _LinkServer:
         self._publish_snapshot()
 
     def _apply_permissions(self, key: bytes) -> None:
-        """Divide what a guest offers into permitted and denied services, and end the streams of the latter."""
+        """Divide what a guest offers into permitted and denied services, and end the denied services' streams."""
         pairing = self._pairings[key]
         state = self._states[key]
         link = self._links.get(key)
         hello = link.session.peer if link else None
-        offered = hello.services if hello else pairing.offers
-        permitted = tuple(service for service in offered if permissions.is_permitted(service, pairing.allowed))
+        offered_services = hello.services if hello else pairing.offers
+        permitted_services = tuple(
+            service for service in offered_services if permissions.is_permitted(service, pairing.allowed)
+        )
         if link is None or hello is None:
-            self._states[key] = replace(state, last_services=permitted)
+            self._states[key] = replace(state, last_services=permitted_services)
             return
 
-        denied = tuple(service for service in offered if service not in permitted)
-        self._states[key] = replace(state, services=permitted, last_services=permitted, denied_services=denied)
-        for service in set(denied) - set(state.denied_services):
+        denied_services = tuple(service for service in offered_services if service not in permitted_services)
+        self._states[key] = replace(
+            state, services=permitted_services, last_services=permitted_services, denied_services=denied_services
+        )
+        for service in set(denied_services) - set(state.denied_services):
             link.abort_streams(service)
             verb = permissions.VERBS[service]
             remedy = f"To agree, run: dspark pairings --allow-{verb} {state.name}"
             extra = logs.event("guest_denied", guest=state.name, cause=verb)
             logger.warning("%s offers to %s, and could then change answers. %s", state.name, verb, remedy, extra=extra)
-        self._pairings[key] = pairing.seen_now(offers=permitted, release=hello.release)
+        self._pairings[key] = pairing.seen_now(offers=permitted_services, release=hello.release)
         if self._pairings[key] != pairing:
             with suppress(UserError):  # at worst, the next start does not wait for this guest as a lender
                 self._store.update(self._pairings[key])
 
     def _publish_snapshot(self) -> None:
-        previous = self.snapshot
+        previous_snapshot = self.snapshot
         self.snapshot = tuple(self._states.values())
-        if self.snapshot != previous:
+        if self.snapshot != previous_snapshot:
             # In a callback of its own, an exception is only logged and cannot end a link.
             asyncio.get_running_loop().call_soon(self._on_change)
 
@@ -331,7 +336,7 @@ class _LinkServer:
 
     def _is_known(self, key: bytes) -> bool:
         """Return whether the owner of `key` may connect: a paired guest, or one that has just redeemed the code."""
-        return (key in self._pairings and key not in self._suspended) or self._find_pending_guest(key) is not None
+        return (key in self._pairings and key not in self._suspended_keys) or self._find_pending_guest(key) is not None
 
     def _accept_link(self, connection: IncomingConnection, key: bytes, hello: memoryview) -> None:
         """Start a link on a new connection. This completes a pending pairing, and replaces the guest's earlier link."""
@@ -342,7 +347,7 @@ class _LinkServer:
                 logger.error("cannot pair with %s: %s", guest.name, error)
             self._end_invitation()
         if not self._is_known(key):
-            connection.send(farewell(Bye(reason="fault" if key in self._suspended else "revoked")))
+            connection.send(farewell(Bye(reason="fault" if key in self._suspended_keys else "revoked")))
             connection.close_soon()
             return
 
@@ -366,10 +371,10 @@ class _LinkServer:
         hello = decode(hello_frame[NUMBER_BYTES:])
         assert isinstance(hello, Hello)
         pairing = self._store.add("guest", guest.key, guest.name)
-        allowed = permissions.VERBS.keys() & hello.services
-        self._store.set_allowed(pairing, allowed)
+        allowed_services = permissions.VERBS.keys() & hello.services
+        self._store.set_allowed(pairing, allowed_services)
         logger.info("paired with %s", pairing.name)
-        for verb in permissions.to_verbs(allowed):
+        for verb in permissions.to_verbs(allowed_services):
             remedy = f"To forbid that, run: dspark pairings --deny-{verb} {pairing.name}"
             logger.info("%s may %s, and can then change answers. %s", pairing.name, verb, remedy)
         self._sync_pairings(self._store.pairings("guest"))
@@ -418,11 +423,11 @@ class _LinkServer:
         )
         logger.info("%s is away: %s", state.name, reason, extra=logs.event("guest_left", guest=state.name, cause=cause))
 
-    def attach(self, key: bytes, local: socket.socket, service: str) -> None:
+    def attach(self, key: bytes, local_socket: socket.socket, service: str) -> None:
         if key in self._links and service in self._states[key].services:
-            self._links[key].attach(local, service)
+            self._links[key].attach(local_socket, service)
         else:
-            local.close()
+            local_socket.close()
 
     async def forward(
         self, key: bytes, service: str, listener: socket.socket, admits: Callable[[socket.socket], bool]

@@ -4,7 +4,7 @@ A connection becomes a *link* with the join protocol's first message, HELLO. Its
 
 ZeroMQ does the CURVE handshake and the encryption, but must not own the port. It accepts any number of connections,
 cannot close a single one, and buffers a message of many parts without limit. So each connection gets a ZeroMQ socket of
-its own, and this module relays the ciphertext between the two, and counts what ZeroMQ holds of it.
+its own, and this module relays the ciphertext between the two, and counts the bytes that ZeroMQ holds.
 """
 
 import asyncio
@@ -62,8 +62,9 @@ class IncomingGate:
         self._zap = CallbackSocket(self._context.socket(zmq.REP), self._authenticate)
         self._zap.socket.bind(_ZAP_ENDPOINT)
 
-    def accept(self, connected: socket.socket, ip: str) -> None:
-        task = IncomingConnection(self, connected, ip).task
+    def accept(self, peer_socket: socket.socket, ip: str) -> None:
+        """Take over a new TCP connection from `ip`, which counts as unauthenticated until its HELLO."""
+        task = IncomingConnection(self, peer_socket, ip).task
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         self.pending.add(task, ip)
@@ -100,20 +101,20 @@ class IncomingGate:
 class IncomingConnection:
     """One connection from the address `ip`. Cancelling its `task` closes it."""
 
-    def __init__(self, gate: IncomingGate, connected: socket.socket, ip: str) -> None:
+    def __init__(self, gate: IncomingGate, peer_socket: socket.socket, ip: str) -> None:
         self.ip = ip
         self._gate = gate
         self._loop = asyncio.get_running_loop()
         self._link: PairedLink | None = None
         self._is_closing = False
         self._sent_bytes = 0
-        self.task = asyncio.create_task(self._run(connected))
+        self.task = asyncio.create_task(self._run(peer_socket))
         self._deadline = self._loop.call_later(HELLO_TIMEOUT_S, self.task.cancel)
-        self.task.add_done_callback(lambda _: self._on_closed(connected))
+        self.task.add_done_callback(lambda _: self._on_closed(peer_socket))
 
     @property
     def _unsent_bytes(self) -> int:
-        return self._sent_bytes - self._to_peer.read_bytes
+        return self._sent_bytes - self._pump_to_peer.read_bytes
 
     def carry(self, link: PairedLink) -> None:
         """Pass all further frames to `link`, and close when that ends."""
@@ -136,37 +137,41 @@ class IncomingConnection:
             return
         self._is_closing = True
         self._deadline.cancel()
-        # With a backlog the BYE would not arrive in time, and a peer could pile up connections that each hold one.
+        # With a backlog the BYE would not arrive in time, and a peer could pile up connections with backlogs.
         has_backlog = self._unsent_bytes > FRAME_BYTES_MAX
         self._deadline = self._loop.call_later(0 if has_backlog else CLOSE_TIMEOUT_S, self.task.cancel)
         self._gate.pending.add(self.task, self.ip)
 
-    async def _run(self, connected: socket.socket) -> None:
+    async def _run(self, peer_socket: socket.socket) -> None:
         with suppress(OSError, zmq.ZMQError), ExitStack() as stack:
-            connected.setblocking(False)
-            first_byte = await self._loop.sock_recv(connected, 1)  # a silent peer costs no more than its descriptor
+            peer_socket.setblocking(False)
+            first_byte = await self._loop.sock_recv(peer_socket, 1)  # a silent peer costs no more than its descriptor
             if not first_byte:
                 return
             self._dealer = CallbackSocket(self._gate.create_socket(self.ip), self._on_message)
             stack.callback(self._dealer.close)
             listener, endpoint = listening.bind_local()
-            accepted: asyncio.Queue[socket.socket] = asyncio.Queue()
-            with closing(listening.Acceptor([listener], lambda end, _: accepted.put_nowait(stack.enter_context(end)))):
+            accepted_sockets: asyncio.Queue[socket.socket] = asyncio.Queue()
+            with closing(
+                listening.Acceptor([listener], lambda end, _: accepted_sockets.put_nowait(stack.enter_context(end)))
+            ):
                 self._dealer.socket.connect(endpoint)
-                local = await accepted.get()
-            local.send(first_byte)
+                zmq_relay_socket = await accepted_sockets.get()
+            zmq_relay_socket.send(first_byte)
 
-            self._from_peer = stack.enter_context(closing(_Pump(connected, local, MAX_UNDELIVERED_BYTES)))
-            self._to_peer = stack.enter_context(closing(_Pump(local, connected)))
+            self._pump_from_peer = stack.enter_context(
+                closing(_Pump(peer_socket, zmq_relay_socket, MAX_UNDELIVERED_BYTES))
+            )
+            self._pump_to_peer = stack.enter_context(closing(_Pump(zmq_relay_socket, peer_socket)))
             # The peer's end of input passes through ZeroMQ, so a BYE before it has been decrypted by now.
-            await self._to_peer.has_ended.wait()
+            await self._pump_to_peer.has_ended.wait()
             self._dealer.drain(MAX_QUEUED_MESSAGES)
 
     def _on_message(self, parts: list[zmq.Frame]) -> None:
         frame = parts[0].buffer
         if self._is_closing:
             return
-        self._from_peer.raise_limit(_wire_bytes(len(frame)))
+        self._pump_from_peer.raise_limit(_wire_bytes(len(frame)))
         if len(parts) == 1 and self._link is not None:
             self._link.receive(frame)
         elif len(parts) == 1 and is_hello(frame):
@@ -175,9 +180,9 @@ class IncomingConnection:
             self._is_closing = True
             self.task.cancel()
 
-    def _on_closed(self, connected: socket.socket) -> None:
+    def _on_closed(self, peer_socket: socket.socket) -> None:
         self._deadline.cancel()
-        connected.close()
+        peer_socket.close()
         if self._link is not None:
             self._link.end(JoinError("the connection has ended"))
 

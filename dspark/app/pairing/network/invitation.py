@@ -44,12 +44,12 @@ def listen(invitation: Invitation, address: HostAddress, on_guess: Callable[[str
 
     `on_guess` is called with the client's IP address after each guess at the code, whether right or wrong.
     """
-    pending = listening.PendingConnections()
+    pending_connections = listening.PendingConnections()
 
-    async def serve_client(connected: socket.socket, ip: str) -> None:
+    async def serve_client(client_socket: socket.socket, ip: str) -> None:
         exchange = pairing.HostPairingAttempt(invitation)
         with suppress(*_EXCHANGE_ERRORS):
-            reader, writer = await asyncio.open_connection(sock=connected)
+            reader, writer = await asyncio.open_connection(sock=client_socket)
             with closing(writer):
                 async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
                     while not exchange.is_over:
@@ -59,10 +59,10 @@ def listen(invitation: Invitation, address: HostAddress, on_guess: Callable[[str
                         if invitation.tries < tries_before:
                             on_guess(ip)
 
-    def accept(connected: socket.socket, ip: str) -> None:
-        task = asyncio.create_task(serve_client(connected, ip))
-        task.add_done_callback(lambda _: connected.close())  # also if it is cancelled before it starts
-        pending.add(task, ip)
+    def accept(client_socket: socket.socket, ip: str) -> None:
+        task = asyncio.create_task(serve_client(client_socket, ip))
+        task.add_done_callback(lambda _: client_socket.close())  # also if it is cancelled before it starts
+        pending_connections.add(task, ip)
 
     return listening.listen(address.host, address.invitation_port, accept)
 
@@ -107,9 +107,9 @@ class PairingClient:
         except RefusedError as error:
             self.failure = _explain_refusal(address, error.refusal)
         except _EXCHANGE_ERRORS as error:
-            why = error if isinstance(error, JoinError) else "it broke off"
+            cause = error if isinstance(error, JoinError) else "it broke off"
             remedy = _NEW_CODE_HINT + _ipv6_hint(address)
-            self.failure = f"{address.host} does not answer as a dspark with this code would ({why}): {remedy}"
+            self.failure = f"{address.host} does not answer as a dspark with this code would ({cause}): {remedy}"
         return None
 
     async def _run_exchange(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Party | None:
@@ -137,10 +137,10 @@ def _explain_unreachable(address: HostAddress, error: OSError) -> str:
     if isinstance(error, ConnectionRefusedError):
         remedy = _NEW_CODE_HINT + _ipv6_hint(address)
         return f"{address.host} has no open invitation. A code is good once, and for ten minutes: {remedy}"
-    why = error.strerror or "no answer"
+    cause = error.strerror or "no answer"
     ports = f"{address.port} and {address.invitation_port}"
     remedy = f"check the address, and open TCP ports {ports} in its firewall{networks.local_network_hint()}"
-    return f"{address.host}: {why}: {remedy}"
+    return f"{address.host}: {cause}: {remedy}"
 
 
 def _explain_refusal(address: HostAddress, refusal: Refuse) -> str:

@@ -43,7 +43,8 @@ class PairedLink:
 
     The owner passes each incoming frame to `receive`. `send` transmits an outgoing frame, and returns False if it
     cannot. `on_message` is called with the peer's HELLO, TASK, STATUS and UNUSED messages. A host gives the
-    permissions that the guest has as `allowed`. `is_computing` returns that argument of `JoinSession.tick`.
+    permissions that the guest has as `allowed`. `is_computing` returns whether the guest holds a part of the
+    model, in which case the link outlasts a long silence.
     """
 
     def __init__(
@@ -64,7 +65,7 @@ class PairedLink:
         self._on_message = on_message
         self._is_computing = is_computing
         self._pipes: dict[int, _Pipe] = {}
-        """The pipes by stream id. That of a closed stream stays until its socket has taken the last byte."""
+        """The pipes by stream id. A closed stream's pipe stays until its socket has taken the last byte."""
         self._is_broken = False
         self._received_at_s = time.monotonic()
         self.session = JoinSession(
@@ -100,11 +101,11 @@ class PairedLink:
 
     def attach(self, local: socket.socket, service: str, digest: bytes | None = None, offset: int = 0) -> None:
         """Connect the socket `local` to a service of the peer, or close it if no stream can be opened."""
-        stream = None if self.ended.done() else self.session.open(service, digest, offset)
-        if stream is None:
+        stream_id = None if self.ended.done() else self.session.open(service, digest, offset)
+        if stream_id is None:
             local.close()
         else:
-            self._pipes[stream] = _Pipe(self.session, stream, service, local, self._pipes)
+            self._pipes[stream_id] = _Pipe(self.session, stream_id, service, local, self._pipes)
 
     def abort_streams(self, service: str) -> None:
         """Abort all streams of one service."""
@@ -150,12 +151,12 @@ class PairedLink:
                 self._limit_closed_pipes()
             case Open():
                 try:
-                    local = self._services[message.service](message)
+                    local_socket = self._services[message.service](message)
                 except OSError:
                     self.session.close(message.stream)
                 else:
                     self._pipes[message.stream] = _Pipe(
-                        self.session, message.stream, message.service, local, self._pipes
+                        self.session, message.stream, message.service, local_socket, self._pipes
                     )
             case JoinRecord():
                 self._on_message(message)
@@ -172,8 +173,8 @@ class PairedLink:
 
     def _limit_closed_pipes(self) -> None:
         """Abort the oldest closed pipes, so that a peer cannot pile up sockets whose data nobody reads."""
-        closed = [pipe for pipe in self._pipes.values() if not pipe.is_open]
-        for pipe in closed[:-STREAMS_MAX]:
+        closed_pipes = [pipe for pipe in self._pipes.values() if not pipe.is_open]
+        for pipe in closed_pipes[:-STREAMS_MAX]:
             pipe.close(abort=True)
 
 
@@ -185,11 +186,11 @@ class _Pipe(asyncio.BufferedProtocol):
     """
 
     def __init__(
-        self, session: JoinSession, stream: int, service: str, local: socket.socket, pipes: dict[int, _Pipe]
+        self, session: JoinSession, stream_id: int, service: str, local_socket: socket.socket, pipes: dict[int, _Pipe]
     ) -> None:
         self.service = service
         self._session = session
-        self._stream = stream
+        self._stream = stream_id
         self._pipes = pipes
         self._pacer = TransferPacer(session) if service == PIECE else None
         self._read_buffer = memoryview(bytearray(DATA_BYTES_MAX))
@@ -197,18 +198,19 @@ class _Pipe(asyncio.BufferedProtocol):
         self._backlog = bytearray()
         """The data that the transport cannot take yet. It would keep an object for each DATA, however small."""
         self.uncredited_bytes = 0
+        """The received bytes for which the peer has not got its credit back."""
         self._is_writing_paused = True
         self.is_open = True
-        self._start_task = asyncio.create_task(self._start(local))
+        self._start_task = asyncio.create_task(self._start(local_socket))
 
-    async def _start(self, local: socket.socket) -> None:
+    async def _start(self, local_socket: socket.socket) -> None:
         try:
-            if local.family in (socket.AF_INET, socket.AF_INET6):
-                local.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            await asyncio.get_running_loop().connect_accepted_socket(lambda: self, local)
+            if local_socket.family in (socket.AF_INET, socket.AF_INET6):
+                local_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            await asyncio.get_running_loop().connect_accepted_socket(lambda: self, local_socket)
         except OSError:  # macOS raises it for a connection that has already been reset
             self.close(abort=True)
-            local.close()
+            local_socket.close()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)

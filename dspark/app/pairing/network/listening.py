@@ -43,11 +43,11 @@ def is_admitted(listening_host: str, peer_ip: str) -> bool:
 def listen(host: str, port: int, on_connection: Callable[[socket.socket, str], None]) -> Acceptor:
     """Listen for other machines, or raise OSError."""
 
-    def admit(connected: socket.socket, ip: str) -> None:
+    def admit(peer_socket: socket.socket, ip: str) -> None:
         if is_admitted(host, ip):
-            on_connection(connected, ip)
+            on_connection(peer_socket, ip)
         else:
-            connected.close()
+            peer_socket.close()
 
     return Acceptor(_bind(host, port), admit)
 
@@ -97,21 +97,24 @@ class PendingConnections:
     """
 
     def __init__(self) -> None:
-        self._ips: dict[asyncio.Task[None], str] = {}
+        self._ip_by_task: dict[asyncio.Task[None], str] = {}
 
     def add(self, task: asyncio.Task[None], ip: str) -> None:
-        self._ips[task] = ip
+        """Count the connection from `ip` that `task` serves, and evict a connection if there are too many."""
+        self._ip_by_task[task] = ip
         task.add_done_callback(self.discard)
-        if len(self._ips) <= MAX_PENDING:
+        if len(self._ip_by_task) <= MAX_PENDING:
             return
-        counts = Counter(self._ips.values())
-        evicted = max(self._ips, key=lambda candidate: counts[self._ips[candidate]])
+        counts_by_ip = Counter(self._ip_by_task.values())
+        evicted_task = max(self._ip_by_task, key=lambda candidate: counts_by_ip[self._ip_by_task[candidate]])
         extra = logs.event("refused", cause="pending")
-        logger.warning("%s has too many unauthenticated connections: closing one", self._ips.pop(evicted), extra=extra)
-        evicted.cancel()
+        logger.warning(
+            "%s has too many unauthenticated connections: closing one", self._ip_by_task.pop(evicted_task), extra=extra
+        )
+        evicted_task.cancel()
 
     def discard(self, task: asyncio.Task[None]) -> None:
-        self._ips.pop(task, None)
+        self._ip_by_task.pop(task, None)
 
 
 def bind_local() -> tuple[socket.socket, str]:

@@ -46,11 +46,14 @@ class RouteRank(NamedTuple):
 
     medium: RouteMedium
     negative_mbit: int = 0
+    """A cable's speed in Mbit/s, negated so that a faster cable ranks better. It is 0 if unknown."""
     ends_on_wifi: bool = False
     """Whether the other machine has the address on its Wi-Fi. Its cable may be in the same subnet."""
 
 
 class NetworkInterface(NamedTuple):
+    """One of this machine's interfaces: the quality of routes through it, and its IPv4 addresses."""
+
     rank: RouteRank
     addresses: list[ipaddress.IPv4Interface]
 
@@ -115,18 +118,19 @@ def find_source_ip(host: str) -> str | None:
 def rank_route(host: str, interfaces: Sequence[NetworkInterface], source_ip: str | None = None) -> RouteRank:
     """Return the rank of an interface whose subnet has the address `host`.
 
-    Of several, such as Wi-Fi and a cable to the same router, it is the one that has `source_ip`, or else the best.
+    Several interfaces may match, such as Wi-Fi and a cable to the same router. The interface that has `source_ip`
+    then counts, or else the best interface.
     """
     try:
         ip = ipaddress.ip_address(host)
     except ValueError:
         return RouteRank(RouteMedium.OTHER)
-    direct = {
+    rank_by_local_ip = {
         str(address.ip): interface.rank
         for interface in interfaces
         for address in interface.addresses
         if ip in address.network
     }
-    if source_ip in direct:
-        return direct[source_ip]
-    return min(direct.values(), default=RouteRank(RouteMedium.OTHER))
+    if source_ip in rank_by_local_ip:
+        return rank_by_local_ip[source_ip]
+    return min(rank_by_local_ip.values(), default=RouteRank(RouteMedium.OTHER))

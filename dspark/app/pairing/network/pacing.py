@@ -19,7 +19,7 @@ from dspark_proto.join.session import JoinSession
 
 MIN_BURST_BYTES = 16 << 10
 MAX_QUEUEING_DELAY_S = 0.02
-"""The time for which a burst may hold up a round. A lower one would leave the link idle more often."""
+"""The time for which a burst may hold up a round. A lower limit would leave the link idle more often."""
 
 
 class TransferPacer:
@@ -31,7 +31,7 @@ class TransferPacer:
         self._sent_bytes = 0
         """The part of the current burst that has been sent."""
         self._awaited_ping: int | None = None
-        self._pinged_s = 0.0
+        self._pinged_at_s = 0.0
         self._base_round_trip_s = math.inf
 
     @property
@@ -50,7 +50,7 @@ class TransferPacer:
         self._sent_bytes += size_bytes
         if self._sent_bytes >= self._burst_bytes:
             self._awaited_ping = self._session.send_ping()
-            self._pinged_s = now_s
+            self._pinged_at_s = now_s
 
     def update(self, now_s: float) -> None:
         """Begin the next burst if the peer has received the last one."""
@@ -58,7 +58,7 @@ class TransferPacer:
             return
         self._awaited_ping = None
         self._sent_bytes = 0
-        self._resize_burst(now_s - self._pinged_s)
+        self._resize_burst(now_s - self._pinged_at_s)
 
     def _resize_burst(self, round_trip_s: float) -> None:
         # The smallest burst queues next to nothing, so its time also reveals a latency that has risen.

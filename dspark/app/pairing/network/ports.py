@@ -122,7 +122,7 @@ class InvitationPort:
             self._acceptor.close()
 
     def explain_expiry(self) -> str | None:
-        """Return why no pairing can come of this invitation any more, or None while one can."""
+        """Return why no pairing can come of this invitation any more, or None while it can still succeed."""
         if self.code is not None or time.monotonic() - self._redeemed_at_s < FIRST_CONNECT_TIMEOUT_S:
             return None
         if self.pending_guest is not None:

@@ -41,7 +41,7 @@ class LoopThread:
     def run[Result](self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         """Run `coroutine` from another thread, and wait for its result. Raises RuntimeError after `close`.
 
-        The wait is made of short ones, so that Ctrl-C can interrupt it.
+        It waits in short intervals, so that Ctrl-C can interrupt it.
         """
         future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         done = threading.Event()
@@ -68,10 +68,10 @@ class LoopThread:
 
 
 async def _cancel_other_tasks() -> None:
-    others = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in others:
+    other_tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in other_tasks:
         task.cancel()
-    await asyncio.gather(*others, return_exceptions=True)
+    await asyncio.gather(*other_tasks, return_exceptions=True)
 
 
 def create_link_socket(

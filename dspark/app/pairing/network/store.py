@@ -47,7 +47,7 @@ _NOTE_SUFFIX = ".note"
 _NOTE_FIELDS = {"typed", "reached", "offers", "release", "seen"}
 _SEEN_INTERVAL = timedelta(minutes=10)
 """How often a lasting link updates `Pairing.seen`."""
-_PERMISSIONS = TypeAdapter(tuple[Name, ...])
+_PERMISSIONS_ADAPTER = TypeAdapter(tuple[Name, ...])
 Role = Literal["host", "guest"]
 
 
@@ -79,7 +79,10 @@ class Pairing(BaseModel):
         return bytes.fromhex(self.key)
 
     def seen_now(self, **changes: object) -> Pairing:
-        """Return a copy with these `changes`, for a connected machine. It differs only if it is worth saving."""
+        """Return a copy with these `changes`, and with `seen` updated for a machine that is connected now.
+
+        `seen` changes only every ten minutes, so a copy that differs is worth saving.
+        """
         now = datetime.now(UTC).replace(microsecond=0)
         is_recent = self.seen is not None and abs(now - self.seen) < _SEEN_INTERVAL
         return self.model_copy(update={**changes, "seen": self.seen if is_recent else now})
@@ -94,6 +97,7 @@ class Pairing(BaseModel):
 
 
 def fingerprint(key: bytes) -> str:
+    """Return the short hash of a public key that stands for it in file names and listings."""
     return hashlib.sha256(key).hexdigest()[:16]
 
 
@@ -135,7 +139,7 @@ def _read_permissions(pairing: Pairing, file: Path) -> tuple[str, ...]:
     A pairing from a release without permissions has no such file. If its guest was lending, it may continue to.
     """
     try:
-        return _PERMISSIONS.validate_json(file.read_bytes())
+        return _PERMISSIONS_ADAPTER.validate_json(file.read_bytes())
     except FileNotFoundError:
         return (MEMORY,) if MEMORY in pairing.offers else ()
     except ValidationError:
@@ -182,8 +186,8 @@ class PairingStore:
             return []
         with self._access_folder():
             names = fnmatch.filter(os.listdir(self.folder), f"{role or '*'}-*.json")  # `glob` hides errors
-            found = [self._read(self.folder / name) for name in names]
-        return sorted(filter(None, found), key=lambda pairing: (pairing.since, pairing.name))
+            stored_pairings = [self._read(self.folder / name) for name in names]
+        return sorted(filter(None, stored_pairings), key=lambda pairing: (pairing.since, pairing.name))
 
     def add(self, role: Role, key: bytes, name: str) -> Pairing:
         """Store a pairing, in place of any with the same role and key. A name that is taken gets a number appended."""
@@ -204,22 +208,23 @@ class PairingStore:
         with self._access_folder():
             permissions_file = self._permissions_file(pairing)
             if pairing.role == "guest" and not permissions_file.exists():  # so far, they follow from the note
-                self._write(permissions_file, _PERMISSIONS.dump_json(pairing.allowed), overwrite=False)
+                self._write(permissions_file, _PERMISSIONS_ADAPTER.dump_json(pairing.allowed), overwrite=False)
             self._write(self._note_file(pairing), pairing.model_dump_json(indent=2).encode())
 
     def set_allowed(self, pairing: Pairing, services: Iterable[str]) -> None:
         """Replace the permissions of a guest."""
         with self._access_folder():
-            self._write(self._permissions_file(pairing), _PERMISSIONS.dump_json(tuple(sorted(services))))
+            self._write(self._permissions_file(pairing), _PERMISSIONS_ADAPTER.dump_json(tuple(sorted(services))))
 
     def has(self, pairing: Pairing) -> bool:
+        """Return whether the pairing's file exists. An error other than its absence counts as existing."""
         return not _is_missing(self._pairing_file(pairing))
 
     def is_revoked(self, pairing: Pairing) -> bool:
         """Return whether the pairing has been deleted from a folder that is still this machine's.
 
         A folder that is missing, empty or replaced, as while it is unmounted or restored, revokes nothing. It is
-        checked on both sides of the pairing's file, because it may go or come back between any two calls.
+        checked before and after the pairing's file, because it may go or come back between any two calls.
         """
         if self.has(pairing):
             return False
@@ -238,7 +243,10 @@ class PairingStore:
             self._write(self.folder / name, content)
 
     def take_message(self, name: str, max_age_s: float) -> bytes | None:
-        """Delete such a file and return its content, or None if it is missing or too old. Only one process gets it."""
+        """Delete a file of `leave_message` and return its content, or None if it is missing or too old.
+
+        Only one process gets the content.
+        """
         file = self.folder / name
         with suppress(OSError, UserError):
             age_s = time.time() - file.stat().st_mtime
@@ -249,6 +257,7 @@ class PairingStore:
         return None
 
     def revoke(self, pairing: Pairing) -> None:
+        """Delete the pairing's files."""
         with self._access_folder():
             self._pairing_file(pairing).unlink(missing_ok=True)
             self._note_file(pairing).unlink(missing_ok=True)
@@ -283,22 +292,22 @@ class PairingStore:
 
     def _write(self, file: Path, content: bytes, *, overwrite: bool = True) -> None:
         """Write `file` atomically, and make it readable only by this user."""
-        temporary = self.folder / f"new.{secrets.token_hex(4)}"
-        with open(temporary, "xb", opener=system.open_private) as opened:
-            opened.write(content)
+        temporary_path = self.folder / f"new.{secrets.token_hex(4)}"
+        with open(temporary_path, "xb", opener=system.open_private) as temporary_file:
+            temporary_file.write(content)
             # Losing a note is harmless. It is written in the link's thread, where an fsync would delay drafts.
             if file.suffix != _NOTE_SUFFIX:
-                opened.flush()
-                os.fsync(opened.fileno())
+                temporary_file.flush()
+                os.fsync(temporary_file.fileno())
         if overwrite:
-            temporary.replace(file)
+            temporary_path.replace(file)
             return
         # A hard link fails if the file exists. Another process may have been faster, and already use what it wrote.
         with suppress(OSError):
-            os.link(temporary, file)
+            os.link(temporary_path, file)
         if not file.exists():  # not every file system has hard links
-            temporary.replace(file)
-        temporary.unlink(missing_ok=True)
+            temporary_path.replace(file)
+        temporary_path.unlink(missing_ok=True)
 
     @contextmanager
     def _access_folder(self) -> Iterator[None]:
