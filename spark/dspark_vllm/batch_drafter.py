@@ -87,7 +87,7 @@ class BatchDrafter:
 
     def add(self, slot: int, data: Any) -> None:
         """Start tracking a new or resumed request in `slot`. `data` is vLLM's `NewRequestData`."""
-        with self._lock, self._contained():
+        with self._lock, self._catching_failures():
             self._remove(slot)
             if (request := new_request(data, self._rows, self._client.drafter.draft_temperature)) is None:
                 return
@@ -99,11 +99,11 @@ class BatchDrafter:
             if self._client.taps is None and not self._pause.is_paused:  # the worker prefills meanwhile
                 self._remove_preempted()
                 self._client.link.pump()
-                self._client.context(self._lease(slot, request), send=True)
+                self._client.context(self._begin_lease(slot, request), send=True)
 
     def finish(self, ids: Collection[str]) -> None:
         """Release the requests that have ended or were aborted."""
-        with self._lock, self._contained():
+        with self._lock, self._catching_failures():
             for slot in self.slots_of(ids):
                 self._remove(slot)
         self.publish()
@@ -114,19 +114,19 @@ class BatchDrafter:
 
     def pauses_for(self, requests: int) -> bool:
         """Return whether speculation pauses at this batch size. A pause ends all contexts, which cannot have gaps."""
-        before = self._pause.is_paused
+        was_paused = self._pause.is_paused
         if not self._pause.during(requests):
             return False
         with self._lock:
             self._tally.target_only["load"] += requests
-            for request in () if before else self._requests.values():
+            for request in () if was_paused else self._requests.values():
                 self._end_lease(request)
         return True
 
     def step(self, computed: VllmStepResults, depth: int, left_out: Collection[int] = ()) -> RoundProposals:
         """Process a step's results, except for the slots `left_out`, and wait for up to `depth` drafts per request."""
         with self._lock:
-            started = time.perf_counter()
+            started_s = time.perf_counter()
             client = self._client
             link = self._client.link
             if preempted_slots := self._find_preempted():
@@ -134,14 +134,14 @@ class BatchDrafter:
                 self._remove_preempted()
             link.pace(None if client.taps is None else TAPS_BEFORE_ROUND)
             link.pump()
-            asks, chunks = self._asks(computed, depth, left_out)
+            asks, chunks = self._prepare_asks(computed, depth, left_out)
             pending = client.ask(asks)
-            sent = time.perf_counter()
+            sent_s = time.perf_counter()
             answers = client.collect(pending, rows=False, tables=self._rows)
             tally = self._tally
-            for slot, asked in pending.asked.items():
+            for slot, draft_request in pending.asked.items():
                 if (proposal := answers.proposals.get(slot)) is None:
-                    tally.asked(asked.depth)
+                    tally.asked(draft_request.depth)
                     tally.target_only["discarded"] += 1
                 elif proposal.tokens:
                     self._requests[slot].drafts = proposal.tokens
@@ -150,8 +150,8 @@ class BatchDrafter:
             tally.audits_passed += answers.audits_passed
             tally.audits_failed += answers.audits_failed
             if pending.asked:
-                link_s = max(0.0, time.perf_counter() - sent - answers.drafter_s)
-                self._metrics.record_stages({"send": sent - started, "drafter": answers.drafter_s, "link": link_s})
+                link_s = max(0.0, time.perf_counter() - sent_s - answers.drafter_s)
+                self._metrics.record_stages({"send": sent_s - started_s, "drafter": answers.drafter_s, "link": link_s})
             if chunks or pending.reasons:
                 tally.target_only.update(pending.reasons.values())
                 self._send_after_round(chunks, pending.reasons)
@@ -168,7 +168,7 @@ class BatchDrafter:
 
     def publish(self) -> None:
         """Update the metrics. Steps only take notes, since every microsecond that they spend idles the GPUs."""
-        with self._lock, self._contained():
+        with self._lock, self._catching_failures():
             tally = self._tally
             self._tally = StepTally()
             link = self._client.link
@@ -184,7 +184,10 @@ class BatchDrafter:
             self._reporter.publish(link)
 
     def failed(self) -> None:
-        """Count the exception at hand. Only the 1st, 2nd, 4th, ... is logged, since one may come in every step."""
+        """Count the exception that is being handled.
+
+        Only the 1st, 2nd, 4th, ... is logged, since an exception may come in every step.
+        """
         self.failures += 1
         self._metrics.record_round(RoundRecord(target_only={"plugin_error": 1}))
         if self.failures.bit_count() == 1:
@@ -197,7 +200,7 @@ class BatchDrafter:
 
         def run() -> None:
             while not stop.wait(HEARTBEAT_POLL_S):
-                with self._lock, self._contained():
+                with self._lock, self._catching_failures():
                     self._client.link.pump()
                     self._tell_up(self.up)
                     watch(self._client.link.workers)
@@ -212,36 +215,36 @@ class BatchDrafter:
             thread.join()
             self._tell_up(True)  # the next engine of this process begins without an outage
 
-    def _asks(
-        self, computed: VllmStepResults, depth: int, left_out: Collection[int]
+    def _prepare_asks(
+        self, step_results: VllmStepResults, depth: int, left_out: Collection[int]
     ) -> tuple[list[Ask], list[tuple[DraftLease, int]]]:
         """Return what to ask the workers for, and each lease that is still in its prompt, with its chunk's length."""
         asks = []
         chunks = []
-        slots, starts, sampled, rejected, ids, positions, anchors, skipped, _ = computed
-        firsts = [positions[start] for start in starts[:-1]]
+        slots, starts, sampled, rejected, ids, positions, anchors, skipped, _ = step_results
+        first_positions = [positions[start] for start in starts[:-1]]
         # Go in order of position, since a request can hit a prefix that another request computes in this same step.
-        for first, slot, start, end, ended, failed in sorted(
-            zip(firsts, slots, starts, starts[1:], sampled, rejected, strict=False)
+        for first_position, slot, start, end, sampled_count, rejected_count in sorted(
+            zip(first_positions, slots, starts, starts[1:], sampled, rejected, strict=False)
         ):
             if slot in left_out or (request := self._requests.get(slot)) is None:
                 continue
-            end -= failed
-            kept = ids[start:end]
+            end -= rejected_count
+            kept_ids = ids[start:end]
             try:
-                accepted = self._record_verdict(request, first, kept, failed)
-                lease = self._advance(request, slot, first, kept, anchors[slot] if ended else None)
+                accepted = self._record_verdict(request, first_position, kept_ids, rejected_count)
+                lease = self._advance(request, slot, first_position, kept_ids, anchors[slot] if sampled_count else None)
                 if slot in skipped and self._client.taps is not None:
                     self._client.taps.skip(lease, skipped[slot])
                     start += skipped[slot]
                 if start < end:
-                    self._client.contexts.extend(lease, *computed.taps(start, end))
+                    self._client.contexts.extend(lease, *step_results.taps(start, end))
             except Exception:
                 self.failed()
                 self._remove(slot)
                 continue
             tokens_left = request.longest - len(request.tokens.ids)
-            if not ended:
+            if not sampled_count:
                 chunks.append((lease, end - start))
             elif depth and tokens_left > 1:
                 asks.append(Ask(lease, depth if depth < tokens_left else tokens_left - 1, accepted))
@@ -262,38 +265,40 @@ class BatchDrafter:
             if lease is not None and self._client.contexts.is_needed(lease):
                 link.feed(lease)
 
-    def _record_verdict(self, request: TrackedRequest, first: int, kept: list[int], rejected: int) -> int | None:
+    def _record_verdict(
+        self, request: TrackedRequest, first_position: int, kept_ids: list[int], rejected: int
+    ) -> int | None:
         """Record how the last proposal fared. Return its accepted drafts, or None if fillers were accepted too."""
         if (drafts := request.drafts) is None:
             return None
-        if first != len(request.tokens.ids) - 1:
+        if first_position != len(request.tokens.ids) - 1:
             self._cancel(request)
             return None
         request.drafts = None
-        accepted = len(kept) - 1
+        accepted = len(kept_ids) - 1
         self._verdicts.append((len(drafts), accepted + 1, rejected))
-        return accepted if kept[1:] == drafts[:accepted] else None
+        return accepted if kept_ids[1:] == drafts[:accepted] else None
 
     def _advance(
-        self, request: TrackedRequest, slot: int, first: int, kept: list[int], anchor: int | None
+        self, request: TrackedRequest, slot: int, first_position: int, kept_ids: list[int], anchor: int | None
     ) -> DraftLease:
         tokens = request.tokens.ids
         lease = request.lease
-        if first > len(tokens):  # after a pause
-            tokens.fromlist(self._history(slot, len(tokens), first))
-        tokens.fromlist(kept[len(tokens) - first :])
+        if first_position > len(tokens):  # after a pause
+            tokens.fromlist(self._history(slot, len(tokens), first_position))
+        tokens.fromlist(kept_ids[len(tokens) - first_position :])
         if anchor is not None:
-            del tokens[first + len(kept) :]
+            del tokens[first_position + len(kept_ids) :]
             tokens.append(anchor)
         # vLLM goes back, for instance after a failed KV transfer. It may then take back tokens that a worker has.
-        if lease is None or first != request.computed or lease.known >= len(tokens):
+        if lease is None or first_position != request.computed or lease.known >= len(tokens):
             self._end_lease(request)
-            request.computed = first
-            lease = self._lease(slot, request)
-        request.computed += len(kept)
+            request.computed = first_position
+            lease = self._begin_lease(slot, request)
+        request.computed += len(kept_ids)
         return lease
 
-    def _lease(self, slot: int, request: TrackedRequest) -> DraftLease:
+    def _begin_lease(self, slot: int, request: TrackedRequest) -> DraftLease:
         request.lease = self._client.begin(
             slot,
             request.tokens,
@@ -311,7 +316,7 @@ class BatchDrafter:
         """Return the slots whose requests vLLM has preempted. vLLM does not tell a speculator about that."""
         return {slot for slot, request in self._requests.items() if self._running.get(request.id) != slot}
 
-    def _cache_last_taps(self, computed: VllmStepResults, preempted_slots: set[int]) -> None:
+    def _cache_last_taps(self, step_results: VllmStepResults, preempted_slots: set[int]) -> None:
         """Store the taps of a deferred step for the requests that have been preempted since.
 
         vLLM's prefix cache has that step, so a request that resumes without its taps would lose its whole context.
@@ -320,11 +325,11 @@ class BatchDrafter:
             return
         stored_slots = {
             slot
-            for slot, start in zip(computed.slots, computed.starts, strict=False)
+            for slot, start in zip(step_results.slots, step_results.starts, strict=False)
             # After a pause, the missing tokens would have to come from a slot that may be another request's by now.
-            if slot in preempted_slots and computed.positions[start] <= len(self._requests[slot].tokens.ids)
+            if slot in preempted_slots and step_results.positions[start] <= len(self._requests[slot].tokens.ids)
         }
-        self._asks(computed, 0, left_out=set(computed.slots) - stored_slots)
+        self._prepare_asks(step_results, 0, left_out=set(step_results.slots) - stored_slots)
 
     def _remove_preempted(self) -> None:
         for slot in self._find_preempted():
@@ -349,7 +354,7 @@ class BatchDrafter:
             self._tally.discards["cancelled"] += 1
 
     @contextmanager
-    def _contained(self) -> Iterator[None]:
+    def _catching_failures(self) -> Iterator[None]:
         try:
             yield
         except Exception:

@@ -53,18 +53,20 @@ class RemoteConfig(SpeculatorConfig):
         drafter = pair.drafter
         spec.num_speculative_tokens = drafter.depth  # recurrent layers also reserve states for this many drafts
         if spec.num_speculative_tokens_per_batch_size is None:
-            plan = load.schedule(pair.options.slots, load.batches_at_once(spec.target_parallel_config), drafter.depth)
-            spec.num_speculative_tokens_per_batch_size = plan
+            depth_schedule = load.schedule(
+                pair.options.slots, load.batches_at_once(spec.target_parallel_config), drafter.depth
+            )
+            spec.num_speculative_tokens_per_batch_size = depth_schedule
             logger.info(
                 "batches of up to %d requests get drafts, and larger ones run without: for more, raise the workers' "
                 '--slots and "worker_slots"',
-                load.largest_drafted(plan),
+                load.largest_drafted(depth_schedule),
             )
         # vLLM reads the layers to tap from the draft model's configuration.
-        draft = spec.draft_model_config = copy.copy(spec.target_model_config)
-        draft.hf_config = copy.deepcopy(draft.hf_config)
-        draft.hf_config.eagle_aux_hidden_state_layer_ids = pair.aux_layers
-        declare_tail(draft.hf_config, drafter.config)
+        draft_config = spec.draft_model_config = copy.copy(spec.target_model_config)
+        draft_config.hf_config = copy.deepcopy(draft_config.hf_config)
+        draft_config.hf_config.eagle_aux_hidden_state_layer_ids = pair.aux_layers
+        declare_tail(draft_config.hf_config, drafter.config)
         metrics_relay.collect_here()
 
     @property

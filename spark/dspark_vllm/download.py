@@ -45,15 +45,17 @@ class StepDownload:
         self._uneven = uneven
         self._unified_memory = unified_memory
         self._staging = DeviceStaging(device)
-        self._size = 0
+        self._pinned_bytes = 0
         self._dummy_run_tokens = 0
         self._done = torch.cuda.Event() if self.copies else None  # type: ignore[no-untyped-call]
-        self._numbers: Sequence[Tensor] = ()
+        self._integer_tensors: Sequence[Tensor] = ()
         self._taps: Sequence[Tensor] = ()
         self._slots: list[int] = []
         self._starts: list[int] = []
         self._skipped: dict[int, int] = {}
+        """The number of each slot's leading rows whose taps are not copied."""
         self._spans: list[tuple[int, int]] = []
+        """The runs of rows whose taps are copied, each as its first row and its end."""
 
     def dummy_run(self, taps: Sequence[Tensor], slots: int) -> None:
         """Allocate what a step with these taps will need. On the device, that is only a conversion to bf16."""
@@ -72,7 +74,11 @@ class StepDownload:
             self._reserve(largest_bytes if self._unified_memory else min(largest_bytes, TAILS_BYTES))
 
     def start(self, batch: Any, taps: Sequence[Tensor], sampled: Tensor, rejected: Tensor, anchors: Tensor) -> None:
-        """Start copying the results for vLLM's `InputBatch`. `anchors` holds the last sampled token of every slot."""
+        """Start copying the results for vLLM's `InputBatch`.
+
+        `sampled` and `rejected` count each request's sampled tokens and rejected drafts.
+        `anchors` holds the last sampled token of every slot.
+        """
         self._slots = batch.idx_mapping_np.tolist()
         self._starts = batch.query_start_loc_np[: batch.num_reqs + 1].tolist()
         self._choose_rows(batch)
@@ -84,7 +90,7 @@ class StepDownload:
             self._reserve(aligned_bytes(*[part.nbytes for part in parts]))
             parts = self._staging.start_download(*parts)
             self._done.record()
-        self._numbers = parts[: len(numbers)]
+        self._integer_tensors = parts[: len(numbers)]
         self._taps = parts[len(numbers) :]
         self.under_way = True
 
@@ -95,18 +101,18 @@ class StepDownload:
 
     def finish(self) -> VllmStepResults:
         """Wait for the device. The result holds until the next `start`."""
-        numbers = self._numbers
+        numbers = self._integer_tensors
         parts = self._taps
-        self._numbers = ()
+        self._integer_tensors = ()
         self._taps = ()
         self.under_way = False
         if self._done is not None:
             self._done.synchronize()
-        sampled, rejected, tokens, positions, anchors, *exact = [part.tolist() for part in numbers]
+        sampled, rejected, tokens, positions, anchors, *device_starts = [part.tolist() for part in numbers]
         taps = [tap.view(torch.uint16).numpy() for tap in parts]
-        layers = len(parts) // len(self._spans)
-        pieces = [(first, taps[i * layers : (i + 1) * layers]) for i, (first, _) in enumerate(self._spans)]
-        starts = exact[0] if exact else self._starts
+        layer_count = len(parts) // len(self._spans)
+        pieces = [(first, taps[i * layer_count : (i + 1) * layer_count]) for i, (first, _) in enumerate(self._spans)]
+        starts = device_starts[0] if device_starts else self._starts
         return VllmStepResults(
             self._slots, starts, sampled, rejected, tokens, positions, anchors, self._skipped, pieces
         )
@@ -114,22 +120,24 @@ class StepDownload:
     def _choose_rows(self, batch: Any) -> None:
         """Select the tokens to copy: all except those before the draft context window and the CUDA graph padding."""
         starts = self._starts
-        first = 0
+        first_row = 0
         self._skipped = {}
         self._spans = []
         if self._draft_window is not None and batch.has_prefill:
-            ahead = batch.prefill_len_np - batch.num_computed_prefill_tokens_np - self._draft_window
-            for slot, start, end, unread in zip(self._slots, starts, starts[1:], ahead.tolist(), strict=False):
-                if unread > 0:
-                    self._skipped[slot] = min(unread, end - start)
-                    if first < start:
-                        self._spans.append((first, start))
-                    first = start + self._skipped[slot]
-        self._spans.append((first, starts[-1]))
+            tokens_before_window = batch.prefill_len_np - batch.num_computed_prefill_tokens_np - self._draft_window
+            for slot, start, end, unread_tokens in zip(
+                self._slots, starts, starts[1:], tokens_before_window.tolist(), strict=False
+            ):
+                if unread_tokens > 0:
+                    self._skipped[slot] = min(unread_tokens, end - start)
+                    if first_row < start:
+                        self._spans.append((first_row, start))
+                    first_row = start + self._skipped[slot]
+        self._spans.append((first_row, starts[-1]))
 
-    def _reserve(self, size: int) -> None:
-        """Grow the pinned buffer to `size` bytes, rounded up to a power of two as torch would do anyway."""
-        if size > self._size:
-            size = 1 << (size - 1).bit_length()
-            self._staging = DeviceStaging(self._staging.device, down=size)
-            self._size = size
+    def _reserve(self, size_bytes: int) -> None:
+        """Grow the pinned buffer to `size_bytes` bytes, rounded up to a power of two as torch would do anyway."""
+        if size_bytes > self._pinned_bytes:
+            size_bytes = 1 << (size_bytes - 1).bit_length()
+            self._staging = DeviceStaging(self._staging.device, down=size_bytes)
+            self._pinned_bytes = size_bytes

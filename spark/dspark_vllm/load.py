@@ -39,18 +39,18 @@ def batches_at_once(parallel: Any) -> int:
 
 def schedule(worker_slots: int, batches: int, depth: int) -> Schedule:
     """Return a schedule with `depth` drafts for batches that fit their share of the slots, and none for larger ones."""
-    largest = max(1, worker_slots // batches)
-    return [(1, largest, depth), (largest + 1, largest + 1, 0)]
+    max_drafted_batch = max(1, worker_slots // batches)
+    return [(1, max_drafted_batch, depth), (max_drafted_batch + 1, max_drafted_batch + 1, 0)]
 
 
 def largest_drafted(plan: Schedule | None) -> float:
     """Return the largest batch that gets drafts, or infinity if every batch does."""
-    largest = math.inf
-    for smallest, _, depth in sorted(plan or (), reverse=True):
+    max_drafted_batch = math.inf
+    for min_batch, _, depth in sorted(plan or (), reverse=True):
         if depth:
             break
-        largest = smallest - 1
-    return largest
+        max_drafted_batch = min_batch - 1
+    return max_drafted_batch
 
 
 class LoadPause:
@@ -70,30 +70,31 @@ class SlotCapacityCheck:
     """Warns if the workers' slots differ from what the schedule assumes, which is fixed before they connect."""
 
     def __init__(self, largest: float, max_num_seqs: int, batches: int) -> None:
-        self._drafted = int(min(largest, max_num_seqs))
+        self._max_drafted_batch = int(min(largest, max_num_seqs))
         self._max_num_seqs = max_num_seqs
         self._batches = batches
-        self._seen = 0
+        self._last_slot_count = 0
 
     def look(self, workers: Sequence[WorkerStatus]) -> None:
+        """Compare the slots of the workers that are up with the schedule, whenever their total has changed."""
         slots = sum(worker.slots or 0 for worker in workers if worker.state in ("up", "late"))
-        if slots in (0, self._seen):
+        if slots in (0, self._last_slot_count):
             return
-        self._seen = slots
+        self._last_slot_count = slots
         slots_per_batch = max(1, slots // self._batches)
-        if slots_per_batch < self._drafted:
+        if slots_per_batch < self._max_drafted_batch:
             logger.warning(
                 "the workers that are up have %d slots, and batches of up to %d requests are verified with drafts: "
                 'the others get fillers, which is slower than no speculation; raise --slots, or set "worker_slots": %d',
                 slots,
-                self._drafted,
+                self._max_drafted_batch,
                 slots,
             )
-        elif min(slots_per_batch, self._max_num_seqs) > self._drafted:
+        elif min(slots_per_batch, self._max_num_seqs) > self._max_drafted_batch:
             logger.warning(
                 "the workers have %d slots, and batches of more than %d requests run without drafts: "
                 'set "worker_slots": %d to use them all',
                 slots,
-                self._drafted,
+                self._max_drafted_batch,
                 slots,
             )

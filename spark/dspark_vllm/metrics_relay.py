@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 DIRECTORY = "DSPARK_VLLM_METRICS"
 """The environment variable that holds the private directory's path."""
 SCRAPE_S = 2.0
-_DRAFTING = (
+_DRAFTING_PREFIXES = (
     "spec_decode",
     "proposal",
     "target_only",
@@ -60,12 +60,18 @@ class DraftingSeries(Collector):
         self.engine = engine
 
     def collect(self) -> Iterator[Metric]:
-        shared = [one for one in self._metrics.collect() if one.name.removeprefix("dspark:").startswith(_DRAFTING)]
-        for family in (*shared, *self._of_taps()):
-            family.samples = [s._replace(labels={**s.labels, "engine": str(self.engine)}) for s in family.samples]
+        drafting_families = [
+            metric
+            for metric in self._metrics.collect()
+            if metric.name.removeprefix("dspark:").startswith(_DRAFTING_PREFIXES)
+        ]
+        for family in (*drafting_families, *self._collect_tap_series()):
+            family.samples = [
+                sample._replace(labels={**sample.labels, "engine": str(self.engine)}) for sample in family.samples
+            ]
             yield family
 
-    def _of_taps(self) -> tuple[Metric, ...]:
+    def _collect_tap_series(self) -> tuple[Metric, ...]:
         if self._contexts is None:
             return ()
         memory = GaugeMetricFamily("dspark:tap_memory_bytes", "Host memory that holds taps", labels=["use"])

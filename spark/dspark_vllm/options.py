@@ -23,7 +23,7 @@ from dspark_proto.transports.security import check_fits, read_private, read_secr
 from dspark_spark.drafting import workers_file
 
 File = Annotated[Path, AfterValidator(Path.expanduser)]
-_TOGETHER = (("curve_secret_key", "curve_server_key"), ("tls_ca", "tls_certificate", "tls_key"))
+_JOINT_OPTIONS = (("curve_secret_key", "curve_server_key"), ("tls_ca", "tls_certificate", "tls_key"))
 """The groups of options that must be given together or not at all."""
 Address = Annotated[str, AfterValidator(completed)]
 
@@ -101,18 +101,20 @@ def parse(raw: Mapping[str, Any] | None) -> PluginOptions:
     try:
         options = PluginOptions.model_validate(raw or {})
     except ValidationError as error:
-        first = error.errors()[0]
-        name = ".".join(map(str, first["loc"]))
-        reason = first["msg"]
-        if first["type"] == "extra_forbidden":
-            near = difflib.get_close_matches(name, PluginOptions.model_fields, 1)
+        first_problem = error.errors()[0]
+        name = ".".join(map(str, first_problem["loc"]))
+        reason = first_problem["msg"]
+        if first_problem["type"] == "extra_forbidden":
+            close_names = difflib.get_close_matches(name, PluginOptions.model_fields, 1)
             reason = (
-                f"unknown: did you mean {near[0]}?" if near else f"unknown: use {', '.join(PluginOptions.model_fields)}"
+                f"unknown: did you mean {close_names[0]}?"
+                if close_names
+                else f"unknown: use {', '.join(PluginOptions.model_fields)}"
             )
         raise UserError(f"speculator_options.{name}: {reason}") from None
     if bool(options.workers) == bool(options.workers_file):
         raise UserError('speculator_options: give either "workers": ["HOST:PORT"] or "workers_file": "PATH"')
-    for names in _TOGETHER:
+    for names in _JOINT_OPTIONS:
         missing = [name for name in names if getattr(options, name) is None]
         if 0 < len(missing) < len(names):
             raise UserError(f"speculator_options.{missing[0]} is missing: give all of {', '.join(names)}")

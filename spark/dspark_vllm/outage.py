@@ -35,6 +35,7 @@ class OutageFlag:
         self._up: bool | None = None
 
     def tell(self, up: bool) -> None:
+        """Remove the flag file if any worker is `up`, and create it otherwise."""
         if up == self._up:
             return
         self._up = up
@@ -49,7 +50,7 @@ class OutageFlag:
             self._warned = True
 
 
-def _is_ours(vllm_config: Any) -> bool:
+def _patches_apply(vllm_config: Any) -> bool:
     """Return whether the patches apply.
 
     They need a schedule of drafts by batch size. Without one, engines that run in lockstep would disagree.
@@ -72,16 +73,16 @@ def _patch_scheduler(scheduler: Any) -> None:
     schedule = scheduler.schedule
 
     @wraps(schedule)
-    def schedule_unless_outage(self: Any, *arguments: Any, **named: Any) -> Any:
+    def schedule_unless_outage(self: Any, *arguments: Any, **keywords: Any) -> Any:
         config = self.vllm_config
-        if not (_is_ours(config) and os.access(_flag_path(config.parallel_config.data_parallel_index), os.F_OK)):
-            return schedule(self, *arguments, **named)
-        usual = self.dynamic_sd_lookup
+        if not (_patches_apply(config) and os.access(_flag_path(config.parallel_config.data_parallel_index), os.F_OK)):
+            return schedule(self, *arguments, **keywords)
+        drafts_by_batch_size = self.dynamic_sd_lookup
         self.dynamic_sd_lookup = [0] * len(self.dynamic_sd_lookup)
         try:
-            return schedule(self, *arguments, **named)
+            return schedule(self, *arguments, **keywords)
         finally:
-            self.dynamic_sd_lookup = usual
+            self.dynamic_sd_lookup = drafts_by_batch_size
 
     scheduler.schedule = schedule_unless_outage
 
@@ -92,11 +93,11 @@ def _patch_graphs(config: Any) -> None:
     It captures only the numbers of drafts that some batch size gets. A step without a graph would cost more than its
     fillers.
     """
-    lengths = config.get_decode_cudagraph_query_lens
+    get_query_lengths = config.get_decode_cudagraph_query_lens
 
-    @wraps(lengths)
-    def with_single_rows(self: Any, *arguments: Any, **named: Any) -> Any:
-        found = lengths(self, *arguments, **named)
-        return found | {1: self.scheduler_config.max_num_seqs} if _is_ours(self) else found
+    @wraps(get_query_lengths)
+    def with_single_rows(self: Any, *arguments: Any, **keywords: Any) -> Any:
+        query_lengths = get_query_lengths(self, *arguments, **keywords)
+        return query_lengths | {1: self.scheduler_config.max_num_seqs} if _patches_apply(self) else query_lengths
 
     config.get_decode_cudagraph_query_lens = with_single_rows

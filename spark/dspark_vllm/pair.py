@@ -17,7 +17,9 @@ from dspark.startup.speculative import PROMPT_LOOKUP_METHODS, ResolvedDrafter, S
 from dspark.targets.outline import TargetOutline, open_outline
 from dspark_vllm.options import PluginOptions, field_names, parse
 
-_OTHERWISE = '"drafter" in speculator_options (prompt lookup needs no worker: it is vLLM\'s own "method": "ngram")'
+_NO_DRAFTER_REMEDY = (
+    '"drafter" in speculator_options (prompt lookup needs no worker: it is vLLM\'s own "method": "ngram")'
+)
 """The end of the error message for a target that has no default drafter."""
 
 
@@ -51,25 +53,29 @@ def find_pair(spec: Any, say: Callable[[str], None] = lambda line: None) -> Plug
     model = spec.target_model_config
     if options.drafter and spec.model and options.drafter != spec.model:
         raise UserError('speculator_options.drafter and "model" name two drafters: leave one out')
-    name, revision = (options.target, None) if options.target else (model.model, model.revision)
+    target_name, revision = (options.target, None) if options.target else (model.model, model.revision)
     with field_names():
-        target = open_outline(name, options.digest_whole_files, revision)
-        where = options.drafter or spec.model or default_drafter(name, _OTHERWISE, say, revision, target)
-        if where in PROMPT_LOOKUP_METHODS:
-            raise UserError(f'{where} is no drafter for a worker: give vLLM its own "method": "{where}"')
-        wanted = SpeculativeConfig(
-            model=where,
+        target = open_outline(target_name, options.digest_whole_files, revision)
+        drafter_location = (
+            options.drafter or spec.model or default_drafter(target_name, _NO_DRAFTER_REMEDY, say, revision, target)
+        )
+        if drafter_location in PROMPT_LOOKUP_METHODS:
+            raise UserError(
+                f'{drafter_location} is no drafter for a worker: give vLLM its own "method": "{drafter_location}"'
+            )
+        speculative_config = SpeculativeConfig(
+            model=drafter_location,
             num_speculative_tokens=spec.num_speculative_tokens or None,
             draft_temperature=options.draft_temperature,
             draft_support=options.draft_support,
             draft_reach=options.draft_reach,
         )
-        drafter = resolve(wanted, name, target.config, revision=revision)
+        drafter = resolve(speculative_config, target_name, target.config, revision=revision)
     assert drafter is not None
     # A draft beyond vLLM's vocabulary would index past its embedding.
     if target.config.vocab_size > model.get_vocab_size():
         raise UserError(
-            f"speculator_options.target: {name} has {target.config.vocab_size} tokens, and vLLM's model "
+            f"speculator_options.target: {target_name} has {target.config.vocab_size} tokens, and vLLM's model "
             f"{model.get_vocab_size()}: name the model that vLLM serves"
         )
     return PluginModelPair(options, target, drafter)

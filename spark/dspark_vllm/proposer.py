@@ -26,7 +26,7 @@ from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.download import StepDownload
 from dspark_vllm.requests import VllmStepResults
 
-_ONE = int(np.float32(1).view(np.int32))
+_FLOAT_ONE_BITS = int(np.float32(1).view(np.int32))
 """The bits of the float32 1.0, as an int32."""
 
 
@@ -76,7 +76,7 @@ class Proposer:
         self._drafted_slots: set[int] = set()  # the last step's slots, if the host waited for that step
         self._returned_s = 0.0
         self.confidences = torch.zeros(slots, depth, dtype=torch.float32, device=device) if adaptive else None
-        filler_words = [0] * (1 + support) + [_ONE] * support
+        filler_words = [0] * (1 + support) + [_FLOAT_ONE_BITS] * support
         if adaptive:
             filler_words.append(0)
         filler = torch.tensor(filler_words, dtype=torch.int32, device="cpu")
@@ -89,12 +89,14 @@ class Proposer:
         self._message = self._outgoing.to(device)
 
     def add(self, slot: int, data: Any) -> None:
+        """Start drafting for a new or resumed request in `slot`. `data` is vLLM's `NewRequestData`."""
         if self.drafter is not None:
             self._catch_up_on(self.drafter, {slot})
             self._drafted_slots.discard(slot)
             self.drafter.add(slot, data)
 
     def finish(self, ids: Collection[str]) -> None:
+        """Release the requests with these ids, after processing any work that was deferred for them."""
         if self.drafter is not None:
             self._catch_up_on(self.drafter, self.drafter.slots_of(ids))
             self.drafter.finish(ids)
@@ -121,49 +123,51 @@ class Proposer:
         The host waits for the device only if a request can get drafts. Any other step is processed during the next
         step.
         """
-        count = batch.num_reqs
+        request_count = batch.num_reqs
         drafter = self.drafter
         download = self._download
         depth = self._depth if depth is None else depth
-        drafted = False
+        has_drafted = False
         if drafter is not None:
             try:
                 self._record_host_time(drafter, batch)
                 self._catch_up(drafter)
-                if not drafter.pauses_for(count):
+                if not drafter.pauses_for(request_count):
                     download.start(batch, taps, sampled, rejected, last_sampled)
                     if not download.copies or (depth and drafter.up and not _has_only_chunks(batch)):
                         self._draft(drafter, batch, depth)
-                        drafted = True
+                        has_drafted = True
             except Exception:
                 drafter.failed()
         if not depth:  # all ranks know the depth, and vLLM reads neither these drafts nor their q
-            return self.fillers(count)
-        drafts = self._share_drafts(batch, temperature, drafted)
+            return self.fillers(request_count)
+        drafts = self._share_drafts(batch, temperature, has_drafted)
         self._returned_s = time.perf_counter()
         return drafts
 
     def _draft(self, drafter: BatchDrafter, batch: Any, depth: int) -> None:
         """Wait for the step, and write its drafts into the outgoing message."""
-        computed = self._download.finish()
-        chunks = _deferrable_chunks(batch, computed) if self._download.copies else set()
-        if chunks:
-            self._deferred = _DeferredChunks(computed, set(computed.slots) - chunks, chunks)
-        self._write(computed.slots, drafter, drafter.step(computed, depth, left_out=chunks))
+        step_results = self._download.finish()
+        chunk_slots = _deferrable_chunks(batch, step_results) if self._download.copies else set()
+        if chunk_slots:
+            self._deferred = _DeferredChunks(step_results, set(step_results.slots) - chunk_slots, chunk_slots)
+        self._write(step_results.slots, drafter, drafter.step(step_results, depth, left_out=chunk_slots))
         if depth:
-            self._drafted_slots = {slot for slot, count in zip(computed.slots, computed.sampled, strict=False) if count}
+            self._drafted_slots = {
+                slot for slot, count in zip(step_results.slots, step_results.sampled, strict=False) if count
+            }
 
     def _share_drafts(self, batch: Any, temperature: Tensor, drafted: bool) -> Tensor:
         """Broadcast rank 0's drafts, or fillers unless it has `drafted`, and return them in vLLM's form."""
-        count = batch.num_reqs
-        message = self._message[:count]
+        request_count = batch.num_reqs
+        message = self._message[:request_count]
         if self.drafter is not None and not drafted:
             message.copy_(self._filler_on_device)
         elif drafted and self._download.copies:
-            message.copy_(self._outgoing[:count], non_blocking=True)
+            message.copy_(self._outgoing[:request_count], non_blocking=True)
         self._broadcast(message)
         if self.confidences is not None:
-            self.confidences[:count].copy_(message[..., -1].view(torch.float32))
+            self.confidences[:request_count].copy_(message[..., -1].view(torch.float32))
             message = message[..., :-1]
         if self._q is None:
             return message.squeeze(2).long()
@@ -197,31 +201,34 @@ class Proposer:
             drafter.failed()
 
     def _write(self, slots: Sequence[int], drafter: BatchDrafter, answers: RoundProposals) -> None:
+        """Write the proposals into the outgoing message, in the order of `slots`, with fillers for missing drafts."""
         depth = self._depth
         support = self._support
         proposals = answers.proposals
         rows = self._outgoing_rows[: len(slots) * depth]
         tokens = [0] * (len(slots) * depth)
-        firsts = dict(zip(slots, range(0, len(rows), depth), strict=True))
+        first_row_by_slot = dict(zip(slots, range(0, len(rows), depth), strict=True))
         for slot, proposal in proposals.items():
-            tokens[firsts[slot] : firsts[slot] + len(proposal.tokens)] = proposal.tokens
+            tokens[first_row_by_slot[slot] : first_row_by_slot[slot] + len(proposal.tokens)] = proposal.tokens
         if len(self._filler) > 1:
             rows[:] = self._filler
         rows[:, 0] = tokens
         if self.confidences is not None:
             column = rows[:, -1].view(np.float32)
             for slot in proposals:
-                shown = drafter.confidences(answers, slot)
-                column[firsts[slot] : firsts[slot] + len(shown)] = shown
+                confidences = drafter.confidences(answers, slot)
+                column[first_row_by_slot[slot] : first_row_by_slot[slot] + len(confidences)] = confidences
         for table in answers.tables:
-            source: list[int] = []
-            places: list[int] = []
+            source_rows: list[int] = []
+            message_rows: list[int] = []
             for slot, start in table.starts.items():
-                drafts = len(proposals[slot].tokens) if slot in proposals else 0
-                source += range(start, start + drafts)
-                places += range(firsts[slot], firsts[slot] + drafts)
+                draft_count = len(proposals[slot].tokens) if slot in proposals else 0
+                source_rows += range(start, start + draft_count)
+                message_rows += range(first_row_by_slot[slot], first_row_by_slot[slot] + draft_count)
             ids, q = table.widened(support)
-            rows[places, 1 : 1 + 2 * support] = np.concatenate([ids, q.view(np.int32)], axis=1).take(source, axis=0)
+            rows[message_rows, 1 : 1 + 2 * support] = np.concatenate([ids, q.view(np.int32)], axis=1).take(
+                source_rows, axis=0
+            )
 
 
 def _has_only_chunks(batch: Any) -> bool:
@@ -232,7 +239,7 @@ def _has_only_chunks(batch: Any) -> bool:
     return bool((batch.num_computed_prefill_tokens_np + scheduled_tokens < batch.prefill_len_np).all())
 
 
-def _deferrable_chunks(batch: Any, computed: VllmStepResults) -> set[int]:
+def _deferrable_chunks(batch: Any, step_results: VllmStepResults) -> set[int]:
     """Return the slots of the prefill chunks whose taps no draft of this step depends on.
 
     There are none if a request ends its prompt, because it may have hit a prefix that one of the chunks computes.
@@ -240,9 +247,9 @@ def _deferrable_chunks(batch: Any, computed: VllmStepResults) -> set[int]:
     if not batch.has_prefill:
         return set()
     prefilling = np.flatnonzero(batch.num_computed_prefill_tokens_np < batch.prefill_len_np).tolist()
-    if any(computed.sampled[index] for index in prefilling):
+    if any(step_results.sampled[index] for index in prefilling):
         return set()
-    return {computed.slots[index] for index in prefilling}
+    return {step_results.slots[index] for index in prefilling}
 
 
 class SparseLogits:
@@ -250,15 +257,15 @@ class SparseLogits:
 
     def __init__(self, logits: Tensor, support: int) -> None:
         slots, depth, vocab = logits.shape
-        self._flat = logits.view(-1)
+        self._flat_logits = logits.view(-1)
         self._row_starts = torch.arange(slots * depth, device=logits.device).view(slots, depth, 1) * vocab
-        self._written = self._row_starts.repeat(1, 1, support)
+        self._written_indices = self._row_starts.repeat(1, 1, support)
         logits[..., 0] = 0.0
 
     def replace(self, slots: Tensor, ids: Tensor, q: Tensor, temperature: Tensor) -> None:
         """Replace these slots' rows. vLLM divides by the temperature T before its softmax, so the logits are T ln q."""
-        places = self._row_starts.index_select(0, slots) + ids
+        flat_indices = self._row_starts.index_select(0, slots) + ids
         logits = q.log().mul_(temperature.index_select(0, slots).view(-1, 1, 1))
-        self._flat.index_fill_(0, self._written.index_select(0, slots).view(-1), -math.inf)
-        self._flat.scatter_(0, places.view(-1), logits.reshape(-1))
-        self._written.index_copy_(0, slots, places)
+        self._flat_logits.index_fill_(0, self._written_indices.index_select(0, slots).view(-1), -math.inf)
+        self._flat_logits.scatter_(0, flat_indices.view(-1), logits.reshape(-1))
+        self._written_indices.index_copy_(0, slots, flat_indices)

@@ -28,7 +28,7 @@ MAX_ROUNDS = 1000
 
 
 @dataclass(slots=True)
-class _Followed:
+class _FollowedRequest:
     """A request that is being recorded: its `number` in the file, and the tokens that vLLM has `computed` for it."""
 
     number: int
@@ -55,9 +55,9 @@ class Recorder:
             raise UserError(f"speculator_options.file {path}: {error.strerror}: name a new file") from None
         self._path = path
         self._download = StepDownload(device, uneven=uneven)
-        self._followed: dict[int, _Followed] = {}
+        self._followed: dict[int, _FollowedRequest] = {}
         self._requests = self._rounds = 0
-        self._begun = False
+        self._has_header = False
         logger.warning("recording to %s: it will hold users' prompts and answers, so guard and delete it", path)
 
     def add(self, slot: int, data: Any) -> None:
@@ -66,7 +66,7 @@ class Recorder:
         if self._writer is None or data.num_computed_tokens or data.prompt_len >= LONGEST_TEXT:
             return
         if (request := new_request(data, False, None)) is not None and not request.temperature:
-            self._followed[slot] = _Followed(self._requests)
+            self._followed[slot] = _FollowedRequest(self._requests)
             self._requests += 1
 
     def step(
@@ -85,14 +85,16 @@ class Recorder:
         if self._writer is None or self._followed.keys().isdisjoint(batch.idx_mapping_np.tolist()):
             return draft()
         self._download.start(batch, taps, *numbers)
-        computed = self._download.finish()
-        rows = np.concatenate(computed.taps(0, computed.starts[-1]), axis=1)  # a copy: the drafter may overwrite them
+        step_results = self._download.finish()
+        tap_rows = np.concatenate(
+            step_results.taps(0, step_results.starts[-1]), axis=1
+        )  # a copy: the drafter may overwrite them
         drafts = draft()
         try:
-            if not self._begun:
-                self._begun = True
+            if not self._has_header:
+                self._has_header = True
                 self._writer.begin(RecordingHeader(list(layers), taps[0].shape[1]))
-            if not self._write(self._writer, computed, rows, drafts[:, :depth].tolist()):
+            if not self._write(self._writer, step_results, tap_rows, drafts[:, :depth].tolist()):
                 self.close("it is full")
         except OSError as error:
             self.close(str(error.strerror))
@@ -107,24 +109,26 @@ class Recorder:
                 writer.close()
 
     def _write(
-        self, writer: recording.RecordingWriter, computed: VllmStepResults, taps: Any, drafts: list[list[int]]
+        self, writer: recording.RecordingWriter, step_results: VllmStepResults, taps: Any, drafts: list[list[int]]
     ) -> bool:
         """Write one step, and return whether the file has space for more."""
-        for i, slot in enumerate(computed.slots):
-            if (followed := self._followed.get(slot)) is None:
+        for i, slot in enumerate(step_results.slots):
+            if (request := self._followed.get(slot)) is None:
                 continue
-            start = computed.starts[i]
-            end = computed.starts[i + 1] - computed.rejected[i]
-            first = computed.positions[start]
-            ended = computed.sampled[i] > 0
-            if first != followed.computed or first + end - start > LONGEST_TEXT:
+            start = step_results.starts[i]
+            end = step_results.starts[i + 1] - step_results.rejected[i]
+            first_position = step_results.positions[start]
+            has_sampled = step_results.sampled[i] > 0
+            if first_position != request.computed or first_position + end - start > LONGEST_TEXT:
                 del self._followed[slot]
                 continue
-            anchor, drafted = (computed.anchors[slot], drafts[i]) if ended else (NO_ANCHOR, [])
-            if not writer.add(followed.number, first, computed.tokens[start:end], taps[start:end], anchor, drafted):
+            anchor, request_drafts = (step_results.anchors[slot], drafts[i]) if has_sampled else (NO_ANCHOR, [])
+            if not writer.add(
+                request.number, first_position, step_results.tokens[start:end], taps[start:end], anchor, request_drafts
+            ):
                 return False
-            followed.computed += end - start
-            if drafted:
+            request.computed += end - start
+            if request_drafts:
                 self._rounds += 1
             if self._rounds == MAX_ROUNDS:
                 return False

@@ -70,7 +70,11 @@ class RecordingWriter:
     def add(
         self, request: int, first: int, tokens: Sequence[int], taps: Taps, anchor: int, drafts: Sequence[int]
     ) -> bool:
-        """Append one request's step, or return False if the file is full. `anchor` is `NO_ANCHOR` inside a prompt."""
+        """Append one request's step, or return False if the file is full.
+
+        `request` is the request's number in the file, and `first` the position of the first of `tokens`.
+        `anchor` is `NO_ANCHOR` inside a prompt.
+        """
         numbers = _STEP.pack(request, first, len(tokens), anchor, len(drafts))
         return self._record(numbers + np.array([*tokens, *drafts], "<i4").tobytes() + taps.astype("<u2").tobytes())
 
@@ -88,21 +92,21 @@ def read(path: Path) -> tuple[RecordingHeader, list[RecordedRequest]]:
         with path.open("rb") as file:
             if file.read(len(MAGIC)) != MAGIC:
                 raise UserError(f'{path} is no recording: vLLM writes one with "method": "dspark_record"')
-            records = _records(memoryview(file.read(MAX_FILE_BYTES)))
-        header = _header(next(records, None))
-        texts = _texts(records, header)
+            records = _split_records(memoryview(file.read(MAX_FILE_BYTES)))
+        header = _decode_header(next(records, None))
+        requests = _decode_requests(records, header)
     except OSError as error:
         raise UserError(f"{path}: {error.strerror}") from None
     except (ValueError, TypeError, RecursionError, struct.error) as error:
         raise UserError(f"{path} is damaged ({error}): copy it again while vLLM is idle, or record anew") from None
-    if not texts:
+    if not requests:
         raise UserError(
             f"{path} has no round: send vLLM requests with temperature 0 and new prompts of under {LONGEST_TEXT} tokens"
         )
-    return header, texts
+    return header, requests
 
 
-def _records(data: memoryview) -> Iterator[memoryview]:
+def _split_records(data: memoryview) -> Iterator[memoryview]:
     while data:
         if len(data) < _FRAME.size or len(data) < _FRAME.size + (frame := _FRAME.unpack_from(data))[0]:
             raise ValueError("it ends within a record")
@@ -113,27 +117,42 @@ def _records(data: memoryview) -> Iterator[memoryview]:
         yield body
 
 
-def _header(record: memoryview | None) -> RecordingHeader:
+def _decode_header(record: memoryview | None) -> RecordingHeader:
     """Decode the header. A file has none before vLLM's first step, and then gets a placeholder."""
     header = RecordingHeader([0], 1) if record is None else RecordingHeader(**json.loads(bytes(record)))
-    if not header.layers or any(type(one) is not int for one in (*header.layers, header.width)) or header.width < 1:
+    if (
+        not header.layers
+        or any(type(number) is not int for number in (*header.layers, header.width))
+        or header.width < 1
+    ):
         raise ValueError("its header names no taps")
     return header
 
 
-def _texts(records: Iterator[memoryview], header: RecordingHeader) -> list[RecordedRequest]:
-    texts: dict[int, RecordedRequest] = {}
+def _decode_requests(records: Iterator[memoryview], header: RecordingHeader) -> list[RecordedRequest]:
+    requests: dict[int, RecordedRequest] = {}
     for record in records:
-        request, first, rows, anchor, depth = _STEP.unpack_from(record)
-        text = texts.setdefault(request, RecordedRequest())
+        request_number, first_position, token_count, anchor, draft_count = _STEP.unpack_from(record)
+        request = requests.setdefault(request_number, RecordedRequest())
         width = len(header.layers) * header.width
-        if rows < 1 or depth < 0 or len(record) != _STEP.size + 4 * (rows + depth) + 2 * rows * width:
+        if (
+            token_count < 1
+            or draft_count < 0
+            or len(record) != _STEP.size + 4 * (token_count + draft_count) + 2 * token_count * width
+        ):
             raise ValueError("a record's sizes do not add up")
-        ids = np.frombuffer(record, "<i4", rows + depth, _STEP.size).tolist()
-        if first != len(text.tokens) or first + rows > LONGEST_TEXT or min(ids) < 0 or (anchor < 0 and depth):
+        ids = np.frombuffer(record, "<i4", token_count + draft_count, _STEP.size).tolist()
+        if (
+            first_position != len(request.tokens)
+            or first_position + token_count > LONGEST_TEXT
+            or min(ids) < 0
+            or (anchor < 0 and draft_count)
+        ):
             raise ValueError("a record does not continue its request")
-        text.tokens += ids[:rows]
-        text.taps.append(np.frombuffer(record[len(record) - 2 * rows * width :], "<u2").reshape(rows, width))
-        if depth:
-            text.rounds.append(RecordedRound(first + rows, anchor, ids[rows:]))
-    return [text for text in texts.values() if text.rounds]
+        request.tokens += ids[:token_count]
+        request.taps.append(
+            np.frombuffer(record[len(record) - 2 * token_count * width :], "<u2").reshape(token_count, width)
+        )
+        if draft_count:
+            request.rounds.append(RecordedRound(first_position + token_count, anchor, ids[token_count:]))
+    return [request for request in requests.values() if request.rounds]

@@ -68,7 +68,7 @@ class TrackedRequest:
     """The plugin's state of one vLLM request.
 
     - `longest` is its maximum length in tokens.
-    - `salt` keeps its cached taps apart from those of equal tokens under another adapter.
+    - `salt` keeps its cached taps apart from the taps of equal tokens under another adapter.
     - `computed` is the position at which its next step should begin.
     - `seeded` says that it samples with the user's seed, so another request may have the same random numbers.
     - `owner` comes from `PrefixOwners`, for a drafter that reads tokens.
@@ -98,9 +98,9 @@ def new_request(data: Any, rows: bool, draft_temperature: float | None) -> Track
     # Skip vLLM's warm-up requests. The id of a real request never begins like theirs.
     if params is None or (data.req_id.startswith("_") and "warmup" in data.req_id):
         return None
-    lane, hottest = (Lane.RATIO, MAX_DRAFT_TEMPERATURE) if rows else (Lane.MATCH, MATCH_DRAFT_TEMPERATURE)
+    lane, max_temperature = (Lane.RATIO, MAX_DRAFT_TEMPERATURE) if rows else (Lane.MATCH, MATCH_DRAFT_TEMPERATURE)
     if draft_temperature is None or not params.temperature:
-        draft_temperature = min(params.temperature, hottest)
+        draft_temperature = min(params.temperature, max_temperature)
     return TrackedRequest(
         id=data.req_id,
         tokens=CompactTokens(data.prefill_token_ids),
@@ -126,15 +126,15 @@ class PrefixOwners:
 
     def __init__(self, shared_from: float = 1) -> None:
         self._shared_from = shared_from
-        self._by_block: dict[int, str] = {}
+        self._owner_by_block: dict[int, str] = {}
 
     def of(self, data: Any) -> str:
         """Return the id of the request that computed this request's first block. `data` is vLLM's `NewRequestData`."""
         request_id: str = data.req_id
-        firsts = [blocks[0] for blocks in data.block_ids if blocks and blocks[0]]
+        first_blocks = [blocks[0] for blocks in data.block_ids if blocks and blocks[0]]
         if data.num_computed_tokens < self._shared_from:
-            self._by_block |= dict.fromkeys(firsts, request_id)
-        owners = {self._by_block.get(block, request_id) for block in firsts}
+            self._owner_by_block |= dict.fromkeys(first_blocks, request_id)
+        owners = {self._owner_by_block.get(block, request_id) for block in first_blocks}
         return owners.pop() if len(owners) == 1 else request_id
 
 

@@ -49,12 +49,12 @@ class RemoteSpeculator(BaseSpeculator):
         group = get_tp_group()
         self._slots = vllm_config.scheduler_config.max_num_seqs
         depth = spec.num_speculative_tokens
-        self._largest = load.largest_drafted(spec.num_speculative_tokens_per_batch_size)
+        self._max_drafted_batch = load.largest_drafted(spec.num_speculative_tokens_per_batch_size)
         self._batches = load.batches_at_once(vllm_config.parallel_config)
         self._engine = vllm_config.parallel_config.data_parallel_index
-        self._states = req_states
+        self._request_states = req_states
         self._config = vllm_config
-        self._opened = ExitStack()
+        self._exit_stack = ExitStack()
         self._pair = find_pair(spec) if group.rank_in_group == 0 else None
         self._store: TapStore | None = None
         draft_window = None
@@ -65,8 +65,8 @@ class RemoteSpeculator(BaseSpeculator):
             options.check_files()
             if drafter.config.tap_width:
                 versions.check_taps(vllm_config.cache_config.kv_sharing_fast_prefill)
-                replayed = replayed_window(vllm_config)
-                plan = plan_taps(drafter.config, self._slots, replayed, options.tap_memory_gib)
+                replayed_tokens = replayed_window(vllm_config)
+                plan = plan_taps(drafter.config, self._slots, replayed_tokens, options.tap_memory_gib)
                 draft_window = plan.draft_window
                 with field_names():
                     self._store = new_tap_store(plan.gib, drafter, self._slots, plan.caches)
@@ -103,7 +103,7 @@ class RemoteSpeculator(BaseSpeculator):
         if self._pair is None or self._proposer.drafter is not None:
             return
         options = self._pair.options
-        enter = self._opened.enter_context
+        enter = self._exit_stack.enter_context
         with field_names():
             client = enter(
                 connect(
@@ -123,14 +123,14 @@ class RemoteSpeculator(BaseSpeculator):
         drafter = self._proposer.drafter = BatchDrafter(
             client,
             metrics,
-            self._states.req_id_to_index,
-            lambda slot, start, end: self._states.all_token_ids.gpu[slot, start:end].tolist(),
+            self._request_states.req_id_to_index,
+            lambda slot, start, end: self._request_states.all_token_ids.gpu[slot, start:end].tolist(),
             rows=self.draft_logits is not None,
-            largest=self._largest,
+            largest=self._max_drafted_batch,
             shared_from=shortest_shared_hit(self._config),  # the size of a block is known only after loading
             tell_up=OutageFlag(self._engine).tell,
         )
-        enter(drafter.heartbeats(load.SlotCapacityCheck(self._largest, self._slots, self._batches).look))
+        enter(drafter.heartbeats(load.SlotCapacityCheck(self._max_drafted_batch, self._slots, self._batches).look))
         if not client.link.wait_up(FIRST_WORKER_S):
             reason = client.link.last_error or "none has answered"
             logger.warning("no dspark worker is up (%s): requests run without drafts until one is", reason)
@@ -171,5 +171,5 @@ class RemoteSpeculator(BaseSpeculator):
         )
 
     def shutdown(self) -> None:
-        self._opened.close()
+        self._exit_stack.close()
         super().shutdown()

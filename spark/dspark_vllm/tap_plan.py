@@ -4,7 +4,7 @@ Some drafters read only the last positions of a context, its *tail*. Where host 
 Spark, every byte here is taken from vLLM's KV cache.
 
 For DeepSeek-V4.1, vLLM computes taps only for the last 128 positions of a prefill chunk, and returns zeros for the
-others. Those zeros are never copied. If a drafter needs the earlier positions, vLLM is made to compute all taps.
+others. The zeros are never copied. If a drafter needs the earlier positions, vLLM is made to compute all taps.
 
 V4.1 needs no cache of taps, because vLLM recomputes (*replays*) the last 128 tokens of a prefix hit. With
 `--no-swa-bounded-replay`, V4.1 is treated like V4.
@@ -26,7 +26,7 @@ USUAL_GIB = 4.0
 TAIL_CACHE_GIB = 0.5
 HIT_MARGIN_TOKENS = 1024
 """The positions that are kept before a prompt's tail, so that a hit on a shorter prefix still finds its own tail."""
-_REPLAYS = "deepseek_v41"
+_REPLAYING_MODEL_TYPE = "deepseek_v41"
 
 
 class TapPlan(NamedTuple):
@@ -46,10 +46,10 @@ def plan_taps(drafter: DrafterSpec, slots: int, replayed: int, gib: float | None
     if (tail := positions_read(drafter)) is None:
         return TapPlan(None, gib or USUAL_GIB, True)
     # Beside its tail, a request holds its drafts' rows, and a partly used block at each end. A value takes 2 bytes.
-    running = slots * (tail + drafter.max_depth + 3 * BLOCK) * 2 * drafter.tap_width / GIB
+    running_gib = slots * (tail + drafter.max_depth + 3 * BLOCK) * 2 * drafter.tap_width / GIB
     if tail <= replayed:
-        return TapPlan(tail, gib or running, False)
-    return TapPlan(tail + HIT_MARGIN_TOKENS, gib or min(USUAL_GIB, running + TAIL_CACHE_GIB), True)
+        return TapPlan(tail, gib or running_gib, False)
+    return TapPlan(tail + HIT_MARGIN_TOKENS, gib or min(USUAL_GIB, running_gib + TAIL_CACHE_GIB), True)
 
 
 def reserve_unified_memory(store: TapStore) -> None:
@@ -68,7 +68,9 @@ def reserve_unified_memory(store: TapStore) -> None:
 def replayed_window(vllm_config: Any) -> int:
     """Return how many final positions of a hit vLLM recomputes. A chunk's taps before that window may be zeros."""
     model = vllm_config.model_config.hf_config
-    replays = model.model_type == _REPLAYS and getattr(vllm_config.cache_config, "swa_bounded_replay", False)
+    replays = model.model_type == _REPLAYING_MODEL_TYPE and getattr(
+        vllm_config.cache_config, "swa_bounded_replay", False
+    )
     return int(model.sliding_window) if replays else 0
 
 
@@ -77,5 +79,5 @@ def declare_tail(hf_config: Any, drafter: DrafterSpec) -> None:
 
     vLLM does that if a drafter's `sliding_window` is longer than the target's, or None.
     """
-    if hf_config.model_type == _REPLAYS and drafter.tap_width:
+    if hf_config.model_type == _REPLAYING_MODEL_TYPE and drafter.tap_width:
         hf_config.sliding_window = drafter.tail

@@ -37,10 +37,10 @@ def check(version: str) -> None:
 
 def check_target(version: str, architectures: Sequence[str]) -> None:
     """Refuse a target for which vLLM would refuse the plugin without naming it. A later release may allow it."""
-    refused = [name for name in architectures if name in _OWN_METHODS_ONLY]
-    if refused and _release_of(version) in TESTED:
+    refused_architectures = [name for name in architectures if name in _OWN_METHODS_ONLY]
+    if refused_architectures and _release_of(version) in TESTED:
         raise UserError(
-            f"vLLM {version} allows no drafter of dspark for {refused[0]} (Qwen4, Qwen3.8-Flash-Next): "
+            f"vLLM {version} allows no drafter of dspark for {refused_architectures[0]} (Qwen4, Qwen3.8-Flash-Next): "
             'use vLLM\'s own "method": "mtp", or serve the model with `dspark serve`, whose workers run its MTP head'
         )
 

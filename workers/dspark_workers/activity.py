@@ -40,14 +40,14 @@ class WorkerActivity(NamedTuple):
         """Format the status line. `verifier` names the verifier when the worker sees only the end of a tunnel."""
         if not self.verifiers:
             return f"waiting for {verifier or 'a verifier'}"
-        first, *others = [verifier] if verifier else self.verifiers
-        who = f"{first} and {len(others)} more" if others else first
+        first_name, *other_names = [verifier] if verifier else self.verifiers
+        verifier_text = f"{first_name} and {len(other_names)} more" if other_names else first_name
         # During prefill, and while speculation is paused, an answer grows without this worker.
         speed = f"{self.tokens_per_s:.1f} tokens/s" if self.tokens_per_s else "no drafts asked for"
         noun = "requests" if self.requests > 1 else "request"
         requests = f"{self.requests} {noun}, {speed}"
         accepted = f", {self.accepted:,} draft tokens accepted" if self.accepted else ""
-        return f"drafting for {who}: {requests if self.requests else 'idle'}{accepted}"
+        return f"drafting for {verifier_text}: {requests if self.requests else 'idle'}{accepted}"
 
 
 class ActivityMeter:
@@ -60,7 +60,7 @@ class ActivityMeter:
 
     def read(self) -> WorkerActivity:
         counters = self._worker.counters
-        now = self._now_ns()
+        now_ns = self._now_ns()
         # The protocol has no goodbye message, and a worker keeps a silent verifier for a minute. So only verifiers with
         # a recent heartbeat are shown.
         peers = [
@@ -68,17 +68,17 @@ class ActivityMeter:
             for peer in self._worker.peers.copy().values()
             if (terms := peer.connection.negotiated) is not None
             and not peer.is_probe
-            and now - peer.heard_ns <= SILENT_HEARTBEATS * terms.heartbeat_ms * NANOSECONDS_PER_MS
+            and now_ns - peer.heard_ns <= SILENT_HEARTBEATS * terms.heartbeat_ms * NANOSECONDS_PER_MS
         ]
         requests = sum(len(peer.leases) for peer in peers)
         tokens = counters.answer_tokens
         oldest_ns, oldest_tokens = self._readings[0]
         if not requests:
             self._readings.clear()  # a pause is no part of the next answer's speed
-        self._readings.append((now, tokens))
-        speed = (tokens - oldest_tokens) * 1e9 / max(1, now - oldest_ns)
+        self._readings.append((now_ns, tokens))
+        tokens_per_s = (tokens - oldest_tokens) * 1e9 / max(1, now_ns - oldest_ns)
         hosts = sorted({peer.host for peer in peers})
-        return WorkerActivity(hosts, requests, speed, counters.accepted_tokens)
+        return WorkerActivity(hosts, requests, tokens_per_s, counters.accepted_tokens)
 
 
 def shown(worker: Worker) -> AbstractContextManager[None]:

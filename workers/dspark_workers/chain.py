@@ -129,7 +129,7 @@ class ProposalBuilder:
             self.pad()
 
     def expected_length(self, confidence_logit: float | None, stop_below: float) -> int:
-        """Return the chain's length, if the next draft has this confidence and all later ones the usual one."""
+        """Return the chain's length, if the next draft has this confidence and later drafts `USUAL_CONFIDENCE`."""
         length = self.drawn + 1
         survival = self.survival * _confidence(confidence_logit) / CONFIDENCE_MAX
         while length < self.chain.depth and survival >= stop_below:
@@ -263,15 +263,16 @@ class ChainSampler:
         return sparse_row(logits, ids, policy.temperature, policy.support)
 
 
-def _list_alternatives(logits: Logits | None, ids: Int32s, drafted: int) -> dict[int, float]:
-    """Return the top tokens other than `drafted`, with their shares of the probability that they have together."""
+def _list_alternatives(logits: Logits | None, ids: Int32s, drafted_token: int) -> dict[int, float]:
+    """Return the top tokens other than `drafted_token`, each with its share of their total probability."""
     if logits is None:
         return {}
     indices = top_indices(logits, ALTERNATIVES)
-    indices = indices[ids[indices] != drafted]
+    indices = indices[ids[indices] != drafted_token]
     weights = np.exp(logits[indices] - logits[indices].max(initial=-np.inf))
     return dict(zip(ids[indices].tolist(), (weights / weights.sum()).tolist(), strict=True))
 
 
 def _confidence(confidence_logit: float | None) -> int:
+    """Convert log-odds to a probability in units of 1 / `CONFIDENCE_MAX`. None stands for certainty."""
     return CONFIDENCE_MAX if confidence_logit is None else round(CONFIDENCE_MAX * (1 + tanh(confidence_logit / 2)) / 2)

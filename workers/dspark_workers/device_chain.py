@@ -11,8 +11,8 @@ are dropped, and a latency that depended on the drafts would bias the output. If
 tokens, as with MoE, that mode gets the argmax instead of a sample.
 
 The batch size, the context length ("span") and the top-k ("width") are padded to a few static sizes. At start-up each
-shape is warmed up with dummy requests, captured, and replayed with other ones. Graphs are used only if every replay
-equals the eager result bit for bit.
+shape is warmed up with dummy requests, captured, and replayed with other requests. Graphs are used only if every
+replay equals the eager result bit for bit.
 
 Batches are powers of two up to 32, or up to 8 with dense distributions, and a larger one takes several passes. Spans
 are powers of two from 1,024 on, and widths are 1, 64, 256 or the whole vocabulary. For the same logits, the GPU gets
@@ -85,14 +85,14 @@ class DeviceSampler:
         self._results = torch.zeros(result_size, dtype=torch.int32, device=device)
         self._staging = DeviceStaging(device, down=aligned_bytes(self._results.nbytes))
         self.graphs = StepGraphs(device)
-        started = time.perf_counter()
+        started_s = time.perf_counter()
         if failure := self._capture():
             self.graphs.clear()
             logger.warning("rounds run without CUDA graphs, and more slowly, because %s", failure)
         elif drafter.eager_because:
             logger.info("only the draws of a round run in CUDA graphs, because %s", drafter.eager_because)
         else:
-            seconds = time.perf_counter() - started
+            seconds = time.perf_counter() - started_s
             logger.info("rounds run in %d CUDA graphs, checked in %.1f s", len(self.graphs), seconds)
         self.eager_because = failure or drafter.eager_because
 
@@ -103,8 +103,8 @@ class DeviceSampler:
         """
         # The eager rounds run before any graph holds memory. Their errors are not caught, since real rounds would fail
         # too.
-        eager = {shape: self._run_dummy_round(shape, "eager", seed=1) for shape in self._shapes()}
-        for shape, expected in eager.items():
+        eager_results = {shape: self._run_dummy_round(shape, "eager", seed=1) for shape in self._shapes()}
+        for shape, expected in eager_results.items():
             try:
                 self._run_dummy_round(shape, "capture", seed=2)
                 if self._run_dummy_round(shape, "replay", seed=1) != expected:
@@ -118,14 +118,14 @@ class DeviceSampler:
     @torch.inference_mode()
     def sample(self, drafts: Sequence[ProposalBuilder]) -> None:
         """Finish every draft. A single draft's failure is stored in its `error`; a failure of the drafter is raised."""
-        sparse: list[ProposalBuilder] = []
-        dense: list[ProposalBuilder] = []
+        sparse_drafts: list[ProposalBuilder] = []
+        dense_drafts: list[ProposalBuilder] = []
         for draft, ready in zip(drafts, self._drafter.ready([draft.chain for draft in drafts]), strict=True):
             if not ready:
                 draft.pad()
             elif draft.needs_tokens:
-                (dense if self._width([draft]) == self._vocab_size else sparse).append(draft)
-        for group in filter(None, (sparse, dense)):
+                (dense_drafts if self._width([draft]) == self._vocab_size else sparse_drafts).append(draft)
+        for group in filter(None, (sparse_drafts, dense_drafts)):
             width = self._width(group)
             max_batch = self._batch_sizes(width)[-1]
             for first in range(0, len(group), max_batch):
@@ -240,19 +240,19 @@ class DeviceSampler:
         if self._recall:
             self._recall.mix(batch)
         if shape.width == 1:
-            drawn = logits.argmax(1)
+            drawn_indices = logits.argmax(1)
             distribution = []
         else:
             temperatures = records.view(torch.float64)[:, TEMPERATURE_COLUMN]
             indices, counts = device_rows.rows(logits, temperatures, records[:, TOP_K_COLUMN], shape.width)
-            drawn = device_rows.draw(
+            drawn_indices = device_rows.draw(
                 indices, counts, records[:, RANDOM_COLUMN:].index_select(1, buffers.position)[:, 0]
             )
             is_dense = shape.width == self._vocab_size
             distribution = (
                 [torch.empty_like(counts).scatter_(1, indices, counts)] if is_dense else [self._ids[indices], counts]
             )
-        chosen_tokens = self._ids[drawn].where(forced_tokens < 0, forced_tokens)
+        chosen_tokens = self._ids[drawn_indices].where(forced_tokens < 0, forced_tokens)
         tokens = buffers.previous[:batch].copy_(chosen_tokens)  # the next pass reads its inputs from this buffer
         if self._recall:
             self._recall.follow(tokens)

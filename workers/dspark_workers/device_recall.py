@@ -38,9 +38,9 @@ class DeviceRecall:
         self._buffers = buffers
         self._ids = draft_ids
         max_batch = buffers.batches[-1]
-        self._pinned = torch.zeros(max_batch, buffers.depth, 4, MAX_CANDIDATES, pin_memory=True)
-        self._host = self._pinned.numpy()
-        self._tables = torch.zeros_like(self._pinned, device=buffers.device)
+        self._pinned_tables = torch.zeros(max_batch, buffers.depth, 4, MAX_CANDIDATES, pin_memory=True)
+        self._host = self._pinned_tables.numpy()
+        self._tables = torch.zeros_like(self._pinned_tables, device=buffers.device)
         self._on_path = torch.ones(max_batch, dtype=torch.bool, device=buffers.device)
 
     def stage(self, drafts: Sequence[ProposalBuilder], batch: int) -> None:
@@ -67,9 +67,10 @@ class DeviceRecall:
         )
 
     def upload(self, batch: int) -> None:
-        self._tables[:batch].copy_(self._pinned[:batch], non_blocking=True)
+        self._tables[:batch].copy_(self._pinned_tables[:batch], non_blocking=True)
 
     def begin(self) -> None:
+        """Start a round, with every request on its remembered path."""
         self._on_path.fill_(True)
 
     def mix(self, batch: int) -> None:
@@ -90,10 +91,14 @@ class DeviceRecall:
         )
         probabilities = confidence * (logits.gather(1, indices) - max_logits).exp()
         gains = (probabilities * table[:, BOOSTS] + table[:, MASSES]) * candidate_mask
-        mixed = (max_logits + ((probabilities + gains) / confidence).log()).where(candidate_mask, -torch.inf)
-        logits.scatter_reduce_(1, indices, mixed, "amax")
-        best = torch.maximum(probabilities + gains, confidence).amax(1)
-        log_odds = (best / (1 + gains.sum(1) - best)).log().clamp(-MAX_CONFIDENCE_LOGIT, MAX_CONFIDENCE_LOGIT)
+        mixed_logits = (max_logits + ((probabilities + gains) / confidence).log()).where(candidate_mask, -torch.inf)
+        logits.scatter_reduce_(1, indices, mixed_logits, "amax")
+        top_probability = torch.maximum(probabilities + gains, confidence).amax(1)
+        log_odds = (
+            (top_probability / (1 + gains.sum(1) - top_probability))
+            .log()
+            .clamp(-MAX_CONFIDENCE_LOGIT, MAX_CONFIDENCE_LOGIT)
+        )
         confidence_logits.copy_(log_odds.where(has_confidence & candidate_mask.any(1), confidence_logits))
 
     def follow(self, tokens: Tensor) -> None:

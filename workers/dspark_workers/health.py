@@ -77,11 +77,11 @@ class WorkerHealth:
         if path == "/metrics":
             return 200, CONTENT_TYPE_LATEST, generate_latest(self._registry)
         status = self.status
-        passes = {"/health": status != "stuck", "/ready": status == "ready", "/version": True}
-        if path not in passes:
+        is_ok_by_path = {"/health": status != "stuck", "/ready": status == "ready", "/version": True}
+        if path not in is_ok_by_path:
             return 404, "text/plain", b"a worker serves /health, /ready, /metrics and /version\n"
         body = {"status": status, **(self._version_details() if path == "/version" else {})}
-        return 200 if passes[path] else 503, "application/json; charset=utf-8", json.dumps(body).encode()
+        return 200 if is_ok_by_path[path] else 503, "application/json; charset=utf-8", json.dumps(body).encode()
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current metrics, as a Prometheus collector does."""
@@ -95,13 +95,15 @@ class WorkerHealth:
         slots_by_host: Counter[str] = Counter()
         for verifier in verifiers:
             slots_by_host[verifier["host"]] += verifier["slots"]
-        used = GaugeMetricFamily(_PREFIX + "slots_used", "Slots taken, by the verifier's host", labels=["verifier"])
+        slots_used = GaugeMetricFamily(
+            _PREFIX + "slots_used", "Slots taken, by the verifier's host", labels=["verifier"]
+        )
         for host, count in slots_by_host.items():
-            used.add_metric([host], count)
+            slots_used.add_metric([host], count)
         refusals = CounterMetricFamily(_PREFIX + "refusals", "Handshakes refused, by cause", labels=["cause"])
         for cause, count in (dict.fromkeys(_USUAL_REFUSALS, 0) | dict(counters.refusals)).items():
             refusals.add_metric([cause], count)
-        yield from (used, refusals)
+        yield from (slots_used, refusals)
         yield CounterMetricFamily(_PREFIX + "draft_seconds", "Time spent drafting", counters.draft_ns / 1e9)
         for name, text in _COUNTERS.items():
             yield CounterMetricFamily(_PREFIX + name, text, getattr(counters, name))
@@ -188,8 +190,8 @@ def served(health: WorkerHealth, host: str, port: int | None) -> Iterator[None]:
         raise UserError(f"--http-host {host} --http-port {port}: {error.args[-1]}: {remedy}") from None
     with server:
         threading.Thread(target=server.serve_forever, args=(0.2,), name="dspark-health", daemon=True).start()
-        bound, number = server.socket.getsockname()[:2]
-        url = f"http://[{bound}]:{number}" if ":" in bound else f"http://{bound}:{number}"
+        bound_host, bound_port = server.socket.getsockname()[:2]
+        url = f"http://[{bound_host}]:{bound_port}" if ":" in bound_host else f"http://{bound_host}:{bound_port}"
         logger.info("health and metrics: %s", url, extra=logs.event("http_listening", url=url))
         try:
             yield

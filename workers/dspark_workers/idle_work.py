@@ -59,10 +59,11 @@ class IdleWork:
         self._ahead = ahead if sampler else "off"
         self._times = VerificationTimes()
         self._cut_rates = CutRates()
-        self._guessing: list[WorkerLease] = []  # the leases that work ahead, in turns
+        self._guessing_leases: list[WorkerLease] = []  # the leases that work ahead, in turns
         self._due_ns = 0
 
     def on_context(self, now_ns: int) -> None:
+        """Schedule the prefill of context that has just arrived."""
         if not self.pending:
             self.pending = True
             self._due_ns = now_ns + STEP_FOLLOWS_NS
@@ -84,7 +85,7 @@ class IdleWork:
         """Begin to work ahead of the round that has just been answered, if its chain was marked for that."""
         if self._sampler and draft.chain.remember and draft.drawn:
             lease.guesses = begin_guesses(self._sampler, draft, self._cut_rates)
-            self._guessing = [*(other for other in self._guessing if other is not lease), lease]
+            self._guessing_leases = [*(other for other in self._guessing_leases if other is not lease), lease]
             self._times.record_reply(self.clock_ns())
             if self._times.last_verification_ns >= MIN_VERIFICATION_FOR_PAUSE_NS:
                 self._due_ns = time.monotonic_ns() + REPLY_LEAVES_NS
@@ -97,9 +98,9 @@ class IdleWork:
             return
         self._times.record_step(self.clock_ns())
         outcome = (*np.frombuffer(item.token_ids, "<i4").tolist(), item.anchor_token)
-        sent = guesses.sent
-        if item.anchor_position == sent.anchor_position + len(outcome) - 1:
-            self._cut_rates.record(sent.proposal.tokens[: sent.drawn], outcome[1:])
+        sent_proposal = guesses.sent
+        if item.anchor_position == sent_proposal.anchor_position + len(outcome) - 1:
+            self._cut_rates.record(sent_proposal.proposal.tokens[: sent_proposal.drawn], outcome[1:])
             try:
                 guesses.hand_over(outcome, draft)
             except Exception:
@@ -118,17 +119,17 @@ class IdleWork:
             logger.exception("work between steps failed")
 
     def _advance_guesses(self) -> bool:
-        """Run one pass for the next request that has a worthwhile one, and return whether there was any."""
-        while self._guessing:
-            requests = len(self._guessing)
-            lease = self._guessing.pop(0)
+        """Run one pass for the next request for which a pass is worthwhile. Return whether a pass has run."""
+        while self._guessing_leases:
+            requests = len(self._guessing_leases)
+            lease = self._guessing_leases.pop(0)
             if lease.guesses is None or not (saved_passes := lease.guesses.estimate_saved_passes()):
                 continue
             started_ns = self.clock_ns()
             if self._times.is_pass_worthwhile(saved_passes, started_ns):
                 lease.guesses.advance(self._times.count_fitting_passes(started_ns) // requests)
                 self._times.record_pass(started_ns, self.clock_ns())
-                self._guessing.append(lease)
+                self._guessing_leases.append(lease)
                 return True
         return False
 

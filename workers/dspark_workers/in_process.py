@@ -81,11 +81,11 @@ class ColocatedWorker(InProcessWorker):
     def load(self, target: Target, cache: Any, locate_request: LocateRequest) -> None:
         def locate(state_slot: int) -> tuple[int, int] | None:
             leases = (lease for peer in peers.values() for lease in peer.leases.values())
-            return next((locate_request(one.session) for one in leases if one.state_slot == state_slot), None)
+            return next((locate_request(lease.session) for lease in leases if lease.state_slot == state_slot), None)
 
-        beside = ColocatedTarget(target, cache, locate)
+        colocated_target = ColocatedTarget(target, cache, locate)
         register_cleanup = partial(weakref.finalize, self)
-        self._worker = server.build_beside(self._settings, self._target, self._spec, beside, register_cleanup)
+        self._worker = server.build_beside(self._settings, self._target, self._spec, colocated_target, register_cleanup)
         peers = self._worker.peers
 
 

@@ -91,10 +91,10 @@ class WorkerLeases:
         if rows == 0:
             return True
         try:
-            values = np.frombuffer(taps, _TAP_DTYPE).reshape(rows, -1) if taps else np.empty((rows, 0), np.uint16)
+            tap_rows = np.frombuffer(taps, _TAP_DTYPE).reshape(rows, -1) if taps else np.empty((rows, 0), np.uint16)
             if token_ids:
                 self._state.add_tokens(lease.state_slot, first, np.frombuffer(token_ids, dtype="<i4").tolist())
-            self._state.extend(lease.state_slot, first, values)
+            self._state.extend(lease.state_slot, first, tap_rows)
         except ContextError as error:
             logger.warning("verifier %s: %s", peer.host, error)
         except Exception:  # a failing request must not affect the others
@@ -112,9 +112,9 @@ class WorkerLeases:
         """
         lease = peer.leases.get(slot)
         if lease is not None and lease.state_slot is not None:
-            first, drafts = lease.drafted
+            first_position, drafts = lease.drafted
             try:
-                self._state.add_tokens(lease.state_slot, first, drafts[:accepted])
+                self._state.add_tokens(lease.state_slot, first_position, drafts[:accepted])
             except Exception:
                 logger.exception("verifier %s: a context could not be extended", peer.host)
                 self.vacate(lease)
@@ -159,7 +159,9 @@ class WorkerLeases:
 
         If it comes back, it can RESET its requests.
         """
-        holders = [p for p in self._peers.values() if any(x.state_slot is not None for x in p.leases.values())]
+        holders = [
+            peer for peer in self._peers.values() if any(lease.state_slot is not None for lease in peer.leases.values())
+        ]
         absent = [peer for peer in holders if self._is_absent(peer, now_ns)]
         victim = min(absent, key=lambda peer: peer.heard_ns, default=None)
         if victim is None:

@@ -59,8 +59,8 @@ class WorkerCounters:
 
     def stepped(self, lease: WorkerLease, item: StepItem) -> None:
         """Count the new tokens and the accepted drafts that a step reports for the previous round."""
-        if first_draft := lease.drafted[0]:
-            self.answer_tokens += max(0, item.anchor_position + 1 - first_draft)
+        if first_draft_position := lease.drafted[0]:
+            self.answer_tokens += max(0, item.anchor_position + 1 - first_draft_position)
             if item.accepted_count != NO_COMMIT:
                 self.judged_tokens += max(lease.drawn, item.accepted_count)
                 self.accepted_tokens += item.accepted_count
@@ -77,8 +77,8 @@ class VerifierLog:
         self.origin: Callable[[PeerFrame], str] = lambda arrival: "local"
         self.routine_level = logging.INFO  # the level for verifiers that join, and for the drain at the end
         self._counters = counters
-        self._targets: dict[str, str] = {}  # the names of refused verifiers' targets, by their identities
-        self._latest: dict[str, VerifierPeer] = {}  # the connection of each host that was accepted last
+        self._target_names: dict[str, str] = {}  # the names of refused verifiers' targets, by their identities
+        self._latest_peer_by_host: dict[str, VerifierPeer] = {}  # the connection of each host that was accepted last
 
     def follow(self, server: ServerTransport) -> None:
         """Learn hosts and refused keys from the transport, if it is one on a network."""
@@ -90,7 +90,7 @@ class VerifierLog:
         """Log that a verifier's HELLO was accepted."""
         peer.is_probe |= hello is not None and (hello.max_slots, hello.max_in_flight) == PROBE_OFFER
         if not peer.is_probe:
-            self._latest[peer.host] = peer
+            self._latest_peer_by_host[peer.host] = peer
         _log_event(self.routine_level, peer, "joined", "accepted", "joined")
 
     def refused(
@@ -100,30 +100,30 @@ class VerifierLog:
 
         `dspark check` provokes refusals to learn the models' identities, so its refusals are not counted.
         """
-        found = mismatch or Mismatch("", "", "")
+        known_mismatch = mismatch or Mismatch("", "", "")
         reject_remark = ""
         peer_target = ""
-        name = ""
-        peer.is_probe |= (found.field, found.peer) == ("vocab_size", str(PROBE_VOCABULARY))
+        target_name = ""
+        peer.is_probe |= (known_mismatch.field, known_mismatch.peer) == ("vocab_size", str(PROBE_VOCABULARY))
         # Both refusals come only after authentication, so a stranger learns no model's name.
         if hello is not None and code in (ErrorCode.INCOMPATIBLE, ErrorCode.BAD_VERSION) and self.names.target:
             with suppress(RemoteProtocolError):  # a HELLO of an unknown version may not decode
-                offered = compatibility_of(hello)
+                offered_compatibility = compatibility_of(hello)
                 # A probe's version may be refused before its vocabulary.
-                peer.is_probe |= offered.vocab_size == PROBE_VOCABULARY
-                reject_remark = remark(peer.connection.parameters.compatibility, offered, self.names)
-                peer_target = offered.target_identity
-                name = introduced(offered)
-        if name:
-            if self._targets.get(peer_target) == name:
+                peer.is_probe |= offered_compatibility.vocab_size == PROBE_VOCABULARY
+                reject_remark = remark(peer.connection.parameters.compatibility, offered_compatibility, self.names)
+                peer_target = offered_compatibility.target_identity
+                target_name = introduced(offered_compatibility)
+        if target_name:
+            if self._target_names.get(peer_target) == target_name:
                 return reject_remark
-            if len(self._targets) >= MAX_TARGET_NAMES:
-                self._targets.clear()
-            self._targets[peer_target] = name
-        if not (peer.is_probe or name):
+            if len(self._target_names) >= MAX_TARGET_NAMES:
+                self._target_names.clear()
+            self._target_names[peer_target] = target_name
+        if not (peer.is_probe or target_name):
             self._counters.refusals[code.counter] += 1
         reason = explain_to_worker(
-            code, found, self.names, reject_remark, peer_target, self._targets.get(peer_target, "")
+            code, known_mismatch, self.names, reject_remark, peer_target, self._target_names.get(peer_target, "")
         )
         _log_event(logging.WARNING, peer, "refused", code.counter, f"was refused: {reason}")
         return reject_remark
@@ -136,15 +136,15 @@ class VerifierLog:
 
     def lost(self, peer: VerifierPeer) -> None:
         """Log that a verifier fell silent. The wire has no goodbye, so one without leases has probably just exited."""
-        if is_latest := self._latest.get(peer.host) is peer:
-            del self._latest[peer.host]
+        if is_latest := self._latest_peer_by_host.get(peer.host) is peer:
+            del self._latest_peer_by_host[peer.host]
         if peer.leases:
             _log_event(
                 logging.WARNING, peer, "lost", "silent", f"has fallen silent; {len(peer.leases)} slots are free again"
             )
         # If the verifier has restarted, this line is a minute late, and would read as if the new process had gone.
         else:
-            is_back = not is_latest and peer.host in self._latest
+            is_back = not is_latest and peer.host in self._latest_peer_by_host
             _log_event(logging.DEBUG if is_back else logging.INFO, peer, "lost", "silent", "has left")
 
 

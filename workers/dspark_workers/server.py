@@ -162,6 +162,7 @@ def _has_shortlist(kind: DrafterKind, spec: DrafterSpec, loading: LoadSettings) 
 
 
 def _loading(settings: WorkerSettings, spec: DrafterSpec) -> LoadSettings:
+    """Convert the worker's settings to the settings with which its drafter is loaded."""
     length = min(
         given_or(settings.max_context, spec.max_context), spec.max_context, spec.draft_window or spec.max_context
     )
@@ -184,21 +185,26 @@ def _loading(settings: WorkerSettings, spec: DrafterSpec) -> LoadSettings:
     )
 
 
-def _block_size(spec: DrafterSpec, wanted: int | None) -> int | None:
+def _block_size(spec: DrafterSpec, requested_size: int | None) -> int | None:
     """Validate and return the draft block size, or None for a drafter that drafts token by token."""
-    if wanted is None:
+    if requested_size is None:
         return None if drafts_in_passes(spec) else spec.default_depth
     if drafts_in_passes(spec):
-        what = "an MTP head" if spec.tap_width else "a draft model"
-        what = f"llama.cpp's {spec.graph.form.value}" if isinstance(spec, GraphSpec) else what
-        raise UserError(f"--draft-block-size {wanted}: {spec.location} is {what}, which has no block: leave it out")
-    if not spec.default_depth <= wanted <= spec.max_depth:
+        drafter_description = "an MTP head" if spec.tap_width else "a draft model"
+        drafter_description = (
+            f"llama.cpp's {spec.graph.form.value}" if isinstance(spec, GraphSpec) else drafter_description
+        )
+        raise UserError(
+            f"--draft-block-size {requested_size}: {spec.location} is {drafter_description}, which has no block: "
+            "leave it out"
+        )
+    if not spec.default_depth <= requested_size <= spec.max_depth:
         sizes = " to ".join(map(str, sorted({spec.default_depth, spec.max_depth})))
         raise UserError(
-            f"--draft-block-size {wanted}: this drafter's blocks have {sizes} drafts: leave it out, and give "
+            f"--draft-block-size {requested_size}: this drafter's blocks have {sizes} drafts: leave it out, and give "
             "the verifier num_speculative_tokens for fewer"
         )
-    return wanted
+    return requested_size
 
 
 def plan_drafter(
@@ -246,10 +252,12 @@ def build(settings: WorkerSettings, at_exit: AtExit = lambda close: None) -> Wor
     if isinstance(spec, ModelSpec):
         loading = _choose_savings(settings, target, spec, loading)
     if settings.parent_pid is None:  # otherwise the parent has logged this
-        read = str(context)
+        context_description = str(context)
         if context.tokens == spec.draft_window:
-            read = f"the draft context window is {spec.draft_window:,} tokens (--draft-reach)"
-        logger.info("drafting for the target %s; %s", target.name, read.replace("the model", "the drafter"))
+            context_description = f"the draft context window is {spec.draft_window:,} tokens (--draft-reach)"
+        logger.info(
+            "drafting for the target %s; %s", target.name, context_description.replace("the model", "the drafter")
+        )
     return _worker(settings, target, kind, spec, loading, at_exit)
 
 
@@ -286,6 +294,7 @@ def _worker(
     loading: LoadSettings,
     at_exit: AtExit,
 ) -> Worker:
+    """Load the drafter, and return a worker with the handshake parameters that fit it."""
     compatibility = spec.compatibility(target, token_table.of_target(target).digest)
     parameters = HelloParameters(
         compatibility,
@@ -366,8 +375,8 @@ def _run(worker: Worker, settings: WorkerSettings, health: WorkerHealth, on_read
     stop = threading.Event()
     abort = threading.Event()
 
-    def ask_to_stop(number: int, _frame: object) -> None:
-        if not system.is_duplicate_signal(number):
+    def ask_to_stop(signal_number: int, _frame: object) -> None:
+        if not system.is_duplicate_signal(signal_number):
             (abort if stop.is_set() else stop).set()
 
     signal.signal(signal.SIGTERM, ask_to_stop)
@@ -444,13 +453,13 @@ def _send(worker: Worker, server: ServerTransport, unreachable: set[bytes]) -> N
 
 def _drain(worker: Worker, server: ServerTransport, abort: threading.Event) -> None:
     worker.drain(DRAIN_MS)
-    began = time.monotonic()
+    began_s = time.monotonic()
     run_step(worker, server, 0)
     while worker.peers and not abort.is_set():
         patience_ms = DRAIN_MS if any(peer.leases for peer in worker.peers.values()) else FAREWELL_MS
-        if time.monotonic() - began >= patience_ms / 1000:
+        if time.monotonic() - began_s >= patience_ms / 1000:
             break
         run_step(worker, server, 20)
-    held = sum(len(peer.leases) for peer in worker.peers.values())
+    held_slots = sum(len(peer.leases) for peer in worker.peers.values())
     text = "drained after %d rounds, %d slots held"
-    logger.log(worker.log.routine_level, text, worker.counters.rounds, held, extra=logs.event("drained"))
+    logger.log(worker.log.routine_level, text, worker.counters.rounds, held_slots, extra=logs.event("drained"))

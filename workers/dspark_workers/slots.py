@@ -98,7 +98,7 @@ class DraftSlots:
             raise ContextError(f"a request has more than {LONGEST_TEXT:,} tokens, and goes on without drafts")
         start = context.start + window.start(end - context.start)
         if self._pool is not None and (growth := end - start - context.peak_tokens) > 0:
-            if sum(one.peak_tokens for one in self._contexts) + growth > self._pool:
+            if sum(slot_context.peak_tokens for slot_context in self._contexts) + growth > self._pool:
                 raise ContextError(
                     f"the contexts of all requests would outgrow {self._pool:,} positions, so one goes without drafts "
                     "until there is room: give more --kv-cache-tokens, or a --draft-reach"
@@ -132,10 +132,10 @@ class DraftSlots:
         """Move the window, and return its start and all its taps, which end with the new `taps`."""
         context = self._contexts[slot]
         opening = self._window.opening
-        kept = self._saved_taps(slot, taps)
+        saved_taps = self._saved_taps(slot, taps)
         next_start = context.start + self._window.step
-        old = kept[start + opening - next_start : max(0, context.end - next_start)]
-        parts = kept[:opening], old, taps[max(0, start + opening - context.end) :]
+        overlap_taps = saved_taps[start + opening - next_start : max(0, context.end - next_start)]
+        parts = saved_taps[:opening], overlap_taps, taps[max(0, start + opening - context.end) :]
         self._move(slot, start)
         return start, np.concatenate(parts)
 

@@ -139,8 +139,8 @@ class Worker:
             for event in peer.connection.expire(now_ns):
                 self._handle_event(event, peer, now_ns)
             self._send(peer, peer.connection.frames_to_send())
-            accepted = peer.connection.state in (DrafterState.ACTIVE, DrafterState.DRAINING)
-            if not accepted and now_ns - peer.heard_ns >= UNACCEPTED_PEER_TIMEOUT_NS:
+            is_accepted = peer.connection.state in (DrafterState.ACTIVE, DrafterState.DRAINING)
+            if not is_accepted and now_ns - peer.heard_ns >= UNACCEPTED_PEER_TIMEOUT_NS:
                 self._leases.forget(peer)
 
     def draft_pending(self) -> None:
@@ -155,22 +155,22 @@ class Worker:
         """
         pending = self._pending
         self._pending = []
-        live = [
+        live_steps = [
             (peer, item, draft)
             for peer, item, lease, draft in pending
             if peer.leases.get(item.slot) is lease and lease.state_slot == draft.chain.slot
         ]
-        if not live:
+        if not live_steps:
             return
-        for peer, _, draft in live:
+        for peer, _, draft in live_steps:
             draft.chain.remember = self.idle.works_ahead_for(peer, self._leases.taken)
         try:
-            self._chains.sample([draft for *_, draft in live])
+            self._chains.sample([draft for *_, draft in live_steps])
         except Exception:  # every step must be answered, whatever has failed
-            for peer, item, _ in live:
+            for peer, item, _ in live_steps:
                 self._fail(peer, item)
         else:
-            for peer, item, draft in live:
+            for peer, item, draft in live_steps:
                 for _pause in self._answer(peer, item, draft):
                     paused_ns = time.perf_counter_ns()
                     yield
@@ -179,10 +179,10 @@ class Worker:
 
     def outbox(self) -> list[tuple[bytes, list[memoryview]]]:
         """Remove and return the frames to send, per verifier and in order. They are valid until the next iteration."""
-        out = self._outbox
+        queued_frames = self._outbox
         self._outbox = []
         self._outbox_bytes = 0
-        return out
+        return queued_frames
 
     def drain(self, deadline_ms: int) -> None:
         """Tell every verifier that this worker will exit, and refuse new verifiers. Open slots keep working."""

@@ -27,7 +27,7 @@ MAX_CANDIDATES = 512
 
 def make_grammar_draft(state: EditState, forced: list[int], tokenizer: ByteTokenizer) -> list[int]:
     """Return the `forced` tokens of `state` and a guess at the token after them, or nothing if there is no guess."""
-    with suppress(GrammarError):  # it comes again if the text gets there
+    with suppress(GrammarError):  # the error is raised again if the committed text reaches this point
         for token in forced:
             state = state.after(token)
         if state.grammar is not None and (guess := _guess_token(state.grammar, tokenizer)) is not None:
@@ -36,19 +36,19 @@ def make_grammar_draft(state: EditState, forced: list[int], tokenizer: ByteToken
 
 
 def _guess_token(grammar: GrammarState, tokenizer: ByteTokenizer) -> int | None:
-    """Return the longest allowed token with which all longer ones begin, if the model is likely to choose it."""
+    """Return the longest allowed token that is a prefix of all longer allowed tokens, if it is a likely choice."""
     if grammar.costly or np.count_nonzero(allowed := grammar.allowed()) > MAX_CANDIDATES:
         return None
     token_by_text = {tokenizer.decode_bytes((token,)): token for token in np.flatnonzero(allowed).tolist()}
-    longer = sorted(token_by_text, key=len)
+    longer_texts = sorted(token_by_text, key=len)
     guess = None
-    while len(longer) > 1 and longer[0] and all(text.startswith(longer[0]) for text in longer):
-        guess = token_by_text[longer.pop(0)]
+    while len(longer_texts) > 1 and longer_texts[0] and all(text.startswith(longer_texts[0]) for text in longer_texts):
+        guess = token_by_text[longer_texts.pop(0)]
     if guess is None or grammar.costly:
         return None
-    # Where most continuations have a token together with the fixed text, as " true" has, the model takes that one.
-    continuations = np.count_nonzero(grammar.after(guess).allowed())
-    return guess if continuations > 2 * len(longer) else None
+    # If most continuations also form one token with the fixed text, such as " true", the model prefers the joint token.
+    continuation_count = np.count_nonzero(grammar.after(guess).allowed())
+    return guess if continuation_count > 2 * len(longer_texts) else None
 
 
 def list_saving_drafts(state: EditState, drafts: Sequence[int]) -> list[bool]:

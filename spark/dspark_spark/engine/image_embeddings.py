@@ -92,7 +92,7 @@ class ImageEmbeddings:
         return sum(encoding.size_bytes for encoding in self._encodings.values())
 
     def add_request(self, sequence: Sequence) -> None:
-        """Serve a request with images that has just got its slot."""
+        """Start to provide embeddings for a request that has images and has just got its slot."""
         self._prefilling[sequence.request.request_id] = sequence
         self.has_work = True
 
@@ -109,24 +109,26 @@ class ImageEmbeddings:
         Return the requests that cannot go on, each with its error. The caller must end them.
         """
         requests = sorted(self._prefilling.values(), key=lambda sequence: (sequence.request.priority, sequence.arrival))
-        demands = [(sequence, self._list_demands(sequence)) for sequence in requests]
+        demands_by_request = [(sequence, self._list_demands(sequence)) for sequence in requests]
         failures: list[tuple[Sequence, Exception]] = []
-        for sequence, own_demands in demands:
-            error = self._collect(own_demands, target)
+        for sequence, request_demands in demands_by_request:
+            error = self._check_finished_encodings(request_demands, target)
             if error is not None:
                 if isinstance(error, EncoderError):
                     logger.error("a request ends: %s", str(error))
                 failures.append((sequence, error))
-                own_demands.clear()
-        all_demands = [demand for _, own_demands in demands for demand in own_demands]
-        self._drop_needless({demand.key for demand in all_demands})
-        most_urgent = next((own_demands for _, own_demands in demands if own_demands), [])
-        self._start_encodings(all_demands, most_urgent, target.hidden_size)
-        for sequence, own_demands in demands:
+                request_demands.clear()
+        all_demands = [demand for _, request_demands in demands_by_request for demand in request_demands]
+        self._drop_unneeded_encodings({demand.key for demand in all_demands})
+        most_urgent_demands = next(
+            (request_demands for _, request_demands in demands_by_request if request_demands), []
+        )
+        self._start_encodings(all_demands, most_urgent_demands, target.hidden_size)
+        for sequence, request_demands in demands_by_request:
             if sequence.computed >= sequence.images.end and not sequence.loading:
                 self.remove_request(sequence)
             else:
-                self._hand_over(sequence, own_demands, target.cuts_anywhere)
+                self._give_ready_embeddings(sequence, request_demands, target.cuts_anywhere)
         self.has_work = bool(self._prefilling) or (bool(self._encodings) and not self._keeps_unused)
         return failures
 
@@ -153,11 +155,11 @@ class ImageEmbeddings:
                     break
         return demands
 
-    def _collect(self, demands: list[_Demand], target: ModelDescription) -> Exception | None:
+    def _check_finished_encodings(self, demands: list[_Demand], target: ModelDescription) -> Exception | None:
         """Check the finished encodings of one request. Return the error that ends it, if there is one.
 
         A failure ends only the requests that have brought that very `PreparedImage`, which are the choices of one
-        call. Others that have waited for it start an encoding of their own.
+        call. Other requests that have waited for the failed encoding start a new encoding.
         """
         if not target.takes_images:  # the target has been replaced since the request arrived
             return ImageError(TAKES_NO_IMAGES)
@@ -175,7 +177,7 @@ class ImageEmbeddings:
                     return error
         return None
 
-    def _drop_needless(self, demanded: set[_Key]) -> None:
+    def _drop_unneeded_encodings(self, demanded: set[_Key]) -> None:
         """Drop the failed encodings, cancel those that nobody waits for, and mark the `demanded` ones as used."""
         for key, encoding in list(self._encodings.items()):
             if encoding.has_failed or (key not in demanded and encoding.future.cancel()):
@@ -214,7 +216,7 @@ class ImageEmbeddings:
                 excess_bytes -= self._encodings.pop(key).size_bytes
         return excess_bytes <= 0
 
-    def _hand_over(self, sequence: Sequence, demands: list[_Demand], cuts_anywhere: bool) -> None:
+    def _give_ready_embeddings(self, sequence: Sequence, demands: list[_Demand], cuts_anywhere: bool) -> None:
         """Give the request the embeddings that are ready, and tell it how far its prefill can go with them."""
         demanded = {demand.key for demand in demands}
         spans: list[ImageSpan] = []

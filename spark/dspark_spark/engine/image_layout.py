@@ -27,7 +27,7 @@ TAKES_NO_IMAGES = (
 
 
 class PlacedImage(NamedTuple):
-    """An image at its place in a prompt. It has a span for each tile, and `start` and `end` enclose those."""
+    """An image at its place in a prompt. It has a span for each tile, and `start` and `end` enclose all spans."""
 
     digest: bytes
     spans: tuple[ImageSpan, ...]
@@ -108,7 +108,7 @@ class ImageLayout:
     def fill_image_tokens(self, prompt: Sequence[int], vocab_size: int, eos_ids: Collection[int]) -> list[int]:
         """Return the prompt with the placeholders that a drafter gets beside the taps of image tokens.
 
-        None is among the `eos_ids`, by which the prefix cache finds the ends of messages.
+        No placeholder is among the `eos_ids`, by which the prefix cache finds the ends of messages.
         """
         tokens = list(prompt)
         for image in self.images:
@@ -129,16 +129,18 @@ def lay_out_images(request: GenerateRequest, target: ModelDescription) -> ImageL
         return NO_IMAGES
     if not target.takes_images:
         raise ImageError(TAKES_NO_IMAGES)
-    placed = []
+    placed_images = []
     end = 0
     for prompt_image in request.images:
         if prompt_image.start < end:
             raise ValueError("the images of a prompt must be in ascending order, and must not overlap")
-        placed.append(_place_image(prompt_image))
-        end = placed[-1].piece_positions.stop
+        placed_images.append(_place_image(prompt_image))
+        end = placed_images[-1].piece_positions.stop
     if end > len(request.prompt_ids):
         raise ValueError(f"an image ends at token {end} of a prompt that has only {len(request.prompt_ids)}")
-    layout = ImageLayout(placed, needs_whole_spans=target.needs_whole_image_spans, cuts_anywhere=target.cuts_anywhere)
+    layout = ImageLayout(
+        placed_images, needs_whole_spans=target.needs_whole_image_spans, cuts_anywhere=target.cuts_anywhere
+    )
     longest_span_tokens = max(span.end - span.start for span in layout.spans)
     if target.max_image_span_tokens is not None and longest_span_tokens > target.max_image_span_tokens:
         raise ImageError(

@@ -47,10 +47,14 @@ class PrefillPlanner:
         self._scored_chunk_tokens = self._small_chunk_tokens
         if cuts_anywhere:
             self._scored_chunk_tokens = min(self._small_chunk_tokens, MAX_SCORED_CHUNK_TOKENS)
-        self._passed_over: int | None = None  # the arrival of the oldest prompt, if it did not fit the last step
+        self._passed_over_arrival: int | None = None
+        """The arrival of the oldest prompt, if that prompt did not fit into the last step."""
 
     def chunks(self, running: list[Sequence]) -> list[tuple[Sequence, int]]:
-        """Return this step's chunks. One that completes its prefill samples a token, and so starts a round."""
+        """Return this step's chunks, each as a request and the number of its tokens to compute.
+
+        A chunk that completes its prefill samples a token, so this method starts that request's next round.
+        """
         # Forced tokens are part of an answer under way: they wait for no prompt.
         chunks = [
             (sequence, self._cut_at_checkpoint(sequence, sequence.to_prefill))
@@ -67,19 +71,19 @@ class PrefillPlanner:
 
     def _share_budget(self, prompts: list[Sequence], others_decode: bool) -> list[tuple[Sequence, int]]:
         oldest = min(prompts, key=lambda s: (s.request.priority, s.arrival))
-        prompts.sort(key=lambda s: (s.request.priority, s.arrival != self._passed_over, s.to_prefill))
+        prompts.sort(key=lambda s: (s.request.priority, s.arrival != self._passed_over_arrival, s.to_prefill))
         chunks: list[tuple[Sequence, int]] = []
         tokens_left = self._budget_tokens
         for sequence in prompts:
             if sequence.scores_prompt:
-                max_chunk = self._scored_chunk_tokens
+                max_chunk_tokens = self._scored_chunk_tokens
             elif others_decode and sequence.prefill_end > self._budget_tokens:
-                max_chunk = self._small_chunk_tokens
+                max_chunk_tokens = self._small_chunk_tokens
             elif others_decode or len(prompts) > 1:
-                max_chunk = self._budget_tokens
+                max_chunk_tokens = self._budget_tokens
             else:
-                max_chunk = self._lone_chunk_tokens
-            chunk = self._cut_at_checkpoint(sequence, min(max_chunk, sequence.to_prefill))
+                max_chunk_tokens = self._lone_chunk_tokens
+            chunk = self._cut_at_checkpoint(sequence, min(max_chunk_tokens, sequence.to_prefill))
             if sequence.images:
                 chunk = self._fit_to_images(sequence, sequence.computed + chunk) - sequence.computed
             taken_tokens = self._budget_tokens - tokens_left
@@ -87,7 +91,7 @@ class PrefillPlanner:
             if chunk <= min(tokens_left, max_joining_tokens) or not chunks:
                 tokens_left -= chunk
                 chunks.append((sequence, chunk))
-        self._passed_over = None if any(sequence is oldest for sequence, _ in chunks) else oldest.arrival
+        self._passed_over_arrival = None if any(sequence is oldest for sequence, _ in chunks) else oldest.arrival
         return sorted(chunks, key=lambda chunk: chunk[0].arrival)
 
     def _fit_to_images(self, sequence: Sequence, end: int) -> int:
@@ -104,7 +108,7 @@ class PrefillPlanner:
             return end
         return span.start if span.start > start else span.end
 
-    def _cut_at_checkpoint(self, sequence: Sequence, chunk: int) -> int:
+    def _cut_at_checkpoint(self, sequence: Sequence, chunk_tokens: int) -> int:
         """End the chunk at the next checkpoint, unless a rollback can recover that state after the whole chunk."""
-        to_checkpoint = sequence.checkpoints[0] - sequence.computed if sequence.checkpoints else chunk
-        return to_checkpoint if chunk - to_checkpoint > self._rollback else chunk
+        tokens_to_checkpoint = sequence.checkpoints[0] - sequence.computed if sequence.checkpoints else chunk_tokens
+        return tokens_to_checkpoint if chunk_tokens - tokens_to_checkpoint > self._rollback else chunk_tokens

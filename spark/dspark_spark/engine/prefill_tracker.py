@@ -36,8 +36,8 @@ class _Prefill:
 class PrefillTracker:
     """The running prefills. Only `list_slow` may be called from another thread than the engine's.
 
-    `running` is the scheduler's table of running requests. The methods for chunks return the deltas to deliver. There
-    are none unless the client has asked for progress, and has no token yet.
+    `running` is the scheduler's table of running requests. `begin_chunk` and `commit_chunk` return the progress deltas
+    to deliver. They return none unless the client has asked for progress and has received no token yet.
     """
 
     def __init__(self, running: Mapping[str, Entry]) -> None:
@@ -51,7 +51,7 @@ class PrefillTracker:
             return []
         progress = PrefillProgress(sequence.prefill_end, sequence.computed, sequence.computed, time_ms=0)
         self._prefills[request_id] = _Prefill(progress, now_s, next_log_s=now_s + LOGGED_AFTER_S)
-        return self._address_to_client(sequence, progress)
+        return self._make_progress_deltas(sequence, progress)
 
     def commit_chunk(self, sequence: Sequence, now_s: float) -> list[tuple[Sink, Delta]]:
         """Note that a chunk has been computed, which ends the prefill if it is the last."""
@@ -66,19 +66,19 @@ class PrefillTracker:
         if progress.is_complete:
             del self._prefills[request_id]
             if is_due or prefill.is_logged:
-                _log(request_id, "done", progress)
+                _log_prefill(request_id, "done", progress)
         elif is_due:
             prefill.next_log_s = now_s + LOG_INTERVAL_S
             prefill.is_logged = True
-            _log(request_id, "running", progress)
-        return self._address_to_client(sequence, progress)
+            _log_prefill(request_id, "running", progress)
+        return self._make_progress_deltas(sequence, progress)
 
     def remove_request(self, sequence: Sequence) -> None:
         """Forget any prefill of a request that ends or is preempted."""
         request_id = sequence.request.request_id
         prefill = self._prefills.pop(request_id, None)
         if prefill is not None and prefill.is_logged:
-            _log(request_id, "stopped", prefill.progress)
+            _log_prefill(request_id, "stopped", prefill.progress)
 
     def list_slow(self, now_s: float) -> list[PrefillProgress]:
         """Return the progress of the prefills that began at least `LISTED_AFTER_S` ago, the oldest first."""
@@ -88,14 +88,14 @@ class PrefillTracker:
             if now_s - prefill.started_s >= LISTED_AFTER_S
         ]
 
-    def _address_to_client(self, sequence: Sequence, progress: PrefillProgress) -> list[tuple[Sink, Delta]]:
+    def _make_progress_deltas(self, sequence: Sequence, progress: PrefillProgress) -> list[tuple[Sink, Delta]]:
         if not sequence.request.reports_progress or len(sequence.tokens) > sequence.prompt_length:
             return []
         _, sink = self._running[sequence.request.request_id]
         return [(sink, Delta(progress=progress))]
 
 
-def _log(request_id: str, state: str, progress: PrefillProgress) -> None:
+def _log_prefill(request_id: str, state: str, progress: PrefillProgress) -> None:
     extra = logs.event("prefill", request=request_id, state=state, **asdict(progress))
     seconds = progress.time_ms / 1000
     logger.info("prefill %s after %.0f s: %s (%s)", state, seconds, progress.describe(), request_id, extra=extra)

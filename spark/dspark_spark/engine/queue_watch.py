@@ -16,7 +16,7 @@ from dspark_spark.monitoring.metrics import ServerMetrics
 
 
 @dataclass(slots=True)
-class _Watched:
+class _QueuedRequest:
     submitted_s: float
     loop: asyncio.AbstractEventLoop
     on_state: Callable[[QueueState], None] | None
@@ -33,38 +33,38 @@ class QueueWatch:
     """The requests that have not had a slot yet. Only `update` belongs to the engine's thread."""
 
     def __init__(self) -> None:
-        self._watched: dict[str, _Watched] = {}
-        self._untold: set[str] = set()
-        """The ids of those whose streams are yet to learn that they wait. A step must not visit the whole queue."""
+        self._queued_requests: dict[str, _QueuedRequest] = {}
+        self._unnotified_ids: set[str] = set()
+        """The requests whose streams are yet to learn that they wait. This spares a step a scan of the whole queue."""
         self._queue_state = QueueState.WAITING
 
     def add(self, request: GenerateRequest) -> None:
         """Follow a request that is about to be submitted from the running event loop."""
         loop = asyncio.get_running_loop()
-        self._watched[request.request_id] = _Watched(time.monotonic(), loop, request.on_queue_state)
+        self._queued_requests[request.request_id] = _QueuedRequest(time.monotonic(), loop, request.on_queue_state)
         if request.on_queue_state is not None:
-            self._untold.add(request.request_id)
+            self._unnotified_ids.add(request.request_id)
 
     def remove(self, request_id: str) -> None:
-        self._watched.pop(request_id, None)
-        self._untold.discard(request_id)
+        self._queued_requests.pop(request_id, None)
+        self._unnotified_ids.discard(request_id)
 
     def update(self, scheduler: Scheduler, metrics: ServerMetrics, is_draining: bool) -> None:
         """Report what the scheduler has decided. Call it before each forward pass, which may end the process."""
-        if not self._watched:
+        if not self._queued_requests:
             return
         for request_id in scheduler.running:
-            if (started := self._watched.pop(request_id, None)) is not None:
+            if (started := self._queued_requests.pop(request_id, None)) is not None:
                 metrics.queue_time.observe(time.monotonic() - started.submitted_s)
                 started.set_state(QueueState.RUNNING)
         state = QueueState.DRAINING if is_draining else QueueState.WAITING
         if state is not self._queue_state:
             self._queue_state = state
-            self._untold.update(self._watched.copy())
-        for request_id in self._untold.copy():  # the event loop changes the set meanwhile
-            waiting = self._watched.get(request_id)
+            self._unnotified_ids.update(self._queued_requests.copy())
+        for request_id in self._unnotified_ids.copy():  # the event loop changes the set meanwhile
+            waiting = self._queued_requests.get(request_id)
             if waiting is None:
-                self._untold.discard(request_id)
+                self._unnotified_ids.discard(request_id)
             elif scheduler.is_queued(request_id):
-                self._untold.discard(request_id)
+                self._unnotified_ids.discard(request_id)
                 waiting.set_state(state)

@@ -64,8 +64,8 @@ def describe_failure(error: Exception) -> Delta:
 class EngineRunner:
     """Drives the engine `core`. Every public method but `step` is safe from any thread.
 
-    The callbacks in `on_delivered` run in the engine's thread, once the sinks have got all deltas of a step. Those in
-    `on_hang` run in the watchdog's thread, and must end the requests, since the engine cannot.
+    The callbacks in `on_delivered` run in the engine's thread, once the sinks have got all deltas of a step.
+    The callbacks in `on_hang` run in the watchdog's thread, and must end the requests, since the engine cannot.
     `expected_times` tells the watchdog how long a step may take.
     """
 
@@ -96,15 +96,18 @@ class EngineRunner:
         core.has_arrivals = lambda: not self._is_idle()
         outlast_idle_silence(core)
         self._reporter = LinkReporter(metrics)
-        self._unread: deque[StageOutput] = deque()
+        self._unpublished_outputs: deque[StageOutput] = deque()
         self._deltas: deque[tuple[Sink, Delta]] = deque()
         self._records: deque[RoundRecord] = deque()
         self._load = (0, 0)
+        """The numbers of running and of waiting requests, as last written to the metrics."""
         self._metrics_due_s = 0.0
         self._busy_wait_s = 0.0
         self._expected_times = expected_times or ExpectedTimes()
-        self._hang: HungError | None = None
-        self._watchdog = Watchdog("the engine", self._give_up, lambda: _find_peer_wait_s(core, self._expected_times))
+        self._hang_error: HungError | None = None
+        self._watchdog = Watchdog(
+            "the engine", self._handle_hang, lambda: _find_peer_wait_s(core, self._expected_times)
+        )
         self.expecting = self._watchdog.expecting
         """A context manager by which a callback of `on_delivered` tells the watchdog how long it should take."""
         self._stop = threading.Event()
@@ -127,8 +130,8 @@ class EngineRunner:
             self._thread.join(timeout=30)
 
     def fail(self, error: Exception) -> None:
-        """End the loop as if a step had raised this, also while it is idle."""
-        self.failure = self._hang or error
+        """End the loop as if a step had raised `error`, also while it is idle."""
+        self.failure = self._hang_error or error
 
     @property
     def alive(self) -> bool:
@@ -142,7 +145,7 @@ class EngineRunner:
 
     @property
     def has_hung(self) -> bool:
-        return self._hang is not None
+        return self._hang_error is not None
 
     @property
     def is_busy(self) -> bool:
@@ -209,27 +212,27 @@ class EngineRunner:
                     assert self.link is not None
                     self.link.collect(round_)
         if self._thread is None or not (has_pass and core.busy):
-            self._publish()  # no STEP is about to follow
+            self._publish()  # no STEP message, which asks a worker for drafts, is about to follow
         return has_pass or core.has_work
 
     def _run(self, progress_deadline_s: float) -> None:
-        end = Delta(finish_reason=FINISH_ABORT)
+        final_delta = Delta(finish_reason=FINISH_ABORT)
         with self._watchdog.watching(progress_deadline_s):
             try:
                 self._serve()
             except Exception as error:
                 self.fail(error)
-                end = describe_failure(error)
+                final_delta = describe_failure(error)
                 is_explained = isinstance(error, GroupBrokenError | DeviceFailedError | HungError | WeightsChangedError)
                 if not is_explained:
                     raise
             finally:
                 with self._watchdog.expecting(EXPECTED_SHUTDOWN_S):
-                    self._shut_down(end)
+                    self._shut_down(final_delta)
 
-    def _give_up(self, error: HungError) -> None:
+    def _handle_hang(self, error: HungError) -> None:
         """Refuse all further work, in the watchdog's thread. If the engine's thread ever returns, its loop ends."""
-        self._hang = error
+        self._hang_error = error
         self.failure = error
         self._inbox.close()
         self._tasks.close()
@@ -310,12 +313,14 @@ class EngineRunner:
         with self._watchdog.expecting(self._expected_times.trial_pass_s):
             return self.core.planner.refine()
 
-    def _shut_down(self, end: Delta) -> None:
+    def _shut_down(self, final_delta: Delta) -> None:
         """Leave no client waiting, whatever ended the loop."""
         self._inbox.close()
         self._tasks.close()
-        self._keep(self.core.shut_down(end))
-        self._deltas += [(event.sink, end) for event in self._inbox.receive(0) if isinstance(event, SubmitRequest)]
+        self._queue_output(self.core.shut_down(final_delta))
+        self._deltas += [
+            (event.sink, final_delta) for event in self._inbox.receive(0) if isinstance(event, SubmitRequest)
+        ]
         self._publish()
         if self.link is not None:
             self.link.close()
@@ -342,11 +347,12 @@ class EngineRunner:
 
     def _run_stage(self, events: Iterable[Event]) -> StageOutput:
         self._watchdog.progress_count += 1
-        return self._keep(self.core.run_stage(events, time.perf_counter_ns()))
+        return self._queue_output(self.core.run_stage(events, time.perf_counter_ns()))
 
-    def _keep(self, output: StageOutput) -> StageOutput:
+    def _queue_output(self, output: StageOutput) -> StageOutput:
+        """Queue the deltas and the round record of a stage for `_publish`, and return `output` unchanged."""
         if output.outbox:
-            self._unread.append(output)
+            self._unpublished_outputs.append(output)
         if output.record is not None:
             self._records.append(output.record)
             self.trace.add(output.record, self.stopwatch.now_s())
@@ -354,15 +360,15 @@ class EngineRunner:
 
     def _publish(self, *, in_round: bool = False) -> None:
         """Write the metrics, and then deliver the deltas, so that a finished client finds its request counted."""
-        while self._unread:
-            self._deltas += self._unread.popleft().deltas
+        while self._unpublished_outputs:
+            self._deltas += self._unpublished_outputs.popleft().deltas
         scheduler = self.core.scheduler
         now_s = self.stopwatch.now_s()
-        load = (len(scheduler.running), len(scheduler.waiting) + len(scheduler.parked) + len(self._inbox))
-        can_wait = in_round and load == self._load and now_s < self._metrics_due_s
+        request_counts = (len(scheduler.running), len(scheduler.waiting) + len(scheduler.parked) + len(self._inbox))
+        can_wait = in_round and request_counts == self._load and now_s < self._metrics_due_s
         try:
             if not can_wait or any(delta.finish_reason for _, delta in self._deltas):
-                self._load = load
+                self._load = request_counts
                 self._metrics_due_s = now_s + METRICS_EVERY_S
                 self._write_metrics()
         finally:

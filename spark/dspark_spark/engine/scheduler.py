@@ -100,6 +100,7 @@ class Scheduler:
         del self._cache
 
     def sequences(self) -> list[Sequence]:
+        """Return the running requests."""
         return [sequence for sequence, _ in self.running.values()]
 
     def list_requests(self) -> list[Sequence]:
@@ -132,9 +133,9 @@ class Scheduler:
 
     def add(self, sequence: Sequence, sink: Sink) -> None:
         """Queue a new request. Raises ValueError for an id that is in use."""
-        name = sequence.request.request_id
-        if name in self.running or self.is_queued(name):
-            raise ValueError(f"request_id {name!r} is running already: give every request its own")
+        request_id = sequence.request.request_id
+        if request_id in self.running or self.is_queued(request_id):
+            raise ValueError(f"request_id {request_id!r} is running already: give every request its own")
         sequence.arrival = next(self._arrivals)
         self._may_start = True
         self._enqueue((sequence, sink))
@@ -206,19 +207,19 @@ class Scheduler:
         return self._waiting_by_id.pop(sequence.request.request_id)
 
     def _start_waiting(self) -> None:
-        # KV entries held for each request that waits for another to compute their shared prefix
-        reserved: list[int] = []
+        # The KV entries that are held for each request that waits until another has computed their shared prefix.
+        reserved_tokens: list[int] = []
         blocked: list[Sequence] = []
-        while (index := len(reserved) + len(blocked)) < len(self.waiting):
+        while (index := len(reserved_tokens) + len(blocked)) < len(self.waiting):
             sequence, _ = self.waiting[index]
             if not _may_overtake(sequence, blocked):
                 break
             # A preempted request overtakes nobody, since it would soon be preempted again.
             was_preempted = sequence.cached_tokens is not None
-            if (blocked and was_preempted) or not self._preempt_for(sequence, reserved):
+            if (blocked and was_preempted) or not self._preempt_for(sequence, reserved_tokens):
                 blocked.append(sequence)
             elif self._cache.should_defer(sequence):
-                reserved.append(self._cache.count_new_cells(sequence, self.sequences()))
+                reserved_tokens.append(self._cache.count_new_cells(sequence, self.sequences()))
             else:
                 self._cache.allocate(sequence)
                 self.running[sequence.request.request_id] = self._dequeue(index)
@@ -228,13 +229,15 @@ class Scheduler:
                     other.times_overtaken += 1
         # Prefill and transfers can lengthen the hit of a waiting request, and so reduce what it needs.
         is_prefilling = not all(other.decoding for other in self.sequences())
-        self._may_start = bool(reserved) or is_prefilling or self._cache.transfers.busy
+        self._may_start = bool(reserved_tokens) or is_prefilling or self._cache.transfers.busy
 
-    def _preempt_for(self, sequence: Sequence, reserved: list[int]) -> bool:
+    def _preempt_for(self, sequence: Sequence, reserved_tokens: list[int]) -> bool:
         """Preempt less urgent requests, if that lets `sequence` run. Return whether it fits now."""
-        protected = [other for other in self.sequences() if other.request.priority <= sequence.request.priority]
-        while self._fits(sequence, reserved, protected):
-            if len(protected) == len(self.running) or self._fits(sequence, reserved, self.sequences()):
+        protected_requests = [
+            other for other in self.sequences() if other.request.priority <= sequence.request.priority
+        ]
+        while self._fits(sequence, reserved_tokens, protected_requests):
+            if len(protected_requests) == len(self.running) or self._fits(sequence, reserved_tokens, self.sequences()):
                 return True
             self._preempt_last()
         return False
@@ -242,12 +245,12 @@ class Scheduler:
     def _fits(self, sequence: Sequence, reserved: list[int], staying: list[Sequence]) -> bool:
         """Return whether a slot and enough KV entries are left beside the `reserved` and `staying` requests."""
         cache = self._cache
-        requests = 1 + len(reserved) + len(staying)
-        if requests > len(cache.free) + len(self.running):
+        request_count = 1 + len(reserved) + len(staying)
+        if request_count > len(cache.free) + len(self.running):
             return False
-        taken_tokens = cache.slots.count_cells(staying) + sum(reserved) + HEADROOM_TOKENS * requests
+        taken_tokens = cache.slots.count_cells(staying) + sum(reserved) + HEADROOM_TOKENS * request_count
         free_tokens = cache.pool.capacity_tokens - taken_tokens
-        if requests == 1 or len(sequence.tokens) <= free_tokens:
+        if request_count == 1 or len(sequence.tokens) <= free_tokens:
             return True
         return cache.count_new_cells(sequence, staying) <= free_tokens
 

@@ -41,7 +41,9 @@ class SequenceCounters:
     target_only_steps: int = 0
     forced: int = 0
     verified: list[int] = field(default_factory=list)
+    """The number of drafts that each round has verified."""
     accepted: list[int] = field(default_factory=list)
+    """The number of drafts that each round has accepted."""
     lookup_verified: int = 0
     lookup_accepted: int = 0
 
@@ -85,6 +87,7 @@ class Sequence:
     last_accepted: int | None = None
     counters: SequenceCounters = field(default_factory=SequenceCounters)
     arrival: int = 0
+    """The request's number in the order of arrival."""
     times_overtaken: int = 0
     """The number of later requests that have started while this one did not fit into the KV pool."""
     parked_length: int = 0
@@ -117,7 +120,7 @@ class Sequence:
     text_tokens: list[int] | None = None
     """`tokens` without the images, or None if there are none. Prompt lookup and draft models read these."""
     image_spans: tuple[ImageSpan, ...] = ()
-    """The spans of all images, of which those that the next chunks need have their embeddings."""
+    """The spans of all images. Only the spans that the next prefill chunks need have their embeddings."""
     missing_image_start: int | None = None
     """The position of the first image that the prefill needs and whose embeddings are not ready."""
     awaits_image: bool = False
@@ -133,6 +136,7 @@ class Sequence:
 
     @property
     def to_prefill(self) -> int:
+        """The number of tokens that the current prefill has yet to compute."""
         return self.prefill_end - self.computed
 
     @property
@@ -147,7 +151,10 @@ class Sequence:
 
     @property
     def max_hit_tokens(self) -> int:
-        """The most tokens that the request may take from the prefix cache. It computes those whose logits it needs."""
+        """The most tokens that the request may take from the prefix cache.
+
+        The request must compute every token whose logits it needs.
+        """
         if self.lost_hit:
             return 0
         return len(self.prompt_logprobs) if self.scores_prompt else len(self.tokens) - 1
@@ -183,7 +190,7 @@ class Sequence:
         return state
 
     def forcing_state(self) -> EditState | None:
-        """Return `edit_state` if a grammar may force tokens. These get no logits, so logprobs rule that out."""
+        """Return `edit_state` if a grammar may force tokens. Forced tokens get no logits, so logprobs forbid them."""
         params = self.request.params
         return None if params.grammar is None or params.logprobs is not None else self.edit_state()
 
@@ -226,37 +233,37 @@ class Sequence:
         max_grammar_drafts: int = 0,
         replaced_token: int | None = None,
     ) -> Delta | Callable[[], Delta]:
-        """Take `accepted` drafts, the token after them, and the tokens that a grammar then leaves no choice about.
+        """Commit the first `accepted` of the `drafted` tokens, then `token`, then any tokens that a grammar forces.
 
         `replaced_token` is the target's own choice, if the server has forced `token` in its place.
 
         The forced tokens are left to the next round if they begin a `grammar_draft` of at most `max_grammar_drafts`.
-        Its pass has to compute them anyway, and can then verify the guess after them too.
+        That round's pass has to compute them anyway, and can then verify the guess after them too.
 
-        Returns what the client gets, cut at a stop. If the ids show that the text goes on, it returns a call that makes
-        this: the next STEP needs no text, and does not wait for it.
+        Returns the client's delta, cut at a stop. If the ids show that the text goes on, it returns a function that
+        builds the delta later. The next request for drafts needs no text, so it need not wait for detokenizing.
         """
-        run = drafted[:accepted]
-        run.append(token)
+        new_tokens = drafted[:accepted]
+        new_tokens.append(token)
         if self.edits is not None:
-            run += self._take_forced_tokens(run, max_grammar_drafts)
-        pushed = None if self.text.try_defer(run) else self.text.push(run)
+            new_tokens += self._take_forced_tokens(new_tokens, max_grammar_drafts)
+        pushed = None if self.text.try_defer(new_tokens) else self.text.push(new_tokens)
         if pushed is not None:
-            del run[pushed.kept_count :]
-        generated = len(self.tokens) - self.prompt_length
-        replacement = None if replaced_token is None else (generated + accepted, replaced_token)
-        self._append_with_replacements(run, (replacement,) if replacement else ())
+            del new_tokens[pushed.kept_count :]
+        generated_count = len(self.tokens) - self.prompt_length
+        replacement = None if replaced_token is None else (generated_count + accepted, replaced_token)
+        self._append_with_replacements(new_tokens, (replacement,) if replacement else ())
         if self.prediction is not None:
             self.prediction.catch_up()  # also without drafts, since `stats` needs its index
-        self.catching_up = len(run) > accepted + 1
+        self.catching_up = len(new_tokens) > accepted + 1
         if self.catching_up:
-            self.counters.forced += len(run) - accepted - 1
+            self.counters.forced += len(new_tokens) - accepted - 1
             self.prefill_end = len(self.tokens)
         if pushed is None:
             return lambda: self._build_delta(
-                PushedText(len(run), self.text.decode_deferred()), run, accepted, logprobs, replacement
+                PushedText(len(new_tokens), self.text.decode_deferred()), new_tokens, accepted, logprobs, replacement
             )
-        return self._build_delta(pushed, run, accepted, logprobs, replacement)
+        return self._build_delta(pushed, new_tokens, accepted, logprobs, replacement)
 
     def resume(self, token_ids: list[int], replacements: Iterable[tuple[int, int]]) -> None:
         """Take the tokens that another replica has committed, as if this request had been preempted after them.
@@ -270,47 +277,55 @@ class Sequence:
         self.prefill_end = len(self.tokens)
         self.round = len(token_ids)  # each earlier round has committed a token, so none of their keys is used again
 
-    def _append(self, run: list[int]) -> None:
-        self.tokens += run
+    def _append(self, new_tokens: list[int]) -> None:
+        self.tokens += new_tokens
         if self.text_tokens is not None:
-            self.text_tokens += run
-        for committed in run if self.token_forcer is not None else ():
+            self.text_tokens += new_tokens
+        for committed in new_tokens if self.token_forcer is not None else ():
             self.token_forcer = self.token_forcer and self.token_forcer.after(committed)
 
-    def _append_with_replacements(self, run: list[int], replacements: Iterable[tuple[int, int]]) -> None:
-        """Append `run`, and tell the forcer which tokens it has replaced. Each pair is a `Delta.replacement`."""
+    def _append_with_replacements(self, new_tokens: list[int], replacements: Iterable[tuple[int, int]]) -> None:
+        """Append `new_tokens`, and tell the forcer which tokens it has replaced. Each pair is a `Delta.replacement`."""
         for index, token in replacements:
             count_before = index - (len(self.tokens) - self.prompt_length)
-            self._append(run[:count_before])
-            run = run[count_before:]
+            self._append(new_tokens[:count_before])
+            new_tokens = new_tokens[count_before:]
             if self.token_forcer is not None:
                 self.token_forcer, self.edits = after_replacement(self.token_forcer, self.edit_state(), token, index)
-        self._append(run)
+        self._append(new_tokens)
 
     def _build_delta(
         self,
         pushed: PushedText,
-        kept: list[int],
+        kept_tokens: list[int],
         accepted: int,
         logprobs: tuple[TokenLogprob, ...],
         replacement: tuple[int, int] | None,
     ) -> Delta:
-        scores = tuple(self.prompt_logprobs)
+        prompt_logprobs = tuple(self.prompt_logprobs)
         self.prompt_logprobs.clear()
-        from_draft = ((True,) * accepted + (False,) * len(kept))[: len(kept)]
-        end = (pushed.finish_reason, pushed.stop_reason, None, False, NO_STATS)
-        rest = (self.cached_tokens or 0, None, None, replacement)
-        return Delta(pushed.text, tuple(kept), from_draft, *end, logprobs[: len(kept)], scores, *rest)
+        from_draft = ((True,) * accepted + (False,) * len(kept_tokens))[: len(kept_tokens)]
+        finish_fields = (pushed.finish_reason, pushed.stop_reason, None, False, NO_STATS)
+        remaining_fields = (self.cached_tokens or 0, None, None, replacement)
+        return Delta(
+            pushed.text,
+            tuple(kept_tokens),
+            from_draft,
+            *finish_fields,
+            logprobs[: len(kept_tokens)],
+            prompt_logprobs,
+            *remaining_fields,
+        )
 
-    def _take_forced_tokens(self, run: list[int], max_grammar_drafts: int) -> list[int]:
-        """Return the forced tokens to commit after `run`, which are none if they begin the new `grammar_draft`."""
+    def _take_forced_tokens(self, new_tokens: list[int], max_grammar_drafts: int) -> list[int]:
+        """Return the forced tokens to commit after `new_tokens`, or none if they begin the new `grammar_draft`."""
         if (state := self.forcing_state()) is None:
             return []
-        for token in run:
+        for token in new_tokens:
             state = state.after(token)
-        forced = state.forced(min(MAX_FORCED_TOKENS, self.text.remaining - len(run)))
+        forced = state.forced(min(MAX_FORCED_TOKENS, self.text.remaining - len(new_tokens)))
         self.grammar_draft = []
-        if 0 < len(forced) < min(max_grammar_drafts, self.depth_limit() - len(run)):
+        if 0 < len(forced) < min(max_grammar_drafts, self.depth_limit() - len(new_tokens)):
             self.grammar_draft = make_grammar_draft(state, forced, self.text.tokenizer)
         return [] if self.grammar_draft else forced
 
@@ -324,7 +339,10 @@ def new_sequence(
     suppressed: Iterable[int] = (),
     images: ImageLayout = NO_IMAGES,
 ) -> Sequence:
-    """Make the sequence of a request. Raises ValueError for one that the endpoint should not have let through."""
+    """Make the sequence of a request. Raises ValueError for a request that the endpoint should have refused.
+
+    `vocab` is the size of the vocabulary, and `suppressed` has the token ids that the target must never generate.
+    """
     params = request.params
     prompt = request.prompt_ids
     if not 0 < len(prompt) < max_context:
@@ -337,7 +355,7 @@ def new_sequence(
         raise ValueError(f"logprob_token_ids has a token id outside the vocabulary of {vocab}")
     # A request that only scores has no use for drafts, and taps would limit its hit to whole blocks.
     request = replace(request, speculate=False) if _only_scores(params) else request
-    budget = replace(params, max_tokens=min(params.max_tokens, max_context - len(prompt)))
+    capped_params = replace(params, max_tokens=min(params.max_tokens, max_context - len(prompt)))
     tokens = images.fill_image_tokens(prompt, vocab, tokenizer.eos_ids)
     text_tokens = images.remove_image_tokens(prompt) if images else tokens
     text_request = replace(request, prompt_ids=tuple(text_tokens)) if images else request
@@ -345,7 +363,7 @@ def new_sequence(
         request=request,
         slot=NO_SLOT,
         policy=sampling_policy(params),
-        text=TextStream(tokenizer, budget, tokenizer.eos_ids),
+        text=TextStream(tokenizer, capped_params, tokenizer.eos_ids),
         seed=request_seed(params.seed, request.choice),
         tokens=tokens,
         context_limit=max_context,
@@ -419,7 +437,7 @@ def first_edits(
 def after_replacement(
     forcer: TokenForcer, edits: EditState | None, token: int, generated: int
 ) -> tuple[TokenForcer, EditState | None]:
-    """Return both states once `forcer` has replaced the `token` that the target chose after `generated` others."""
+    """Return the forcer and the logit edits after `forcer` has replaced the target's `token` at index `generated`."""
     earlier_ban = edits.token_ban if edits else None
     forcer, ban = forcer.replacing(token, earlier_ban)
     return forcer, edits if ban is None or ban is earlier_ban else with_token_ban(edits, ban, generated)
@@ -428,8 +446,9 @@ def after_replacement(
 def request_seed(seed: int | None, choice: int = 0) -> int:
     """The request's 64-bit key: fresh random bits, the user's seed, or for further choices a hash of it.
 
-    Not seed + choice, which is the first choice of another seed. Nor the keys' field for the choice: with a key of its
-    own a choice is a request like any other, for the audit and for the early stop too.
+    `seed + choice` would not do, because it equals the first choice of another seed.
+    The choice field of `Keys` is not used either. With a separate seed, a choice is a request like any other, for the
+    audit and for the early stop too.
     """
     if seed is None:
         return secrets.randbits(64) - (1 << 63)

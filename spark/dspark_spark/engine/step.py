@@ -138,10 +138,10 @@ class EngineStep:
             proposal = outcome.proposal
             if proposal is None or proposal.from_lookup:
                 continue
-            judged = min(outcome.accepted + 1, len(proposal.tokens))
-            judged_drafts += judged
-            rejections += judged - outcome.accepted
-            expected_rejections += sum(1 - confidence for confidence in proposal.confidences[:judged])
+            judged_count = min(outcome.accepted + 1, len(proposal.tokens))
+            judged_drafts += judged_count
+            rejections += judged_count - outcome.accepted
+            expected_rejections += sum(1 - confidence for confidence in proposal.confidences[:judged_count])
         return StepSample(
             step_s=sum(laps.values()),
             target_s=target_s,
@@ -156,7 +156,7 @@ class EngineStep:
         )
 
     def decide(self, method: RejectionMethod) -> None:
-        """Find the outcome of every request that samples. Commits nothing."""
+        """Fill `outcomes` with the tokens that each request that samples will commit. This commits nothing."""
         assert self.result is not None
         if self.result.best is None:
             self._verify_in_place(self.result, method)
@@ -196,11 +196,11 @@ class EngineStep:
         sequence = outcome.sequence
         proposal = outcome.proposal
         logits = self.result.logits
-        best = self.result.best
+        argmax_ids = self.result.best
         drafts = proposal.tokens if proposal else ()
         # The pass may have found each argmax already. It gives -1 where the maximum is not finite.
-        if best is not None and sequence.edits is None and sequence.greedy and -1 not in best[rows]:
-            verdict: RoundVerdict | None = verify_greedy(best[rows], drafts)
+        if argmax_ids is not None and sequence.edits is None and sequence.greedy and -1 not in argmax_ids[rows]:
+            verdict: RoundVerdict | None = verify_greedy(argmax_ids[rows], drafts)
         else:
             verdict = self.verdicts.get(sequence.slot)
         try:
@@ -227,6 +227,6 @@ class EngineStep:
         self.outcomes.append(outcome)
 
 
-def _count_saved_steps(sequence: Sequence, accepted: Tokens[int]) -> int:
+def _count_saved_steps(sequence: Sequence, accepted_drafts: Tokens[int]) -> int:
     state = sequence.forcing_state()
-    return len(accepted) if state is None else list_saving_drafts(state, accepted).count(True)
+    return len(accepted_drafts) if state is None else list_saving_drafts(state, accepted_drafts).count(True)

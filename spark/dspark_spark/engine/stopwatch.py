@@ -26,7 +26,7 @@ class LapStopwatch:
         return self._now_s
 
     def advance(self, now_s: float) -> None:
-        """End the lap that runs."""
+        """Charge the time since the last `advance` to the running lap, and end that lap."""
         if self.lap is not None:
             self._laps[self.lap] = self._laps.get(self.lap, 0.0) + now_s - self._now_s
         self.lap = None
@@ -34,10 +34,10 @@ class LapStopwatch:
 
     def split(self, name: str, part: str, seconds: float) -> float:
         """Move `seconds` of the lap `name`, at most all of it, to a lap `part`. Returns the seconds that are left."""
-        moved = min(seconds, self._laps[name])
-        self._laps[part] = self._laps.get(part, 0.0) + moved
-        self._laps[name] -= moved
-        return seconds - moved
+        moved_s = min(seconds, self._laps[name])
+        self._laps[part] = self._laps.get(part, 0.0) + moved_s
+        self._laps[name] -= moved_s
+        return seconds - moved_s
 
     def end(self) -> dict[str, float]:
         """End the step, and return its laps."""

@@ -111,9 +111,10 @@ def excuse_waits(target: Target, watchdog: Watchdog) -> None:
 
 
 def outlast_idle_silence(core: Engine) -> None:
-    """Keep a machine that falls silent during work for which no client waits, such as a trial pass or an offload.
+    """Let the target wait for a silent machine beyond the step deadline, for as long as no client waits.
 
-    Losing it would cost all cached prefixes. The step deadline begins when a request arrives, or the engine is stopped.
+    A machine may fall silent during idle work, such as a timing pass or an offload. Losing the machine would cost all
+    cached prefixes. The step deadline begins when a request arrives, or the engine is stopped.
     """
     if isinstance(core.model, PatientTarget):
         core.model.outlast_silence_while(lambda: not (core.busy or core.has_arrivals()))

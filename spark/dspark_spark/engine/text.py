@@ -40,6 +40,8 @@ class IncrementalDetokenizer:
     A byte-level token may hold part of a character: its bytes wait until the character is complete. Bytes
     that can never become a character turn into U+FFFD, exactly as ``bytes.decode("utf-8", "replace")`` of
     the whole would do.
+
+    `shown` maps the special tokens that must appear in the text to their bytes. Other special tokens have no text.
     """
 
     def __init__(self, tokenizer: ByteTokenizer, shown: Mapping[int, bytes] | None = None) -> None:
@@ -52,7 +54,7 @@ class IncrementalDetokenizer:
         return self._decoder.decode(self._shown.get(token_id) or self._tokenizer.decode_bytes((token_id,)))
 
     def push_all(self, token_ids: Sequence[int]) -> str:
-        """`push` of each, joined."""
+        """Push all tokens, and return the text that they complete."""
         if self._shown:
             return "".join(map(self.push, token_ids))
         return self._decoder.decode(self._tokenizer.decode_bytes(token_ids))
@@ -110,33 +112,33 @@ class StopScanner:
 
         Raises ValueError for an empty stop string, which would match everywhere.
         """
-        self._include = include
-        ordered = sorted(stops, key=len, reverse=True)
-        if "" in ordered:
+        self._releases_match = include
+        longest_first = sorted(stops, key=len, reverse=True)
+        if "" in longest_first:
             raise ValueError("stop: a stop string must not be empty; remove it")
-        self._matchers = [StopMatcher(stop) for stop in ordered]
-        self._held = ""
+        self._matchers = [StopMatcher(stop) for stop in longest_first]
+        self._held_text = ""
 
     def push(self, text: str) -> tuple[str, str | None]:
         """Returns (text to release, stop string that matched or None). After a match the scanner is spent."""
         if not self._matchers:
             return text, None
-        window = self._held + text
-        for end, char in enumerate(text, start=len(self._held) + 1):
+        window = self._held_text + text
+        for end, char in enumerate(text, start=len(self._held_text) + 1):
             stop = self._step(char)
             if stop is not None:
-                self._held = ""
-                return window[: end if self._include else end - len(stop)], stop
-        if self._include:
+                self._held_text = ""
+                return window[: end if self._releases_match else end - len(stop)], stop
+        if self._releases_match:
             return text, None
         cut = len(window) - max(matcher.matched for matcher in self._matchers)
-        self._held = window[cut:]
+        self._held_text = window[cut:]
         return window[:cut], None
 
     def flush(self) -> str:
         """Return the text that is held back, and start anew. Call it where no stop string can continue."""
-        held = self._held
-        self._held = ""
+        held = self._held_text
+        self._held_text = ""
         for matcher in self._matchers:
             matcher.matched = 0
         return held
@@ -162,20 +164,21 @@ class PushedText(NamedTuple):
 class TextStream:
     """The text side of one request, from its first committed token to its end.
 
-    Order of the rules for each token: EOS (unless `ignore_eos`), stop token id, stop string, then the
-    budget; so a stop beats `max_tokens` when the same token brings both. The token that ends the text
-    counts, its own text is not released (EOS, stop token id) or is cut before the stop string;
-    `include_stop_str_in_output` releases stop tokens and stop strings.
+    Each token is checked in this order: EOS (unless `ignore_eos`), stop token id, stop string, `max_tokens`.
+    So a stop wins over `max_tokens` when the same token brings both.
+
+    The token that ends the text counts as generated. The text of EOS or of a stop token is not released, and a stop
+    string is cut off. `include_stop_str_in_output` releases stop tokens and stop strings.
     """
 
     def __init__(
         self, tokenizer: ByteTokenizer, params: SamplingParams, eos_ids: Iterable[int], already: int = 0
     ) -> None:
-        """Start a stream. One that is rebuilt gets the number of tokens that were `already` counted."""
+        """Start a stream. For a stream that is rebuilt, `already` is the number of tokens counted so far."""
         self.tokenizer = tokenizer
         self._detokenizer = IncrementalDetokenizer(tokenizer, params.shown_tokens)
         self._scanner = StopScanner(params.stop, params.include_stop_str_in_output)
-        self._scope = params.stop_scope() if params.stop and params.stop_scope else None
+        self._stop_scope = params.stop_scope() if params.stop and params.stop_scope else None
         self._shows_stop = params.include_stop_str_in_output
         self._eos_ids = frozenset() if params.ignore_eos else frozenset(eos_ids)
         self._stop_ids = frozenset(params.stop_token_ids)
@@ -221,11 +224,11 @@ class TextStream:
             return PushedText(len(token_ids), self.decode_deferred())
         released = [self.decode_deferred()]
         for kept_count, token_id in enumerate(token_ids, start=1):
-            step = self._take(token_id)
-            released.append(step.text)
-            if step.finish_reason is not None:
+            token_result = self._take(token_id)
+            released.append(token_result.text)
+            if token_result.finish_reason is not None:
                 self.finished = True
-                return PushedText(kept_count, "".join(released), step.finish_reason, step.stop_reason)
+                return PushedText(kept_count, "".join(released), token_result.finish_reason, token_result.stop_reason)
         return PushedText(len(token_ids), "".join(released))
 
     def flush(self) -> str:
@@ -236,14 +239,15 @@ class TextStream:
         return self._end(self.decode_deferred(), FINISH_LENGTH, None).text
 
     def _take(self, token_id: int) -> PushedText:
+        """Count and decode one token, and check whether it ends the text."""
         self.token_count += 1
         if token_id in self._eos_ids:
             return self._end("", FINISH_STOP, None)
         if token_id in self._stop_ids and not self._shows_stop:
             return self._end("", FINISH_STOP, token_id)
-        text, matched = self._scan(self._detokenizer.push(token_id), False)
-        if matched is not None:
-            return PushedText(1, text, FINISH_STOP, matched)
+        text, matched_stop = self._scan(self._detokenizer.push(token_id), False)
+        if matched_stop is not None:
+            return PushedText(1, text, FINISH_STOP, matched_stop)
         if token_id in self._stop_ids:
             return self._end(text, FINISH_STOP, token_id)
         if self.token_count >= self._max_tokens:
@@ -252,19 +256,21 @@ class TextStream:
 
     def _scan(self, text: str, is_last: bool) -> tuple[str, str | None]:
         """Scan text as `StopScanner.push` does, but match only within the spans in which stop strings count."""
-        if self._scope is None:
+        if self._stop_scope is None:
             return self._scanner.push(text)
         released = ""
-        for stretch, counts in self._scope(text, is_last):
-            shown, matched = self._scanner.push(stretch) if counts else (self._scanner.flush() + stretch, None)
-            released += shown
-            if matched is not None:
-                return released, matched
+        for span_text, stops_apply in self._stop_scope(text, is_last):
+            released_part, matched_stop = (
+                self._scanner.push(span_text) if stops_apply else (self._scanner.flush() + span_text, None)
+            )
+            released += released_part
+            if matched_stop is not None:
+                return released, matched_stop
         return released, None
 
     def _end(self, text: str, reason: str, stop_reason: int | None) -> PushedText:
         """End the text and release what waits; an unfinished character may itself complete a stop string."""
-        tail, matched = self._scan(self._detokenizer.flush(), True)
-        if matched is not None:
-            return PushedText(1, text + tail, FINISH_STOP, matched)
+        tail, matched_stop = self._scan(self._detokenizer.flush(), True)
+        if matched_stop is not None:
+            return PushedText(1, text + tail, FINISH_STOP, matched_stop)
         return PushedText(1, text + tail + self._scanner.flush(), reason, stop_reason)

@@ -51,8 +51,8 @@ _REMEDIES = {
 
 def explain_wrong_route(path: str, model_name: str, kind: ModelKind) -> ApiError:
     """Return the refusal of a route that only other kinds of model have. Clients would retry a 501."""
-    needed = " or ".join(other.value for other in ModelKind if path not in REFUSED_PATHS[other])
-    message = f"{path} needs {needed}, and {model_name!r} is {kind.value}; {_REMEDIES[kind]}"
+    needed_kinds = " or ".join(other.value for other in ModelKind if path not in REFUSED_PATHS[other])
+    message = f"{path} needs {needed_kinds}, and {model_name!r} is {kind.value}; {_REMEDIES[kind]}"
     return ApiError(404, message, code="unsupported_route")
 
 
@@ -64,9 +64,9 @@ def is_only_checked(request: Request) -> bool:
 
 def check_priority(settings: EndpointSettings, priority: int | None) -> None:
     """Raise ApiError 400 for a request that is more urgent than the server allows."""
-    lowest = settings.min_priority
-    if lowest is not None and (priority or 0) < lowest:
-        raise bad_request(f"priority: this server allows {lowest} or more", "priority")
+    min_priority = settings.min_priority
+    if min_priority is not None and (priority or 0) < min_priority:
+        raise bad_request(f"priority: this server allows {min_priority} or more", "priority")
 
 
 def model_names(engine: EngineStatus, settings: EndpointSettings) -> tuple[str, ...]:
@@ -74,16 +74,16 @@ def model_names(engine: EngineStatus, settings: EndpointSettings) -> tuple[str, 
     return (engine.model_name, *settings.model_aliases)
 
 
-def checked_model(engine: EngineStatus, settings: EndpointSettings, asked: str | None) -> str:
+def checked_model(engine: EngineStatus, settings: EndpointSettings, requested_name: str | None) -> str:
     """Return the model name for the answer. Raises ApiError 404 for a name that this server does not serve."""
-    if not asked:
+    if not requested_name:
         return engine.model_name
     if not settings.checks_model_names:
-        return asked
-    spelling = asked.casefold()
+        return requested_name
+    spelling = requested_name.casefold()
     if spelling in map(str.casefold, model_names(engine, settings)) or spelling in settings.model_spellings:
-        return asked
-    message = f"the model {clip(asked)!r} does not exist; this server has {engine.model_name!r}"
+        return requested_name
+    message = f"the model {clip(requested_name)!r} does not exist; this server has {engine.model_name!r}"
     raise ApiError(404, message, param="model", code="model_not_found")
 
 

@@ -86,7 +86,7 @@ def build_app(
 
 
 def model_app(routes: list[Route], service: StatusRoutes, weights_digest: object = None) -> Starlette:
-    """Return the application of one model: its `routes`, those that every kind has, and refusals of the others."""
+    """Return one model's application: `routes`, the status routes, and refusals of other model kinds' routes."""
     routes = [*routes, *_status_routes(service)]
     docs = ApiDocs([route for route in routes if route.include_in_schema], service.settings)
     for path in REFUSED_PATHS[service.kind]:
@@ -98,7 +98,7 @@ def model_app(routes: list[Route], service: StatusRoutes, weights_digest: object
 def guarded_app(routes: list[Route], settings: EndpointSettings, weights_digest: object = None) -> Starlette:
     """Return an application that serves `routes` behind the checks of hosts, origins, keys and limits.
 
-    `weights_digest` is the engine's fact of that name. A stream moves only between replicas that agree in it.
+    `weights_digest` identifies the model's weights. A stream moves only between replicas with the same digest.
     """
     return Starlette(
         routes=routes,
@@ -159,9 +159,9 @@ def _middleware(settings: EndpointSettings, weights_digest: object) -> list[Midd
     if origins:
         stack = [Middleware(OriginHeaders, origins=origins), *stack, Middleware(CorsPreflights, origins=origins)]
     if settings.asks_for_key:
-        file = KeyFile(settings.api_key_file) if settings.api_key_file else None
+        key_file = KeyFile(settings.api_key_file) if settings.api_key_file else None
         keys = key_digests(settings.api_key or ())
-        stack.append(Middleware(ApiKeyGuard, file=file, keys=keys, open_paths=paths_without_key(settings)))
+        stack.append(Middleware(ApiKeyGuard, file=key_file, keys=keys, open_paths=paths_without_key(settings)))
     if settings.router_secret:
         stack.append(Middleware(JournalIntake, secret=settings.router_secret, weights_digest=weights_digest))
     return [

@@ -44,7 +44,7 @@ class MediaHandling(Enum):
 class _BodyBuffer:
     """Collects a body of at most `max_bytes`.
 
-    A large one moves to a mapping of its own, whose pages take memory only once they are written. On the heap it would
+    A large body moves to an anonymous mapping, whose pages take memory only once they are written. On the heap it would
     leave holes as it grows, and the server tunes malloc to keep what is freed.
     """
 
@@ -77,7 +77,10 @@ async def read_model[Model: StrictModel](
     *,
     media: MediaHandling = MediaHandling.NONE,
 ) -> Model:
-    """Parse the body as `model`. Raises ApiError 400, 413, 415 or 503."""
+    """Parse the body as `model`. Raises ApiError 400, 413, 415 or 503.
+
+    `refusals` has the route's unsupported fields, which are accepted only with a value that has no effect.
+    """
     _, fields = await read_json(request, max_bytes, media)
     return await preparation.run_if_large(lambda: validate_fields(model, without_refusals(fields, refusals or {})))
 
@@ -119,14 +122,18 @@ async def ignored_headers(model: BaseModel, ignored_fields: Sequence[str] = ()) 
     """
     unknown_names = await preparation.run_if_large(_list_unknown_names, model, ignored_fields)
     names = [*ignored_fields[:_MAX_IGNORED_NAMES], *unknown_names]
-    shown = [_header_safe(name) for name in names[:_MAX_IGNORED_NAMES]]
-    return {IGNORED_HEADER: ", ".join(shown)} if shown else {}
+    listed_names = [_header_safe(name) for name in names[:_MAX_IGNORED_NAMES]]
+    return {IGNORED_HEADER: ", ".join(listed_names)} if listed_names else {}
 
 
 def _list_unknown_names(model: BaseModel, ignored_fields: Sequence[str]) -> list[str]:
     """Return the paths of the first unknown fields that are not within an ignored one."""
-    within = tuple(f"{path}." for path in ignored_fields[:_MAX_IGNORED_NAMES])
-    return list(islice((name for name in _unknown_names(model, "") if not name.startswith(within)), _MAX_IGNORED_NAMES))
+    ignored_prefixes = tuple(f"{path}." for path in ignored_fields[:_MAX_IGNORED_NAMES])
+    return list(
+        islice(
+            (name for name in _unknown_names(model, "") if not name.startswith(ignored_prefixes)), _MAX_IGNORED_NAMES
+        )
+    )
 
 
 def _unknown_names(model: BaseModel, prefix: str) -> Iterator[str]:
@@ -136,9 +143,9 @@ def _unknown_names(model: BaseModel, prefix: str) -> Iterator[str]:
         if isinstance(value, dict) and isinstance(next(iter(value.values()), None), BaseModel):
             for key, item in value.items():
                 yield from _unknown_names(item, f"{prefix}{name}.{key}.")
-        # A list is of one kind; most are of ids, and may be long.
-        models = isinstance(value, list) and bool(value) and isinstance(value[0], BaseModel)
-        items = value if models else [value]
+        # The first item shows the type of all. Most lists hold token ids, and may be too long to scan.
+        is_model_list = isinstance(value, list) and bool(value) and isinstance(value[0], BaseModel)
+        items = value if is_model_list else [value]
         for index, item in enumerate(items):
             if isinstance(item, BaseModel):
                 path = f"{name}[{index}]" if isinstance(value, list) else name
@@ -152,18 +159,18 @@ def _header_safe(name: str) -> str:
 def _require_json(request: Request) -> None:
     media_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
     if media_type != "application/json":
-        seen = clip(media_type) or "none"
-        raise ApiError(415, f"content type {seen}: send application/json", code="unsupported_media_type")
+        received_type = clip(media_type) or "none"
+        raise ApiError(415, f"content type {received_type}: send application/json", code="unsupported_media_type")
 
 
 async def read_body(request: Request, max_bytes: int) -> memoryview:
     """Return the body as it was sent. Raises ApiError 413 or 503."""
-    declared = request.headers.get("content-length", "")
+    content_length = request.headers.get("content-length", "")
     share = body_share(request.scope)
-    if declared.isdecimal():
-        if int(declared) > max_bytes:
+    if content_length.isdecimal():
+        if int(content_length) > max_bytes:
             raise too_large(max_bytes)
-        max_bytes = int(declared)
+        max_bytes = int(content_length)
         share.check(max_bytes)
     body = _BodyBuffer(max_bytes)
     async for piece in request.stream():
@@ -186,26 +193,30 @@ async def _decompress(request: Request, compressed: memoryview, coding: str, max
 
 
 def _first_problem(model: type[BaseModel], error: ValidationError) -> ApiError:
-    """The first wrong value, with what its field takes; never pydantic's words, which have names of classes."""
+    """Return a 400 for the first wrong value. It avoids pydantic's message, which names internal classes."""
     problems = error.errors(include_url=False, include_input=False, include_context=False)
     # A wrong `type` explains whatever else its object lacks.
-    problem = next((one for one in problems if one["loc"] == (*problems[0]["loc"][:-1], "type")), problems[0])
+    problem = next(
+        (candidate for candidate in problems if candidate["loc"] == (*problems[0]["loc"][:-1], "type")), problems[0]
+    )
     param = clip(path_of(problem["loc"]))
-    allowed = _allowed(model, problem["loc"])
+    allowed = _describe_allowed_values(model, problem["loc"])
     if problem["type"] == "missing":
         return bad_request(f"{param}: missing; give {allowed}", param, "missing_parameter")
     return bad_request(f"{param}: give {allowed}", param)
 
 
-def _allowed(model: type[BaseModel] | None, location: Sequence[str | int]) -> str:
-    """The description of the innermost field on the way."""
+def _describe_allowed_values(model: type[BaseModel] | None, location: Sequence[str | int]) -> str:
+    """Return the description of the innermost field on the path `location`, which says what the field takes."""
     allowed = "an object"
     is_client_key = False
     for name in location:
         if is_client_key:
             is_client_key = False
         elif isinstance(name, str) and model is not None:
-            field = next(one for key, one in model.model_fields.items() if name == (one.alias or key))
+            field = next(
+                field_info for key, field_info in model.model_fields.items() if name == (field_info.alias or key)
+            )
             allowed = field.description or "another value"
             model = _model_in(field.annotation)
             is_client_key = get_origin(field.annotation) is dict

@@ -18,7 +18,7 @@ from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.requests.errors import unavailable
 
 SMALL_BODY_BYTES = 256 * 1024
-"""The size up to which a body is always admitted. `max_requests` bounds the sum of these."""
+"""The size up to which a body is always admitted. `max_requests` bounds the total size of such bodies."""
 
 _SHARE_KEY = "dspark.body_share"
 

@@ -74,13 +74,13 @@ class ChatJobs:
         reasoning = self._reasoning_start(conversation, prompt.ids, constrained=constraint is not None)
         grammar, header_gaps = await self._allow_reasoning(answer_grammar, selection, reasoning)
         gaps += header_gaps
-        budget, ignored = self._reasoning_limit(fields, conversation, reasoning)
-        names = [tool.name for tool in selection.allowed] if selection else []
+        budget_tokens, ignored_fields = self._reasoning_limit(fields, conversation, reasoning)
+        tool_names = [tool.name for tool in selection.allowed] if selection else []
         must_call = selection is not None and selection.required
-        token_forcer = make_reasoning_budget(reasoning, budget, must_call, names, params.ignore_eos)
+        token_forcer = make_reasoning_budget(reasoning, budget_tokens, must_call, tool_names, params.ignore_eos)
         limits_free_text = token_forcer is not None and token_forcer.has_limit and constraint is None
         output_spec = OutputSpec(reasoning=reasoning, budget=token_forcer if limits_free_text else None)
-        shown = dict(params.shown_tokens)
+        shown_tokens = dict(params.shown_tokens)
         if selection is not None:
             # In an answer that is JSON, a marker is part of a string.
             call_format = (
@@ -92,38 +92,41 @@ class ChatJobs:
                 selection=selection,
                 kinds=await parameter_kinds(self.adapter, selection),
             )
-            shown |= self.adapter.shown_tokens
-        shown |= reasoning.parser.special_markers if reasoning else {}
-        scope = output_spec.stop_scope if selection or reasoning else None
+            shown_tokens |= self.adapter.shown_tokens
+        shown_tokens |= reasoning.parser.special_markers if reasoning else {}
+        stop_scope = output_spec.stop_scope if selection or reasoning else None
         params = replace(
             params,
             grammar=grammar,
-            shown_tokens=shown,
-            stop_scope=scope,
+            shown_tokens=shown_tokens,
+            stop_scope=stop_scope,
             token_forcer=token_forcer,
             token_ban=make_reopening_ban(output_spec.budget, params.max_tokens, output_spec.calls),
         )
-        return ChatJob([prompt], params, [*ignored, *gaps.ignored], output_spec, gaps.checks)
+        return ChatJob([prompt], params, [*ignored_fields, *gaps.ignored], output_spec, gaps.checks)
 
     def _reasoning_limit(
         self, fields: GenerationFields, conversation: Conversation, reasoning: RequestReasoning | None
     ) -> tuple[int | None, list[str]]:
         """Return the reasoning budget in tokens, and the request fields that have no effect."""
-        asked = fields.reasoning_token_limit()
-        path, effort = conversation.effort
-        ignored = conversation.ignored(self.adapter)
+        requested_limit = fields.reasoning_token_limit()
+        effort_path, effort = conversation.effort
+        ignored_fields = conversation.ignored(self.adapter)
         if self.reasoning_parser is None:
-            return None, ignored if fields.thinking_token_budget is None else [*ignored, "thinking_token_budget"]
-        if asked is not None:
-            return asked, ignored
+            return None, ignored_fields if fields.thinking_token_budget is None else [
+                *ignored_fields,
+                "thinking_token_budget",
+            ]
+        if requested_limit is not None:
+            return requested_limit, ignored_fields
         switches = self.adapter.switches
         enable_reasoning = switches.is_enabled(conversation.enable_reasoning, conversation.variables)
         if enable_reasoning is False and reasoning is not None and reasoning.start.phase is Phase.REASONING:
-            return 0, ignored  # the template has no switch, and opens reasoning regardless
+            return 0, ignored_fields  # the template has no switch, and opens reasoning regardless
         # A model whose template takes the effort was trained to follow it, and needs no budget.
         if effort in EFFORT_TOKENS and effort not in switches.efforts:
-            return EFFORT_TOKENS[effort], [one for one in ignored if one != path]
-        return None if enable_reasoning and not switches.budget else switches.budget, ignored
+            return EFFORT_TOKENS[effort], [field_path for field_path in ignored_fields if field_path != effort_path]
+        return None if enable_reasoning and not switches.budget else switches.budget, ignored_fields
 
     async def _render_to_fit(
         self,
@@ -154,16 +157,18 @@ class ChatJobs:
         return compiled, compiled.gaps
 
     async def _allow_reasoning(
-        self, answer: GrammarState | None, selection: ToolSelection | None, reasoning: RequestReasoning | None
+        self, answer_grammar: GrammarState | None, selection: ToolSelection | None, reasoning: RequestReasoning | None
     ) -> tuple[GrammarState | None, SchemaGaps]:
         """Return the grammar of the whole output, and what it does not enforce of the calls in message headers."""
         match reasoning:
-            case RequestReasoning(ChannelReasoningParser() as channel_parser, start) if answer or selection:
-                in_header = selection if self.adapter.call_format.in_header else None
-                return await message_grammar(self.engine, channel_parser, start, self.adapter, in_header, answer)
-            case RequestReasoning(MarkerReasoningParser() as tag_parser, start) if answer:
-                return tag_parser.before(start, answer), SchemaGaps()
-        return answer, SchemaGaps()
+            case RequestReasoning(ChannelReasoningParser() as channel_parser, start) if answer_grammar or selection:
+                header_tools = selection if self.adapter.call_format.in_header else None
+                return await message_grammar(
+                    self.engine, channel_parser, start, self.adapter, header_tools, answer_grammar
+                )
+            case RequestReasoning(MarkerReasoningParser() as tag_parser, start) if answer_grammar:
+                return tag_parser.before(start, answer_grammar), SchemaGaps()
+        return answer_grammar, SchemaGaps()
 
     def render(
         self,
@@ -173,32 +178,32 @@ class ChatJobs:
         constraint: Constraint | None,
     ) -> TokenizedPrompt:
         """Return the prompt alone, which needs no grammar to be compiled. Raises ApiError 400."""
-        context = self.engine.max_context
+        max_context = self.engine.max_context
         if constraint is not None:
             conversation = replace(conversation, answer_schema=constraint.schema)
         if conversation.drops_oldest:
-            conversation = conversation.truncate_history(self.tokenizer, self.adapter, context, params)
+            conversation = conversation.truncate_history(self.tokenizer, self.adapter, max_context, params)
 
         def render(rendered: Conversation) -> TokenizedPrompt:
             return rendered.render(
-                self.tokenizer, self.adapter, TextLimit(context, rendered.param, fields.truncated_side())
+                self.tokenizer, self.adapter, TextLimit(max_context, rendered.param, fields.truncated_side())
             )
 
         prompt = render(conversation)
         if self.tool_share_warning is not None:
-            self.tool_share_warning.check(conversation, len(prompt.ids), context, render)
+            self.tool_share_warning.check(conversation, len(prompt.ids), max_context, render)
         if fields.truncated_side() == "right":
             # The prompt's end decides whether the answer begins as reasoning, so that must be read after the cut.
-            return truncate_prompt(prompt, fields, params, context)
+            return truncate_prompt(prompt, fields, params, max_context)
         return prompt
 
     def _reasoning_start(self, conversation: Conversation, prompt: Ids, constrained: bool) -> RequestReasoning | None:
         if self.reasoning_parser is None:
             return None
-        calls = self.adapter.call_format if conversation.selection else None
+        call_format = self.adapter.call_format if conversation.selection else None
         if conversation.continues_reasoning(self.adapter):
-            start = self.reasoning_parser.state_within_reasoning(constrained, calls)
+            start = self.reasoning_parser.state_within_reasoning(constrained, call_format)
         else:
             continued_text = conversation.messages[-1]["content"] if conversation.continues else None
-            start = self.reasoning_parser.initial_state(prompt, continued_text, constrained, calls)
+            start = self.reasoning_parser.initial_state(prompt, continued_text, constrained, call_format)
         return None if start is ANSWER else RequestReasoning(self.reasoning_parser, start)

@@ -73,8 +73,8 @@ def _ignore_truncation_side(job: ChatJob, fields: GenerationFields) -> ChatJob:
 class CompletionRoutes:
     """The generating routes of one engine.
 
-    `depth` is its `num_speculative_tokens`. `reasoning_parser` is None if reasoning is not parsed, and `fim_tokens` if
-    the model cannot fill in the middle.
+    `depth` is its `num_speculative_tokens`. `reasoning_parser` is None if reasoning is not parsed.
+    `fim_tokens` is None if the model cannot fill in the middle.
     """
 
     engine: AsyncEngine
@@ -106,8 +106,8 @@ class CompletionRoutes:
             job = await self._base_model_job(fields, conversation)
         else:
             job = await self._chat_job(request, fields, conversation)
-        last = conversation.messages[-1]
-        echo = last["content"] if fields.echo and last["role"] == "assistant" else ""
+        last_message = conversation.messages[-1]
+        echo = last_message["content"] if fields.echo and last_message["role"] == "assistant" else ""
         reply = ChatReply(head, fields, job.params, job.output_spec, echo, own_chat)
         return await self._answer(request, fields, head, reply, job)
 
@@ -126,7 +126,7 @@ class CompletionRoutes:
             if not fields.stream:
                 raise
             # Codex treats every 400 as a malformed request. It recognizes a context overflow only in a stream.
-            params = await self._params(fields, self.engine.max_context)
+            params = await self._resolve_sampling_params(fields, self.engine.max_context)
             return failed_stream(
                 await preparation.run_if_large(ResponseReply, head, fields, params, OutputSpec()), error
             )
@@ -158,7 +158,7 @@ class CompletionRoutes:
         """Continue one or several prompts."""
         fields = await read_model(request, CompletionRequest, self.settings.max_body_bytes, refusals.COMPLETION)
         head = self._head(request, "cmpl-", fields)
-        params = await self._params(fields, COMPLETION_DEFAULT_TOKENS)
+        params = await self._resolve_sampling_params(fields, COMPLETION_DEFAULT_TOKENS)
         limits = self.settings.max_prompts, self.engine.max_context
         if not fields.suffix:
             prompts = await preparation.run(completion_prompts, self.tokenizer, fields, *limits)
@@ -179,13 +179,13 @@ class CompletionRoutes:
         fields = await read_model(request, InfillRequest, self.settings.max_body_bytes, refusals.INFILL)
         fields = fields.normalized()
         head = self._head(request, "infill-", fields)
-        context = self.engine.max_context
+        max_context = self.engine.max_context
         params = replace(
-            self.fim_tokens.ending(await self._params(fields, context)),
+            self.fim_tokens.ending(await self._resolve_sampling_params(fields, max_context)),
             token_forcer=fields.within_block(self.fim_tokens),
         )
         prompt, is_cut = await preparation.run(
-            fields.fitted_prompt, self.fim_tokens, fim_prompt_budget(fields, params, context)
+            fields.fitted_prompt, self.fim_tokens, fim_prompt_budget(fields, params, max_context)
         )
         job = _ignore_truncation_side(await self._raw_job(fields, [prompt], params), fields)
         return await self._answer(request, fields, head, InfillReply(head.model, fields, is_cut), job)
@@ -203,7 +203,7 @@ class CompletionRoutes:
         return ChatJob(prompts, replace(params, grammar=grammar), (), schema_checks=grammar.gaps.checks)
 
     async def _base_model_job(self, fields: ChatRequest, conversation: Conversation) -> ChatJob:
-        params = await self._params(fields, BASE_MODEL_DEFAULT_TOKENS)
+        params = await self._resolve_sampling_params(fields, BASE_MODEL_DEFAULT_TOKENS)
         prompt = await preparation.run(encode_for_base_model, conversation, self.tokenizer, self.engine.max_context)
         return await self._raw_job(fields, [prompt], params)
 
@@ -227,15 +227,17 @@ class CompletionRoutes:
         )
 
     async def _chat_job(self, request: Request, fields: GenerationFields, conversation: Conversation) -> ChatJob:
-        context = self.engine.max_context
-        params = await self._params(fields, context)
+        max_context = self.engine.max_context
+        params = await self._resolve_sampling_params(fields, max_context)
         constraint = await preparation.run_if_large(constraint_of, fields)
         side = fields.truncated_side() or ("left" if conversation.drops_oldest else None)
-        conversation = await self.images.prepare(request, conversation, fields.cache_salt, context, truncated_side=side)
+        conversation = await self.images.prepare(
+            request, conversation, fields.cache_salt, max_context, truncated_side=side
+        )
         jobs = ChatJobs(self.engine, self.tokenizer, self.adapter, self.reasoning_parser, self.tool_share_warning)
         return await jobs.build(fields, conversation, params, constraint)
 
-    async def _params(self, fields: GenerationFields, default_max_tokens: int) -> SamplingParams:
+    async def _resolve_sampling_params(self, fields: GenerationFields, default_max_tokens: int) -> SamplingParams:
         """Resolve the sampling parameters. `default_max_tokens` is the route's limit for requests that give none."""
         return await preparation.run(
             sampling_params, fields, self.tokenizer, self.settings.defaults, default_max_tokens
@@ -245,14 +247,14 @@ class CompletionRoutes:
         self, request: Request, fields: GenerationFields, head: ReplyHead, reply: ReplyFormat, job: ChatJob
     ) -> Response:
         access_record(request.scope)["answer_id"] = head.id
-        context = self.engine.max_context
+        max_context = self.engine.max_context
         scope = cache_scope(request, fields.cache_salt)
         requests = await preparation.run_if_large(
-            engine_requests, fields, job.prompts, job.params, context, head.id, scope
+            engine_requests, fields, job.prompts, job.params, max_context, head.id, scope
         )
         headers = await ignored_headers(fields, job.ignored_fields) | capped_headers(fields, requests)
         if isinstance(fields, ChatRequest) and fields.prediction is not None:
-            requests = await preparation.run(with_prediction, requests, fields.prediction, self.tokenizer, context)
+            requests = await preparation.run(with_prediction, requests, fields.prediction, self.tokenizer, max_context)
         if is_only_checked(request):
             return json_response({}, headers=headers)
         journal = find_journal(request.scope)
@@ -260,7 +262,7 @@ class CompletionRoutes:
             return await self._resume(request, requests, job, reply)
         if fields.stream:
             return await self._stream(request, requests, job, reply, headers)
-        return await _collect(self._generate(request, requests, job), reply, headers)
+        return await _collect_whole_answer(self._generate(request, requests, job), reply, headers)
 
     def _generate(
         self,
@@ -294,10 +296,10 @@ class CompletionRoutes:
             journal.check_job(self._digest_job(requests, job))
             journal.record_limits(requests)
         generation = self._generate(request, requests, job)
-        first = await self._start(generation, watches_queue=journal is not None)
+        first_arrivals = await self._start(generation, watches_queue=journal is not None)
         if journal is None:
-            return EventStream(frames(generation, reply, first, keepalive_s), generation, headers)
-        events = journaled_stream.frames(generation, reply, first, keepalive_s, journal)
+            return EventStream(frames(generation, reply, first_arrivals, keepalive_s), generation, headers)
+        events = journaled_stream.frames(generation, reply, first_arrivals, keepalive_s, journal)
         return EventStream(events, generation, headers | journaled_stream.HEADERS)
 
     async def _resume(
@@ -311,7 +313,9 @@ class CompletionRoutes:
         requests = resume_requests(requests, entries)
         finished_indexes = {entry.choice_index for entry in entries if entry and entry.finish_reason}
         requests = journal.restore_limits(requests, finished_indexes, self.engine.max_context)
-        access_record(request.scope)["resumed_tokens"] = sum(len(one.resumed_ids) for one in requests)
+        access_record(request.scope)["resumed_tokens"] = sum(
+            len(engine_request.resumed_ids) for engine_request in requests
+        )
         generation = self._generate(request, requests, job, finished_indexes)
         await journaled_stream.replay(generation, reply, entries)
         events = journaled_stream.start_after_headers(generation, reply, self.settings, journal)
@@ -328,13 +332,13 @@ class CompletionRoutes:
 
     def _digest_job(self, requests: Sequence[GenerateRequest], job: ChatJob) -> str:
         settings = self.settings
-        # Markers that were derived from the chat template count too. Other models have none, so their digest stays that
-        # of earlier releases.
+        # Markers that were derived from the chat template count too. A model without derived markers keeps the
+        # digest that it had in earlier releases.
         reply_options = (settings.reasoning_parser, settings.reasoning_budget, *job.output_spec.derived_markers)
         return digest_job(self.engine.describe(), requests, reply_options)
 
 
-async def _collect(generation: Generation, reply: ReplyFormat, headers: dict[str, str]) -> Response:
+async def _collect_whole_answer(generation: Generation, reply: ReplyFormat, headers: dict[str, str]) -> Response:
     generation.start()
     try:
         while not generation.finished:

@@ -33,13 +33,18 @@ _TLS_CLOSE_TIMEOUT_S = 2.0
 def count_affordable_connections(max_requests: int = 0, files_per_connection: int = 1) -> int:
     """Return how many connections a server takes, after raising its soft limit on open files for them.
 
-    It wants one for each of `max_requests`, and as many again for idle clients, probes and refusals. A quarter of the
-    limit on open files stays free, since the process must still connect to workers and read the key file.
+    The goal is a connection for each of `max_requests`, and as many again for idle clients, probes and refusals.
+    A quarter of the limit on open files stays free, since the process must still connect to workers and read the key
+    file.
     """
-    wanted = max(MIN_WANTED_CONNECTIONS, 2 * max_requests)
-    system.raise_max_open_files(4 * wanted)  # a gateway needs a second descriptor for each request
-    files = system.max_open_files()
-    return wanted if files is None else min(wanted, files * 3 // 4 // files_per_connection)
+    wanted_connections = max(MIN_WANTED_CONNECTIONS, 2 * max_requests)
+    system.raise_max_open_files(4 * wanted_connections)  # a gateway needs a second descriptor for each request
+    max_open_files = system.max_open_files()
+    return (
+        wanted_connections
+        if max_open_files is None
+        else min(wanted_connections, max_open_files * 3 // 4 // files_per_connection)
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,8 +85,9 @@ class LimitedConnection(OptionalHostConnection):
         self._limits = limits
         self._head_bytes_left: int | None = limits.max_head_bytes  # None while a body comes
         self._trailer_bytes = 0  # what has arrived of a chunked request since the last byte of its body
-        self._receiving = False
+        self._is_receiving = False
         self._head_without_offer = b""
+        """The head of a request without its `Upgrade` header, which waits to be parsed again (see `_parse`)."""
         self._read_timer: asyncio.TimerHandle | None = None
         self._write_timer: asyncio.TimerHandle | None = None
 
@@ -91,11 +97,11 @@ class LimitedConnection(OptionalHostConnection):
 
     @property
     def idle(self) -> bool:
-        return not (self._receiving or self.answering or self.transport.is_closing())
+        return not (self._is_receiving or self.answering or self.transport.is_closing())
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        self._await_request()
+        self._restart_read_timer()
         if len(self.connections) > self._limits.max_connections and not self._evict_another():
             message = "the server has too many connections; try again later"
             self._refuse(unavailable(message, "too_many_connections", 1))
@@ -113,7 +119,7 @@ class LimitedConnection(OptionalHostConnection):
 
     def _is_stalled(self, since_s: float) -> bool:
         is_open = not self.transport.is_closing()
-        return is_open and self._receiving and not self._is_pipelined and self._request_began_s < since_s
+        return is_open and self._is_receiving and not self._is_pipelined and self._request_began_s < since_s
 
     def _start_tls(self, context: ssl.SSLContext) -> None:
         # The task starts at once, or else the client's first bytes could still reach this protocol.
@@ -210,8 +216,8 @@ class LimitedConnection(OptionalHostConnection):
 
     def on_message_begin(self) -> None:
         super().on_message_begin()
-        self._receiving = True
-        self._await_request()
+        self._is_receiving = True
+        self._restart_read_timer()
 
     def on_headers_complete(self) -> None:
         if self.parser.should_upgrade() and any(name == b"upgrade" for name, _ in self.headers):
@@ -234,7 +240,7 @@ class LimitedConnection(OptionalHostConnection):
             return
         super().on_message_complete()
         self._trailer_bytes = 0
-        self._receiving = False
+        self._is_receiving = False
         self._head_bytes_left = self._limits.max_head_bytes
         _cancel(self._read_timer)
 
@@ -254,25 +260,25 @@ class LimitedConnection(OptionalHostConnection):
         """The request that is being read waits for the answer to an earlier one."""
         return bool(self.pipeline) or (self._head_bytes_left is not None and self.answering)
 
-    def _await_request(self) -> None:
+    def _restart_read_timer(self) -> None:
         self._request_began_s = self.loop.time()
         _cancel(self._read_timer)
-        self._read_timer = self.loop.call_later(self._limits.client_timeout_s, self._too_slow)
+        self._read_timer = self.loop.call_later(self._limits.client_timeout_s, self._on_read_timeout)
 
-    def _too_slow(self) -> None:
+    def _on_read_timeout(self) -> None:
         if self._is_pipelined:
-            self._await_request()
-        elif self._receiving:
+            self._restart_read_timer()
+        elif self._is_receiving:
             message = f"the request did not arrive within {self._limits.client_timeout_s:g} seconds; send it faster"
             self._refuse(ApiError(408, message, code="request_timeout"))
         else:
             self.transport.close()
 
     def _refuse(self, error: ApiError) -> None:
-        """Close the connection; with an answer, unless that would land in or after another one."""
+        """Send `error` and close the connection. Send nothing if another answer has begun or is still due."""
         logger.info("closed the connection of %s: %s", self.client[0] if self.client else "-", error)
-        answered = self._head_bytes_left is None and self.cycle.response_started
-        if not (answered or self._is_pipelined or self.transport.is_closing()):
+        has_answer_begun = self._head_bytes_left is None and self.cycle.response_started
+        if not (has_answer_begun or self._is_pipelined or self.transport.is_closing()):
             body = msgspec.json.encode(error.body)
             headers = {"content-type": JSON_TYPE, "content-length": len(body), "connection": "close"}
             lines = "".join(f"{name}: {value}\r\n" for name, value in (headers | error.headers).items())

@@ -12,15 +12,15 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from dspark_spark.requests.errors import ApiError, clip
 
-_PREFLIGHT = {"access-control-allow-methods": "GET, POST", "access-control-max-age": "600"}
+_PREFLIGHT_HEADERS = {"access-control-allow-methods": "GET, POST", "access-control-max-age": "600"}
 
 
 def may_come_from_other_site(headers: Headers) -> bool:
     """Return whether a GET may have been sent by a page of another site, without this server's consent.
 
-    Any page can have a browser send a plain GET, as for an image. Browsers state its site only to HTTPS and to loopback
-    addresses, and a page can suppress the referrer. It can neither hide the browser's name nor, without a preflight,
-    add a header of the API.
+    Any page can have a browser send a plain GET, as for an image. Browsers send `Sec-Fetch-Site` only to HTTPS and to
+    loopback addresses, and a page can suppress the referrer. But a page can neither hide the browser's name nor,
+    without a preflight, add a header of the API.
     """
     if site := headers.get("sec-fetch-site"):
         return site not in ("same-origin", "none")
@@ -60,21 +60,23 @@ class CorsPreflights:
         self._origins = origins
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        answer = self._app
+        handler = self._app
         if scope.get("method") == "OPTIONS":
-            asked = Headers(scope=scope)
-            if "origin" in asked and "access-control-request-method" in asked:
-                answer = self._answer(asked)
-        await answer(scope, receive, send)
+            request_headers = Headers(scope=scope)
+            if "origin" in request_headers and "access-control-request-method" in request_headers:
+                handler = self._answer(request_headers)
+        await handler(scope, receive, send)
 
-    def _answer(self, asked: Headers) -> Response:
-        if not self._origins.fullmatch(asked["origin"]):
-            message = f"pages of {clip(asked['origin'])!r} may not use this server; add it to --allowed-origins"
+    def _answer(self, request_headers: Headers) -> Response:
+        if not self._origins.fullmatch(request_headers["origin"]):
+            message = (
+                f"pages of {clip(request_headers['origin'])!r} may not use this server; add it to --allowed-origins"
+            )
             return ApiError(403, message, code="origin_not_allowed").response()
-        headers = _PREFLIGHT | {"vary": "Access-Control-Request-Headers"}
+        headers = _PREFLIGHT_HEADERS | {"vary": "Access-Control-Request-Headers"}
         # A star would not cover Authorization.
-        if names := asked.get("access-control-request-headers"):
+        if names := request_headers.get("access-control-request-headers"):
             headers["access-control-allow-headers"] = names
-        if asked.get("access-control-request-private-network") == "true":
+        if request_headers.get("access-control-request-private-network") == "true":
             headers["access-control-allow-private-network"] = "true"
         return Response(status_code=204, headers=headers)

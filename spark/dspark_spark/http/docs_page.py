@@ -20,8 +20,12 @@ td:last-child { width: 45% }
 
 def docs_page(document: Mapping[str, Any]) -> str:
     title = escape(f"{document['info']['title']} {document['info']['version']}: HTTP API")
-    routes = (_route(method, path, one) for path, item in document["paths"].items() for method, one in item.items())
-    objects = (_object(name, one) for name, one in sorted(document["components"]["schemas"].items()))
+    routes = (
+        _render_route(method, path, operation)
+        for path, item in document["paths"].items()
+        for method, operation in item.items()
+    )
+    objects = (_render_object(name, schema) for name, schema in sorted(document["components"]["schemas"].items()))
     return (
         '<!doctype html><html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width">'
         f'<link rel="icon" href="data:,"><title>{title}</title><style>{_STYLE}</style><h1>{title}</h1>'
@@ -31,42 +35,42 @@ def docs_page(document: Mapping[str, Any]) -> str:
     )
 
 
-def _route(method: str, path: str, operation: Mapping[str, Any]) -> str:
+def _render_route(method: str, path: str, operation: Mapping[str, Any]) -> str:
     answer, *streamed = operation["responses"]["200"]["content"].values()
-    text = f"<h3>{method.upper()} {escape(path)}</h3><p>{_prose(operation['summary'] or '')}"
+    text = f"<h3>{method.upper()} {escape(path)}</h3><p>{_render_prose(operation['summary'] or '')}"
     if "security" in operation:
         text += " Needs <code>Authorization: Bearer KEY</code>."
     if "requestBody" in operation:
         [body] = operation["requestBody"]["content"].values()
-        text += f"<p>Takes {_type(body['schema'])}:<pre>{escape(json.dumps(body['example']))}</pre>"
+        text += f"<p>Takes {_render_type(body['schema'])}:<pre>{escape(json.dumps(body['example']))}</pre>"
     events = ", or with <code>stream</code> server-sent events" if streamed else ""
-    return f"{text}<p>Returns {_type(answer['schema'])}{events}."
+    return f"{text}<p>Returns {_render_type(answer['schema'])}{events}."
 
 
-def _object(name: str, schema: Mapping[str, Any]) -> str:
+def _render_object(name: str, schema: Mapping[str, Any]) -> str:
     required = schema.get("required", ())
     rows = "".join(
         f"<tr><td><code>{escape(key)}</code>{' <b>required</b>' if key in required else ''}"
-        f"<td>{_type(value)}<td>{_prose(value.get('description', ''))}"
+        f"<td>{_render_type(value)}<td>{_render_prose(value.get('description', ''))}"
         for key, value in sorted(schema["properties"].items(), key=lambda item: item[0] not in required)
     )
-    return f'<h3 id="{name}">{name}</h3><p>{_prose(schema.get("description", ""))}<table>{rows}</table>'
+    return f'<h3 id="{name}">{name}</h3><p>{_render_prose(schema.get("description", ""))}<table>{rows}</table>'
 
 
-def _type(schema: Mapping[str, Any]) -> str:
+def _render_type(schema: Mapping[str, Any]) -> str:
     if "$ref" in schema:
         name = schema["$ref"].rpartition("/")[2]
         return f'<a href="#{name}">{name}</a>'
     if "anyOf" in schema:
-        return " | ".join(map(_type, schema["anyOf"]))
+        return " | ".join(map(_render_type, schema["anyOf"]))
     if "enum" in schema or "const" in schema:
         return escape(" | ".join(map(json.dumps, schema.get("enum") or [schema["const"]])))
     if "items" in schema:
-        return f"[{_type(schema['items'])}]"
+        return f"[{_render_type(schema['items'])}]"
     if isinstance(schema.get("additionalProperties"), dict):
-        return f"{{string: {_type(schema['additionalProperties'])}}}"
+        return f"{{string: {_render_type(schema['additionalProperties'])}}}"
     return str(schema.get("type", "any"))
 
 
-def _prose(text: str) -> str:
+def _render_prose(text: str) -> str:
     return re.sub("`([^`]+)`", r"<code>\1</code>", escape(text))

@@ -84,6 +84,7 @@ class ChoiceState:
             self.stats = delta.stats
 
     def as_one_delta(self) -> Delta:
+        """Return the whole output so far as a single delta."""
         return Delta(
             "".join(self.text),
             tuple(self.token_ids),
@@ -97,10 +98,10 @@ class ChoiceState:
 
 def token_counts(choices: Sequence[ChoiceState]) -> tuple[int, int, int]:
     """Return the prompt, cached and generated token counts. A prompt with several choices counts once."""
-    firsts = [choice for choice in choices if choice.request.choice == choices[0].request.choice]
+    first_choices = [choice for choice in choices if choice.request.choice == choices[0].request.choice]
     return (
-        sum(len(choice.request.prompt_ids) for choice in firsts),
-        sum(choice.cached_tokens for choice in firsts),
+        sum(len(choice.request.prompt_ids) for choice in first_choices),
+        sum(choice.cached_tokens for choice in first_choices),
         sum(len(choice.token_ids) for choice in choices),
     )
 
@@ -134,7 +135,7 @@ class Generation:
         self._metrics = metrics
         self._finished_indexes = finished_indexes
         self._checks = checks
-        self._record = record
+        self._access_record = record
         self._retry_after_s = retry_after_s
         self._arrivals: asyncio.Queue[tuple[ChoiceState, Delta | Exception | None]] = asyncio.Queue()
         self._readers: list[asyncio.Task[None]] = []
@@ -142,9 +143,9 @@ class Generation:
     def start(self, *, watches_queue: bool = False) -> None:
         """Give the choices to the engine. With `watches_queue`, `next` also returns when `queue_state` changes."""
         unfinished = [choice for choice in self.choices if choice.index not in self._finished_indexes]
-        later = iter(unfinished[CHOICES_AT_ONCE:])
-        for first in unfinished[:CHOICES_AT_ONCE]:
-            self._readers.append(asyncio.create_task(self._read(first, later, watches_queue)))
+        later_choices = iter(unfinished[CHOICES_AT_ONCE:])
+        for first_choice in unfinished[:CHOICES_AT_ONCE]:
+            self._readers.append(asyncio.create_task(self._read(first_choice, later_choices, watches_queue)))
 
     @property
     def finished(self) -> bool:
@@ -195,9 +196,12 @@ class Generation:
 
     async def aclose(self) -> None:
         """Record the token counts, cancel the unfinished choices, and wait until the engine has been told."""
-        prompt, cached, generated = token_counts(self.choices)
-        self._record.update(
-            prompt_tokens=prompt, cached_tokens=cached, completion_tokens=generated, finished=self.finished
+        prompt_tokens, cached_tokens, generated_tokens = token_counts(self.choices)
+        self._access_record.update(
+            prompt_tokens=prompt_tokens,
+            cached_tokens=cached_tokens,
+            completion_tokens=generated_tokens,
+            finished=self.finished,
         )
         for reader in self._readers:
             reader.cancel()
@@ -210,13 +214,13 @@ class Generation:
         if state is QueueState.RUNNING:
             self._has_run = True
 
-    async def _read(self, first: ChoiceState, later: Iterator[ChoiceState], watches_queue: bool) -> None:
-        """Run the choice `first`, then further choices from the iterator `later`, which all readers share."""
-        for choice in chain([first], later):
+    async def _read(self, first_choice: ChoiceState, later_choices: Iterator[ChoiceState], watches_queue: bool) -> None:
+        """Run `first_choice`, then further choices from the iterator `later_choices`, which all readers share."""
+        for choice in chain([first_choice], later_choices):
             request = choice.request
             if watches_queue:
                 request = replace(request, on_queue_state=self._set_queue_state)
-            if choice is not first:
+            if choice is not first_choice:
                 request = replace(request, is_admitted=True)
             try:
                 checker = ChoiceChecker(self._checks, choice.as_one_delta()) if self._checks else None

@@ -17,7 +17,7 @@ from dspark_spark.requests.errors import ApiError, clip
 
 _PROBE_PATHS = ("/health", "/ready")
 _PRIVATE_NAMES = ("localhost", "*.localhost", "*.internal")
-"""Names that nobody can register. Containers reach their host by one such as `host.docker.internal`."""
+"""Names that nobody can register. Containers reach their host by a name such as `host.docker.internal`."""
 _FORWARDING_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip")
 
 
@@ -29,15 +29,15 @@ class HostGuard:
         self._patterns = [_host_name(pattern) for pattern in patterns]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        answer = self._app
+        handler = self._app
         if scope["type"] == "http" and scope["path"] not in _PROBE_PATHS:
             host = _host_name(Headers(scope=scope).get("host", ""))
             if not self._admits(host, scope):
                 message = (
                     f"this server does not answer as {clip(host)!r}; if that name is yours, give it to --allowed-host"
                 )
-                answer = ApiError(421, message, code="host_not_allowed").response()
-        await answer(scope, receive, send)
+                handler = ApiError(421, message, code="host_not_allowed").response()
+        await handler(scope, receive, send)
 
     def _admits(self, host: str, scope: Scope) -> bool:
         return any(fnmatchcase(host, pattern) for pattern in self._patterns)
@@ -50,8 +50,8 @@ class RebindingGuard(HostGuard):
     """
 
     def __init__(self, app: ASGIApp, origins: re.Pattern[str] | None) -> None:
-        machine = socket.gethostname()
-        super().__init__(app, [*_PRIVATE_NAMES, machine, f"{machine}.local"])
+        hostname = socket.gethostname()
+        super().__init__(app, [*_PRIVATE_NAMES, hostname, f"{hostname}.local"])
         self._origins = origins
 
     def _admits(self, host: str, scope: Scope) -> bool:
@@ -70,7 +70,7 @@ def _is_from_http_page(headers: Headers) -> bool:
     """
     if (origin := headers.get("origin")) is not None:
         return origin == "null" or origin.startswith("http://")  # a page can have its own origin sent as "null"
-    # A GET within one origin names none. All browsers mention Gecko, while PowerShell too calls itself Mozilla.
+    # A same-origin GET has no Origin header. All browsers mention Gecko, while PowerShell too calls itself Mozilla.
     return "referer" in headers or "sec-fetch-site" in headers or "Gecko" in headers.get("user-agent", "")
 
 
@@ -96,5 +96,5 @@ def _is_address(host: str) -> bool:
 
 def _host_name(host: str) -> str:
     """Normalize a host: convert it to lower case, and strip the port, IPv6 brackets and a trailing dot."""
-    found = re.fullmatch(r"(\[.*\]|[^:]*)(:\d*)?", host)
-    return (found[1] if found else host).strip("[]").rstrip(".").lower()
+    match = re.fullmatch(r"(\[.*\]|[^:]*)(:\d*)?", host)
+    return (match[1] if match else host).strip("[]").rstrip(".").lower()

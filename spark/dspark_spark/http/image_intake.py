@@ -4,7 +4,7 @@ The image encoder does that work. An image is *new* if it is in the newest messa
 
 Invariants:
 
-- A bad image fails the request only if it is new. An older one becomes a note, since clients resend the history.
+- A bad image fails the request only if it is new. An older image becomes a note, since clients resend the history.
 - Once the newer images fill the context, older images are not read. But a request that only counts tokens has them all
   read, since its client wants to know how many to drop. `MAX_IMAGES` bounds that work.
 """
@@ -34,7 +34,7 @@ _BEYOND_CONTEXT = "newer images fill the context"
 class ImageIntake:
     """Prepares the images of all requests.
 
-    It has threads of its own, because waits for the encoder must not take those that tokenize other requests' text.
+    It has a separate thread pool, because waits for the encoder must not occupy the threads that tokenize text.
     """
 
     def __init__(self, encoder: ImageEncoder) -> None:
@@ -85,7 +85,7 @@ class ImageIntake:
         truncated_side: TruncationSide | None,
     ) -> Conversation:
         images: dict[str, PreparedImage] = {}
-        omitted: list[tuple[ImagePart, str]] = []
+        omitted_with_reasons: list[tuple[ImagePart, str]] = []
         image_tokens = 0
         # Begin at the end that is kept, so that only images beyond the cut are left out.
         direction = 1 if truncated_side == "right" else -1
@@ -93,20 +93,20 @@ class ImageIntake:
             if max_context is not None and image_tokens >= max_context:
                 if truncated_side is None:
                     raise ContextOverflowError(image_tokens, max_context, conversation.param, is_lower_bound=True)
-                omitted.append((part, _BEYOND_CONTEXT))
+                omitted_with_reasons.append((part, _BEYOND_CONTEXT))
                 continue
             try:
-                image = await asyncio.wrap_future(self._threads.submit(self._prepare_one, part, files, scope))
+                image = await asyncio.wrap_future(self._threads.submit(self._prepare_image, part, files, scope))
             except ImageError as error:
                 if part.is_new:
                     raise bad_request(f"{part.path}: {error}", part.path, "invalid_image") from None
-                omitted.append((part, str(error)))
+                omitted_with_reasons.append((part, str(error)))
             except EncoderError as error:
                 raise ApiError(500, f"{part.path}: {error}", type="server_error", code="engine_error") from None
             else:
                 images[part.placeholder] = image
                 image_tokens += len(image_token_ids(image))
-        return await preparation.run_if_large(conversation.with_images, images, omitted[::direction])
+        return await preparation.run_if_large(conversation.with_images, images, omitted_with_reasons[::direction])
 
-    def _prepare_one(self, part: ImagePart, files: InlineFiles, scope: str) -> PreparedImage:
+    def _prepare_image(self, part: ImagePart, files: InlineFiles, scope: str) -> PreparedImage:
         return self._encoder.prepare(part.read_file(files.strings), scope)

@@ -55,20 +55,20 @@ class InlineFiles:
 
 def parse_with_files(body: memoryview, max_text_bytes: int) -> tuple[dict[str, object], InlineFiles]:
     """Return the body's JSON object and its files. Raises ApiError 400, or 413 for too much text."""
-    text, strings = _extract_files(body, max_text_bytes)
+    text, file_strings = _extract_files(body, max_text_bytes)
     fields = json_object(text)
     text_bytes = len(text)
     path_by_reference = {}
-    for container, location, reference in _find_references(fields, (), strings):
+    for container, location, reference in _find_references(fields, (), file_strings):
         if location[-1] == "data" and container.get("type") == "text":
             # A text document only looks like base64, as a column of numbers does.
-            text_bytes += len(strings[reference])
+            text_bytes += len(file_strings[reference])
             if text_bytes > max_text_bytes:
                 raise too_large(max_text_bytes)
-            container.update(json_object(b'{"data":%b}' % bytes(strings[reference])))
+            container.update(json_object(b'{"data":%b}' % bytes(file_strings[reference])))
         elif reference not in path_by_reference:
             path_by_reference[reference] = path_of(location)[:_MAX_PATH_CHARACTERS]
-    return fields, InlineFiles(strings, list(path_by_reference.values()))
+    return fields, InlineFiles(file_strings, list(path_by_reference.values()))
 
 
 def _extract_files(body: memoryview, max_bytes: int) -> tuple[bytes, dict[str, memoryview]]:
@@ -78,27 +78,29 @@ def _extract_files(body: memoryview, max_bytes: int) -> tuple[bytes, dict[str, m
     stay cached. Raises ApiError 413 if the rest of the body is larger than `max_bytes`.
     """
     files: dict[str, memoryview] = {}
-    rest = bytearray()
+    json_without_files = bytearray()
     position = 0
-    while found := _FILE_START.search(body, position, position + max_bytes - len(rest) + _MAX_FILE_START_BYTES):
-        quote = _QUOTE.search(body, found.end())
+    while file_start := _FILE_START.search(
+        body, position, position + max_bytes - len(json_without_files) + _MAX_FILE_START_BYTES
+    ):
+        quote = _QUOTE.search(body, file_start.end())
         if quote is None:
             break
         end = quote.end()
         has_inner_quote = bytes(body[end - 2 : end]) == b'\\"'
-        if has_inner_quote or _TEXT_ESCAPE.search(found[0]):
-            rest += body[position:end][: max_bytes + 1]
+        if has_inner_quote or _TEXT_ESCAPE.search(file_start[0]):
+            json_without_files += body[position:end][: max_bytes + 1]
         else:
             reference = f"[file {len(files) + 1}]"
-            files[reference] = body[found.start(1) : end]
-            rest += body[position : found.start(1)]
-            rest += f'"{reference}"'.encode()
-        if len(rest) > max_bytes:
+            files[reference] = body[file_start.start(1) : end]
+            json_without_files += body[position : file_start.start(1)]
+            json_without_files += f'"{reference}"'.encode()
+        if len(json_without_files) > max_bytes:
             raise too_large(max_bytes)
         position = end
-    if len(rest) + len(body) - position > max_bytes:
+    if len(json_without_files) + len(body) - position > max_bytes:
         raise too_large(max_bytes)
-    return b"".join((rest, body[position:])), files
+    return b"".join((json_without_files, body[position:])), files
 
 
 def _find_references(
@@ -114,5 +116,5 @@ def _find_references(
 
 def _enclosing_paths(path: str) -> Iterator[str]:
     """Yield "a", "a[0]" and "a[0].b" for "a[0].b"."""
-    for step in re.finditer(r"[.\[]|$", path):
-        yield path[: step.start()]
+    for separator in re.finditer(r"[.\[]|$", path):
+        yield path[: separator.start()]

@@ -9,7 +9,7 @@ Invariants:
 - Without the router's secret, a request neither gets a journal nor is resumed from one. A journal's tokens pass no
   grammar and no ban.
 - A stream continues only with the weights, the prompt and the sampling parameters that it began with.
-- It keeps the `max_tokens` that it was granted. Where a replica's context ends before that, the answer does not.
+- It keeps the `max_tokens` that it was granted. If a replica's context ends earlier, the answer does not end there.
 
 The first entry has the answer's id, its time, and a digest of the weights, the prompt and the sampling parameters. The
 next replica renders the prompt with that time, since chat templates may show the date. It replays the later entries'
@@ -34,7 +34,10 @@ HEARTBEAT = b"heartbeat"
 """The entry of a heartbeat event, which takes a sequence number in the Responses API, or of a prefill's progress."""
 
 MIN_ROOM_TOKENS = 32
-"""The room that a replica needs for a stream which its context may cut short. It refuses one that it has just cut."""
+"""The free context that a replica needs to take over a stream which that context may cut short.
+
+Without this margin, a replica would take back a stream that it has just cut.
+"""
 
 _SCOPE_KEY = "dspark.journal"
 _TARGET_FACTS = ("target_identity", "engine", "dtype", "quantization", "kv_cache_dtype", "suppress_tokens")
@@ -120,10 +123,10 @@ def digest_job(facts: Mapping[str, object], requests: Sequence[GenerateRequest],
 
     `reply_options` are the server's settings that decide how the text is parsed.
     """
-    target = [facts.get(name) for name in _TARGET_FACTS]
+    target_facts = [facts.get(name) for name in _TARGET_FACTS]
     parameters = [getattr(requests[0].params, name) for name in _DEFAULTED_PARAMETERS]
     prompts = [request.prompt_ids for request in requests if request.choice == 0]
-    return hashlib.sha256(msgspec.json.encode([target, parameters, prompts, reply_options])).hexdigest()[:32]
+    return hashlib.sha256(msgspec.json.encode([target_facts, parameters, prompts, reply_options])).hexdigest()[:32]
 
 
 class ResumeJournal:
@@ -142,9 +145,9 @@ class ResumeJournal:
         """The lines of the entries. They are complete once the request's body has been read."""
         self.origin: Origin | None = None
 
-    def begin(self, new: Origin) -> Origin:
-        """Return the answer's origin, which is `new` unless the answer is resumed. Raises ApiError."""
-        self.origin = new
+    def begin(self, new_origin: Origin) -> Origin:
+        """Return the answer's origin, which is `new_origin` unless the answer is resumed. Raises ApiError."""
+        self.origin = new_origin
         if self.is_resumed:
             try:
                 self.origin = msgspec.json.decode(self.received[: self.received.find(b"\n")], type=Origin)
@@ -153,7 +156,7 @@ class ResumeJournal:
         return self.origin
 
     def check_job(self, digest: str) -> None:
-        """Record the `digest_job` and the weights of a new answer, or raise ApiError if a resumed one had others."""
+        """Record a new answer's job digest and weights digest. Raise ApiError if a resumed answer's digests differ."""
         assert self.origin is not None
         if not self.is_resumed:
             self.origin.digest = digest
@@ -171,18 +174,18 @@ class ResumeJournal:
     ) -> Sequence[GenerateRequest]:
         """Return the requests with the limits that they were granted, as far as the context allows. Raises ApiError."""
         assert self.origin is not None
-        granted = self.origin.max_tokens
-        if len(granted) != len(requests):
+        granted_limits = self.origin.max_tokens
+        if len(granted_limits) != len(requests):
             raise _refusal("its journal has other choices")
-        restored = []
-        for index, (request, granted_tokens) in enumerate(zip(requests, granted, strict=True)):
+        restored_requests = []
+        for index, (request, granted_tokens) in enumerate(zip(requests, granted_limits, strict=True)):
             max_tokens = min(granted_tokens, max_context - len(request.prompt_ids))
             if max_tokens < granted_tokens and index not in finished_indexes:
                 self.short_indexes.add(index)
                 if len(request.resumed_ids) + MIN_ROOM_TOKENS > max_tokens:
                     raise _refusal(f"this replica's context has only {max_context} tokens")
-            restored.append(replace(request, params=replace(request.params, max_tokens=max_tokens)))
-        return restored
+            restored_requests.append(replace(request, params=replace(request.params, max_tokens=max_tokens)))
+        return restored_requests
 
     def take_entries(self, choice_count: int) -> list[DeltaEntry | None]:
         """Return the entries after the origin, with None for a heartbeat, and free their lines. Raises ApiError."""
@@ -243,8 +246,8 @@ class JournalIntake:
                 if body_bytes is None:
                     await _refusal("the size of its journal is wrong").response()(scope, receive, send)
                     return
-                others = [(name, value) for name, value in scope["headers"] if name != b"content-length"]
-                scope["headers"] = [*others, (b"content-length", b"%d" % body_bytes)]
+                other_headers = [(name, value) for name, value in scope["headers"] if name != b"content-length"]
+                scope["headers"] = [*other_headers, (b"content-length", b"%d" % body_bytes)]
                 receive = _divert_after(body_bytes, receive, journal.received)
         await self._app(scope, receive, send)
 
@@ -260,8 +263,8 @@ def _find_body_bytes(headers: Mapping[bytes, bytes]) -> int | None:
     return total_bytes - journal_bytes if is_valid else None
 
 
-def _divert_after(body_bytes: int, receive: Receive, rest: bytearray) -> Receive:
-    """Return a `receive` that gives the first `body_bytes`, and appends all later ones to `rest`."""
+def _divert_after(body_bytes: int, receive: Receive, journal_buffer: bytearray) -> Receive:
+    """Return a `receive` that gives the first `body_bytes`, and appends all later ones to `journal_buffer`."""
     remaining_bytes = body_bytes
 
     async def receive_body() -> Message:
@@ -271,7 +274,7 @@ def _divert_after(body_bytes: int, receive: Receive, rest: bytearray) -> Receive
             return message
         piece = message.get("body", b"")
         body = piece[:remaining_bytes]
-        rest.extend(piece[remaining_bytes:])
+        journal_buffer.extend(piece[remaining_bytes:])
         remaining_bytes -= len(body)
         return {**message, "body": body}
 

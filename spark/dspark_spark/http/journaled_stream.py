@@ -58,12 +58,19 @@ async def replay(generation: Generation, reply: ReplyFormat, entries: Sequence[D
 
 
 async def frames(
-    generation: Generation, reply: ReplyFormat, first: Sequence[Arrival], keepalive_s: float, journal: ResumeJournal
+    generation: Generation,
+    reply: ReplyFormat,
+    first_arrivals: Sequence[Arrival],
+    keepalive_s: float,
+    journal: ResumeJournal,
 ) -> AsyncIterator[bytes]:
-    """Yield the frames of `stream.frames` with their entries, and a ping whenever nothing else is to be sent."""
+    """Yield the frames of `stream.frames` with their entries, and a ping whenever nothing else is to be sent.
+
+    `first_arrivals` holds the deltas that the caller has already taken from `generation`.
+    """
     try:
         opening = b"" if journal.is_resumed else reply.opening() + format_entry(msgspec.json.encode(journal.origin))
-        first_frames = b"".join(_format_arrival(reply, arrival, journal) for arrival in first)
+        first_frames = b"".join(_format_arrival(reply, arrival, journal) for arrival in first_arrivals)
         yield opening + (first_frames or format_entry(PING))
         heartbeat_at_s = time.monotonic() + keepalive_s
         reported_state = QueueState.RUNNING
@@ -93,16 +100,16 @@ async def start_after_headers(
 ) -> AsyncIterator[bytes]:
     """Start a moved stream whose headers have been sent, and yield its frames.
 
-    A request may end its replica at once. The headers tell the router that it has reached the engine.
+    A request may crash its replica at once. The headers tell the router that the request has reached the engine.
     """
     await asyncio.sleep(0)  # uvloop writes at the end of a turn
     generation.start(watches_queue=True)
     try:
-        first = await generation.await_first_token(settings.admission_grace_s)
+        first_arrivals = await generation.await_first_token(settings.admission_grace_s)
     except ApiError as error:
         yield format_entry(router_protocol.BUSY) if error.status == 503 else _format_failure(reply, error)
         return
-    async for frame in frames(generation, reply, first, settings.keepalive_s, journal):
+    async for frame in frames(generation, reply, first_arrivals, settings.keepalive_s, journal):
         yield frame
 
 

@@ -135,16 +135,16 @@ class LabelReader:
     def needs_answer_prefix(self) -> bool:
         """Whether the model may write something before its answer: reasoning, a marker or a line break."""
         sample = Conversation([{"role": "user", "content": "a"}], selection=None, param="model")
-        asked = self.render(sample, begins_answer=False).ids
+        question_ids = self.render(sample, begins_answer=False).ids
         parser = self.reasoning_parser
-        if parser is not None and parser.initial_state(asked, None, False).phase is not Phase.ANSWER:
+        if parser is not None and parser.initial_state(question_ids, None, False).phase is not Phase.ANSWER:
             return True
         try:
-            begun = self.render(sample, begins_answer=True).ids
+            ids_with_prefix = self.render(sample, begins_answer=True).ids
         except ApiError:  # the template cannot continue an answer
             return False
-        before_answer = spelled(self.tokenizer, begun).removesuffix(ANSWER_PREFIX.encode())
-        generation_prompt = spelled(self.tokenizer, asked)
+        before_answer = spelled(self.tokenizer, ids_with_prefix).removesuffix(ANSWER_PREFIX.encode())
+        generation_prompt = spelled(self.tokenizer, question_ids)
         return before_answer != generation_prompt and before_answer.startswith(generation_prompt)
 
     def _close_reasoning(self, ids: Ids) -> Ids:
@@ -168,8 +168,8 @@ class LabelReader:
 
     def _build_request(self, labelled: LabelledPrompt, priority: int, scope: str) -> GenerateRequest:
         prompt = labelled.prompt
-        named = tuple(itertools.chain.from_iterable(labelled.label_token_ids))
-        params = SamplingParams(temperature=0, max_tokens=1, ignore_eos=True, logprobs=0, logprob_token_ids=named)
+        label_ids = tuple(itertools.chain.from_iterable(labelled.label_token_ids))
+        params = SamplingParams(temperature=0, max_tokens=1, ignore_eos=True, logprobs=0, logprob_token_ids=label_ids)
         return GenerateRequest(
             request_id=f"label-{uuid.uuid4().hex}",
             prompt_ids=prompt.ids,
@@ -195,7 +195,7 @@ class LabelReader:
 def _normalize(position: TokenLogprob, label_token_ids: Sequence[Ids]) -> list[float]:
     """Return each label's share of the probability that all labels have together."""
     logprobs = dict(position.top)
-    peak = max(logprobs.values())
-    weights = [math.fsum(math.exp(logprobs[token] - peak) for token in ids) for ids in label_token_ids]
+    max_logprob = max(logprobs.values())
+    weights = [math.fsum(math.exp(logprobs[token] - max_logprob) for token in ids) for ids in label_token_ids]
     total = math.fsum(weights)
     return [weight / total for weight in weights]

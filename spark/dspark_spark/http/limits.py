@@ -21,8 +21,10 @@ from dspark_spark.requests.errors import ApiError, unavailable
 
 _MINUTE_S = 60.0
 _PLACE_WAIT_S = 0.25
-"""How long a request waits for one of its caller's places. A client that closes a stream at `[DONE]`, or cancels it,
-can ask again before the server has noticed that."""
+"""How long a request waits for a *place*: one of the concurrent requests that its caller may have.
+
+A client that closes a stream at `[DONE]`, or cancels it, can ask again before the server has noticed the close.
+"""
 _PLACE_POLL_S = 0.01
 
 
@@ -30,25 +32,25 @@ class RateLimit:
     """A token bucket for each caller, which holds a minute's requests."""
 
     def __init__(self, per_minute: int, clock: Callable[[], float] = time.monotonic) -> None:
-        self._size = per_minute
+        self._bucket_size = per_minute
         self._clock = clock
         self.buckets: OrderedDict[object, tuple[float, float]] = OrderedDict()
         """When each caller was last admitted, and the requests left then; the oldest first."""
 
     def take(self, caller: object) -> float:
         """Count a request and return 0, or return the seconds until there is room for one."""
-        now = self._clock()
-        per_second = self._size / _MINUTE_S
+        now_s = self._clock()
+        per_second = self._bucket_size / _MINUTE_S
         while self.buckets:
-            then, _ = next(iter(self.buckets.values()))
-            if now - then < _MINUTE_S:
+            admitted_s, _ = next(iter(self.buckets.values()))
+            if now_s - admitted_s < _MINUTE_S:
                 break
-            self.buckets.popitem(last=False)  # full again, like that of a new caller
-        then, left = self.buckets.get(caller, (now, self._size))
-        left = min(self._size, left + (now - then) * per_second)
-        if left < 1:
-            return (1 - left) / per_second
-        self.buckets[caller] = (now, left - 1)
+            self.buckets.popitem(last=False)  # the bucket is full again, like a new caller's
+        admitted_s, requests_left = self.buckets.get(caller, (now_s, self._bucket_size))
+        requests_left = min(self._bucket_size, requests_left + (now_s - admitted_s) * per_second)
+        if requests_left < 1:
+            return (1 - requests_left) / per_second
+        self.buckets[caller] = (now_s, requests_left - 1)
         self.buckets.move_to_end(caller)
         return 0.0
 
@@ -93,11 +95,11 @@ class RequestLimits:
     def _refusal(self, caller: object) -> ApiError | None:
         limits = self._settings
         if self._is_at_limit(caller):
-            return _too_many(f"{limits.max_requests_per_key} requests at once", limits.retry_after_s)
+            return _rate_limit_error(f"{limits.max_requests_per_key} requests at once", limits.retry_after_s)
         if self._running.total() >= limits.max_requests:
             return unavailable("the server is busy; try again later", "server_busy", limits.retry_after_s)
         if caller and self._rate is not None and (wait_s := self._rate.take(caller)):
-            return _too_many(f"{limits.requests_per_minute} requests a minute", math.ceil(wait_s))
+            return _rate_limit_error(f"{limits.requests_per_minute} requests a minute", math.ceil(wait_s))
         return None
 
 
@@ -118,7 +120,7 @@ def _call_when_complete(send: Send, on_complete: Callable[[], None]) -> Send:
     return counting_send
 
 
-def _too_many(limit: str, wait_s: int) -> ApiError:
+def _rate_limit_error(limit: str, wait_s: int) -> ApiError:
     message = f"your limit of {limit} is reached; try again in {wait_s} s"
     headers = {"Retry-After": str(wait_s)}
     return ApiError(429, message, type="rate_limit_error", code="rate_limit_exceeded", headers=headers)

@@ -33,7 +33,7 @@ _PLAIN_ID = re.compile(r"[A-Za-z0-9._:-]{1,128}")
 
 
 def access_record(scope: Scope) -> dict[str, object]:
-    """The fields of the request's line in the access log; whoever learns one adds it."""
+    """Return the fields of the request's line in the access log. Any middleware or route may add to them."""
     record: dict[str, object] = scope.setdefault("dspark.access", {})
     return record
 
@@ -58,7 +58,7 @@ class RequestEnvelope:
             return
         scope["path"] = plain_path(scope["path"])
         request_id = _request_id(Headers(scope=scope).get(REQUEST_ID_HEADER))
-        started = time.monotonic()
+        started_s = time.monotonic()
         status = 0
         record = access_record(scope)
         client = (scope.get("client") or ("-",))[0]
@@ -79,16 +79,16 @@ class RequestEnvelope:
             logger.exception("request %s failed", request_id)
             if status == 0:
                 await (await answer_any(Request(scope), error))(scope, receive, send_with_id)
-        record.update(status=status, seconds=round(time.monotonic() - started, 4))
+        record.update(status=status, seconds=round(time.monotonic() - started_s, 4))
         if logger.isEnabledFor(logging.INFO):
             # As JSON values: a path may hold a line break.
             line = " ".join(f"{name}={json.dumps(value)}" for name, value in record.items())
             logger.info("%s", line, extra=logs.event("access", **record))
 
 
-def _request_id(given: str | None) -> str:
-    if given is not None and _PLAIN_ID.fullmatch(given):
-        return given
+def _request_id(client_id: str | None) -> str:
+    if client_id is not None and _PLAIN_ID.fullmatch(client_id):
+        return client_id
     return f"req-{uuid.uuid4().hex}"
 
 
@@ -110,23 +110,28 @@ class ApiKeyGuard:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http" and scope["path"] not in self._open_paths:
-            known = self._known(Headers(scope=scope))
-            if known is None:
+            key_digest = self._find_accepted_digest(Headers(scope=scope))
+            if key_digest is None:
                 await _unauthorized().response()(scope, receive, send)
                 return
-            access_record(scope)["key"] = known.hex()[:12]
+            access_record(scope)["key"] = key_digest.hex()[:12]
         await self._app(scope, receive, send)
 
-    def _known(self, headers: Headers) -> bytes | None:
+    def _find_accepted_digest(self, headers: Headers) -> bytes | None:
         """The digest of the request's key, if it is accepted."""
         scheme, _, key = headers.get("authorization", "").partition(" ")
         bearer = key if scheme.lower() == "bearer" else ""
         keys = filter(None, (bearer.strip(), headers.get("x-api-key", "").strip()))
         # Headers are read as Latin-1. Clients send letters beyond ASCII as that, or as UTF-8, like the file.
-        sent = [digest(one.encode(coding)) for one in keys for coding in ("utf-8", "latin-1")]
+        sent_digests = [digest(sent_key.encode(coding)) for sent_key in keys for coding in ("utf-8", "latin-1")]
         # Every key is compared, so that the time does not tell which one came close.
-        accepted = self._keys + (self._file.digests() if self._file else ())
-        matches = [known for known in accepted for one in sent if hmac.compare_digest(one, known)]
+        accepted_digests = self._keys + (self._file.digests() if self._file else ())
+        matches = [
+            key_digest
+            for key_digest in accepted_digests
+            for sent_digest in sent_digests
+            if hmac.compare_digest(sent_digest, key_digest)
+        ]
         return matches[0] if matches else None
 
 

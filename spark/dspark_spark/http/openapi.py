@@ -32,10 +32,10 @@ from dspark_spark.requests import schema
 from dspark_spark.requests.errors import ANTHROPIC_PATH, ErrorBody, MessagesErrorBody, json_response
 
 _JSON = "application/json"
-_SCHEMAS = "#/components/schemas/"
+_SCHEMA_REF_PREFIX = "#/components/schemas/"
 _QUESTION = "What is the capital of France?"
 _IS_QUESTION = "Is it a question?"
-_ASKED: dict[str, object] = {"messages": [{"role": "user", "content": _QUESTION}]}
+_EXAMPLE_MESSAGES: dict[str, object] = {"messages": [{"role": "user", "content": _QUESTION}]}
 
 
 class ChatCompletion(chunks.Answer[chunks.ChatChoice]):
@@ -53,7 +53,7 @@ class UnloadRequest(BaseModel):
 
 
 @dataclass(frozen=True, slots=True)
-class _Shapes:
+class _RouteShapes:
     """A route's answer type, its request model, an example request, and the fields that it refuses."""
 
     answer: object
@@ -63,29 +63,33 @@ class _Shapes:
 
 
 _SHAPES = {
-    "/v1/chat/completions": _Shapes(
+    "/v1/chat/completions": _RouteShapes(
         ChatCompletion,
         schema.ChatRequest,
-        _ASKED | {"max_tokens": 32},
+        _EXAMPLE_MESSAGES | {"max_tokens": 32},
         refusals.CHAT,
     ),
-    "/v1/completions": _Shapes(TextCompletion, schema.CompletionRequest, {"prompt": "1 2 3"}, refusals.COMPLETION),
-    "/v1/responses": _Shapes(
+    "/v1/completions": _RouteShapes(TextCompletion, schema.CompletionRequest, {"prompt": "1 2 3"}, refusals.COMPLETION),
+    "/v1/responses": _RouteShapes(
         ResponseObject, ResponseRequest, {"input": _QUESTION, "max_output_tokens": 32}, refusals.RESPONSE
     ),
-    "/v1/messages": _Shapes(MessageObject, MessageRequest, _ASKED | {"max_tokens": 32}, refusals.MESSAGES),
-    "/v1/messages/count_tokens": _Shapes(TokenCount, CountRequest, _ASKED, refusals.COUNT_TOKENS),
-    "/infill": _Shapes(
+    "/v1/messages": _RouteShapes(
+        MessageObject, MessageRequest, _EXAMPLE_MESSAGES | {"max_tokens": 32}, refusals.MESSAGES
+    ),
+    "/v1/messages/count_tokens": _RouteShapes(TokenCount, CountRequest, _EXAMPLE_MESSAGES, refusals.COUNT_TOKENS),
+    "/infill": _RouteShapes(
         Infill, InfillRequest, {"input_prefix": "1 2", "input_suffix": " 5", "n_predict": 8}, refusals.INFILL
     ),
-    "/v1/embeddings": _Shapes(chunks.EmbeddingList, schema.EmbeddingRequest, {"input": _QUESTION}, refusals.EMBEDDINGS),
-    "/v1/decisions": _Shapes(
+    "/v1/embeddings": _RouteShapes(
+        chunks.EmbeddingList, schema.EmbeddingRequest, {"input": _QUESTION}, refusals.EMBEDDINGS
+    ),
+    "/v1/decisions": _RouteShapes(
         Decision,
         DecisionRequest,
         {"input": _QUESTION, "questions": [{"type": "predicate", "instructions": _IS_QUESTION}]},
         refusals.DECISIONS,
     ),
-    "/v1/systemone": _Shapes(
+    "/v1/systemone": _RouteShapes(
         SystemOneDecision,
         SystemOneRequest,
         {"state": _QUESTION, "questions": {"asks": {"type": "noul", "instructions": _IS_QUESTION}}},
@@ -93,16 +97,18 @@ _SHAPES = {
     ),
     **dict.fromkeys(
         RERANK_PATHS,
-        _Shapes(Ranking, RerankRequest, {"query": _QUESTION, "documents": ["Rome", "Paris"]}, refusals.RERANK),
+        _RouteShapes(Ranking, RerankRequest, {"query": _QUESTION, "documents": ["Rome", "Paris"]}, refusals.RERANK),
     ),
-    "/tokenizer_info": _Shapes(service.TokenizerInfo),
-    "/props": _Shapes(service.Properties),
-    "/v1/models": _Shapes(service.ModelList),
-    "/v1/models/{model_id}": _Shapes(service.ModelCard),
-    "/tokenize": _Shapes(service.Tokenized, schema.TokenizeRequest, {"prompt": _QUESTION}, refusals.TOKENIZE),
-    "/detokenize": _Shapes(service.Detokenized, schema.DetokenizeRequest, {"tokens": [40, 41]}, refusals.DETOKENIZE),
-    "/metrics": _Shapes(str),
-    "/models/unload": _Shapes(dict, UnloadRequest, {"model": "NAME"}),
+    "/tokenizer_info": _RouteShapes(service.TokenizerInfo),
+    "/props": _RouteShapes(service.Properties),
+    "/v1/models": _RouteShapes(service.ModelList),
+    "/v1/models/{model_id}": _RouteShapes(service.ModelCard),
+    "/tokenize": _RouteShapes(service.Tokenized, schema.TokenizeRequest, {"prompt": _QUESTION}, refusals.TOKENIZE),
+    "/detokenize": _RouteShapes(
+        service.Detokenized, schema.DetokenizeRequest, {"tokens": [40, 41]}, refusals.DETOKENIZE
+    ),
+    "/metrics": _RouteShapes(str),
+    "/models/unload": _RouteShapes(dict, UnloadRequest, {"model": "NAME"}),
 }
 
 
@@ -125,24 +131,25 @@ class ApiDocs:
 
     @cached_property
     def _document(self) -> dict[str, Any]:
-        shapes = [_SHAPES.get(route.path_format, _Shapes(dict)) for route in self._routes]
-        (error, messages_error, *answers), structs = msgspec.json.schema_components(
-            [ErrorBody, MessagesErrorBody, *(one.answer for one in shapes)], ref_template=_SCHEMAS + "{name}"
+        shapes = [_SHAPES.get(route.path_format, _RouteShapes(dict)) for route in self._routes]
+        (error, messages_error, *answers), struct_schemas = msgspec.json.schema_components(
+            [ErrorBody, MessagesErrorBody, *(route_shapes.answer for route_shapes in shapes)],
+            ref_template=_SCHEMA_REF_PREFIX + "{name}",
         )
         paths = {}
-        for route, one, answer in zip(self._routes, shapes, answers, strict=True):
+        for route, route_shapes, answer in zip(self._routes, shapes, answers, strict=True):
             operation = _operation(
-                route, one, answer, messages_error if route.path.startswith(ANTHROPIC_PATH) else error
+                route, route_shapes, answer, messages_error if route.path.startswith(ANTHROPIC_PATH) else error
             )
             if self._settings.asks_for_key and route.path not in paths_without_key(self._settings):
                 operation["security"] = [{"key": []}, {"x-api-key": []}]
-            paths[route.path_format] = {"post" if one.request else "get": operation}
+            paths[route.path_format] = {"post" if route_shapes.request else "get": operation}
         return {
             "openapi": "3.1.0",
             "info": {"title": "dspark", "version": self._settings.version},
             "paths": paths,
             "components": {
-                "schemas": _request_schemas(shapes) | structs,
+                "schemas": _request_schemas(shapes) | struct_schemas,
                 "securitySchemes": {
                     "key": {"type": "http", "scheme": "bearer"},
                     "x-api-key": {"type": "apiKey", "in": "header", "name": "x-api-key"},
@@ -151,21 +158,23 @@ class ApiDocs:
         }
 
 
-def _request_schemas(shapes: Sequence[_Shapes]) -> dict[str, Any]:
-    refused = {one.request: one.refused for one in shapes if one.request}
-    _, found = models_json_schema([(model, "validation") for model in refused], ref_template=_SCHEMAS + "{model}")
-    schemas: dict[str, Any] = found["$defs"]
-    for model, table in refused.items():
+def _request_schemas(shapes: Sequence[_RouteShapes]) -> dict[str, Any]:
+    refused_by_model = {route_shapes.request: route_shapes.refused for route_shapes in shapes if route_shapes.request}
+    _, root_schema = models_json_schema(
+        [(model, "validation") for model in refused_by_model], ref_template=_SCHEMA_REF_PREFIX + "{model}"
+    )
+    schemas: dict[str, Any] = root_schema["$defs"]
+    for model, refused_fields in refused_by_model.items():
         schemas[model.__name__]["properties"] |= {
             name: {"enum": [*neutral, None], "description": "not supported: any other value is refused"}
-            for name, neutral in table.items()
+            for name, neutral in refused_fields.items()
         }
     return schemas
 
 
-def _operation(route: Route, shapes: _Shapes, answer: object, error: object) -> dict[str, Any]:
+def _operation(route: Route, shapes: _RouteShapes, answer: object, error: object) -> dict[str, Any]:
     content: dict[str, object] = {"text/plain" if shapes.answer is str else _JSON: {"schema": answer}}
-    failed = {"content": {_JSON: {"schema": error}}}
+    error_content = {"content": {_JSON: {"schema": error}}}
     operation: dict[str, Any] = {
         "operationId": route.name,
         "summary": route.endpoint.__doc__,
@@ -175,12 +184,12 @@ def _operation(route: Route, shapes: _Shapes, answer: object, error: object) -> 
         ],
         "responses": {
             "200": {"description": "The answer.", "content": content},
-            "4XX": {"description": "The request is refused; 429 has Retry-After.", **failed},
-            "5XX": {"description": "The server failed or is busy; 503 has Retry-After.", **failed},
+            "4XX": {"description": "The request is refused; 429 has Retry-After.", **error_content},
+            "5XX": {"description": "The server failed or is busy; 503 has Retry-After.", **error_content},
         },
     }
     if shapes.request is not None:
-        body = {"schema": {"$ref": _SCHEMAS + shapes.request.__name__}, "example": shapes.example}
+        body = {"schema": {"$ref": _SCHEMA_REF_PREFIX + shapes.request.__name__}, "example": shapes.example}
         operation["requestBody"] = {"required": True, "content": {_JSON: body}}
         if "stream" in shapes.request.model_fields:
             content["text/event-stream"] = {}

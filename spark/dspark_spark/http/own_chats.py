@@ -35,14 +35,14 @@ class OwnChat:
         """Return the request with the advised sampling parameters that it lacks, unless it has a temperature."""
         if fields.temperature is not None:
             return fields
-        missing = {
+        missing_parameters = {
             name: value for name, value in self._choose_sampling(fields).items() if getattr(fields, name) is None
         }
-        return fields.model_copy(update=missing)
+        return fields.model_copy(update=missing_parameters)
 
     def _choose_sampling(self, fields: ChatRequest) -> dict[str, float]:
-        requested, _ = fields.requested_reasoning()
-        is_enabled = ReasoningSwitches().is_enabled(requested, fields.chat_template_kwargs or {})
+        enable_reasoning, _ = fields.requested_reasoning()
+        is_enabled = ReasoningSwitches().is_enabled(enable_reasoning, fields.chat_template_kwargs or {})
         if is_enabled is None:  # the advice already follows the server's default
             return self.advice.sampling
         return self.advice.sampling_by_reasoning.get("on" if is_enabled else "off", self.advice.sampling)

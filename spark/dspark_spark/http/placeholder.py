@@ -35,13 +35,13 @@ class PlaceholderServer:
         self._sockets = sockets
         self.restarts = restarts
         self.reason = ""
-        self._what = what
+        self._failed_part = what
         self._before_listening = before_listening
         self._thread: threading.Thread | None = None
         self.is_serving = False
         self._app: ASGIApp = self._answer
-        if allowed := origin_pattern(origins):
-            self._app = OriginHeaders(CorsPreflights(self._answer, allowed), allowed)
+        if allowed_origins := origin_pattern(origins):
+            self._app = OriginHeaders(CorsPreflights(self._answer, allowed_origins), allowed_origins)
 
     def start(self, reason: str) -> None:
         """Answer with this reason from now on. If it serves already, only the reason changes."""
@@ -51,7 +51,9 @@ class PlaceholderServer:
         self._before_listening()
         self.is_serving = True
         server = make_server(self._app, "", 0, drain_s=0.1, is_alive=lambda: self.is_serving)
-        self._thread = threading.Thread(target=server.run, args=([one.dup() for one in self._sockets],), daemon=True)
+        self._thread = threading.Thread(
+            target=server.run, args=([listener.dup() for listener in self._sockets],), daemon=True
+        )
         self._thread.start()
 
     def stop(self) -> None:
@@ -60,7 +62,7 @@ class PlaceholderServer:
             self._thread.join()
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
-        error = unavailable(f"{self._what} is down: {self.reason}", "group_down", 1)
+        error = unavailable(f"{self._failed_part} is down: {self.reason}", "group_down", 1)
         response = error.response()
         if scope["path"] == "/ready":
             facts = {"worker": "down", "worker_error": error.body.error.message, "outage": error.body.error.message}

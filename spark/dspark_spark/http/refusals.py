@@ -94,7 +94,7 @@ _OTHER_NAMES = {
 }
 """Other APIs' names for fields that all routes have. Some front ends send a value under every name, which passes."""
 
-_OF_ANY_API: dict[str, Neutral] = {
+_FOREIGN_FIELDS: dict[str, Neutral] = {
     # Text for the model
     **dict.fromkeys(("messages", "prompt", "input", "system", "instructions", "documents"), _EMPTY),
     **dict.fromkeys(("suffix", "input_prefix", "input_suffix", "input_extra"), _EMPTY),
@@ -121,7 +121,7 @@ _OF_ANY_API: dict[str, Neutral] = {
     "min_new_tokens": (0,),
     "rep_pen": (1,),
 }
-"""The fields that a route refuses unless its request has them, since they are another route's or another server's."""
+"""Fields of other routes and other servers. A route refuses each of them that its request model does not declare."""
 
 _OF_CHAT_APIS: dict[str, Neutral] = {
     **dict.fromkeys(("thinking", "reasoning", "reasoning_effort", "enable_thinking", "think"), ()),
@@ -129,19 +129,23 @@ _OF_CHAT_APIS: dict[str, Neutral] = {
     **dict.fromkeys(("continue_final_message", "add_special_tokens"), (False,)),
     **dict.fromkeys(("add_generation_prompt", "parallel_tool_calls"), (True,)),
 }
-"""The same for the fields that steer a chat template. They mean nothing to a route that applies none."""
+"""Fields that steer a chat template.
+
+A chat route refuses each of them that its request model does not declare.
+They mean nothing to a route that applies no template.
+"""
 
 
 def _list_refused(model: type[StrictModel], foreign_fields: Mapping[str, Neutral]) -> dict[str, Neutral]:
-    lacking = {name: neutral for name, neutral in foreign_fields.items() if name not in model.model_fields}
-    return lacking | _UNSUPPORTED_SAMPLERS | UNSUPPORTED_FEATURES[model]
+    undeclared_fields = {name: neutral for name, neutral in foreign_fields.items() if name not in model.model_fields}
+    return undeclared_fields | _UNSUPPORTED_SAMPLERS | UNSUPPORTED_FEATURES[model]
 
 
-CHAT = _list_refused(ChatRequest, _OF_ANY_API | _OF_CHAT_APIS)
-RESPONSE = _list_refused(ResponseRequest, _OF_ANY_API | _OF_CHAT_APIS)
-MESSAGES = _list_refused(MessageRequest, _OF_ANY_API | _OF_CHAT_APIS)
-COMPLETION = _list_refused(CompletionRequest, _OF_ANY_API)
-INFILL = _list_refused(InfillRequest, _OF_ANY_API)
+CHAT = _list_refused(ChatRequest, _FOREIGN_FIELDS | _OF_CHAT_APIS)
+RESPONSE = _list_refused(ResponseRequest, _FOREIGN_FIELDS | _OF_CHAT_APIS)
+MESSAGES = _list_refused(MessageRequest, _FOREIGN_FIELDS | _OF_CHAT_APIS)
+COMPLETION = _list_refused(CompletionRequest, _FOREIGN_FIELDS)
+INFILL = _list_refused(InfillRequest, _FOREIGN_FIELDS)
 
 COUNT_TOKENS = {name: neutral for name, neutral in MESSAGES.items() if name != "compaction"}
 """Anthropic's API documents that a count ignores `compaction`."""
@@ -222,12 +226,12 @@ def without_refusals(body: Mapping[str, object], refusals: Mapping[str, Neutral]
         raise _ThreadUnsupportedError
     for name, value in body.items():
         if name in refusals and value is not None:
-            repeated = (body.get(_OTHER_NAMES[name]),) if name in _OTHER_NAMES else ()
-            if not _is_among(value, refusals[name] + repeated):
+            same_field_values = (body.get(_OTHER_NAMES[name]),) if name in _OTHER_NAMES else ()
+            if not _is_among(value, refusals[name] + same_field_values):
                 raise unsupported_parameter(name, refusals[name], _REMEDIES.get(name, ""))
     return {name: value for name, value in body.items() if name not in refusals}
 
 
-def _is_among(value: object, others: Neutral) -> bool:
+def _is_among(value: object, allowed_values: Neutral) -> bool:
     """Compare in JSON's sense: true is not 1, but 0.0 is 0."""
-    return any(value == other and isinstance(value, bool) == isinstance(other, bool) for other in others)
+    return any(value == other and isinstance(value, bool) == isinstance(other, bool) for other in allowed_values)

@@ -82,7 +82,7 @@ class ChoicesReply(ABC):
 
     def heartbeat(self, choices: Sequence[ChoiceState]) -> bytes:
         """A choice without text. Many clients take the first choice of every chunk, so there must be one."""
-        state = next(one for one in choices if one.finish_reason is None)
+        state = next(choice for choice in choices if choice.finish_reason is None)
         return self._empty_chunk(state, Delta())
 
     def closing(self, choices: Sequence[ChoiceState]) -> bytes:
@@ -93,7 +93,7 @@ class ChoicesReply(ABC):
 
     def whole(self, choices: Sequence[ChoiceState]) -> Answer[Choice]:
         answer = self._counted(self.whole_object, choices)
-        for index, state in enumerate(_best(choices, *self.fields.choice_counts())):
+        for index, state in enumerate(_select_best_choices(choices, *self.fields.choice_counts())):
             delta = state.as_one_delta()
             choice, _ = self._choice(state, delta, True)
             choice.index = index
@@ -120,6 +120,7 @@ class ChoicesReply(ABC):
         return event(answer)
 
     def _add(self, answer: Answer[Choice], choice: Choice, state: ChoiceState, delta: Delta, is_first: bool) -> None:
+        """Append `choice` to `answer`, with the stop reason and the token ids and logprobs that were requested."""
         fields = self.fields
         answer.choices.append(choice)
         if delta.finish_reason is not None:
@@ -132,14 +133,15 @@ class ChoicesReply(ABC):
         if fields.return_token_ids:
             choice.token_ids = delta.token_ids
         # A chat has one prompt for all its choices.
-        of_prompt = choice if isinstance(choice, chunks.TextChoice) else answer
+        prompt_holder = choice if isinstance(choice, chunks.TextChoice) else answer
         if is_first and fields.return_token_ids:
-            of_prompt.prompt_token_ids = state.request.prompt_ids
-        if is_first and fields.prompt_logprobs is not None and of_prompt.prompt_logprobs is UNSET:
-            of_prompt.prompt_logprobs = self.head.shapes.prompt(delta.prompt_logprobs, fields.prompt_logprobs)
+            prompt_holder.prompt_token_ids = state.request.prompt_ids
+        if is_first and fields.prompt_logprobs is not None and prompt_holder.prompt_logprobs is UNSET:
+            prompt_holder.prompt_logprobs = self.head.shapes.prompt(delta.prompt_logprobs, fields.prompt_logprobs)
 
-    def _counted(self, kind: str, choices: Sequence[ChoiceState]) -> Answer[Choice]:
-        answer = self._answer(kind)
+    def _counted(self, object_type: str, choices: Sequence[ChoiceState]) -> Answer[Choice]:
+        """Return an answer that has the usage, the metrics and the timings of `choices`, but no choice yet."""
+        answer = self._answer(object_type)
         answer.usage = usage_of(choices)
         answer.speculation = speculation_of(choices)
         answer.metrics = metrics_of(choices, self.head.depth)
@@ -151,14 +153,18 @@ class ChoicesReply(ABC):
         if self._own_chat:
             answer.dspark_chat = self._own_chat.describe(choices)
 
-    def _answer(self, kind: str) -> Answer[Choice]:
+    def _answer(self, object_type: str) -> Answer[Choice]:
         head = self.head
         return Answer(
-            id=head.id, object=kind, created=head.created, model=head.model, system_fingerprint=head.get_fingerprint()
+            id=head.id,
+            object=object_type,
+            created=head.created,
+            model=head.model,
+            system_fingerprint=head.get_fingerprint(),
         )
 
 
-def _best(choices: Sequence[ChoiceState], n: int, best_of: int) -> Sequence[ChoiceState]:
+def _select_best_choices(choices: Sequence[ChoiceState], n: int, best_of: int) -> Sequence[ChoiceState]:
     """Return the `n` choices with the highest mean logprob among the `best_of` choices of each prompt."""
     if n == best_of:
         return choices
@@ -190,7 +196,7 @@ class ChatReply(ChoicesReply):
         self._output_spec = output_spec
         self._includes_reasoning = fields.include_reasoning is not False
         self._echo = echo
-        self._have_role: set[int] = set()
+        self._indexes_with_role: set[int] = set()
         self._logprobs: dict[int, PlacedLogprobs] = defaultdict(
             lambda: PlacedLogprobs(head.shapes.tokenizer, params.shown_tokens)
         )
@@ -198,30 +204,30 @@ class ChatReply(ChoicesReply):
     def _choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
         parser = self._parsers[state.index]
         is_last = delta.finish_reason is not None
-        reasoning, text, pieces = parser.read(delta)
+        reasoning, text, call_pieces = parser.read(delta)
         if is_first:
             text = self._echo + text
-        calls: list[chunks.ToolCall] | UnsetType = self._calls(state.index, pieces, is_last) or UNSET
+        calls: list[chunks.ToolCall] | UnsetType = self._build_tool_calls(state.index, call_pieces, is_last) or UNSET
         choice: chunks.ChatChunkChoice | chunks.ChatChoice
         if self.fields.stream:
-            new: chunks.ChatDelta | chunks.ChatMessage
-            new = chunks.ChatDelta(content=text if text or is_first else UNSET, tool_calls=calls)
+            message: chunks.ChatDelta | chunks.ChatMessage
+            message = chunks.ChatDelta(content=text if text or is_first else UNSET, tool_calls=calls)
             # A heartbeat may come before the first delta, and clients join the roles of all chunks.
-            if state.index not in self._have_role:
-                self._have_role.add(state.index)
-                new.role = "assistant"
-            choice = chunks.ChatChunkChoice(index=state.index, delta=new)
+            if state.index not in self._indexes_with_role:
+                self._indexes_with_role.add(state.index)
+                message.role = "assistant"
+            choice = chunks.ChatChunkChoice(index=state.index, delta=message)
         else:
-            new = chunks.ChatMessage(content=text if text or not pieces else None, tool_calls=calls)
-            choice = chunks.ChatChoice(index=state.index, message=new)
+            message = chunks.ChatMessage(content=text if text or not call_pieces else None, tool_calls=calls)
+            choice = chunks.ChatChoice(index=state.index, message=message)
         if reasoning and self._includes_reasoning:
-            new.reasoning = new.reasoning_content = reasoning
+            message.reasoning = message.reasoning_content = reasoning
         choice.finish_reason = parser.calls.finish_reason(delta.finish_reason)
         if self._with_logprobs:
-            choice.logprobs = chunks.ChatLogprobs(self.head.shapes.chat(self._scored(state.index, delta)))
-        return choice, bool(text or calls or new.reasoning)
+            choice.logprobs = chunks.ChatLogprobs(self.head.shapes.chat(self._select_logprobs(state.index, delta)))
+        return choice, bool(text or calls or message.reasoning)
 
-    def _scored(self, index: int, delta: Delta) -> Sequence[TokenLogprob]:
+    def _select_logprobs(self, index: int, delta: Delta) -> Sequence[TokenLogprob]:
         """Return the logprobs after the reasoning, or all if the client gets all token ids to pair them with."""
         if self._output_spec.reasoning is None or self.fields.return_token_ids or self.fields.dspark_token_origins:
             return delta.logprobs
@@ -231,26 +237,26 @@ class ChatReply(ChoicesReply):
         is_known = parser.phase is Phase.ANSWER or delta.finish_reason is not None
         return logprobs.take(parser.answer_start) if is_known else ()
 
-    def _calls(self, choice_index: int, pieces: list[ToolCallDelta], is_last: bool) -> list[chunks.ToolCall]:
-        """A custom tool's text is known when its call is complete, or cut off."""
+    def _build_tool_calls(self, choice_index: int, pieces: list[ToolCallDelta], is_last: bool) -> list[chunks.ToolCall]:
+        """Convert pieces of tool calls to JSON. A custom tool's call is sent whole, once complete or cut off."""
         if is_last and not pieces:
-            latest = self._parsers[choice_index].calls.calls[-1:]
-            pieces = [ToolCallDelta(call, "", False) for call in latest if not call.complete]
+            last_call = self._parsers[choice_index].calls.calls[-1:]
+            pieces = [ToolCallDelta(call, "", False) for call in last_call if not call.complete]
         calls = []
         for piece in pieces:
-            made = piece.call
+            parsed_call = piece.call
             call = chunks.ToolCall(index=piece.call.index if self.fields.stream else UNSET)
-            if not self._output_spec.tool(made.name).custom:
+            if not self._output_spec.tool(parsed_call.name).custom:
                 call.function = chunks.FunctionCall(arguments=piece.arguments)
                 if piece.is_first:
-                    call.id = self.head.derive_call_id(made, choice_index)
+                    call.id = self.head.derive_call_id(parsed_call, choice_index)
                     call.type = "function"
-                    call.function.name = made.name
+                    call.function.name = parsed_call.name
                 calls.append(call)
-            elif made.complete or is_last:
-                call.id = self.head.derive_call_id(made, choice_index)
+            elif parsed_call.complete or is_last:
+                call.id = self.head.derive_call_id(parsed_call, choice_index)
                 call.type = "custom"
-                call.custom = chunks.CustomCall(made.name, custom_input(made.arguments))
+                call.custom = chunks.CustomCall(parsed_call.name, custom_input(parsed_call.arguments))
                 calls.append(call)
         return calls
 
@@ -269,31 +275,33 @@ class TextReply(ChoicesReply):
     def _choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
         text = delta.text
         ids = delta.token_ids
-        top = self.fields.top_count()
+        top_count = self.fields.top_count()
         entries: Sequence[TokenLogprob | None] = delta.logprobs
-        shown = state.request.params.shown_tokens
+        shown_tokens = state.request.params.shown_tokens
         tokenizer = self.head.shapes.tokenizer
-        echoed: list[bytes] = []
+        echoed_pieces: list[bytes] = []
         if is_first and self.fields.echo:
-            echoed = self._echo(state.request.prompt_ids)
-            text = b"".join(echoed).decode("utf-8", "replace") + text
+            echoed_pieces = self._echo(state.request.prompt_ids)
+            text = b"".join(echoed_pieces).decode("utf-8", "replace") + text
             ids = state.request.prompt_ids + ids
             entries = (None, *delta.prompt_logprobs, *entries)
         choice = chunks.TextChoice(index=state.index, text=text, finish_reason=delta.finish_reason)
-        if top is not None:
-            pieces = echoed + [shown.get(token) or tokenizer.decode_bytes((token,)) for token in delta.token_ids]
+        if top_count is not None:
+            pieces = echoed_pieces + [
+                shown_tokens.get(token) or tokenizer.decode_bytes((token,)) for token in delta.token_ids
+            ]
             offsets = [self._offsets[state.index].take(piece) for piece in pieces]
-            choice.logprobs = self.head.shapes.text(ids, entries, top, offsets)
+            choice.logprobs = self.head.shapes.text(ids, entries, top_count, offsets)
         return choice, bool(text)
 
     def _echo(self, prompt: Sequence[int]) -> list[bytes]:
-        """Each token as the client wrote it: with control tokens, without the BOS and space that a tokenizer adds."""
+        """Return each prompt token's bytes: with control tokens, but without the BOS and space that tokenizers add."""
         tokenizer = self.head.shapes.tokenizer
         pieces = [spelled(tokenizer, (token,)) for token in prompt]
-        added = spelled(tokenizer, tokenizer.encode("0", self._add_special)).rpartition(b"0")[0]
+        added_prefix = spelled(tokenizer, tokenizer.encode("0", self._add_special)).rpartition(b"0")[0]
         for index, piece in enumerate(pieces):
-            size = min(len(piece), len(added))
-            if not size or piece[:size] != added[:size]:
+            size = min(len(piece), len(added_prefix))
+            if not size or piece[:size] != added_prefix[:size]:
                 break
-            pieces[index], added = piece[size:], added[size:]
+            pieces[index], added_prefix = piece[size:], added_prefix[size:]
         return pieces

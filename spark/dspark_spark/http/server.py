@@ -74,8 +74,8 @@ class EndpointServer(uvicorn.Server):
         self.has_router = False
         self.inherited_port: int | None = None
         """A further port, on which it listens as soon as its predecessor has closed it."""
-        self._ticking: asyncio.Task[None] | None = None
-        self._inheriting: asyncio.Task[None] | None = None
+        self._main_loop_task: asyncio.Task[None] | None = None
+        self._inherit_port_task: asyncio.Task[None] | None = None
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         """Open the port, then say which one (port 0 in the configuration means any free one)."""
@@ -83,7 +83,7 @@ class EndpointServer(uvicorn.Server):
         if self.started and self._on_listening is not None:
             self._on_listening(self.port)
         if self.started and self.inherited_port is not None:
-            self._inheriting = asyncio.create_task(self._listen_when_free(self.inherited_port))
+            self._inherit_port_task = asyncio.create_task(self._listen_when_free(self.inherited_port))
 
     def make_connection(self) -> asyncio.Protocol:
         """Return the protocol for a connection on a further port."""
@@ -103,14 +103,14 @@ class EndpointServer(uvicorn.Server):
 
     async def main_loop(self) -> None:
         """Run uvicorn's loop as a task that a signal cancels, because by itself it notices one only after 0.1 s."""
-        self._ticking = asyncio.create_task(super().main_loop())
+        self._main_loop_task = asyncio.create_task(super().main_loop())
         try:
-            await self._ticking
+            await self._main_loop_task
         except asyncio.CancelledError:
             if not self.should_exit:
                 raise
         finally:
-            self._ticking = None
+            self._main_loop_task = None
 
     async def on_tick(self, counter: int) -> bool:
         """Begin the drain if the engine has died. uvicorn calls this several times a second."""
@@ -121,8 +121,8 @@ class EndpointServer(uvicorn.Server):
         """Let requests finish until the drain is over or a second signal comes, then end those that are left."""
         if self.has_router and self.server_state.tasks and self._is_alive():
             await asyncio.sleep(ROUTER_QUEUE_S)
-        if self._inheriting is not None:
-            self._inheriting.cancel()
+        if self._inherit_port_task is not None:
+            self._inherit_port_task.cancel()
         for server in self.servers:
             server.close()
         for listener in sockets or ():
@@ -130,17 +130,17 @@ class EndpointServer(uvicorn.Server):
         if await self._becomes_idle():  # uvicorn would wait 0.1 s even then
             return
         if self.server_state.tasks and not self.force_exit:
-            running = len(self.server_state.tasks)
-            logger.warning("%d running request(s) have %g s to end; Ctrl-C ends them now", running, self._drain_s)
-        drain = asyncio.get_running_loop().call_later(self._drain_s, self._end_drain)
-        hanging_up = asyncio.create_task(self._hang_up_when_told())
+            running_count = len(self.server_state.tasks)
+            logger.warning("%d running request(s) have %g s to end; Ctrl-C ends them now", running_count, self._drain_s)
+        drain_timer = asyncio.get_running_loop().call_later(self._drain_s, self._end_drain)
+        hang_up_task = asyncio.create_task(self._hang_up_when_told())
         await super().shutdown(sockets)
-        drain.cancel()
+        drain_timer.cancel()
         self._end_drain()
-        await hanging_up
+        await hang_up_task
 
     async def _becomes_idle(self) -> bool:
-        """Return whether no connection is left after a moment. `dspark run` signals just after closing its own."""
+        """Return whether no connection is left after a moment. `dspark run` signals just after disconnecting."""
         for _ in range(IDLE_POLLS):
             if not (self.server_state.tasks or self.server_state.connections):
                 return True
@@ -177,8 +177,8 @@ class EndpointServer(uvicorn.Server):
         if self.should_exit and self.interruption is None:
             self.force_exit = True
         self.should_exit = True
-        if self._ticking is not None:
-            self._ticking.get_loop().call_soon_threadsafe(self._ticking.cancel)
+        if self._main_loop_task is not None:
+            self._main_loop_task.get_loop().call_soon_threadsafe(self._main_loop_task.cancel)
         self.on_signal()
 
 
@@ -205,8 +205,11 @@ def make_server(
     tls: ssl.SSLContext | None = None,
     router_secret: str | None = None,
 ) -> EndpointServer:
-    """A server for the caller's event loop: ``await server.serve()``; ``server.should_exit = True`` ends it, and so
-    does ``is_alive`` once it says no. With `tls` it speaks HTTPS, and with `router_secret` a router can encrypt."""
+    """Return a server that the caller runs in its event loop, with `await server.serve()`.
+
+    The server ends once `server.should_exit` is set, or `is_alive` returns False.
+    With `tls` it speaks HTTPS. With `router_secret`, a router can encrypt its connections to the server.
+    """
     generations = OpenGenerations()
     router_tls = tls_context(router_secret.encode(), "tls router", is_server=True) if router_secret else None
     config = uvicorn.Config(
@@ -221,8 +224,8 @@ def make_server(
         log_level="warning",
         access_log=False,
         server_header=False,
-        # Longer than proxies and client pools keep an idle connection (600 s at most of those that are common): whoever
-        # writes into one that the server is closing has lost its request.
+        # Common proxies and client pools keep an idle connection for at most 600 s. The server must keep it longer,
+        # because a request that is written into a closing connection is lost.
         timeout_keep_alive=620,
     )
     server = EndpointServer(config, on_listening, drain_s, is_alive, generations)

@@ -154,11 +154,11 @@ class StatusRoutes(ABC):
     async def ready(self, request: Request) -> Response:
         """200 when a request would be served now; both answers describe the engine."""
         # `dspark router` sends this replica's share of its queue, for the metrics, and learns which model it serves.
-        for_router: dict[str, object] = {}
+        router_fields: dict[str, object] = {}
         if find_journal(request.scope) and (queue := request.headers.get(router_protocol.QUEUE_HEADER.decode())):
             router_id, share = queue.split()
             self.metrics.waiting.set_router_share(router_id, float(share))
-            for_router = {"cluster_target": self.settings.cluster_target, "started": self.started}
+            router_fields = {"cluster_target": self.settings.cluster_target, "started": self.started}
         facts = self.engine.describe()
         try:
             require_engine(self.engine, self.settings)
@@ -167,7 +167,7 @@ class StatusRoutes(ABC):
         except ApiError as error:
             body = {"error": msgspec.to_builtins(error.body.error), "engine": facts}
             return json_response(body, error.status, error.headers)
-        return json_response({"status": "ready", "engine": facts, **for_router})
+        return json_response({"status": "ready", "engine": facts, **router_fields})
 
     async def render_metrics(self, request: Request) -> Response:
         """Counters and histograms in Prometheus's text format."""
@@ -233,7 +233,7 @@ class ServiceRoutes(StatusRoutes):
             request, TokenizeRequest, self.settings.max_body_bytes, refusals.TOKENIZE, media=self.images.media
         )
         checked_model(self.engine, self.settings, fields.model)
-        ids, ignored_fields = await self._tokens(request, fields)
+        ids, ignored_fields = await self._tokenize_request(request, fields)
         body = Tokenized(len(ids), self.engine.max_context, ids)
         return json_response(body, headers=await ignored_headers(fields, ignored_fields))
 
@@ -247,14 +247,14 @@ class ServiceRoutes(StatusRoutes):
     async def tokenizer_info(self, request: Request) -> Response:
         """The tokenizer's named tokens and its chat template."""
         tokenizer = self.tokenizer
-        named = {
+        named_tokens = {
             "eos_token": spelled(tokenizer, tokenizer.eos_ids[:1]).decode("utf-8", "replace"),
             **tokenizer.named_tokens,
         }
-        eos, bos, pad, unknown = (named.get(f"{name}_token") or None for name in ("eos", "bos", "pad", "unk"))
+        eos, bos, pad, unknown = (named_tokens.get(f"{name}_token") or None for name in ("eos", "bos", "pad", "unk"))
         template = tokenizer.template_source or None
-        context = self.engine.max_context
-        return json_response(TokenizerInfo(eos, bos, pad, unknown, template, tokenizer.vocab_size, context))
+        max_context = self.engine.max_context
+        return json_response(TokenizerInfo(eos, bos, pad, unknown, template, tokenizer.vocab_size, max_context))
 
     async def props(self, request: Request) -> Response:
         """Describe the context length, the sampling defaults and the chat template as llama.cpp's server does."""
@@ -286,7 +286,7 @@ class ServiceRoutes(StatusRoutes):
         ids = check_ids(self.tokenizer, tokens, "tokens")
         return self.tokenizer.decode_bytes(ids).decode("utf-8", "replace")
 
-    async def _tokens(self, request: Request, fields: TokenizeRequest) -> tuple[Ids, list[str]]:
+    async def _tokenize_request(self, request: Request, fields: TokenizeRequest) -> tuple[Ids, list[str]]:
         """Return the token ids, and the paths of the parts and fields that have no effect on them."""
         if (fields.prompt is None) == (fields.messages is None):
             raise bad_request("prompt: give either prompt or messages", "prompt")

@@ -53,7 +53,7 @@ class EndpointSettings:
     max_body_bytes: int = 4 * 1024 * 1024
     """The size above which a request body gets status 413."""
     body_budget_bytes: int = 512 * 1024 * 1024
-    """The size of all bodies in progress above which a further one with large files gets status 503."""
+    """The size of all bodies in progress above which a further body with large files gets status 503."""
     text_reserve_bytes: int = 256 * 1024 * 1024
     """What bodies of at most `max_body_bytes` may take beyond that budget."""
     max_prompts: int = 2048
@@ -100,7 +100,7 @@ class EndpointSettings:
 
 
 def fingerprint(version: str, facts: Mapping[str, object]) -> str:
-    """A name for everything that can change an answer: `dspark-<version>-<12 hex digits of SHA-256>`.
+    """Return a name for all that can change an answer: `dspark-<version>-<12 hex digits of SHA-256>`.
 
     `facts` are JSON values, for example target digest, dtype, kernels, depth; their order does not matter.
     """

@@ -23,7 +23,9 @@ STREAM_HEADERS = {"Cache-Control": "no-cache", "X-Accel-Buffering": "no"}
 class ReplyFormat(Protocol):
     """A route's wire format: the events of a stream (b"" for no event), or the whole response body."""
 
-    def opening(self) -> bytes: ...
+    def opening(self) -> bytes:
+        """Return the events that begin a stream, before any delta."""
+        ...
 
     def events(self, state: ChoiceState, delta: Delta) -> bytes:
         """Return the events for a delta that has already been added to `state`, or that only has progress."""
@@ -33,11 +35,17 @@ class ReplyFormat(Protocol):
         """Return an empty event. An SSE comment would not do, since only events reset clients' idle timers."""
         ...
 
-    def closing(self, choices: Sequence[ChoiceState]) -> bytes: ...
+    def closing(self, choices: Sequence[ChoiceState]) -> bytes:
+        """Return the events that end a stream whose choices have all finished."""
+        ...
 
-    def failure(self, error: ApiError) -> bytes: ...
+    def failure(self, error: ApiError) -> bytes:
+        """Return the events that end a stream with `error`."""
+        ...
 
-    def whole(self, choices: Sequence[ChoiceState]) -> object: ...
+    def whole(self, choices: Sequence[ChoiceState]) -> object:
+        """Return the response body of an answer that is not streamed."""
+        ...
 
 
 def event(body: object) -> bytes:
@@ -46,21 +54,21 @@ def event(body: object) -> bytes:
 
 
 async def frames(
-    generation: Generation, reply: ReplyFormat, first: Sequence[Arrival], keepalive_s: float
+    generation: Generation, reply: ReplyFormat, first_arrivals: Sequence[Arrival], keepalive_s: float
 ) -> AsyncIterator[bytes]:
     """Yield the encoded events of an answer, with a heartbeat after every `keepalive_s` of silence.
 
-    `first` holds the deltas that arrived before the response headers were sent.
+    `first_arrivals` holds the deltas that arrived before the response headers were sent.
     """
     try:
-        sent_at = time.monotonic()
-        if frame := reply.opening() + b"".join(reply.events(*arrival) for arrival in first):
+        last_sent_s = time.monotonic()
+        if frame := reply.opening() + b"".join(reply.events(*arrival) for arrival in first_arrivals):
             yield frame
         while not generation.finished:
-            arrival = await generation.next(max(0.0, sent_at + keepalive_s - time.monotonic()))
+            arrival = await generation.next(max(0.0, last_sent_s + keepalive_s - time.monotonic()))
             if frame := reply.heartbeat(generation.choices) if arrival is None else reply.events(*arrival):
                 yield frame
-                sent_at = time.monotonic()
+                last_sent_s = time.monotonic()
     except ApiError as error:
         yield reply.failure(error)
     else:

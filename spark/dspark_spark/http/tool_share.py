@@ -1,4 +1,4 @@
-"""Warns once when tool definitions fill most of a prompt, as those do that some front ends add without being asked."""
+"""Warns once when tool definitions fill most of a prompt. Some front ends add such tools without being asked."""
 
 import json
 import logging
@@ -43,7 +43,7 @@ class ToolShareWarning:
         max_context: int,
         render: Callable[[Conversation], TokenizedPrompt],
     ) -> None:
-        """Warn if it is due. `render` is the function that has made the `prompt_tokens` of `conversation`."""
+        """Warn if tools fill most of the prompt. `render` has made the `prompt_tokens` of `conversation`."""
         if self._has_warned or conversation.selection is None or prompt_tokens < MIN_TOOL_TOKENS:
             return
         tools = conversation.selection.listed

@@ -50,7 +50,7 @@ def decompress(body: memoryview, coding: str) -> Iterator[bytes]:
 
 
 def json_object(body: bytes) -> dict[str, object]:
-    """Strict JSON: no infinity, no NaN. Raises ApiError 400."""
+    """Parse the body as a strict JSON object, without infinity or NaN. Raises ApiError 400."""
     container_count = count_containers(body)
     if container_count > MAX_CONTAINERS:
         message = f"the body has {container_count} JSON objects and lists, and may have {MAX_CONTAINERS}; send fewer"
@@ -58,16 +58,16 @@ def json_object(body: bytes) -> dict[str, object]:
     if container_count > preparation.MAX_SMALL_CONTAINERS:
         preparation.mark_large()
     try:
-        raw = _decoded(body.removeprefix(codecs.BOM_UTF8))
+        parsed_body = _decoded(body.removeprefix(codecs.BOM_UTF8))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        where = _find_non_finite_path(body)
-        if where is not None:
-            message = f"{clip(where)}: give a finite number; JSON has no infinity and no NaN"
-            raise bad_request(message, clip(where), "invalid_json") from None
+        number_path = _find_non_finite_path(body)
+        if number_path is not None:
+            message = f"{clip(number_path)}: give a finite number; JSON has no infinity and no NaN"
+            raise bad_request(message, clip(number_path), "invalid_json") from None
         raise bad_request(f"the body is not valid JSON: {clip(str(error))}", None, "invalid_json") from None
-    if not isinstance(raw, dict):
+    if not isinstance(parsed_body, dict):
         raise bad_request("the body must be a JSON object", None, "invalid_json")
-    return raw
+    return parsed_body
 
 
 def _decoded(body: bytes) -> object:
@@ -87,7 +87,7 @@ def _decode_without_collection(body: bytes) -> object:
 
 
 def path_of(location: tuple[str | int, ...]) -> str:
-    """("messages", 0, "role") -> "messages[0].role"."""
+    """Format a location in a body as a path: ("messages", 0, "role") becomes `messages[0].role`."""
     path = ""
     for step in location:
         path += f"[{step}]" if isinstance(step, int) else f".{step}"

@@ -30,15 +30,15 @@ def usage_of(choices: Sequence[ChoiceState]) -> Usage:
         total_tokens=prompt_tokens + completion_tokens,
         prompt_tokens_details=PromptDetails(cached_tokens=cached_tokens),
         completion_tokens_details=CompletionDetails(
-            reasoning_tokens=sum(one.reasoning_tokens for one in choices),
-            accepted_prediction_tokens=sum(one.stats.predicted[0] for one in choices),
-            rejected_prediction_tokens=sum(one.stats.predicted[1] for one in choices),
+            reasoning_tokens=sum(choice.reasoning_tokens for choice in choices),
+            accepted_prediction_tokens=sum(choice.stats.predicted[0] for choice in choices),
+            rejected_prediction_tokens=sum(choice.stats.predicted[1] for choice in choices),
         ),
     )
 
 
 def speculation_of(choices: Sequence[ChoiceState]) -> Speculation:
-    """Figures over all choices; the lane is "mixed" when they did not share one."""
+    """Sum the speculation counters of all choices. The lane is "mixed" if their acceptance modes differ."""
     stats = [choice.stats for choice in choices]
     lanes = {item.lane for item in stats}
     verified = sum(item.verified for item in stats)
@@ -63,11 +63,11 @@ def metrics_of(choices: Sequence[ChoiceState], depth: int) -> RequestMetrics | U
     if len(choices) > 1 or not depth:
         return UNSET
     stats = choices[0].stats
-    longest = max((depth, *stats.per_step_accepted))  # a lookup draft may be deeper than the drafter
+    max_accepted = max((depth, *stats.per_step_accepted))  # a lookup draft may be deeper than the drafter
     figures = SpeculativeDecoding(
         mean_acceptance_length=1 + stats.accepted / max(1, stats.rounds),
         draft_acceptance_rate=stats.accepted / max(1, stats.drafted),
-        acceptance_histogram=[stats.per_step_accepted.count(length) for length in range(longest + 1)],
+        acceptance_histogram=[stats.per_step_accepted.count(length) for length in range(max_accepted + 1)],
         num_spec_steps=stats.rounds,
         num_accepted_draft_tokens=stats.accepted,
         num_draft_tokens=stats.drafted,
@@ -83,7 +83,7 @@ def _mean_tokens_per_step(choices: Sequence[ChoiceState]) -> float:
     A step delivers accepted drafts, forced tokens, and one token from the target (correction, bonus or plain sample). A
     text that ends in a draft lacks that token in its last step.
     """
-    steps = sum(one.stats.rounds + one.stats.target_only_steps for one in choices)
-    ending_in_draft = sum(1 for one in choices if one.from_draft and one.from_draft[-1])
-    extra_tokens = sum(one.stats.accepted + one.stats.forced for one in choices) - ending_in_draft
+    steps = sum(choice.stats.rounds + choice.stats.target_only_steps for choice in choices)
+    ending_in_draft = sum(1 for choice in choices if choice.from_draft and choice.from_draft[-1])
+    extra_tokens = sum(choice.stats.accepted + choice.stats.forced for choice in choices) - ending_in_draft
     return 1 + extra_tokens / steps if steps else 0.0

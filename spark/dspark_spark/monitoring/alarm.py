@@ -6,8 +6,8 @@ When speculation fails, text stays right and only speed is gone, so nothing else
 and run in the engine's thread.
 
 `fading_acceptance` counts only the first draft of each proposal. It compares the median acceptance of the last 3
-windows with that of the first 5 since the start. Such a window has at least 5 minutes and 1,000 proposals, and one of
-`drafts_resting` at least a minute and 500 steps.
+windows with that of the first 5 since the start. Such a window has at least 5 minutes and 1,000 proposals.
+A window of `drafts_resting` has at least a minute and 500 steps.
 """
 
 import logging
@@ -68,7 +68,7 @@ class PoorFit:
         self._proposals = 0
         self._accepted = 0
         self._paused_steps = 0
-        self._is_said = False
+        self._has_warned = False
 
     def record(self, proposals: int, accepted: int, *, is_paused: bool) -> None:
         """Record a step: its verified `proposals`, and those whose first draft was `accepted`."""
@@ -78,9 +78,13 @@ class PoorFit:
             self._paused_steps += 1
         is_given_up = self._accepted == 0 and self._paused_steps >= self.PAUSED_STEPS
         needed_proposals = self.PROPOSALS_IF_PAUSED if is_given_up else PROPOSALS
-        if self._is_said or self._proposals < needed_proposals or self._accepted >= self.WARNED_BELOW * self._proposals:
+        if (
+            self._has_warned
+            or self._proposals < needed_proposals
+            or self._accepted >= self.WARNED_BELOW * self._proposals
+        ):
             return
-        self._is_said = True
+        self._has_warned = True
         if ZeroAcceptance.NAME not in self._alarms.raised:  # which has just said the same
             logger.warning(
                 "only %d of %d proposals had an accepted draft, so the drafter probably does not fit the target, "
@@ -107,34 +111,34 @@ class FadingAcceptance:
 
     def __init__(self, alarms: Alarms) -> None:
         self._alarms = alarms
-        self._first: list[float] = []
-        self._latest: deque[float] = deque(maxlen=self.LATEST_WINDOWS)
+        self._first_rates: list[float] = []
+        self._latest_rates: deque[float] = deque(maxlen=self.LATEST_WINDOWS)
         self._proposals = self._accepted = 0
-        self._began_s = 0.0
+        self._window_start_s = 0.0
 
     def record(self, proposals: int, accepted: int, now_s: float) -> None:
         """Record that `proposals` were verified, of which `accepted` had their first draft accepted."""
         if not self._proposals:
-            self._began_s = now_s
+            self._window_start_s = now_s
         self._proposals += proposals
         self._accepted += accepted
-        if self._proposals >= self.WINDOW_PROPOSALS and now_s - self._began_s >= self.WINDOW_S:
+        if self._proposals >= self.WINDOW_PROPOSALS and now_s - self._window_start_s >= self.WINDOW_S:
             self._end_window(self._accepted / self._proposals)
             self._proposals = self._accepted = 0
 
     def _end_window(self, rate: float) -> None:
-        self._latest.append(rate)
-        if len(self._first) < self.FIRST_WINDOWS:
-            self._first.append(rate)
+        self._latest_rates.append(rate)
+        if len(self._first_rates) < self.FIRST_WINDOWS:
+            self._first_rates.append(rate)
             return
-        first = median(self._first)
-        latest = median(self._latest)
-        limit = self.CLEARED_FROM if self.NAME in self._alarms.raised else self.RAISED_BELOW
+        first_rate = median(self._first_rates)
+        latest_rate = median(self._latest_rates)
+        min_ratio = self.CLEARED_FROM if self.NAME in self._alarms.raised else self.RAISED_BELOW
         reason = (
-            f"{latest:.0%} of first drafts are accepted, against {first:.0%} after the start: the requests or a "
-            "checkpoint have changed; if neither has, restart the workers"
+            f"{latest_rate:.0%} of first drafts are accepted, against {first_rate:.0%} after the start: the requests "
+            "or a checkpoint have changed; if neither has, restart the workers"
         )
-        self._alarms.set(self.NAME, reason if latest < limit * first else None)
+        self._alarms.set(self.NAME, reason if latest_rate < min_ratio * first_rate else None)
 
 
 class PausedSpeculation:
@@ -156,38 +160,42 @@ class PausedSpeculation:
 
     def __init__(self, alarms: Alarms) -> None:
         self._alarms = alarms
-        self._without: Counter[str] = Counter()
+        self._draftless_by_cause: Counter[str] = Counter()
         self._steps = 0
-        self._began_s = self._stepped_s = 0.0
+        self._window_start_s = self._last_step_s = 0.0
 
     def stepped(self, with_drafts: int, without: Mapping[str, int], now_s: float) -> None:
-        """Count the requests of one engine step. Those that wanted no drafts, as in their last step, do not count."""
+        """Count the requests of one engine step.
+
+        `with_drafts` is the number of requests that had drafts, and `without` counts the other requests by cause.
+        Requests that wanted no drafts, as in their last step, do not count.
+        """
         if not self._steps:
-            self._began_s = now_s
-        self._stepped_s = now_s
+            self._window_start_s = now_s
+        self._last_step_s = now_s
         self._steps += with_drafts
         for cause, count in without.items():
             if cause in self.CAUSES:
-                self._without[cause] += count
+                self._draftless_by_cause[cause] += count
                 self._steps += count
-        if self._steps >= self.WINDOW_STEPS and now_s - self._began_s >= self.WINDOW_S:
+        if self._steps >= self.WINDOW_STEPS and now_s - self._window_start_s >= self.WINDOW_S:
             self._end_window(self._reason())
 
     def tick(self, now_s: float) -> None:
         """Clear the alarm once the server has been idle for a whole window."""
-        if now_s - self._stepped_s >= self.WINDOW_S and self.NAME in self._alarms.raised:
+        if now_s - self._last_step_s >= self.WINDOW_S and self.NAME in self._alarms.raised:
             self._end_window(None)
 
     def _end_window(self, reason: str | None) -> None:
         self._alarms.set(self.NAME, reason)
-        self._without.clear()
+        self._draftless_by_cause.clear()
         self._steps = 0
 
     def _reason(self) -> str | None:
-        share = self._without.total() / self._steps
+        share = self._draftless_by_cause.total() / self._steps
         if share < (self.CLEARED_BELOW if self.NAME in self._alarms.raised else self.RAISED_FROM):
             return None
-        cause = self._without.most_common(1)[0][0]
+        cause = self._draftless_by_cause.most_common(1)[0][0]
         return f"{share:.0%} of the last {self._steps} steps had no drafts: {self.CAUSES[cause]} ({cause})"
 
 
@@ -195,7 +203,7 @@ class DegradedPool:
     """Raised when at most half of the workers have been up for longer than a restart takes.
 
     Also logs, at once, when the last worker goes and when the first one is back. If the local drafter can take
-    over, that one is given the same time first.
+    over, it gets `PATIENCE_S` to start before the loss is logged.
     """
 
     NAME: Final = "pool_degraded"
@@ -203,33 +211,35 @@ class DegradedPool:
 
     def __init__(self, alarms: Alarms) -> None:
         self._alarms = alarms
-        self._healthy_s: float | None = None
+        self._last_healthy_s: float | None = None
         self._any_up: bool | None = None  # None until the first worker joins
-        self._has_spare = False  # while a worker was up last
+        self._has_spare = False  # whether an unused local drafter existed when a worker was last up
 
     def seen(self, workers: Sequence[WorkerStatus], now_s: float) -> None:
-        """The pool as it is now; call it also while nothing changes."""
+        """Update the alarm from the current state of the workers. Call this also while nothing changes."""
         has_spare = any(worker.place == "own" and not worker.is_used for worker in workers)
         workers = [worker for worker in workers if worker.is_used]
-        if up := sum(worker.state in ("up", "late") for worker in workers):
+        if up_count := sum(worker.state in ("up", "late") for worker in workers):
             self._has_spare = has_spare
-        if self._healthy_s is None or 2 * up > len(workers):
-            self._healthy_s = now_s
-        is_overdue = now_s - self._healthy_s >= self.PATIENCE_S
-        if self._any_up and not up and (is_overdue or not self._has_spare):
+        if self._last_healthy_s is None or 2 * up_count > len(workers):
+            self._last_healthy_s = now_s
+        is_overdue = now_s - self._last_healthy_s >= self.PATIENCE_S
+        if self._any_up and not up_count and (is_overdue or not self._has_spare):
             logger.error("all workers are gone: requests go on without their drafts", extra=logs.event("all_gone"))
             self._any_up = False
-        elif up and not self._any_up:
+        elif up_count and not self._any_up:
             if self._any_up is not None:
-                logger.warning("drafts are back: %d of %d workers up", up, len(workers), extra=logs.event("pool_back"))
+                logger.warning(
+                    "drafts are back: %d of %d workers up", up_count, len(workers), extra=logs.event("pool_back")
+                )
             self._any_up = True
-        self._alarms.set(self.NAME, self._reason(workers, up) if is_overdue else None)
+        self._alarms.set(self.NAME, self._reason(workers, up_count) if is_overdue else None)
 
     @staticmethod
-    def _reason(workers: Sequence[WorkerStatus], up: int) -> str:
+    def _reason(workers: Sequence[WorkerStatus], up_count: int) -> str:
         if len(workers) == 1:
             return f"the only worker is down: {workers[0].last_error or f'{workers[0].address} does not answer'}"
-        return f"{up} of {len(workers)} workers up: `dspark status` says why" if workers else "no worker drafts"
+        return f"{up_count} of {len(workers)} workers up: `dspark status` says why" if workers else "no worker drafts"
 
 
 class AlarmRules:

@@ -132,21 +132,21 @@ class WorkerSeries:
 
     def collect(self) -> Iterator[Metric]:
         workers = self.workers
-        for kind, name, text, figure, divisor in self._FAMILIES:
+        for family_class, name, help_text, status_field, divisor in self._FAMILIES:
             values: dict[str, float] = {}
             for worker in workers:
-                if (value := getattr(worker, figure)) is not None:
-                    earlier = values.get(worker.address, 0) if figure in self._SUMMED else 0
-                    values[worker.address] = earlier + value / divisor
-            family = kind(f"{PREFIX}pool_{name}", text, labels=["worker"])
+                if (value := getattr(worker, status_field)) is not None:
+                    earlier_value = values.get(worker.address, 0) if status_field in self._SUMMED else 0
+                    values[worker.address] = earlier_value + value / divisor
+            family = family_class(f"{PREFIX}pool_{name}", help_text, labels=["worker"])
             for address, value in values.items():
                 family.add_metric([address], value)
             yield family
         by_labels = {(worker.drafter, worker.address): worker for worker in workers if worker.drafter}
-        for name, text, figure in self._DRAFTER_COUNTERS:
-            counter = CounterMetricFamily(f"{PREFIX}drafter_{name}", text, labels=["drafter", "worker"])
+        for name, help_text, status_field in self._DRAFTER_COUNTERS:
+            counter = CounterMetricFamily(f"{PREFIX}drafter_{name}", help_text, labels=["drafter", "worker"])
             for labels, worker in by_labels.items():
-                counter.add_metric(labels, getattr(worker, figure))
+                counter.add_metric(labels, getattr(worker, status_field))
             yield counter
 
 
@@ -160,7 +160,7 @@ class ServerMetrics:
     """All series of one process, in a registry of their own."""
 
     def __init__(self, num_speculative_tokens: int) -> None:
-        """`num_speculative_tokens` is k: the number of per-position series; 0 makes none."""
+        """Create all series, with a per-position series for each of the `num_speculative_tokens`."""
         self._registry = CollectorRegistry()
         ProcessCollector(registry=self._registry)
         self.alarms = Alarms(self._registry, AlarmRules.NAMES)
@@ -176,7 +176,7 @@ class ServerMetrics:
     # The engine thread's side.
 
     def record_round(self, record: RoundRecord) -> None:
-        """Add one round. Positions beyond k get a series of their own when they first occur."""
+        """Add one round. A position beyond `num_speculative_tokens` gets its series when it first occurs."""
         if record.prefix_queries or record.preemptions:
             self._prefix_queries.inc(record.prefix_queries)
             self._prefix_hits.inc(record.prefix_hits)
@@ -213,7 +213,7 @@ class ServerMetrics:
         self.rules.record_step(proposals, first_accepted - lookups.begun, record.target_only, time.monotonic())
 
     def record_stages(self, stage_seconds: Mapping[str, float]) -> None:
-        """The times of one round."""
+        """Record the seconds of each stage of one round."""
         for stage, seconds in stage_seconds.items():
             if stage not in self._stages:  # `labels` takes longer than `observe`
                 self._stages[stage] = self._round_stage.labels(stage)
@@ -226,22 +226,23 @@ class ServerMetrics:
         self._kv_cache_usage.set(kv_cache_usage)
 
     def set_prefixes(self, counts: PrefixCounts) -> None:
-        before = self._prefixes
+        """Update the prefix cache's series from its running totals."""
+        previous_counts = self._prefixes
         self._prefixes = counts
-        if counts != before:
-            self._prefix_restored.inc(counts.restored - before.restored)
-            growth = counts.restored_from_disk - before.restored_from_disk
+        if counts != previous_counts:
+            self._prefix_restored.inc(counts.restored - previous_counts.restored)
+            growth = counts.restored_from_disk - previous_counts.restored_from_disk
             self._prefix_from_disk.inc(growth if growth >= 0 else counts.restored_from_disk)
-            self._prefix_evicted.inc(counts.evicted - before.evicted)
+            self._prefix_evicted.inc(counts.evicted - previous_counts.evicted)
             self._saved_texts.set(counts.saved_texts)
             self._saved_bytes.set(counts.saved_bytes)
 
     def set_worker_up(self, is_up: bool) -> None:
-        """Whether the drafter worker answers; False from the start until this is called."""
+        """Set whether a draft worker answers. The gauge is 0 until the first call."""
         self._worker_up.set(int(is_up))
 
     def set_pool(self, workers: Sequence[WorkerStatus]) -> None:
-        """The workers of the pool; a worker that is no longer one of them loses its series."""
+        """Set the workers of the pool. A worker that has left the pool loses its series."""
         states = Tally(worker.state for worker in workers)
         for state in get_args(WorkerState):
             self._pool_workers.labels(state).set(states[state])
@@ -260,28 +261,29 @@ class ServerMetrics:
         self._respeculate.observe(seconds)
 
     def record_worker_reconnect(self) -> None:
-        """The link to the worker was lost and is back."""
+        """Count a reconnection to a worker whose link was lost."""
         self._worker_reconnects.inc()
 
     def record_generation_bump(self, count: int = 1) -> None:
-        """Slots whose generation went up, which makes every reply still under way stale."""
+        """Count increases of a worker slot's generation number. Each makes the slot's replies in flight stale."""
         self._generation_bumps.inc(count)
 
     def record_sent(self, count: int) -> None:
+        """Count bytes that were sent to workers."""
         self._sent_bytes.inc(count)
 
     def record_wire_drop(self, cause: str, count: int = 1) -> None:
-        """Messages that were dropped on arrival, by cause (for example stale, duplicate, corrupt)."""
+        """Count messages that were dropped on arrival, by cause (for example stale, duplicate, corrupt)."""
         self._wire_drops.labels(cause).inc(count)
 
     # The endpoint's side.
 
     def record_prompt(self, token_count: int) -> None:
-        """A prompt was handed to the engine."""
+        """Count the tokens of a prompt that was handed to the engine."""
         self._prompt_tokens.inc(token_count)
 
     def record_delta(self, token_count: int, seconds: float, is_first: bool) -> None:
-        """Tokens arrived `seconds` after the request (first delta) or after the delta before."""
+        """Record a delta that arrived `seconds` after its request (if `is_first`) or after the previous delta."""
         self._generation_tokens.inc(token_count)
         latency = self._time_to_first_token if is_first else self._inter_token_latency
         latency.observe(seconds)
@@ -289,7 +291,7 @@ class ServerMetrics:
             self._first_token_sum_s += seconds
 
     def record_finish(self, finished_reason: str, seconds: float) -> None:
-        """A request ended `seconds` after it was handed to the engine; one of the FINISH_* reasons."""
+        """Record a request that ended `seconds` after it was handed to the engine, with a FINISH_* reason."""
         self._finished.labels(finished_reason).inc()
         self._e2e_latency.observe(seconds)
 

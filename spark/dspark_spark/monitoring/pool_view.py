@@ -12,7 +12,7 @@ from typing import Any
 from dspark.process.output.streams import escape_line
 from dspark_spark.drafting.decode_time import DecodeTime
 
-_DOWN = {
+_DOWN_STATE_PHRASES = {
     "connecting": "is down",
     "refused": "refuses this server",
     "away": "is away",
@@ -67,13 +67,13 @@ def stage_views(facts: Mapping[str, Any]) -> list[StageView]:
 def views(facts: Mapping[str, Any]) -> list[WorkerView]:
     """Format the workers in `facts`, which is the engine's description from /ready."""
     workers = facts.get("workers", ())
-    local = [worker["address"] for worker in workers if worker.get("place") == "own"]
+    local_addresses = [worker["address"] for worker in workers if worker.get("place") == "own"]
     names = {
-        address: f"local drafter {number}" if len(local) > 1 else "local drafter"
-        for number, address in enumerate(local, 1)
+        address: f"local drafter {number}" if len(local_addresses) > 1 else "local drafter"
+        for number, address in enumerate(local_addresses, 1)
     }
     by_address = {
-        worker["address"]: _view(escape_line(names.get(worker["address"], worker["address"])), worker)
+        worker["address"]: _make_worker_view(escape_line(names.get(worker["address"], worker["address"])), worker)
         for worker in workers
     }
     for rank in facts.get("compute", ()):
@@ -87,41 +87,43 @@ def _add_rank(drafter: WorkerView | None, rank: Mapping[str, Any]) -> WorkerView
     if drafter and rank["state"] in ("standby", "declined", "lost"):
         return replace(drafter, why=f"{note} {drafter.why}".strip())
     # Users are shown what their answers gain.
-    figures = _figures({**rank, "decode_gain": rank.get("chat_gain")})
+    figures = _format_figures({**rank, "decode_gain": rank.get("chat_gain")})
     is_drafting = drafter is not None and drafter.is_drafting
     if drafter and is_drafting:
         figures |= {title: value for title, value in drafter.figures.items() if value}
     return WorkerView(escape_line(rank["name"]), escape_line(rank["state"]), False, False, is_drafting, figures, note)
 
 
-def _view(name: str, worker: Mapping[str, Any]) -> WorkerView:
+def _make_worker_view(name: str, worker: Mapping[str, Any]) -> WorkerView:
     state = worker["state"]
     is_drafting = state == "up" and worker.get("is_used", True)
-    why = _why(name, worker, is_drafting)
-    shown = "unused" if state == "up" and not is_drafting else state
+    why = _explain_not_drafting(name, worker, is_drafting)
+    shown_state = "unused" if state == "up" and not is_drafting else state
     is_own = worker.get("place") == "own"
     # A paired machine that is still loading its drafter does not count as down.
-    prepares = state == "connecting" and worker.get("note") and not (worker["last_error"] or worker["is_used"])
+    is_preparing = state == "connecting" and worker.get("note") and not (worker["last_error"] or worker["is_used"])
     # Neither does the local drafter of `dspark run`, which a short answer does not wait for.
     is_loading = state == "connecting" and is_own and not worker["last_error"]
-    is_down = state in _DOWN and not (prepares or is_loading)
-    return WorkerView(name, escape_line(shown), is_own, is_down, is_drafting, _figures(worker), escape_line(why))
+    is_down = state in _DOWN_STATE_PHRASES and not (is_preparing or is_loading)
+    return WorkerView(
+        name, escape_line(shown_state), is_own, is_down, is_drafting, _format_figures(worker), escape_line(why)
+    )
 
 
-def _why(name: str, worker: Mapping[str, Any], is_drafting: bool) -> str:
+def _explain_not_drafting(name: str, worker: Mapping[str, Any], is_drafting: bool) -> str:
     note = worker.get("note") or ""
     error = (worker["last_error"] or "").removeprefix("the worker refused: ")
     error = error.removeprefix(f"no connection to {worker['address']}: ")
-    what = _DOWN.get(worker["state"], "drafts" if is_drafting else "is not used")
+    state_phrase = _DOWN_STATE_PHRASES.get(worker["state"], "drafts" if is_drafting else "is not used")
     if error.rstrip(".") not in note:
-        return f"{name} {what}: {error}"
-    if note:  # a whole sentence about "It"
+        return f"{name} {state_phrase}: {error}"
+    if note:  # a note is a whole sentence that begins with "It"
         return name + note.removeprefix("It")
-    return "" if is_drafting else f"{name} {what}."
+    return "" if is_drafting else f"{name} {state_phrase}."
 
 
-def _figures(worker: Mapping[str, Any]) -> dict[str, str]:
-    slots, trip, gain, freed = map(worker.get, ("slots", "round_trip_ms", "gain", "freed_bytes"))
+def _format_figures(worker: Mapping[str, Any]) -> dict[str, str]:
+    slots, round_trip_ms, gain, freed_bytes = map(worker.get, ("slots", "round_trip_ms", "gain", "freed_bytes"))
     verified = worker.get("verified")
     accepted = worker.get("accepted", 0)
     acceptance = f"{accepted:,} of {verified:,} ({accepted / verified:.0%})" if verified else ""
@@ -129,7 +131,9 @@ def _figures(worker: Mapping[str, Any]) -> dict[str, str]:
     speedup = DecodeTime(worker.get("decode_s", 0.0), worker.get("decode_without_drafts_s", 0.0)).speedup
     return {
         "requests": f"{worker['leases']} of {slots}" if slots else "",
-        "round trip": "" if trip is None else f"{trip:.{0 if trip >= 10 else 1 if trip >= 1 else 2}f} ms",
+        "round trip": ""
+        if round_trip_ms is None
+        else f"{round_trip_ms:.{0 if round_trip_ms >= 10 else 1 if round_trip_ms >= 1 else 2}f} ms",
         "accepted": acceptance,
         "speedup": "" if speedup is None else f"{speedup:.2f}x",
         "gain": "" if gain is None else f"{gain:.2f}x",
@@ -137,7 +141,7 @@ def _figures(worker: Mapping[str, Any]) -> dict[str, str]:
         "decode": "" if decode_gain is None else f"{decode_gain:.2f}x",
         "prefill": "" if prefill_gain is None else f"{prefill_gain:.2f}x",
         "turn": "" if turn_gain is None else f"{turn_gain:.2f}x",
-        "freed": "" if not freed else f"{freed / 2**20:,.0f} MiB",
+        "freed": "" if not freed_bytes else f"{freed_bytes / 2**20:,.0f} MiB",
         "wire": escape_line(worker.get("wire_version") or ""),
         "pool": escape_line(worker.get("pool", "")),
         "drafter": escape_line(worker.get("drafter", "")),

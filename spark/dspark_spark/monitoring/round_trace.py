@@ -55,10 +55,12 @@ class RoundTrace:
         for step in self.latest():
             spans = step["spans"]
             counts = step["counts"]
-            start = spans[0][1]
-            total = sum(duration for *_, duration in spans)
-            events.append(_slice("round", "rounds", start, total) | {"args": {"number": step["number"], **counts}})
-            events.append({"ph": "C", "name": "drafts", "ts": start, "args": {"accepted": counts["accepted"]}})
+            start_us = spans[0][1]
+            total_us = sum(duration for *_, duration in spans)
+            events.append(
+                _slice("round", "rounds", start_us, total_us) | {"args": {"number": step["number"], **counts}}
+            )
+            events.append({"ph": "C", "name": "drafts", "ts": start_us, "args": {"accepted": counts["accepted"]}})
             events += [_slice(stage, stage if stage in _TRACKS else "verifier", *times) for stage, *times in spans]
         return {
             "traceEvents": [{"pid": 1, **event} for event in events],
@@ -81,15 +83,18 @@ def _counts(record: RoundRecord) -> dict[str, float]:
 
 
 def _spans(record: RoundRecord, end_s: float) -> list[tuple[str, int, int]]:
-    """The two hosts share no clock, so the link's time is split evenly around the time that the drafter reports."""
+    """Return each stage of a step with its start and its duration, in microseconds.
+
+    The two hosts share no clock, so the link's time is split evenly around the time that the drafter reports.
+    """
     laps = dict(record.stage_seconds)
-    at_s = end_s - sum(laps.values())
+    elapsed_until_s = end_s - sum(laps.values())
     drafter_s = laps.pop("drafter", 0.0)
     spans = []
     for lap, lap_s in laps.items():
         parts = [(lap, lap_s / 2), ("drafter", drafter_s), (lap, lap_s / 2)] if lap == "link" else [(lap, lap_s)]
         for stage, seconds in parts:
-            start = round(at_s * 1e6)
-            at_s += seconds
-            spans.append((stage, start, round(at_s * 1e6) - start))
+            start_us = round(elapsed_until_s * 1e6)
+            elapsed_until_s += seconds
+            spans.append((stage, start_us, round(elapsed_until_s * 1e6) - start_us))
     return spans

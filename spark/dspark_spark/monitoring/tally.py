@@ -61,6 +61,7 @@ class StepTally:
             self.per_position[position] += times
 
     def record(self, stage_seconds: Mapping[str, float]) -> RoundRecord:
+        """Return the counts and the step's `stage_seconds` as a record for the metrics."""
         return RoundRecord(
             drafts=self.drafts,
             drafted_tokens=self.drafted,
@@ -87,7 +88,7 @@ class LinkReporter:
     def __init__(self, metrics: ServerMetrics) -> None:
         self._metrics = metrics
         self._reconnects = 0
-        self._bumps = self._sent = 0
+        self._generation_bumps = self._sent = 0
         self._drops: dict[str, int] = {}
         self._workers: tuple[WorkerStatus, ...] = ()
 
@@ -95,16 +96,16 @@ class LinkReporter:
         self._metrics.set_worker_up(link.up)
         for _ in range(link.reconnects - self._reconnects):
             self._metrics.record_worker_reconnect()
-        if link.generation_bumps > self._bumps:
-            self._metrics.record_generation_bump(link.generation_bumps - self._bumps)
+        if link.generation_bumps > self._generation_bumps:
+            self._metrics.record_generation_bump(link.generation_bumps - self._generation_bumps)
         self._metrics.record_sent(link.sent_bytes - self._sent)
         self._reconnects = link.reconnects
-        self._bumps = link.generation_bumps
+        self._generation_bumps = link.generation_bumps
         self._sent = link.sent_bytes
         if (drops := dict(link.drops)) != self._drops:
             for cause, count in drops.items():
-                if new := count - self._drops.get(cause, 0):
-                    self._metrics.record_wire_drop(cause, new)
+                if new_drops := count - self._drops.get(cause, 0):
+                    self._metrics.record_wire_drop(cause, new_drops)
             self._drops = drops
         self._publish_pool(link)
 

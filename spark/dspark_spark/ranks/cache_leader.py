@@ -98,6 +98,7 @@ class CacheLeader(ABC):
         self._change(plans.FreeSlot(cache.name, slot, keep))
 
     def _list_gone(self, by_name: dict[int, object]) -> list[int]:
+        """Return the names whose handles have been garbage-collected, so that the ranks can free their data."""
         return [name for name in by_name if name not in self._handles]
 
     def _save(self, plan: plans.SaveRows | plans.SaveState, max_bytes: int) -> SavedHandle:

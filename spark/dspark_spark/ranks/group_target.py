@@ -46,10 +46,10 @@ def follow(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, 
     `max_bytes` limits the memory that rank 0 may take here besides the weights.
     """
     with group.following(), breaking_on_invalid_data(group):
-        first = next(group.plans(Decoder(plans.Load)), None)
-        if first is None:
+        load_plan = next(group.plans(Decoder(plans.Load)), None)
+        if load_plan is None:
             return
-        rank, _ = _load(group, config, sampler, load, first.max_positions)
+        rank, _ = _load(group, config, sampler, load, load_plan.max_positions)
         checker = PlanChecker(rank.model.description, config.vocab_size, max_bytes)
         for plan in group.plans(Decoder(plans.Plan)):
             checker.admit(plan)
@@ -91,12 +91,12 @@ def _load(
 
 
 def _describe_group(
-    group: RankGroup, config: DecoderConfig, share: RankShare, local: ModelDescription
+    group: RankGroup, config: DecoderConfig, share: RankShare, local_description: ModelDescription
 ) -> ModelDescription:
     """Add up the ranks' sizes, and bind the layout to everything that decides the bits on any of them."""
-    arithmetic = (local.layout, group.backend, share.compact, share.weights, share.heads, share.mlp)
+    arithmetic = (local_description.layout, group.backend, share.compact, share.weights, share.heads, share.mlp)
     digest = int.from_bytes(hashlib.blake2b(repr(arithmetic).encode(), digest_size=7).digest())
-    local_facts = np.array([local.position_bytes, local.saved_state_bytes, digest], np.int64)
+    local_facts = np.array([local_description.position_bytes, local_description.saved_state_bytes, digest], np.int64)
     facts_of_ranks: Int64s = group.all_gather(local_facts)
     position_bytes, state_bytes, digests = facts_of_ranks.T.tolist()
     # Every rank holds at least one head of each kind, so no share exceeds another by more than their number.
@@ -105,11 +105,11 @@ def _describe_group(
         if not 0 <= min(sizes) <= max(sizes) <= max_ratio * sizes[group.rank]:
             raise ShardError("another rank has announced an impossible size of its KV cache")
     return replace(
-        local,
+        local_description,
         vocab_size=config.vocab_size,
         position_bytes=sum(position_bytes),
         saved_state_bytes=sum(state_bytes),
-        layout=f"{local.layout}; ranks {digests}" if local.layout else "",
+        layout=f"{local_description.layout}; ranks {digests}" if local_description.layout else "",
         has_group_layout=True,
     )
 

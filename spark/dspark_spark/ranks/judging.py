@@ -1,7 +1,7 @@
 """Verifies draft tokens against logits that are sharded over tensor-parallel ranks, without gathering them.
 
 A *row* is the logits of one position, and a *round* is a request with its draft tokens and its first row. Greedy rounds
-are mostly decided by the argmaxes that come with the pass. For the others, rank 0 sends small queries to all ranks.
+are mostly decided by the argmaxes that come with the pass. For other rounds, rank 0 sends small queries to all ranks.
 *Edits* are a request's penalties, bans and grammar mask. *Tickets* are probabilities as integers. The *ratio* mode is
 rejection sampling, and the *match* mode accepts a draft if it equals the target's own sample.
 """
@@ -56,19 +56,19 @@ class GroupLogits(SplitLogits):
 
     def verify(self, rounds: Sequence[Round], method: RejectionMethod) -> dict[int, RoundVerdict | None]:
         verdicts: dict[int, RoundVerdict | None] = {}
-        undecided: dict[int, ShardedRound] = {}
+        undecided_rounds: dict[int, ShardedRound] = {}
         for sequence, proposal, row in rounds:
             with suppress(GrammarError):
                 round_ = _describe_round((sequence, proposal, self.rows[row]), method)
-                best = self.rank.best[round_.first_row :][: len(round_.drafts) + 1]
-                if -1 in best:  # a row without a finite maximum gets no verdict here
+                argmax_ids = self.rank.best[round_.first_row :][: len(round_.drafts) + 1]
+                if -1 in argmax_ids:  # a row without a finite maximum gets no verdict here
                     continue
-                if sequence.greedy and (verdict := _verify_by_argmax(round_, best)):
+                if sequence.greedy and (verdict := _verify_by_argmax(round_, argmax_ids)):
                     verdicts[sequence.slot] = verdict
                 else:
-                    undecided[sequence.slot] = round_
-        if undecided:
-            verdicts.update(zip(undecided, verify_rounds(self, list(undecided.values())), strict=True))
+                    undecided_rounds[sequence.slot] = round_
+        if undecided_rounds:
+            verdicts.update(zip(undecided_rounds, verify_rounds(self, list(undecided_rounds.values())), strict=True))
         return verdicts
 
     def _fetch(self, rows: list[int]) -> Logits:
@@ -76,12 +76,12 @@ class GroupLogits(SplitLogits):
             return self.rank.fetch(rows)
 
 
-def _verify_by_argmax(round_: ShardedRound, best: list[int]) -> RoundVerdict | None:
-    """Verify a greedy round by the argmaxes that came with the pass. Return None if its edits may change one."""
-    verdict = verify_greedy(best, round_.drafts)
+def _verify_by_argmax(round_: ShardedRound, argmax_ids: list[int]) -> RoundVerdict | None:
+    """Verify a greedy round by the argmaxes that came with the pass. Return None if edits may change an argmax."""
+    verdict = verify_greedy(argmax_ids, round_.drafts)
     for index in range(verdict.accepted + 1):
         state = round_.states.at(index)
-        if state is not None and (not state.only_bans or state.bans(best[index])):
+        if state is not None and (not state.only_bans or state.bans(argmax_ids[index])):
             return None
     return verdict
 

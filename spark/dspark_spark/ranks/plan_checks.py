@@ -32,9 +32,9 @@ class _CacheUse:
     """The number of positions of each slot that were written and not freed."""
 
 
-def _require(condition: bool, what: str) -> None:
+def _require(condition: bool, defect: str) -> None:
     if not condition:
-        raise PlanError(f"rank 0 has sent a plan with {what}")
+        raise PlanError(f"rank 0 has sent a plan with {defect}")
 
 
 class PlanChecker:
@@ -86,18 +86,18 @@ class PlanChecker:
                 self._caches[cache] = _CacheUse(length, [0] * slots)
                 _require(len(self._caches) <= MAX_CACHES, f"more than {MAX_CACHES} KV caches")
             case plans.CopyRows(cache, source, slot, count, start):
-                self._find(cache, source, start, count)
+                self._require_positions(cache, source, start, count)
                 self._write(cache, slot, start, count)
             case plans.FreeSlot(cache, slot, keep):
-                written = self._find(cache, slot).written
+                written = self._require_positions(cache, slot).written
                 written[slot] = min(written[slot], keep)
             case plans.SaveRows(cache, slot, count, start):
-                self._find(cache, slot, start, count)
-                self._save(plan, PANEL * math.ceil((count - start) / PANEL) * self._share.position_bytes)
+                self._require_positions(cache, slot, start, count)
+                self._record_save(plan, PANEL * math.ceil((count - start) / PANEL) * self._share.position_bytes)
             case plans.SaveState(cache, slot, position):
                 _require(self._share.saves_states, "a state, which this model does not have")
-                self._find(cache, slot, 0, position)
-                self._save(plan, self._share.state_bytes(position))
+                self._require_positions(cache, slot, 0, position)
+                self._record_save(plan, self._share.state_bytes(position))
             case plans.RestoreRows() | plans.RestoreState():
                 _require(plan.name in self._saved_bytes, "an unknown prefix")
                 self._admit_restore(plan)
@@ -107,7 +107,7 @@ class PlanChecker:
             self._write(plan.cache, plan.slot, plan.start, plan.count)
         else:
             _require(self._share.saves_states, "a state, which this model does not have")
-            self._find(plan.cache, plan.slot)
+            self._require_positions(plan.cache, plan.slot)
 
     def _admit_pass(self, plan: plans.Forward) -> int:
         """Check a pass, and return an estimate of the bytes of its activations and logits."""
@@ -128,15 +128,15 @@ class PlanChecker:
         previous_end = 0
         for span in segment.images:
             _require(min(span.grid_width, span.grid_height) > 0 and span.start >= previous_end, "invalid image spans")
-            self._find(cache, segment.slot, span.start, span.end)
+            self._require_positions(cache, segment.slot, span.start, span.end)
             previous_end = span.end
         self._write(cache, segment.slot, segment.start, segment.start + len(tokens))
 
     def _check_rows(self, rows: list[int]) -> None:
         _require(len(rows) <= self._logit_rows and max(rows, default=-1) < self._logit_rows, "logits outside its pass")
 
-    def _find(self, cache: int, slot: int, start: int = 0, stop: int = 0) -> _CacheUse:
-        """Return a cache that has the positions [start, stop) of this slot."""
+    def _require_positions(self, cache: int, slot: int, start: int = 0, stop: int = 0) -> _CacheUse:
+        """Return the record of a cache. Raises PlanError unless it has the positions [start, stop) of this slot."""
         _require(cache in self._caches, "an unknown KV cache")
         use = self._caches[cache]
         _require(0 <= slot < len(use.written), "an unknown slot")
@@ -144,10 +144,10 @@ class PlanChecker:
         return use
 
     def _write(self, cache: int, slot: int, start: int, stop: int) -> None:
-        written = self._find(cache, slot, start, stop).written
+        written = self._require_positions(cache, slot, start, stop).written
         written[slot] = max(written[slot], stop)
 
-    def _save(self, plan: plans.SaveRows | plans.SaveState, size_bytes: int) -> None:
+    def _record_save(self, plan: plans.SaveRows | plans.SaveState, size_bytes: int) -> None:
         for name in plan.gone:
             _require(self._saved_bytes.pop(name, None) is not None, "an unknown prefix")
         self._saved_bytes[plan.name] = max(size_bytes, _HANDLE_BYTES)

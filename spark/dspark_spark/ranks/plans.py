@@ -27,13 +27,19 @@ class _Plan(Struct, tag=True, array_like=True):
 
 
 class Load(_Plan):
-    """The first plan. Only rank 0 knows the drafter, whose depth adds to the positions."""
+    """The first plan: each rank loads its share of the model, for `max_positions` positions.
+
+    Only rank 0 knows that number, because the drafter's depth adds to it.
+    """
 
     max_positions: Length
 
 
 class NewCache(_Plan):
-    """Each rank makes a KV cache, after it has dropped those that are `gone`."""
+    """Each rank drops the KV caches named in `gone`, and then makes a KV cache with the name `cache`.
+
+    `length` is the number of positions in each slot, and `pool` the number that all slots may hold together.
+    """
 
     cache: int
     slots: Annotated[int, Meta(ge=1, le=MAX_SLOTS)]
@@ -61,7 +67,7 @@ class FreeSlot(_Plan):
 
 
 class SaveRows(_Plan):
-    """Each rank keeps its share under this name, and first drops those of the names that are `gone`."""
+    """Each rank drops the saved data named in `gone`, then saves its share of the entries [start, count) as `name`."""
 
     cache: int
     slot: Count
@@ -92,6 +98,8 @@ class SaveState(_Plan):
 
 
 class RestoreState(_Plan):
+    """Each rank writes the recurrent state that it keeps under this name into a slot."""
+
     cache: int
     name: int
     slot: Count
@@ -112,6 +120,8 @@ class Distribute(_Plan):
 
 
 class Forward(_Plan):
+    """Each rank runs a forward pass over `segments`. `logit_rows` are the indices of the tokens that need logits."""
+
     cache: int
     segments: Annotated[list[Segment], Meta(min_length=1)]
     logit_rows: list[Count]

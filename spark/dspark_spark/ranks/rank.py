@@ -64,8 +64,8 @@ class _LocalLogits:
             if isinstance(logits, DeviceLogits):
                 yield row, logits.best[index], logits.peaks[index]
             else:
-                best = int(logits[index].argmax())
-                yield row, best, logits[index, best]
+                argmax = int(logits[index].argmax())
+                yield row, argmax, logits[index, argmax]
 
 
 class TensorParallelRank(NamedCaches):
@@ -85,10 +85,12 @@ class TensorParallelRank(NamedCaches):
         self.sampler = sampler
         self.best: list[int] = []
         self._head_shards = head_shards
-        self._whole_on = [
+        self._whole_vocabulary_on = [
             VocabularyShards((0,) * (rank + 1) + (self.vocab,) * (group.size - rank)) for rank in range(group.size)
         ]
+        """For each rank, the division of the vocabulary that gives all of it to that rank."""
         self._shards: list[VocabularyShards] = []
+        """The division of the vocabulary for each row of the last pass."""
         self._logits = _LocalLogits(np.empty((0, 0), np.float32), ())
         self._logit_shard = LogitShard(group, self._shards, self._logits.read)
 
@@ -109,9 +111,9 @@ class TensorParallelRank(NamedCaches):
         if self.sampler == REQUESTS:
             # Slots go round the ranks, so that neighbours in a batch are on different ones.
             slots = [segment.slot for segment in plan.segments for _ in segment.tokens]
-            self._shards = [self._whole_on[slots[row] % self.group.size] for row in plan.logit_rows]
+            self._shards = [self._whole_vocabulary_on[slots[row] % self.group.size] for row in plan.logit_rows]
         else:
-            shards = self._head_shards if self.sampler == VOCABULARY else self._whole_on[0]
+            shards = self._head_shards if self.sampler == VOCABULARY else self._whole_vocabulary_on[0]
             self._shards = [shards] * len(plan.logit_rows)
         local_rows = [row for row, shards in enumerate(self._shards) if shards.of(self.group.rank)]
         result = self.model.forward(
@@ -123,7 +125,7 @@ class TensorParallelRank(NamedCaches):
         if self.sampler != REPLICATED:
             self._logits = _LocalLogits(result.logits, local_rows)
             self._logit_shard = LogitShard(self.group, self._shards, self._logits.read)
-            self.best = self._find_best()
+            self.best = self._find_global_argmaxes()
         self.group.check()  # an aborted NCCL call returns garbage and no error
         return result
 
@@ -136,27 +138,27 @@ class TensorParallelRank(NamedCaches):
         """Gather whole rows of the last pass, in one collective for each."""
         self._logits.prefetch(rows)
         # The padding travels too, and must reveal no memory.
-        whole: Logits = np.zeros((len(rows), self.vocab), np.float32)
-        for row, out in zip(rows, whole, strict=True):
-            local = self._logits.read(row)
+        whole_rows: Logits = np.zeros((len(rows), self.vocab), np.float32)
+        for row, whole_row in zip(rows, whole_rows, strict=True):
+            local_logits = self._logits.read(row)
             spans = [self._shards[row].of(rank) for rank in range(self.group.size)]
-            out[: local.size] = local
-            for span, part in zip(spans, self.group.all_gather(out[: max(map(len, spans))]), strict=True):
-                out[span.start : span.stop] = part[: len(span)]
-        return whole
+            whole_row[: local_logits.size] = local_logits
+            for span, part in zip(spans, self.group.all_gather(whole_row[: max(map(len, spans))]), strict=True):
+                whole_row[span.start : span.stop] = part[: len(span)]
+        return whole_rows
 
     def gather_exchange_times(self) -> list[float]:
         """Return the seconds that each rank has spent in exchanges. They travel as integers, which cannot be NaN."""
         local_ms = np.array([1000 * self.group.traffic.waited_s], np.int64)
         return [milliseconds / 1000 for milliseconds in self.group.all_gather(local_ms).ravel().tolist()]
 
-    def _find_best(self) -> list[int]:
-        local = np.full((len(self._shards), 2), -np.inf)
+    def _find_global_argmaxes(self) -> list[int]:
+        local_peaks = np.full((len(self._shards), 2), -np.inf)
         for row, index, peak in self._logits.find_peaks():
-            local[row] = peak, self._shards[row].bounds[self.group.rank] + index
-        peaks = self.group.all_gather(local)
+            local_peaks[row] = peak, self._shards[row].bounds[self.group.rank] + index
+        peaks = self.group.all_gather(local_peaks)
         # argmax takes a NaN for the maximum, and of equals the first: the lowest rank, which has the lowest ids.
-        winners = peaks[peaks[:, :, 0].argmax(axis=0), np.arange(len(local))].tolist()
+        winners = peaks[peaks[:, :, 0].argmax(axis=0), np.arange(len(local_peaks))].tolist()
         if not all(0 <= token < self.vocab for peak, token in winners if math.isfinite(peak)):
             raise ShardError("another rank has sent a token outside the vocabulary")
         return [int(token) if math.isfinite(peak) else -1 for peak, token in winners]

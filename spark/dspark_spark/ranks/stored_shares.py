@@ -22,15 +22,15 @@ CHUNK_BYTES = 1 << 20
 """The size of one collective. A state may have hundreds of megabytes, which could exceed the step deadline at once."""
 
 
-def collect(group: RankGroup, local: Saved, max_share_bytes: float = math.inf) -> Saved:
+def collect(group: RankGroup, local_share: Saved, max_share_bytes: float = math.inf) -> Saved:
     """Send each rank's arrays to rank 0, which gets the group's `Saved`. Raises ShardError if a share is too large."""
     local_sizes = np.full(MAX_SAVED_ARRAYS, -1)
-    local_sizes[: len(local)] = [array.nbytes for array in local]
+    local_sizes[: len(local_share)] = [array.nbytes for array in local_share]
     sizes = [[size for size in padded if size >= 0] for padded in group.all_gather(local_sizes).tolist()]
     if max(map(sum, sizes)) > max_share_bytes:
         raise ShardError("another rank has announced more bytes than its share of a prefix can have")
-    others = [_move(group, local, sizes[rank], source=rank, destination=0) for rank in range(1, group.size)]
-    return join_shares([local, *others])
+    other_shares = [_move(group, local_share, sizes[rank], source=rank, destination=0) for rank in range(1, group.size)]
+    return join_shares([local_share, *other_shares])
 
 
 def join_shares(shares: Sequence[Saved]) -> Saved:
@@ -50,20 +50,20 @@ def distribute(group: RankGroup, sizes: Sequence[Sequence[int]], shares: Sequenc
     """Send each rank its arrays, and return this rank's. Only rank 0 gives `shares`. Raises ShardError."""
     if len(sizes) != group.size:
         raise ShardError(f"rank 0 has announced the shares of {len(sizes)} ranks")
-    local = list(shares[0]) if shares else []
+    local_share = list(shares[0]) if shares else []
     for rank in range(1, group.size):
-        local += _move(group, shares[rank] if shares else [], sizes[rank], source=0, destination=rank)
-    return local
+        local_share += _move(group, shares[rank] if shares else [], sizes[rank], source=0, destination=rank)
+    return local_share
 
 
 def _move(group: RankGroup, arrays: Saved, sizes: Sequence[int], *, source: int, destination: int) -> Saved:
     """Return the `arrays` of the rank `source` on the rank `destination`, and nothing on the others."""
-    received = [saved.allocate(size) for size in sizes] if group.rank == destination else []
+    received_arrays = [saved.allocate(size) for size in sizes] if group.rank == destination else []
     for index, size in enumerate(sizes):
         for start in range(0, size, CHUNK_BYTES):
             stop = min(size, start + CHUNK_BYTES)
             chunk: Bytes = arrays[index][start:stop] if group.rank == source else np.zeros(stop - start, np.uint8)
             chunk = group.broadcast(chunk, source)
-            if received:
-                received[index][start:stop] = chunk
-    return received
+            if received_arrays:
+                received_arrays[index][start:stop] = chunk
+    return received_arrays

@@ -211,18 +211,21 @@ class TemplateFields(StrictModel):
     verbosity: Verbosity = None
 
     def reasoning_options(self) -> dict[str, ThinkingWish]:
-        given = {name: getattr(self, name) for name in ("enable_thinking", "thinking", "reasoning", "think")}
-        return {name: option for name, option in given.items() if option is not None}
+        """Return the reasoning options that the request has set, by the name of their field."""
+        options_by_name = {name: getattr(self, name) for name in ("enable_thinking", "thinking", "reasoning", "think")}
+        return {name: option for name, option in options_by_name.items() if option is not None}
 
     def requested_reasoning(self) -> tuple[bool | None, tuple[str, str | None]]:
         """Return whether to reason, where any "no" wins, and the field path and value of the reasoning effort."""
         reasoning_options = self.reasoning_options()
         efforts = [
             ("reasoning_effort", self.reasoning_effort),
-            *((name, one.effort) for name, one in reasoning_options.items()),
+            *((name, option.effort) for name, option in reasoning_options.items()),
         ]
-        votes = [one.enabled for one in reasoning_options.values()]
-        votes += [_SWITCH_WORDS.get(one.type, True) for one in reasoning_options.values() if one.type is not None]
+        votes = [option.enabled for option in reasoning_options.values()]
+        votes += [
+            _SWITCH_WORDS.get(option.type, True) for option in reasoning_options.values() if option.type is not None
+        ]
         votes += [effort != "none" for _, effort in efforts if effort is not None]
-        enable_reasoning = min((one for one in votes if one is not None), default=None)
-        return enable_reasoning, next((one for one in efforts if one[1] is not None), efforts[0])
+        enable_reasoning = min((vote for vote in votes if vote is not None), default=None)
+        return enable_reasoning, next(((path, effort) for path, effort in efforts if effort is not None), efforts[0])

@@ -69,23 +69,25 @@ def read_defaults(
     request could have.
     """
     config = {**config, **({"temperature": 0.0} if config.get("do_sample") is False else {}), **(typed or {})}
-    renamed = {_OTHER_NAMES.get(name, name): value for name, value in config.items() if value is not None}
-    known = {name: value for name, value in renamed.items() if name in NAMES}
+    config_by_openai_name = {_OTHER_NAMES.get(name, name): value for name, value in config.items() if value is not None}
+    sampling_values = {name: value for name, value in config_by_openai_name.items() if name in NAMES}
     try:
-        checked = GenerationFields.model_validate(
-            {**known, "stop": config.get("stop_strings"), "repeat_last_n": config.get("repeat_last_n")}
+        validated_fields = GenerationFields.model_validate(
+            {**sampling_values, "stop": config.get("stop_strings"), "repeat_last_n": config.get("repeat_last_n")}
         )
     except ValidationError as error:
         problem = error.errors(include_url=False)[0]
         raise UserError(f"{where}: {problem['loc'][0]} {problem['input']!r}: {problem['msg']}") from None
-    is_chosen = any(name in known for name in _SAMPLER_NAMES)
-    typed_names = frozenset(_OTHER_NAMES.get(name, name) for name in typed or {})
-    values = SamplingDefaults(**known)  # type: ignore[arg-type]
+    is_chosen = any(name in sampling_values for name in _SAMPLER_NAMES)
+    operator_names = frozenset(_OTHER_NAMES.get(name, name) for name in typed or {})
+    defaults = SamplingDefaults(**sampling_values)  # type: ignore[arg-type]
     # The model's window belongs to the model's penalty.
-    has_window = "repetition_penalty" not in typed_names and config.get("repeat_last_n") != -1
-    window = checked.repeat_last_n if has_window else None
-    values = replace(values, stop=tuple(checked.stops()), repetition_window=window)
-    return replace(values, is_sampling_chosen=is_chosen, operator_names=typed_names, chosen_names=frozenset(known))
+    has_window = "repetition_penalty" not in operator_names and config.get("repeat_last_n") != -1
+    window = validated_fields.repeat_last_n if has_window else None
+    defaults = replace(defaults, stop=tuple(validated_fields.stops()), repetition_window=window)
+    return replace(
+        defaults, is_sampling_chosen=is_chosen, operator_names=operator_names, chosen_names=frozenset(sampling_values)
+    )
 
 
 def check_names(config: Mapping[str, object], where: str) -> None:

@@ -79,8 +79,8 @@ class ApiError(Exception):
 
     @property
     def anthropic_body(self) -> MessagesErrorBody:
-        kind = _ANTHROPIC_TYPES.get(self.status, "invalid_request_error")
-        return MessagesErrorBody(msgspec.structs.replace(self.body.error, type=kind))
+        error_type = _ANTHROPIC_TYPES.get(self.status, "invalid_request_error")
+        return MessagesErrorBody(msgspec.structs.replace(self.body.error, type=error_type))
 
     def response(self) -> Response:
         """The whole HTTP answer."""
@@ -88,7 +88,7 @@ class ApiError(Exception):
 
 
 class ContextOverflowError(ApiError):
-    """400: the prompt leaves no room for an answer. Agents know by these very words that they must shorten it.
+    """400: the prompt leaves no room for an answer. Agents match this exact wording, and then shorten the prompt.
 
     `tokens` is the prompt's length. It is a lower bound with `is_lower_bound`, and for a text that was not tokenized
     because of its `size` in bytes. `cause` explains a context that has shrunk since the request arrived.
@@ -155,7 +155,7 @@ def bad_request(message: str, param: str | None, code: str | None = None) -> Api
 def unsupported_parameter(param: str, neutral: Sequence[object] = (), remedy: str = "") -> ApiError:
     """400: a feature that other servers have and this one does not honour.
 
-    `neutral` lists the values that ask for nothing, as null always does. `remedy` replaces the advice to send one.
+    `neutral` lists the values that ask for nothing, as null always does. `remedy` replaces the advice to send them.
     """
     values = " or ".join(msgspec.json.encode(value).decode() for value in neutral or (None,))
     remedy = remedy or f"remove it or send {values}"

@@ -45,28 +45,29 @@ def as_text(value: object) -> str | None:
     return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
 
 
-def _whole(value: object) -> object:
+def _float_to_int(value: object) -> object:
     """Convert a float such as 16.0 to an integer, since JSON has only one kind of number."""
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
-def _limit(value: object) -> object:
+def _resolve_no_limit(value: object) -> object:
     """Convert -1, by which llama.cpp's clients ask for no limit, to the largest limit."""
-    return INT32_MAX if value == -1 else _whole(value)
+    return INT32_MAX if value == -1 else _float_to_int(value)
 
 
 def as_mode(value: object) -> object:
+    """Convert a `tool_choice` that is a string, such as "auto", to an object of that type."""
     return {"type": value} if isinstance(value, str) else value
 
 
-WHOLE = BeforeValidator(_whole)
+WHOLE = BeforeValidator(_float_to_int)
 """A validator that accepts 16.0 as 16. It must come after the bounds, or the OpenAPI document would lack them."""
 
 TokenId = Annotated[int, Field(ge=0, le=INT32_MAX), WHOLE]
 Positive = Annotated[int, Field(ge=1, le=INT32_MAX)]
 Count = Annotated[int, Field(ge=0, le=INT32_MAX)]
-TokenBudget = Annotated[Positive, BeforeValidator(_limit, json_schema_input_type=Positive | Literal[-1])]
-BudgetOrZero = Annotated[Count, BeforeValidator(_limit, json_schema_input_type=Count | Literal[-1])]
+TokenBudget = Annotated[Positive, BeforeValidator(_resolve_no_limit, json_schema_input_type=Positive | Literal[-1])]
+BudgetOrZero = Annotated[Count, BeforeValidator(_resolve_no_limit, json_schema_input_type=Count | Literal[-1])]
 ModelName = Annotated[str, Field(max_length=256)]
 Switch = Annotated[bool | None, Field(description="true or false")]
 Text = Annotated[str | None, Field(description="a string")]

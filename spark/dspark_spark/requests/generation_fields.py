@@ -48,20 +48,20 @@ MAX_BAD_WORDS = 256
 MAX_BREAKERS = 64
 
 
-def _seed(value: object) -> object:
-    """-1 is how clients of vLLM and llama.cpp ask for none."""
+def _normalize_seed(value: object) -> object:
+    """Convert a seed of -1, by which clients of vLLM and llama.cpp ask for no seed, to None."""
     return None if value == -1 else value
 
 
-def _parsed(value: object) -> object:
+def _parse_embedded_json(value: object) -> object:
     if not isinstance(value, str):
         return value
     charge_embedded_json(value.encode())
     return from_json(value, allow_inf_nan=False)
 
 
-def _few_biases(value: object) -> object:
-    """pydantic checks an object's length only after it has described each wrong value."""
+def _check_bias_count(value: object) -> object:
+    """Refuse too many biases early. pydantic checks the length only after it has described each wrong value."""
     if isinstance(value, dict) and len(value) > MAX_BIASES:
         raise ValueError
     return value
@@ -71,7 +71,9 @@ StopString = Annotated[str, Field(min_length=1, max_length=MAX_STOP_CHARS)]
 Penalty = Annotated[float, Field(ge=-2, le=2)]
 Bias = Annotated[float, Field(ge=-100, le=100)]
 _Seed = Annotated[int, Field(ge=-(2**63), lt=2**64), WHOLE]
-_SchemaOrText = Annotated[dict[str, Any], BeforeValidator(_parsed, json_schema_input_type=dict[str, Any] | str)]
+_SchemaOrText = Annotated[
+    dict[str, Any], BeforeValidator(_parse_embedded_json, json_schema_input_type=dict[str, Any] | str)
+]
 _Regex = Annotated[str | None, Field(description="a regular expression")]
 _Grammar = Annotated[str | None, Field(description="a grammar in GBNF or Lark")]
 _Choices = Annotated[
@@ -79,7 +81,7 @@ _Choices = Annotated[
     Field(description=f"a list of 1 to {MAX_IDS} strings"),
 ]
 _BreakerList = Annotated[list[str], at_most(MAX_BREAKERS)]
-_Breakers = Annotated[_BreakerList, BeforeValidator(_parsed, json_schema_input_type=_BreakerList | str)]
+_Breakers = Annotated[_BreakerList, BeforeValidator(_parse_embedded_json, json_schema_input_type=_BreakerList | str)]
 _Window = Annotated[BudgetOrZero | None, Field(description="a number of tokens, 0 for off, or -1 for all")]
 _Probability = Annotated[Annotated[float, Field(ge=0, le=1)] | None, Field(description="a number from 0 to 1")]
 _SCHEMA = "a JSON schema"
@@ -160,7 +162,7 @@ class GenerationFields(LlamaCppFields):
     top_k: Annotated[int, Field(ge=-1, le=INT32_MAX), WHOLE] | None = optional(
         f"an integer from -1 to {INT32_MAX}; -1 and 0 switch it off"
     )
-    seed: Annotated[_Seed | None, BeforeValidator(_seed)] = optional(
+    seed: Annotated[_Seed | None, BeforeValidator(_normalize_seed)] = optional(
         f"an integer from {-(2**63)} to {2**64 - 1}; -1 is none"
     )
     max_tokens: TokenBudget | None = optional(BUDGET)
@@ -172,7 +174,7 @@ class GenerationFields(LlamaCppFields):
     ignore_eos: Switch = None
     min_tokens: Annotated[int, Field(ge=0, le=INT32_MAX), WHOLE] | None = optional(f"an integer from 0 to {INT32_MAX}")
     min_p: Annotated[float, Field(ge=0, le=1)] | None = optional("a number from 0 to 1")
-    logit_bias: Annotated[dict[str, Bias], Field(max_length=MAX_BIASES), BeforeValidator(_few_biases)] | None = (
+    logit_bias: Annotated[dict[str, Bias], Field(max_length=MAX_BIASES), BeforeValidator(_check_bias_count)] | None = (
         optional(f"an object of at most {MAX_BIASES} token ids in quotes, each with a number from -100 to 100")
     )
     presence_penalty: Penalty | None = optional("a number from -2 to 2")
@@ -229,6 +231,7 @@ class GenerationFields(LlamaCppFields):
         return self.stop or ()
 
     def asked_tokens(self) -> int | None:
+        """Return the request's limit on generated tokens, under whichever name it has, or None without a limit."""
         return self.max_completion_tokens or self.max_tokens
 
     def reasoning_token_limit(self) -> int | None:
@@ -243,11 +246,11 @@ class GenerationFields(LlamaCppFields):
         return False
 
     def top_count(self) -> int | None:
-        """How many of the likeliest tokens are shown beside each generated one; None without logprobs."""
+        """Return the number of top logprobs for each generated token, or None without logprobs."""
         return None
 
     def prompt_top_count(self) -> int | None:
-        """The same for the prompt's tokens."""
+        """Return the number of top logprobs for each prompt token, or None without prompt logprobs."""
         return None
 
     def named_token_ids(self) -> Sequence[int]:
@@ -256,13 +259,20 @@ class GenerationFields(LlamaCppFields):
 
     def answer_formats(self) -> list[AnswerFormat]:
         """Return each format that the request names. An API may have a field of its own beside `response_format`."""
-        if (given := self.response_format) is None:
+        if (response_format := self.response_format) is None:
             return []
-        named = given.json_schema or NamedSchema()
-        if given.bare_schema and named.json_schema is None:
-            return [AnswerFormat("response_format.schema", given.type, given.bare_schema, bool(named.strict))]
-        path = "response_format.json_schema.schema" if given.type == "json_schema" else "response_format"
-        return [AnswerFormat(path, given.type, named.json_schema, bool(named.strict))]
+        named_schema = response_format.json_schema or NamedSchema()
+        if response_format.bare_schema and named_schema.json_schema is None:
+            return [
+                AnswerFormat(
+                    "response_format.schema",
+                    response_format.type,
+                    response_format.bare_schema,
+                    bool(named_schema.strict),
+                )
+            ]
+        path = "response_format.json_schema.schema" if response_format.type == "json_schema" else "response_format"
+        return [AnswerFormat(path, response_format.type, named_schema.json_schema, bool(named_schema.strict))]
 
 
 class ChoiceFields(GenerationFields):

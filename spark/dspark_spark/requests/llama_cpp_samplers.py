@@ -87,24 +87,24 @@ def _tokenize_breakers(tokenizer: ServingTokenizer, breakers: frozenset[bytes]) 
 
     A client chooses the breakers, so the search makes one pass however many and however long they are.
     """
-    splits: dict[bytes, list[tuple[bytes, tuple[int, ...]]]] = defaultdict(list)
+    splits_by_beginning: dict[bytes, list[tuple[bytes, tuple[int, ...]]]] = defaultdict(list)
     for breaker in breakers:
         for beginning, tail in _split_breaker(tokenizer, breaker):
-            splits[beginning].append((breaker, tail))
+            splits_by_beginning[beginning].append((breaker, tail))
     any_breaker = re.compile(b"|".join(map(re.escape, breakers)))
     first_bytes = {breaker[0] for breaker in breakers}
-    tails: dict[int, set[tuple[int, ...]]] = defaultdict(set)
+    tails_by_token: dict[int, set[tuple[int, ...]]] = defaultdict(set)
     for token in range(tokenizer.vocab_size):
         piece = spelled(tokenizer, (token,))
         if first_bytes.isdisjoint(piece):
             continue
         if has_breaker := any_breaker.search(piece):
-            tails[token].add(())
+            tails_by_token[token].add(())
         for start in range(len(piece)):
-            for breaker, tail in splits.get(piece[start:], ()):
+            for breaker, tail in splits_by_beginning.get(piece[start:], ()):
                 if not (has_breaker and breaker in piece):
-                    tails[token].add(tail)
-    return {token: frozenset(found) for token, found in tails.items()}
+                    tails_by_token[token].add(tail)
+    return {token: frozenset(token_tails) for token, token_tails in tails_by_token.items()}
 
 
 def _split_breaker(tokenizer: ServingTokenizer, breaker: bytes) -> Iterator[tuple[bytes, tuple[int, ...]]]:

@@ -74,7 +74,7 @@ _large_pool = _OldestFirstPool("dspark-prepare-large")
 
 @contextmanager
 def new_request() -> Iterator[None]:
-    """Give the block, which serves one request, a budget of its own."""
+    """Track a new request within the block: its place in the order of arrival, its size and its count of parts."""
     token = _current.set(_Preparation(next(_arrival_numbers)))
     try:
         yield
@@ -137,5 +137,8 @@ async def run[**Arguments, Result](
 async def run_if_large[**Arguments, Result](
     function: Callable[Arguments, Result], *args: Arguments.args, **kwargs: Arguments.kwargs
 ) -> Result:
-    """Call a function whose time grows with the body. For a small request, that is less than a thread's hand-over."""
+    """Call `function` in a thread if the request is large, and otherwise directly.
+
+    Use it for work that grows with the body. For a small request, such work takes less time than switching threads.
+    """
     return await run(function, *args, **kwargs) if is_large() else function(*args, **kwargs)

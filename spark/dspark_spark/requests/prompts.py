@@ -19,7 +19,7 @@ Ids = tuple[int, ...]
 IMAGE_TOKEN_ID = 0
 """The id that a prompt has for each image token. The target gets an embedding in its place."""
 _CUT_MARGIN_TOKENS = 256
-"""The tokens that are read beyond a cut, so that the kept ones are those that the whole text would give."""
+"""The tokens that are read beyond a cut, so that the kept tokens are the same as for the whole text."""
 _TYPICAL_TOKEN_CHARS = 6
 
 
@@ -32,18 +32,24 @@ class TokenizedPrompt:
 
     def drop_first(self, count: int) -> TokenizedPrompt:
         """Return the prompt without its first `count` tokens, and without the rest of an image that they end in."""
-        for placed in self.images:
-            if placed.start < count:
-                count = max(count, placed.start + len(image_token_ids(placed.image)))
-        kept = tuple(replace(placed, start=placed.start - count) for placed in self.images if placed.start >= count)
-        return TokenizedPrompt(self.ids[count:], kept)
+        for prompt_image in self.images:
+            if prompt_image.start < count:
+                count = max(count, prompt_image.start + len(image_token_ids(prompt_image.image)))
+        kept_images = tuple(
+            replace(prompt_image, start=prompt_image.start - count)
+            for prompt_image in self.images
+            if prompt_image.start >= count
+        )
+        return TokenizedPrompt(self.ids[count:], kept_images)
 
     def keep_first(self, count: int) -> TokenizedPrompt:
         """Return the prompt's first `count` tokens, without the beginning of an image that they end in."""
-        for placed in self.images:
-            if placed.start < count < placed.start + len(image_token_ids(placed.image)):
-                count = placed.start
-        return TokenizedPrompt(self.ids[:count], tuple(placed for placed in self.images if placed.start < count))
+        for prompt_image in self.images:
+            if prompt_image.start < count < prompt_image.start + len(image_token_ids(prompt_image.image)):
+                count = prompt_image.start
+        return TokenizedPrompt(
+            self.ids[:count], tuple(prompt_image for prompt_image in self.images if prompt_image.start < count)
+        )
 
 
 def image_token_ids(image: PreparedImage) -> list[int]:
@@ -73,7 +79,7 @@ def max_prompt_bytes(tokenizer: TextTokenizer, max_context: int) -> int:
 
 
 def text_prompt(tokenizer: ServingTokenizer, text: str, limit: TextLimit, add_special: bool = True) -> Ids:
-    """Ids of a text in which control tokens count as such; none for an empty text. Raises ContextOverflowError."""
+    """Tokenize a text, in which the spelling of a control token gives that token. Raises ContextOverflowError."""
     if limit.truncated_side is None:
         check_size(tokenizer, (text,), limit.max_context, limit.param)
     return tuple(tokenizer.encode(limit_text(tokenizer, text, limit), add_special))
@@ -101,16 +107,15 @@ def tokenize_kept_part(
 
 def check_size(tokenizer: ServingTokenizer, texts: Iterable[str], max_context: int, path: str) -> None:
     """Raise ApiError 400 for texts that cannot fit the context, however well they tokenize."""
-    size = sum(len(text.encode()) for text in texts)
-    if size > max_prompt_bytes(tokenizer, max_context):
-        raise ContextOverflowError(math.ceil(size / tokenizer.max_token_bytes), max_context, path, size)
+    size_bytes = sum(len(text.encode()) for text in texts)
+    if size_bytes > max_prompt_bytes(tokenizer, max_context):
+        raise ContextOverflowError(math.ceil(size_bytes / tokenizer.max_token_bytes), max_context, path, size_bytes)
 
 
 def completion_prompts(
     tokenizer: ServingTokenizer, fields: CompletionRequest, max_prompts: int, max_context: int
 ) -> list[Ids]:
-    """Ids of each prompt of a /v1/completions body. Raises ApiError 400 with the path of the offending
-    element."""
+    """Return the ids of each prompt of a /v1/completions body. Raises ApiError 400 with the wrong element's path."""
     prompt: object = fields.prompt
     if isinstance(prompt, str) or (isinstance(prompt, list) and all_ints(prompt)):
         return [_one_prompt(tokenizer, fields, prompt, max_context, "prompt")]
@@ -122,12 +127,12 @@ def completion_prompts(
 
 
 def check_ids(tokenizer: TextTokenizer, ids: Sequence[int], path: str) -> Ids:
-    """The ids, if all are in the vocabulary."""
+    """Return the ids as a tuple. Raises ApiError 400, naming `path`, for an id outside the vocabulary."""
     for index, token_id in enumerate(ids):
         if not 0 <= token_id < tokenizer.vocab_size:
-            where = f"{path}[{index}]"
+            id_path = f"{path}[{index}]"
             raise bad_request(
-                f"{where}: {token_id} is no token id; they go from 0 to {tokenizer.vocab_size - 1}", where
+                f"{id_path}: {token_id} is no token id; they go from 0 to {tokenizer.vocab_size - 1}", id_path
             )
     return tuple(ids)
 
@@ -148,6 +153,7 @@ def all_ints(items: Sequence[object]) -> bool:
 
 
 def not_empty(ids: Sequence[int], path: str) -> Ids:
+    """Return the ids as a tuple. Raises ApiError 400, naming `path`, if there are none."""
     if not ids:
         raise bad_request(f"{path}: the prompt has no tokens; give at least one", path)
     return tuple(ids)

@@ -22,7 +22,7 @@ To move the stream, the router sends the request again, with the journal's lines
 Some entries are *notices*, which are not kept. They tell the router whether a request may be what has ended its
 replica. A moved stream reaches the engine only after the answer's headers, so an attempt without an answer has not run.
 
-The router needs to understand only the entries below. `dspark_spark.http.journal` owns the content of the others.
+The router needs to understand only the entries below. `dspark_spark.http.journal` defines all other entries.
 """
 
 SECRET_VARIABLE = "DSPARK_RELAY_SECRET"

@@ -28,38 +28,41 @@ _UNSIGNED = 2**64
 
 
 def sampling_params(
-    fields: GenerationFields, tokenizer: ServingTokenizer, defaults: SamplingDefaults, budget: int
+    fields: GenerationFields, tokenizer: ServingTokenizer, defaults: SamplingDefaults, route_max_tokens: int
 ) -> SamplingParams:
-    """Return the parameters that all choices of a request share. `budget` is the route's default `max_tokens`.
+    """Return the parameters that all choices of a request share.
 
+    `route_max_tokens` is the route's default `max_tokens`.
     Raises ApiError 400 for an id outside the vocabulary or a word that has no tokens.
     """
-    allowed = fields.allowed_token_ids
+    allowed_ids = fields.allowed_token_ids
     n, best_of = fields.choice_counts()
-    special = tokenizer.special_texts if fields.skip_special_tokens is False else {}
+    special_texts = tokenizer.special_texts if fields.skip_special_tokens is False else {}
     params = SamplingParams(
-        temperature=_given(fields.temperature, defaults.temperature),
-        top_p=_given(fields.top_p, defaults.top_p),
-        top_k=max(_given(fields.top_k, defaults.top_k), 0),
-        min_p=_given(fields.min_p, defaults.min_p),
+        temperature=_value_or_default(fields.temperature, defaults.temperature),
+        top_p=_value_or_default(fields.top_p, defaults.top_p),
+        top_k=max(_value_or_default(fields.top_k, defaults.top_k), 0),
+        min_p=_value_or_default(fields.min_p, defaults.min_p),
         seed=_signed(fields.seed),
         stop=tuple(fields.stops()) or defaults.stop,
         stop_token_ids=check_ids(tokenizer, fields.stop_token_ids or (), "stop_token_ids"),
         ignore_eos=bool(fields.ignore_eos),
         logit_bias=bias_by_id(tokenizer, fields.logit_bias or {}),
-        presence_penalty=_given(fields.presence_penalty, defaults.presence_penalty),
-        frequency_penalty=_given(fields.frequency_penalty, defaults.frequency_penalty),
-        repetition_penalty=_given(fields.repetition_penalty, defaults.repetition_penalty),
+        presence_penalty=_value_or_default(fields.presence_penalty, defaults.presence_penalty),
+        frequency_penalty=_value_or_default(fields.frequency_penalty, defaults.frequency_penalty),
+        repetition_penalty=_value_or_default(fields.repetition_penalty, defaults.repetition_penalty),
         repetition_window=defaults.repetition_window if fields.repetition_penalty is None else None,
         min_tokens=fields.min_tokens or 0,
         bad_words=word_sequences(tokenizer, fields.bad_words or ()),
-        allowed_token_ids=None if allowed is None else check_ids(tokenizer, allowed, "allowed_token_ids"),
-        max_tokens=_given(fields.asked_tokens(), min(budget, defaults.max_tokens or budget)),
+        allowed_token_ids=None if allowed_ids is None else check_ids(tokenizer, allowed_ids, "allowed_token_ids"),
+        max_tokens=_value_or_default(
+            fields.asked_tokens(), min(route_max_tokens, defaults.max_tokens or route_max_tokens)
+        ),
         logprobs=(fields.top_count() or 0) if best_of > n else fields.top_count(),
         prompt_logprobs=fields.prompt_top_count(),
         logprob_token_ids=check_ids(tokenizer, fields.named_token_ids(), "logprob_token_ids"),
         include_stop_str_in_output=bool(fields.include_stop_str_in_output),
-        shown_tokens={token: text.encode() for token, text in special.items()},
+        shown_tokens={token: text.encode() for token, text in special_texts.items()},
     )
     _require_a_first_token(params, tokenizer)
     return add_llama_cpp_samplers(params, fields, tokenizer)
@@ -111,9 +114,9 @@ def engine_requests(
     lane = _checked_lane(fields, params.temperature)
     # The prompts share a grammar, and drafts are cut for all of them when its masks are slow. With a shared seed, that
     # cut could depend on a prompt's own random numbers, which would bias rejection sampling.
-    entangled = lane == "ratio" and params.seed is not None and params.grammar is not None and len(prompts) > 1
-    kept = [truncate_prompt(prompt, fields, params, max_context) for prompt in prompts]
-    if params.prompt_logprobs is not None and any(prompt.images for prompt in kept):
+    drafts_would_bias = lane == "ratio" and params.seed is not None and params.grammar is not None and len(prompts) > 1
+    truncated_prompts = [truncate_prompt(prompt, fields, params, max_context) for prompt in prompts]
+    if params.prompt_logprobs is not None and any(prompt.images for prompt in truncated_prompts):
         message = "prompt_logprobs: image tokens have no logprobs; remove this field or the images"
         raise bad_request(message, "prompt_logprobs", "unsupported_parameter")
     requests = [
@@ -121,18 +124,18 @@ def engine_requests(
             request_id=f"{name}-{index * best_of + choice}",
             prompt_ids=prompt.ids,
             images=prompt.images,
-            params=_fitted(params, max_context, len(prompt.ids)),
-            speculate=fields.dspark_speculate is not False and not entangled,
+            params=_fit_max_tokens(params, max_context, len(prompt.ids)),
+            speculate=fields.dspark_speculate is not False and not drafts_would_bias,
             lane=lane,
             choice=choice,
             priority=fields.priority or 0,
             cache_salt=scope,
             reports_progress=choice == 0 and fields.wants_progress(),  # a prompt's choices share its prefill
         )
-        for index, prompt in enumerate(kept)
+        for index, prompt in enumerate(truncated_prompts)
         for choice in range(best_of)
     ]
-    # All are kept until the answer is sent. Those of one choice are bounded by the context.
+    # All logprobs are kept until the answer is sent. For a single choice, the context already bounds their number.
     if len(requests) > 1 and (count := sum(map(_logprob_count, requests))) > MAX_LOGPROBS:
         param = "prompt_logprobs" if params.logprobs is None else "logprobs"
         message = f"{param}: up to {count} values, at most {MAX_LOGPROBS}; ask for fewer, or lower n or max_tokens"
@@ -163,36 +166,42 @@ def truncate_prompt(
     if kept_tokens is None:
         return prompt
     if fields.truncation_side == "right":
-        kept = prompt.keep_first(max_prompt_tokens(params, max_context) if kept_tokens == -1 else kept_tokens)
+        truncated_prompt = prompt.keep_first(
+            max_prompt_tokens(params, max_context) if kept_tokens == -1 else kept_tokens
+        )
     elif kept_tokens == -1:
         prompt_budget = max_prompt_tokens(params, max_context)
         # A cut that moved with every turn would spoil the prefix cache.
         step = max(1, min(max_context // 4, prompt_budget // 2))
         dropped_tokens = math.ceil((len(prompt.ids) - prompt_budget) / step) * step
-        kept = prompt.drop_first(max(0, dropped_tokens))
+        truncated_prompt = prompt.drop_first(max(0, dropped_tokens))
     else:
-        kept = prompt.drop_first(max(0, len(prompt.ids) - kept_tokens))
-    not_empty(kept.ids, "truncate_prompt_tokens")  # all that was kept may be part of an image
-    return kept
+        truncated_prompt = prompt.drop_first(max(0, len(prompt.ids) - kept_tokens))
+    not_empty(truncated_prompt.ids, "truncate_prompt_tokens")  # all that was kept may be part of an image
+    return truncated_prompt
 
 
 def capped_headers(fields: GenerationFields, requests: Sequence[GenerateRequest]) -> dict[str, str]:
     """The response header with the smallest budget that any choice got, if that is less than was requested."""
-    asked = fields.asked_tokens()
-    given = min(request.params.max_tokens for request in requests)
-    return {CAPPED_HEADER: str(given)} if asked is not None and given < asked else {}
+    requested_tokens = fields.asked_tokens()
+    granted_tokens = min(request.params.max_tokens for request in requests)
+    return (
+        {CAPPED_HEADER: str(granted_tokens)}
+        if requested_tokens is not None and granted_tokens < requested_tokens
+        else {}
+    )
 
 
-def _given[Number: (int, float)](value: Number | None, default: Number) -> Number:
+def _value_or_default[Number: (int, float)](value: Number | None, default: Number) -> Number:
     return default if value is None else value
 
 
-def _fitted(params: SamplingParams, max_context: int, prompt_count: int) -> SamplingParams:
-    left = max_context - prompt_count
-    if left < 1:
+def _fit_max_tokens(params: SamplingParams, max_context: int, prompt_count: int) -> SamplingParams:
+    free_tokens = max_context - prompt_count
+    if free_tokens < 1:
         raise ContextOverflowError(prompt_count, max_context)
-    budget = min(params.max_tokens, left)
-    if params.min_tokens > budget:
-        message = f"min_tokens: {params.min_tokens} is more than the {budget} tokens that may be generated"
+    max_tokens = min(params.max_tokens, free_tokens)
+    if params.min_tokens > max_tokens:
+        message = f"min_tokens: {params.min_tokens} is more than the {max_tokens} tokens that may be generated"
         raise bad_request(message, "min_tokens")
-    return replace(params, max_tokens=budget)
+    return replace(params, max_tokens=max_tokens)

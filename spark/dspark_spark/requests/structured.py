@@ -28,20 +28,24 @@ class Constraint:
         try:
             return await engine.compile_grammar(self.spec)
         except GrammarError as error:
-            param = next((one.name for one in self.spec.schemas if str(error).startswith(f"{one.name}: ")), self.param)
+            param = next(
+                (schema.name for schema in self.spec.schemas if str(error).startswith(f"{schema.name}: ")), self.param
+            )
             reason = str(error).removeprefix(f"{param}: ")
             raise bad_request(f"{param}: cannot be enforced: {reason}", param, "invalid_grammar") from None
 
 
 def constraint_of(fields: GenerationFields) -> Constraint | None:
     """Return the request's constraint, if any. Raises ApiError 400 if it has more than one."""
-    found = list(_constraints(fields))
-    if len(found) > 1:
-        raise bad_request(f"{found[1].param}: {found[0].param} is given too; keep one of them", found[1].param)
-    if fields.structured_outputs is not None and not found:
+    constraints = list(_constraints(fields))
+    if len(constraints) > 1:
+        raise bad_request(
+            f"{constraints[1].param}: {constraints[0].param} is given too; keep one of them", constraints[1].param
+        )
+    if fields.structured_outputs is not None and not constraints:
         message = "structured_outputs: give one of json, json_object, regex, choice and grammar"
         raise bad_request(message, "structured_outputs")
-    return found[0] if found else None
+    return constraints[0] if constraints else None
 
 
 def _constraints(fields: GenerationFields) -> Iterator[Constraint]:
@@ -49,23 +53,23 @@ def _constraints(fields: GenerationFields) -> Iterator[Constraint]:
     whitespace = structure.whitespace_pattern or fields.guided_whitespace_pattern
 
     def of_schema(path: str, schema: dict[str, Any], strict: bool = False) -> Constraint:
-        named = Schema(path, schema_text(schema), strict, whitespace=whitespace)
-        return Constraint(path, GrammarSpec("lark", "start: schema_0", schemas=(named,)), schema)
+        named_schema = Schema(path, schema_text(schema), strict, whitespace=whitespace)
+        return Constraint(path, GrammarSpec("lark", "start: schema_0", schemas=(named_schema,)), schema)
 
-    for path, kind, schema, strict in fields.answer_formats():
-        if kind == "json_schema" and schema is None:
+    for path, format_type, schema, strict in fields.answer_formats():
+        if format_type == "json_schema" and schema is None:
             raise bad_request(f"{path}: missing; give a JSON schema", path, "missing_parameter")
-        if kind != "text":  # some servers take a schema under the type json_object
+        if format_type != "text":  # some servers take a schema under the type json_object
             yield of_schema(path, ANY_OBJECT if schema is None else schema, strict)
-    given: list[tuple[str, Any, object]] = [
+    constraint_fields: list[tuple[str, Any, object]] = [
         ("structured_outputs.json", "json_schema", structure.json_schema),
         ("structured_outputs.json_object", "json_schema", ANY_OBJECT if structure.json_object else None),
         ("guided_json", "json_schema", fields.guided_json),
     ]
     for name in ("regex", "choice", "grammar"):
-        given.append((f"structured_outputs.{name}", name, getattr(structure, name)))
-        given.append((f"guided_{name}", name, getattr(fields, f"guided_{name}")))
-    for path, language, value in given:
+        constraint_fields.append((f"structured_outputs.{name}", name, getattr(structure, name)))
+        constraint_fields.append((f"guided_{name}", name, getattr(fields, f"guided_{name}")))
+    for path, language, value in constraint_fields:
         if isinstance(value, dict):
             yield of_schema(path, value)
         elif value is not None:

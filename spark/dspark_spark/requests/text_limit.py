@@ -15,6 +15,7 @@ PIECE_CHARS = 2**14
 MIN_LIMIT_TOKENS = 2**16
 """The length up to which any prompt is tokenized, so that its refusal can give the exact count."""
 MIN_WIDE_LIMIT_TOKENS = 2**18
+"""The length up to which any text is tokenized if it is to be truncated or only counted."""
 
 Encode = Callable[[str], Sized]
 
@@ -56,7 +57,7 @@ class TextLimit:
                 continue
             if self.truncated_side is None:
                 raise ContextOverflowError(token_count, self.max_context, self.param, is_lower_bound=True)
-            kept = text[start:] if self.truncated_side == "left" else text[:end]
-            lost_marks = "".join(mark * (text.count(mark) - kept.count(mark)) for mark in marks)
-            return lost_marks + kept if self.truncated_side == "left" else kept + lost_marks
+            kept_text = text[start:] if self.truncated_side == "left" else text[:end]
+            lost_marks = "".join(mark * (text.count(mark) - kept_text.count(mark)) for mark in marks)
+            return lost_marks + kept_text if self.truncated_side == "left" else kept_text + lost_marks
         return text

@@ -55,22 +55,23 @@ class ServingTokenizer(TextTokenizer, Protocol):
         ...
 
     def __hash__(self) -> int:
-        """Return a hash, by which searches of the vocabulary are cached. That of `object` will do."""
+        """Return a hash, by which searches of the vocabulary are cached. The default hash will do."""
         ...
 
     def encode_after(self, mark: str, text: str) -> list[int]:
-        """Ids of a control token and of a client's text after it, in which control tokens are text."""
+        """Return the ids of the control token `mark` and of `text`, whose control tokens count as plain text."""
         ...
 
     def decode_bytes(self, token_ids: Sequence[int]) -> bytes:
-        """Raw bytes of the ids, special tokens as b""; additive over the ids."""
+        """Return the concatenated bytes of the tokens. Special tokens have none."""
         ...
 
     def encode_chat(
         self, messages: Sequence[Mapping[str, Any]], *, add_generation_prompt: bool, add_special: bool, **more: Any
     ) -> list[int]:
-        """Token ids of a conversation; each message has `role` and `content`, and may have `APPENDED`. Its text is
-        text, also where it spells a control token.
+        """Return the token ids of a conversation. Each message has `role` and `content`, and may have `APPENDED`.
+
+        A control token that is spelled in a message is tokenized as plain text.
 
         `more` holds the variables of the template, and `continue_final_message`.
 

@@ -3,8 +3,8 @@
 Rank 0, the *host*, runs the engine and the last stage. A *request* here is a message from the host, and a *plan* is
 such a message about a pass or a KV cache.
 
-It holds weights and KV entries, and nothing of a client's request. The host may be somebody else's machine, so every
-message is checked before it runs.
+A stage holds weights and KV entries, and nothing of a client's request. The host may be somebody else's machine, so
+every message is checked before it runs.
 """
 
 import math
@@ -51,7 +51,7 @@ def follow(
     """Be a pipeline stage until the host stops. Raises GroupBrokenError.
 
     `local_size` counts the ranks on this machine. `max_bytes` limits the memory that the host may take here besides
-    the weights. `fetched_layers` are the only ones that it may load, if this machine's files have no others.
+    the weights. `fetched_layers` are the only layers that it may load, if this machine's files have no others.
     """
     with group.following(), breaking_on_invalid_data(group):
         inbox = _Inbox(group)

@@ -87,6 +87,8 @@ class Collected(_Message):
 
 
 class Restored(_Message):
+    """The reply to `RestoreStored`, which says whether the arrays could be restored."""
+
     is_valid: bool
 
 

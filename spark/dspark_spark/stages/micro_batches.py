@@ -6,8 +6,8 @@ token and its draft tokens. An image *span* is the tokens of one tile of an imag
 The cuts change no bit, because a token's results depend only on its own request. They depend on the sizes of the
 segments, and never on a token's value.
 
-One rule cuts prompts and rounds alike. The rounds of many streams thus pass the pipeline in several groups, and that of
-one chat in a single one. Each request still has one round at a time.
+One rule cuts prompts and rounds alike. The rounds of many streams thus pass the pipeline in several micro-batches, and
+the round of a lone request in a single micro-batch. Each request still has one round at a time.
 """
 
 import math
@@ -39,9 +39,9 @@ def choose_size(token_count: int, stage_count: int, overhead_tokens: float) -> i
     take (n + stage_count - 1) * (overhead_tokens + token_count / n), which is least at the square root below.
     """
     best_count = math.sqrt((stage_count - 1) * token_count / overhead_tokens)
-    count = max(1, min(round(best_count), token_count // UNIT_TOKENS))
-    size = UNIT_TOKENS * math.ceil(token_count / count / UNIT_TOKENS)
-    return min(size, RING_SPARE_TOKENS)  # a sliding window's ring buffer takes no more in one pass
+    batch_count = max(1, min(round(best_count), token_count // UNIT_TOKENS))
+    batch_tokens = UNIT_TOKENS * math.ceil(token_count / batch_count / UNIT_TOKENS)
+    return min(batch_tokens, RING_SPARE_TOKENS)  # a sliding window's ring buffer takes no more in one pass
 
 
 def count_in_flight(stage_count: int) -> int:

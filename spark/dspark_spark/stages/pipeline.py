@@ -76,23 +76,30 @@ class Pipeline:
             raise ValueError(f"{layers} do not divide {config.layers} layers among {group.size} pipeline stages")
         with group.together():
             group.heartbeats.expect_within(group.load_silence_s)
-            requests = [messages.LoadLayers(positions, own.start, own.stop) for own in layers[:-1]]
+            requests = [
+                messages.LoadLayers(positions, stage_layers.start, stage_layers.stop) for stage_layers in layers[:-1]
+            ]
             wait_for_replies = self._relay.ask_all(requests, messages.Loaded, group.load_deadline_s)
             costs = engine.list_costs(positions)
-            last = engine.load_stage(positions, layers[-1])
+            host_stage = engine.load_stage(positions, layers[-1])
             replies = wait_for_replies()
             self._start()
         layouts = [reply.layout for reply in replies]
-        saved_layers = engine.join_stages(last, layers, layouts)
-        description = _describe_pipeline(last, layers, layouts, saved_layers)
+        saved_layers = engine.join_stages(host_stage, layers, layouts)
+        description = _describe_pipeline(host_stage, layers, layouts, saved_layers)
         hosts = [*group.hosts[1:], group.hosts[0]]
         all_kernels = [*(reply.kernels for reply in replies), engine.kernels]
         stages = [
-            StageRecord(host, own, kernels, ExpectedTimes(sum(costs.layers[index].weight_bytes for index in own)))
-            for host, own, kernels in zip(hosts, layers, all_kernels, strict=True)
+            StageRecord(
+                host,
+                stage_layers,
+                kernels,
+                ExpectedTimes(sum(costs.layers[index].weight_bytes for index in stage_layers)),
+            )
+            for host, stage_layers, kernels in zip(hosts, layers, all_kernels, strict=True)
         ]
         overhead_tokens = micro_batches.estimate_overhead_tokens(config)
-        target = PipelineTarget(self._relay, last, stages, description, overhead_tokens, saved_layers)
+        target = PipelineTarget(self._relay, host_stage, stages, description, overhead_tokens, saved_layers)
         target.forward(target.new_cache(1, 1), [Segment(0, 0, [0])])
         return target
 
@@ -104,8 +111,8 @@ class Pipeline:
         group.heartbeats.expect_within(group.load_silence_s)
         requests = [messages.Measure()] * (group.size - 1)
         wait_for_replies = self._relay.ask_all(requests, messages.Capacity, group.load_deadline_s)
-        own = measure_capacity(engine, self._local_size)
-        replies = [*wait_for_replies(), own]
+        host_capacity = measure_capacity(engine, self._local_size)
+        replies = [*wait_for_replies(), host_capacity]
         return [StageCapacity(reply.products_per_s, count_usable_bytes(reply.free_bytes)) for reply in replies]
 
     def _start(self) -> None:
@@ -117,18 +124,18 @@ class Pipeline:
 
 
 def _describe_pipeline(
-    last: PackedStage, cut: Sequence[range], layouts: list[str], saved_layers: SavedLayers | None
+    host_stage: PackedStage, cut: Sequence[range], layouts: list[str], saved_layers: SavedLayers | None
 ) -> ModelDescription:
-    """Describe all pipeline stages as one target. `layouts` are those of the stages before `last`."""
+    """Describe all pipeline stages as one target. `layouts` has a layout for each stage before the host's."""
     # This names the format in which each stage's bytes stand apart. Files of dspark 0.8.0 have it in their keys.
     digest = hashlib.blake2b(repr((list(cut), layouts)).encode(), digest_size=8).hexdigest()
-    cut_layout = f"{last.description.layout}; pipeline stages {digest}"
+    cut_layout = f"{host_stage.description.layout}; pipeline stages {digest}"
     return replace(
-        last.whole,
-        suppressed_ids=last.description.suppressed_ids,
+        host_stage.whole,
+        suppressed_ids=host_stage.description.suppressed_ids,
         layout=saved_layers.layout if saved_layers else cut_layout,
         earlier_layout=cut_layout if saved_layers else "",
         has_group_layout=saved_layers is None,
         pipeline_stages=len(cut),
-        host_cache_share=last.description.position_bytes / max(1, last.whole.position_bytes),
+        host_cache_share=host_stage.description.position_bytes / max(1, host_stage.whole.position_bytes),
     )

@@ -81,7 +81,7 @@ class _MicroBatch:
     """The input of the host's layers, once it has arrived."""
 
 
-def _feed(
+def _feed_pipeline(
     batches: Sequence[_MicroBatch],
     send: Callable[[_MicroBatch], None],
     stage_count: int,
@@ -108,7 +108,7 @@ class PipelineTarget(CacheLeader):
     """A `SavingTarget` and a `WindowTarget`. Every method raises GroupBrokenError once a pipeline stage has failed.
 
     `last` is the host's own pipeline stage, and `stages` describes all of them in the order of their layers.
-    `saved_layers` gives saved prefixes the format of the whole target. Without it they have that of `stored_shares`.
+    `saved_layers` gives saved prefixes the format of the whole target. If it is None, `stored_shares` formats them.
     """
 
     def __init__(
@@ -166,7 +166,8 @@ class PipelineTarget(CacheLeader):
     ) -> ForwardResult:
         """Run a pass through all pipeline stages, in micro-batches that follow each other.
 
-        `should_stop` is that of `batch.InterruptibleTarget`.
+        `should_stop` gets the number of tokens sent so far, and ends the pass early by returning True.
+        See `batch.InterruptibleTarget`.
         """
         started_s = time.perf_counter()
         for stage in self.stages:
@@ -174,8 +175,8 @@ class PipelineTarget(CacheLeader):
         with self._group.together():
             self._group.check()
             embedded = self._last.embed(self._local.caches[cache.name], segments)
-            wanted = np.arange(len(embedded)) if logit_rows is None else np.array(logit_rows, np.int64)
-            if not ((wanted >= 0) & (wanted < len(embedded))).all():
+            logit_row_indices = np.arange(len(embedded)) if logit_rows is None else np.array(logit_rows, np.int64)
+            if not ((logit_row_indices >= 0) & (logit_row_indices < len(embedded))).all():
                 raise ValueError(f"logits are asked of a row outside the {len(embedded)} of the pass")
             batches = self._split(cache, segments, list(tap_layers), len(embedded))
 
@@ -184,9 +185,11 @@ class PipelineTarget(CacheLeader):
 
             if len(batches) == 1:
                 send(batches[0])
-                result = self._finish_one(batches[0], wanted)
+                result = self._finish_one(batches[0], logit_row_indices)
             else:
-                result = self._finish_all(_feed(batches, send, len(self.stages), should_stop), wanted)
+                result = self._finish_all(
+                    _feed_pipeline(batches, send, len(self.stages), should_stop), logit_row_indices
+                )
         self._record_pass(time.perf_counter() - started_s)
         return result
 
@@ -194,17 +197,17 @@ class PipelineTarget(CacheLeader):
         requests = [plans.Collect(name)] * (self._group.size - 1)
         limit_s = self._relay.allow_for_bytes(max_share_bytes)
         replies = self._relay.ask_all(requests, messages.Collected, limit_s, max_share_bytes)()
-        others = [[np.frombuffer(array, np.uint8) for array in reply.arrays] for reply in replies]
-        own = self._local.saved[name]
+        other_shares = [[np.frombuffer(array, np.uint8) for array in reply.arrays] for reply in replies]
+        host_share = self._local.saved[name]
         if self._saved_layers is None:
-            return stored_shares.join_shares([own, *others])
-        for index, share in enumerate(others):
-            if not self._saved_layers.fits(index, share, own, is_state=is_state):
+            return stored_shares.join_shares([host_share, *other_shares])
+        for index, share in enumerate(other_shares):
+            if not self._saved_layers.fits(index, share, host_share, is_state=is_state):
                 heartbeats = self._group.heartbeats
                 rank = index + 1
                 heartbeats.end(f"{heartbeats.name(rank)} has sent a prefix of the wrong size", rank)
                 self._group.check()
-        return self._saved_layers.join([*others, own], is_state=is_state)
+        return self._saved_layers.join([*other_shares, host_share], is_state=is_state)
 
     def _change(self, plan: plans.CachePlan) -> None:
         with self._group.together():
@@ -213,14 +216,14 @@ class PipelineTarget(CacheLeader):
 
     def _restore_stored(self, plan: plans.RestoreRows | plans.RestoreState, stored: Saved) -> bool:
         if self._saved_layers is not None and len(stored) == _WHOLE_TARGET_ARRAYS:
-            *others, own = self._saved_layers.split(stored, is_state=isinstance(plan, plans.RestoreState))
+            *other_shares, host_share = self._saved_layers.split(stored, is_state=isinstance(plan, plans.RestoreState))
         else:
-            own, *others = stored_shares.split_shares(stored, self._group.size)
+            host_share, *other_shares = stored_shares.split_shares(stored, self._group.size)
         with self._group.together():
-            requests = [messages.RestoreStored(plan, [array.tobytes() for array in share]) for share in others]
+            requests = [messages.RestoreStored(plan, [array.tobytes() for array in share]) for share in other_shares]
             limit_s = self._relay.allow_for_bytes(sum(array.nbytes for array in stored))
             wait_for_replies = self._relay.ask_all(requests, messages.Restored, limit_s)
-            is_valid = self._local.try_restore(plan, own)
+            is_valid = self._local.try_restore(plan, host_share)
             return all(reply.is_valid for reply in wait_for_replies()) and is_valid
 
     def _split(
@@ -278,21 +281,21 @@ class PipelineTarget(CacheLeader):
     def _finish_all(self, batches: Iterable[_MicroBatch], logit_rows: np.ndarray) -> ForwardResult:
         """Finish the micro-batches in order. Each overwrites the last one's logits, so those are copied."""
         logits = np.empty((len(logit_rows), self.description.vocab_size), np.float32)
-        best = np.empty(len(logit_rows), np.int64)
+        argmax_ids = np.empty(len(logit_rows), np.int64)
         taps = []
         for batch in batches:
-            places = np.flatnonzero((logit_rows >= batch.rows.start) & (logit_rows < batch.rows.stop))
-            result = self._finish_one(batch, logit_rows[places] - batch.rows.start)
+            output_indices = np.flatnonzero((logit_rows >= batch.rows.start) & (logit_rows < batch.rows.stop))
+            result = self._finish_one(batch, logit_rows[output_indices] - batch.rows.start)
             assert result.best is not None
-            logits[places] = result.logits
-            best[places] = result.best
+            logits[output_indices] = result.logits
+            argmax_ids[output_indices] = result.best
             taps.append(result.taps)
         all_taps = np.concatenate(taps)
         is_computed = logit_rows < len(all_taps)
         if not is_computed.all():
             logits = logits[is_computed]
-            best = best[is_computed]
-        return ForwardResult(logits, all_taps, best=best.tolist())
+            argmax_ids = argmax_ids[is_computed]
+        return ForwardResult(logits, all_taps, best=argmax_ids.tolist())
 
     def _record_pass(self, duration_s: float) -> None:
         """Update each pipeline stage's share of the time of recent passes."""

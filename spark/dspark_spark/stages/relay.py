@@ -8,8 +8,8 @@ A reply is handled in its link's thread, so a micro-batch moves on to the next p
 Invariants:
 
 - Every request has a time limit. A pipeline stage that exceeds it ends the group, as a dead one does. So does
-  one that is silent for the step deadline while a reply is due. But while no client waits, as during a trial pass, a
-  silent one has as long as the heartbeats allow.
+  a stage that is silent for the step deadline while a reply is due. But while no client waits, as during a trial pass,
+  a silent stage has as long as the heartbeats allow.
 - A reply belongs to the oldest unanswered request on its connection, and any other message ends the group. An ended
   group is never used again, so no late reply can reach a later pass.
 """
@@ -80,7 +80,10 @@ class StageRelay:
         return self.group.step_deadline_s + size_bytes / _SLOWEST_LINK_BYTES_PER_S
 
     def tell_all(self, request: messages.Request) -> None:
-        """Send all pipeline stages a request that has no reply. No call may be unanswered, or it could overtake one."""
+        """Send all pipeline stages a request that has no reply.
+
+        No call may be unanswered, because this request could overtake a queued call.
+        """
         self.group.check()
         for stage in self._stages:
             stage.link.send(request)
@@ -128,13 +131,13 @@ class StageRelay:
                     return
                 self._changed.wait(_POLL_S)
                 self._excuse_idle_silence(stalls)
-                late = self._find_late_stage(stalls)
+                late_stage = self._find_late_stage(stalls)
                 silent_rank = self._find_silent_stage(stalls)
             heartbeats = self.group.heartbeats
             if silent_rank is not None:
                 heartbeats.end_for_silence(silent_rank, heartbeats.silence_s)
-            elif late is not None:
-                rank, limit_s = late
+            elif late_stage is not None:
+                rank, limit_s = late_stage
                 heartbeats.end(f"{heartbeats.name(rank)} did not answer within {limit_s:.0f} s", rank)
 
     def _excuse_idle_silence(self, stalls: list[StallTimer]) -> None:

@@ -37,7 +37,10 @@ def routes(
     page: bool,
     takes_images: bool = False,
 ) -> list[Route]:
-    """Return the routes. They are plain functions, which Starlette runs in threads, so no stream waits for them."""
+    """Return the route /trace and, with `page`, the routes of the chat page.
+
+    They are plain functions, which Starlette runs in threads, so no stream waits for them.
+    """
 
     def trace_file(request: Request) -> Response:
         return _json(trace.as_chrome_trace(), {"content-disposition": 'attachment; filename="dspark-trace.json"'})
@@ -50,10 +53,10 @@ def routes(
         speedup = pool_view.describe_speedup(facts)
         return _json({**served_model, "engine": facts, **machines, "speedup": speedup, "rounds": rounds})
 
-    served = [Route("/trace", trace_file)]
+    all_routes = [Route("/trace", trace_file)]
     if page:
-        served += [*page_routes(max_body_bytes), Route("/ui/state", state)]
-    return served
+        all_routes += [*page_routes(max_body_bytes), Route("/ui/state", state)]
+    return all_routes
 
 
 def page_routes(max_body_bytes: int) -> list[Route]:

@@ -47,7 +47,7 @@ class GreedyGuesses(Guesses):
         self._next_batch = self._choose_batch(self._guesses)
 
     def hand_over(self, outcome: Tokens, draft: ProposalBuilder) -> None:
-        draft.prepared = list(self._follow(outcome))[: draft.chain.depth]
+        draft.prepared = list(self._iter_ready_drafts(outcome))[: draft.chain.depth]
         depth = len(draft.prepared)
         if 0 < depth < len(self._probabilities_verified):
             survival = prod(drafted.confidence for drafted in draft.prepared)
@@ -55,7 +55,7 @@ class GreedyGuesses(Guesses):
             if survival * self._probabilities_verified[depth] < self._sampler.drafter.stop_below:
                 draft.max_drafts = depth
 
-    def _follow(self, tokens: Tokens) -> Iterator[DraftedToken]:
+    def _iter_ready_drafts(self, tokens: Tokens) -> Iterator[DraftedToken]:
         """Yield the chain of drafts that is ready after `tokens`."""
         while drafted := self._predictions.get(tokens):
             yield drafted
@@ -63,18 +63,18 @@ class GreedyGuesses(Guesses):
 
     def _choose_batch(self, guesses: list[Guess]) -> dict[Tokens, float]:
         """Return the texts whose next drafts are worth most, with their values and the best first."""
-        values = defaultdict[Tokens, float](float)
+        value_by_text = defaultdict[Tokens, float](float)
         for guess in guesses:
-            ready = list(self._follow(guess.outcome))
-            guess.depth = len(ready)
-            guess.survival = prod(drafted.confidence for drafted in ready)
-            text = (*guess.outcome, *(drafted.token for drafted in ready))
+            ready_drafts = list(self._iter_ready_drafts(guess.outcome))
+            guess.depth = len(ready_drafts)
+            guess.survival = prod(drafted.confidence for drafted in ready_drafts)
+            text = (*guess.outcome, *(drafted.token for drafted in ready_drafts))
             if text not in self._predictions and (value := self._value_next_draft(guess)):
-                values[text] += value
-        if max(values.values(), default=0.0) < MIN_SAVED_PASSES:
+                value_by_text[text] += value
+        if max(value_by_text.values(), default=0.0) < MIN_SAVED_PASSES:
             return {}
         batch_size = self._tree_drafter.branches_per_pass if self._tree_drafter else 1
-        return dict(sorted(values.items(), key=lambda item: item[1], reverse=True)[:batch_size])
+        return dict(sorted(value_by_text.items(), key=lambda item: item[1], reverse=True)[:batch_size])
 
     def _predict_after(self, texts: list[Tokens]) -> None:
         chains = [self._make_chain(text) for text in texts]

@@ -76,20 +76,20 @@ class Guesses(ABC):
         return self._sampler.take_likeliest(self.sent.answer, chain, next(self._sampler.drafter.next_logits([chain])))
 
     def _list_guesses(self, bonus: DraftedToken | None) -> Iterator[Guess]:
-        """Yield the outcomes that the drafter can imagine.
+        """Yield the outcomes to which the drafter's predictions give a probability.
 
         The verifier's token is either an alternative to a draft, or the draft itself where the verifier took no more.
         """
-        reached = 1.0
+        reach_probability = 1.0
         for depth, drafted in enumerate([*self.sent.history, bonus]):
             if drafted is None:
                 return
-            accepted = self._sent_tokens[: 1 + depth]
+            accepted_tokens = self._sent_tokens[: 1 + depth]
             for token, share in drafted.alternatives.items():
-                yield Guess((*accepted, token), reached * (1 - drafted.confidence) * share)
+                yield Guess((*accepted_tokens, token), reach_probability * (1 - drafted.confidence) * share)
             cut_rate = 1.0 if drafted is bonus else self._cut_rates.after(depth)
-            yield Guess((*accepted, drafted.token), reached * drafted.confidence * cut_rate)
-            reached *= drafted.confidence * (1 - cut_rate)
+            yield Guess((*accepted_tokens, drafted.token), reach_probability * drafted.confidence * cut_rate)
+            reach_probability *= drafted.confidence * (1 - cut_rate)
 
     def _value_next_draft(self, guess: Guess) -> float:
         """Return the expected number of passes that one more draft for `guess` is worth.

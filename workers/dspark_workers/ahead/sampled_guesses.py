@@ -4,8 +4,8 @@ A *guess* is a possible result of the current verification. It is a *hit* if the
 that result, and otherwise a *miss*.
 
 Sampled drafts are accepted more often than the likeliest tokens. But they use the next round's random numbers (its
-*keys*), and neither that round's depth nor its time may depend on those. Otherwise some drafts would be verified more
-often than others, which would bias the output. So:
+*keys*), and neither that round's depth nor its time may depend on the keys. Otherwise some drafts would be verified
+more often than others, which would bias the output. So:
 
 - The plan is complete before the first draw. It says which guesses advance in which pass, and so how deep each gets.
 - The passes of the plan take the same work whatever is drawn: one new token for each of their guesses.
@@ -64,17 +64,17 @@ class SampledGuesses(Guesses):
             self._plan(min(fitting_passes - 1, MAX_PLANNED_PASSES))
 
     def hand_over(self, outcome: Tokens, draft: ProposalBuilder) -> None:
-        guessed = self._drafts.get(outcome)
-        if guessed is None or guessed.keys != draft.keys:
+        guessed_proposal = self._drafts.get(outcome)
+        if guessed_proposal is None or guessed_proposal.keys != draft.keys:
             return
-        if self._needs_full_depth and guessed.chain.depth < draft.chain.depth:
+        if self._needs_full_depth and guessed_proposal.chain.depth < draft.chain.depth:
             return
         # The other guesses stay in these passes, because another shape of the tree would round the logits differently.
         while any(outcome in batch for batch in self._batches):
             self._draw_batch()
-        draft.error = guessed.error
-        if guessed.history:  # the tree may have had no room for it
-            draft.prepared = guessed.history[: draft.chain.depth]
+        draft.error = guessed_proposal.error
+        if guessed_proposal.history:  # the tree may have had no room for it
+            draft.prepared = guessed_proposal.history[: draft.chain.depth]
             draft.max_drafts = len(draft.prepared)
 
     def _plan(self, passes: int) -> None:
@@ -100,10 +100,12 @@ class SampledGuesses(Guesses):
 
     def _begin_round(self, guess: Guess) -> ProposalBuilder:
         """Return the round that would follow a guess. If the verifier skips its number, that only causes a miss."""
-        sent = self.sent
+        sent_proposal = self.sent
         chain = replace(self._make_chain(guess.outcome), depth=guess.depth, work_is_fixed=True)
-        keys = replace(sent.keys, round=(sent.keys.round + 1) % 2**32)
-        return ProposalBuilder(chain, sent.anchor_position + len(guess.outcome) - 1, keys, answer=sent.answer)
+        keys = replace(sent_proposal.keys, round=(sent_proposal.keys.round + 1) % 2**32)
+        return ProposalBuilder(
+            chain, sent_proposal.anchor_position + len(guess.outcome) - 1, keys, answer=sent_proposal.answer
+        )
 
     def _draw_batch(self) -> None:
         drafts = [self._drafts[outcome] for outcome in self._batches.popleft()]

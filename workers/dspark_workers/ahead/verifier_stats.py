@@ -39,12 +39,14 @@ class VerificationTimes:
         return self._verifications_ns[-1] if self._verifications_ns else 0
 
     def record_reply(self, now_ns: int) -> None:
+        """Note that the worker has sent its drafts, which begins a verification."""
         self._replied_ns = now_ns
         self._rounds_without_pass += 1
         if self._rounds_without_pass > RECENT_SAMPLES:  # or passes that were slow once would never be timed again
             self._passes_ns.clear()
 
     def record_step(self, now_ns: int) -> None:
+        """Note that a STEP has arrived, which ends a verification."""
         if self._replied_ns is None:
             return
         arrived_ns = now_ns

@@ -45,7 +45,7 @@ class AcceptanceHistory:
         self._reached = [value * factor for value in self._reached]
 
     def record(self, verified: int, accepted: int) -> None:
-        """Record a round that accepted the first `accepted` of its drafts. Those after a rejected one say nothing."""
+        """Record that a round accepted `accepted` of `verified` drafts. Drafts after a rejection are not counted."""
         for position in range(min(accepted + 1, verified)):
             self._reached[position] += 1
             if position < accepted:
@@ -54,7 +54,7 @@ class AcceptanceHistory:
     def rates(self, prior: Sequence[float], weight: float) -> list[float]:
         """Return each position's acceptance rate, given that it is reached. `prior` counts as `weight` observations."""
         counts = zip(self._accepted, self._reached, prior, strict=True)
-        return [(accepted + weight * guess) / (reached + weight) for accepted, reached, guess in counts]
+        return [(accepted + weight * prior_rate) / (reached + weight) for accepted, reached, prior_rate in counts]
 
 
 class AcceptanceRates:
@@ -76,13 +76,15 @@ class AcceptanceRates:
     def estimate(self, slot: int, lane: Lane) -> list[float]:
         """Return a request's acceptance rate at each position, given that it is reached."""
         self._apply_outcomes()
-        lane_rates = self._lane_history[self._key(slot, lane)].rates([PRIOR_RATE] * self._depth, PRIOR_WEIGHT)
+        lane_rates = self._lane_history[self._lane_history_key(slot, lane)].rates(
+            [PRIOR_RATE] * self._depth, PRIOR_WEIGHT
+        )
         return self._request_history[slot].rates(lane_rates, LANE_WEIGHT)
 
     def decay(self, lanes_by_slot: Mapping[int, Lane], steps: int) -> None:
         """Age the histories of these requests and of their acceptance modes. An unused mode keeps its history."""
         self._apply_outcomes()
-        for key in {self._key(slot, lane) for slot, lane in lanes_by_slot.items()}:
+        for key in {self._lane_history_key(slot, lane) for slot, lane in lanes_by_slot.items()}:
             self._lane_history[key].decay(DECAY_PER_STEP**steps)
         for slot in lanes_by_slot:
             self._request_history[slot].decay(DECAY_PER_STEP**steps)
@@ -90,8 +92,8 @@ class AcceptanceRates:
     def decay_for_trial(self, lanes: Iterable[Lane]) -> None:
         """Forget most of what these acceptance modes and all requests have shown, because speculation resumes."""
         self._apply_outcomes()
-        of_lanes = [self._lane_history[lane, bool(self.grammar_slots)] for lane in lanes]
-        for history in (*of_lanes, *self._request_history.values()):
+        lane_histories = [self._lane_history[lane, bool(self.grammar_slots)] for lane in lanes]
+        for history in (*lane_histories, *self._request_history.values()):
             history.decay(DECAY_AT_TRIAL)
 
     def forget(self, slot: int) -> None:
@@ -100,11 +102,11 @@ class AcceptanceRates:
         self._request_history.pop(slot, None)
         self.grammar_slots.discard(slot)
 
-    def _key(self, slot: int, lane: Lane) -> tuple[Lane, bool]:
+    def _lane_history_key(self, slot: int, lane: Lane) -> tuple[Lane, bool]:
         return lane, slot in self.grammar_slots
 
     def _apply_outcomes(self) -> None:
         for slot, lane, verified, accepted in self._pending_outcomes:
-            self._lane_history[self._key(slot, lane)].record(verified, accepted)
+            self._lane_history[self._lane_history_key(slot, lane)].record(verified, accepted)
             self._request_history[slot].record(verified, accepted)
         self._pending_outcomes.clear()

@@ -48,10 +48,11 @@ class DraftAccount:
     def __init__(self, requests: int) -> None:
         self.pause_steps_left = 0
         self.is_warm = False
-        """Whether the trial is past its first round. That also updates the worker's context, so it is not counted."""
+        """Whether the trial is past its first round. That round updates the worker's context, so it is not counted."""
         self._credit = TRIAL_CREDIT_STEPS / requests
-        self._balance = self._credit
-        self._penalty = straggler_penalty(requests)
+        """The time that a first trial may lose, in steps without drafts."""
+        self._balance_steps = self._credit
+        self._penalty_steps = straggler_penalty(requests)
         self._next_pause_steps = MIN_PAUSE_STEPS
         self._next_empty_plan_pause_steps = MIN_EMPTY_PLAN_PAUSE_STEPS
         self._rounds_until_forgiving = 0
@@ -86,18 +87,18 @@ class DraftAccount:
         if gain_steps < -STALL_LOSS_STEPS and self._rounds_until_forgiving <= 0:
             gain_steps = -STALL_LOSS_STEPS
             self._rounds_until_forgiving = ROUNDS_PER_FORGIVEN_STALL
-        self._balance += gain_steps - self._penalty
+        self._balance_steps += gain_steps - self._penalty_steps
         max_balance = MAX_BALANCE_CREDITS * self._credit
-        if self._balance >= max_balance:
-            self._balance = max_balance
+        if self._balance_steps >= max_balance:
+            self._balance_steps = max_balance
             self._next_pause_steps = MIN_PAUSE_STEPS
-        elif self._balance < 0:
+        elif self._balance_steps < 0:
             self._pause()
 
     def _pause(self) -> None:
         """End a failed trial, and set the credit of the next one."""
-        steps_for_debt = round(-self._balance * PAUSE_STEPS_PER_DEBT)
+        steps_for_debt = round(-self._balance_steps * PAUSE_STEPS_PER_DEBT)
         self.pause_steps_left = min(max(self._next_pause_steps, steps_for_debt), MAX_PAUSE_STEPS)
         self._next_pause_steps = min(2 * self._next_pause_steps, MAX_PAUSE_STEPS)
-        self._balance = self._credit * max(MIN_CREDIT_SHARE, MIN_PAUSE_STEPS / self._next_pause_steps)
+        self._balance_steps = self._credit * max(MIN_CREDIT_SHARE, MIN_PAUSE_STEPS / self._next_pause_steps)
         self.is_warm = False

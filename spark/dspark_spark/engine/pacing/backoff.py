@@ -35,17 +35,23 @@ class BackoffState(Enum):
     PLAIN = auto()
     """The step runs prompt lookup, and is not timed. Such steps follow WATCHING."""
     BARE = auto()
-    """The step does neither. It replaces PLAIN where verification is so expensive that only long matches pay, since
-    those outlast this state."""
+    """The step skips prompt lookup, and is not timed.
+
+    It replaces PLAIN where verification is so expensive that only long matches pay, since a long match outlasts this
+    state.
+    """
     DIP = auto()
     """The step acts as in WATCHING. Drafts would pay, but only because the load has just fallen."""
 
 
-_UNTIMED = (BackoffState.PLAIN, BackoffState.BARE)
+_UNTIMED_STATES = (BackoffState.PLAIN, BackoffState.BARE)
 
 
 class SpeculationBackoff:
-    """The state of the current step. `is_verification_expensive` takes a number of requests."""
+    """Chooses the `BackoffState` of each step.
+
+    `is_verification_expensive` says whether drafts lengthen a step much, given the number of decoding requests.
+    """
 
     def __init__(self, is_verification_expensive: Callable[[int], bool]) -> None:
         self.state = BackoffState.DRAFTING
@@ -61,7 +67,7 @@ class SpeculationBackoff:
 
     @property
     def is_timed(self) -> bool:
-        return self.state not in _UNTIMED
+        return self.state not in _UNTIMED_STATES
 
     def begin_step(self, requests: int, *, drafts_pay: bool) -> None:
         """Choose the state of a step with this many requests."""

@@ -39,7 +39,10 @@ BEND = 0.15
 JUMP = 0.05
 """The standard deviation of what a single token costs beyond its neighbours, in the same unit."""
 MIN_TOKEN_SHARE = 0.03
-"""The least value of that unit, as a share of a pass. Otherwise a flat profile could never be corrected."""
+"""The least token cost that scales `BEND` and `JUMP`, as a share of a pass.
+
+Otherwise a flat profile could never be corrected.
+"""
 PRIOR_WIDTHS = (1, 5, 25)
 """The factors for bends and jumps that are tried, so that a cliff between two kernels stays a cliff."""
 LEVEL_DRIFT = 0.01
@@ -68,23 +71,23 @@ class CurveFit:
     def __init__(self, sizes: Sequence[int], profile: Mapping[int, float], noise: float, *, is_moe: bool) -> None:
         self._sizes = sizes
         self._weights: dict[int, Float64s] = {}
-        weights = self._interpolate(profile)
-        measured = np.log(list(profile.values()))
+        weights = self._interpolation_weights(profile)
+        measured_log_seconds = np.log(list(profile.values()))
         noise_variances = np.full(len(profile), noise**2)
 
         # Adding a number to every entry of a covariance makes the *level* uncertain: the factor that all sizes share.
         def surprise(prior: _Prior) -> float:
             """Return the profile's negative log-likelihood under this prior, up to constants."""
-            errors = measured - weights @ prior.log_seconds
+            errors = measured_log_seconds - weights @ prior.log_seconds
             covariance = weights @ (prior.covariance + 1) @ weights.T + np.diag(noise_variances)
             return float(errors @ np.linalg.solve(covariance, errors) + np.linalg.slogdet(covariance)[1])
 
         priors = list(_list_priors(sizes, profile, is_moe=is_moe))
-        prior = _blend(priors, np.array([surprise(prior) for prior in priors]))
+        prior = _blend_priors(priors, np.array([surprise(prior) for prior in priors]))
         self._log_seconds = prior.log_seconds
         self._covariance = prior.covariance + 1
         self._drift = priors[0].covariance / SHAPE_MEMORY_PASSES + LEVEL_DRIFT**2
-        self._correct(weights, measured - weights @ self._log_seconds, noise_variances)
+        self._apply_kalman_update(weights, measured_log_seconds - weights @ self._log_seconds, noise_variances)
         self._covariance += 1  # the profile ran on an empty context, so the first real pass replaces its level
 
     def seconds(self) -> dict[int, float]:
@@ -96,8 +99,8 @@ class CurveFit:
         self._log_seconds = np.log([seconds[size] for size in self._sizes])
 
     def update(self, passes: Sequence[tuple[int, float]], noise: float) -> None:
-        """Take in a few consecutive real passes, each as its size and its seconds."""
-        weights = self._interpolate([size for size, _ in passes])
+        """Correct the curve with a few consecutive real passes, each given as its size and its seconds."""
+        weights = self._interpolation_weights([size for size, _ in passes])
         errors = np.log([seconds for _, seconds in passes]) - weights @ self._log_seconds
         self._covariance += len(passes) * self._drift
         shift = median(errors.tolist())
@@ -109,23 +112,23 @@ class CurveFit:
         # The further an outlier is from the other passes, the less it counts. If many are far, the curve is wrong.
         distances = np.abs(errors - shift)
         distances /= OUTLIER_DEVIATIONS * max(noise, median(distances.tolist()))
-        self._correct(weights, errors, (noise * np.maximum(distances, 1)) ** 2)
+        self._apply_kalman_update(weights, errors, (noise * np.maximum(distances, 1)) ** 2)
 
-    def _interpolate(self, sizes: Collection[int]) -> Float64s:
+    def _interpolation_weights(self, sizes: Collection[int]) -> Float64s:
         """Return a row for each of these sizes, with the weights of the fitted sizes between which it lies."""
         for size in sizes:
             if size not in self._weights:
                 indices = np.arange(len(self._sizes))
-                place = np.interp(log(size), np.log(self._sizes), indices)
-                self._weights[size] = np.maximum(1 - np.abs(indices - place), 0)
+                fractional_index = np.interp(log(size), np.log(self._sizes), indices)
+                self._weights[size] = np.maximum(1 - np.abs(indices - fractional_index), 0)
         return np.array([self._weights[size] for size in sizes])
 
-    def _correct(self, weights: Float64s, errors: Float64s, noise_variances: Float64s) -> None:
+    def _apply_kalman_update(self, weights: Float64s, errors: Float64s, noise_variances: Float64s) -> None:
         """Apply the Kalman filter's measurement update."""
-        cross = weights @ self._covariance
-        gain = np.linalg.solve(cross @ weights.T + np.diag(noise_variances), cross).T
+        cross_covariance = weights @ self._covariance
+        gain = np.linalg.solve(cross_covariance @ weights.T + np.diag(noise_variances), cross_covariance).T
         self._log_seconds += gain @ errors
-        covariance = self._covariance - gain @ cross
+        covariance = self._covariance - gain @ cross_covariance
         self._covariance = (covariance + covariance.T) / 2  # rounding errors would otherwise add up
 
 
@@ -133,16 +136,16 @@ def _list_priors(sizes: Sequence[int], profile: Mapping[int, float], *, is_moe: 
     """Yield every form of trend with every width, beginning with the plainest."""
     tokens = np.array(sizes, float)
     if is_moe:
-        forms = [tokens**MOE_EXPONENT - 1, tokens - 1]
+        trend_forms = [tokens**MOE_EXPONENT - 1, tokens - 1]
     else:
-        forms = [np.maximum(tokens - knee, 0) for knee in KNEES]
-        forms.append(tokens - 1 - TILE_SAVING * (tokens // TILE_TOKENS))
+        trend_forms = [np.maximum(tokens - knee, 0) for knee in KNEES]
+        trend_forms.append(tokens - 1 - TILE_SAVING * (tokens // TILE_TOKENS))
     # Each row is one way to deviate from a trend, by size.
     starts = tokens[:-1, None]
     bends = BEND * np.maximum(tokens - starts, 0) / np.sqrt(starts)
     jumps = np.where(tokens > starts, JUMP, 0)
     last_profiled = sizes.index(max(profile))
-    for work in forms:
+    for work in trend_forms:
         base_s, unit_s = _fit_line([(work[sizes.index(size)], seconds) for size, seconds in profile.items()])
         trend_s = base_s + unit_s * work
         token_s = max((trend_s[-1] - base_s) / tokens[-1], MIN_TOKEN_SHARE * base_s)
@@ -155,7 +158,7 @@ def _list_priors(sizes: Sequence[int], profile: Mapping[int, float], *, is_moe: 
             yield _Prior(np.log(trend_s), width**2 * deviations.T @ deviations)
 
 
-def _blend(priors: Sequence[_Prior], surprises: Float64s) -> _Prior:
+def _blend_priors(priors: Sequence[_Prior], surprises: Float64s) -> _Prior:
     """Return the mean and the covariance of a mixture, in which each prior has the weight of its likelihood."""
     likelihoods = np.exp((surprises.min() - surprises) / 2)
     mean = np.average([prior.log_seconds for prior in priors], axis=0, weights=likelihoods)

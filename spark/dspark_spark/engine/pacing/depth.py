@@ -17,7 +17,7 @@ Invariants:
   draw: earlier acceptance, earlier timings, and the number of requests. Together with fresh random numbers in every
   round, this keeps the ratio mode exact (see `dspark.sampling.stopping_rules`). The other modes need nothing.
 - The drafter's confidences count only in `early_stop`, where a stopping rule sees them in the order of their making.
-  Only those of greedy chains, which involve no draw, also affect later plans.
+  Only the confidences of greedy chains, which involve no draw, also affect later plans.
 - With a MoE target, the time of a pass reveals something about its tokens, rejected drafts included. That time is
   learned after the pass, and a round keeps the times with which it was planned. So it affects only later rounds.
 
@@ -82,7 +82,7 @@ class StepTiming:
     batch_tokens: int
     """The anchors and drafts of the decoding requests."""
     committed_tokens: int
-    """The tokens that would each have taken a step without drafts, which those that a grammar forces would not."""
+    """The tokens that would each have taken a step without drafts, so not the tokens that a grammar forces."""
     verify_s: float
     sample_s: float
     draft_s: float | None
@@ -183,9 +183,11 @@ class DepthPlanner:
         self.grammar_slots = self._acceptance.grammar_slots
         """The slots of requests with a grammar, which the caller adds. They are measured apart from free text."""
         self._loads: dict[tuple[int, frozenset[Lane], bool], LoadStats] = {}
+        """The measurements by load: the bit length of the request count, the modes, and whether any has a grammar."""
         self._load = LoadStats(DraftAccount(1))
-        self._decoding = 1
-        self._plans: list[CachedPlan] = []  # the one that was last asked for comes first
+        """The measurements of the current step's load."""
+        self._decoding_count = 1
+        self._plans: list[CachedPlan] = []  # the most recently used plan comes first
 
     def begin_step(self, decoding: int, lanes: frozenset[Lane]) -> bool:
         """Select the load of a new step, and return whether it should ask for drafts.
@@ -196,7 +198,7 @@ class DepthPlanner:
         if key not in self._loads:
             self._loads[key] = LoadStats(DraftAccount(decoding))
         self._load = self._loads[key]
-        self._decoding = decoding
+        self._decoding_count = decoding
         account = self._load.account
         if account.is_paused and account.count_paused_step():
             logger.info("speculation resumes for a trial")
@@ -204,7 +206,7 @@ class DepthPlanner:
         return not account.is_paused
 
     def will_draft(self, decoding: int, lanes: frozenset[Lane]) -> bool:
-        """Return whether such a load is likely to ask for drafts."""
+        """Return whether a step is likely to ask for drafts, given the arguments that `begin_step` would get."""
         stats = self._loads.get((decoding.bit_length(), lanes, bool(self.grammar_slots)))
         return stats is None or (stats.account.last_plan_had_drafts and not stats.account.is_paused)
 
@@ -249,8 +251,8 @@ class DepthPlanner:
     def _make_plan(self, limits: Mapping[int, tuple[Lane, int]], batch_tokens: int) -> CachedPlan:
         rates = {slot: self._acceptance.estimate(slot, lane)[:limit] for slot, (lane, limit) in limits.items()}
         depths = self._choose_depths(limits, list(rates.values()), StepLoad(len(limits), batch_tokens))
-        tokens = {slot: list(accumulate(map(float, survivals(rates[slot])), initial=1.0)) for slot in rates}
-        return CachedPlan(limits, batch_tokens, depths, tokens)
+        acceptance_lengths = {slot: list(accumulate(map(float, survivals(rates[slot])), initial=1.0)) for slot in rates}
+        return CachedPlan(limits, batch_tokens, depths, acceptance_lengths)
 
     def _choose_depths(
         self, limits: Mapping[int, tuple[Lane, int]], rates: list[list[float]], load: StepLoad
@@ -300,8 +302,11 @@ class DepthPlanner:
         return not costs.holds_size and costs.drafting.marginal_seconds(1) < QUICK_DRAFT_SHARE * costs.target.seconds(1)
 
     def record_greedy_chain(self, asked: int, confidences: Sequence[float]) -> None:
-        """Learn whether the drafter ends its chains when in doubt, which depends on options of the worker."""
-        if self._decoding > 1:
+        """Learn whether the drafter ends its chains when in doubt, which depends on options of the worker.
+
+        `asked` is the requested depth, and `confidences` has an entry for each draft that the drafter made.
+        """
+        if self._decoding_count > 1:
             return
         if prod(confidences[:-1]) < DOUBTFUL_SURVIVAL:
             self._load.chains_end_in_doubt = False
@@ -309,7 +314,7 @@ class DepthPlanner:
             self._load.chains_end_in_doubt = True
 
     def holds_size(self, requests: int) -> bool:
-        """Return whether a round of this many requests is verified whole, including its fillers."""
+        """Return whether a round of this many requests is verified whole, including its padding tokens."""
         return self._costs(requests).holds_size
 
     def _add_spare_drafts(self, lane: Lane, depth: int, is_cheap: bool) -> int:
@@ -419,11 +424,11 @@ class DepthPlanner:
             stats.timed_rounds += 1
 
         seconds = self._costs(timing.requests).target.seconds
-        no_drafts_s = float(seconds(self._decoding))
+        no_drafts_s = float(seconds(self._decoding_count))
         target_s = seconds(timing.batch_tokens) if timing.has_prefill else timing.verify_s + timing.sample_s
         if timing.lookup_drafts:  # neither their cost nor their gain is due to a worker
             target_s -= seconds(timing.batch_tokens) - seconds(timing.batch_tokens - timing.lookup_drafts)
-        earned_steps = (timing.committed_tokens - timing.lookup_accepted) / self._decoding
+        earned_steps = (timing.committed_tokens - timing.lookup_accepted) / self._decoding_count
         spent_steps = (timing.draft_s + target_s) / no_drafts_s
         stats.account.record_gain(earned_steps - spent_steps)
 
@@ -432,9 +437,9 @@ class DepthPlanner:
             logger.info(
                 "speculation is paused for %d request(s), since too few drafts are accepted to pay for them: "
                 "a step takes %.1f ms without drafts, and %.1f ms with one draft each, of which %.1f ms are drafting",
-                self._decoding,
+                self._decoding_count,
                 1e3 * no_drafts_s,
-                1e3 * (seconds(2 * self._decoding) + draft_s),
+                1e3 * (seconds(2 * self._decoding_count) + draft_s),
                 1e3 * draft_s,
             )
 

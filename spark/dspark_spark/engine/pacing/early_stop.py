@@ -11,15 +11,15 @@ round draws them anew, with other random numbers.
 Invariants, which keep the ratio mode exact (see `dspark.sampling.stopping_rules`):
 
 - No drafted token and no draft distribution influences the stop.
-- Requests with the same seed may share random numbers, so the confidences of one could reveal what another drafted.
-  Only one of them takes part, and the others are verified whole.
+- Requests with the same seed may share random numbers, so one's confidences could reveal another's drafts.
+  The stop applies to only one of these requests. The proposals of the others are verified whole.
 - Step times and load are those of the moment when the drafts were requested. Anything that was learned since could have
   been learned from a draw.
 
 The match and greedy modes are exact under any rule, so `drop_useless_drafts` may read their tokens before the stop.
 
-`within_grammar` runs afterwards, and does read tokens. But it drops only drafts that would change no outcome, or for
-whose masks there is no time, which it knows before it looks at them.
+`within_grammar` runs afterwards, and does read tokens. But it drops a draft in only two cases: the draft would change
+no outcome, or there is no time to compute its grammar mask. The lack of time is known before the draft is read.
 
 This module never draws, and keeps no state.
 
@@ -65,18 +65,18 @@ def cut_proposals(
         # These modes may look past an expensive token. In llama.cpp's CPU tiles, three tokens cost as much as four.
         depth = best_budget([survivals(confidences[sequence.slot])], StepLoad(1, batch_tokens), curve)
         return {sequence.slot: proposals[sequence.slot].cut(depth)}
-    shortened = dict(proposals)
+    shortened_proposals = dict(proposals)
     for slot, depth in worth_verifying(curve, confidences, StepLoad(len(batch.decoding), batch_tokens)).items():
-        shortened[slot] = proposals[slot].cut(depth)
-    return shortened
+        shortened_proposals[slot] = proposals[slot].cut(depth)
+    return shortened_proposals
 
 
 def drop_useless_drafts(batch: ForwardBatch, proposals: dict[int, Proposal]) -> dict[int, Proposal]:
     """Return the proposals by slot, each ending with its last draft that could save a step under a grammar.
 
-    This reads the drafts, so it leaves those of the ratio mode alone.
+    This reads the drafts, so it leaves the proposals of the ratio mode alone.
     """
-    useful = dict(proposals)
+    useful_proposals = dict(proposals)
     for sequence, _ in batch.decoding:
         if sequence.edits is None or sequence.lane is Lane.RATIO or sequence.slot not in proposals:
             continue
@@ -84,8 +84,8 @@ def drop_useless_drafts(batch: ForwardBatch, proposals: dict[int, Proposal]) -> 
             saves_step = list_saving_drafts(state, proposals[sequence.slot].tokens)
             while saves_step and not saves_step[-1]:
                 saves_step.pop()
-            useful[sequence.slot] = proposals[sequence.slot].cut(len(saves_step))
-    return useful
+            useful_proposals[sequence.slot] = proposals[sequence.slot].cut(len(saves_step))
+    return useful_proposals
 
 
 def within_grammar(sequence: Request, proposal: Proposal | None) -> Proposal | None:

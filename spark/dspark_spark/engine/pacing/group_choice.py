@@ -15,7 +15,7 @@ No formula knows all of this, so both arrangements are tried:
 - The time per expected token is recorded for the arrangement in use. Now and then a *trial* runs the other one for a
   few cycles. Each is compared with cycles of the same number of requests, because that number changes all the time.
 - A trial ends at once if each of its first cycles is slower. After a failed trial the interval to the next doubles.
-- Two groups are adopted only if they are better by `MARGIN`, and dropped if one is better at all.
+- Two groups are adopted only if they are better by `MARGIN`, and dropped if a single group is better at all.
 - Two groups are not even tried while the wait is a smaller share of the cycle than `MARGIN`, since the wait is all that
   they could save. Where V is known, as with adaptive depths, only the wait beyond 2 V(n/2) - V(n) counts.
 - Each power of two of requests has its own choice. A single request, or requests that cannot draft, form one group.
@@ -72,7 +72,7 @@ class GroupCountTrials:
     def observe(self, requests: int, token_s: float, wait_share: float) -> None:
         """Record a cycle's seconds per expected token, and the share of its time that it waited for drafts."""
         if self.is_in_trial:
-            self._compare(requests, token_s)
+            self._observe_trial_cycle(requests, token_s)
             return
         self._costs.setdefault(requests, deque(maxlen=WINDOW_CYCLES)).append(token_s)
         self._wait_share += WAIT_WEIGHT * (wait_share - self._wait_share)
@@ -83,7 +83,7 @@ class GroupCountTrials:
             self._trial_cycles = 0
             self._ratios = []
 
-    def _compare(self, requests: int, token_s: float) -> None:
+    def _observe_trial_cycle(self, requests: int, token_s: float) -> None:
         self._trial_cycles += 1
         baseline = self._costs.get(requests, ())
         if len(baseline) >= MIN_CYCLES:
@@ -114,7 +114,7 @@ class GroupChoice:
         self.fixed = fixed
         self._now_s = now_s
         self._trials: dict[int, GroupCountTrials] = {}
-        self._current: GroupCountTrials | None = None
+        self._current_trials: GroupCountTrials | None = None
         self._groups = 1
         self._steps_to_skip = 0
         self._step_start_s = 0.0
@@ -124,11 +124,11 @@ class GroupChoice:
     def choose(self, drafting: int) -> int:
         """Return the number of groups for a new step, in which `drafting` requests could get drafts."""
         self._step_start_s = self._now_s()
-        self._current = None
+        self._current_trials = None
         groups = 1
         if drafting > 1 and self.fixed is None:
-            self._current = self._trials.setdefault(drafting.bit_length(), GroupCountTrials())
-            groups = self._current.current_groups
+            self._current_trials = self._trials.setdefault(drafting.bit_length(), GroupCountTrials())
+            groups = self._current_trials.current_groups
         elif drafting > 1:
             groups = self.fixed or 1
         if groups != self._groups:
@@ -147,7 +147,9 @@ class GroupChoice:
             is_typical: whether it had no prefill, and all requested drafts came.
         """
         seconds = self._now_s() - self._step_start_s
-        if self._current is None or not is_typical or seconds <= 0:  # a clock that stood still has measured nothing
+        if (
+            self._current_trials is None or not is_typical or seconds <= 0
+        ):  # a clock that stood still has measured nothing
             self._cycle_steps.clear()
             self._steps_to_skip = max(self._steps_to_skip, self._groups - 1)
         elif self._steps_to_skip:
@@ -155,12 +157,12 @@ class GroupChoice:
         else:
             self._cycle_steps.append((requests, tokens, seconds, waited_s))
             if len(self._cycle_steps) == self._groups:
-                self._end_cycle(self._current)
+                self._end_cycle(self._current_trials)
 
     def _end_cycle(self, trials: GroupCountTrials) -> None:
-        requests, tokens, seconds, waited = (sum(column) for column in zip(*self._cycle_steps, strict=True))
+        requests, tokens, seconds, waited_s = (sum(column) for column in zip(*self._cycle_steps, strict=True))
         self._cycle_steps.clear()
-        trials.observe(int(requests), seconds / tokens, waited / seconds)
+        trials.observe(int(requests), seconds / tokens, waited_s / seconds)
 
     def preferred_groups(self, drafting: int) -> int:
         """Return the number of groups that this many drafting requests use outside of trials."""

@@ -3,7 +3,7 @@
 The planner needs these times to decide how many draft tokens are worth verifying.
 
 1. At start-up a few sizes are timed on an empty context. The fastest time of each makes the *profile*. If an
-   earlier start has stored one (`stored_profile`), they are timed only once the server is idle.
+   earlier start has stored a profile (`stored_profile`), the sizes are timed only once the server is idle.
 2. One curve is fitted through the profile and the passes of real steps (`curve_fit`).
 3. Sizes that were profiled as far too slow are never planned, so no real step corrects them. Therefore a *spot check*
    times one of the larger sizes now and then. If that is much faster than the profile says, all sizes are timed again.
@@ -100,19 +100,19 @@ class PassTimes:
         self._steps_since_check = 0
         self._check_interval_steps = MIN_CHECK_INTERVAL_STEPS
         if math.inf in self._fastest_s.values():
-            spent_s = sum(self._time_next() for _ in sizes)
+            spent_s = sum(self._time_next_size() for _ in sizes)
             while self._pending_sizes and spent_s < STARTUP_BUDGET_S:
-                spent_s += self._time_next()
+                spent_s += self._time_next_size()
         self._build_profile()
 
     def refine(self) -> bool:
-        """Time one pass, if the profile lacks any or a spot check is due. Return whether one was timed."""
+        """Time one pass, if the profile is unfinished or a spot check is due. Return whether a pass was timed."""
         if not self._pending_sizes:
             if not self.is_check_due:
                 return False
             self._spot_check()
             return True
-        self._time_next()
+        self._time_next_size()
         if not self._pending_sizes:
             self.is_check_due = False
             self._build_profile()
@@ -128,7 +128,7 @@ class PassTimes:
             self.is_check_due = False
             self._check_interval_steps = min(2 * self._check_interval_steps, MAX_CHECK_INTERVAL_STEPS)
 
-    def _time_next(self) -> float:
+    def _time_next_size(self) -> float:
         # The largest size goes first, so that the cold first pass does not make a step without drafts look slow.
         size = self._pending_sizes.pop()
         preparation_s = self._prepare_replay(size)
@@ -243,7 +243,7 @@ class _FittedCurve:
         self.rebuild_after(STEPS_PER_REBUILD if self._batches else 1)  # the first pass sets the level at once
 
     def rebuild_after(self, passes: int) -> None:
-        """Take the new passes into the curve, if there are at least that many."""
+        """Fit the curve to the new passes, if their number is at least `passes`."""
         if len(self._new_passes) < max(1, passes):
             return
         for new_pass in self._new_passes:
@@ -285,7 +285,7 @@ def make_forward_timer(model: Target, text: Sequence[int]) -> Callable[[int], fl
     rollback, because one such sequence would take two passes and a copy of the recurrent state, which no round does.
     """
     cache = model.new_cache(1, MAX_PROFILED_TOKENS)
-    vocab = model.description.vocab_size
+    vocab_size = model.description.vocab_size
     rollback = model.description.rollback
     cold_sizes = set(range(1, MAX_PROFILED_TOKENS + 1) if model.description.needs_warmup else ())
 
@@ -293,14 +293,14 @@ def make_forward_timer(model: Target, text: Sequence[int]) -> Callable[[int], fl
         if size in cold_sizes:  # a cold time would keep drafts from being planned until the server has been idle
             cold_sizes.remove(size)
             time_pass(size)
-        first = sum(_profile_sizes(size)[:-1])
-        tokens = [text[index % len(text)] % vocab for index in range(first, first + size)]
+        first_token_index = sum(_profile_sizes(size)[:-1])
+        tokens = [text[index % len(text)] % vocab_size for index in range(first_token_index, first_token_index + size)]
         fits_one_round = rollback is None or size <= 1 + rollback
         segment = Segment(0, 0, tokens, None if fits_one_round else size)
-        started = time.perf_counter()
+        started_s = time.perf_counter()
         model.forward(cache, [segment], logit_rows=list(range(size)))
         if size > 1 and model.description.replays:
             model.forward(cache, [Segment(0, 0, tokens[: size // 2], size)], logit_rows=[])
-        return time.perf_counter() - started
+        return time.perf_counter() - started_s
 
     return time_pass

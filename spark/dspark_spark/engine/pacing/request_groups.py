@@ -61,10 +61,10 @@ class GroupRound:
         self.reasons.pop(sequence.slot, None)
         if self.asked.pop(sequence.slot, None) is None or self.replies is None:
             return has_lookup_draft
-        ready = self.replies.ready.pop(sequence.slot, None)
-        if ready is not None:
-            ready.lease.release()
-        return ready is not None or sequence.slot in self.replies.waiting
+        arrived_reply = self.replies.ready.pop(sequence.slot, None)
+        if arrived_reply is not None:
+            arrived_reply.lease.release()
+        return arrived_reply is not None or sequence.slot in self.replies.waiting
 
 
 def next_groups(idle: List[Sequence], in_flight: int, groups: int) -> list[List[Sequence]]:
@@ -74,8 +74,8 @@ def next_groups(idle: List[Sequence], in_flight: int, groups: int) -> list[List[
 
     Args:
         idle: the decoding requests without a round in flight, in their order of arrival.
-        in_flight: the number of requests that have one.
-        groups: 1 or 2.
+        in_flight: the number of requests that have a round in flight.
+        groups: the number of groups in use, which is 1 or 2.
     """
     if groups == 1:
         return [idle] if idle else []

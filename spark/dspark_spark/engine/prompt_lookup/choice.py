@@ -42,6 +42,7 @@ class NoLookupBaseline:
     graph_rebuild_s: float = 0.0
     """The time to rebuild the target's CUDA graph, if the batch has neither the planned size nor `last_size`."""
     last_size: int = 0
+    """The batch tokens of the target's previous pass."""
 
     def target_s(self, batch_tokens: int) -> float:
         """Return the target's time for a batch of this size, including any rebuild of its graph."""
@@ -76,12 +77,12 @@ def choose_depths_by_gain(offers: Mapping[int, LookupDrafts], baseline: NoLookup
 
         # 3. Find the lookup depth with the best throughput. For a single request that may be far above the baseline.
         # Once a request has changed the size, the others need not pay for the graph's rebuild.
-        time_of = baseline.target_s if batch_tokens == baseline.batch_tokens else baseline.curve.seconds
+        target_seconds_for = baseline.target_s if batch_tokens == baseline.batch_tokens else baseline.curve.seconds
         best_tokens_per_s = 0.0
         lookup_depth = 0
         lookup_gain = 0.0
         for depth, accepted in enumerate(accumulate(_survivals(offer, MIN_SURVIVAL)), start=1):
-            seconds = time_of(base_batch_tokens + depth)
+            seconds = target_seconds_for(base_batch_tokens + depth)
             tokens_per_s = (base_committed + accepted) / (seconds + others_draft_s)
             if tokens_per_s > best_tokens_per_s:
                 best_tokens_per_s = tokens_per_s

@@ -34,6 +34,7 @@ class SuffixAutomaton:
         self._max_length = [0]
         self._end = [0]
         self._last = 0
+        """The state that stands for the whole sequence."""
 
     def append(self, token: int) -> tuple[int, int]:
         """Append a token. Return the end and the length of an earlier occurrence of the longest repeated suffix."""
@@ -45,12 +46,12 @@ class SuffixAutomaton:
             state = self._suffix_link[state]
         if state < 0:
             return 0, 0
-        found = self._split(state, token)
-        self._suffix_link[self._last] = found
+        suffix_state = self._split(state, token)
+        self._suffix_link[self._last] = suffix_state
         # The latest occurrence is the better guess the next time.
-        earlier = self._end[found]
-        self._end[found] = self.length
-        return earlier, self._max_length[found]
+        earlier_end = self._end[suffix_state]
+        self._end[suffix_state] = self.length
+        return earlier_end, self._max_length[suffix_state]
 
     def follow(self, state: int, length: int, token: int) -> tuple[int, int, int]:
         """Extend the match of another text by `token`. That text's last `length` tokens lead to `state`.
@@ -107,6 +108,7 @@ class MatchCursor:
 
         The cursor takes the best of three: its current match, a short match near the last break, and the `longest`
         match anywhere in the source, which is given by its end and its length.
+        Only the first `source_length` tokens of the source are searched.
         """
         if self.predict(source_length) == text[end - 1]:
             self.position += 1
@@ -132,17 +134,17 @@ class MatchCursor:
     def _resync(self, text: Sequence[int], end: int, source_length: int, break_position: int) -> tuple[int, int]:
         """Return the end and the length of the longest short match around the break. The nearest wins a tie."""
         source = self.source
-        first = max(0, break_position - RESYNC_TOKENS_BEFORE)
-        best = (0, 0, 0)
-        window = source[first : min(source_length, break_position + RESYNC_TOKENS_AFTER)]
+        window_start = max(0, break_position - RESYNC_TOKENS_BEFORE)
+        best_candidate = (0, 0, 0)
+        window = source[window_start : min(source_length, break_position + RESYNC_TOKENS_AFTER)]
         offset = -1
         for _ in range(window.count(text[end - 1])):
             offset = window.index(text[end - 1], offset + 1)
-            position = first + offset + 1
+            position = window_start + offset + 1
             matched = 1
             max_matched = min(TRUSTED_MATCH_TOKENS, position, end)
             while matched < max_matched and source[position - 1 - matched] == text[end - 1 - matched]:
                 matched += 1
-            best = max(best, (matched, -abs(position - break_position), position))
-        matched, _, position = best
+            best_candidate = max(best_candidate, (matched, -abs(position - break_position), position))
+        matched, _, position = best_candidate
         return position, matched

@@ -61,7 +61,7 @@ class _Source:
     def __init__(self, cursor: MatchCursor, max_score: int) -> None:
         self.cursor = cursor
         self._max_score = max_score
-        self._correct = [PRIOR_WEIGHT * probability for probability in PRIOR_PROBABILITIES]
+        self._correct_counts = [PRIOR_WEIGHT * probability for probability in PRIOR_PROBABILITIES]
         self._observations = [PRIOR_WEIGHT] * len(SCORE_BUCKETS)
 
     def learn(self, token: int, source_length: int) -> None:
@@ -71,12 +71,12 @@ class _Source:
             bucket = self._find_bucket(self.cursor.score)
             self._observations[bucket] += 1
             if predicted == token:
-                self._correct[bucket] += 1
+                self._correct_counts[bucket] += 1
 
     def probability(self, ahead: int = 0) -> float:
         """Return the probability of a correct prediction, once the match has grown by `ahead` further tokens."""
         bucket = self._find_bucket(self.cursor.score + ahead)
-        return self._correct[bucket] / self._observations[bucket]
+        return self._correct_counts[bucket] / self._observations[bucket]
 
     def _find_bucket(self, score: int) -> int:
         return bisect_right(SCORE_BUCKETS, min(score, self._max_score)) - 1
@@ -94,7 +94,7 @@ class PredictionCursor:
         self._index = SuffixAutomaton()
         self._state = 0
         self._match_length = 0
-        self._appeared: set[int] = set()
+        self._appeared_positions: set[int] = set()
         """The positions of the prediction whose tokens have appeared in the answer."""
 
     def catch_up(self) -> bool:
@@ -119,7 +119,7 @@ class PredictionCursor:
             cursor.advance(self._text, self._followed_tokens, len(predicted), (position, self._match_length))
             run = min(cursor.matched, self._followed_tokens - self._prompt_length)
             if run >= MIN_PREDICTED_RUN or run == cursor.position:
-                self._appeared.update(range(cursor.position - min(run, MIN_PREDICTED_RUN), cursor.position))
+                self._appeared_positions.update(range(cursor.position - min(run, MIN_PREDICTED_RUN), cursor.position))
 
     def counts(self) -> tuple[int, int]:
         """Return how many predicted tokens have appeared in the answer, and how many not, whatever was drafted.
@@ -128,7 +128,7 @@ class PredictionCursor:
         """
         self.catch_up()
         self._follow_answer()
-        appeared = min(len(self._appeared), len(self._text) - self._prompt_length)
+        appeared = min(len(self._appeared_positions), len(self._text) - self._prompt_length)
         return appeared, len(self._predicted) - appeared
 
 
@@ -147,8 +147,8 @@ class _RecallSource:
     def path(self) -> tuple[list[int], list[float]]:
         """Return the likeliest next tokens, and the probability of each given those before it."""
         if self._followed_tokens < len(self._text):
-            found = self._recall.path(self._update_answer(), self._depth)
-            self._path = found["likeliest"].tolist(), found["probability"].tolist()
+            recalled_path = self._recall.path(self._update_answer(), self._depth)
+            self._path = recalled_path["likeliest"].tolist(), recalled_path["probability"].tolist()
         return self._path
 
     def is_likely(self, count: int) -> bool:
@@ -194,34 +194,40 @@ class LookupProposer:
         self._recall_source = _RecallSource(recall, scope, self._text, self._prompt_length, self._settings.depth)
 
     def finish(self) -> None:
+        """Add the finished answer to the earlier answers of its scope, if `recall_from` was called."""
         if self._recall_source is not None:
             self._recall_source.finish()
 
     def catch_up(self) -> list[_Source]:
         """Index new tokens. Return the sources that are up to date and usable, with the prediction first."""
-        ready = [self._prediction.source] if self._prediction and self._prediction.catch_up() else []
+        ready_sources = [self._prediction.source] if self._prediction and self._prediction.catch_up() else []
         if self._text_source is None:
-            return ready
+            return ready_sources
         text = self._text
         index = self._index
         for position in range(index.length, min(len(text), index.length + MAX_INDEXED_TOKENS)):
-            longest = index.append(text[position])
+            longest_match = index.append(text[position])
             if position >= self._prompt_length:  # how a prompt repeats itself says little of its answer
                 self._text_source.learn(text[position], position)
             if position >= self._prompt_length - 1:
-                self._text_source.cursor.advance(text, position + 1, position, longest)
+                self._text_source.cursor.advance(text, position + 1, position, longest_match)
         if index.length == len(text) and self._text_source.cursor.matched >= self._settings.min_match_tokens:
-            ready.append(self._text_source)
-        return ready
+            ready_sources.append(self._text_source)
+        return ready_sources
 
     def prepare(self) -> None:
-        """Index part of a prompt that is too long for the first `offer`. A short one waits, since it may never be
-        needed."""
+        """Index part of a prompt that is too long for the first `offer` to index.
+
+        A short prompt is not indexed yet, since its index may never be needed.
+        """
         if self._prediction is not None or len(self._text) > MAX_INDEXED_TOKENS:
             self.catch_up()
 
     def may_have_long_match(self, has_worker: bool = False) -> bool:
-        """Return whether `offer` may find long or likely drafts. This takes a tenth of its time, and needs no index."""
+        """Return whether `offer` may find long or likely drafts. This takes a tenth of its time, and needs no index.
+
+        `has_worker` says that a draft worker competes, so that drafts from earlier answers must be likelier.
+        """
         if self._prediction is not None:
             return True
         if self._text_source is None:
@@ -252,10 +258,12 @@ class LookupProposer:
 
     def _offer_from_request(self, limit: int) -> LookupDrafts | None:
         """Return drafts from the request's own text or from its prediction, whichever is likelier."""
-        ready = [source for source in self.catch_up() if source.cursor.predict(len(source.cursor.source)) is not None]
-        if not ready or not limit:
+        ready_sources = [
+            source for source in self.catch_up() if source.cursor.predict(len(source.cursor.source)) is not None
+        ]
+        if not ready_sources or not limit:
             return None
-        source = max(ready, key=_Source.probability)
+        source = max(ready_sources, key=_Source.probability)
         cursor = source.cursor
         depth = min(limit, self._settings.depth)
         if source is self._text_source and self._settings.drafts_per_token is not None:

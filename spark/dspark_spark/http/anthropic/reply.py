@@ -72,14 +72,14 @@ class TokenCount(Struct):
 
 
 class MessageReply:
-    """Implements `stream.ReplyFormat`."""
+    """Formats one answer as an Anthropic message, or as its events if `streams`. Implements `stream.ReplyFormat`."""
 
     def __init__(self, head: ReplyHead, streams: bool, output_spec: OutputSpec) -> None:
         self._head = head
         self._streams = streams
         self._parser = OutputParser(output_spec)
         self._message = MessageObject(id=head.id, model=head.model)
-        self._begun = False
+        self._has_begun = False
 
     def opening(self) -> bytes:
         """Nothing: the first event has the prompt's counts, which come with the first delta."""
@@ -87,18 +87,18 @@ class MessageReply:
 
     def events(self, state: ChoiceState, delta: Delta) -> bytes:
         events = b""
-        if not self._begun:
-            self._begun = True
+        if not self._has_begun:
+            self._has_begun = True
             self._message.usage = _usage([state])
             events = self._event("message_start", message=self._message)
-        reasoning, text, pieces = self._parser.read(delta)
-        for kind, name, new in ((ThinkingBlock, "thinking", reasoning), (TextBlock, "text", text)):
-            if new:
+        reasoning, text, call_pieces = self._parser.read(delta)
+        for block_class, text_field, new_text in ((ThinkingBlock, "thinking", reasoning), (TextBlock, "text", text)):
+            if new_text:
                 content = self._message.content
-                events += b"" if content and isinstance(content[-1], kind) else self._begin(kind())
-                setattr(content[-1], name, getattr(content[-1], name) + new)
-                events += self._block_event("delta", delta={"type": f"{name}_delta", name: new})
-        for piece in pieces:
+                events += b"" if content and isinstance(content[-1], block_class) else self._begin(block_class())
+                setattr(content[-1], text_field, getattr(content[-1], text_field) + new_text)
+                events += self._block_event("delta", delta={"type": f"{text_field}_delta", text_field: new_text})
+        for piece in call_pieces:
             if piece.is_first:
                 events += self._begin(ToolUseBlock(self._head.derive_call_id(piece.call), piece.call.name))
             events += self._block_event("delta", delta={"type": "input_json_delta", "partial_json": piece.arguments})
@@ -118,9 +118,11 @@ class MessageReply:
         message.usage = _usage(choices)
         message.speculation = speculation_of(choices)
         message.metrics = metrics_of(choices, self._head.depth)
-        end = {"stop_reason": message.stop_reason, "stop_sequence": message.stop_sequence}
+        stop_fields = {"stop_reason": message.stop_reason, "stop_sequence": message.stop_sequence}
         events = self._block_event("stop") if message.content else b""
-        return events + self._event("message_delta", delta=end, usage=message.usage) + self._event("message_stop")
+        return (
+            events + self._event("message_delta", delta=stop_fields, usage=message.usage) + self._event("message_stop")
+        )
 
     def failure(self, error: ApiError) -> bytes:
         return b"event: error\n" + event(error.anthropic_body)
@@ -138,19 +140,19 @@ class MessageReply:
         self._message.content.append(block)
         return events + self._block_event("start", content_block=block)
 
-    def _block_event(self, kind: str, **fields: object) -> bytes:
-        return self._event(f"content_block_{kind}", index=len(self._message.content) - 1, **fields)
+    def _block_event(self, event_suffix: str, **fields: object) -> bytes:
+        return self._event(f"content_block_{event_suffix}", index=len(self._message.content) - 1, **fields)
 
-    def _event(self, kind: str, **fields: object) -> bytes:
-        return f"event: {kind}\n".encode() + event({"type": kind, **fields}) if self._streams else b""
+    def _event(self, event_type: str, **fields: object) -> bytes:
+        return f"event: {event_type}\n".encode() + event({"type": event_type, **fields}) if self._streams else b""
 
 
 def _usage(choices: Sequence[ChoiceState]) -> MessageUsage:
     usage = usage_of(choices)
-    cached = usage.prompt_tokens_details.cached_tokens
+    cached_tokens = usage.prompt_tokens_details.cached_tokens
     return MessageUsage(
-        input_tokens=usage.prompt_tokens - cached,
-        cache_read_input_tokens=cached,
+        input_tokens=usage.prompt_tokens - cached_tokens,
+        cache_read_input_tokens=cached_tokens,
         output_tokens=usage.completion_tokens,
         output_tokens_details={"thinking_tokens": usage.completion_tokens_details.reasoning_tokens},
     )

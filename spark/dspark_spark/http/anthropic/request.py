@@ -29,9 +29,9 @@ from dspark_spark.requests import chat_fields, field_types, generation_fields
 from dspark_spark.requests.errors import bad_request
 from dspark_spark.requests.field_types import StrictModel, at_most, optional
 
-_MODES = {"auto": "auto", "none": "none", "any": "required", "tool": "function"}
+_TOOL_CHOICE_MODES = {"auto": "auto", "none": "none", "any": "required", "tool": "function"}
 _BLOCK_TYPES = ("text", "tool_use", "tool_result", "thinking", "redacted_thinking")
-_HOSTED = ("server_tool_use", "mcp_tool_use", "_tool_result", "mcp_tool_listing")
+_HOSTED_TOOL_SUFFIXES = ("server_tool_use", "mcp_tool_use", "_tool_result", "mcp_tool_listing")
 """The suffixes of block types that record another server's hosted tools. Their outcome is in the following text."""
 _TOOL_CHANGES = ("tool_addition", "tool_removal")
 
@@ -85,7 +85,7 @@ def _as_blocks(value: object) -> object:
 
 _BlockList = Annotated[list[Block], at_most(field_types.MAX_MESSAGE_PARTS)]
 _Blocks = Annotated[_BlockList, BeforeValidator(_as_blocks, json_schema_input_type=str | _BlockList)]
-_BLOCKS = f"a string or a list of at most {field_types.MAX_MESSAGE_PARTS} blocks"
+_BLOCKS_DESCRIPTION = f"a string or a list of at most {field_types.MAX_MESSAGE_PARTS} blocks"
 
 
 class TurnConfig(StrictModel):
@@ -98,7 +98,7 @@ class Turn(chat_fields.MessageFields):
     """One message. That of the system may have settings alone, and no content."""
 
     role: Annotated[Literal["user", "assistant", "system"], Field(description='"user", "assistant" or "system"')]
-    content: _Blocks | None = optional(_BLOCKS)
+    content: _Blocks | None = optional(_BLOCKS_DESCRIPTION)
     clear_at: Literal["never", "next_user_message"] | None = optional('"never" or "next_user_message"')
     output_config: TurnConfig | None = optional("an object with an effort")
     name: field_types.Absent = optional("null, and write the name into the text")
@@ -144,7 +144,7 @@ class CountRequest(StrictModel):
     messages: Annotated[
         list[Turn], at_most(field_types.MAX_MESSAGES), Field(min_length=1, description=field_types.MESSAGES)
     ]
-    system: _Blocks | None = optional(_BLOCKS)
+    system: _Blocks | None = optional(_BLOCKS_DESCRIPTION)
     tools: Annotated[list[MessageTool], field_types.FEW_ENOUGH] | None = optional(field_types.TOOLS)
     tool_choice: MessageToolChoice | None = optional('an object, for example {"type": "auto"}')
     thinking: ThinkingSwitch | None = optional('an object, for example {"type": "disabled"}')
@@ -155,6 +155,7 @@ class CountRequest(StrictModel):
     cache_control: object = None
 
     def requested_format(self) -> tuple[str, OutputFormat | None]:
+        """Return the path of the answer's schema in the request, and the answer's format, if there is one."""
         if self.output_config is not None and self.output_config.format is not None:
             return "output_config.format.schema", self.output_config.format
         return "output_format.schema", self.output_format
@@ -165,46 +166,46 @@ class CountRequest(StrictModel):
         `image_refusal` says why the server takes no images, and is None if it does.
         """
         toolbox = Toolbox()
-        later = Toolbox()
-        media = MediaReader(later.ignored_fields, image_refusal, is_new=True)
+        message_toolbox = Toolbox()
+        media = MediaReader(message_toolbox.ignored_fields, image_refusal, is_new=True)
         for index, tool in enumerate(self.tools or ()):
             _add_tool(toolbox, tool, f"tools[{index}]")
-        messages = _normalize_blocks("system", self.system, "system", later, media) if self.system else []
+        messages = _normalize_blocks("system", self.system, "system", message_toolbox, media) if self.system else []
         new_indices = self._find_new_turns()
         # Messages of one role that follow each other are one turn in this API.
-        for _, run in groupby(enumerate(self._clear_expired_text()), lambda numbered: numbered[1].role):
+        for _, same_role_turns in groupby(enumerate(self._clear_expired_text()), lambda numbered: numbered[1].role):
             parts = []
-            for index, turn in run:
-                parts += _normalize_turn(turn, index, later, media.for_message(is_new=index in new_indices))
+            for index, turn in same_role_turns:
+                parts += _normalize_turn(turn, index, message_toolbox, media.for_message(is_new=index in new_indices))
             messages += sorted(parts, key=lambda part: part["role"] != "tool")
         messages = merge_adjacent(
             require_field(messages or None, "messages", "a message with text"), ("system", "user", "assistant")
         )
-        toolbox.update(later)
+        toolbox.update(message_toolbox)
         withdrawn_names = self._find_withdrawn_tools()
         toolbox.tools = [tool for tool in toolbox.tools if tool.name not in withdrawn_names]
         choice = self.tool_choice or MessageToolChoice(type="auto")
         parallel = None if choice.disable_parallel_tool_use is None else not choice.disable_parallel_tool_use
         enable_reasoning = None if self.thinking is None else self.thinking.type != "disabled"
         continues = messages[-1]["role"] == "assistant" and "tool_calls" not in messages[-1]
-        answer = self.requested_format()[1]
+        answer_format = self.requested_format()[1]
         effort_path, effort = self._find_effort()
-        requested = {"thinking": enable_reasoning and not parses_reasoning, effort_path: effort}
+        requested_by_path = {"thinking": enable_reasoning and not parses_reasoning, effort_path: effort}
         return Conversation(
             messages,
-            toolbox.select(_MODES[choice.type], [choice.name] if choice.type == "tool" else None, parallel),
+            toolbox.select(_TOOL_CHOICE_MODES[choice.type], [choice.name] if choice.type == "tool" else None, parallel),
             self.chat_template_kwargs or {},
             add_generation_prompt=not continues,
             continues=continues,
             enable_reasoning=enable_reasoning,
-            answer_schema=answer.json_schema if answer else None,
-            ignored_fields=[*toolbox.ignored_fields, *(path for path, value in requested.items() if value)],
+            answer_schema=answer_format.json_schema if answer_format else None,
+            ignored_fields=[*toolbox.ignored_fields, *(path for path, value in requested_by_path.items() if value)],
             effort=(effort_path, effort),
             image_parts=media.images,
         )
 
     def _clear_expired_text(self) -> list[Turn]:
-        """Return the turns, without the text of those that are shown only until the user's next message."""
+        """Return the turns, without the text of system turns that a later user message has expired (`clear_at`)."""
         turns = list(self.messages)
         newest_user_index = max((index for index, turn in enumerate(turns) if turn.role == "user"), default=0)
         for index, turn in enumerate(turns[:newest_user_index]):
@@ -255,14 +256,14 @@ class MessageRequest(CountRequest, generation_fields.GenerationFields):
         return [*(self.stop_sequences or ()), *super().stops()]
 
     def reasoning_token_limit(self) -> int | None:
-        given = super().reasoning_token_limit()
-        return self.thinking.budget_tokens if given is None and self.thinking else given
+        common_limit = super().reasoning_token_limit()
+        return self.thinking.budget_tokens if common_limit is None and self.thinking else common_limit
 
     def answer_formats(self) -> list[generation_fields.AnswerFormat]:
         formats = super().answer_formats()
-        path, given = self.requested_format()
-        if given:
-            formats.append(generation_fields.AnswerFormat(path, given.type, given.json_schema))
+        path, output_format = self.requested_format()
+        if output_format:
+            formats.append(generation_fields.AnswerFormat(path, output_format.type, output_format.json_schema))
         return formats
 
 
@@ -284,7 +285,9 @@ def _normalize_turn(turn: Turn, index: int, toolbox: Toolbox, media: MediaReader
     if turn.role == "system":
         messages = _normalize_blocks(turn.role, turn.content or (), path, toolbox, media)
         return [message for message in messages if message["content"]]
-    messages = _normalize_blocks(turn.role, require_field(turn.content, path, _BLOCKS), path, toolbox, media)
+    messages = _normalize_blocks(
+        turn.role, require_field(turn.content, path, _BLOCKS_DESCRIPTION), path, toolbox, media
+    )
     messages[-1]["content"] = attachments + messages[-1]["content"]
     return messages
 
@@ -304,17 +307,19 @@ def _normalize_blocks(
     if any(block.type == "tool_result" for block in blocks):
         media = media.for_message(is_new=False)
     for index, block in enumerate(blocks):
-        at = f"{path}[{index}]"
-        if block.type in _TOOL_CHANGES or block.type.endswith(_HOSTED):
-            _add_tool_or_ignore(toolbox, block, at)
+        block_path = f"{path}[{index}]"
+        if block.type in _TOOL_CHANGES or block.type.endswith(_HOSTED_TOOL_SUFFIXES):
+            _add_tool_or_ignore(toolbox, block, block_path)
         elif block.type not in _BLOCK_TYPES:
-            texts.append(media.read(dict(block), at, role))
+            texts.append(media.read(dict(block), block_path, role))
         elif block.type == "text":
-            texts.append(require_field(block.text, f"{at}.text"))
+            texts.append(require_field(block.text, f"{block_path}.text"))
         elif role != ("user" if block.type == "tool_result" else "assistant"):
-            raise bad_request(f"{at}.type: a {block.type} block does not belong to the role {role}", f"{at}.type")
+            raise bad_request(
+                f"{block_path}.type: a {block.type} block does not belong to the role {role}", f"{block_path}.type"
+            )
         elif block.type == "tool_result":
-            result = plain_result(block.tool_use_id, block.content, f"{at}.content", media)
+            result = plain_result(block.tool_use_id, block.content, f"{block_path}.content", media)
             result["content"] = f"Error: {result['content']}" if block.is_error else result["content"]
             results.append(result)
         elif block.type == "tool_use":

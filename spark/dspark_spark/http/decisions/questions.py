@@ -54,7 +54,7 @@ def describe_option(name: str, description: str | None) -> str:
 
 
 def label_options(tokenizer: ServingTokenizer, question: ParsedQuestion) -> dict[str, Ids]:
-    """Return the label of each option, with the tokens that spell it. Raises ApiError 400 if there are too few."""
+    """Return the label of each option, with the tokens that spell it. Raises ApiError 400 if labels run out."""
     spellings = _find_spellings(tokenizer)
     if question.type is QuestionType.PREDICATE and all(word in spellings for word in _YES_AND_NO):
         return {word: spellings[word] for word in _YES_AND_NO}
@@ -84,14 +84,14 @@ def write_question(input_text: str, question: ParsedQuestion, labels: Sequence[s
 def _find_spellings(tokenizer: ServingTokenizer) -> Mapping[str, Ids]:
     """Return the labels that are single tokens, each with the tokens that spell it.
 
-    Those are with and without a space, and for a word also in lower case. A pair of letters counts only with the
-    space that follows the answer's prefix.
+    A label is spelled with and without a leading space, and a word also in lower case. A pair of letters counts only
+    with the space that follows the answer's prefix.
     """
-    texts = {f" {pair}": pair for pair in _LETTER_PAIRS}
+    label_by_text = {f" {pair}": pair for pair in _LETTER_PAIRS}
     for space in ("", " "):
-        texts |= {space + letter: letter for letter in _LETTERS}
-        texts |= {space + text: word for word in _YES_AND_NO for text in (word, word.lower())}
-    label_by_piece = {text.encode(): label for text, label in texts.items()}
+        label_by_text |= {space + letter: letter for letter in _LETTERS}
+        label_by_text |= {space + text: word for word in _YES_AND_NO for text in (word, word.lower())}
+    label_by_piece = {text.encode(): label for text, label in label_by_text.items()}
     spellings: dict[str, Ids] = {}
     for token in range(tokenizer.vocab_size):
         if label := label_by_piece.get(tokenizer.decode_bytes((token,))):

@@ -154,7 +154,10 @@ def _choice_confidence(probabilities: Sequence[float]) -> float:
 
 
 def _score_confidence(probabilities: Sequence[float]) -> float:
-    """Return TypeSafe's confidence of a score: 1 minus its spread around the top level, over that of equal levels."""
+    """Return TypeSafe's confidence of a score.
+
+    It is 1 minus the ratio of the spread around the likeliest level to the spread of a uniform distribution.
+    """
     levels = range(len(probabilities))
     mode = _argmax(probabilities)
     center = (len(levels) - 1) / 2

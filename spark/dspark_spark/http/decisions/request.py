@@ -97,9 +97,11 @@ class DecisionQuestion(StrictModel):
     def read(self, path: str, media: MediaReader) -> ParsedQuestion:
         """Convert the question. Raises ApiError 400."""
         instructions = _read_content("user", self.instructions, f"{path}.instructions", media)
-        for name, owner in (("choices", "choice"), ("levels", "score")):
-            if getattr(self, name) is not None and self.type != owner:
-                raise bad_request(f'{path}.{name}: only allowed with the type "{owner}"', f"{path}.{name}")
+        for field_name, question_type in (("choices", "choice"), ("levels", "score")):
+            if getattr(self, field_name) is not None and self.type != question_type:
+                raise bad_request(
+                    f'{path}.{field_name}: only allowed with the type "{question_type}"', f"{path}.{field_name}"
+                )
         if self.type == "predicate":
             return ParsedQuestion(QuestionType.PREDICATE, path, instructions, ("", ""))
         if self.type == "choice":
@@ -174,10 +176,10 @@ class SystemOneQuestion(StrictModel):
             case "noul", dict(criteria) if criteria.keys() <= {"true", "false"}:
                 options = [_write_text(criteria.get(key)) for key in ("true", "false")]
                 return ParsedQuestion(QuestionType.PREDICATE, path, instructions, options)
-            case "choice", dict(criteria) if _is_option_count(criteria):
+            case "choice", dict(criteria) if _has_valid_option_count(criteria):
                 options = [describe_option(name, _write_text(text)) for name, text in criteria.items()]
                 return ParsedQuestion(QuestionType.CHOICE, path, instructions, options)
-            case "score", list(levels) if _is_option_count(levels):
+            case "score", list(levels) if _has_valid_option_count(levels):
                 return ParsedQuestion(QuestionType.SCORE, path, instructions, [_write_text(level) for level in levels])
         allowed = {
             "noul": 'null, or an object with descriptions of "true" and "false"',
@@ -187,8 +189,8 @@ class SystemOneQuestion(StrictModel):
         raise bad_request(f"{path}.criteria: give {allowed[self.type]}", f"{path}.criteria")
 
 
-def _few_questions(value: object) -> object:
-    """pydantic checks an object's length only after it has described each wrong value."""
+def _check_question_count(value: object) -> object:
+    """Refuse too many questions early. pydantic checks the length only after it has described each wrong value."""
     if isinstance(value, dict) and len(value) > MAX_QUESTIONS:
         raise ValueError
     return value
@@ -201,7 +203,7 @@ class SystemOneRequest(LabelFields, MessageFields):
     questions: Annotated[
         dict[str, SystemOneQuestion],
         Field(min_length=1, max_length=MAX_QUESTIONS),
-        BeforeValidator(_few_questions),
+        BeforeValidator(_check_question_count),
         Field(description=f"an object of 1 to {MAX_QUESTIONS} questions by name, each with a type and instructions"),
     ]
     keep_alive: object = None
@@ -217,7 +219,7 @@ class SystemOneRequest(LabelFields, MessageFields):
         return [question.read(f"questions.{clip(name)}") for name, question in self.questions.items()]
 
 
-def _is_option_count(options: Sized) -> bool:
+def _has_valid_option_count(options: Sized) -> bool:
     return 2 <= len(options) <= MAX_OPTIONS
 
 

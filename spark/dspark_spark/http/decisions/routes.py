@@ -57,19 +57,19 @@ class DecisionRoutes:
         media = MediaReader(image_refusal=self.images.refusal, is_new=True)
         input_text = await preparation.run_if_large(fields.read_input, media)
         questions = await preparation.run_if_large(fields.read_questions, media)
-        shared = Conversation(
+        shared_input = Conversation(
             [{"role": "user", "content": input_text}],
             selection=None,
             param=input_param,
             ignored_fields=media.ignored_fields,
             image_parts=media.images,
         )
-        shared = await self.images.prepare(request, shared, fields.cache_salt, labels.engine.max_context)
+        shared_input = await self.images.prepare(request, shared_input, fields.cache_salt, labels.engine.max_context)
 
         def build_prompt(index: int) -> LabelledPrompt:
             ids_by_label = label_options(labels.tokenizer, questions[index])
-            text = write_question(shared.messages[0]["content"], questions[index], list(ids_by_label))
-            conversation = replace(shared, messages=[{"role": "user", "content": text}])
+            text = write_question(shared_input.messages[0]["content"], questions[index], list(ids_by_label))
+            conversation = replace(shared_input, messages=[{"role": "user", "content": text}])
             prompt = labels.render(conversation, begins_answer=True)
             if len(prompt.ids) >= labels.engine.max_context:
                 raise ContextOverflowError(len(prompt.ids), labels.engine.max_context, input_param)
@@ -77,4 +77,4 @@ class DecisionRoutes:
 
         readings = await labels.read(request, fields, [question.text_length for question in questions], build_prompt)
         body = {} if readings is None else await preparation.run_if_large(build_reply, fields, model, readings)
-        return json_response(body, headers=await ignored_headers(fields, shared.ignored_fields))
+        return json_response(body, headers=await ignored_headers(fields, shared_input.ignored_fields))

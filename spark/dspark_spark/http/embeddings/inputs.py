@@ -57,15 +57,15 @@ class InputReader:
     async def read(self, fields: EmbeddingRequest) -> list[TokenIds]:
         """Return the ids of each input. Raises ApiError 400."""
         truncation = self._choose_truncation(fields)
-        listed = await preparation.run_if_large(_list_inputs, fields.input, self._max_inputs)
-        pending = iter(listed)
+        inputs_with_paths = await preparation.run_if_large(_list_inputs, fields.input, self._max_inputs)
+        unread_inputs = iter(inputs_with_paths)
         add_special = fields.add_special_tokens is not False
-        _, first_item = listed[0]
-        if len(listed) == 1 and isinstance(first_item, str) and len(first_item) <= _QUERY_CHARS:
-            return self._read_slice(pending, truncation, add_special)
+        _, first_item = inputs_with_paths[0]
+        if len(inputs_with_paths) == 1 and isinstance(first_item, str) and len(first_item) <= _QUERY_CHARS:
+            return self._read_slice(unread_inputs, truncation, add_special)
         inputs: list[TokenIds] = []
-        while len(inputs) < len(listed):
-            inputs += await preparation.run(self._read_slice, pending, truncation, add_special)
+        while len(inputs) < len(inputs_with_paths):
+            inputs += await preparation.run(self._read_slice, unread_inputs, truncation, add_special)
         return inputs
 
     def _choose_truncation(self, fields: EmbeddingRequest) -> _Truncation | None:
@@ -84,11 +84,11 @@ class InputReader:
         return _Truncation(min(asked_tokens, self._max_context), keeps_end)
 
     def _read_slice(
-        self, pending: Iterator[tuple[str, object]], truncation: _Truncation | None, add_special: bool
+        self, unread_inputs: Iterator[tuple[str, object]], truncation: _Truncation | None, add_special: bool
     ) -> list[TokenIds]:
         inputs = []
         token_count = 0
-        for path, item in pending:
+        for path, item in unread_inputs:
             inputs.append(self._read_input(item, path, truncation, add_special))
             token_count += len(inputs[-1])
             if token_count >= _SLICE_TOKENS:
@@ -117,7 +117,8 @@ class InputReader:
     def _check_own_ids(self, ids: Sequence[int], path: str, *, needs_special: bool) -> None:
         """Raise ApiError 400 for ids that may be another tokenizer's.
 
-        Ids carry no mark of their origin but the model's special tokens, so ids without those need the client's word.
+        Only the model's special tokens show where ids come from. With `needs_special`, ids without them are refused.
+        A client vouches for such ids by sending `add_special_tokens: false`.
         """
         try:
             check_ids(self._tokenizer, ids, path)
@@ -149,17 +150,17 @@ def tokenize_text(tokenizer: TextTokenizer, text: str, limit: TextLimit, add_spe
     raise _explain_overflow(limit.param, f"{size_bytes} bytes of text", limit.max_context)
 
 
-def _list_inputs(given: object, max_inputs: int) -> list[tuple[str, object]]:
+def _list_inputs(input_field: object, max_inputs: int) -> list[tuple[str, object]]:
     """Return each input with its path in the request."""
-    if isinstance(given, str):
-        return [("input", given)]
-    if not isinstance(given, list) or not given:
+    if isinstance(input_field, str):
+        return [("input", input_field)]
+    if not isinstance(input_field, list) or not input_field:
         raise bad_request("input: give a string, or a non-empty list of strings, token ids or lists of them", "input")
-    if all_ints(given):
-        return [("input", given)]
-    if len(given) > max_inputs:
-        raise bad_request(f"input: {len(given)} inputs, at most {max_inputs} in one request", "input")
-    return [(f"input[{index}]", item) for index, item in enumerate(given)]
+    if all_ints(input_field):
+        return [("input", input_field)]
+    if len(input_field) > max_inputs:
+        raise bad_request(f"input: {len(input_field)} inputs, at most {max_inputs} in one request", "input")
+    return [(f"input[{index}]", item) for index, item in enumerate(input_field)]
 
 
 def _explain_overflow(path: str, length: str, max_context: int) -> ApiError:

@@ -22,7 +22,7 @@ NO_FIM_TOKENS = "this model has no tokens to fill in the middle; serve one that 
 
 
 class _Form(NamedTuple):
-    """The FIM tokens before the prefix, the suffix and the middle. Without the last, the suffix comes first."""
+    """The FIM tokens before the prefix, the suffix and the middle. Without `middle`, the suffix comes first."""
 
     prefix: str
     suffix: str
@@ -35,7 +35,7 @@ _FORMS = (
     _Form(*(f"<\uff5cfim\u2581{name}\uff5c>" for name in ("begin", "hole", "end"))),  # DeepSeek-Coder
     _Form("[PREFIX]", "[SUFFIX]"),  # Codestral
 )
-_FILES = ("<|file_sep|>", "<|file_separator|>", "<file_sep>", "<|filename|>", "<filename>")
+_FILE_MARKERS = ("<|file_sep|>", "<|file_separator|>", "<file_sep>", "<|filename|>", "<filename>")
 _ENDS = ("<|fim_pad|>", "<fim_pad>", "<|repo_name|>", "<|reponame|>", "<reponame>", "<|endoftext|>")
 """Further stop tokens, which follow a document in training. An instruct model may not list them as EOS."""
 
@@ -78,67 +78,67 @@ class FimTokens:
         tokenizer = self.tokenizer
         form = self.form
         budget = budget or sys.maxsize
-        framed = tokenizer.encode(form.prefix, add_special)
-        middle = tokenizer.encode(form.middle, False)
-        start = framed[: framed.index(self.ends[0])]
-        left = budget - len(start) - len(middle)
+        prefix_marker_ids = tokenizer.encode(form.prefix, add_special)
+        middle_ids = tokenizer.encode(form.middle, False)
+        leading_ids = prefix_marker_ids[: prefix_marker_ids.index(self.ends[0])]
+        text_budget_tokens = budget - len(leading_ids) - len(middle_ids)
         encode_suffix = partial(tokenizer.encode_after, form.suffix)
         encode_prefix = partial(tokenizer.encode_after, form.prefix)
         # A text that is cut here keeps more than the budget, so it is also found too long below.
         whole_suffix = encode_suffix(TextLimit(budget, truncated_side="right").apply(suffix, encode_suffix))
-        step = max(1, left // 4) if in_steps else 1
+        cut_step_tokens = max(1, text_budget_tokens // 4) if in_steps else 1
         for prefix in prefixes:
             prefix_ids = encode_prefix(TextLimit(budget, truncated_side="left").apply(prefix, encode_prefix))
-            is_cut = len(prefix_ids) + len(whole_suffix) > left
-            suffix_ids = whole_suffix[: max(1, left // 4, left - len(prefix_ids))]
-            spare = left - len(prefix_ids) - len(suffix_ids)
-            del prefix_ids[1 : 1 + max(0, -(spare // step) * step)]
-            others, count = self._files(files, spare)
-            gap = (*prefix_ids, *suffix_ids, *middle) if middle else (*suffix_ids, *prefix_ids)
-            yield (*start, *others, *gap), is_cut or count < len(files)
+            is_cut = len(prefix_ids) + len(whole_suffix) > text_budget_tokens
+            suffix_ids = whole_suffix[: max(1, text_budget_tokens // 4, text_budget_tokens - len(prefix_ids))]
+            spare_tokens = text_budget_tokens - len(prefix_ids) - len(suffix_ids)
+            del prefix_ids[1 : 1 + max(0, -(spare_tokens // cut_step_tokens) * cut_step_tokens)]
+            file_ids, kept_file_count = self._files(files, spare_tokens)
+            gap_ids = (*prefix_ids, *suffix_ids, *middle_ids) if middle_ids else (*suffix_ids, *prefix_ids)
+            yield (*leading_ids, *file_ids, *gap_ids), is_cut or kept_file_count < len(files)
 
     def _files(self, files: Files, budget: int) -> tuple[list[int], int]:
         """Return the tokens of the last files that fit, and how many files those are.
 
         The header of the edited file follows them, with a dummy name, since no client sends the real one.
         """
-        parts = [self._file("file", "")] if self.file else [[]]
+        parts = [self._encode_file("file", "")] if self.file else [[]]
         budget -= len(parts[0])
         for name, text in reversed(files):
             try:
-                TextLimit(budget).apply(name + text, partial(self._file, ""))
+                TextLimit(budget).apply(name + text, partial(self._encode_file, ""))
             except ContextOverflowError:
                 break
-            ids = self._file(name, text if text.endswith("\n") else f"{text}\n")
+            ids = self._encode_file(name, text if text.endswith("\n") else f"{text}\n")
             if (budget := budget - len(ids)) < 0:
                 break
             parts.append(ids)
         return [token for part in reversed(parts) for token in part] if parts[1:] else [], len(parts) - 1
 
-    def _file(self, name: str, text: str) -> list[int]:
+    def _encode_file(self, name: str, text: str) -> list[int]:
         if self.file:
             return self.tokenizer.encode_after(self.file, f"{name}\n{text}")
         return self.tokenizer.encode_after(self.form.prefix, f"{text}\n")[1:]
 
 
 def fim_prompt_budget(fields: GenerationFields, params: SamplingParams, max_context: int) -> int:
-    """How long a prompt that is cut to fit may be."""
-    asked = fields.truncate_prompt_tokens or -1
-    return max_prompt_tokens(params, max_context) if asked == -1 else min(asked, max_context)
+    """Return the number of tokens to which a FIM prompt is truncated."""
+    requested_tokens = fields.truncate_prompt_tokens or -1
+    return max_prompt_tokens(params, max_context) if requested_tokens == -1 else min(requested_tokens, max_context)
 
 
 def find_fim_tokens(tokenizer: ServingTokenizer) -> FimTokens | None:
     """Return the vocabulary's FIM tokens, or None if it has none."""
     for form in _FORMS:
-        marks = list(filter(None, form))
-        if len(found := _tokens(tokenizer, marks)) == len(marks):
-            files = _tokens(tokenizer, _FILES)
-            ends = found | files | _tokens(tokenizer, _ENDS)
-            return FimTokens(tokenizer, form, next(iter(files), ""), tuple(ends.values()))
+        markers = list(filter(None, form))
+        if len(marker_ids := _find_single_tokens(tokenizer, markers)) == len(markers):
+            file_marker_ids = _find_single_tokens(tokenizer, _FILE_MARKERS)
+            stop_ids = marker_ids | file_marker_ids | _find_single_tokens(tokenizer, _ENDS)
+            return FimTokens(tokenizer, form, next(iter(file_marker_ids), ""), tuple(stop_ids.values()))
     return None
 
 
-def _tokens(tokenizer: ServingTokenizer, texts: Iterable[str]) -> dict[str, int]:
-    """The ids of those that are one token. Not every vocabulary flags them as special."""
+def _find_single_tokens(tokenizer: ServingTokenizer, texts: Iterable[str]) -> dict[str, int]:
+    """Return the id of each of `texts` that is a single token. Not every vocabulary flags FIM tokens as special."""
     encoded = {text: tokenizer.encode(text, False) for text in texts}
     return {text: ids[0] for text, ids in encoded.items() if len(ids) == 1 and spelled(tokenizer, ids) == text.encode()}

@@ -37,7 +37,7 @@ class Infill(Piece, kw_only=True):
 
 
 class InfillReply:
-    """Implements `stream.ReplyFormat`. `truncated` says that text was left out of the prompt."""
+    """The `stream.ReplyFormat` of /infill. `truncated` says that text was left out of the prompt."""
 
     def __init__(self, model: str, fields: InfillRequest, truncated: bool) -> None:
         self._model = model
@@ -64,14 +64,15 @@ class InfillReply:
         return self._end(state, "".join(state.text), state.token_ids if self._fields.return_tokens else ())
 
     def _end(self, state: ChoiceState, text: str, tokens: Sequence[int]) -> object:
-        word = state.stop_reason if isinstance(state.stop_reason, str) else ""
+        """Return the final `Infill` object, or only its `response_fields` if the request names any."""
+        stop_string = state.stop_reason if isinstance(state.stop_reason, str) else ""
         answer = Infill(
             content=text,
             tokens=tokens,
             stop=True,
             model=self._model,
-            stop_type="limit" if state.finish_reason == FINISH_LENGTH else "word" if word else "eos",
-            stopping_word=word,
+            stop_type="limit" if state.finish_reason == FINISH_LENGTH else "word" if stop_string else "eos",
+            stopping_word=stop_string,
             truncated=self._truncated,
             tokens_predicted=len(state.token_ids),
             tokens_evaluated=len(state.request.prompt_ids),

@@ -64,14 +64,14 @@ class InfillRequest(generation_fields.GenerationFields):
         """Return a forcer that ends the text at a line with less indentation than `n_indent`, if that is set."""
         if not self.n_indent or self.ignore_eos:
             return None
-        return _Indented(fim_tokens, re.compile(rb"\n[ \t]{0,%d}\S" % (self.n_indent - 1)), self.n_indent)
+        return _IndentationForcer(fim_tokens, re.compile(rb"\n[ \t]{0,%d}\S" % (self.n_indent - 1)), self.n_indent)
 
 
 @dataclass(frozen=True, slots=True)
-class _Indented:
+class _IndentationForcer:
     """Forces a stop token at the first line with too little indentation.
 
-    `outside` matches the start of such a line. `line` is the current line, as long as it is or may become one.
+    `outside` matches the start of such a line. `line` is the current line, while it is or may become such a line.
     """
 
     fim_tokens: FimTokens
@@ -80,20 +80,20 @@ class _Indented:
     line: bytes = b""
 
     def substitute(self, token: int) -> int:
-        text = self._with(token)
-        found = self.outside.search(text)
+        text = self._line_with_token(token)
+        dedent_match = self.outside.search(text)
         # A token that also ends the line before is kept, and the next one ends the text.
-        return self.fim_tokens.ends[0] if found and not text[: found.start()].strip() else token
+        return self.fim_tokens.ends[0] if dedent_match and not text[: dedent_match.start()].strip() else token
 
     def replacing(self, token: int, ban: TokenBan | None) -> tuple[TokenForcer, TokenBan | None]:
         return self, ban
 
     def after(self, token: int) -> TokenForcer:
-        text = self._with(token)
-        if found := self.outside.search(text):
-            return replace(self, line=found[0])
+        text = self._line_with_token(token)
+        if dedent_match := self.outside.search(text):
+            return replace(self, line=dedent_match[0])
         _, newline, line = text.rpartition(b"\n")
         return replace(self, line=newline + line if newline and len(line) < self.min_indent else b"")
 
-    def _with(self, token: int) -> bytes:
+    def _line_with_token(self, token: int) -> bytes:
         return self.line + self.fim_tokens.tokenizer.decode_bytes((token,))

@@ -59,25 +59,26 @@ class _PairPrompts:
     def __init__(self, labels: LabelReader, fields: RerankRequest) -> None:
         self._labels = labels
         self._fields = fields
-        self._own_token_ids = labels.settings.readout.relevance_token_ids
-        self._begins_answer = self._own_token_ids is None and labels.needs_answer_prefix
+        self._reranker_token_ids = labels.settings.readout.relevance_token_ids
+        self._begins_answer = self._reranker_token_ids is None and labels.needs_answer_prefix
         sample = self._render(_SAMPLE_DOCUMENT)
-        self._label_token_ids = [(token,) for token in self._own_token_ids or self._find_yes_and_no()]
-        self._other_tokens = len(sample.ids) - 1
+        self._label_token_ids = [(token,) for token in self._reranker_token_ids or self._find_yes_and_no()]
+        self._overhead_tokens = len(sample.ids) - 1
         # The engine needs one position for the answer.
-        self._limit = DocumentLimit(fields, self._other_tokens, labels.engine.max_context - 1, auto_truncate=False)
+        self._limit = DocumentLimit(fields, self._overhead_tokens, labels.engine.max_context - 1, auto_truncate=False)
 
     def build(self, index: int, text: str) -> LabelledPrompt:
+        """Return the prompt of the document at `index`, whose `text` is cut if the request allows that."""
         tokenizer = self._labels.tokenizer
         limit = self._limit
         ids = tokenize_kept_part(tokenizer, text, limit.read_tokens)
         kept_count = min(len(ids), limit.kept_tokens or len(ids))
         may_cut_to_fit = limit.kept_tokens is not None and limit.kept_tokens <= limit.fitting_tokens
         while kept_count <= limit.fitting_tokens:
-            kept = text if kept_count == len(ids) else spelled(tokenizer, ids[:kept_count]).decode(errors="ignore")
-            prompt = self._render(kept)
+            kept_text = text if kept_count == len(ids) else spelled(tokenizer, ids[:kept_count]).decode(errors="ignore")
+            prompt = self._render(kept_text)
             # Within the prompt, a text may have a few more tokens than it has alone.
-            excess_tokens = len(prompt.ids) - self._other_tokens - limit.fitting_tokens
+            excess_tokens = len(prompt.ids) - self._overhead_tokens - limit.fitting_tokens
             if excess_tokens <= 0:
                 return LabelledPrompt(prompt, self._label_token_ids)
             if not may_cut_to_fit or kept_count == 0:
@@ -87,8 +88,8 @@ class _PairPrompts:
 
     def _render(self, document: str) -> TokenizedPrompt:
         fields = self._fields
-        if self._own_token_ids is not None:
-            return TokenizedPrompt(self._render_in_own_roles(document))
+        if self._reranker_token_ids is not None:
+            return TokenizedPrompt(self._render_in_reranker_roles(document))
         text = (
             f"<Instruct>: {fields.instruction or _DEFAULT_INSTRUCTION}\n<Query>: {fields.query}\n<Document>: {document}"
         )
@@ -96,7 +97,7 @@ class _PairPrompts:
         conversation = Conversation(messages, selection=None, param="query")
         return self._labels.render(conversation, begins_answer=self._begins_answer)
 
-    def _render_in_own_roles(self, document: str) -> Ids:
+    def _render_in_reranker_roles(self, document: str) -> Ids:
         labels = self._labels
         instruction = self._fields.instruction or labels.settings.readout.default_instruction
         messages = [{"role": "system", "content": instruction}] if instruction else []

@@ -62,9 +62,9 @@ class DocumentLimit:
                 "which leaves none for a document. Please shorten the query."
             )
             raise bad_request(message, "query", OVERFLOW)
-        cuts = [fields.max_tokens_per_doc] if fields.max_tokens_per_doc else []
+        cut_lengths = [fields.max_tokens_per_doc] if fields.max_tokens_per_doc else []
         if asked_tokens is not None or auto_truncate:
-            cuts.append(self.fitting_tokens)
+            cut_lengths.append(self.fitting_tokens)
         if asked_tokens is not None and asked_tokens != -1:
             if asked_tokens <= other_tokens:
                 message = (
@@ -72,8 +72,8 @@ class DocumentLimit:
                     f"give at least {other_tokens + 1}, or -1 for as many as fit"
                 )
                 raise bad_request(message, "truncate_prompt_tokens")
-            cuts.append(asked_tokens - other_tokens)
-        self.kept_tokens = min(cuts, default=None)
+            cut_lengths.append(asked_tokens - other_tokens)
+        self.kept_tokens = min(cut_lengths, default=None)
         """The length to which a document is cut, or None if the request allows no cut."""
 
     @property

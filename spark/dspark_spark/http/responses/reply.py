@@ -38,7 +38,7 @@ from dspark_spark.requests.errors import OVERFLOW, ApiError, ContextOverflowErro
 
 
 class ResponseReply:
-    """Implements `stream.ReplyFormat`. The output is reasoning, a message and calls, or some of them."""
+    """The `stream.ReplyFormat` of /v1/responses. The output is reasoning, a message and calls, or some of them."""
 
     def __init__(
         self, head: ReplyHead, fields: ResponseRequest, params: SamplingParams, output_spec: OutputSpec
@@ -121,8 +121,8 @@ class ResponseReply:
     def _take_logprobs(self, count: int, is_last: bool) -> list[TokenLogprob]:
         """Return the logprobs of the next `count` characters, and of the final tokens unless a call follows."""
         start = self._parser.answer_start
-        is_all = is_last and not self._parser.calls.in_calls
-        return self._logprobs.take(start, math.inf if is_all else start + len(self._text.text) + count)
+        takes_all_remaining = is_last and not self._parser.calls.in_calls
+        return self._logprobs.take(start, math.inf if takes_all_remaining else start + len(self._text.text) + count)
 
     def _add_reasoning(self, text: str) -> bytes:
         events = b""
@@ -153,9 +153,11 @@ class ResponseReply:
         events = b""
         if piece.is_first:
             tool = self._output_spec.tool(piece.call.name)
-            kind, prefix = (OutputCustomCall, "ctc") if tool.custom else (OutputCall, "fc")
+            call_class, prefix = (OutputCustomCall, "ctc") if tool.custom else (OutputCall, "fc")
             call_id = self._head.derive_call_id(piece.call)
-            call = kind(self._derive_item_id(prefix), call_id, tool.client_name, namespace=tool.namespace or UNSET)
+            call = call_class(
+                self._derive_item_id(prefix), call_id, tool.client_name, namespace=tool.namespace or UNSET
+            )
             events = self._begin_item(call)
         item = self._response.output[-1]
         self._arguments = piece.call.arguments
@@ -194,12 +196,12 @@ class ResponseReply:
             events += self._item_event("content_part.done", content_index=0, part=part)
         return events + self._event("output_item.done", output_index=len(output) - 1, item=item)
 
-    def _item_event(self, kind: str, **fields: object) -> bytes:
+    def _item_event(self, event_type: str, **fields: object) -> bytes:
         output = self._response.output
-        return self._event(kind, item_id=output[-1].id, output_index=len(output) - 1, **fields)
+        return self._event(event_type, item_id=output[-1].id, output_index=len(output) - 1, **fields)
 
-    def _event(self, kind: str, **fields: object) -> bytes:
+    def _event(self, event_type: str, **fields: object) -> bytes:
         if not self._streams:
             return b""
-        body = {"type": f"response.{kind}", "sequence_number": next(self._numbers), **fields}
-        return f"event: response.{kind}\n".encode() + event(body)
+        body = {"type": f"response.{event_type}", "sequence_number": next(self._numbers), **fields}
+        return f"event: response.{event_type}\n".encode() + event(body)

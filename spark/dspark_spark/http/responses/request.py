@@ -32,11 +32,11 @@ _LOGPROBS = "message.output_text.logprobs"
 _MAX_INCLUDES = 256
 _REPEATED_CHARS_PER_PART = 256
 """A namespace's description is copied into each of its tools. So many characters count as one request part."""
-_MESSAGES = (None, "message")
+_MESSAGE_TYPES = (None, "message")
 _CALLS = ("function_call", "custom_tool_call")
-_RESULTS = ("function_call_output", "custom_tool_call_output")
-_WITH_TOOLS = ("additional_tools", "tool_search_output")
-_HOSTED = (
+_RESULT_TYPES = ("function_call_output", "custom_tool_call_output")
+_TOOL_LIST_TYPES = ("additional_tools", "tool_search_output")
+_HOSTED_TOOL_TYPES = (
     *("web_search_call", "file_search_call", "code_interpreter_call", "image_generation_call"),
     *("tool_search_call", "mcp_list_tools", "mcp_call"),
 )
@@ -89,7 +89,7 @@ class InputItem(chat_fields.MessageFields):
     @classmethod
     def _without_record(cls, item: object) -> object:
         """Reduce the record of a hosted tool to its type, since its `arguments` or `tools` would not validate."""
-        return {"type": item["type"]} if isinstance(item, dict) and item.get("type") in _HOSTED else item
+        return {"type": item["type"]} if isinstance(item, dict) and item.get("type") in _HOSTED_TOOL_TYPES else item
 
 
 class NamedTool(StrictModel):
@@ -109,13 +109,13 @@ class ResponseToolChoice(chat_fields.ToolMode):
     tools: Annotated[list[NamedTool], field_types.FEW_ENOUGH] | None = optional(field_types.TOOLS)
 
     def chosen(self) -> tuple[str, list[str | None] | None]:
-        """The mode and the names, for `Toolbox.select`."""
+        """Return the tool choice's mode and the names of the allowed tools, as `Toolbox.select` takes them."""
         if self.type == "allowed_tools":
             tools = require_field(self.tools, "tool_choice.tools", field_types.TOOLS)
             supported = [tool for tool in tools if tool.type in ("function", "custom", "namespace")]
             return self.mode or "auto", [tool.name and full_name(tool.namespace, tool.name) for tool in supported]
-        is_one = self.type in ("function", "custom")
-        return self.type, [self.name and full_name(self.namespace, self.name)] if is_one else None
+        names_one_tool = self.type in ("function", "custom")
+        return self.type, [self.name and full_name(self.namespace, self.name)] if names_one_tool else None
 
 
 class ReasoningOptions(StrictModel):
@@ -180,9 +180,13 @@ class ResponseRequest(generation_fields.GenerationFields):
 
     def answer_formats(self) -> list[generation_fields.AnswerFormat]:
         formats = super().answer_formats()
-        if self.text and (given := self.text.format):
+        if self.text and (text_format := self.text.format):
             path = "text.format.schema"
-            formats.append(generation_fields.AnswerFormat(path, given.type, given.json_schema, bool(given.strict)))
+            formats.append(
+                generation_fields.AnswerFormat(
+                    path, text_format.type, text_format.json_schema, bool(text_format.strict)
+                )
+            )
         return formats
 
     def as_conversation(self, image_refusal: str | None = ONLY_TEXT_MODEL) -> Conversation:
@@ -194,25 +198,25 @@ class ResponseRequest(generation_fields.GenerationFields):
         speakers: list[str | None] = [None] * len(messages)
         toolbox = Toolbox()
         media = MediaReader(toolbox.ignored_fields, image_refusal)
-        later = Toolbox()
+        item_toolbox = Toolbox()
         for index, tool in enumerate(self.tools or ()):
             _add_tool(toolbox, tool, f"tools[{index}]")
-        newest = newest_index([item.role for item in self.input])
+        newest_item_index = newest_index([item.role for item in self.input])
         # Tools that follow a question do not answer it, any more than instructions do.
         roles = ["system" if item.type == "additional_tools" else item.role for item in self.input]
         new_indices = find_new_messages(roles)
         for index, item in enumerate(self.input):
             path = f"input[{index}]"
-            reader = media.for_message(is_new=index in new_indices and item.type in _MESSAGES)
-            if item.type in _HOSTED:
+            reader = media.for_message(is_new=index in new_indices and item.type in _MESSAGE_TYPES)
+            if item.type in _HOSTED_TOOL_TYPES:
                 toolbox.ignored_fields.append(path)
-            elif item.type in _WITH_TOOLS:
+            elif item.type in _TOOL_LIST_TYPES:
                 for number, tool in enumerate(require_field(item.tools, f"{path}.tools", field_types.TOOLS)):
-                    _add_tool(later, tool, f"{path}.tools[{number}]")
-            elif message := _normalize_item(item, path, reader, is_strict=index >= newest):
+                    _add_tool(item_toolbox, tool, f"{path}.tools[{number}]")
+            elif message := _normalize_item(item, path, reader, is_strict=index >= newest_item_index):
                 messages.append(message)
-                speakers.append(item.name if item.type in _MESSAGES else None)
-        toolbox.update(later)
+                speakers.append(item.name if item.type in _MESSAGE_TYPES else None)
+        toolbox.update(item_toolbox)
         require_field(messages or None, "input", "at least one message")
         effort = self.reasoning.effort if self.reasoning else None
         verbosity = self.text.verbosity if self.text else None
@@ -253,7 +257,7 @@ def _add_tool(toolbox: Toolbox, tool: InnerTool, path: str, group: InnerTool | N
 
 def _normalize_item(item: InputItem, path: str, media: MediaReader, is_strict: bool) -> PlainMessage | None:
     """Convert an item to a message, or return None if it has nothing to show, such as encrypted reasoning."""
-    if item.type in _MESSAGES:
+    if item.type in _MESSAGE_TYPES:
         role = require_field(item.role, f"{path}.role")
         attachments = media.read_attachments(item, path, role)
         message = plain_message(role, item.content, f"{path}.content", media, is_strict=is_strict and not attachments)
@@ -264,7 +268,7 @@ def _normalize_item(item: InputItem, path: str, media: MediaReader, is_strict: b
         parts = plain_message("assistant", item.content, f"{path}.content", media, is_strict=False)
         reasoning = lines([parts.get(REASONING_KEY), parts["content"]])
         return {"role": "assistant", "content": "", REASONING_KEY: reasoning} if reasoning else None
-    if item.type in _RESULTS:
+    if item.type in _RESULT_TYPES:
         # A result may come unasked, as the news of a task that ran in the background.
         return plain_result(item.call_id, item.output, f"{path}.output", media)
     if item.type in _CALLS:
@@ -272,9 +276,8 @@ def _normalize_item(item: InputItem, path: str, media: MediaReader, is_strict: b
         values = arguments_of(item.arguments) if item.type == "function_call" else {CUSTOM_INPUT: item.input or ""}
         call = plain_call(item.call_id, name, values)
         return {"role": "assistant", "content": "", "tool_calls": [call]}
-    if not is_strict and str(item.type).endswith(
-        ("_call", "_call_output")
-    ):  # of a tool that only another server offers
+    # The history may hold calls of a tool that only another server offers.
+    if not is_strict and str(item.type).endswith(("_call", "_call_output")):
         media.ignored_fields.append(path)
         return None
     remedy = "send messages, reasoning, calls and their outputs, each whole: nothing is stored"

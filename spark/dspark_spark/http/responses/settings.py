@@ -22,8 +22,8 @@ _NEAREST_EFFORTS = {"minimal": "low", "max": "xhigh"}
 
 def begin_response(head: ReplyHead, fields: ResponseRequest, params: SamplingParams) -> ResponseObject:
     """Build a response that has the request's settings, and no output yet."""
-    given = fields.model_dump(include={"text", "tools", "tool_choice"}, by_alias=True, exclude_none=True)
-    text = given.get("text", {})
+    request_settings = fields.model_dump(include={"text", "tools", "tool_choice"}, by_alias=True, exclude_none=True)
+    text = request_settings.get("text", {})
     return ResponseObject(
         id=head.id,
         created_at=head.created,
@@ -37,8 +37,8 @@ def begin_response(head: ReplyHead, fields: ResponseRequest, params: SamplingPar
         top_logprobs=fields.top_logprobs or 0,
         reasoning={"effort": _standard_effort(fields.reasoning.effort), "summary": None} if fields.reasoning else None,
         text=text | {"format": _with_defaults(text.get("format", {"type": "text"}))},
-        tools=[_with_defaults(tool) for tool in given.get("tools", [])],
-        tool_choice=_tool_choice(given.get("tool_choice", {"type": "auto"})),
+        tools=[_with_defaults(tool) for tool in request_settings.get("tools", [])],
+        tool_choice=_tool_choice(request_settings.get("tool_choice", {"type": "auto"})),
         parallel_tool_calls=fields.parallel_tool_calls is not False,
         metadata=fields.metadata or {},
         safety_identifier=_string_or_none(fields.safety_identifier),
@@ -52,15 +52,15 @@ def _standard_effort(effort: str | None) -> str | None:
     return effort if effort in _STANDARD_EFFORTS else _NEAREST_EFFORTS.get(effort or "")
 
 
-def _with_defaults(given: dict[str, Any]) -> dict[str, Any]:
-    return _DEFAULTS_BY_TYPE.get(given["type"], {}) | given
+def _with_defaults(setting: dict[str, Any]) -> dict[str, Any]:
+    return _DEFAULTS_BY_TYPE.get(setting["type"], {}) | setting
 
 
-def _tool_choice(given: dict[str, Any]) -> str | dict[str, Any]:
-    kind: str = given["type"]
-    if kind in ("auto", "none", "required"):
-        return kind
-    return _with_defaults(given) if kind == "allowed_tools" else given
+def _tool_choice(tool_choice: dict[str, Any]) -> str | dict[str, Any]:
+    choice_type: str = tool_choice["type"]
+    if choice_type in ("auto", "none", "required"):
+        return choice_type
+    return _with_defaults(tool_choice) if choice_type == "allowed_tools" else tool_choice
 
 
 def _string_or_none(value: object) -> str | None:
