@@ -26,14 +26,14 @@ class ConnectionState[S: State]:
         self.outbox: list[memoryview] = []
         self._table = table
         self._layouts: dict[tuple[int, int], ReplyLayout] = {}
-        self._layouts_of: Negotiated | None = None
+        self._layout_cache_terms: Negotiated | None = None
 
     def move(self, action: str) -> None:
         """Make the transition ``action``. Raises :class:`LocalProtocolError` if the current state does not allow it."""
-        following = self._table[self.state].get(action)
-        if following is None:
+        next_state = self._table[self.state].get(action)
+        if next_state is None:
             raise LocalProtocolError(ErrorCode.UNEXPECTED_MESSAGE, action, f"the connection is {self.state.value}")
-        self.state = following
+        self.state = next_state
 
     def count(self, code: ErrorCode) -> None:
         """Count a frame, round or slot that was dropped or refused."""
@@ -57,9 +57,9 @@ class ConnectionState[S: State]:
     def layout(self, depth: int, support: SupportPolicy) -> ReplyLayout:
         """Return the byte layout of a reply. It is cached, because building it costs as much as decoding a frame."""
         terms = self.terms()
-        if self._layouts_of is not terms:
+        if self._layout_cache_terms is not terms:
             self._layouts = {}
-            self._layouts_of = terms
+            self._layout_cache_terms = terms
         layout = self._layouts.get((depth, support))
         if layout is None:
             layout = self._layouts[depth, support] = terms.layout(depth, support)
@@ -72,7 +72,7 @@ class ConnectionState[S: State]:
         """
         message = decode_control(prefix, view, absent_bytes)
         terms = self.negotiated
-        for body in descriptors_of(message) if prefix.body_count else ():
-            if terms is None or body.checksum_kind is not terms.checksum:
+        for descriptor in descriptors_of(message) if prefix.body_count else ():
+            if terms is None or descriptor.checksum_kind is not terms.checksum:
                 raise RemoteProtocolError(ErrorCode.BAD_DESCRIPTOR, f"{message.NAME}.bodies.checksum_kind")
         return message

@@ -4,8 +4,8 @@ A *session* is one request, and holds a *slot* on the drafter (the *worker*). A 
 state is discarded. In a *round*, the verifier asks for a *proposal* of ``depth`` drafts after the *anchor*, its last
 committed token. *Taps* are the target's hidden states. SPEC.md 1 defines the other terms.
 
-The views in ``ContextArrived`` and ``StepArrived`` point into the received frame, and live as long as it does. Those in
-``ProposalReady`` point into a reply buffer (*staging*), and live until its lease is released.
+The views in ``ContextArrived`` and ``StepArrived`` point into the received frame, and live as long as it does. The
+views in ``ProposalReady`` point into a reply buffer (*staging*), and live until its lease is released.
 """
 
 from dataclasses import dataclass, field
@@ -20,14 +20,18 @@ from .staging import Lease
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """The worker accepted; all slots are free."""
+    """The worker has accepted the HELLO, on the terms ``negotiated``. All slots are free."""
 
     negotiated: Negotiated
 
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
-    """The worker refused. ``field`` and both values are text for a person, empty when there is none."""
+    """The worker has refused the HELLO.
+
+    ``field`` names the field that differs. ``local`` is the verifier's value of it, and ``peer`` the worker's value.
+    All three are text for a person, and may be empty.
+    """
 
     code: ErrorCode
     field: str
@@ -46,7 +50,7 @@ class ProposalReady:
       stands for "no opinion".
     - ``draft_us`` is the worker's own time for the round.
 
-    Only sizes, ranges and checksums have been checked. Whether ``q`` is a distribution has *not*.
+    Only sizes, ranges and checksums have been checked. The caller must check that ``q`` is a distribution.
     """
 
     slot: int
@@ -105,7 +109,10 @@ class SlotFailed:
 
 @dataclass(frozen=True, slots=True)
 class PeerError:
-    """The peer reported an error. With scope CONNECTION all slots are gone; call ``hello`` again."""
+    """The peer reported an error. With scope CONNECTION all slots are gone; call ``hello`` again.
+
+    ``where`` names the message or field at fault.
+    """
 
     code: ErrorCode
     scope: Scope
@@ -135,7 +142,7 @@ class CreditGranted:
 
 @dataclass(frozen=True, slots=True)
 class PongReceived:
-    """Answer to a PING. ``load_permille`` is the worker's own figure."""
+    """The worker has answered the PING with this ``nonce``. ``load_permille`` is the load that the worker reports."""
 
     nonce: int
     load_permille: int
@@ -143,7 +150,7 @@ class PongReceived:
 
 @dataclass(frozen=True, slots=True)
 class StatsReceived:
-    """The worker's report."""
+    """The worker has answered a STATS request with its resource counts and error counters."""
 
     stats: Stats
 

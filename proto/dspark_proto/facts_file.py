@@ -1,8 +1,8 @@
 """Reads and writes a *facts file*: a peer's model identities, and what it promises beyond the spec, as JSON.
 
-A drafter refuses a handshake unless the identities (``Compatibility``) equal its own. So a third-party verifier or the
-conformance harness must be told them, and no value is guessed. People edit the file, so every error names the field and
-what to write there.
+A drafter refuses a handshake unless the identities (``Compatibility``) equal the drafter's. So a third-party verifier
+or the conformance harness must be told the identities, and no value is guessed. People edit the file, so every error
+names the field and what to write there.
 """
 
 import json
@@ -22,10 +22,10 @@ from .negotiation import HelloParameters, spoken_versions
 from .registry import DraftLayout, Dtype, Precision, RngAbi, SemanticId, VerifierId
 from .transports.text_file import decode
 
-_BYTES_MAX: Final = 65536
+_FILE_BYTES_MAX: Final = 65536
 _HINT: Final = "`dspark conformance facts` prints one"
 _DAY_MS: Final = 86_400_000
-_IDS: Final[dict[str, tuple[IntEnum, ...]]] = {
+_ALLOWED_IDS: Final[dict[str, tuple[IntEnum, ...]]] = {
     "tap_dtype": (Dtype.BF16, Dtype.FP32),
     "draft_layout": tuple(DraftLayout),
     "semantic_id": tuple(SemanticId),
@@ -87,11 +87,13 @@ def facts_to_json(facts: Facts) -> str:
 
 def facts_from_file(path: Path) -> Facts:
     """Read a facts file. Raises ``ValueError``, whose text begins with the path."""
-    document = _document(path)
+    document = _read_json(path)
     try:
-        facts = Facts(**_arguments(Facts, document, ""))
-        _need(facts.compatibility.reads_taps or not facts.version_1, "version_1: must be false without tap layers")
-        _need(not (facts.compatibility.reads_final_norm and facts.version_1), "version_1: must be false with tap 65535")
+        facts = Facts(**_constructor_arguments(Facts, document, ""))
+        _require(facts.compatibility.reads_taps or not facts.version_1, "version_1: must be false without tap layers")
+        _require(
+            not (facts.compatibility.reads_final_norm and facts.version_1), "version_1: must be false with tap 65535"
+        )
         return facts
     except ProtocolError as error:
         raise ValueError(f"{path}: {error.where.lower()}: {error.remedy.replace(' (no subclass)', '')}") from None
@@ -99,14 +101,14 @@ def facts_from_file(path: Path) -> Facts:
         raise ValueError(f"{path}: {error}") from None
 
 
-def _document(path: Path) -> dict[str, Any]:
+def _read_json(path: Path) -> dict[str, Any]:
     try:
         with path.open("rb") as file:
-            raw = file.read(_BYTES_MAX + 1)
+            raw = file.read(_FILE_BYTES_MAX + 1)
     except OSError as error:
         raise ValueError(f"{path}: {error.strerror}: give a facts file; {_HINT}") from None
     try:
-        document = json.loads(decode(raw, path)) if len(raw) <= _BYTES_MAX else None
+        document = json.loads(decode(raw, path)) if len(raw) <= _FILE_BYTES_MAX else None
     except json.JSONDecodeError as error:
         raise ValueError(f"{path}: line {error.lineno}, column {error.colno}: not JSON: {error.msg}") from None
     except RecursionError:
@@ -116,22 +118,29 @@ def _document(path: Path) -> dict[str, Any]:
     return document
 
 
-def _arguments(record: type[Facts | Compatibility], given: dict[str, Any], prefix: str) -> dict[str, Any]:
-    names = [one.name for one in fields(record)]
+def _constructor_arguments(
+    record: type[Facts | Compatibility], json_fields: dict[str, Any], prefix: str
+) -> dict[str, Any]:
+    """Convert a JSON object to the constructor arguments of ``record``. ``prefix`` precedes field names in errors."""
+    names = [record_field.name for record_field in fields(record)]
     arguments = {}
-    for name, value in given.items():
+    for name, value in json_fields.items():
         if name not in names:
             raise ValueError(f"{prefix}{name}: no such field: use {', '.join(get_close_matches(name, names) or names)}")
         if name == "compatibility":
-            arguments[name] = Compatibility(**_arguments(Compatibility, value, "compatibility."))
+            arguments[name] = Compatibility(**_constructor_arguments(Compatibility, value, "compatibility."))
             continue
         try:
             arguments[name] = _converted(name, value)
         except ValueError as error:
             raise ValueError(f"{prefix}{name}: must be {error}") from None
-    missing = [prefix + one.name for one in fields(record) if one.default is MISSING and one.name not in given]
-    if missing:
-        raise ValueError(f"add {', '.join(missing)}; `dspark conformance facts` prints every field")
+    missing_names = [
+        prefix + record_field.name
+        for record_field in fields(record)
+        if record_field.default is MISSING and record_field.name not in json_fields
+    ]
+    if missing_names:
+        raise ValueError(f"add {', '.join(missing_names)}; `dspark conformance facts` prints every field")
     return arguments
 
 
@@ -140,34 +149,39 @@ def _converted(name: str, value: Any) -> Any:
 
     `Compatibility` checks its own numbers and texts.
     """
-    if name in _IDS:
-        known = {int(member): member for member in _IDS[name]}
-        _need(type(value) is int and value in known, " or ".join(f"{n} ({one.name})" for n, one in known.items()))
-        return known[value]
+    if name in _ALLOWED_IDS:
+        members_by_id = {int(member): member for member in _ALLOWED_IDS[name]}
+        _require(
+            type(value) is int and value in members_by_id,
+            " or ".join(f"{n} ({member.name})" for n, member in members_by_id.items()),
+        )
+        return members_by_id[value]
     if name.endswith("_hash"):
-        _need(len(_from_hex(value)) == 32, "64 hex digits")
+        _require(len(_from_hex(value)) == 32, "64 hex digits")
         return _from_hex(value)
     if name == "secret":
         long_enough = len(_from_hex(value)) >= AUTH_SECRET_BYTES_MIN
-        _need(value == "" or long_enough, f"empty, or at least {AUTH_SECRET_BYTES_MIN} bytes in hex")
+        _require(value == "" or long_enough, f"empty, or at least {AUTH_SECRET_BYTES_MIN} bytes in hex")
         return _from_hex(value)
     if name == "tap_layers":
-        _need(isinstance(value, list), "a list of layer numbers")
+        _require(isinstance(value, list), "a list of layer numbers")
         return tuple(value)
     if name.endswith("_ms"):
-        least = 1 if name == "deadline_ms" else 0
-        _need(type(value) is int and least <= value <= _DAY_MS, f"a whole number from {least} to {_DAY_MS}")
+        minimum_ms = 1 if name == "deadline_ms" else 0
+        _require(
+            type(value) is int and minimum_ms <= value <= _DAY_MS, f"a whole number from {minimum_ms} to {_DAY_MS}"
+        )
     elif name == "binding":
         fits = isinstance(value, str) and len(value.encode()) <= AUTH_BINDING_BYTES_MAX
-        _need(fits, f"a text of at most {AUTH_BINDING_BYTES_MAX} bytes")
+        _require(fits, f"a text of at most {AUTH_BINDING_BYTES_MAX} bytes")
     elif name in ("deterministic", "version_1"):
-        _need(value in (True, False), "true or false")
+        _require(value in (True, False), "true or false")
     return value
 
 
-def _need(holds: bool, wanted: str) -> None:
-    if not holds:
-        raise ValueError(wanted)
+def _require(condition: bool, message: str) -> None:
+    if not condition:
+        raise ValueError(message)
 
 
 def _from_hex(value: Any) -> bytes:

@@ -56,7 +56,10 @@ class UInt:
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """A member of an enumeration. ``by_id`` avoids the slow call of the enumeration while drafting."""
+    """A member of the enumeration ``members``.
+
+    ``by_id`` maps wire values to members. It avoids the slow call of the enumeration while drafting.
+    """
 
     name: str
     members: type[IntEnum]
@@ -98,7 +101,7 @@ class Bin:
 
 
 def fixed_bin(name: str, length: int) -> Bin:
-    """A byte string of exactly ``length`` bytes."""
+    """Return a field that holds exactly ``length`` bytes."""
     return Bin(name, length, length)
 
 
@@ -135,11 +138,11 @@ class UInts:
     minimum_count: int = 0
 
     def problem(self, value: object) -> str:
-        item = UInt(self.name, self.maximum)
+        item_field = UInt(self.name, self.maximum)
         if (
             isinstance(value, tuple)
             and self.minimum_count <= len(value) <= self.maximum_count
-            and not any(item.problem(one) for one in value)
+            and not any(item_field.problem(number) for number in value)
         ):
             return ""
         return f"must be {self.minimum_count}..{self.maximum_count} integers up to {self.maximum}"
@@ -173,14 +176,14 @@ class Record:
         """
 
     def values(self) -> list[Value]:
-        """The wire values, in layout order."""
+        """Return the wire values, in layout order."""
         return [field.encode(getattr(self, field.name)) for field in self.LAYOUT]
 
     @classmethod
     def from_values(cls, values: Value) -> Self:
-        """The record that ``values`` describe.
+        """Build a record from its wire values.
 
-        Raises :class:`LocalProtocolError` BAD_FIELD; the receive path converts it to the remote class.
+        Raises :class:`LocalProtocolError` BAD_FIELD; the receive path converts it to a `RemoteProtocolError`.
         """
         layout = cls.LAYOUT
         if not isinstance(values, list) or len(values) != len(layout):
@@ -202,15 +205,15 @@ class Records:
         if (
             isinstance(value, tuple)
             and self.minimum_count <= len(value) <= self.maximum_count
-            and all(isinstance(one, self.item) for one in value)
+            and all(isinstance(record, self.item) for record in value)
         ):
             return ""
         return f"must be {self.minimum_count}..{self.maximum_count} {self.item.NAME} records"
 
     def encode(self, value: object) -> Value:
-        return [one.values() for one in cast("tuple[Record, ...]", value)]
+        return [record.values() for record in cast("tuple[Record, ...]", value)]
 
     def decode(self, value: Value) -> object:
         if not isinstance(value, list) or len(value) > self.maximum_count:
             return value
-        return tuple(self.item.from_values(one) for one in value)
+        return tuple(self.item.from_values(record_values) for record_values in value)

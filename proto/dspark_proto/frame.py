@@ -71,13 +71,16 @@ class Frame:
 
 
 def descriptors_of(message: Message) -> tuple[BodyDescriptor, ...]:
-    """The body descriptors of ``message``; empty for messages that have no body."""
+    """Return the body descriptors of ``message``. There are none for a message without bodies."""
     bodies: tuple[BodyDescriptor, ...] = getattr(message, "bodies", ())
     return bodies
 
 
 def encode_frame(message: Message, key: Key = NO_KEY, bodies: Sequence[Buffer] = ()) -> memoryview:
-    """A newly allocated frame, which the caller owns."""
+    """Encode a message and its bodies into a new buffer, which the caller owns.
+
+    ``key`` is the slot, generation and round that the frame is about.
+    """
     control = encode_canonical(message.values())
     sizes = _body_sizes(message, bodies)
     out = memoryview(bytearray(aligned(PREFIX_BYTES + len(control)) + sum(map(aligned, sizes))))
@@ -101,10 +104,10 @@ def encode_frame_into(out: memoryview, message: Message, key: Keyed = NO_KEY, bo
 
 
 def _body_sizes(message: Message, bodies: Sequence[Buffer]) -> list[int]:
-    described = descriptors_of(message)
-    if not described and not bodies:
+    descriptors = descriptors_of(message)
+    if not descriptors and not bodies:
         return []
-    sizes = [body.body_bytes for body in described]
+    sizes = [body.body_bytes for body in descriptors]
     if sizes != [len(body) for body in bodies]:
         raise LocalProtocolError(ErrorCode.WRONG_SIZE, f"{message.NAME}.bodies", "bodies differ from descriptors")
     if sum(map(aligned, sizes)) > BODY_BYTES_MAX:
@@ -142,7 +145,9 @@ def _write_padded(out: memoryview, start: int, part: Buffer) -> int:
 
 
 def decode_control(prefix: Prefix, view: memoryview, absent_bytes: int = 0) -> Message:
-    """The message in the control block of ``view``, a received frame that is whole but for its last ``absent_bytes``.
+    """Check and decode the control of the received frame ``view``, and return its message.
+
+    ``view`` lacks the frame's last ``absent_bytes`` if the transport has received them into another buffer.
 
     Raises :class:`RemoteProtocolError`, in this order: WRONG_SIZE, BAD_CONTROL_CRC, NONCANONICAL, BAD_FIELD,
     BAD_PADDING, BAD_DESCRIPTOR.
@@ -163,13 +168,16 @@ def decode_control(prefix: Prefix, view: memoryview, absent_bytes: int = 0) -> M
 
 
 def _check_descriptors(prefix: Prefix, message: Message) -> None:
-    bodies = descriptors_of(message)
-    if len(bodies) != prefix.body_count or sum(aligned(body.body_bytes) for body in bodies) != prefix.body_bytes:
+    descriptors = descriptors_of(message)
+    if (
+        len(descriptors) != prefix.body_count
+        or sum(aligned(descriptor.body_bytes) for descriptor in descriptors) != prefix.body_bytes
+    ):
         raise RemoteProtocolError(ErrorCode.BAD_DESCRIPTOR, f"{message.NAME}.bodies")
 
 
 def body_views(prefix: Prefix, message: Message, view: memoryview) -> list[memoryview]:
-    """Unchecked views of the bodies with their padding; ``check_body`` must accept each before use."""
+    """Return unchecked views of the bodies with their padding. ``check_body`` must accept each view before use."""
     views = []
     start = len(view) - prefix.body_bytes
     for descriptor in descriptors_of(message):
@@ -180,7 +188,7 @@ def body_views(prefix: Prefix, message: Message, view: memoryview) -> list[memor
 
 
 def check_body(descriptor: BodyDescriptor, padded: memoryview) -> memoryview:
-    """The body without its padding.
+    """Check a body's padding and checksum, and return the body without its padding.
 
     Raises :class:`RemoteProtocolError` BAD_PADDING or BAD_BODY_CHECKSUM.
     """
@@ -197,7 +205,7 @@ def check_body(descriptor: BodyDescriptor, padded: memoryview) -> memoryview:
 
 
 def checked_bodies(prefix: Prefix, message: Message, view: memoryview) -> tuple[memoryview, ...]:
-    """Views of all bodies, checked."""
+    """Check every body of the frame ``view`` with :func:`check_body`, and return views of the bodies."""
     return tuple(map(check_body, descriptors_of(message), body_views(prefix, message, view), strict=True))
 
 

@@ -52,15 +52,15 @@ from .registry import (
 
 HASH_BYTES: Final = 32
 
-_DEADLINE: Final = (DEADLINE_MS_MAX, DEADLINE_MS_MIN)
+_DEADLINE_MS_RANGE: Final = (DEADLINE_MS_MAX, DEADLINE_MS_MIN)
 CAPACITIES: Final = (
     UInt("max_slots", SLOTS_MAX, 1),
     UInt("max_depth", DEPTH_MAX, 1),
     UInt("max_support", SUPPORT_MAX, 1),
     UInt("max_in_flight", IN_FLIGHT_MAX, IN_FLIGHT_MIN),
     UInt("context_credit_rows", CONTEXT_CREDIT_ROWS_MAX, 1),
-    UInt("heartbeat_ms", *_DEADLINE),
-    UInt("step_deadline_ms", *_DEADLINE),
+    UInt("heartbeat_ms", *_DEADLINE_MS_RANGE),
+    UInt("step_deadline_ms", *_DEADLINE_MS_RANGE),
 )
 """The negotiated limits: slots, drafts per round, entries per distribution, rounds in flight, and so on."""
 
@@ -152,6 +152,9 @@ class Compatibility(Record):
 class Hello(Message):
     """The verifier's offer. ``serial`` counts its HELLOs, so that a late answer to an earlier HELLO is recognised.
 
+    ``compat`` is the encoded :class:`Compatibility`. ``checksums`` and ``capabilities`` are bit masks of what the
+    verifier supports, and ``reply_bytes`` is the size of the largest reply that its capacities allow.
+
     ``auth`` is empty, or the verifier's nonce (32 bytes), followed by its proof (32 bytes) after a CHALLENGE.
     """
 
@@ -190,9 +193,10 @@ class Hello(Message):
 
 @dataclass(frozen=True, slots=True)
 class Accept(Message):
-    """Drafter's answer: the negotiated values, and exact body sizes that the verifier must find the same.
+    """The drafter's acceptance of a HELLO: the negotiated values, and body sizes that the verifier must recompute.
 
-    ``auth`` is empty, or the drafter's proof (32 bytes).
+    ``epoch`` is the drafter's epoch. ``verifier_epoch`` and ``serial`` repeat the HELLO that is answered. ``auth`` is
+    empty, or the drafter's proof (32 bytes).
     """
 
     wire_version: int
@@ -232,7 +236,7 @@ class Accept(Message):
 
 @dataclass(frozen=True, slots=True)
 class Reject(Message):
-    """Drafter refuses. ``field``, ``drafter_value`` and ``verifier_value`` name the first difference."""
+    """The drafter's refusal of a HELLO. ``field`` and the two values describe the first difference."""
 
     epoch: int
     verifier_epoch: int
@@ -257,7 +261,7 @@ class Reject(Message):
 
 @dataclass(frozen=True, slots=True)
 class Challenge(Message):
-    """Drafter asks for the proof of the HELLO that this message echoes; ``nonce`` is used for this one proof."""
+    """The drafter's request to prove the shared secret for the echoed HELLO. ``nonce`` is valid for one proof."""
 
     epoch: int
     verifier_epoch: int

@@ -19,6 +19,7 @@ PREFIX_BYTES: Final = 48
 ALIGNMENT_BYTES: Final = 64
 CONTROL_BYTES_MAX: Final = 4096
 CONTROL_DEPTH_MAX: Final = 3
+"""The deepest nesting of msgpack arrays in a control."""
 TEXT_BYTES_MAX: Final = 96
 COMPAT_BYTES_MAX: Final = 1024
 AUTH_BYTES_MAX: Final = 64
@@ -39,6 +40,7 @@ CONFIDENCE_MAX: Final = 2**24
 ROW_CHUNK_BYTES: Final = 2**20
 """The most bytes of rows in one ROW message, unless a single row is larger."""
 IN_FLIGHT_MAX: Final = 1024
+"""The most rounds in flight on one connection."""
 IN_FLIGHT_MIN: Final = 2
 STEP_ITEMS_MAX: Final = 32
 STATS_COUNTERS_MAX: Final = 128

@@ -120,8 +120,8 @@ class StepItem(Record):
     """One request's part of a STEP, which brings the ``tap_rows`` positions from ``tap_first`` on.
 
     ``taps`` holds their raw little-endian rows [tap_rows, tap layers * tap width], and ``token_ids`` their raw int32
-    ids. Both travel as bodies, and are ignored in comparisons. A connection without taps sends only the ids, one with
-    the tap ``FINAL_NORM`` sends both, and any other sends only the taps.
+    ids. Both travel as bodies, and are ignored in comparisons. A connection without taps sends only the ids. A
+    connection with the tap ``FINAL_NORM`` sends both. Any other connection sends only the taps.
 
     ``accepted_count`` reports the previous round's accepted drafts, or is ``NO_COMMIT``. ``commit_token`` is the
     correction or bonus token that follows them.
@@ -169,8 +169,8 @@ class StepItem(Record):
     def with_token_ids(self, token_ids: Buffer, taps: Buffer = b"") -> StepItem:
         """Return a copy with these token ids and tap rows. The other fields are not checked again."""
         item = object.__new__(StepItem)
-        for one in self.LAYOUT:
-            object.__setattr__(item, one.name, getattr(self, one.name))
+        for layout_field in self.LAYOUT:
+            object.__setattr__(item, layout_field.name, getattr(self, layout_field.name))
         object.__setattr__(item, "taps", taps)
         object.__setattr__(item, "token_ids", token_ids)
         return item
@@ -326,7 +326,7 @@ class Close(Message):
 
 @dataclass(frozen=True, slots=True)
 class Ping(Message):
-    """Heartbeat; ``epoch`` is the sender's."""
+    """A heartbeat, which the peer answers with a PONG of the same ``nonce``. ``epoch`` is the sender's epoch."""
 
     epoch: int
     nonce: int
@@ -369,7 +369,10 @@ class Drain(Message):
 
 @dataclass(frozen=True, slots=True)
 class ErrorMessage(Message):
-    """A refusal. ``where`` is constant text; the offending key is in the prefix."""
+    """Reports that the frame with the prefix's key was refused.
+
+    ``scope`` says how much the error ends. ``where`` names the message or field at fault, and never quotes the frame.
+    """
 
     code: ErrorCode
     scope: Scope
@@ -399,7 +402,10 @@ class StatsCounter(Record):
 
 @dataclass(frozen=True, slots=True)
 class Stats(Message):
-    """Request (``is_report`` 0, all else zero) or report of what the worker holds for this connection."""
+    """Asks for, or reports, the resources that the worker holds for this connection, and its error counters.
+
+    A request has ``is_report`` 0, and no counts.
+    """
 
     epoch: int
     is_report: int = 0

@@ -30,7 +30,7 @@ from .registry import (
 )
 from .rows import ReplyLayout
 
-_GREEDY: Final = 1 << (Lane.GREEDY - 1)
+_GREEDY_LANE_MASK: Final = 1 << (Lane.GREEDY - 1)
 
 DRAFTER_NEEDS_2_1: Final = "2.1 only: this drafter reads no taps; upgrade the verifier and name the same drafter there"
 """The drafter's text in a REJECT with BAD_VERSION. It has the remedy, which a verifier of 2.0 cannot know."""
@@ -84,14 +84,14 @@ class HelloParameters:
     bare_tokens: bool = False
 
     def __post_init__(self) -> None:
-        if not self.versions or not all(isinstance(one, WireVersion) for one in self.versions):
+        if not self.versions or not all(isinstance(version, WireVersion) for version in self.versions):
             raise LocalProtocolError(ErrorCode.BAD_VERSION, "HELLO.wire_versions", "name one WireVersion or more")
         if not self.compatibility.reads_taps and set(self.versions) != {WireVersion.V2_1}:
             raise LocalProtocolError(ErrorCode.BAD_VERSION, "HELLO.wire_versions", "without taps, name V2_1 alone")
         if self.compatibility.reads_final_norm and set(self.versions) != {WireVersion.V2_2}:
             raise LocalProtocolError(ErrorCode.BAD_VERSION, "HELLO.wire_versions", "with FINAL_NORM, name V2_2 alone")
         hello_message(self, 0)
-        if WireVersion.V1_0 in self.versions and not self.compatibility.lanes & _GREEDY:
+        if WireVersion.V1_0 in self.versions and not self.compatibility.lanes & _GREEDY_LANE_MASK:
             raise LocalProtocolError(ErrorCode.LANE_MISMATCH, "HELLO.compat", "version 1 is the greedy lane")
         if self.dense_rows and _dense_row(self.compatibility.vocab_size).body_bytes(1) > BODY_BYTES_MAX:
             raise LocalProtocolError(
@@ -106,7 +106,11 @@ class HelloParameters:
 
 @dataclass(frozen=True, slots=True)
 class Negotiated:
-    """The terms of an accepted connection. ``peer_epoch`` identifies the other process."""
+    """The terms of an accepted connection. ``peer_epoch`` identifies the other process.
+
+    ``tap_row_bytes`` is the size of one position's taps, and ``reply_bytes`` the size of the largest reply. ``lanes``
+    is a bit mask of the allowed lanes. :class:`HelloParameters` explains ``dense_rows`` and ``bare_tokens``.
+    """
 
     max_slots: int
     max_depth: int
@@ -158,7 +162,7 @@ class Negotiated:
         return bool(self.lanes & 1 << (lane - 1)) and not (self.tokens_only and draft_temperature_micro)
 
     def layout(self, depth: int, support: SupportPolicy) -> ReplyLayout:
-        """Layout of a reply of ``depth`` rows of a policy that the terms take."""
+        """Return the byte layout of a reply with ``depth`` rows. The terms must allow ``support``."""
         return ReplyLayout(depth, int(support), 0 if support else self.vocab_size, self.tokens_only)
 
 
@@ -167,7 +171,7 @@ def _dense_row(vocab_size: int) -> ReplyLayout:
 
 
 def spoken_versions(compatibility: Compatibility, *, drafter: bool, allow_v1: bool = False) -> tuple[WireVersion, ...]:
-    """The ``versions`` of a drafter's or a verifier's :class:`HelloParameters`.
+    """Return the wire versions for a drafter's or a verifier's :class:`HelloParameters`.
 
     Only 2.1 does without taps. With taps a verifier asks for 2.0, which every drafter knows; a drafter speaks 2.1 too,
     so that it can tell a verifier without taps which field differs. Only a side with the tap ``FINAL_NORM`` speaks 2.2.
@@ -181,10 +185,10 @@ def spoken_versions(compatibility: Compatibility, *, drafter: bool, allow_v1: bo
 
 
 def compatibility_for(compatibility: Compatibility, version: WireVersion) -> Compatibility:
-    """What must be equal for an exchange of ``version``; version 1 has the greedy lane alone."""
+    """Return the compatibility fields as they are sent in ``version``. Version 1 has only the greedy lane."""
     if version is not WireVersion.V1_0:
         return compatibility
-    return replace(compatibility, lanes=_GREEDY, wire_major=version.major)
+    return replace(compatibility, lanes=_GREEDY_LANE_MASK, wire_major=version.major)
 
 
 def largest_reply(
@@ -200,7 +204,7 @@ def largest_reply(
 def hello_message(
     parameters: HelloParameters, serial: int, version: WireVersion | None = None, auth: bytes = b""
 ) -> Hello:
-    """The HELLO that ``parameters`` describe, for their first version or for ``version``.
+    """Build the HELLO that ``parameters`` describe, for ``version`` or else for their first version.
 
     Raises :class:`LocalProtocolError` for a value out of range.
     """
@@ -247,7 +251,7 @@ def compatibility_of(hello: Hello) -> Compatibility:
 
 
 def first_mismatch(local: Compatibility, hello: Hello, version: WireVersion = WireVersion.V2_0) -> Mismatch | None:
-    """The first field in which ``hello`` differs from ``local``; None when the hashes are equal.
+    """Return the first compatibility field in which ``hello`` differs from ``local``, or None if all are equal.
 
     Raises :class:`RemoteProtocolError` when its contents are no compatibility fields of ``version``.
     """
@@ -258,8 +262,8 @@ def first_mismatch(local: Compatibility, hello: Hello, version: WireVersion = Wi
     if not peer.reads_taps and version < WireVersion.V2_1:
         raise RemoteProtocolError(ErrorCode.BAD_FIELD, f"{peer.NAME}.tap_layers")
     values = ((field.name, getattr(local, field.name), getattr(peer, field.name)) for field in fields(local))
-    name, ours, theirs = next(found for found in values if found[1] != found[2])
-    return Mismatch(name, _shown(ours), _shown(theirs))
+    name, local_value, peer_value = next(entry for entry in values if entry[1] != entry[2])
+    return Mismatch(name, _shown(local_value), _shown(peer_value))
 
 
 def _shown(value: object) -> str:
@@ -267,7 +271,7 @@ def _shown(value: object) -> str:
     if isinstance(value, bytes):
         return value.hex()
     if isinstance(value, tuple):
-        return ",".join(str(one) for one in value)[:TEXT_BYTES_MAX]
+        return ",".join(str(item) for item in value)[:TEXT_BYTES_MAX]
     return str(value)[:TEXT_BYTES_MAX]
 
 
@@ -278,7 +282,7 @@ def with_remark(value: str, remark: str) -> str:
 
 
 def common_version(local: HelloParameters, hello: Hello) -> WireVersion:
-    """The highest version that both sides list. Drafter side.
+    """Return the highest version that both sides list. The drafter calls this.
 
     Raises :class:`RemoteProtocolError` BAD_VERSION when there is none.
     """
@@ -289,18 +293,18 @@ def common_version(local: HelloParameters, hello: Hello) -> WireVersion:
 
 
 def refusal_values(local: HelloParameters, hello: Hello, error: RemoteProtocolError) -> Mismatch:
-    """The text fields of the REJECT for ``error``. Drafter side."""
+    """Return the text fields of the drafter's REJECT for ``error``."""
     if error.code is not ErrorCode.BAD_VERSION:
         return Mismatch(error.where, "", "")
-    asked = ",".join(map(version_text, hello.wire_versions))
+    offered_versions = ",".join(map(version_text, hello.wire_versions))
     if local.compatibility.reads_tokens:
-        needs = DRAFTER_NEEDS_2_2 if local.compatibility.reads_final_norm else DRAFTER_NEEDS_2_1
-        return Mismatch(error.where, needs, asked)
-    return Mismatch(error.where, "", asked if hello.wire_versions == (WireVersion.V2_2,) else "")
+        drafter_text = DRAFTER_NEEDS_2_2 if local.compatibility.reads_final_norm else DRAFTER_NEEDS_2_1
+        return Mismatch(error.where, drafter_text, offered_versions)
+    return Mismatch(error.where, "", offered_versions if hello.wire_versions == (WireVersion.V2_2,) else "")
 
 
 def negotiate(local: HelloParameters, hello: Hello, version: WireVersion = WireVersion.V2_0) -> Negotiated:
-    """Apply the minimum rule to both sides' capacities. Drafter side.
+    """Return the connection's terms, with the minimum of both sides' capacities. The drafter calls this.
 
     Raises :class:`RemoteProtocolError` NO_COMMON_CHECKSUM or BAD_NEGOTIATION.
     """
@@ -353,7 +357,7 @@ def _negotiated(
 
 
 def accept_message(local: HelloParameters, hello: Hello, agreed: Negotiated) -> Accept:
-    """The ACCEPT for ``hello`` with the values of ``agreed``."""
+    """Build the ACCEPT that answers ``hello`` with the terms ``agreed``."""
     return Accept(
         wire_version=int(agreed.version),
         compat_hash=hello.compat_hash,
@@ -370,9 +374,9 @@ def accept_message(local: HelloParameters, hello: Hello, agreed: Negotiated) -> 
 
 
 def accepted_terms(local: HelloParameters, accept: Accept, version: WireVersion) -> Negotiated:
-    """The terms of an ACCEPT, checked against what this verifier offered for ``version``.
+    """Check an ACCEPT against what this verifier offered for ``version``, and return its terms.
 
-    Raises :class:`RemoteProtocolError` BAD_NEGOTIATION when a value exceeds the offer or a size is not ours.
+    Raises :class:`RemoteProtocolError` BAD_NEGOTIATION when a value exceeds the offer or a size is miscalculated.
     """
     if accept.wire_version != version:
         raise RemoteProtocolError(ErrorCode.BAD_VERSION, "ACCEPT.wire_version")

@@ -25,12 +25,12 @@ WIRE_VERSION: Final = MAJOR << 8 | MINOR
 
 _PREFIX: Final = Struct("<4sBBBBIHHQQIIII")
 _KEY_OFFSET: Final = 24
-_KEY: Final = Struct("<QIII")
+_KEY_AND_CONTROL_CRC: Final = Struct("<QIII")
 """Generation, slot, round and control crc."""
 
 _CRC_OFFSET: Final = PREFIX_BYTES - 4
 _CRC: Final = Struct("<I")
-_TYPES: Final[dict[int, MessageType]] = {int(kind): kind for kind in MessageType}
+_TYPES_BY_ID: Final[dict[int, MessageType]] = {int(kind): kind for kind in MessageType}
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,7 @@ class Prefix:
 
     @property
     def key(self) -> Key:
-        """(slot, generation, round)."""
+        """The slot, generation and round that the frame is about."""
         return Key(self.slot, self.generation, self.round)
 
 
@@ -114,7 +114,7 @@ def write_prefix(out: memoryview, prefix: Prefix) -> None:
 def rewrite_key(frame: memoryview, key: Keyed, control_bytes: int) -> None:
     """Update an encoded frame in place for a new ``key`` and a changed control, and recompute its two CRCs."""
     control_crc = crc32c(frame[PREFIX_BYTES : PREFIX_BYTES + control_bytes])
-    _KEY.pack_into(frame, _KEY_OFFSET, key.generation, key.slot, key.round, control_crc)
+    _KEY_AND_CONTROL_CRC.pack_into(frame, _KEY_OFFSET, key.generation, key.slot, key.round, control_crc)
     _CRC.pack_into(frame, _CRC_OFFSET, crc32c(frame[:_CRC_OFFSET]))
 
 
@@ -130,7 +130,7 @@ def read_prefix(view: memoryview) -> Prefix:
         magic,
         major,
         _minor,
-        kind,
+        type_id,
         flags,
         control_bytes,
         body_count,
@@ -148,10 +148,10 @@ def read_prefix(view: memoryview) -> Prefix:
         raise RemoteProtocolError(ErrorCode.BAD_PREFIX_CRC, "prefix")
     if major != MAJOR:
         raise RemoteProtocolError(ErrorCode.BAD_VERSION, "prefix.major")
-    if kind not in _TYPES:
+    if type_id not in _TYPES_BY_ID:
         raise RemoteProtocolError(ErrorCode.UNKNOWN_TYPE, "prefix.type")
     _check_layout(flags | reserved, control_bytes, body_count, body_bytes)
-    return Prefix(_TYPES[kind], control_bytes, body_count, body_bytes, generation, slot, round_, control_crc)
+    return Prefix(_TYPES_BY_ID[type_id], control_bytes, body_count, body_bytes, generation, slot, round_, control_crc)
 
 
 def frame_bytes(view: memoryview, start: int, end: int) -> int:

@@ -51,7 +51,7 @@ class WireVersion(IntEnum):
 
 
 def version_text(number: int) -> str:
-    """``major.minor`` of a version in HELLO or ACCEPT, known or not."""
+    """Format a version number from HELLO or ACCEPT as ``major.minor``. The version need not be known."""
     return f"{number >> 8}.{number & 0xFF}"
 
 
@@ -203,7 +203,10 @@ class Representation(IntEnum):
 
 
 class Capability(IntEnum):
-    """What a side can do beyond the mandatory; both must know it for it to be used."""
+    """An optional feature, which is used only if both sides offer it.
+
+    DENSE_ROWS allows draft distributions over the whole vocabulary, and BARE_TOKENS a CONTEXT with only token ids.
+    """
 
     DENSE_ROWS = 1
     BARE_TOKENS = 2
@@ -253,10 +256,10 @@ class Cause(IntEnum):
 
 
 LANES_ALL: Final = 0b111
-"""Bit ``lane - 1`` per lane."""
+"""The mask of all lanes, in which each lane has bit ``lane - 1``."""
 
 CHECKSUMS_ALL: Final = 0b11
-"""Bit ``checksum - 1`` per checksum."""
+"""The mask of all checksums, in which each checksum has bit ``checksum - 1``."""
 
 _SCOPE_RANGES: Final = (
     (1, 13, Scope.FRAME),

@@ -31,14 +31,14 @@ def stage_rows(slot: VerifierSlot, row: Row, view: memoryview) -> None:
 
     Raises :class:`RemoteProtocolError` as :func:`expected_spans` does, BAD_PADDING or BAD_BODY_CHECKSUM.
     """
-    lease = _leased(slot)[1]
+    lease = _layout_and_lease(slot)[1]
     _stage_bodies(row.bodies, view, lease.storage, expected_spans(slot, row))
     slot.rows_received += row.row_count
 
 
 def stage_placed_rows(slot: VerifierSlot, row: Row, head: memoryview, body: memoryview) -> None:
     """Do what :func:`stage_rows` does, for a ROW whose last ``body`` is placed. ``head`` is the rest of the frame."""
-    lease = _leased(slot)[1]
+    lease = _layout_and_lease(slot)[1]
     _stage_bodies(row.bodies[:-1], head, lease.storage, expected_spans(slot, row)[:-1])
     check_body(row.bodies[-1], body)
     slot.rows_received += row.row_count
@@ -50,13 +50,13 @@ def memory_of_rows(slot: VerifierSlot, prefix: Prefix) -> memoryview | None:
     The number of rows is inferred from the frame's size. The result is None if no number fits, if the body has padding,
     or if rows are so small that several numbers give the same size.
     """
-    layout, lease = _leased(slot)
+    layout, lease = _layout_and_lease(slot)
     if layout.row_bytes < ALIGNMENT_BYTES:
         return None
-    count = prefix.body_bytes // (RECORD_BYTES + layout.ids_row_bytes + layout.row_bytes)
-    if not 0 < count <= layout.depth - slot.rows_received or layout.body_bytes(count) != prefix.body_bytes:
+    row_count = prefix.body_bytes // (RECORD_BYTES + layout.ids_row_bytes + layout.row_bytes)
+    if not 0 < row_count <= layout.depth - slot.rows_received or layout.body_bytes(row_count) != prefix.body_bytes:
         return None
-    start, length = layout.spans(slot.rows_received, count)[-1]
+    start, length = layout.spans(slot.rows_received, row_count)[-1]
     return lease.storage[start : start + length] if length == aligned(length) else None
 
 
@@ -66,7 +66,7 @@ def expected_spans(slot: VerifierSlot, row: Row) -> Spans:
     Raises :class:`RemoteProtocolError`: WRONG_SIZE for another layout, DUPLICATE for rows that are staged already,
     ROWS_MISSING for a gap, and BAD_DESCRIPTOR.
     """
-    layout = _leased(slot)[0]
+    layout = _layout_and_lease(slot)[0]
     if row.depth != layout.depth or row.support != layout.support or row.representation is not layout.representation:
         raise RemoteProtocolError(ErrorCode.WRONG_SIZE, "ROW.depth")
     if row.first_row < slot.rows_received:
@@ -78,16 +78,16 @@ def expected_spans(slot: VerifierSlot, row: Row) -> Spans:
     return layout.spans(row.first_row, row.row_count)
 
 
-def _stage_bodies(bodies: tuple[BodyDescriptor, ...], view: memoryview, storage: memoryview, spans: Spans) -> None:
+def _stage_bodies(descriptors: tuple[BodyDescriptor, ...], view: memoryview, storage: memoryview, spans: Spans) -> None:
     """Check the bodies, which lie at the end of ``view``, and copy them to their spans.
 
     A damaged ROW may be copied in part. That is harmless, since its rows are not counted as received.
     """
-    begin = len(view) - sum([aligned(length) for _, length in spans])
-    for (start, length), body in zip(spans, bodies, strict=True):
-        end = begin + aligned(length)
-        storage[start : start + length] = check_body(body, view[begin:end])
-        begin = end
+    body_start = len(view) - sum([aligned(length) for _, length in spans])
+    for (start, length), descriptor in zip(spans, descriptors, strict=True):
+        body_end = body_start + aligned(length)
+        storage[start : start + length] = check_body(descriptor, view[body_start:body_end])
+        body_start = body_end
 
 
 def finish_reply(slot: VerifierSlot, completion: Completion, terms: Negotiated) -> ProposalReady:
@@ -96,16 +96,16 @@ def finish_reply(slot: VerifierSlot, completion: Completion, terms: Negotiated) 
     Raises :class:`RemoteProtocolError`: COMPLETION_MISMATCH, ROWS_MISSING, WRONG_SIZE, BAD_REPLY_CHECKSUM, BAD_ROW_CRC
     or BAD_ROW_RECORD.
     """
-    layout, lease = _leased(slot)
+    layout, lease = _layout_and_lease(slot)
     _check_completion(slot, completion, layout)
     block = lease.storage[: layout.total_bytes]
     if body_checksum(terms.checksum, block) != completion.reply_checksum:
         raise RemoteProtocolError(ErrorCode.BAD_REPLY_CHECKSUM, "COMPLETION.reply_checksum")
     records = check_reply(block, layout, terms.vocab_size)
     lease.fill()
-    sealed = block.toreadonly()
-    stored = sealed[layout.ids_offset : layout.q_offset], sealed[layout.q_offset :]
-    ids, q = implied_entries(records.tokens) if layout.tokens_only else stored
+    readonly_block = block.toreadonly()
+    stored_ids_and_q = readonly_block[layout.ids_offset : layout.q_offset], readonly_block[layout.q_offset :]
+    ids, q = implied_entries(records.tokens) if layout.tokens_only else stored_ids_and_q
     return ProposalReady(
         slot.index,
         slot.session,
@@ -124,7 +124,7 @@ def finish_reply(slot: VerifierSlot, completion: Completion, terms: Negotiated) 
     )
 
 
-def _leased(slot: VerifierSlot) -> tuple[ReplyLayout, Lease]:
+def _layout_and_lease(slot: VerifierSlot) -> tuple[ReplyLayout, Lease]:
     """Return the layout and the lease of a slot that awaits a reply."""
     lease = slot.lease
     assert lease is not None

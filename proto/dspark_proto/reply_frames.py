@@ -48,16 +48,20 @@ class ReplyFrames:
 
     def __init__(self, storage: memoryview, layout: ReplyLayout, session: int, epoch: int, checksum: Checksum) -> None:
         self.layout: Final = layout
-        self._checksum = checksum
+        self._checksum_kind = checksum
         self._no_bytes = storage[:0]
         self._rows: list[_RowFrame] = []
         self.rest = storage
-        step = layout.rows_per_frame
-        for first in range(0, layout.depth, step):
-            self._encode(blank_row(layout, session, epoch, checksum, first, min(step, layout.depth - first)))
-        self.frames: Final = tuple(one.frame for one in self._rows)
-        kinds = range(len(self._rows[0].bodies))
-        self._pieces = [one.bodies[kind] for kind in kinds for one in self._rows]
+        rows_per_frame = layout.rows_per_frame
+        for first_row in range(0, layout.depth, rows_per_frame):
+            self._encode(
+                blank_row(layout, session, epoch, checksum, first_row, min(rows_per_frame, layout.depth - first_row))
+            )
+        self.frames: Final = tuple(row_frame.frame for row_frame in self._rows)
+        body_indices = range(len(self._rows[0].bodies))
+        self._bodies_in_checksum_order = [
+            row_frame.bodies[body_index] for body_index in body_indices for row_frame in self._rows
+        ]
 
     def _encode(self, row: Row) -> None:
         bodies = [bytes(body.body_bytes) for body in row.bodies]
@@ -80,40 +84,40 @@ class ReplyFrames:
 
     def restore(self) -> None:
         """Rewrite what ``fill`` does not write, after the storage has held the frames of another layout."""
-        for one in self._rows:
-            one.frame[: len(one.blank)] = one.blank
-            for padding in one.padding:
+        for row_frame in self._rows:
+            row_frame.frame[: len(row_frame.blank)] = row_frame.blank
+            for padding in row_frame.padding:
                 padding[:] = ZEROS[: len(padding)]
 
     def fill(self, index: int, key: Keyed, ids: memoryview, q: memoryview, columns: Columns) -> memoryview:
         """Fill and return frame ``index`` of a reply, from the arrays that ``checked_arrays`` has returned.
 
-        Raises :class:`LocalProtocolError` for an invalid record in any frame, so that no reply stops after its first.
+        Raises :class:`LocalProtocolError` for an invalid record in any frame, so that no reply is cut off halfway.
         """
-        one = self._rows[index]
+        row_frame = self._rows[index]
         check_columns(self.layout, columns)
-        self._write_rows(one, ids, q, tuple(column[one.rows] for column in columns))
-        for place, body in zip(one.checksums, one.bodies, strict=True):
-            one.frame[place] = body_checksum(self._checksum, body)
-        rewrite_key(one.frame, key, one.control_bytes)
-        return one.frame
+        self._write_rows(row_frame, ids, q, tuple(column[row_frame.rows] for column in columns))
+        for checksum_slice, body in zip(row_frame.checksums, row_frame.bodies, strict=True):
+            row_frame.frame[checksum_slice] = body_checksum(self._checksum_kind, body)
+        rewrite_key(row_frame.frame, key, row_frame.control_bytes)
+        return row_frame.frame
 
-    def _write_rows(self, one: _RowFrame, ids: memoryview, q: memoryview, columns: Columns) -> None:
+    def _write_rows(self, row_frame: _RowFrame, ids: memoryview, q: memoryview, columns: Columns) -> None:
         """Copy the rows' ids and q, and write the records over them. A layout may have no ids, or no q either."""
-        ids_row = self.layout.ids_row_bytes
-        q_row = self.layout.row_bytes
+        ids_row_bytes = self.layout.ids_row_bytes
+        q_row_bytes = self.layout.row_bytes
         ids_part = q_part = self._no_bytes
-        if ids_row:
-            ids_part = one.bodies[1]
-            ids_part[:] = ids[one.rows.start * ids_row : one.rows.stop * ids_row]
-        if q_row:
-            q_part = one.bodies[-1]
-            q_part[:] = q[one.rows.start * q_row : one.rows.stop * q_row]
-        write_records(one.bodies[0], ids_part, q_part, self.layout, columns)
+        if ids_row_bytes:
+            ids_part = row_frame.bodies[1]
+            ids_part[:] = ids[row_frame.rows.start * ids_row_bytes : row_frame.rows.stop * ids_row_bytes]
+        if q_row_bytes:
+            q_part = row_frame.bodies[-1]
+            q_part[:] = q[row_frame.rows.start * q_row_bytes : row_frame.rows.stop * q_row_bytes]
+        write_records(row_frame.bodies[0], ids_part, q_part, self.layout, columns)
 
     def checksum(self) -> bytes:
         """Return the checksum of the whole reply: all records, then all ids, then all q."""
-        return pieces_checksum(self._checksum, self._pieces)
+        return pieces_checksum(self._checksum_kind, self._bodies_in_checksum_order)
 
 
 def blank_row(layout: ReplyLayout, session: int, epoch: int, checksum: Checksum, first_row: int, row_count: int) -> Row:

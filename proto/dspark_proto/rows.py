@@ -29,7 +29,7 @@ ENTRY_BYTES: Final = 4
 
 _RECORD: Final = Struct("<iIII")
 _UNDER_CRC: Final = Struct("<iII")
-_ONE: Final = pack("<f", 1.0)
+_FLOAT32_ONE: Final = pack("<f", 1.0)
 _NO_OPINION: Final = (CONFIDENCE_MAX,)
 
 type Columns = tuple[Sequence[int], ...]
@@ -71,19 +71,19 @@ class ReplyLayout:
 
     def __post_init__(self) -> None:
         width = self.support or self.vocab_size
-        sparse = Representation.SPARSE if self.support else Representation.DENSE
-        ids_row = 0 if self.tokens_only else self.support * ENTRY_BYTES
-        row = 0 if self.tokens_only else width * ENTRY_BYTES
-        ids_at = self.depth * RECORD_BYTES
-        q_at = ids_at + self.depth * ids_row
+        representation = Representation.SPARSE if self.support else Representation.DENSE
+        ids_row_bytes = 0 if self.tokens_only else self.support * ENTRY_BYTES
+        q_row_bytes = 0 if self.tokens_only else width * ENTRY_BYTES
+        ids_offset = self.depth * RECORD_BYTES
+        q_offset = ids_offset + self.depth * ids_row_bytes
         for name, value in (
-            ("representation", Representation.TOKENS if self.tokens_only else sparse),
+            ("representation", Representation.TOKENS if self.tokens_only else representation),
             ("width", width),
-            ("ids_row_bytes", ids_row),
-            ("row_bytes", row),
-            ("ids_offset", ids_at),
-            ("q_offset", q_at),
-            ("total_bytes", q_at + self.depth * row),
+            ("ids_row_bytes", ids_row_bytes),
+            ("row_bytes", q_row_bytes),
+            ("ids_offset", ids_offset),
+            ("q_offset", q_offset),
+            ("total_bytes", q_offset + self.depth * q_row_bytes),
             ("certain", _NO_OPINION * self.depth),
         ):
             object.__setattr__(self, name, value)
@@ -95,15 +95,15 @@ class ReplyLayout:
 
     def spans(self, first_row: int, row_count: int) -> tuple[tuple[int, int], ...]:
         """Return the offset and the size in the block of each body of a ROW frame with these rows."""
-        ids = self.ids_row_bytes
-        q = self.row_bytes
-        records = (first_row * RECORD_BYTES, row_count * RECORD_BYTES)
+        ids_row_bytes = self.ids_row_bytes
+        q_row_bytes = self.row_bytes
+        records_span = (first_row * RECORD_BYTES, row_count * RECORD_BYTES)
         if self.tokens_only:
-            return (records,)
-        q_span = (self.q_offset + first_row * q, row_count * q)
+            return (records_span,)
+        q_span = (self.q_offset + first_row * q_row_bytes, row_count * q_row_bytes)
         if not self.support:
-            return records, q_span
-        return records, (self.ids_offset + first_row * ids, row_count * ids), q_span
+            return records_span, q_span
+        return records_span, (self.ids_offset + first_row * ids_row_bytes, row_count * ids_row_bytes), q_span
 
     def shapes(self, row_count: int) -> tuple[BodyShape, ...]:
         """Return the shapes that the bodies of a ROW frame with ``row_count`` rows must have."""
@@ -117,7 +117,7 @@ class ReplyLayout:
 
 @lru_cache(maxsize=DEPTH_MAX * 6)
 def body_shapes(row_count: int, support: int, vocab_size: int = 0) -> tuple[BodyShape, ...]:
-    """The shapes of the bodies of a ROW: RECORDS, IDS and Q; of dense rows (support 0) RECORDS and Q."""
+    """Return the shapes of a ROW's bodies RECORDS, IDS and Q. Dense rows (support 0) have no IDS."""
     records = BodyKind.RECORDS, Dtype.BYTES, row_count, RECORD_BYTES, row_count * RECORD_BYTES
     width = support or vocab_size
     q = BodyKind.Q, Dtype.FP32, row_count, width, row_count * width * ENTRY_BYTES
@@ -168,7 +168,7 @@ def check_columns(layout: ReplyLayout, columns: Columns) -> None:
 def implied_entries(tokens: Sequence[int]) -> tuple[memoryview, memoryview]:
     """Return the ids int32 [depth, 1] and q float32 [depth, 1] of one-hot rows for these tokens."""
     depth = len(tokens)
-    return memoryview(pack(f"<{depth}i", *tokens)), memoryview(_ONE * depth)
+    return memoryview(pack(f"<{depth}i", *tokens)), memoryview(_FLOAT32_ONE * depth)
 
 
 def _check_implied(tokens: Sequence[int], ids: memoryview, q: memoryview) -> None:
@@ -188,20 +188,20 @@ def _check_sizes(layout: ReplyLayout, ids_bytes: int, q_bytes: int, columns: tup
 
 def _in_range(layout: ReplyLayout, vocab_size: int, token: int, entries: int, confidence: int) -> bool:
     """Return whether a record's values are in range. A dense row must name all its values as entries."""
-    least = 1 if layout.support else layout.width
-    return 0 <= token < vocab_size and least <= entries <= layout.width and 0 <= confidence <= CONFIDENCE_MAX
+    min_entries = 1 if layout.support else layout.width
+    return 0 <= token < vocab_size and min_entries <= entries <= layout.width and 0 <= confidence <= CONFIDENCE_MAX
 
 
 def check_reply(block: memoryview, layout: ReplyLayout, vocab_size: int) -> RowRecords:
-    """The records of a received block.
+    """Check the CRC and the ranges of each row of a received reply, and return its records.
 
     Raises :class:`RemoteProtocolError` BAD_ROW_CRC, or BAD_ROW_RECORD for a value out of range.
     """
-    found = list(_RECORD.iter_unpack(block[: layout.ids_offset]))
-    records = [(token, count, confidence) for token, count, _, confidence in found]
+    raw_records = list(_RECORD.iter_unpack(block[: layout.ids_offset]))
+    records = [(token, entries, confidence) for token, entries, _, confidence in raw_records]
     crcs = _row_crcs(block[layout.ids_offset : layout.q_offset], block[layout.q_offset :], layout, records)
-    for (_, _, crc, _), record, expected in zip(found, records, crcs, strict=True):
-        if crc != expected:
+    for (_, _, crc, _), record, expected_crc in zip(raw_records, records, crcs, strict=True):
+        if crc != expected_crc:
             raise RemoteProtocolError(ErrorCode.BAD_ROW_CRC, "ROW.records")
         if not _in_range(layout, vocab_size, *record):
             raise RemoteProtocolError(ErrorCode.BAD_ROW_RECORD, "ROW.records")
@@ -212,11 +212,11 @@ def _row_crcs(
     ids: memoryview, q: memoryview, layout: ReplyLayout, records: Iterable[tuple[int, int, int]]
 ) -> list[int]:
     """CRC32C of each row: (token, entries, confidence), then its ids, then its q."""
-    ids_at = q_at = 0
+    ids_offset = q_offset = 0
     crcs = []
     for record in records:
-        crc = crc32c(ids[ids_at : ids_at + layout.ids_row_bytes], crc32c(_UNDER_CRC.pack(*record)))
-        crcs.append(crc32c(q[q_at : q_at + layout.row_bytes], crc))
-        ids_at += layout.ids_row_bytes
-        q_at += layout.row_bytes
+        crc = crc32c(ids[ids_offset : ids_offset + layout.ids_row_bytes], crc32c(_UNDER_CRC.pack(*record)))
+        crcs.append(crc32c(q[q_offset : q_offset + layout.row_bytes], crc))
+        ids_offset += layout.ids_row_bytes
+        q_offset += layout.row_bytes
     return crcs

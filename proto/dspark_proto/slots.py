@@ -22,7 +22,7 @@ from .reply_frames import ReplyFrames
 from .staging import Lease
 from .states import SLOT, SlotState
 
-_REFUSED_IN: dict[SlotState, ErrorCode] = {
+_ERROR_CODE_BY_STATE: dict[SlotState, ErrorCode] = {
     SlotState.FREE: ErrorCode.SLOT_NOT_OPEN,
     SlotState.READY: ErrorCode.SLOT_BUSY,
     SlotState.AWAITING: ErrorCode.ROUND_UNRESOLVED,
@@ -32,7 +32,10 @@ _REFUSED_IN: dict[SlotState, ErrorCode] = {
 
 
 def require(condition: bool, code: ErrorCode, where: str, remedy: str = "") -> None:
-    """Raise :class:`LocalProtocolError` unless ``condition`` holds."""
+    """Raise :class:`LocalProtocolError` unless ``condition`` holds.
+
+    ``where`` names the message or field at fault, and ``remedy`` says what the caller should do instead.
+    """
     if not condition:
         raise LocalProtocolError(code, where, remedy)
 
@@ -64,10 +67,10 @@ class Slot:
 
     def move(self, action: str, where: str) -> None:
         """Make the transition ``action``. Raises :class:`LocalProtocolError` if the current state does not allow it."""
-        following = SLOT[self.state].get(action)
-        if following is None:
-            raise LocalProtocolError(_REFUSED_IN[self.state], where, f"the slot is {self.state.value}")
-        self.state = following
+        next_state = SLOT[self.state].get(action)
+        if next_state is None:
+            raise LocalProtocolError(_ERROR_CODE_BY_STATE[self.state], where, f"the slot is {self.state.value}")
+        self.state = next_state
 
     @property
     def key(self) -> Key:
@@ -80,7 +83,7 @@ class Slot:
         return self.generation - self.opened_generation
 
     def next_generation(self) -> int:
-        """The generation that follows. Raises GENERATION_EXHAUSTED at the limit."""
+        """Return the next generation's number. Raises GENERATION_EXHAUSTED at the limit."""
         require(self.generation < GENERATION_MAX, ErrorCode.GENERATION_EXHAUSTED, "slot", "reconnect")
         return self.generation + 1
 
@@ -124,7 +127,7 @@ class VerifierSlot(Slot):
 class DrafterSlot(Slot):
     """The drafter's slot, with what it knows of the tokens, and its preallocated reply frames.
 
-    - ``digest`` is the running hash of the tokens before ``context_end``, or None if those are unknown.
+    - ``digest`` is the running hash of the tokens before ``context_end``, or None if these tokens are unknown.
     - ``known_tokens`` are the committed tokens from there on, and ``drafted`` the tokens of the last reply.
     - ``reply_storage`` is the memory of ``reply_frames``, the last reply.
     - ``reply_rows`` has reusable ROW frames for each depth. ``stored_rows`` are the frames now in the storage.
@@ -196,15 +199,15 @@ def check_step(slot: Slot, item: StepItem, terms: Negotiated) -> None:
 def check_commit(slot: Slot, accepted_count: int, token: int, following: StepItem | None) -> None:
     """Require that a commit reports the last answered round once, and agrees with the ``following`` STEP item."""
     where = "COMMIT" if following is None else "STEP"
-    last = slot.item
-    if last is None or not slot.replied or slot.committed:
+    last_item = slot.item
+    if last_item is None or not slot.replied or slot.committed:
         raise LocalProtocolError(ErrorCode.COMMIT_MISMATCH, f"{where}.accepted_count", "no round awaits a commit")
-    if accepted_count > last.depth:
+    if accepted_count > last_item.depth:
         raise LocalProtocolError(ErrorCode.COMMIT_MISMATCH, f"{where}.accepted_count", "more than the depth")
     if following is not None:
-        position = last.anchor_position + accepted_count + 1
-        ahead = following.anchor_position - position
-        if ahead < 0 or (ahead == 0 and following.anchor_token != token):
+        position = last_item.anchor_position + accepted_count + 1
+        positions_ahead = following.anchor_position - position
+        if positions_ahead < 0 or (positions_ahead == 0 and following.anchor_token != token):
             raise LocalProtocolError(
                 ErrorCode.COMMIT_MISMATCH, "STEP.anchor_position", "the anchor follows what was committed"
             )
@@ -212,9 +215,9 @@ def check_commit(slot: Slot, accepted_count: int, token: int, following: StepIte
 
 def check_taps(taps: Buffer, rows: int, terms: Negotiated, where: str) -> None:
     """Require that ``taps`` holds exactly ``rows`` rows."""
-    expected = rows * terms.tap_row_bytes
-    if len(taps) != expected:
-        raise LocalProtocolError(ErrorCode.WRONG_SIZE, f"{where}.taps", f"{rows} rows are {expected} bytes")
+    expected_bytes = rows * terms.tap_row_bytes
+    if len(taps) != expected_bytes:
+        raise LocalProtocolError(ErrorCode.WRONG_SIZE, f"{where}.taps", f"{rows} rows are {expected_bytes} bytes")
 
 
 def checked_tokens(token_ids: Buffer, rows: int, terms: Negotiated, where: str) -> tuple[int, ...]:

@@ -2,8 +2,8 @@
 
 All *blocks* are allocated when the connection is accepted, at the size of the largest reply. Each round of drafting
 *leases* a block under its key (slot, generation, round). The block is free again when its last consumer has released
-it. If a round fails while a transport may still write into its block, that is *quarantined*, and not leased again until
-the transport has stopped.
+it. If a round fails while a transport may still write into its block, the block is *quarantined*: it is not leased
+again until the transport has stopped.
 """
 
 from collections.abc import Callable
@@ -98,14 +98,14 @@ class Lease:
         self._clear()
 
     def _move(self, action: str) -> None:
-        following = LEASE[self.state].get(action)
-        if following is None:
+        next_state = LEASE[self.state].get(action)
+        if next_state is None:
             raise LocalProtocolError(
                 ErrorCode.STAGING_EXHAUSTED,
                 f"lease.{action}",
                 f"not allowed while the lease is {self.state.value}",
             )
-        self.state = following
+        self.state = next_state
 
     def _clear(self) -> None:
         self.key = None
@@ -116,7 +116,8 @@ class Lease:
 class Staging:
     """A fixed set of blocks of ``block_bytes`` each.
 
-    ``allocate(bytes)`` returns zeroed writable memory once; a caller passes page-locked memory where it can.
+    There are ``lease_count`` blocks. ``allocate(bytes)`` is called once, and returns zeroed writable memory for all of
+    them. A caller passes page-locked memory where it can.
     """
 
     def __init__(self, lease_count: int, block_bytes: int, allocate: Callable[[int], Buffer] = aligned_memory) -> None:
@@ -129,14 +130,14 @@ class Staging:
         """Count the blocks in ``state``."""
         return sum([lease.state is state for lease in self.leases])
 
-    def has_free(self, wanted: int) -> bool:
-        """Return whether ``wanted`` blocks are free. It stops early, because there are many blocks."""
+    def has_free(self, block_count: int) -> bool:
+        """Return whether ``block_count`` blocks are free. It stops early, because there are many blocks."""
         for lease in self.leases:
-            if wanted <= 0:
+            if block_count <= 0:
                 break
             if lease.state is LeaseState.FREE:
-                wanted -= 1
-        return wanted <= 0
+                block_count -= 1
+        return block_count <= 0
 
     def take(self, key: Key, layout: ReplyLayout) -> Lease:
         """Lease a free block.

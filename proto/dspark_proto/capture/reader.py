@@ -30,7 +30,7 @@ class CaptureReader:
     """
 
     def __init__(self, path: Path) -> None:
-        self._size = path.stat().st_size
+        self._file_bytes = path.stat().st_size
         self._file = path.open("rb")
         self.ending = ""
         try:
@@ -48,22 +48,25 @@ class CaptureReader:
             yield entry
 
     def _next(self) -> Entry | None:
-        start = self._file.tell()
-        left = self._size - start
-        if left < ENTRY_BYTES:
-            self.ending = f"a torn record of {left} bytes at offset {start}" if left else ""
+        """Read the next record. Return None at the end of the file, or after setting ``ending`` for a bad record."""
+        record_offset = self._file.tell()
+        remaining_bytes = self._file_bytes - record_offset
+        if remaining_bytes < ENTRY_BYTES:
+            self.ending = (
+                f"a torn record of {remaining_bytes} bytes at offset {record_offset}" if remaining_bytes else ""
+            )
             return None
         try:
             head = read_entry_head(self._file.read(ENTRY_BYTES))
         except CaptureError as error:
-            self.ending = f"{error} at offset {start}"
+            self.ending = f"{error} at offset {record_offset}"
             return None
-        if head.length > left - ENTRY_BYTES:
-            self.ending = f"a torn record of {left} bytes at offset {start}"
+        if head.length > remaining_bytes - ENTRY_BYTES:
+            self.ending = f"a torn record of {remaining_bytes} bytes at offset {record_offset}"
             return None
         content = self._file.read(head.length)
         if crc32c(content) != head.content_crc:
-            self.ending = f"the content of a record is damaged at offset {start}"
+            self.ending = f"the content of a record is damaged at offset {record_offset}"
             return None
         return Entry(head.kind, head.direction, head.transport, head.t_ns, head.connection, content)
 

@@ -22,7 +22,7 @@ class RecordingClient:
     ) -> None:
         self._inner = inner
         self._writer = writer
-        self._transport = transport
+        self._transport_kind = transport
         self._connection = connection
 
     @property
@@ -39,15 +39,15 @@ class RecordingClient:
         sent = self._inner.send(frames, timeout_ms)
         if sent:
             for frame in frames:
-                self._writer.frame(Direction.UP, self._transport, self._connection, frame)
+                self._writer.frame(Direction.UP, self._transport_kind, self._connection, frame)
         return sent
 
     def poll(self, timeout_ms: int) -> Sequence[Received]:
         """Record and return the frames that have arrived."""
         frames = self._inner.poll(timeout_ms)
         for frame in frames:
-            whole = bytes(frame) if isinstance(frame, PlacedFrame) else frame
-            self._writer.frame(Direction.DOWN, self._transport, self._connection, whole)
+            frame_bytes = bytes(frame) if isinstance(frame, PlacedFrame) else frame
+            self._writer.frame(Direction.DOWN, self._transport_kind, self._connection, frame_bytes)
         return frames
 
     def close(self) -> None:
@@ -61,7 +61,7 @@ class RecordingServer:
     def __init__(self, inner: ServerTransport, writer: CaptureWriter, transport: TransportKind) -> None:
         self._inner = inner
         self._writer = writer
-        self._transport = transport
+        self._transport_kind = transport
         self.connections: dict[bytes, int] = {}
 
     @property
@@ -74,19 +74,21 @@ class RecordingServer:
         sent = self._inner.send(peer, frames, timeout_ms)
         if sent:
             for frame in frames:
-                self._writer.frame(Direction.DOWN, self._transport, self._number(peer), frame)
+                self._writer.frame(Direction.DOWN, self._transport_kind, self._connection_number(peer), frame)
         return sent
 
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
         """Record and return the frames that have arrived."""
-        arrived = self._inner.poll(timeout_ms)
-        for one in arrived:
-            self._writer.frame(Direction.UP, self._transport, self._number(one.peer), one.frame)
-        return arrived
+        peer_frames = self._inner.poll(timeout_ms)
+        for peer_frame in peer_frames:
+            self._writer.frame(
+                Direction.UP, self._transport_kind, self._connection_number(peer_frame.peer), peer_frame.frame
+            )
+        return peer_frames
 
     def close(self) -> None:
         """Close the inner transport; the writer stays open."""
         self._inner.close()
 
-    def _number(self, peer: bytes) -> int:
+    def _connection_number(self, peer: bytes) -> int:
         return self.connections.setdefault(peer, len(self.connections))

@@ -1,6 +1,7 @@
 """Defines the bytes of a *capture*, a `.dspcap` file of the frames between a verifier and a drafter.
 
-The file is a header, a description, and then records. All integers are little-endian, and all checksums CRC32C.
+The file is a header, a description, and then records, which the code calls *entries*. All integers are little-endian,
+and all checksums are CRC32C.
 
 - Header: magic 8 B | version u16 | zero u16 | description length u32 | its checksum u32 | checksum of these 20 B u32.
 - Description: [clock, start in Unix ns, roles, tool, comment], in the wire protocol's canonical msgpack.
@@ -83,7 +84,7 @@ class Description(Record):
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One record. ``t_ns`` counts from the start of the capture; ``connection`` is a small number."""
+    """One record. ``t_ns`` counts from the start of the capture; ``connection`` tells its connections apart."""
 
     kind: EntryKind
     direction: Direction
@@ -108,9 +109,9 @@ class EntryHead:
 
 def write_header(description: Description) -> bytes:
     """Encode the header and the description."""
-    text = encode_canonical(description.values())
-    head = _HEADER.pack(MAGIC, VERSION, 0, len(text), crc32c(text), 0)[:-_CRC_BYTES]
-    return head + crc32c(head).to_bytes(_CRC_BYTES, "little") + text
+    description_bytes = encode_canonical(description.values())
+    head = _HEADER.pack(MAGIC, VERSION, 0, len(description_bytes), crc32c(description_bytes), 0)[:-_CRC_BYTES]
+    return head + crc32c(head).to_bytes(_CRC_BYTES, "little") + description_bytes
 
 
 def read_header(head: bytes) -> tuple[int, int]:
@@ -141,7 +142,7 @@ def write_entry(
     kind: EntryKind, direction: Direction, transport: TransportKind, t_ns: int, connection: int, content: Buffer
 ) -> bytes:
     """Encode a record with its content. Raises :class:`CaptureError` if a value is too large."""
-    if not (0 <= t_ns <= U64_MAX and 0 <= connection <= U32_MAX and len(content) <= _limit(kind)):
+    if not (0 <= t_ns <= U64_MAX and 0 <= connection <= U32_MAX and len(content) <= _max_content_bytes(kind)):
         raise CaptureError(f"{len(content)} bytes at {t_ns} ns on connection {connection} do not fit into a record")
     head = _ENTRY.pack(_ENTRY_MAGIC, kind, direction, transport, 0, t_ns, connection, len(content), crc32c(content), 0)[
         :-_CRC_BYTES
@@ -155,13 +156,13 @@ def read_entry_head(head: bytes) -> EntryHead:
     if magic != _ENTRY_MAGIC or crc != crc32c(head[:-_CRC_BYTES]) or reserved:
         raise CaptureError("a record is damaged")
     try:
-        known = EntryKind(kind), Direction(direction), TransportKind(transport)
+        enum_fields = EntryKind(kind), Direction(direction), TransportKind(transport)
     except ValueError as error:
         raise CaptureError(f"a record of an unknown sort: {error}") from error
-    if length > _limit(known[0]):
-        raise CaptureError(f"a record claims {length} bytes; at most {_limit(known[0])} are allowed")
-    return EntryHead(*known, t_ns, connection, length, content_crc)
+    if length > _max_content_bytes(enum_fields[0]):
+        raise CaptureError(f"a record claims {length} bytes; at most {_max_content_bytes(enum_fields[0])} are allowed")
+    return EntryHead(*enum_fields, t_ns, connection, length, content_crc)
 
 
-def _limit(kind: EntryKind) -> int:
+def _max_content_bytes(kind: EntryKind) -> int:
     return NOTE_BYTES_MAX if kind is EntryKind.NOTE else FRAME_BYTES_MAX

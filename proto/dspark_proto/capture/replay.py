@@ -57,7 +57,8 @@ class LiveDrafter:
 class Report:
     """The outcome of a replay.
 
-    ``identical`` counts the answers with the same bytes, and ``equivalent`` those that differ only as the spec allows.
+    ``sent`` counts the frames sent, and ``retries`` the replies to repeated STEPs. ``identical`` counts the answers
+    with the captured bytes, and ``equivalent`` the answers that differ only as the spec allows.
     """
 
     sent: int = 0
@@ -69,19 +70,22 @@ class Report:
     @property
     def faults(self) -> list[Difference]:
         """Differences that break a requirement."""
-        return [one for one in self.differences if one.is_fault]
+        return [difference for difference in self.differences if difference.is_fault]
 
 
 def replay(entries: Iterable[Entry], target: ReplayTarget, timeout_ms: int = 2000, same_rows: bool = False) -> Report:
-    """Replay the verifier's frames among ``entries``, of one connection, against ``target``."""
+    """Replay the verifier's frames among ``entries``, of one connection, against ``target``.
+
+    ``timeout_ms`` bounds the wait for each answer. ``same_rows`` requires the same drafts as in the capture.
+    """
     run = _Run(target, timeout_ms, same_rows)
-    captured = AnswerBuilder()
+    answer_builder = AnswerBuilder()
     for entry in entries:
         if entry.kind is not EntryKind.FRAME:
             continue
         if entry.direction is Direction.UP:
             run.send(entry.content)
-        elif (answer := captured.take(entry.content)) is not None:
+        elif (answer := answer_builder.take(entry.content)) is not None:
             run.expect(answer)
     run.finish()
     return run.report
@@ -105,7 +109,7 @@ class _Run:
         self._unmatched: dict[Identity, list[Answer]] = defaultdict(list)
         self._first_replies: dict[Key, Answer] = {}
         self._steps: Counter[bytes] = Counter()
-        self._retried: Counter[Key] = Counter()
+        self._retry_counts: Counter[Key] = Counter()
         self.report = Report()
 
     def send(self, frame: bytes) -> None:
@@ -122,32 +126,32 @@ class _Run:
             self._steps.clear()
         elif isinstance(message, Step):
             if self._steps[frame]:
-                self._retried.update(Key(item.slot, item.generation, item.round) for item in message.items)
+                self._retry_counts.update(Key(item.slot, item.generation, item.round) for item in message.items)
             self._steps[frame] += 1
 
     def expect(self, expected: Answer) -> None:
         """Wait for the answer to the same request as ``expected``, and compare the two."""
-        waiting = self._unmatched[expected.identity]
-        until = time.monotonic() + self._timeout_ms / 1000
-        while not waiting and time.monotonic() < until:
+        candidates = self._unmatched[expected.identity]
+        deadline = time.monotonic() + self._timeout_ms / 1000
+        while not candidates and time.monotonic() < deadline:
             self._collect(_POLL_MS)
-        if not waiting:
-            self._differ(Difference(str(expected), "did not come", "REQ-LIF-1"))
+        if not candidates:
+            self._add_difference(Difference(str(expected), "did not come", "REQ-LIF-1"))
             return
-        found = waiting.pop(0)
-        differences = list(compare(expected, found, self._same_rows))
+        actual = candidates.pop(0)
+        differences = list(compare(expected, actual, self._same_rows))
         self.report.differences += differences
-        if expected.frames == found.frames:
+        if expected.frames == actual.frames:
             self.report.identical += 1
-        elif not any(one.is_fault for one in differences):
+        elif not any(difference.is_fault for difference in differences):
             self.report.equivalent += 1
 
     def finish(self) -> None:
-        """Report the answers that are not in the capture. Of those, only ERROR and REJECT count as faults."""
+        """Report the answers that are not in the capture. Only an ERROR or a REJECT counts as a fault."""
         self._collect(_LINGER_MS)
         for answers in self._unmatched.values():
             for answer in answers:
-                self._differ(Difference(str(answer), "is not in the capture", _unasked(answer)))
+                self._add_difference(Difference(str(answer), "is not in the capture", _broken_requirement(answer)))
 
     def _collect(self, timeout_ms: int) -> None:
         for frame in self._target.receive(timeout_ms):
@@ -161,14 +165,15 @@ class _Run:
         if answer.name != "reply":
             return
         first = self._first_replies.setdefault(answer.key, answer)
-        if first is not answer and self._retried[answer.key]:
+        if first is not answer and self._retry_counts[answer.key]:
             self.report.retries += 1
             if first.frames != answer.frames:
-                self._differ(Difference(str(answer), "the retry got other bytes", "REQ-STP-7"))
+                self._add_difference(Difference(str(answer), "the retry got other bytes", "REQ-STP-7"))
 
-    def _differ(self, difference: Difference) -> None:
+    def _add_difference(self, difference: Difference) -> None:
         self.report.differences.append(difference)
 
 
-def _unasked(answer: Answer) -> str:
+def _broken_requirement(answer: Answer) -> str:
+    """Return the requirement that an answer breaks by not being in the capture, or an empty string."""
     return "REQ-ERR-2" if answer.name in ("ERROR", "REJECT") else ""

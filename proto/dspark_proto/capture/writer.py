@@ -42,10 +42,10 @@ class CaptureWriter:
         max_bytes: int = CAPTURE_BYTES_MAX,
     ) -> None:
         header = write_header(Description(start_unix_ns=time.time_ns(), tool=tool, comment=comment))
-        self._file = system.open_private(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND)
+        self._descriptor = system.open_private(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND)
         self._clock = clock
         self._start_ns = clock()
-        self._room_bytes = max_bytes
+        self._remaining_bytes = max_bytes
         self.entries = 0
         self.dropped = 0
         self._append(header)
@@ -63,23 +63,23 @@ class CaptureWriter:
         self, kind: EntryKind, direction: Direction, transport: TransportKind, connection: int, content: Buffer
     ) -> None:
         entry = write_entry(kind, direction, transport, self._clock() - self._start_ns, connection, content)
-        if len(entry) > self._room_bytes:
+        if len(entry) > self._remaining_bytes:
             self.dropped += 1
             return
         self._append(entry)
         self.entries += 1
 
     def _append(self, data: bytes) -> None:
-        self._room_bytes -= len(data)
+        self._remaining_bytes -= len(data)
         rest = memoryview(data)
         while rest:
-            rest = rest[os.write(self._file, rest) :]
+            rest = rest[os.write(self._descriptor, rest) :]
 
     def close(self) -> None:
         """Close the file; a second call does nothing."""
-        if self._file >= 0:
-            os.close(self._file)
-            self._file = -1
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+            self._descriptor = -1
 
     def __enter__(self) -> Self:
         return self

@@ -44,7 +44,7 @@ NOT_DYADIC: Final = "NOT_DYADIC"
 REFUSED: Final = "REFUSED"
 BAD_REQUEST: Final = "BAD_REQUEST"
 
-_TABLES: Final[dict[str, tuple[type[Enum], Any]]] = {
+_STATE_TABLES: Final[dict[str, tuple[type[Enum], Any]]] = {
     "verifier": (VerifierState, VERIFIER_CONNECTION),
     "drafter": (DrafterState, DRAFTER_CONNECTION),
     "slot": (SlotState, SLOT),
@@ -59,12 +59,12 @@ def answer(request: Object) -> Answer:
     try:
         return operation(request)
     except ProtocolError as error:
-        return _refused(error.code.name, error.scope)
+        return _error_answer(error.code.name, error.scope)
     except (KeyError, ValueError, TypeError, OverflowError, RecursionError, struct_error) as error:
         return {"error_code": BAD_REQUEST, "scope": Scope.FRAME.name, "detail": type(error).__name__}
 
 
-def _refused(code: str, scope: Scope) -> Answer:
+def _error_answer(code: str, scope: Scope) -> Answer:
     return {"error_code": code, "scope": scope.name}
 
 
@@ -77,13 +77,13 @@ def _decode(request: Object) -> Answer:
         "control": as_json(frame.message.values()),
         "bodies_hex": [body.hex() for body in frame.bodies],
     }
-    again = encode_frame(frame.message, prefix.key, frame.bodies)
-    return {"ok": True, "value": value, "canonical_hex": again.hex()}
+    reencoded = encode_frame(frame.message, prefix.key, frame.bodies)
+    return {"ok": True, "value": value, "canonical_hex": reencoded.hex()}
 
 
 def _encode(request: Object) -> Answer:
-    kind = MESSAGES[MessageType[request["type"]]]
-    message = kind.from_values(from_json(request["control"]))
+    message_class = MESSAGES[MessageType[request["type"]]]
+    message = message_class.from_values(from_json(request["control"]))
     slot, generation, round_ = request["key"]
     bodies = [bytes.fromhex(body) for body in request["bodies_hex"]]
     frame = encode_frame(message, Key(slot, generation, round_), bodies)
@@ -108,33 +108,33 @@ def _validate_row(request: Object) -> Answer:
         raise ValueError("depth or support")
     layout = ReplyLayout(request["depth"], support, 0 if support else vocab_size)
     if len(block) != layout.total_bytes:
-        return _refused("WRONG_SIZE", Scope.FRAME)
+        return _error_answer("WRONG_SIZE", Scope.FRAME)
     records = check_reply(memoryview(block), layout, vocab_size)
     if row_fault(block, layout, vocab_size):
-        return _refused(NOT_DYADIC, Scope.ROUND)
+        return _error_answer(NOT_DYADIC, Scope.ROUND)
     value = {name: list(column) for name, column in records._asdict().items()}
     return {"ok": True, "value": value}
 
 
 def _state_step(request: Object) -> Answer:
-    states, table = _TABLES[request["table"]]
-    following = table[states(request["state"])].get(request["action"])
-    if following is None:
-        return _refused(REFUSED, Scope.FRAME)
-    return {"ok": True, "value": {"state": following.value}}
+    state_enum, table = _STATE_TABLES[request["table"]]
+    next_state = table[state_enum(request["state"])].get(request["action"])
+    if next_state is None:
+        return _error_answer(REFUSED, Scope.FRAME)
+    return {"ok": True, "value": {"state": next_state.value}}
 
 
 def _prove(request: Object) -> Answer:
-    blocks = {name: bytes.fromhex(request[f"{name}_hex"]) for name in ("hello", "accept")}
-    secret, binding, nonce, drafter_nonce = (
+    controls = {name: bytes.fromhex(request[f"{name}_hex"]) for name in ("hello", "accept")}
+    secret, binding, verifier_nonce, drafter_nonce = (
         bytes.fromhex(request[f"{name}_hex"]) for name in ("secret", "binding", "verifier_nonce", "drafter_nonce")
     )
-    authentication = Authentication(secret, lambda: nonce, binding)
-    hello = replace(Hello.from_values(decode_canonical(blocks["hello"])), auth=authentication.nonce())
+    authentication = Authentication(secret, lambda: verifier_nonce, binding)
+    hello = replace(Hello.from_values(decode_canonical(controls["hello"])), auth=authentication.nonce())
     if request["role"] == "verifier":
         proof = authentication.proven(hello, drafter_nonce).auth[AUTH_NONCE_BYTES:]
     else:
-        accept = Accept.from_values(decode_canonical(blocks["accept"]))
+        accept = Accept.from_values(decode_canonical(controls["accept"]))
         proof = authentication.sealed(accept, hello, drafter_nonce).auth
     return {"ok": True, "value": {"proof_hex": proof.hex()}}
 
@@ -143,7 +143,7 @@ def as_json(value: Value) -> Any:
     """Convert a control value to JSON, with bytes as ``{"hex": ...}``."""
     if isinstance(value, bytes):
         return {"hex": value.hex()}
-    return [as_json(one) for one in value] if isinstance(value, list) else value
+    return [as_json(item) for item in value] if isinstance(value, list) else value
 
 
 def from_json(value: Any) -> Value:
@@ -151,7 +151,7 @@ def from_json(value: Any) -> Value:
     if isinstance(value, dict):
         return bytes.fromhex(value["hex"])
     if isinstance(value, list):
-        return [from_json(one) for one in value]
+        return [from_json(item) for item in value]
     if type(value) in (int, str):
         return cast(Value, value)
     raise ValueError("control holds integers, strings, byte strings and lists")

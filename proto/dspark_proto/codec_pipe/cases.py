@@ -37,15 +37,15 @@ def load_cases(directory: Path) -> list[PipeCase]:
         if path.name == SCHEMA_NAME:
             continue
         document = json.loads(path.read_text("utf-8"))
-        make = _SUITES.get(document["suite"])
-        if make is None:
+        make_cases = _SUITES.get(document["suite"])
+        if make_cases is None:
             raise ValueError(f"{path.name}: the suite {document['suite']!r} is not known to this runner")
         for vector in document["vectors"]:
-            cases.extend(make(vector))
+            cases.extend(make_cases(vector))
     return cases
 
 
-def _frames(vector: Any) -> Iterator[PipeCase]:
+def _frame_cases(vector: Any) -> Iterator[PipeCase]:
     value = {name: vector[name] for name in ("type", "key", "control", "bodies_hex")}
     frame_hex = vector["frame_hex"]
     decoded = {"ok": True, "value": value, "canonical_hex": frame_hex}
@@ -53,8 +53,8 @@ def _frames(vector: Any) -> Iterator[PipeCase]:
     yield _case(vector, "/encode", {"op": "encode", **value}, {"ok": True, "canonical_hex": frame_hex})
 
 
-def _refusals(vector: Any) -> Iterator[PipeCase]:
-    yield _case(vector, "", {"op": "decode", "hex": vector["frame_hex"]}, _refusal(vector["error"]))
+def _refusal_cases(vector: Any) -> Iterator[PipeCase]:
+    yield _case(vector, "", {"op": "decode", "hex": vector["frame_hex"]}, _error_answer(vector["error"]))
 
 
 def _digests(vector: Any) -> Iterator[PipeCase]:
@@ -62,7 +62,7 @@ def _digests(vector: Any) -> Iterator[PipeCase]:
     yield _case(vector, "", {"op": "digest", "tokens": vector["tokens"]}, expected)
 
 
-def _checksums(vector: Any) -> Iterator[PipeCase]:
+def _checksum_cases(vector: Any) -> Iterator[PipeCase]:
     for kind in Checksum:
         name = kind.name.lower()
         expected = {"ok": True, "value": {"checksum_hex": vector[f"{name}_hex"]}}
@@ -71,26 +71,26 @@ def _checksums(vector: Any) -> Iterator[PipeCase]:
 
 def _rows(vector: Any) -> Iterator[PipeCase]:
     request = {name: vector[name] for name in ("depth", "support", "vocab_size")}
-    yield _case(vector, "", {"op": "validate_row", "hex": vector["block_hex"], **request}, _outcome(vector))
+    yield _case(vector, "", {"op": "validate_row", "hex": vector["block_hex"], **request}, _expected_answer(vector))
 
 
-def _states(vector: Any) -> Iterator[PipeCase]:
+def _state_cases(vector: Any) -> Iterator[PipeCase]:
     request = {name: vector[name] for name in ("table", "state", "action")}
-    yield _case(vector, "", {"op": "state_step", **request}, _outcome(vector))
+    yield _case(vector, "", {"op": "state_step", **request}, _expected_answer(vector))
 
 
-def _auth(vector: Any) -> Iterator[PipeCase]:
+def _auth_cases(vector: Any) -> Iterator[PipeCase]:
     names = ("role", "secret_hex", "binding_hex", "verifier_nonce_hex", "drafter_nonce_hex", "hello_hex", "accept_hex")
     expected = {"ok": True, "value": {"proof_hex": vector["proof_hex"]}}
     yield _case(vector, "", {"op": "prove", **{name: vector[name] for name in names}}, expected)
 
 
-def _outcome(vector: Any) -> Object:
+def _expected_answer(vector: Any) -> Object:
     """Return the expected answer for a vector that has either a value or an error."""
-    return _refusal(vector["error"]) if "error" in vector else {"ok": True, "value": vector["value"]}
+    return _error_answer(vector["error"]) if "error" in vector else {"ok": True, "value": vector["value"]}
 
 
-def _refusal(code: str) -> Object:
+def _error_answer(code: str) -> Object:
     scope = _LOCAL_SCOPES[code] if code in _LOCAL_SCOPES else SCOPES[ErrorCode[code]]
     return {"error_code": code, "scope": scope.name}
 
@@ -100,14 +100,14 @@ def _case(vector: Any, suffix: str, request: Object, expected: Object) -> PipeCa
 
 
 _SUITES: Final[dict[str, Callable[[Any], Iterator[PipeCase]]]] = {
-    "frames": _frames,
-    "without_taps": _frames,
-    "final_norm": _frames,
-    "refusals": _refusals,
+    "frames": _frame_cases,
+    "without_taps": _frame_cases,
+    "final_norm": _frame_cases,
+    "refusals": _refusal_cases,
     "digests": _digests,
-    "checksums": _checksums,
+    "checksums": _checksum_cases,
     "rows": _rows,
-    "states": _states,
-    "auth": _auth,
+    "states": _state_cases,
+    "auth": _auth_cases,
     "join": lambda _: iter(()),  # a codec need not know the join protocol
 }

@@ -18,8 +18,9 @@ from ..buffers import Buffer
 from ..rows import ENTRY_BYTES, RECORD_BYTES, ReplyLayout
 
 MASS: Final = 2**24
+"""The sum of a row's counts, which stands for probability 1."""
 NEGATIVE_ZERO: Final = 0x8000_0000
-_PAIR: Final = Struct("<iI")
+_TOKEN_AND_ENTRIES: Final = Struct("<iI")
 """The first two fields of a row's record: the drafted token, and the number of entries."""
 
 
@@ -35,15 +36,15 @@ class ReadRow:
 def read_rows(block: Buffer, layout: ReplyLayout) -> Iterator[ReadRow]:
     """Yield the rows of a reply's ``block`` (records, ids and q, joined), whose records have been checked."""
     for index in range(layout.depth):
-        token, entries = _PAIR.unpack_from(block, index * RECORD_BYTES)
+        token, entries = _TOKEN_AND_ENTRIES.unpack_from(block, index * RECORD_BYTES)
         if layout.tokens_only:
             yield ReadRow(token, (token,), (MASS,))
             continue
-        _, *ids_span, (q_at, _) = layout.spans(index, 1)
+        _, *ids_span, (q_offset, _) = layout.spans(index, 1)
         ids: Sequence[int] = unpack_from(f"<{entries}i", block, ids_span[0][0]) if ids_span else range(entries)
-        patterns = unpack_from(f"<{entries}I", block, q_at)
-        counts = {bits: _count(bits) for bits in set(patterns)}  # a dense row has few distinct values
-        yield ReadRow(token, ids, tuple(map(counts.__getitem__, patterns)))
+        q_bits = unpack_from(f"<{entries}I", block, q_offset)
+        count_by_bits = {bits: _count(bits) for bits in set(q_bits)}  # a dense row has few distinct values
+        yield ReadRow(token, ids, tuple(map(count_by_bits.__getitem__, q_bits)))
 
 
 def row_fault(block: Buffer, layout: ReplyLayout, vocab_size: int) -> str:
@@ -52,13 +53,15 @@ def row_fault(block: Buffer, layout: ReplyLayout, vocab_size: int) -> str:
     ``block`` is a whole reply, and the numbers of entries in its records must already be in range.
     """
     for index, row in enumerate(read_rows(block, layout)):
-        fault = _padding_fault(block, layout, index, len(row.ids)) or _fault(row, vocab_size, bool(layout.support))
+        fault = _padding_fault(block, layout, index, len(row.ids)) or _distribution_fault(
+            row, vocab_size, bool(layout.support)
+        )
         if fault:
             return f"row {index}: {fault}"
     return ""
 
 
-def _fault(row: ReadRow, vocab_size: int, sparse: bool) -> str:
+def _distribution_fault(row: ReadRow, vocab_size: int, sparse: bool) -> str:
     if sparse and any(not 0 <= token < vocab_size for token in row.ids):
         return "an id is not below the vocabulary size"
     if sparse and any(left >= right for left, right in pairwise(row.ids)):
@@ -69,15 +72,15 @@ def _fault(row: ReadRow, vocab_size: int, sparse: bool) -> str:
         return "an entry has count 0"
     if sum(row.counts) != MASS:
         return "the counts do not sum to 2^24"
-    drafted = row.token in row.ids and row.counts[row.ids.index(row.token)]
-    return "" if drafted else "the drafted token has count 0"
+    drafted_token_count = row.token in row.ids and row.counts[row.ids.index(row.token)]
+    return "" if drafted_token_count else "the drafted token has count 0"
 
 
 def _padding_fault(block: Buffer, layout: ReplyLayout, index: int, entries: int) -> str:
     """Describe the fault if a row's padding has any bit set."""
-    used = entries * ENTRY_BYTES
+    used_bytes = entries * ENTRY_BYTES
     for offset, length in layout.spans(index, 1)[1:]:
-        if any(memoryview(block)[offset + used : offset + length]):
+        if any(memoryview(block)[offset + used_bytes : offset + length]):
             return "an entry beyond the row's entries is not zero"
     return ""
 

@@ -40,10 +40,10 @@ def framed(message: Object) -> bytes:
 
 def message_bytes(length: bytes) -> int:
     """Decode a message's length from its first four bytes. Raises :class:`PipeError` above the limit."""
-    announced = int.from_bytes(length, "little")
-    if announced > MESSAGE_BYTES_MAX:
-        raise PipeError(f"a message claims {announced} bytes; at most {MESSAGE_BYTES_MAX} are allowed")
-    return announced
+    body_bytes = int.from_bytes(length, "little")
+    if body_bytes > MESSAGE_BYTES_MAX:
+        raise PipeError(f"a message claims {body_bytes} bytes; at most {MESSAGE_BYTES_MAX} are allowed")
+    return body_bytes
 
 
 def parsed(data: bytes) -> Object:
@@ -59,11 +59,11 @@ def parsed(data: bytes) -> Object:
 
 def read_message(stream: BinaryIO) -> Object | None:
     """Read the next message, or return None at the end of the stream. Raises :class:`PipeError`."""
-    length = stream.read(LENGTH_BYTES)
-    if not length:
+    length_prefix = stream.read(LENGTH_BYTES)
+    if not length_prefix:
         return None
-    wanted = message_bytes(length) if len(length) == LENGTH_BYTES else 0
-    data = stream.read(wanted)
-    if len(length) < LENGTH_BYTES or len(data) < wanted:
+    body_bytes = message_bytes(length_prefix) if len(length_prefix) == LENGTH_BYTES else 0
+    data = stream.read(body_bytes)
+    if len(length_prefix) < LENGTH_BYTES or len(data) < body_bytes:
         raise PipeError("the stream ends inside a message")
     return parsed(data)

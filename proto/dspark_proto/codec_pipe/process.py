@@ -58,10 +58,10 @@ class PipeProcess:
         self._stderr.truncate()
         try:
             process = self._running()
-            until = time.monotonic() + timeout_s
-            self._write(process, framed(request), until)
-            length = message_bytes(self._read(process, LENGTH_BYTES, until))
-            return parsed(self._read(process, length, until))
+            deadline = time.monotonic() + timeout_s
+            self._write(process, framed(request), deadline)
+            length = message_bytes(self._read(process, LENGTH_BYTES, deadline))
+            return parsed(self._read(process, length, deadline))
         except PipeError as error:
             self.stop()
             raise TesteeError(CodecPipeFailure.NONSENSE, str(error)) from error
@@ -82,38 +82,38 @@ class PipeProcess:
             os.set_blocking(self._process.stdin.fileno(), False)
         return self._process
 
-    def _write(self, process: subprocess.Popen[bytes], data: bytes, until: float) -> None:
+    def _write(self, process: subprocess.Popen[bytes], data: bytes, deadline: float) -> None:
         assert process.stdin is not None
         rest = memoryview(data)
         while rest:
-            self._wait(process, process.stdin.fileno(), selectors.EVENT_WRITE, until)
+            self._wait(process, process.stdin.fileno(), selectors.EVENT_WRITE, deadline)
             try:
                 rest = rest[os.write(process.stdin.fileno(), rest) :]
             except BlockingIOError:
                 continue
             except BrokenPipeError:
-                raise self._died(process) from None
+                raise self._closed_pipe_error(process) from None
 
-    def _read(self, process: subprocess.Popen[bytes], wanted: int, until: float) -> bytes:
-        """Read exactly ``wanted`` bytes. Memory grows as they arrive, and not by the announced length."""
+    def _read(self, process: subprocess.Popen[bytes], byte_count: int, deadline: float) -> bytes:
+        """Read exactly ``byte_count`` bytes. Memory grows as they arrive, and not by the announced length."""
         assert process.stdout is not None
         data = bytearray()
-        while len(data) < wanted:
-            self._wait(process, process.stdout.fileno(), selectors.EVENT_READ, until)
-            chunk = os.read(process.stdout.fileno(), min(_CHUNK_BYTES, wanted - len(data)))
+        while len(data) < byte_count:
+            self._wait(process, process.stdout.fileno(), selectors.EVENT_READ, deadline)
+            chunk = os.read(process.stdout.fileno(), min(_CHUNK_BYTES, byte_count - len(data)))
             if not chunk:
-                raise self._died(process)
+                raise self._closed_pipe_error(process)
             data += chunk
         return bytes(data)
 
     @staticmethod
-    def _wait(process: subprocess.Popen[bytes], descriptor: int, event: int, until: float) -> None:
+    def _wait(process: subprocess.Popen[bytes], descriptor: int, event: int, deadline: float) -> None:
         with selectors.DefaultSelector() as selector:
             selector.register(descriptor, event)
-            if not selector.select(max(0.0, until - time.monotonic())):
+            if not selector.select(max(0.0, deadline - time.monotonic())):
                 raise TesteeError(CodecPipeFailure.TIMEOUT, f"process {process.pid} did not answer in time")
 
-    def _died(self, process: subprocess.Popen[bytes]) -> TesteeError:
+    def _closed_pipe_error(self, process: subprocess.Popen[bytes]) -> TesteeError:
         """Return the error for a closed pipe, with the exit code if the process ends soon."""
         try:
             code = process.wait(5.0)

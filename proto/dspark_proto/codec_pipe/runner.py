@@ -18,7 +18,7 @@ from .process import CodecPipeFailure, PipeProcess, TesteeError
 SILENT_REQUESTS_MAX: Final = 3
 SECOND_WAIT: Final = 4
 """The factor on the timeout for a second attempt, since a busy machine may have caused the first timeout."""
-_SHOWN: Final = 160
+_MAX_VALUE_CHARS: Final = 160
 """The most characters of a value in a failure message."""
 
 
@@ -70,24 +70,26 @@ def run_vectors(command: Sequence[str], directory: Path, timeout_s: float = 5.0)
 
 def judge(command: Sequence[str], cases: Iterable[PipeCase], timeout_s: float) -> Iterator[Judgement]:
     """Yield the verdict on each of ``cases`` as soon as it is known."""
-    silent = 0
-    gone: Judgement | None = None
+    unanswered_in_a_row = 0
+    fatal_judgement: Judgement | None = None
     with PipeProcess(command) as testee:
         for case in cases:
-            if gone is not None:
-                yield Judgement(case, gone.verdict, "not asked: " + gone.detail)
+            if fatal_judgement is not None:
+                yield Judgement(case, fatal_judgement.verdict, "not asked: " + fatal_judgement.detail)
                 continue
-            found = _ask(testee, case, timeout_s)
-            if found.verdict is Verdict.TIMEOUT and not silent:
-                found = _ask(testee, case, SECOND_WAIT * timeout_s)
-            yield replace(found, stderr=testee.stderr())
-            silent = silent + 1 if found.verdict in (Verdict.TIMEOUT, Verdict.CRASHED) else 0
-            exited = found.verdict is Verdict.UNSUPPORTED and found.detail != _UNSUPPORTED
-            if exited or silent >= SILENT_REQUESTS_MAX:
-                gone = found
+            judgement = _ask(testee, case, timeout_s)
+            if judgement.verdict is Verdict.TIMEOUT and not unanswered_in_a_row:
+                judgement = _ask(testee, case, SECOND_WAIT * timeout_s)
+            yield replace(judgement, stderr=testee.stderr())
+            unanswered_in_a_row = (
+                unanswered_in_a_row + 1 if judgement.verdict in (Verdict.TIMEOUT, Verdict.CRASHED) else 0
+            )
+            exited = judgement.verdict is Verdict.UNSUPPORTED and judgement.detail != _UNSUPPORTED_DETAIL
+            if exited or unanswered_in_a_row >= SILENT_REQUESTS_MAX:
+                fatal_judgement = judgement
 
 
-_UNSUPPORTED: Final = "the testee does not know the operation"
+_UNSUPPORTED_DETAIL: Final = "the testee does not know the operation"
 
 
 def _ask(testee: PipeProcess, case: PipeCase, timeout_s: float) -> Judgement:
@@ -96,31 +98,31 @@ def _ask(testee: PipeProcess, case: PipeCase, timeout_s: float) -> Judgement:
     except TesteeError as error:
         return Judgement(case, _VERDICTS[error.failure], str(error))
     if answer.get("unsupported"):
-        return Judgement(case, Verdict.UNSUPPORTED, _UNSUPPORTED)
-    wrong = differences(case.expected, answer)
-    return Judgement(case, Verdict.FAILED if wrong else Verdict.PASSED, wrong)
+        return Judgement(case, Verdict.UNSUPPORTED, _UNSUPPORTED_DETAIL)
+    difference = differences(case.expected, answer)
+    return Judgement(case, Verdict.FAILED if difference else Verdict.PASSED, difference)
 
 
 def differences(expected: Object, answer: Object) -> str:
     """Describe the first expected key that ``answer`` gets wrong, or return an empty string."""
     for name, value in expected.items():
         if name not in answer or not _same(value, answer[name]):
-            got = _short(answer[name]) if name in answer else _short(answer)
-            return f"{name} should be {_short(value)}, the answer was {got}"
+            got = _truncated_repr(answer[name]) if name in answer else _truncated_repr(answer)
+            return f"{name} should be {_truncated_repr(value)}, the answer was {got}"
     return ""
 
 
-def _same(expected: Any, found: Any) -> bool:
+def _same(expected: Any, actual: Any) -> bool:
     """Compare values with their types, so that neither 1.0 nor true passes for 1."""
-    if type(expected) is not type(found):
+    if type(expected) is not type(actual):
         return False
     if isinstance(expected, dict):
-        return expected.keys() <= found.keys() and all(_same(one, found[name]) for name, one in expected.items())
+        return expected.keys() <= actual.keys() and all(_same(value, actual[name]) for name, value in expected.items())
     if isinstance(expected, list):
-        return len(expected) == len(found) and all(map(_same, expected, found, strict=True))
-    return bool(expected == found)
+        return len(expected) == len(actual) and all(map(_same, expected, actual, strict=True))
+    return bool(expected == actual)
 
 
-def _short(value: Any) -> str:
+def _truncated_repr(value: Any) -> str:
     text = ascii(value)
-    return text if len(text) <= _SHOWN else text[:_SHOWN] + "..."
+    return text if len(text) <= _MAX_VALUE_CHARS else text[:_MAX_VALUE_CHARS] + "..."

@@ -26,7 +26,7 @@ class Codec(Protocol):
     """A decoder under test."""
 
     def decode(self, frame: bytes) -> CodecAnswer:
-        """Decode one whole frame, and encode what was found."""
+        """Decode one whole frame, and encode the result again."""
 
 
 class ReferenceCodec:
@@ -35,10 +35,10 @@ class ReferenceCodec:
     def decode(self, frame: bytes) -> CodecAnswer:
         """Decode one whole frame with this package's codec, and encode the result again."""
         try:
-            found = decode_frame(frame)
+            decoded = decode_frame(frame)
         except ProtocolError as error:
             return CodecAnswer(error.code)
-        return CodecAnswer(None, bytes(encode_frame(found.message, found.prefix.key, found.bodies)))
+        return CodecAnswer(None, bytes(encode_frame(decoded.message, decoded.prefix.key, decoded.bodies)))
 
 
 class CodecUnderTest(Remarks):
@@ -51,10 +51,10 @@ class CodecUnderTest(Remarks):
         """The decoder must refuse ``frame`` with one of ``codes``."""
         answer = self._decode(bytes(frame))
         if answer.code not in codes:
-            wanted = " or ".join(code.name for code in codes)
+            expected_codes = " or ".join(code.name for code in codes)
             if answer.code is None:
-                raise Unmet(wanted, "an accepted frame", actual_frame=bytes(frame))
-            raise WrongCode(wanted, answer.code.name, actual_frame=bytes(frame))
+                raise Unmet(expected_codes, "an accepted frame", actual_frame=bytes(frame))
+            raise WrongCode(expected_codes, answer.code.name, actual_frame=bytes(frame))
         self.refused = True
 
     def accepts(self, frame: Buffer, encoded: Buffer | None = None) -> None:
@@ -62,9 +62,9 @@ class CodecUnderTest(Remarks):
         answer = self._decode(bytes(frame))
         if answer.code is not None:
             raise Unmet("an accepted frame", answer.code.name, actual_frame=bytes(frame))
-        wanted = bytes(frame if encoded is None else encoded)
-        if answer.encoded != wanted:
-            raise Unmet("the same bytes from an encoder", "other bytes", wanted, answer.encoded)
+        expected_bytes = bytes(frame if encoded is None else encoded)
+        if answer.encoded != expected_bytes:
+            raise Unmet("the same bytes from an encoder", "other bytes", expected_bytes, answer.encoded)
 
     def _decode(self, frame: bytes) -> CodecAnswer:
         try:

@@ -52,7 +52,7 @@ CONCURRENT_MS = 20
 """The longest time between the STEPs of two slots that still count as concurrent."""
 HELLO_MS = 15_000
 _ATTEMPTS = 4
-_TOLERATED = frozenset({ErrorCode.DUPLICATE, ErrorCode.HELLO_REQUIRED})
+_TOLERATED_CODES = frozenset({ErrorCode.DUPLICATE, ErrorCode.HELLO_REQUIRED})
 """The refusals that are no fault: a verifier may retry, and may send frames before it learns of a restart."""
 
 
@@ -134,7 +134,8 @@ class StandInDrafter:
     """The simulated drafter process, which accepts the connection, restarts, and validates every frame.
 
     ``steps`` holds the unanswered STEP items, ``replied`` each slot's answered round, and ``outcomes`` what the testee
-    did with those rounds. ``left`` is true once the testee has abandoned the connection.
+    did with the answered rounds. ``left`` is true once the testee has abandoned the connection. ``log`` holds the
+    frames received since the handshake, and ``step_ms`` is the step deadline that the harness offers.
     """
 
     def __init__(self, wire: DrafterSideTraffic) -> None:
@@ -153,8 +154,8 @@ class StandInDrafter:
         self.steps: list[StepItem] = []
         self.outcomes: dict[Key, VerifierRoundOutcome] = {}
         self.replied: dict[int, Key] = {}
-        self._agreed: dict[str, Any] = {}
-        self._heard = False
+        self._capacity_overrides: dict[str, Any] = {}
+        self._received_since_accept = False
 
     def await_hello(self, timeout_ms: int = HELLO_MS) -> Hello:
         """Wait for the testee's next HELLO. Earlier frames belong to the previous connection, and are skipped."""
@@ -204,8 +205,8 @@ class StandInDrafter:
         ``changes`` overrides the harness's capacities. ``before`` returns frames to send just before the ACCEPT.
         """
         hello = self.hello or self.await_hello()
-        self._agreed = changes
-        self._heard = False
+        self._capacity_overrides = changes
+        self._received_since_accept = False
         self.left = False
         self._book = DrafterConnection(self.parameters(hello, **changes))
         self._greet(self.hello_frame)
@@ -236,7 +237,7 @@ class StandInDrafter:
         """Reconnect as a new drafter process if the testee has abandoned the connection."""
         if self.left:
             self.epoch = next(_EPOCHS)
-            self.connect(**self._agreed)
+            self.connect(**self._capacity_overrides)
 
     @property
     def book(self) -> DrafterConnection:
@@ -247,21 +248,21 @@ class StandInDrafter:
     def pump(self, timeout_ms: int | None = None, what: str = "a frame") -> Frame:
         """Receive, validate and return one frame. Raises :class:`Unmet` if the frame breaks a rule."""
         raw = self._wire.next_raw(timeout_ms, what)
-        before = dict(self.book.counters)
+        old_counters = dict(self.book.counters)
         events = self.book.receive(raw, self.link.clock.now_ns())
         for code in ErrorCode:
-            if self.book.counters[code.counter] != before[code.counter] and code not in _TOLERATED:
+            if self.book.counters[code.counter] != old_counters[code.counter] and code not in _TOLERATED_CODES:
                 raise Unmet("a legal frame", f"one that must be refused with {code.name}", actual_frame=raw)
         frame = decode_frame(raw)
         if isinstance(frame.message, Hello):
             self._on_hello(frame.message, raw)
         else:
-            self._heard = True
+            self._received_since_accept = True
             for event in events:
                 self._on(event)
         outgoing = self.book.frames_to_send()
         if not self.answers_pings:
-            outgoing = [one for one in outgoing if one[6] != MessageType.PONG]
+            outgoing = [pending_frame for pending_frame in outgoing if pending_frame[6] != MessageType.PONG]
         if outgoing:
             self._wire.send(*outgoing)
         self.log.append(frame)
@@ -283,8 +284,8 @@ class StandInDrafter:
         """Take frames for ``ms`` in all, and answer none."""
         end_ns = self.link.clock.now_ns() + ms * NS_PER_MS
         try:
-            while (left := (end_ns - self.link.clock.now_ns()) // NS_PER_MS) > 0:
-                self.pump(left)
+            while (remaining_ms := (end_ns - self.link.clock.now_ns()) // NS_PER_MS) > 0:
+                self.pump(remaining_ms)
         except TimedOut:
             return
 
@@ -304,8 +305,8 @@ class StandInDrafter:
         """
         self.hello = hello
         self.hello_frame = raw
-        if not self._heard:
-            self.connect(**self._agreed)
+        if not self._received_since_accept:
+            self.connect(**self._capacity_overrides)
             return
         self.left = True
         for slot in list(self.replied):
@@ -363,8 +364,8 @@ class ManualContextCredit:
         """Consume ``rows`` of the received context, or all of it. Return the new credit limit, without sending it."""
         if self._peer.left:
             raise Unsupported("patience without credit")
-        arrived = self._peer.book._credit.rows_received - self._peer.book._credit.rows_consumed
-        self._peer.book.context_consumed(arrived if rows is None else min(rows, arrived))
+        unconsumed_rows = self._peer.book._credit.rows_received - self._peer.book._credit.rows_consumed
+        self._peer.book.context_consumed(unconsumed_rows if rows is None else min(rows, unconsumed_rows))
         return self._peer.book._credit.limit()
 
     def starve(self, rows: int) -> None:
@@ -412,9 +413,9 @@ class VerifierUnderTest(Remarks):
     # Answers
 
     def await_step(self, slot: int | None = None) -> StepItem:
-        """Return the next unanswered STEP item of ``slot``, or else the next that ``suits``.
+        """Return the next unanswered STEP item of ``slot``, or without a slot the next that ``suits`` accepts.
 
-        Others get valid replies.
+        The STEP items that are passed over get valid replies.
         """
         for _ in self.wire.until(None, "a STEP"):
             for item in self.peer.steps:
@@ -440,27 +441,32 @@ class VerifierUnderTest(Remarks):
         raise Unsupported("rounds of two slots at a time")
 
     def rows_for(self, item: StepItem, shift: int = 0) -> list[DraftedRow]:
-        """Return valid rows for ``item``, with two entries each unless the slot's support is 1."""
-        vocab_size, support = self._size(item)
+        """Return valid rows for ``item``, with two entries each unless the slot's support is 1.
+
+        ``shift`` is added to the token ids, so that a case can build different rows for the same item.
+        """
+        vocab_size, support = self._vocab_size_and_support(item)
         rows = []
         for index in range(item.depth):
-            low = (item.anchor_position + index + shift) % (vocab_size - 1)
-            one = DraftedRow((low,), (TOTAL,), low)
-            two = DraftedRow((low, low + 1), (TOTAL // 4, TOTAL - TOTAL // 4), low + 1)
-            rows.append(filler(low) if index >= self.real_rows else one if support == 1 else two)
+            low_token = (item.anchor_position + index + shift) % (vocab_size - 1)
+            one_entry_row = DraftedRow((low_token,), (TOTAL,), low_token)
+            two_entry_row = DraftedRow((low_token, low_token + 1), (TOTAL // 4, TOTAL - TOTAL // 4), low_token + 1)
+            rows.append(
+                filler(low_token) if index >= self.real_rows else one_entry_row if support == 1 else two_entry_row
+            )
         return rows
 
     def support_of(self, item: StepItem) -> SupportPolicy:
         """Return the support (entries per row) that the item's slot asked for."""
         return self.peer.book._slots[item.slot].support
 
-    def _size(self, item: StepItem) -> tuple[int, int]:
+    def _vocab_size_and_support(self, item: StepItem) -> tuple[int, int]:
         """Return the vocabulary size and the support of a reply to ``item``."""
         return self.peer.book.parameters.compatibility.vocab_size, int(self.support_of(item))
 
     def honest(self, item: StepItem, rows: Sequence[DraftedRow] | None = None) -> HonestReply:
         """Build a valid reply to ``item``, and record it as sent."""
-        vocab_size, support = self._size(item)
+        vocab_size, support = self._vocab_size_and_support(item)
         rows = rows or self.rows_for(item)
         packed = pack(rows, support, vocab_size)
         confidences = [row.confidence for row in rows]
@@ -489,15 +495,15 @@ class VerifierUnderTest(Remarks):
         Earlier rounds of other slots get valid replies meanwhile, because the verifier may be waiting for them.
         """
         key = Key(item.slot, item.generation, item.round)
-        beside = {one.slot for one in self.peer.steps} - {item.slot}
+        waiting_slots = {other_item.slot for other_item in self.peer.steps} - {item.slot}
         what = "the verifier's next message for the slot"
         for _ in self.wire.until(timeout_ms, what):
             if key in self.peer.outcomes:
                 break
-            for one in [one for one in self.peer.steps if one.slot in beside]:
-                beside.discard(one.slot)
-                self.peer.steps.remove(one)
-                self.answer(one)
+            for other_item in [other_item for other_item in self.peer.steps if other_item.slot in waiting_slots]:
+                waiting_slots.discard(other_item.slot)
+                self.peer.steps.remove(other_item)
+                self.answer(other_item)
             self.peer.pump(timeout_ms, what)
         return self.peer.outcomes[key]
 
@@ -557,7 +563,7 @@ class VerifierUnderTest(Remarks):
     @staticmethod
     def _expect(outcome: VerifierRoundOutcome, *allowed: VerifierRoundOutcome) -> None:
         if outcome not in allowed:
-            raise Unmet("the round " + " or ".join(one.value for one in allowed), outcome.value)
+            raise Unmet("the round " + " or ".join(allowed_outcome.value for allowed_outcome in allowed), outcome.value)
 
     def answers(self, nonce: int) -> None:
         """Require an answer to PING. A testee that has abandoned the connection is reconnected first."""

@@ -27,10 +27,10 @@ HARNESS = Party(b"h" * 32, "harness")
 OFFERED, ASKED = "of-testee", "of-harness"
 """The names of the services that the testee and the harness offer."""
 ENDED: Final = "the end of the attempt or link"
-_TYPES: Final = dict(enumerate(["DATA", "KNOCK", "OFFER", "PROOF", "CONFIRM", "REFUSE"])) | dict(
+_TYPE_NAMES: Final = dict(enumerate(["DATA", "KNOCK", "OFFER", "PROOF", "CONFIRM", "REFUSE"])) | dict(
     enumerate(["HELLO", "TASK", "STATUS", "PING", "PONG", "BYE", "OPEN", "CREDIT", "CLOSE"], 16)
 )
-_BYTES: Final = {name: bytes([number]) for number, name in _TYPES.items()}
+_TYPE_BYTES: Final = {name: bytes([number]) for number, name in _TYPE_NAMES.items()}
 
 
 @dataclass(frozen=True)
@@ -44,29 +44,33 @@ class Joiner:
 
 
 def message(kind: str, **fields: object) -> bytes:
-    return _BYTES[kind] + bytes(msgpack.packb(fields))
+    """Encode a message of the type named ``kind``: its type byte, and then ``fields`` as a msgpack map."""
+    return _TYPE_BYTES[kind] + bytes(msgpack.packb(fields))
 
 
 def data(stream: int, size: int) -> bytes:
-    return _BYTES["DATA"] + stream.to_bytes(4, "little") + bytes(size)
+    """Encode a DATA message of ``size`` zero bytes for the stream with this id."""
+    return _TYPE_BYTES["DATA"] + stream.to_bytes(4, "little") + bytes(size)
 
 
 def read(frame: bytes | None) -> dict[str, Any]:
     """Decode a frame to its fields and its `type`. None stands for a testee that has given up."""
-    return {"type": ENDED} if frame is None else {"type": _TYPES.get(frame[0]), **msgpack.unpackb(frame[1:])}
+    return {"type": ENDED} if frame is None else {"type": _TYPE_NAMES.get(frame[0]), **msgpack.unpackb(frame[1:])}
 
 
 def expect(frame: bytes | None, kind: str, **fields: object) -> dict[str, Any]:
-    found = read(frame)
-    wanted = {"type": kind, **fields}
-    if any(found.get(name) != value for name, value in wanted.items()):
-        raise Unmet(str(wanted), str(found), actual_frame=frame or b"")
-    return found
+    """Decode a frame, require that it has the type ``kind`` and these ``fields``, and return all its fields."""
+    actual = read(frame)
+    expected = {"type": kind, **fields}
+    if any(actual.get(name) != value for name, value in expected.items()):
+        raise Unmet(str(expected), str(actual), actual_frame=frame or b"")
+    return actual
 
 
-def same(found: object, wanted: object, what: str) -> None:
-    if found != wanted:
-        raise Unmet(f"{what}: {wanted}", str(found))
+def same(actual: object, expected: object, what: str) -> None:
+    """Require that the two values are equal. ``what`` names the value in the failure message."""
+    if actual != expected:
+        raise Unmet(f"{what}: {expected}", str(actual))
 
 
 def outcome(step: Callable[..., Any], *arguments: object) -> Any:
@@ -122,8 +126,8 @@ class JoinerUnderTest(Remarks):
         self.told: object = None
         self.count = 0
         self.now_s = 0.0
-        self._heard = 0
-        self.session = self.joiner.session(self._hear, [OFFERED], 0, is_host=self.is_host)
+        self._frames_received = 0
+        self.session = self.joiner.session(self._on_testee_frame, [OFFERED], 0, is_host=self.is_host)
 
     def link(self) -> None:
         """Start a new link, and exchange both HELLOs."""
@@ -133,14 +137,14 @@ class JoinerUnderTest(Remarks):
 
     def takes(self, *messages: bytes) -> None:
         """Send the messages, and require that the link stays open."""
-        for one in messages:
-            if not self._survives(one):
-                raise Unmet("a link that goes on", ENDED, actual_frame=one)
+        for encoded_message in messages:
+            if not self._survives(encoded_message):
+                raise Unmet("a link that goes on", ENDED, actual_frame=encoded_message)
 
-    def refuses(self, one: bytes) -> None:
+    def refuses(self, encoded_message: bytes) -> None:
         """Send a message, and require that the testee ends the link."""
-        if self._survives(one):
-            raise Unmet(ENDED, "a link that goes on", actual_frame=one)
+        if self._survives(encoded_message):
+            raise Unmet(ENDED, "a link that goes on", actual_frame=encoded_message)
 
     def refuses_task(self, task: bytes) -> None:
         """Require the end of the link, or the STATUS `failed`."""
@@ -148,22 +152,25 @@ class JoinerUnderTest(Remarks):
             expect(self.answer(), "STATUS", task=read(task)["number"], phase="failed")
 
     def answer(self) -> bytes:
+        """Remove and return the testee's oldest message in `sent`, which must not be empty."""
         if not self.sent:
             raise Unmet("a message", "none")
         return self.sent.pop(0)
 
     def lasts_until(self, now_s: float) -> bool:
+        """Advance the clock to ``now_s``, and return whether the testee keeps the link open."""
         self.now_s = now_s
         return _result(self.session.tick, now_s) != []
 
-    def _survives(self, one: bytes) -> bool:
-        frame = self.count.to_bytes(4, "little") + one
+    def _survives(self, encoded_message: bytes) -> bool:
+        """Send a message behind its sequence number, and return whether the testee keeps the link open."""
+        frame = self.count.to_bytes(4, "little") + encoded_message
         self.count = self.count + 1
         if result := _result(self.session.receive, frame, self.now_s):
             self.told = result[0]
         return result != []
 
-    def _hear(self, frame: bytes) -> None:
-        same(int.from_bytes(frame[:4], "little"), self._heard, "a frame's count")
-        self._heard += 1
+    def _on_testee_frame(self, frame: bytes) -> None:
+        same(int.from_bytes(frame[:4], "little"), self._frames_received, "a frame's count")
+        self._frames_received += 1
         self.sent.append(frame[4:])

@@ -1,6 +1,6 @@
 """Edits the bytes of a drafter's reply, so that conformance cases and mutants can send invalid rows.
 
-A reply has one row per drafted token. Its *block* is three arrays in a row: a 16-byte record for each row, the rows'
+A reply has one row per drafted token. Its *block* is three consecutive arrays: a 16-byte record for each row, the rows'
 token ids, and their probabilities q. Each q is an integer *count* divided by 2^24.
 
 The record's offsets repeat SPEC.md 7.5, and the rest follows `rows.ReplyLayout`. Nothing here judges a peer.
@@ -48,33 +48,33 @@ class EditableReply:
         """Set the row's CRC."""
         _WORD.pack_into(self.data, row * _RECORD_BYTES + 8, value)
 
-    def _cell(self, offset: int, row: int, column: int) -> int:
+    def _entry_offset(self, offset: int, row: int, column: int) -> int:
         return offset + (row * self.layout.width + column) * 4
 
     def id(self, row: int, column: int) -> int:
         """Return the token id of an entry."""
-        return int(_INT.unpack_from(self.data, self._cell(self.layout.ids_offset, row, column))[0])
+        return int(_INT.unpack_from(self.data, self._entry_offset(self.layout.ids_offset, row, column))[0])
 
     def set_id(self, row: int, column: int, value: int) -> None:
         """Set the token id of an entry."""
-        _INT.pack_into(self.data, self._cell(self.layout.ids_offset, row, column), value)
+        _INT.pack_into(self.data, self._entry_offset(self.layout.ids_offset, row, column), value)
 
     def count(self, row: int, column: int) -> int:
         """Return an entry's q times 2^24."""
-        at = self._cell(self.layout.q_offset, row, column)
-        return int(_FLOAT.unpack_from(self.data, at)[0] * TOTAL)
+        offset = self._entry_offset(self.layout.q_offset, row, column)
+        return int(_FLOAT.unpack_from(self.data, offset)[0] * TOTAL)
 
     def set_count(self, row: int, column: int, value: float) -> None:
         """Set q to ``value`` / 2^24."""
-        _FLOAT.pack_into(self.data, self._cell(self.layout.q_offset, row, column), value / TOTAL)
+        _FLOAT.pack_into(self.data, self._entry_offset(self.layout.q_offset, row, column), value / TOTAL)
 
     def set_word(self, row: int, column: int, value: int) -> None:
         """Set the raw float32 bits of an entry's q."""
-        _WORD.pack_into(self.data, self._cell(self.layout.q_offset, row, column), value)
+        _WORD.pack_into(self.data, self._entry_offset(self.layout.q_offset, row, column), value)
 
     def word(self, row: int, column: int) -> int:
         """Return the raw float32 bits of an entry's q."""
-        return int(_WORD.unpack_from(self.data, self._cell(self.layout.q_offset, row, column))[0])
+        return int(_WORD.unpack_from(self.data, self._entry_offset(self.layout.q_offset, row, column))[0])
 
     def seal(self) -> None:
         """Recompute each row's CRC, which covers the rest of its record, its ids and its q (REQ-ROW-3)."""
@@ -112,11 +112,11 @@ def redrawn(reply: HonestReply, token: int, vocab_size: int) -> tuple[bytes, byt
 
 def rewritten(reply: HonestReply, block: EditableReply) -> tuple[bytes, bytes]:
     """Encode the reply's ROW and COMPLETION around an edited block, with correct checksums."""
-    kind = reply.row.bodies[0].checksum_kind
+    checksum_kind = reply.row.bodies[0].checksum_kind
     bodies = [bytes(block.data[start : start + length]) for start, length in block.layout.spans(0, block.layout.depth)]
-    described = tuple(
-        describe(old.kind, old.dtype, old.rows, old.entries, body, kind)
+    descriptors = tuple(
+        describe(old.kind, old.dtype, old.rows, old.entries, body, checksum_kind)
         for old, body in zip(reply.row.bodies, bodies, strict=True)
     )
-    row = encode_frame(replace(reply.row, bodies=described), reply.key, bodies)
-    return bytes(row), reply.with_completion(reply_checksum=body_checksum(kind, bytes(block.data)))
+    row = encode_frame(replace(reply.row, bodies=descriptors), reply.key, bodies)
+    return bytes(row), reply.with_completion(reply_checksum=body_checksum(checksum_kind, bytes(block.data)))

@@ -90,14 +90,14 @@ def all_cases() -> tuple[Case, ...]:
 
 def select(role: Role | None = None, patterns: Iterable[str] = (), exclude: Iterable[str] = ()) -> tuple[Case, ...]:
     """Return a role's cases whose id matches ``patterns`` (``DSP2-ROW-*``, or just ``ROW``) but not ``exclude``."""
-    wanted = [_glob(one) for one in patterns]
-    unwanted = [_glob(one) for one in exclude]
+    include_globs = [_glob(text) for text in patterns]
+    exclude_globs = [_glob(text) for text in exclude]
     return tuple(
         case
         for case in all_cases()
         if (role is None or case.role is role)
-        and (not wanted or any(fnmatchcase(case.id, pattern) for pattern in wanted))
-        and not any(fnmatchcase(case.id, pattern) for pattern in unwanted)
+        and (not include_globs or any(fnmatchcase(case.id, pattern) for pattern in include_globs))
+        and not any(fnmatchcase(case.id, pattern) for pattern in exclude_globs)
     )
 
 

@@ -1,6 +1,6 @@
 """The harness's clock: real for peers over a network, virtual for peers in this process.
 
-Time reaches the sans-IO peers as nanoseconds only.
+The peers' state machines never read a clock. They are given the time in nanoseconds.
 """
 
 import time
@@ -32,14 +32,14 @@ class RealClock:
 
     def __init__(self) -> None:
         self.stall_ns = 0
-        self._read_ns = time.monotonic_ns()
+        self._last_reading_ns = time.monotonic_ns()
 
     def now_ns(self) -> int:
         """Nanoseconds since some start."""
-        before = self._read_ns
-        self._read_ns = time.monotonic_ns()
-        self.stall_ns = max(self.stall_ns, self._read_ns - before)
-        return self._read_ns
+        previous_ns = self._last_reading_ns
+        self._last_reading_ns = time.monotonic_ns()
+        self.stall_ns = max(self.stall_ns, self._last_reading_ns - previous_ns)
+        return self._last_reading_ns
 
     def pass_ms(self, ms: float) -> None:
         """Sleep."""

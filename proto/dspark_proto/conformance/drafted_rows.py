@@ -10,11 +10,15 @@ from dataclasses import dataclass
 from struct import Struct
 
 TOTAL = 1 << 24
+"""The sum of a row's counts, which stands for probability 1."""
 
 
 @dataclass(frozen=True)
 class DraftedRow:
-    """Ids (ascending) and integer counts of one row, and the token that was drawn from it."""
+    """Ids (ascending) and integer counts of one row, and the token that was drawn from it.
+
+    ``confidence`` is the drafter's confidence in the token, where `TOTAL` stands for 1.
+    """
 
     ids: tuple[int, ...]
     counts: tuple[int, ...]

@@ -87,14 +87,14 @@ def _row() -> Example:
 @lru_cache(maxsize=1)
 def examples() -> dict[str, Example]:
     """Return the example of each message type by its name, as (message, key, bodies)."""
-    opened = Open(5, 2**64 - 5, 700_000, SupportPolicy.K32, Lane.RATIO, 0, 0, DIGEST, 1, 2, 3)
+    open_message = Open(5, 2**64 - 5, 700_000, SupportPolicy.K32, Lane.RATIO, 0, 0, DIGEST, 1, 2, 3)
     report = Stats(2, 1, 1, 0, 1, 4, (StatsCounter(ErrorCode.BAD_MAGIC, 3),))
-    plain: list[tuple[Message, Key]] = [
+    without_bodies: list[tuple[Message, Key]] = [
         (_hello(), NO_KEY),
         (_accept(), NO_KEY),
         (Reject(2, 1, 1, ErrorCode.INCOMPATIBLE, "vocab_size", "1000", "1001"), NO_KEY),
         (Challenge(2, 1, 1, bytes(AUTH_NONCE_BYTES)), NO_KEY),
-        (opened, Key(1, 7)),
+        (open_message, Key(1, 7)),
         (Completion(5, 2, 9, 0, DIGEST, 0, 2, 2 * (16 + 8 * 16), DIGEST, 300), KEY),
         (Commit(5, 1, 42, 11, DIGEST), KEY),
         (Reset(5, Cause.PREEMPTED, 0, DIGEST), Key(1, 8)),
@@ -106,9 +106,9 @@ def examples() -> dict[str, Example]:
         (ErrorMessage(ErrorCode.CONTEXT_GAP, Scope.SLOT, 5, "STEP.tap_first"), KEY),
         (report, NO_KEY),
     ]
-    found: dict[str, Example] = {message.NAME: (message, key, ()) for message, key in plain}
-    found |= {example[0].NAME: example for example in (_step(), _context(), _row())}
-    return dict(sorted(found.items(), key=lambda one: one[1][0].TYPE))
+    examples_by_name: dict[str, Example] = {message.NAME: (message, key, ()) for message, key in without_bodies}
+    examples_by_name |= {example[0].NAME: example for example in (_step(), _context(), _row())}
+    return dict(sorted(examples_by_name.items(), key=lambda item: item[1][0].TYPE))
 
 
 def frame_of(name: str) -> bytes:

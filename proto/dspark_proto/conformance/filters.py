@@ -29,7 +29,7 @@ Filter = Callable[["FilteredPeer", bytes], list[bytes]]
 class FilteredPeer:
     """Wraps the correct peer `inner`, and passes its incoming and outgoing frames through filters.
 
-    Filters keep their state in `memory`. Frames that they append to `inject` are sent unfiltered, before the others.
+    Filters keep their state in `memory`. Frames that they append to `inject` are sent first, and unfiltered.
     """
 
     def __init__(self, inner: Any, incoming: Filter | None = None, outgoing: Filter | None = None) -> None:
@@ -46,7 +46,7 @@ class FilteredPeer:
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
         """Filter ``frame``, pass it to the inner peer, and filter the answers."""
         frames = [frame] if self._incoming is None else self._incoming(self, frame)
-        answers = [answer for one in frames for answer in self.inner.receive(one, now_ns)]
+        answers = [answer for filtered_frame in frames for answer in self.inner.receive(filtered_frame, now_ns)]
         return self._filter_outgoing(answers)
 
     def expire(self, now_ns: int) -> list[bytes]:
@@ -99,8 +99,8 @@ def on_message(kind: type[Message], edit: Edit) -> Filter:
         frame = try_decode(raw)
         if frame is None or not isinstance(frame.message, kind):
             return [raw]
-        changed = edit(peer, frame)
-        return [raw] if changed is None else changed if isinstance(changed, list) else [changed]
+        replacement = edit(peer, frame)
+        return [raw] if replacement is None else replacement if isinstance(replacement, list) else [replacement]
 
     return apply
 
@@ -126,9 +126,13 @@ def edit_step_items(change: Callable[[FilteredPeer, StepItem], dict[str, Any]]) 
     def edit(peer: FilteredPeer, frame: Frame) -> bytes:
         step = frame.message
         assert isinstance(step, Step)
-        fixed = tuple(replace(item, **change(peer, item)) for item in step.items)
-        key = Key(fixed[0].slot, fixed[0].generation, fixed[0].round) if len(fixed) == 1 else frame.prefix.key
-        return reencode(frame, replace(step, items=fixed), key)
+        new_items = tuple(replace(item, **change(peer, item)) for item in step.items)
+        key = (
+            Key(new_items[0].slot, new_items[0].generation, new_items[0].round)
+            if len(new_items) == 1
+            else frame.prefix.key
+        )
+        return reencode(frame, replace(step, items=new_items), key)
 
     return on_message(Step, edit)
 
@@ -153,14 +157,14 @@ def edit_reply_bytes(edit: Callable[[bytearray, ReplyLayout], None]) -> Filter:
             edit(block, layout)
             peer.memory["block"] = block
             parts = [bytes(block[start : start + length]) for start, length in layout.spans(0, layout.depth)]
-            described = tuple(
+            descriptors = tuple(
                 describe(old.kind, old.dtype, old.rows, old.entries, part, old.checksum_kind)
                 for old, part in zip(message.bodies, parts, strict=True)
             )
-            return [bytes(encode_frame(replace(message, bodies=described), frame.prefix.key, parts))]
+            return [bytes(encode_frame(replace(message, bodies=descriptors), frame.prefix.key, parts))]
         if isinstance(message, Completion) and "block" in peer.memory:
-            kind = peer.inner.connection.negotiated.checksum
-            checksum = body_checksum(kind, bytes(peer.memory.pop("block")))
+            checksum_kind = peer.inner.connection.negotiated.checksum
+            checksum = body_checksum(checksum_kind, bytes(peer.memory.pop("block")))
             return [reencode(frame, replace(message, reply_checksum=checksum))]
         return [raw]
 

@@ -24,6 +24,7 @@ NEWER_TYPE: Final = max(MessageType) + 1
 PREFIX: Final = Struct("<4sBBBBIHHQQIIII")
 PREFIX_BYTES: Final = 48
 CRC_AT: Final = 44
+# Each prefix field's offset and size, in bytes.
 OFFSETS: Final = {
     "magic": (0, 4),
     "major": (4, 1),
@@ -102,12 +103,12 @@ def flipped(frame: Buffer, offset: int, bit: int = 0) -> bytes:
 
 
 def control_of(frame: Buffer) -> bytes:
-    """The control bytes."""
+    """Return a frame's control bytes, without their padding."""
     return bytes(frame[PREFIX_BYTES : PREFIX_BYTES + field_of(frame, "control_length")])
 
 
 def bodies_of(frame: Buffer) -> bytes:
-    """All bodies with their padding."""
+    """Return all bodies of a frame, with their padding."""
     return bytes(frame[aligned(PREFIX_BYTES + field_of(frame, "control_length")) :])
 
 

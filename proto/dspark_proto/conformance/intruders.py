@@ -25,8 +25,8 @@ def find_admitted_intruder(drafter: RemoteDrafter) -> str | None:
     if not drafter.security.encrypts_with_secret(drafter.address):
         return None
     hello = bytes(encode_frame(hello_message(drafter.facts.parameters(1), 1)))
-    with closing(open_client(drafter.address)) as in_clear:
-        if in_clear.send([hello], _WAIT_MS) and in_clear.poll(_WAIT_MS):
+    with closing(open_client(drafter.address)) as unencrypted_client:
+        if unencrypted_client.send([hello], _WAIT_MS) and unencrypted_client.poll(_WAIT_MS):
             return "REQ-ENC-4: it answers a HELLO in the clear"
     answers_foreign_key = _answers_curve if parse_address(drafter.address).scheme == ZEROMQ_TCP else _answers_tls
     if answers_foreign_key(drafter.address, drafter.facts.secret, hello):
@@ -50,12 +50,12 @@ def _answers_curve(address: str, secret: bytes, hello: bytes) -> bool:
 
 
 def _answers_tls(address: str, secret: bytes, hello: bytes) -> bool:
-    where = parse_address(address)
+    endpoint = parse_address(address)
     identity = TlsIdentity.generate(authority_key=token_bytes(32))
     context = identity.create_context(authority_certificate(derive_key(secret, "tls link")), is_server=False)
     with (
         suppress(OSError),
-        socket.create_connection((where.host, where.port), _WAIT_MS / 1000) as connection,
+        socket.create_connection((endpoint.host, endpoint.port), _WAIT_MS / 1000) as connection,
         context.wrap_socket(connection) as encrypted,
     ):
         encrypted.sendall(hello)

@@ -41,7 +41,9 @@ class SlotBook:
     """The harness's record of one slot, which holds one request on the drafter.
 
     ``tokens`` maps positions to tokens. The drafter's context covers the positions ``start`` to ``end`` - 1.
-    ``generation`` grows with each reset of the slot, and ``opened`` was its value at OPEN.
+    ``generation`` grows with each reset of the slot, and ``opened`` was its value at OPEN. ``reply`` answers the
+    slot's last ``round``. ``start_digest`` is the digest of the tokens before ``start``, and ``choice`` is the index
+    among the request's n completions.
     """
 
     index: int
@@ -82,7 +84,11 @@ def same(what: str, expected: Any, actual: Any, frame: bytes = b"") -> None:
 def judged(
     facts: Facts, terms: Accept, book: SlotBook, item: StepItem, frames: list[tuple[Frame, bytes]]
 ) -> JudgedReply:
-    """Check and return the reply in ``frames``. Raises :class:`Unmet` for the first broken rule."""
+    """Check and return the reply in ``frames``. Raises :class:`Unmet` for the first broken rule.
+
+    ``terms`` is the connection's ACCEPT, and ``item`` the STEP item that is answered. Each of ``frames`` is given both
+    decoded and as bytes.
+    """
     completion = frames[-1][0].message
     assert isinstance(completion, Completion)
     if completion.status != STATUS_OK:
@@ -90,25 +96,27 @@ def judged(
     tokens_only = terms.wire_version == WireVersion.V1_0
     layout = ReplyLayout(item.depth, int(book.support), facts.compatibility.vocab_size, tokens_only)
     block = memoryview(bytearray(layout.total_bytes))
-    received = 0
+    rows_received = 0
     for frame, raw in frames[:-1]:
-        _check_row(terms, frame, raw, item, layout, received)
+        _check_row(terms, frame, raw, item, layout, rows_received)
         row = frame.message
         assert isinstance(row, Row)
         for (start, length), body in zip(layout.spans(row.first_row, row.row_count), frame.bodies, strict=True):
             block[start : start + length] = body
-        received += row.row_count
-    _check_completion(terms, completion, item, layout, received, bytes(block))
+        rows_received += row.row_count
+    _check_completion(terms, completion, item, layout, rows_received, bytes(block))
     tokens, entries, confidences = _check_values(facts, block, layout, book)
     return JudgedReply(item, tokens, entries, bytes(block), tuple(raw for _, raw in frames), completion, confidences)
 
 
-def _check_row(terms: Accept, frame: Frame, raw: bytes, item: StepItem, layout: ReplyLayout, received: int) -> None:
+def _check_row(
+    terms: Accept, frame: Frame, raw: bytes, item: StepItem, layout: ReplyLayout, rows_received: int
+) -> None:
     row = frame.message
     assert isinstance(row, Row)
     same("ROW session", item.session, row.session, raw)
     same("ROW epoch", terms.epoch, row.epoch, raw)
-    same("ROW first row", received, row.first_row, raw)
+    same("ROW first row", rows_received, row.first_row, raw)
     same("ROW depth and support", (layout.depth, layout.support), (row.depth, row.support), raw)
     same("ROW representation", layout.representation, row.representation, raw)
     shapes = tuple(body.shape for body in row.bodies)
@@ -118,9 +126,9 @@ def _check_row(terms: Accept, frame: Frame, raw: bytes, item: StepItem, layout: 
 
 
 def _check_completion(
-    terms: Accept, completion: Completion, item: StepItem, layout: ReplyLayout, received: int, block: bytes
+    terms: Accept, completion: Completion, item: StepItem, layout: ReplyLayout, rows_received: int, block: bytes
 ) -> None:
-    same("rows before COMPLETION", item.depth, received)
+    same("rows before COMPLETION", item.depth, rows_received)
     same("COMPLETION row count", item.depth, completion.row_count)
     same("COMPLETION reply bytes", layout.total_bytes, completion.reply_bytes)
     same("COMPLETION session", item.session, completion.session)
@@ -142,9 +150,9 @@ def _check_values(facts: Facts, block: memoryview, layout: ReplyLayout, book: Sl
     if fault:
         raise Unmet("dyadic rows", fault, actual_frame=bytes(block[layout.ids_offset :]))
     for row in () if book.lane is Lane.RATIO else read_rows(block, layout):
-        used = len(row.counts) - row.counts.count(0)
-        if used != 1:
-            raise Unmet(f"rows of one count in lane {book.lane.name}", f"{used} counts")
+        nonzero_counts = len(row.counts) - row.counts.count(0)
+        if nonzero_counts != 1:
+            raise Unmet(f"rows of one count in lane {book.lane.name}", f"{nonzero_counts} counts")
     if facts.compatibility.reads_tokens and 0 in records.confidences:
         _check_fillers(block, layout, records.confidences)
     return records
@@ -152,8 +160,8 @@ def _check_values(facts: Facts, block: memoryview, layout: ReplyLayout, book: Sl
 
 def _check_fillers(block: memoryview, layout: ReplyLayout, confidences: tuple[int, ...]) -> None:
     """Check the fillers: padding rows of confidence 0, which must come last and have a single entry each."""
-    first = confidences.index(0)
-    if any(confidences[first:]):
-        raise Unmet(f"fillers from row {first} to the end", f"confidences {confidences}")
-    for row in list(read_rows(block, layout))[first:]:
+    first_filler = confidences.index(0)
+    if any(confidences[first_filler:]):
+        raise Unmet(f"fillers from row {first_filler} to the end", f"confidences {confidences}")
+    for row in list(read_rows(block, layout))[first_filler:]:
         same("counts in a row of confidence 0:", 1, len(row.counts) - row.counts.count(0))

@@ -66,12 +66,12 @@ class _QueuedLink:
     def __init__(self, clock: Clock, host: MachineHost | None) -> None:
         self.clock = clock
         self._host = host
-        self._arrived: deque[bytes] = deque()
-        self._limit_ns: int | None = None
+        self._received_frames: deque[bytes] = deque()
+        self._case_deadline_ns: int | None = None
 
     def begin_case(self, limit_ms: int) -> None:
         """Start the time limit of a case, and reset the clock's record of stalls."""
-        self._limit_ns = self.clock.now_ns() + limit_ms * NS_PER_MS if self.clock.real else None
+        self._case_deadline_ns = self.clock.now_ns() + limit_ms * NS_PER_MS if self.clock.real else None
         self.clock.stall_ns = 0
 
     def _step_testee(self) -> bool:
@@ -79,23 +79,25 @@ class _QueuedLink:
         return self._host is not None and self._host.turn(self.clock.now_ns(), 0)
 
     def _wait(self, timeout_ms: int, poll: Callable[[int], list[bytes]]) -> bytes | None:
-        if self._limit_ns is not None and self.clock.now_ns() > self._limit_ns:
+        if self._case_deadline_ns is not None and self.clock.now_ns() > self._case_deadline_ns:
             raise TimedOut("the case did not come to an end")
         end_ns = self.clock.now_ns() + timeout_ms * NS_PER_MS
         tick_ms = _TICK_MS
-        while not self._arrived:
+        while not self._received_frames:
             # Read the time before polling, so that a stalled harness polls once more before it reports a timeout.
-            left_ns = end_ns - self.clock.now_ns()
+            remaining_ns = end_ns - self.clock.now_ns()
             busy = self._step_testee()
-            self._arrived.extend(poll(0 if self._host or left_ns <= 0 else min(_POLL_MS, left_ns // NS_PER_MS + 1)))
-            if self._arrived:
+            self._received_frames.extend(
+                poll(0 if self._host or remaining_ns <= 0 else min(_POLL_MS, remaining_ns // NS_PER_MS + 1))
+            )
+            if self._received_frames:
                 break
-            if left_ns <= 0:
+            if remaining_ns <= 0:
                 return None
             if self._host is not None and not busy:
-                self.clock.pass_ms(min(tick_ms, max(1, left_ns // NS_PER_MS)))
+                self.clock.pass_ms(min(tick_ms, max(1, remaining_ns // NS_PER_MS)))
                 tick_ms = min(2 * tick_ms, _TICK_MAX_MS)
-        return self._arrived.popleft()
+        return self._received_frames.popleft()
 
 
 class ClientLink(_QueuedLink):
@@ -161,11 +163,11 @@ class ServerLink(_QueuedLink):
         return self._wait(timeout_ms, self._poll)
 
     def _poll(self, wait_ms: int) -> list[bytes]:
-        arrived = self._server.poll(wait_ms)
-        if arrived:
-            self.peer = arrived[-1].peer
-            self.peers.update(one.peer for one in arrived)
-        return [bytes(one.frame) for one in arrived if one.peer == self.peer]
+        peer_frames = self._server.poll(wait_ms)
+        if peer_frames:
+            self.peer = peer_frames[-1].peer
+            self.peers.update(peer_frame.peer for peer_frame in peer_frames)
+        return [bytes(peer_frame.frame) for peer_frame in peer_frames if peer_frame.peer == self.peer]
 
     def held(self) -> dict[str, int]:
         """Return the resources that an in-process testee has leaked."""

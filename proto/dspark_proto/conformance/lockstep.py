@@ -14,12 +14,15 @@ from .open_transport import LOOPBACK, open_client, open_server
 from .verdicts import Unreachable
 
 _POLL_MS: Final = 2
-_POLLS: Final = 30_000
+_MAX_POLLS: Final = 30_000
 """The number of polls after which a frame counts as lost. Unlike a timeout, it cannot expire in a stalled process."""
 
 
 class LockstepServer:
-    """A `ServerTransport` on loopback that creates its own clients, so that it can drive them."""
+    """A `ServerTransport` on loopback that creates its own clients, so that it can drive them.
+
+    ``real`` is the wrapped transport, and ``arrived`` holds the frames that the next `poll` returns.
+    """
 
     def __init__(self, transport: str) -> None:
         self.real = open_server(LOOPBACK[transport])
@@ -37,8 +40,8 @@ class LockstepServer:
         client = next((client for client in self.clients if client.peer == peer), None)
         if client is None or not self.real.send(peer, frames):
             return False
-        wanted = len(client.arrived) + len(frames)
-        client.turn_until(lambda: len(client.arrived) >= wanted, client_ms=_POLL_MS)
+        expected_count = len(client.arrived) + len(frames)
+        client.turn_until(lambda: len(client.arrived) >= expected_count, client_ms=_POLL_MS)
         return True
 
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
@@ -67,19 +70,19 @@ class LockstepClient:
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
         """Send ``frames``, and drive both ends until they have arrived."""
-        wanted = len(self._server.arrived) + len(frames)
+        expected_count = len(self._server.arrived) + len(frames)
         self.turn_until(lambda: self._real.send(frames, _POLL_MS))
-        self.turn_until(lambda: len(self._server.arrived) >= wanted, server_ms=_POLL_MS)
+        self.turn_until(lambda: len(self._server.arrived) >= expected_count, server_ms=_POLL_MS)
         return True
 
     def turn_until(self, done: Callable[[], bool], server_ms: int = 0, client_ms: int = 0) -> None:
         """Poll both ends, because a transport connects and flushes only then. Raises :class:`Unreachable`."""
-        for _ in range(_POLLS):
+        for _ in range(_MAX_POLLS):
             if done():
                 return
-            for one in self._server.real.poll(server_ms):
-                self.peer = one.peer
-                self._server.arrived.append(PeerFrame(one.peer, memoryview(bytes(one.frame))))
+            for peer_frame in self._server.real.poll(server_ms):
+                self.peer = peer_frame.peer
+                self._server.arrived.append(PeerFrame(peer_frame.peer, memoryview(bytes(peer_frame.frame))))
             self.arrived += [memoryview(bytes(frame)) for frame in self._real.poll(client_ms)]
         raise Unreachable("the transport did not deliver a frame")
 

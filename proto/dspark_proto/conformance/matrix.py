@@ -14,7 +14,7 @@ from .verdicts import Behaviour, CaseResult
 
 _BYTES_PER_LINE = 16
 BAD, SKIPPED, NOTED, GOOD = range(4)
-_KINDS = ("bad", "skipped", "noted", "good")
+_CSS_CLASSES = ("bad", "skipped", "noted", "good")
 _STYLE = """
 body { font: 15px/1.5 system-ui, sans-serif; margin: 2rem auto; max-width: 75rem; padding: 0 1rem; color: #1b1f24; }
 table { border-collapse: collapse; width: 100%; } th, td { text-align: left; padding: .3rem .6rem;
@@ -28,14 +28,14 @@ summary { cursor: pointer; } .small { color: #57606a; font-size: 13px; }
 
 
 def as_html(report: Report) -> str:
-    """The whole page."""
+    """Return the report as a complete HTML page."""
     columns = list(dict.fromkeys(where(result) for result in report.results))
     cells = {(result.case.id, where(result)): result for result in report.results}
     cases = _ordered(report)
-    head = "".join(f"<th>{escape(name)}</th>" for name in columns)
+    header_cells = "".join(f"<th>{escape(name)}</th>" for name in columns)
     rows = "\n".join(_row(case, [cells.get((case.id, name)) for name in columns]) for case in cases)
-    missing = "".join(f"<li>{escape(n)}: {escape(r)}</li>" for n, r in report.unavailable.items())
-    unavailable = f"<p>Transports that were not available:</p><ul>{missing}</ul>" if missing else ""
+    unavailable_items = "".join(f"<li>{escape(n)}: {escape(r)}</li>" for n, r in report.unavailable.items())
+    unavailable = f"<p>Transports that were not available:</p><ul>{unavailable_items}</ul>" if unavailable_items else ""
     return f"""<!doctype html>
 <html lang="en"><head><meta charset="utf-8"><title>Wire conformance: {escape(report.testee)}</title>
 <meta name="viewport" content="width=device-width"><style>{_STYLE}</style></head><body>
@@ -43,7 +43,7 @@ def as_html(report: Report) -> str:
 <p>{len(cases)} cases, {len(report.results)} runs: {len(report.must_failed)} MUST failed,
 {len(report.should_failed)} SHOULD failed, {len(report.residue)} left residue, {_count(report, SKIPPED)} not supported
 by the testee or skipped, {_count(report, NOTED)} passed with a remark.</p>{unavailable}
-<table><thead><tr><th>case</th><th>rule</th>{head}</tr></thead><tbody>
+<table><thead><tr><th>case</th><th>rule</th>{header_cells}</tr></thead><tbody>
 {rows}
 </tbody></table></body></html>
 """
@@ -61,10 +61,10 @@ def _standing(result: CaseResult) -> int:
 def _ordered(report: Report) -> list[Case]:
     """Return the cases, sorted by their worst result."""
     cases = {result.case.id: result.case for result in report.results}
-    worst: dict[str, int] = {}
+    worst_standings: dict[str, int] = {}
     for result in report.results:
-        worst[result.case.id] = min(worst.get(result.case.id, GOOD), _standing(result))
-    return sorted(cases.values(), key=lambda case: worst[case.id])
+        worst_standings[result.case.id] = min(worst_standings.get(result.case.id, GOOD), _standing(result))
+    return sorted(cases.values(), key=lambda case: worst_standings[case.id])
 
 
 def _count(report: Report, standing: int) -> int:
@@ -83,15 +83,15 @@ def _row(case: Case, results: list[CaseResult | None]) -> str:
 def _cell(result: CaseResult | None) -> str:
     if result is None:
         return "<td></td>"
-    kind = _KINDS[_standing(result)]
+    css_class = _CSS_CLASSES[_standing(result)]
     text = (
         f"{result.behaviour.value}<br><span class='small'>{result.closure.value}, residue {result.residue.value}, "
         f"{result.duration_ms} ms</span>"
     )
     if not result.note:
-        return f'<td class="{kind}">{text}</td>'
+        return f'<td class="{css_class}">{text}</td>'
     details = f"<details><summary>why</summary>{escape(result.note)}{_diff(result)}</details>"
-    return f'<td class="{kind}">{text}{details}</td>'
+    return f'<td class="{css_class}">{text}{details}</td>'
 
 
 def _diff(result: CaseResult) -> str:
@@ -109,11 +109,11 @@ def hex_lines(frame: bytes, other: bytes) -> str:
     """Return a hex dump that marks the bytes that differ from ``other``, unless ``other`` is empty."""
     lines = []
     for start in range(0, len(frame), _BYTES_PER_LINE):
-        ours = frame[start : start + _BYTES_PER_LINE]
-        theirs = other[start : start + _BYTES_PER_LINE]
+        line_bytes = frame[start : start + _BYTES_PER_LINE]
+        other_line_bytes = other[start : start + _BYTES_PER_LINE]
         cells = [
-            f"<mark>{byte:02x}</mark>" if other and byte != partner else f"{byte:02x}"
-            for byte, partner in zip_longest(ours, theirs[: len(ours)])
+            f"<mark>{byte:02x}</mark>" if other and byte != other_byte else f"{byte:02x}"
+            for byte, other_byte in zip_longest(line_bytes, other_line_bytes[: len(line_bytes)])
         ]
         lines.append(f"{start:04x}  {' '.join(cells)}")
     return "\n".join(lines)

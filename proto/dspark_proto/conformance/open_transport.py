@@ -47,9 +47,9 @@ def transport_of(address: str) -> str:
 
 def why_silent(address: str) -> str:
     """Explain why an address gave no answer. ZeroMQ and UCX greet a new connection, while a plain stream waits."""
-    where = parse_address(address)
+    endpoint = parse_address(address)
     try:
-        connection = socket.create_connection((where.host, where.port), _GREETING_S)
+        connection = socket.create_connection((endpoint.host, endpoint.port), _GREETING_S)
     except OSError as error:
         return f"nobody listens there ({error.strerror or error}): start the drafter, or check host and port"
     greeting = b""
@@ -57,11 +57,11 @@ def why_silent(address: str) -> str:
         greeting = connection.recv(1)
     if greeting not in _GREETINGS:
         return "the port belongs to another kind of server"
-    scheme, sign = _GREETINGS[greeting]
-    if where.scheme == TLS_TCP and not greeting:
+    scheme, description = _GREETINGS[greeting]
+    if endpoint.scheme == TLS_TCP and not greeting:
         return "the port is open: check that both ends use TLS, with certificates of one CA, and see the drafter's log"
-    if scheme != where.scheme:
-        return f"the port is open and {sign}: try {scheme}{address.removeprefix(where.scheme)}"
+    if scheme != endpoint.scheme:
+        return f"the port is open and {description}: try {scheme}{address.removeprefix(endpoint.scheme)}"
     if scheme == "tcp":
         remedy = "if it uses CURVE, give --curve-server-key, and a --curve-secret-key that it knows"
     elif scheme == "plain+tcp":

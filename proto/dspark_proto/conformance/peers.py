@@ -44,7 +44,7 @@ class CrashableMachine:
         self._machine = machine
         self.crash = ""
 
-    def _tried(self, action: Callable[[], list[bytes]]) -> list[bytes]:
+    def _call_unless_crashed(self, action: Callable[[], list[bytes]]) -> list[bytes]:
         if self.crash:
             return []
         try:
@@ -55,15 +55,15 @@ class CrashableMachine:
 
     def start(self, now_ns: int) -> list[bytes]:
         """Return the machine's first frames, unless it crashes."""
-        return self._tried(lambda: self._machine.start(now_ns))
+        return self._call_unless_crashed(lambda: self._machine.start(now_ns))
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
         """Pass a frame to the machine, unless it has crashed."""
-        return self._tried(lambda: self._machine.receive(frame, now_ns))
+        return self._call_unless_crashed(lambda: self._machine.receive(frame, now_ns))
 
     def expire(self, now_ns: int) -> list[bytes]:
         """Run the machine's timers, unless it has crashed."""
-        return self._tried(lambda: self._machine.expire(now_ns))
+        return self._call_unless_crashed(lambda: self._machine.expire(now_ns))
 
     def held(self) -> dict[str, int]:
         """Return the resources that the machine holds. A crash is reported as a leak."""
@@ -81,12 +81,12 @@ class DrafterHost:
     def turn(self, now_ns: int, wait_ms: int) -> bool:
         """Poll the server once, and run each peer's machine. Return whether anything was received or sent."""
         busy = False
-        for arrived in self._server.poll(wait_ms):
+        for peer_frame in self._server.poll(wait_ms):
             busy = True
-            machine = self._machines.get(arrived.peer)
+            machine = self._machines.get(peer_frame.peer)
             if machine is None:
-                machine = self._machines[arrived.peer] = CrashableMachine(self._make())
-            self._send(arrived.peer, machine.receive(bytes(arrived.frame), now_ns))
+                machine = self._machines[peer_frame.peer] = CrashableMachine(self._make())
+            self._send(peer_frame.peer, machine.receive(bytes(peer_frame.frame), now_ns))
         for peer, machine in self._machines.items():
             busy |= self._send(peer, machine.expire(now_ns))
         return busy
@@ -105,19 +105,19 @@ class VerifierHost:
     def __init__(self, client: ClientTransport, machine: PeerMachine) -> None:
         self._client = client
         self._machine = CrashableMachine(machine)
-        self._unsent: list[bytes] | None = None
+        self._unsent_frames: list[bytes] | None = None
 
     def turn(self, now_ns: int, wait_ms: int) -> bool:
         """Poll the client once, and run the machine. Unsent frames are retried, since it may still be connecting."""
-        if self._unsent is None:
-            self._unsent = self._machine.start(now_ns)
-        outgoing = self._unsent
-        self._unsent = []
+        if self._unsent_frames is None:
+            self._unsent_frames = self._machine.start(now_ns)
+        outgoing = self._unsent_frames
+        self._unsent_frames = []
         for frame in self._client.poll(0 if outgoing else wait_ms):
             outgoing += self._machine.receive(bytes(frame), now_ns)
         outgoing += self._machine.expire(now_ns)
         if outgoing and not self._client.send(outgoing, wait_ms):
-            self._unsent = outgoing
+            self._unsent_frames = outgoing
             return False
         return bool(outgoing)
 

@@ -92,7 +92,10 @@ class Case:
 
 
 class CaseFamily:
-    """Collects the cases of one family and role; numbers are explicit, so that ids stay stable."""
+    """Collects the cases of one family and role; numbers are explicit, so that ids stay stable.
+
+    ``name`` is the family's three letters, and ``tags`` are added to each of its cases.
+    """
 
     def __init__(self, name: str, role: Role, tags: tuple[str, ...] = ()) -> None:
         self.name = name
@@ -128,7 +131,7 @@ class CaseFamily:
         level: Level = Level.MUST,
         tags: tuple[str, ...] = (),
     ) -> Callable[[Script], Script]:
-        """Decorator form of :meth:`add`."""
+        """Return a decorator that adds its function as a case's script. The arguments are as in :meth:`add`."""
 
         def register(script: Script) -> Script:
             self.add(number, title, anchor, bug, script, level=level, tags=tags)

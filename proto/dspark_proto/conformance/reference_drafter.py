@@ -18,7 +18,7 @@ from ..registry import Lane
 from ..states import DrafterState
 from .drafted_rows import TOTAL, DraftedRow, filler, one_hot, pack
 
-_KEY = Struct("<QIIQQQ")
+_HASH_INPUT = Struct("<QIIQQQ")
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class ReferenceDrafter:
         self.connection = DrafterConnection(parameters)
         self._policies: dict[int, _Policy] = {}
         self._pending: list[StepItem] = []
-        self._unused_rows = 0
+        self._unconsumed_context_rows = 0
 
     def start(self, now_ns: int) -> list[bytes]:
         """Send nothing, since the verifier speaks first."""
@@ -48,23 +48,23 @@ class ReferenceDrafter:
         """Answer one frame; drafts wait for `expire`."""
         frames: list[bytes] = []
         for event in self.connection.receive(frame, now_ns):
-            frames += [bytes(one) for one in self._on(event, now_ns)]
+            frames += [bytes(outgoing) for outgoing in self._on(event, now_ns)]
         # A new HELLO has ended the connection, but gives no event until it is proven.
         if self.connection.state is DrafterState.CHALLENGED:
-            self._unused_rows = 0
-        return [bytes(one) for one in self.connection.frames_to_send()] + frames
+            self._unconsumed_context_rows = 0
+        return [bytes(outgoing) for outgoing in self.connection.frames_to_send()] + frames
 
     def expire(self, now_ns: int) -> list[bytes]:
         """Consume the received context, draft the pending rounds, and free the slots of a silent verifier."""
-        rows = self._unused_rows
-        self._unused_rows = 0
+        rows = self._unconsumed_context_rows
+        self._unconsumed_context_rows = 0
         if rows:
             self.connection.context_consumed(rows)
-        pending = self._pending
+        pending_items = self._pending
         self._pending = []
-        frames = [bytes(frame) for item in pending for frame in self._draft(item)]
+        frames = [bytes(frame) for item in pending_items for frame in self._draft(item)]
         self.connection.expire(now_ns)
-        return frames + [bytes(one) for one in self.connection.frames_to_send()]
+        return frames + [bytes(outgoing) for outgoing in self.connection.frames_to_send()]
 
     def held(self) -> dict[str, int]:
         """Report nothing, since the harness asks a drafter with STATS."""
@@ -73,16 +73,16 @@ class ReferenceDrafter:
     def _on(self, event: DrafterEvent, now_ns: int) -> list[memoryview]:
         match event:
             case HelloReceived(code=None):
-                self._unused_rows = 0
+                self._unconsumed_context_rows = 0
                 return [self.connection.accept(now_ns)]
             case HelloReceived():
-                self._unused_rows = 0
+                self._unconsumed_context_rows = 0
                 return [self.connection.reject()]
             case SlotOpened():
                 greedy = event.draft_temperature_micro == 0 or event.lane is not Lane.RATIO
                 self._policies[event.slot] = _Policy(event.seed, event.choice, int(event.support), greedy)
             case ContextArrived():
-                self._unused_rows += event.credit_rows
+                self._unconsumed_context_rows += event.credit_rows
             case StepArrived():
                 self._pending += event.items
         return []
@@ -96,22 +96,22 @@ class ReferenceDrafter:
 
     def _rows(self, item: StepItem, policy: _Policy) -> list[DraftedRow]:
         """Return a round's rows. If the protocol allows it, stop after 1 to 8 drafts and pad with filler rows."""
-        real = 1 + item.anchor_token % 8 if self.connection.parameters.compatibility.reads_tokens else item.depth
-        return [self._row(item, policy, index) if index < real else filler(0) for index in range(item.depth)]
+        real_drafts = 1 + item.anchor_token % 8 if self.connection.parameters.compatibility.reads_tokens else item.depth
+        return [self._row(item, policy, index) if index < real_drafts else filler(0) for index in range(item.depth)]
 
     def _row(self, item: StepItem, policy: _Policy, index: int) -> DraftedRow:
         """Invent the row of one position, and draw its token by seed, position, round, reset count and choice."""
         vocab_size = self.connection.parameters.compatibility.vocab_size
         position = item.anchor_position + 1 + index
-        anchored = _KEY.pack(position, item.anchor_token, 0, 0, 0, 0)
-        start = int.from_bytes(xxh3_64_bytes(anchored), "little")
+        hash_input = _HASH_INPUT.pack(position, item.anchor_token, 0, 0, 0, 0)
+        position_hash = int.from_bytes(xxh3_64_bytes(hash_input), "little")
         if policy.one_hot:
-            return one_hot(start % vocab_size)
+            return one_hot(position_hash % vocab_size)
         width = min(policy.support or 5, 5, vocab_size)
-        ids = tuple(sorted({(start + step * 37) % vocab_size for step in range(width)}))
-        share = TOTAL // (2 * len(ids))
-        counts = [share] * len(ids)
-        counts[start % len(ids)] = TOTAL - share * (len(ids) - 1)
+        ids = tuple(sorted({(position_hash + step * 37) % vocab_size for step in range(width)}))
+        minor_count = TOTAL // (2 * len(ids))
+        counts = [minor_count] * len(ids)
+        counts[position_hash % len(ids)] = TOTAL - minor_count * (len(ids) - 1)
         resets = self.connection.reset_count(item.slot)
         uniform = self._uniform(DrawKey(policy.seed, position, item.round, resets, policy.choice))
         return DraftedRow(ids, tuple(counts), drawn(ids, counts, uniform))

@@ -40,13 +40,18 @@ from .forge import token_bytes_of
 SESSIONS = 2
 ROUNDS_PER_SESSION = 12
 PROMPT = 4
+"""The number of context rows in each session's prompt."""
 RETRY_MS = 200
+"""The wait before a new HELLO, after a REJECT or a lost connection."""
 _TAP_BYTE = b"\x01"
 
 
 @dataclass
 class _Session:
-    """A request. ``accepted`` is the pending commit: the number of accepted drafts, and the token after them."""
+    """A request. ``accepted`` is the pending commit: the number of accepted drafts, and the token after them.
+
+    ``number`` is the session id, and ``prompted`` is true once the whole prompt has been sent.
+    """
 
     slot: int
     number: int
@@ -84,22 +89,22 @@ class ReferenceVerifier:
         return self._react(self.connection.expire(now_ns), now_ns)
 
     def held(self) -> dict[str, int]:
-        """Count the leaked reply buffers: those that are taken, but belong to no round in flight."""
+        """Count the leaked reply buffers, which are taken but belong to no round in flight."""
         staging = self.connection.staging
         if staging is None:
             return {}
-        taken = len(staging.leases) - staging.count(LeaseState.FREE)
-        awaiting = sum(self.connection.slot_state(s.slot) is SlotState.AWAITING for s in self._sessions)
-        return {"leases": taken - awaiting}
+        taken_buffers = len(staging.leases) - staging.count(LeaseState.FREE)
+        rounds_in_flight = sum(self.connection.slot_state(s.slot) is SlotState.AWAITING for s in self._sessions)
+        return {"leases": taken_buffers - rounds_in_flight}
 
     def _react(self, events: Sequence[VerifierEvent], now_ns: int) -> list[bytes]:
         frames: list[memoryview] = []
         for event in events:
             frames += self._on(event, now_ns)
-        ready = [session for session in self._sessions if self._is_ready(session)]
-        frames += [frame for session in ready for frame in self._prepare(session)]
-        stepping = [s for s in self._sessions if s.prompted and self._is_ready(s)]
-        items = [self._item(session) for session in stepping]
+        ready_sessions = [session for session in self._sessions if self._is_ready(session)]
+        frames += [frame for session in ready_sessions for frame in self._prepare(session)]
+        stepping_sessions = [s for s in self._sessions if s.prompted and self._is_ready(s)]
+        items = [self._item(session) for session in stepping_sessions]
         if items:
             frames.append(self.connection.step(items, now_ns))
         return [bytes(frame) for frame in self.connection.frames_to_send()] + [bytes(frame) for frame in frames]
@@ -123,7 +128,7 @@ class ReferenceVerifier:
             case ProposalReady():
                 self._judge(event)
             case StepFailed(needs_reset=True) | StepTimedOut() | SlotFailed():
-                return self._revive(event.slot)
+                return self._reset_failed_slot(event.slot)
             case StepFailed():
                 self._go_on_alone(event.slot)
             case CreditGranted():
@@ -133,10 +138,10 @@ class ReferenceVerifier:
     def _fall_back_to_older_version(self) -> bool:
         """Fall back to the next older wire version. Return False if there is none."""
         versions = self.connection.parameters.versions
-        following = versions.index(self._version) + 1
-        if following == len(versions):
+        next_index = versions.index(self._version) + 1
+        if next_index == len(versions):
             return False
-        self._version = versions[following]
+        self._version = versions[next_index]
         return True
 
     def _open(self, slot: int) -> list[memoryview]:
@@ -165,7 +170,7 @@ class ReferenceVerifier:
     def _session(self, slot: int) -> _Session | None:
         return next((session for session in self._sessions if session.slot == slot), None)
 
-    def _revive(self, slot: int) -> list[memoryview]:
+    def _reset_failed_slot(self, slot: int) -> list[memoryview]:
         """Reset a failed slot, so that its session starts again from the prompt."""
         session = self._session(slot)
         if session is None or self.connection.slot_state(slot) is not SlotState.DORMANT:
@@ -179,10 +184,10 @@ class ReferenceVerifier:
         """Advance a session without drafts, by one token of the imaginary target."""
         session = self._session(slot)
         if session is not None:
-            session.tokens.append(self._own_token(session))
+            session.tokens.append(self._target_token(session))
 
     @staticmethod
-    def _own_token(session: _Session) -> int:
+    def _target_token(session: _Session) -> int:
         return (session.number + 7 * len(session.tokens)) % 97
 
     def _judge(self, proposal: ProposalReady) -> None:
@@ -201,25 +206,27 @@ class ReferenceVerifier:
             return
         accepted = proposal.round % (proposal.depth + 1)
         session.tokens += proposal.tokens[:accepted]
-        session.accepted = (accepted, self._own_token(session))
+        session.accepted = (accepted, self._target_token(session))
         session.tokens.append(session.accepted[1])
 
     def _prepare(self, session: _Session) -> list[memoryview]:
         """Return the frames that precede the next STEP: a prompt after OPEN or RESET, or a long session's CLOSE."""
         if session.round >= ROUNDS_PER_SESSION:
             self._sessions.remove(session)
-            closed = self.connection.close(session.slot)
+            close_frame = self.connection.close(session.slot)
             if self.connection.state is VerifierState.DRAINING:
-                return [closed]
-            return [closed, *self._open(session.slot), *self._prepare(self._sessions[-1])]
+                return [close_frame]
+            return [close_frame, *self._open(session.slot), *self._prepare(self._sessions[-1])]
         if session.prompted:
             return []
         session.tokens = [self._prompt_token(session, position) for position in range(PROMPT + 2)]
-        first = self.connection.context_end(session.slot)
-        ids = token_bytes_of(session.tokens[first:PROMPT])
-        sent = self.connection.context(session.slot, first, PROMPT - first, self._taps(PROMPT - first), ids)
-        session.prompted = first + sent.rows == PROMPT
-        return list(sent.frames)
+        first_position = self.connection.context_end(session.slot)
+        ids = token_bytes_of(session.tokens[first_position:PROMPT])
+        sent_context = self.connection.context(
+            session.slot, first_position, PROMPT - first_position, self._taps(PROMPT - first_position), ids
+        )
+        session.prompted = first_position + sent_context.rows == PROMPT
+        return list(sent_context.frames)
 
     @staticmethod
     def _prompt_token(session: _Session, position: int) -> int:
@@ -235,26 +242,26 @@ class ReferenceVerifier:
         session.round += 1
         terms = self.connection.negotiated
         assert terms is not None
-        first = self.connection.context_end(session.slot)
-        anchor = len(session.tokens) - 1
-        accepted, token = session.accepted or (NO_COMMIT, 0)
+        first_position = self.connection.context_end(session.slot)
+        anchor_position = len(session.tokens) - 1
+        accepted, commit_token = session.accepted or (NO_COMMIT, 0)
         session.accepted = None
         return StepItem(
             session.number,
             session.slot,
             self.connection.generation(session.slot),
             session.round,
-            session.tokens[anchor],
-            anchor,
-            prefix_digest(session.tokens[:anchor], self._scope(session.number)),
+            session.tokens[anchor_position],
+            anchor_position,
+            prefix_digest(session.tokens[:anchor_position], self._scope(session.number)),
             terms.max_depth,
             Lane.RATIO if terms.lanes & 1 << (Lane.RATIO - 1) else Lane.GREEDY,
             accepted_count=accepted,
-            commit_token=token,
-            tap_first=first,
-            tap_rows=anchor - first,
-            taps=self._taps(anchor - first),
-            token_ids=token_bytes_of(session.tokens[first:anchor]) if terms.reads_tokens else b"",
+            commit_token=commit_token,
+            tap_first=first_position,
+            tap_rows=anchor_position - first_position,
+            taps=self._taps(anchor_position - first_position),
+            token_ids=token_bytes_of(session.tokens[first_position:anchor_position]) if terms.reads_tokens else b"",
         )
 
 

@@ -66,23 +66,23 @@ def true_lengths(frame: bytes) -> bytes:
     """Replace the prefix's lengths with values that are within the limits and fit the frame's real size."""
     if not has_valid_prefix(frame):
         return frame
-    control = field_of(frame, "control_length")
-    rest = len(frame) - aligned(PREFIX_BYTES + min(control or 1, 4096))
-    fixed = patched(frame, "control_length", min(control, 4096) or 1)
-    fixed = patched(fixed, "body_length", max(0, rest // 64 * 64))
-    return patched(fixed, "body_count", min(field_of(frame, "body_count"), 32) if rest >= 64 else 0)
+    control_bytes = field_of(frame, "control_length")
+    remaining_bytes = len(frame) - aligned(PREFIX_BYTES + min(control_bytes or 1, 4096))
+    fixed = patched(frame, "control_length", min(control_bytes, 4096) or 1)
+    fixed = patched(fixed, "body_length", max(0, remaining_bytes // 64 * 64))
+    return patched(fixed, "body_count", min(field_of(frame, "body_count"), 32) if remaining_bytes >= 64 else 0)
 
 
 def exact_size(frame: bytes) -> bytes:
     """Pad the frame with zeros, or cut it, to the length that its prefix declares."""
     if not has_valid_prefix(frame):
         return frame
-    body = field_of(frame, "body_length")
-    control = field_of(frame, "control_length")
-    if body > 2**20 or control > 4096:
+    body_bytes = field_of(frame, "body_length")
+    control_bytes = field_of(frame, "control_length")
+    if body_bytes > 2**20 or control_bytes > 4096:
         return frame
-    total = aligned(PREFIX_BYTES + control) + body
-    return frame[:total] + bytes(max(0, total - len(frame)))
+    total_bytes = aligned(PREFIX_BYTES + control_bytes) + body_bytes
+    return frame[:total_bytes] + bytes(max(0, total_bytes - len(frame)))
 
 
 def control_crc(frame: bytes) -> bytes:
@@ -98,10 +98,10 @@ def padding(frame: bytes) -> bytes:
     end = PREFIX_BYTES + field_of(frame, "control_length")
     out[end : aligned(end)] = bytes(len(out[end : aligned(end)]))
     start = aligned(end)
-    for described in described_bodies(frame):
-        stop = start + described[4]
-        out[stop : start + aligned(described[4])] = bytes(len(out[stop : start + aligned(described[4])]))
-        start += aligned(described[4])
+    for descriptor in described_bodies(frame):
+        stop = start + descriptor[4]
+        out[stop : start + aligned(descriptor[4])] = bytes(len(out[stop : start + aligned(descriptor[4])]))
+        start += aligned(descriptor[4])
     return bytes(out)
 
 
@@ -121,27 +121,35 @@ def described_bodies(frame: bytes) -> list[list[Any]]:
     body's length in bytes, 5 its checksum kind, and 6 its checksum.
     """
     values = values_of(frame) if frame[6] in (17, 18, 19) else None
-    found = values[-1] if values and isinstance(values[-1], list) else []
-    whole = [one for one in found if isinstance(one, list) and len(one) == 7 and isinstance(one[4], int)]
-    return whole if len(whole) == len(found) and all(one[4] < 2**24 for one in whole) else []
+    descriptors = values[-1] if values and isinstance(values[-1], list) else []
+    well_formed = [
+        descriptor
+        for descriptor in descriptors
+        if isinstance(descriptor, list) and len(descriptor) == 7 and isinstance(descriptor[4], int)
+    ]
+    return (
+        well_formed
+        if len(well_formed) == len(descriptors) and all(descriptor[4] < 2**24 for descriptor in well_formed)
+        else []
+    )
 
 
 def redescribed(frame: bytes, kind: int | None = None) -> bytes:
     """Recompute the body checksums. With ``kind``, also replace their kind."""
-    if not has_valid_prefix(frame) or not (bodies := described_bodies(frame)):
+    if not has_valid_prefix(frame) or not (descriptors := described_bodies(frame)):
         return frame
     values = values_of(frame)
     assert values is not None
     start = aligned(PREFIX_BYTES + field_of(frame, "control_length"))
-    fresh = []
-    for body in bodies:
-        chosen = kind or body[5]
-        if chosen not in (1, 2):
+    new_descriptors = []
+    for descriptor in descriptors:
+        checksum_kind = kind or descriptor[5]
+        if checksum_kind not in (1, 2):
             return frame
-        data = frame[start : start + body[4]]
-        fresh.append([*body[:5], chosen, body_checksum(Checksum(chosen), data)])
-        start += aligned(body[4])
-    return with_control(frame, _encoded([*values[:-1], fresh])) if fresh != bodies else frame
+        data = frame[start : start + descriptor[4]]
+        new_descriptors.append([*descriptor[:5], checksum_kind, body_checksum(Checksum(checksum_kind), data)])
+        start += aligned(descriptor[4])
+    return with_control(frame, _encoded([*values[:-1], new_descriptors])) if new_descriptors != descriptors else frame
 
 
 def reencoded(frame: bytes) -> bytes:
@@ -156,7 +164,7 @@ def reencoded(frame: bytes) -> bytes:
             values = unpacker.unpack()
         except Exception:  # a repair leaves alone what it cannot read
             return frame
-    plain = _plain(values)
+    plain = _to_allowed_types(values)
     return with_control(frame, encode_canonical(plain)) if isinstance(plain, list) else frame
 
 
@@ -165,12 +173,12 @@ def _encoded(values: list[Any]) -> bytes:
     return encode_canonical(values)
 
 
-def _plain(value: Any) -> Any:
+def _to_allowed_types(value: Any) -> Any:
     """Reduce a value to the allowed types: maps become lists, floats and booleans become integers, and nil 0."""
     if isinstance(value, list):
-        return [_plain(one) for one in value]
+        return [_to_allowed_types(item) for item in value]
     if isinstance(value, dict):
-        return [_plain(one) for pair in value.items() for one in pair]
+        return [_to_allowed_types(item) for pair in value.items() for item in pair]
     if value is None or isinstance(value, bool | float):
         return int(value) if value and value == value else 0
     return value if isinstance(value, int | str | bytes) else 0
@@ -189,24 +197,24 @@ def clamped(frame: bytes) -> bytes:
         return frame
     layout = MESSAGES[MessageType(frame[6])].LAYOUT
     filled = [*values, *[None] * len(layout)][: len(layout)]
-    fixed = [_nearest(field, value) for field, value in zip(layout, filled, strict=True)]
+    fixed = [_nearest_valid_value(field, value) for field, value in zip(layout, filled, strict=True)]
     return with_control(frame, encode_canonical(fixed)) if fixed != values else frame
 
 
-def _nearest(field: Field, value: Any) -> Any:
+def _nearest_valid_value(field: Field, value: Any) -> Any:
     match field:
         case UInt():
             number = value if isinstance(value, int) else field.minimum
             return max(field.minimum, min(field.maximum, number))
         case Choice():
-            known = [int(member) for member in field.members]
-            return value if value in known else known[0]
+            member_ids = [int(member) for member in field.members]
+            return value if value in member_ids else member_ids[0]
         case Bin():
             raw = value if isinstance(value, bytes) else b""
             return raw[: field.maximum] + bytes(max(0, field.minimum - len(raw)))
         case Text():
             text = value if isinstance(value, str) else ""
-            return "".join(one for one in text if " " <= one <= "~")[: field.maximum]
+            return "".join(char for char in text if " " <= char <= "~")[: field.maximum]
         case UInts():
             numbers = value if isinstance(value, list) else []
             return (numbers or [0x0200] * field.minimum_count)[: field.maximum_count]
@@ -221,7 +229,12 @@ def _nearest_records(field: Records, value: Any) -> Any:
     for row in (rows or [[]] * field.minimum_count)[: field.maximum_count]:
         layout = field.item.LAYOUT
         filled = [*(row if isinstance(row, list) else []), *[None] * len(layout)][: len(layout)]
-        fixed.append([_nearest(one, part) for one, part in zip(layout, filled, strict=True)])
+        fixed.append(
+            [
+                _nearest_valid_value(item_field, item_value)
+                for item_field, item_value in zip(layout, filled, strict=True)
+            ]
+        )
     return fixed
 
 
@@ -236,16 +249,21 @@ def counted_bodies(frame: bytes) -> bytes:
     if not has_valid_prefix(frame) or frame[6] not in (17, 18, 19):
         return frame
     values = values_of(frame)
-    bodies = described_bodies(frame)
-    if values is None or not bodies:
+    descriptors = described_bodies(frame)
+    if values is None or not descriptors:
         return frame
-    total = field_of(frame, "body_length")
-    if len(bodies) == field_of(frame, "body_count") and sum(aligned(one[4]) for one in bodies) == total:
+    body_length = field_of(frame, "body_length")
+    if (
+        len(descriptors) == field_of(frame, "body_count")
+        and sum(aligned(descriptor[4]) for descriptor in descriptors) == body_length
+    ):
         return frame
-    body = bytes(frame[len(frame) - total :])[: bodies[0][4]]
-    described = [[*bodies[0][:4], len(body), bodies[0][5], body_checksum(Checksum(bodies[0][5]), body)]]
-    assert len(BodyDescriptor.LAYOUT) == len(described[0])
-    return raw_frame(frame[6], _encoded([*values[:-1], described]), key_of(frame), [body])
+    body = bytes(frame[len(frame) - body_length :])[: descriptors[0][4]]
+    new_descriptors = [
+        [*descriptors[0][:4], len(body), descriptors[0][5], body_checksum(Checksum(descriptors[0][5]), body)]
+    ]
+    assert len(BodyDescriptor.LAYOUT) == len(new_descriptors[0])
+    return raw_frame(frame[6], _encoded([*values[:-1], new_descriptors]), key_of(frame), [body])
 
 
 def key_of(frame: bytes) -> Key:

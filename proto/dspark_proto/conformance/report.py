@@ -46,13 +46,13 @@ class KnownFailures:
 
     def outdated(self, results: Iterable[CaseResult]) -> list[str]:
         """Return the entries whose case ran and passed, which must be taken off the list."""
-        seen = [result for result in results if result.behaviour is not Behaviour.SKIPPED]
-        old = []
+        run_results = [result for result in results if result.behaviour is not Behaviour.SKIPPED]
+        outdated_entries = []
         for case, transport in sorted(self.entries):
-            matching = [r for r in seen if r.case.id == case and transport in ("*", r.transport)]
+            matching = [r for r in run_results if r.case.id == case and transport in ("*", r.transport)]
             if matching and all(result.good for result in matching):
-                old.append(f"{case} {transport}")
-        return old
+                outdated_entries.append(f"{case} {transport}")
+        return outdated_entries
 
 
 def read_known_failures(text: str) -> KnownFailures:
@@ -72,21 +72,24 @@ def read_known_failures(text: str) -> KnownFailures:
 
 
 def exit_code(report: Report, known: KnownFailures | None = None, *, strict: bool = False) -> ExitCode:
-    """Return the exit code of the worst finding: a failed MUST, an outdated known failure, a leak, a failed SHOULD."""
-    listed = known or KnownFailures(frozenset())
-    if any(not listed.covers(result) for result in report.must_failed):
+    """Return the exit code of the worst finding: a failed MUST, an outdated known failure, a leak, a failed SHOULD.
+
+    Failures that ``known`` lists do not count. A failed SHOULD counts only with ``strict``.
+    """
+    known_failures = known or KnownFailures(frozenset())
+    if any(not known_failures.covers(result) for result in report.must_failed):
         return ExitCode.MUST_FAILED
-    if listed.outdated(report.results):
+    if known_failures.outdated(report.results):
         return ExitCode.KNOWN_FAILURES_OUTDATED
-    if any(not listed.covers(result) for result in report.residue):
+    if any(not known_failures.covers(result) for result in report.residue):
         return ExitCode.RESIDUE
-    if strict and any(not listed.covers(result) for result in report.should_failed):
+    if strict and any(not known_failures.covers(result) for result in report.should_failed):
         return ExitCode.SHOULD_FAILED
     return ExitCode.PASSED
 
 
 def as_object(report: Report) -> dict[str, Any]:
-    """The JSON report."""
+    """Return the report as an object for JSON, in the form of `report.schema.json`."""
     return {
         "format": FORMAT,
         "format_version": FORMAT_VERSION,
@@ -135,7 +138,7 @@ def _result(result: CaseResult) -> dict[str, Any]:
 
 
 def as_junit(report: Report) -> str:
-    """JUnit XML: a suite for each testee, role and transport, a test for each case."""
+    """Return the report as JUnit XML, with a suite for each testee, role and transport, and a test for each case."""
     suites: dict[str, list[CaseResult]] = {}
     for result in report.results:
         parts = (result.testee.replace(" ", "-"), result.case.role.value, result.transport)
@@ -144,23 +147,25 @@ def as_junit(report: Report) -> str:
     for name, results in suites.items():
         failures = sum(not result.good for result in results)
         skipped = sum(result.left_out for result in results)
-        head = f'tests="{len(results)}" failures="{failures}" skipped="{skipped}" time="{_seconds(results):.3f}"'
-        lines.append(f"  <testsuite name={quoteattr(name)} {head}>")
+        attributes = f'tests="{len(results)}" failures="{failures}" skipped="{skipped}" time="{_seconds(results):.3f}"'
+        lines.append(f"  <testsuite name={quoteattr(name)} {attributes}>")
         lines += [_junit_case(name, result) for result in results]
         lines.append("  </testsuite>")
     return "\n".join([*lines, "</testsuites>", ""])
 
 
 def _junit_case(suite: str, result: CaseResult) -> str:
-    head = f"    <testcase classname={quoteattr(suite)} name={quoteattr(f'{result.case.id} {result.case.title}')}"
-    head += f' time="{_seconds([result]):.3f}"'
+    opening_tag = (
+        f"    <testcase classname={quoteattr(suite)} name={quoteattr(f'{result.case.id} {result.case.title}')}"
+    )
+    opening_tag += f' time="{_seconds([result]):.3f}"'
     if result.left_out:
-        return f"{head}><skipped message={quoteattr(_printable(result.note))}/></testcase>"
+        return f"{opening_tag}><skipped message={quoteattr(_printable(result.note))}/></testcase>"
     if result.good:
-        return f"{head}/>"
+        return f"{opening_tag}/>"
     verdict = f"{result.behaviour.value}, {result.closure.value}, residue {result.residue.value}"
     text = f"{result.case.requirement}\n{result.note}"
-    return f"{head}><failure message={quoteattr(verdict)}>{escape(_printable(text))}</failure></testcase>"
+    return f"{opening_tag}><failure message={quoteattr(verdict)}>{escape(_printable(text))}</failure></testcase>"
 
 
 def _seconds(results: Iterable[CaseResult]) -> float:
@@ -186,8 +191,8 @@ def summary(report: Report) -> str:
         for result in report.results
         if not result.good and result.attempts
     ]
-    unasked = Counter(result.note for result in report.results if not result.attempts)
-    lines += [f"TIMEOUT for {count} cases: {note}" for note, count in unasked.items()]
+    not_run_by_note = Counter(result.note for result in report.results if not result.attempts)
+    lines += [f"TIMEOUT for {count} cases: {note}" for note, count in not_run_by_note.items()]
     lines += [
         f"{result.case.id} [{where(result)}] {result.behaviour.value}: {result.note}"
         for result in report.results

@@ -97,13 +97,13 @@ class _Findings:
 
     def result(self, case: Case, transport: str) -> CaseResult:
         fault = self.fault
-        stood = self.closure in (Closure.CLEAN, Closure.NOT_JUDGED)
-        faulted = self.behaviour in (Behaviour.TIMEOUT, Behaviour.ERROR)
+        connection_survived = self.closure in (Closure.CLEAN, Closure.NOT_JUDGED)
+        timed_out_or_errored = self.behaviour in (Behaviour.TIMEOUT, Behaviour.ERROR)
         return CaseResult(
             case,
             transport,
-            self.behaviour if stood or faulted else Behaviour.FAIL,
-            self.code if stood and self.code else self.closure,
+            self.behaviour if connection_survived or timed_out_or_errored else Behaviour.FAIL,
+            self.code if connection_survived and self.code else self.closure,
             self.residue,
             self.note,
             fault.expected if fault else "",
@@ -121,7 +121,8 @@ def run(
 ) -> list[CaseResult]:
     """Run the cases of the testee's role, one after the other. Raises `Unreachable` when nobody is there at all.
 
-    Once the testee was absent twice in a row, the remaining cases fail without being waited for.
+    Once the testee was absent twice in a row, the remaining cases fail without being waited for. ``on_result`` is
+    called after each case, and ``name`` is the testee's name in the results.
     """
     results: list[CaseResult] = []
     absences = 0
@@ -132,7 +133,7 @@ def run(
             result = run_case(testee, case)
             absences = absences + 1 if result.closure is Closure.HUNG and _is_gone(testee) else 0
         except Unreachable as reason:
-            if all(one.case.needs_secret and one.left_out for one in results):  # those need no connection
+            if all(earlier.case.needs_secret and earlier.left_out for earlier in results):  # none has connected
                 raise
             result = replace(_Findings(Behaviour.TIMEOUT, note=str(reason)).result(case, testee.transport), attempts=0)
             absences += 1
@@ -194,8 +195,8 @@ def _run_without_connection(case: Case, handle: Remarks, transport: str) -> Case
 def run_case(testee: Testee, case: Case) -> CaseResult:
     """Run a case on a new connection. Repeat it with longer intervals while its verdict is in doubt."""
     if case.needs_secret and not testee.facts.secret:
-        nothing = _Findings(Behaviour.UNSUPPORTED, note="the testee does not offer a secret")
-        return nothing.result(case, testee.transport)
+        unsupported = _Findings(Behaviour.UNSUPPORTED, note="the testee does not offer a secret")
+        return unsupported.result(case, testee.transport)
     began_ns = time.monotonic_ns()
     attempts: list[CaseResult] = []
     for pace in PACES:
@@ -210,10 +211,12 @@ def run_case(testee: Testee, case: Case) -> CaseResult:
         attempts.append(findings.result(case, testee.transport))
         if not _in_doubt(attempts[-1], findings, pace):
             break
-    first = attempts[0]
-    last = attempts[-1]
-    note = last.note or ("" if first.good else f"at the first attempt: {first.note}")
-    return replace(last, note=note, attempts=len(attempts), duration_ms=(time.monotonic_ns() - began_ns) // NS_PER_MS)
+    first_attempt = attempts[0]
+    last_attempt = attempts[-1]
+    note = last_attempt.note or ("" if first_attempt.good else f"at the first attempt: {first_attempt.note}")
+    return replace(
+        last_attempt, note=note, attempts=len(attempts), duration_ms=(time.monotonic_ns() - began_ns) // NS_PER_MS
+    )
 
 
 def _in_doubt(result: CaseResult, findings: _Findings, pace: int) -> bool:
@@ -298,7 +301,7 @@ def _run_drafter_case(handle: DrafterUnderTest, case: Case, findings: _Findings)
 
 
 def _close_drafter(handle: DrafterUnderTest, findings: _Findings) -> None:
-    """The drafter must still answer; after all sessions have ended it must hold nothing."""
+    """Check that the drafter still answers, and that it holds nothing after all sessions have been closed."""
     try:
         if handle.handshake.accept is None:
             handle.hello()
@@ -313,15 +316,15 @@ def _close_drafter(handle: DrafterUnderTest, findings: _Findings) -> None:
         findings.closure = Closure.HUNG
         findings.note = findings.note or str(fault)
     except Unmet as fault:
-        after = findings.closure is Closure.CLEAN
-        findings.residue = Residue.LEAKED if after and findings.fault is None else Residue.NOT_JUDGED
-        findings.closure = findings.closure if after else Closure.UNCLEAN
+        answered_after_case = findings.closure is Closure.CLEAN
+        findings.residue = Residue.LEAKED if answered_after_case and findings.fault is None else Residue.NOT_JUDGED
+        findings.closure = findings.closure if answered_after_case else Closure.UNCLEAN
         findings.note = findings.note or str(fault)
 
 
 def _run_verifier_case(handle: VerifierUnderTest, case: Case, findings: _Findings) -> None:
     try:
-        _begin(handle)
+        _await_verifier_hello(handle)
         _run_script(case, handle, findings)
         _close_verifier(handle, findings)
     except TimedOut as fault:
@@ -330,7 +333,7 @@ def _run_verifier_case(handle: VerifierUnderTest, case: Case, findings: _Finding
         handle.link.close()
 
 
-def _begin(handle: VerifierUnderTest) -> None:
+def _await_verifier_hello(handle: VerifierUnderTest) -> None:
     """Wait for the verifier's HELLO. If it is still connected from an earlier case, simulate a restart first."""
     if getattr(handle.link, "peer", None) is None:
         handle.peer.await_hello(HELLO_MS + handle.wire.absence_ms)
@@ -345,10 +348,10 @@ def _close_verifier(handle: VerifierUnderTest, findings: _Findings) -> None:
     try:
         handle.answers(31337)
         findings.closure = Closure.CLEAN
-        held = handle.link.held()
-        if held:
-            findings.residue = Residue.LEAKED if any(held.values()) else Residue.NONE
-            findings.note = f"held: {held}" if any(held.values()) else findings.note
+        leaks = handle.link.held()
+        if leaks:
+            findings.residue = Residue.LEAKED if any(leaks.values()) else Residue.NONE
+            findings.note = f"held: {leaks}" if any(leaks.values()) else findings.note
     except AssertionError:
         findings.closure = Closure.NOT_JUDGED
     except (TimedOut, Unreachable) as fault:

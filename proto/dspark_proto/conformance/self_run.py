@@ -23,7 +23,10 @@ Open = Callable[[str, Facts], Testee]
 
 @dataclass(frozen=True)
 class Peer:
-    """A drafter or verifier to test. ``facts`` are its model identities, and ``transports`` those that it supports."""
+    """A drafter or verifier to test.
+
+    ``facts`` are its model identities. ``open`` starts it on a transport, which must be among ``transports``.
+    """
 
     name: str
     role: Role
@@ -37,23 +40,23 @@ class Peer:
 
     def run(self, cases: Iterable[Case], transport: str, on_result: Callable[[CaseResult], None]) -> list[CaseResult]:
         """Run the cases that apply to this peer on one transport. Raises `Unreachable`."""
-        mine = self.cases(cases, transport)
-        if not mine:
+        applicable_cases = self.cases(cases, transport)
+        if not applicable_cases:
             return []
         testee = self.open(transport, self.facts)
         try:
-            return run(testee, mine, on_result, self.name)
+            return run(testee, applicable_cases, on_result, self.name)
         finally:
             testee.close()
 
 
 def reference_peers() -> tuple[Peer, ...]:
     """Return this package's model-free peers: for each role, one per optional feature that cases need."""
-    found = []
+    peers = []
     for role, facts in PEERS:
         make = reference_factory(role, facts)
-        found.append(Peer(f"reference {role}", role, facts, _opener(role, make)))
-    return tuple(found)
+        peers.append(Peer(f"reference {role}", role, facts, _opener(role, make)))
+    return tuple(peers)
 
 
 def _opener(role: Role, make: MachineFactory) -> Open:
@@ -68,10 +71,12 @@ def run_self(
     name: str = "reference peers",
 ) -> Report:
     """Test all ``peers`` on all ``transports``, the codec, and both ends of the join protocol."""
-    chosen = list(all_cases() if cases is None else cases)
-    asked = reference_peers() if peers is None else peers
-    missing = {transport: reason for transport in transports if (reason := unavailable(transport))}
-    usable = [transport for transport in transports if transport not in missing]
-    parts = [run_codec(ReferenceCodec(), chosen), run_joiner(Joiner(), chosen)]
-    parts += [peer.run(chosen, transport, on_result) for transport in usable for peer in asked]
-    return merged(name, parts, missing)
+    selected_cases = list(all_cases() if cases is None else cases)
+    selected_peers = reference_peers() if peers is None else peers
+    unavailable_reasons = {transport: reason for transport in transports if (reason := unavailable(transport))}
+    usable_transports = [transport for transport in transports if transport not in unavailable_reasons]
+    parts = [run_codec(ReferenceCodec(), selected_cases), run_joiner(Joiner(), selected_cases)]
+    parts += [
+        peer.run(selected_cases, transport, on_result) for transport in usable_transports for peer in selected_peers
+    ]
+    return merged(name, parts, unavailable_reasons)

@@ -42,8 +42,8 @@ SAMPLE = 24
 class SelfTest:
     """The findings of a self-test.
 
-    ``survivors`` are the mutants that no case caught, and ``dead`` those that fail too many cases. ``idle`` are the
-    cases that caught no mutant but dead ones. ``wrong`` are the results in which a correct reference peer failed.
+    ``survivors`` are the mutants that no case caught, and ``dead`` the mutants that fail too many cases. ``idle`` are
+    the cases that caught at most dead mutants. ``wrong`` are the results in which a correct reference peer failed.
     """
 
     cases: tuple[Case, ...]
@@ -76,18 +76,18 @@ def is_for(case: Case, role: Role, facts: Facts) -> bool:
 
     Each case runs against exactly one peer, which is the plain one unless the case needs a special feature.
     """
-    kind = bool(facts.secret), not facts.compatibility.reads_taps, facts.compatibility.reads_final_norm
-    return case.role is role and (case.needs_secret, case.without_taps, case.final_norm) == kind
+    peer_features = bool(facts.secret), not facts.compatibility.reads_taps, facts.compatibility.reads_final_norm
+    return case.role is role and (case.needs_secret, case.without_taps, case.final_norm) == peer_features
 
 
 def reference_results(cases: Iterable[Case]) -> list[CaseResult]:
     """Run the cases against the reference peers, in process."""
-    chosen = list(cases)
-    results = run_codec(ReferenceCodec(), chosen) + run_joiner(Joiner(), chosen)
+    selected_cases = list(cases)
+    results = run_codec(ReferenceCodec(), selected_cases) + run_joiner(Joiner(), selected_cases)
     for role, facts in PEERS:
         testee = InProcess(role, facts, reference_factory(role, facts))
-        mine = [case for case in chosen if is_for(case, role, facts)]
-        results += [run_case(testee, case) for case in mine]
+        peer_cases = [case for case in selected_cases if is_for(case, role, facts)]
+        results += [run_case(testee, case) for case in peer_cases]
     return results
 
 
@@ -122,24 +122,24 @@ class _Matrix:
     """A lazily filled table of which case catches which mutant."""
 
     def __init__(self, role: Role, cases: Sequence[Case], mutants: Sequence[Mutant]) -> None:
-        self._chosen = {case.id for case in cases}
-        self._found: dict[tuple[str, str], bool] = {}
-        self._order = list(mutants)
+        self._selected_ids = {case.id for case in cases}
+        self._catches: dict[tuple[str, str], bool] = {}
+        self._mutant_queue = list(mutants)
         # The sample leaves out the cases for optional features, which few mutants can fail.
-        whole = [case for case in all_cases() if case.role is role and not (case.without_taps or case.final_norm)]
-        step = max(1, len(whole) // SAMPLE)
-        self._sample = whole[step // 2 :: step]
+        role_cases = [case for case in all_cases() if case.role is role and not (case.without_taps or case.final_norm)]
+        step = max(1, len(role_cases) // SAMPLE)
+        self._sample = role_cases[step // 2 :: step]
         self.killed: set[str] = set()
         self.dead: dict[str, bool] = {}
 
     def finds(self, case: Case, mutant: Mutant) -> bool:
         """Return whether the case catches the mutant. The result is cached."""
         key = case.id, mutant.name
-        if key not in self._found:
-            self._found[key] = finds(case, mutant)
-            if self._found[key] and case.id in self._chosen:
+        if key not in self._catches:
+            self._catches[key] = finds(case, mutant)
+            if self._catches[key] and case.id in self._selected_ids:
                 self.killed.add(mutant.name)
-        return self._found[key]
+        return self._catches[key]
 
     def is_dead(self, mutant: Mutant) -> bool:
         """Whether the mutant fails more than half of a sample of all cases of its role."""
@@ -150,10 +150,10 @@ class _Matrix:
 
     def is_idle(self, case: Case) -> bool:
         """Return whether the case catches no mutant but dead ones. A caught mutant moves to the front of the queue."""
-        for mutant in self._order:
+        for mutant in self._mutant_queue:
             if self.finds(case, mutant) and not self.is_dead(mutant):
-                self._order.remove(mutant)
-                self._order.insert(0, mutant)
+                self._mutant_queue.remove(mutant)
+                self._mutant_queue.insert(0, mutant)
                 return False
         return True
 
@@ -162,21 +162,21 @@ def _run_role(
     role: Role, cases: Sequence[Case], mutants: Sequence[Mutant], tell: Callable[[str], None]
 ) -> tuple[list[Mutant], list[Case], list[Mutant]]:
     """Return the surviving mutants, the idle cases and the dead mutants of one role."""
-    mine = [case for case in cases if case.role is role]
-    peers = [mutant for mutant in mutants if mutant.role is role]
-    matrix = _Matrix(role, mine, peers)
+    role_cases = [case for case in cases if case.role is role]
+    role_mutants = [mutant for mutant in mutants if mutant.role is role]
+    matrix = _Matrix(role, role_cases, role_mutants)
     idle = []
-    for number, case in enumerate(mine, 1):
+    for number, case in enumerate(role_cases, 1):
         if matrix.is_idle(case):
             idle.append(case)
         if number % 50 == 0:
-            tell(f"{role.value}: {number} of {len(mine)} cases judged")
+            tell(f"{role.value}: {number} of {len(role_cases)} cases judged")
     survivors = [
         mutant
-        for mutant in peers
-        if mutant.name not in matrix.killed and not any(matrix.finds(c, mutant) for c in mine)
+        for mutant in role_mutants
+        if mutant.name not in matrix.killed and not any(matrix.finds(c, mutant) for c in role_cases)
     ]
-    return survivors, idle, [mutant for mutant in peers if matrix.dead.get(mutant.name)]
+    return survivors, idle, [mutant for mutant in role_mutants if matrix.dead.get(mutant.name)]
 
 
 def run_selftest(
@@ -184,10 +184,10 @@ def run_selftest(
     mutants: Iterable[Mutant] | None = None,
     tell: Callable[[str], None] = lambda text: None,
 ) -> SelfTest:
-    """Run the self-test, by default with every case and every mutant."""
-    chosen = tuple(all_cases() if cases is None else cases)
-    peers = tuple(gallery() if mutants is None else mutants)
-    wrong = tuple(r for r in reference_results(chosen) if not r.good or r.behaviour is not Behaviour.PASS)
-    parts = [_run_role(role, chosen, peers, tell) for role in Role]
-    survivors, idle, dead = (tuple(one for part in parts for one in part[index]) for index in range(3))
-    return SelfTest(chosen, peers, survivors, idle, dead, wrong)  # type: ignore[arg-type]
+    """Run the self-test, by default with every case and every mutant. ``tell`` gets progress messages."""
+    selected_cases = tuple(all_cases() if cases is None else cases)
+    selected_mutants = tuple(gallery() if mutants is None else mutants)
+    wrong = tuple(r for r in reference_results(selected_cases) if not r.good or r.behaviour is not Behaviour.PASS)
+    parts = [_run_role(role, selected_cases, selected_mutants, tell) for role in Role]
+    survivors, idle, dead = (tuple(item for part in parts for item in part[index]) for index in range(3))
+    return SelfTest(selected_cases, selected_mutants, survivors, idle, dead, wrong)  # type: ignore[arg-type]

@@ -85,7 +85,8 @@ class Unreachable(Exception):
 class Remarks:
     """The base of the handles through which cases drive a testee. It records findings other than pass and fail.
 
-    ``refused`` is true once the testee has refused something with the right code. ``pace`` stretches short intervals.
+    ``refused`` is true once the testee has refused something with the right code. ``pace`` stretches short intervals,
+    and ``timed`` is true if the case relies on a short interval.
     """
 
     behaviour = Behaviour.PASS

@@ -55,7 +55,7 @@ from .replies import DrafterReplies
 from .rounds import DrafterRounds
 from .slot_table import DrafterSlotTable
 
-_FOR_A_SLOT: Final = frozenset(
+_SLOT_MESSAGE_TYPES: Final = frozenset(
     {
         MessageType.OPEN,
         MessageType.CONTEXT,
@@ -119,7 +119,7 @@ class DrafterConnection:
         return frame
 
     def reject(self, code: ErrorCode | None = None, remark: str = "") -> memoryview:
-        """Refuse the pending HELLO, naming the first difference; ``code`` is for a reason of the worker's own.
+        """Refuse the pending HELLO, naming the first difference; ``code`` gives another reason instead.
 
         ``remark`` is a few words for the verifier's operator.
         """
@@ -199,21 +199,21 @@ class DrafterConnection:
             shared.count(error.code)
             return []
         self._liveness.heard_ns = now_ns
-        kind = prefix.type
-        if shared.state not in DRAFTER_RECEIVES.get(kind, ()):
-            self._handshake.refuse_early(kind, known=kind in DRAFTER_RECEIVES)
+        message_type = prefix.type
+        if shared.state not in DRAFTER_RECEIVES.get(message_type, ()):
+            self._handshake.refuse_early(message_type, known=message_type in DRAFTER_RECEIVES)
             return []
         try:
-            if kind in _FOR_A_SLOT:
+            if message_type in _SLOT_MESSAGE_TYPES:
                 return self._on_slot_message(self._slots.admit(prefix), prefix, view)
-            if kind is MessageType.STEP and prefix.slot != SLOT_NONE:
+            if message_type is MessageType.STEP and prefix.slot != SLOT_NONE:
                 self._slots.admit(prefix)
             message = shared.decode(prefix, view)
             if isinstance(message, Step):
                 return self._rounds.on_step(prefix, message, view)
             return self._on_message(message)
         except ProtocolError as error:
-            if kind is MessageType.ERROR:
+            if message_type is MessageType.ERROR:
                 shared.count(error.code)
             else:
                 self._slots.refuse(error, prefix.key)
@@ -253,7 +253,7 @@ class DrafterConnection:
         self._shared.queue(Pong(self.parameters.epoch, nonce, self.load_permille, self._credit.announce()))
 
     def _report(self) -> Stats:
-        counted = ((code, self.counters[code.counter]) for code in ErrorCode)
+        counts = ((code, self.counters[code.counter]) for code in ErrorCode)
         return Stats(
             self.parameters.epoch,
             is_report=1,
@@ -261,7 +261,7 @@ class DrafterConnection:
             rounds_unresolved=sum(slot.state is SlotState.AWAITING for slot in self._slots),
             replies_cached=sum(bool(slot.reply_frames) for slot in self._slots),
             credit_outstanding_rows=self._credit.outstanding(),
-            counters=tuple(StatsCounter(code, count) for code, count in counted if count),
+            counters=tuple(StatsCounter(code, count) for code, count in counts if count),
         )
 
     def frames_to_send(self) -> list[memoryview]:
@@ -281,5 +281,5 @@ class DrafterConnection:
 
     def expire(self, now_ns: int) -> list[DrafterEvent]:
         """Free everything of a verifier that has been silent for too long."""
-        silent = self._liveness.expire(now_ns)
-        return [] if silent is None else [*self._slots.retire(), silent]
+        silence_event = self._liveness.expire(now_ns)
+        return [] if silence_event is None else [*self._slots.retire(), silence_event]

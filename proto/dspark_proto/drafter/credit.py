@@ -1,8 +1,8 @@
 """The drafter's flow control for CONTEXT messages, and their validation (SPEC.md 7.2).
 
 A CONTEXT has one *row* per position: the target's hidden states (*taps*), its token id, or both. The verifier may send
-a *window* of rows beyond those that the worker has consumed. That total is its *credit*, which PONGs announce. A *bare*
-CONTEXT has only token ids, and needs no credit.
+a *window* of rows beyond the rows that the worker has consumed. That total is its *credit*, which PONGs announce. A
+*bare* CONTEXT has only token ids, and needs no credit.
 
 The rows of a refused CONTEXT count as consumed. The verifier has counted them as sent, so its window would otherwise
 stay smaller for ever.
@@ -43,12 +43,12 @@ class DrafterCredit:
         self._shared = shared
         self.rows_received = 0
         self.rows_consumed = 0
-        self._announced = 0
+        self._announced_limit = 0
 
     def start(self, terms: Negotiated) -> None:
         """Reset the counts for a new connection, whose ACCEPT announces one whole window."""
         self.rows_received = self.rows_consumed = 0
-        self._announced = terms.context_credit_rows
+        self._announced_limit = terms.context_credit_rows
 
     def limit(self) -> int:
         """Return the total number of rows that the verifier may have sent."""
@@ -60,15 +60,15 @@ class DrafterCredit:
 
     def consume(self, rows: int) -> bool:
         """Move the window by ``rows``, and return whether the verifier should be told."""
-        arrived = 0 <= rows <= self.outstanding()
-        require(arrived, ErrorCode.CREDIT_EXCEEDED, "context_consumed.rows", "at most the arrived rows")
+        have_arrived = 0 <= rows <= self.outstanding()
+        require(have_arrived, ErrorCode.CREDIT_EXCEEDED, "context_consumed.rows", "at most the arrived rows")
         self.rows_consumed += rows
-        return (self.limit() - self._announced) * _CREDIT_STEPS >= self._shared.terms().context_credit_rows
+        return (self.limit() - self._announced_limit) * _CREDIT_STEPS >= self._shared.terms().context_credit_rows
 
     def announce(self) -> int:
         """Return the limit for a PONG, and record it as announced."""
-        self._announced = self.limit()
-        return self._announced
+        self._announced_limit = self.limit()
+        return self._announced_limit
 
     def on_context(self, slot: DrafterSlot, prefix: Prefix, message: Context, view: memoryview) -> list[DrafterEvent]:
         """Extend the slot's context. Raises :class:`ProtocolError` when the rows cannot be used."""
@@ -86,8 +86,8 @@ class DrafterCredit:
         tokens: tuple[int, ...] | None
         check_owner(slot, message.session, prefix.generation, "CONTEXT")
         check_context(slot, message.first_position)
-        spent = 0 if is_bare else message.rows
-        require(spent <= self.limit() - self.rows_received, ErrorCode.CREDIT_EXCEEDED, "CONTEXT.rows")
+        credit_rows = 0 if is_bare else message.rows
+        require(credit_rows <= self.limit() - self.rows_received, ErrorCode.CREDIT_EXCEEDED, "CONTEXT.rows")
         terms = self._shared.terms()
         with_taps = terms.reads_taps and not is_bare
         needs_tokens = terms.reads_tokens or is_bare
@@ -104,7 +104,7 @@ class DrafterCredit:
         slot.digest = None if slot.digest is None or tokens is None else prefix_digest(tokens, slot.digest)
         slot.known_tokens = ()
         slot.context_end += message.rows
-        self.rows_received += spent
+        self.rows_received += credit_rows
         return [
             ContextArrived(
                 slot.index,

@@ -2,7 +2,7 @@
 
 The worker that owns the connection decides which of the two is sent. The *terms* are the limits that ACCEPT fixes. With
 a shared secret, a HELLO first gets a CHALLENGE. Until the verifier has proven the secret, the drafter compares no field
-of the HELLO, and reveals none of its own.
+of the HELLO, and reveals none of the drafter's values.
 """
 
 from ..connection_state import ConnectionState
@@ -58,8 +58,8 @@ class DrafterHandshake:
             if not self._authenticate(message):
                 return []
             version = common_version(self._shared.parameters, message)
-            ours = compatibility_for(self._shared.parameters.compatibility, version)
-            mismatch = first_mismatch(ours, message, version)
+            drafter_compatibility = compatibility_for(self._shared.parameters.compatibility, version)
+            mismatch = first_mismatch(drafter_compatibility, message, version)
             if mismatch is None:
                 self._offer = negotiate(self._shared.parameters, message, version)
                 return [HelloReceived(None, None, self._offer, message)]
@@ -90,18 +90,20 @@ class DrafterHandshake:
         hello = self._pending_hello()
         reason = code or ErrorCode.INCOMPATIBLE
         field = ""
-        ours = ""
-        theirs = ""
+        drafter_value = ""
+        verifier_value = ""
         if self._refusal is not None:
             refusal, mismatch = self._refusal
             reason = code or refusal
             field = mismatch.field
-            ours = mismatch.local
-            theirs = mismatch.peer
-        theirs = with_remark(theirs, remark)
+            drafter_value = mismatch.local
+            verifier_value = mismatch.peer
+        verifier_value = with_remark(verifier_value, remark)
         self._shared.move("reject")
         return encode_frame(
-            Reject(self._shared.parameters.epoch, hello.epoch, hello.serial, reason, field, ours, theirs)
+            Reject(
+                self._shared.parameters.epoch, hello.epoch, hello.serial, reason, field, drafter_value, verifier_value
+            )
         )
 
     def refuse_early(self, kind: MessageType, known: bool) -> None:
@@ -113,8 +115,8 @@ class DrafterHandshake:
             self._shared.count(ErrorCode.UNEXPECTED_MESSAGE)
             return
         self._shared.count(ErrorCode.HELLO_REQUIRED)
-        greeting = self._shared.state in (DrafterState.HELLO_RECEIVED, DrafterState.CHALLENGED)
-        if not greeting and not self._told_hello_required and kind is not MessageType.ERROR:
+        in_handshake = self._shared.state in (DrafterState.HELLO_RECEIVED, DrafterState.CHALLENGED)
+        if not in_handshake and not self._told_hello_required and kind is not MessageType.ERROR:
             self._told_hello_required = True
             self._shared.queue(ErrorMessage(ErrorCode.HELLO_REQUIRED, Scope.CONNECTION, 0, "connection"))
 

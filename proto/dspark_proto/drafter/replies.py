@@ -26,7 +26,7 @@ from .slot_table import DrafterSlotTable
 
 
 class DrafterReplies:
-    """Answers each unresolved round once. The arguments are those of :meth:`DrafterConnection.reply`."""
+    """Answers each unresolved round once. :meth:`DrafterConnection.reply` explains the arguments."""
 
     def __init__(self, shared: ConnectionState[DrafterState], table: DrafterSlotTable) -> None:
         self._shared = shared
@@ -43,28 +43,28 @@ class DrafterReplies:
         confidences: Sequence[int] | None,
     ) -> Iterator[memoryview]:
         """Check the reply, and return its frames; ROWs after the first are filled when the caller asks for them."""
-        slot = self._awaiting(item)
+        slot = self._awaiting_slot(item)
         if slot is None:
             return iter(())
-        rows = slot.reply_rows.get(item.depth)
-        if rows is None or rows is not slot.stored_rows:
-            rows = self._stored_rows(slot, item.depth)
-        layout = rows.layout
+        row_frames = slot.reply_rows.get(item.depth)
+        if row_frames is None or row_frames is not slot.stored_rows:
+            row_frames = self._stored_rows(slot, item.depth)
+        layout = row_frames.layout
         ids_view, q_view, columns = checked_arrays(layout, tokens, entries, ids, q, confidences)
-        rows.fill(0, item, ids_view, q_view, columns)
+        row_frames.fill(0, item, ids_view, q_view, columns)
         if max(tokens) >= self._shared.terms().vocab_size:
             raise LocalProtocolError(ErrorCode.TOKEN_OUT_OF_RANGE, "reply.tokens", "use global token ids")
-        if len(rows.frames) == 1:
-            return iter(self._completed(slot, item, rows, tokens, rows.checksum(), draft_us))
+        if len(row_frames.frames) == 1:
+            return iter(self._finish_reply(slot, item, row_frames, tokens, row_frames.checksum(), draft_us))
         self._completion(item, layout, NO_CHECKSUM, draft_us)  # only to validate its fields before the first ROW leaves
-        return self._row_by_row(slot, item, rows, ids_view, q_view, columns, draft_us)
+        return self._stream_row_frames(slot, item, row_frames, ids_view, q_view, columns, draft_us)
 
     def fail(self, item: StepItem, code: ErrorCode) -> list[memoryview]:
         """Return a COMPLETION with the status ``code``, or nothing if the round is dead."""
-        slot = self._awaiting(item)
+        slot = self._awaiting_slot(item)
         if slot is None:
             return []
-        reply = Completion(
+        completion = Completion(
             item.session,
             self._shared.parameters.epoch,
             item.anchor_position,
@@ -75,12 +75,12 @@ class DrafterReplies:
             reply_bytes=0,
             reply_checksum=NO_CHECKSUM,
         )
-        frame = encode_frame(reply, slot.key)
+        frame = encode_frame(completion, slot.key)
         slot.move("fail", "fail")
         self._shared.count(code)
         return [frame]
 
-    def _awaiting(self, item: StepItem) -> DrafterSlot | None:
+    def _awaiting_slot(self, item: StepItem) -> DrafterSlot | None:
         """Return the slot that awaits the reply to ``item``. If the round is dead, count that and return None."""
         slot = self._table.slots[item.slot] if item.slot < len(self._table.slots) else None
         if slot is not None and slot.session == item.session and slot.generation == item.generation:
@@ -93,22 +93,24 @@ class DrafterReplies:
 
     def _stored_rows(self, slot: DrafterSlot, depth: int) -> ReplyFrames:
         """Return the session's reusable ROW frames for ``depth`` drafts, and make the slot's storage hold them."""
-        rows = slot.reply_rows.get(depth)
-        if rows is None:
+        row_frames = slot.reply_rows.get(depth)
+        if row_frames is None:
             layout = self._shared.layout(depth, slot.support)
-            checksum = self._shared.terms().checksum
-            rows = ReplyFrames(slot.reply_storage, layout, slot.session, self._shared.parameters.epoch, checksum)
-            slot.reply_rows[depth] = rows
+            checksum_kind = self._shared.terms().checksum
+            row_frames = ReplyFrames(
+                slot.reply_storage, layout, slot.session, self._shared.parameters.epoch, checksum_kind
+            )
+            slot.reply_rows[depth] = row_frames
         else:
-            rows.restore()
-        slot.stored_rows = rows
-        return rows
+            row_frames.restore()
+        slot.stored_rows = row_frames
+        return row_frames
 
-    def _row_by_row(
+    def _stream_row_frames(
         self,
         slot: DrafterSlot,
         item: StepItem,
-        rows: ReplyFrames,
+        row_frames: ReplyFrames,
         ids: memoryview,
         q: memoryview,
         columns: Columns,
@@ -118,30 +120,30 @@ class DrafterReplies:
 
         The round is looked up before each frame, since it may have died while the caller sent the previous frame.
         """
-        for index in range(len(rows.frames)):
-            if self._awaiting(item) is not slot:
+        for index in range(len(row_frames.frames)):
+            if self._awaiting_slot(item) is not slot:
                 return
-            yield rows.fill(index, item, ids, q, columns) if index else rows.frames[0]
-        if self._awaiting(item) is slot:
-            yield self._completed(slot, item, rows, columns[0], rows.checksum(), draft_us)[-1]
+            yield row_frames.fill(index, item, ids, q, columns) if index else row_frames.frames[0]
+        if self._awaiting_slot(item) is slot:
+            yield self._finish_reply(slot, item, row_frames, columns[0], row_frames.checksum(), draft_us)[-1]
 
-    def _completed(
+    def _finish_reply(
         self,
         slot: DrafterSlot,
         item: StepItem,
-        rows: ReplyFrames,
+        row_frames: ReplyFrames,
         tokens: Sequence[int],
         checksum: bytes,
         draft_us: int,
     ) -> tuple[memoryview, ...]:
         """Mark the round as answered, and return its filled ROW frames with their COMPLETION."""
-        rest = rows.rest
-        completion = self._completion(item, rows.layout, checksum, draft_us)
-        frame = rest[: encode_frame_into(rest, completion, item)]
+        free_storage = row_frames.rest
+        completion = self._completion(item, row_frames.layout, checksum, draft_us)
+        frame = free_storage[: encode_frame_into(free_storage, completion, item)]
         slot.move("reply", "reply")
         slot.replied = True
         slot.drafted = tuple(tokens)
-        slot.reply_frames = (*rows.frames, frame)
+        slot.reply_frames = (*row_frames.frames, frame)
         return slot.reply_frames
 
     def _completion(self, item: StepItem, layout: ReplyLayout, checksum: bytes, draft_us: int) -> Completion:

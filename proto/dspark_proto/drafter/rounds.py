@@ -53,8 +53,8 @@ class DrafterRounds:
 
     def on_step(self, prefix: Prefix, message: Step, view: memoryview) -> list[DrafterEvent]:
         """Start a round for each item; an item that is refused does not hold up the others."""
-        first = message.items[0]
-        key = (first.slot, first.generation, first.round) if len(message.items) == 1 else _NO_KEY
+        first_item = message.items[0]
+        key = (first_item.slot, first_item.generation, first_item.round) if len(message.items) == 1 else _NO_KEY
         if (prefix.slot, prefix.generation, prefix.round) != key:
             raise RemoteProtocolError(ErrorCode.BAD_FIELD, "STEP.items")
         terms = self._shared.terms()
@@ -63,7 +63,7 @@ class DrafterRounds:
             raise RemoteProtocolError(ErrorCode.BAD_DESCRIPTOR, "STEP.bodies")
         descriptors = iter(message.bodies)
         start = len(view) - prefix.body_bytes
-        arrived = []
+        started_items = []
         for item in message.items:
             bodies: list[_Body] = []
             while item.tap_rows and len(bodies) < bodies_per_item:
@@ -72,33 +72,33 @@ class DrafterRounds:
                 bodies.append((descriptor, view[start:end]))
                 start = end
             try:
-                taken = self._take_item(item, bodies, terms)
+                started_item = self._take_item(item, bodies, terms)
             except ProtocolError as error:
                 self._table.refuse(error, Key(item.slot, item.generation, item.round))
             else:
-                if taken is not None:
-                    arrived.append(taken)
-        return [StepArrived(tuple(arrived))] if arrived else []
+                if started_item is not None:
+                    started_items.append(started_item)
+        return [StepArrived(tuple(started_items))] if started_items else []
 
     def on_commit(self, slot: DrafterSlot, prefix: Prefix, message: Commit) -> list[DrafterEvent]:
         """Take the outcome of the slot's last round, once."""
         check_owner(slot, message.session, prefix.generation, "COMMIT")
-        last = slot.item
+        last_item = slot.item
         if slot.committed and slot.known_tokens[1:] == (
             *slot.drafted[: message.accepted_count],
             message.token,
         ):
             raise RemoteProtocolError(ErrorCode.DUPLICATE, "COMMIT")
         check_commit(slot, message.accepted_count, message.token, None)
-        assert last is not None
+        assert last_item is not None
         require(prefix.round == slot.round, ErrorCode.STALE_ROUND, "prefix.round")
-        position = last.anchor_position + message.accepted_count + 1
+        position = last_item.anchor_position + message.accepted_count + 1
         require(message.position == position, ErrorCode.COMMIT_MISMATCH, "COMMIT.position")
         require(message.token < self._shared.terms().vocab_size, ErrorCode.TOKEN_OUT_OF_RANGE, "COMMIT.token")
         if slot.known_tokens:
-            survivors = (last.anchor_token, *slot.drafted[: message.accepted_count])
-            self._check_digest(slot, survivors, message.prefix_digest, "COMMIT.prefix_digest")
-            slot.known_tokens = (*survivors, message.token)
+            kept_tokens = (last_item.anchor_token, *slot.drafted[: message.accepted_count])
+            self._check_digest(slot, kept_tokens, message.prefix_digest, "COMMIT.prefix_digest")
+            slot.known_tokens = (*kept_tokens, message.token)
         slot.move("commit", "COMMIT")
         slot.committed = True
         return [
@@ -131,28 +131,32 @@ class DrafterRounds:
             self._shared.outbox.extend(slot.reply_frames)
             return None
         check_step(slot, item, terms)
-        taken = _with_bodies(item, bodies, terms) if bodies else item.with_taps(_NO_TAPS)
-        tokens = checked_tokens(taken.token_ids, item.tap_rows, terms, "STEP") if taken.token_ids else None
+        item_with_bodies = _with_bodies(item, bodies, terms) if bodies else item.with_taps(_NO_TAPS)
+        tokens = (
+            checked_tokens(item_with_bodies.token_ids, item.tap_rows, terms, "STEP")
+            if item_with_bodies.token_ids
+            else None
+        )
         self._follow(slot, item, tokens)
         slot.start_round(item, checksum)
         slot.reply_frames = ()
-        return taken
+        return item_with_bodies
 
     def _follow(self, slot: DrafterSlot, item: StepItem, tokens: tuple[int, ...] | None) -> None:
         """Check the item's prefix digest as far as the tokens are known, and adopt it.
 
-        ``tokens`` are its body's ids.
+        ``tokens`` are the token ids in the item's body, or None if it has no such body.
         """
-        known = slot.known_tokens
-        if known and item.accepted_count != NO_COMMIT:
-            known = (*known[:1], *slot.drafted[: item.accepted_count], item.commit_token)
+        known_tokens = slot.known_tokens
+        if known_tokens and item.accepted_count != NO_COMMIT:
+            known_tokens = (*known_tokens[:1], *slot.drafted[: item.accepted_count], item.commit_token)
         if tokens is not None:
             # A drafter keeps the KV entries of accepted drafts, so the body must agree with those drafts.
-            if tokens[: len(known)] != known[: len(tokens)]:
+            if tokens[: len(known_tokens)] != known_tokens[: len(tokens)]:
                 raise RemoteProtocolError(ErrorCode.DIGEST_MISMATCH, "STEP.token_ids")
-            known = tokens
-        if len(known) >= item.tap_rows:
-            self._check_digest(slot, known[: item.tap_rows], item.prefix_digest, "STEP.prefix_digest")
+            known_tokens = tokens
+        if len(known_tokens) >= item.tap_rows:
+            self._check_digest(slot, known_tokens[: item.tap_rows], item.prefix_digest, "STEP.prefix_digest")
         slot.digest = item.prefix_digest
         slot.known_tokens = (item.anchor_token,)
 

@@ -38,7 +38,7 @@ from ..registry import ErrorCode, MessageType, Scope
 from ..slots import DrafterSlot, check_session, require
 from ..states import SLOT, DrafterState, SlotState
 
-_SIGN: Final = 1 << 63
+_SIGN_BIT: Final = 1 << 63
 
 _FRAME_ROOM_BYTES: Final = 512
 """The bytes for a frame's header, its fields, and the padding of its bodies."""
@@ -55,8 +55,8 @@ _SILENT: Final = frozenset(
 )
 """The errors that are counted without an ERROR, because the sender has moved on or has been told already."""
 
-_NEW_GENERATION: Final = frozenset({MessageType.OPEN, MessageType.RESET, MessageType.CANCEL, MessageType.CLOSE})
-"""Messages whose prefix carries a generation above the slot's; the others carry the current one."""
+_NEW_GENERATION_TYPES: Final = frozenset({MessageType.OPEN, MessageType.RESET, MessageType.CANCEL, MessageType.CLOSE})
+"""Messages whose prefix carries a generation above the slot's. Other messages carry the current generation."""
 
 
 class DrafterSlotTable:
@@ -77,19 +77,19 @@ class DrafterSlotTable:
 
     def start(self, terms: Negotiated) -> None:
         """Make the slots of a new connection, each with the memory for its largest reply."""
-        frames = 1 + (terms.max_depth if terms.dense_rows else 1)
-        stride = aligned(terms.reply_bytes) + frames * _FRAME_ROOM_BYTES
-        storage = aligned_memory(stride * terms.max_slots)
+        frames_per_reply = 1 + (terms.max_depth if terms.dense_rows else 1)
+        slot_bytes = aligned(terms.reply_bytes) + frames_per_reply * _FRAME_ROOM_BYTES
+        storage = aligned_memory(slot_bytes * terms.max_slots)
         self.slots = tuple(
-            DrafterSlot(index, reply_storage=storage[index * stride : (index + 1) * stride])
+            DrafterSlot(index, reply_storage=storage[index * slot_bytes : (index + 1) * slot_bytes])
             for index in range(terms.max_slots)
         )
 
     def retire(self) -> list[DrafterEvent]:
-        """Close every slot at the end of a connection, and return the events for those that were open."""
-        live = [slot for slot in self.slots if slot.state is not SlotState.FREE]
+        """Close every slot at the end of a connection, and return an event for each slot that was open."""
+        open_slots = [slot for slot in self.slots if slot.state is not SlotState.FREE]
         self.slots = ()
-        return [SlotClosed(slot.index, slot.session, None) for slot in live]
+        return [SlotClosed(slot.index, slot.session, None) for slot in open_slots]
 
     def get(self, index: int) -> DrafterSlot:
         """Return the slot that the verifier names. Raises :class:`RemoteProtocolError` beyond the negotiated number."""
@@ -100,14 +100,14 @@ class DrafterSlotTable:
     def admit(self, prefix: Prefix) -> DrafterSlot:
         """Return the slot that a frame's prefix names, and require that its generation is not stale."""
         slot = self.get(prefix.slot)
-        if prefix.type in _NEW_GENERATION:
+        if prefix.type in _NEW_GENERATION_TYPES:
             require(prefix.generation <= GENERATION_MAX, ErrorCode.GENERATION_EXHAUSTED, "prefix.generation")
-            fresh = prefix.generation > slot.generation
+            is_valid_generation = prefix.generation > slot.generation
         else:
             if slot.state is SlotState.FREE:
                 raise RemoteProtocolError(ErrorCode.SLOT_NOT_OPEN, "prefix.slot")
-            fresh = prefix.generation == slot.generation
-        if not fresh:
+            is_valid_generation = prefix.generation == slot.generation
+        if not is_valid_generation:
             raise RemoteProtocolError(ErrorCode.STALE_GENERATION, "prefix.generation")
         return slot
 
@@ -134,13 +134,13 @@ class DrafterSlotTable:
         require(terms.takes(message.support), ErrorCode.SUPPORT_OUT_OF_RANGE, "OPEN.support")
         require(slot.state is SlotState.FREE, ErrorCode.SLOT_BUSY, "OPEN.slot")
         slot.move("open", "OPEN")
-        _begin(slot, prefix.generation, message.context_start, message.start_digest)
+        _begin_generation(slot, prefix.generation, message.context_start, message.start_digest)
         slot.session = message.session
         slot.opened_generation = prefix.generation
         slot.support = message.support
         slot.lane = message.lane
         slot.reply_rows, slot.stored_rows = {}, None  # the frames hold the old session and row size
-        seed = (message.seed ^ _SIGN) - _SIGN  # as a signed 64-bit integer
+        seed = (message.seed ^ _SIGN_BIT) - _SIGN_BIT  # as a signed 64-bit integer
         return [
             SlotOpened(
                 slot.index,
@@ -163,7 +163,7 @@ class DrafterSlotTable:
         """Restart the session with an empty context."""
         check_session(slot, message.session, "RESET")
         slot.move("reset", "RESET")
-        _begin(slot, prefix.generation, message.context_start, message.start_digest)
+        _begin_generation(slot, prefix.generation, message.context_start, message.start_digest)
         start = message.context_start, message.start_digest
         return [SlotReset(slot.index, slot.session, slot.generation, message.cause, *start)]
 
@@ -171,18 +171,18 @@ class DrafterSlotTable:
         """Make the slot dormant until RESET or CLOSE. The session keeps it."""
         check_session(slot, message.session, "CANCEL")
         slot.move("cancel", "CANCEL")
-        _begin(slot, prefix.generation, 0, b"")
+        _begin_generation(slot, prefix.generation, 0, b"")
         return [SlotCancelled(slot.index, slot.session, slot.generation, message.cause)]
 
     def on_close(self, slot: DrafterSlot, prefix: Prefix, message: Close) -> list[DrafterEvent]:
         """Free the slot."""
         check_session(slot, message.session, "CLOSE")
         slot.move("close", "CLOSE")
-        _begin(slot, prefix.generation, 0, b"")
+        _begin_generation(slot, prefix.generation, 0, b"")
         return [SlotClosed(slot.index, message.session, message.cause)]
 
 
-def _begin(slot: DrafterSlot, generation: int, context_start: int, digest: bytes) -> None:
+def _begin_generation(slot: DrafterSlot, generation: int, context_start: int, digest: bytes) -> None:
     """Forget everything of older generations, cached replies included."""
     slot.begin(generation, context_start)
     slot.digest = digest

@@ -68,7 +68,10 @@ class Confirm(JoinRecord):
 
 
 class Refuse(JoinRecord):
-    """The host's refusal to pair. It is not authenticated, so it only selects an error message."""
+    """The host's refusal to pair. It is not authenticated, so it only selects an error message.
+
+    After a wrong code, `tries` is the number of guesses that are left.
+    """
 
     reason: Literal["version", "number", "code", "closed"]
     tries: Count = 0
@@ -111,7 +114,7 @@ class Status(JoinRecord):
     reason: Text = ""
     speed: DraftSpeed | None = None
     previous_task: Count | None = None
-    """The task whose worker still drafts while the files of this one are fetched."""
+    """The task whose worker still drafts while the files of `task` are fetched."""
 
 
 class Unused(JoinRecord):
@@ -121,14 +124,20 @@ class Unused(JoinRecord):
 
 
 class Ping(JoinRecord):
+    """A heartbeat, which the peer answers with a PONG of the same `number`."""
+
     number: Count
 
 
 class Pong(JoinRecord):
+    """The answer to the PING with this `number`."""
+
     number: Count
 
 
 class Bye(JoinRecord):
+    """Ends the link, and says why."""
+
     reason: Literal["leaving", "revoked", "replaced", "version", "fault"]
 
 
@@ -149,11 +158,15 @@ class Credit(JoinRecord):
 
 
 class Close(JoinRecord):
+    """Closes both directions of a stream."""
+
     stream: StreamId
 
 
 @dataclass(frozen=True, slots=True)
 class Data:
+    """The next bytes of a stream."""
+
     stream: int
     payload: Buffer
 
@@ -164,8 +177,8 @@ TYPES: Final[dict[int, type[JoinRecord]]] = {
     **{16: Hello, 17: Task, 18: Status, 19: Ping, 20: Pong, 21: Bye, 22: Open, 23: Credit, 24: Close, 25: Unused},
 }
 DATA_HEAD: Final = struct.Struct("<BI")
-_NUMBERS: Final = {kind: bytes([number]) for number, kind in TYPES.items()}
-_ITEMS_MAX: Final = 8192
+_TYPE_BYTES: Final = {kind: bytes([number]) for number, kind in TYPES.items()}
+_ARRAY_ITEMS_MAX: Final = 8192
 
 
 class _TaskHead(JoinRecord):
@@ -184,7 +197,7 @@ def encode(message: JoinRecord | Data, head: bytes = b"") -> bytes:
     """Return `head` followed by the encoded message. Prepending it here saves a second copy of a payload."""
     if isinstance(message, Data):
         return head + DATA_HEAD.pack(DATA, message.stream) + message.payload
-    return head + _NUMBERS[type(message)] + bytes(msgpack.packb(message.model_dump(exclude_none=True)))
+    return head + _TYPE_BYTES[type(message)] + bytes(msgpack.packb(message.model_dump(exclude_none=True)))
 
 
 def decode(frame: Buffer) -> JoinRecord | Data | None:
@@ -199,23 +212,26 @@ def decode(frame: Buffer) -> JoinRecord | Data | None:
         if not 0 < len(view) - DATA_HEAD.size <= DATA_BYTES_MAX:
             raise JoinError(f"a DATA of {len(view)} bytes")
         return Data(DATA_HEAD.unpack_from(view)[1], view[DATA_HEAD.size :])
-    if (kind := TYPES.get(view[0])) is None:
+    if (message_class := TYPES.get(view[0])) is None:
         return None
-    items = min(_ITEMS_MAX, len(view))  # msgpack makes room for what an array claims, at each level of nesting
+    max_items = min(
+        _ARRAY_ITEMS_MAX, len(view)
+    )  # msgpack makes room for what an array claims, at each level of nesting
     try:
-        fields = msgpack.unpackb(view[1:], use_list=False, max_array_len=items, max_map_len=64, max_ext_len=0)
-        return kind.model_validate(fields)
+        fields = msgpack.unpackb(view[1:], use_list=False, max_array_len=max_items, max_map_len=64, max_ext_len=0)
+        return message_class.model_validate(fields)
     except ValidationError as error:
-        first = error.errors(include_input=False)[0]
-        fault = f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
-        if kind is Task:
+        first_error = error.errors(include_input=False)[0]
+        fault = f"{'.'.join(map(str, first_error['loc']))}: {first_error['msg']}"
+        if message_class is Task:
             with suppress(ValidationError):
                 number = _TaskHead.model_validate(fields).number
                 raise InvalidTaskError(shown(f"a bad TASK ({fault})"), number) from None
     except ValueError, TypeError, msgpack.UnpackException:
         fault = "no msgpack map"
-    raise JoinError(shown(f"a bad {name_of(kind)} ({fault})"))
+    raise JoinError(shown(f"a bad {name_of(message_class)} ({fault})"))
 
 
 def name_of(kind: type[object]) -> str:
+    """Return the protocol's name of a message class, such as KNOCK."""
     return kind.__name__.upper()

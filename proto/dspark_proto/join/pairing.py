@@ -2,8 +2,8 @@
 
 SPAKE2 derives a key that both ends share only if they have the same code, and have seen the same keys and names. An
 eavesdropper learns nothing about the code, and a participant can test one guess. The host checks the guest's proof
-before it sends its own, so it counts every guess. The library does not run in constant time, so both ends also limit
-how often a stranger can make them compute with the code.
+before it sends a proof in return, so it counts every guess. The library does not run in constant time, so both ends
+also limit how often a stranger can make them compute with the code.
 
 It uses the package spake2, because dspark writes no cryptography. It lies in this package because the conformance cases
 and the fuzzer must run the real pairing.
@@ -51,6 +51,8 @@ class PairingCode:
 
 
 class RefusedError(JoinError):
+    """The peer has answered with the REFUSE `refusal`."""
+
     def __init__(self, refusal: Refuse) -> None:
         super().__init__(f"REFUSE ({refusal.reason})")
         self.refusal = refusal
@@ -84,13 +86,16 @@ def offerer(frame: bytes) -> Party:
 
 
 class GuestPairingAttempt:
-    """A guest's attempt to pair. Send `knock`, answer the OFFER with `prove`, and pass the CONFIRM to `confirmed`."""
+    """A guest's attempt to pair. Send `knock`, answer the OFFER with `prove`, and pass the CONFIRM to `confirmed`.
+
+    `own` is the guest's identity, and `entropy(n)` returns n random bytes.
+    """
 
     def __init__(self, code: PairingCode, own: Party, entropy: Entropy = os.urandom) -> None:
         self.knock = encode(Knock(version=VERSION, number=code.number, key=own.key, name=own.name))
         self._code = code
         self._entropy = entropy
-        self._awaited = b""
+        self._expected_host_proof = b""
         self._claimed = Party(b"", "")
 
     def prove(self, frame: bytes) -> bytes:
@@ -99,18 +104,18 @@ class GuestPairingAttempt:
         Each call lets the OFFER's sender test one guess at the code, even if only by timing it.
         """
         offer = _expect(frame, Offer)
-        names = {"idA": self.knock, "idB": offer.key + offer.name.encode()}
-        spake = SPAKE2_A(str(self._code).encode(), **names, entropy_f=self._entropy)
+        identities = {"idA": self.knock, "idB": offer.key + offer.name.encode()}
+        spake = SPAKE2_A(str(self._code).encode(), **identities, entropy_f=self._entropy)
         share = spake.start()
         if (key := _shared_key(spake, offer.share)) is None:
             raise JoinError("a bad OFFER (share)")
-        self._awaited = _proof(key, b"host", frame)
+        self._expected_host_proof = _proof(key, b"host", frame)
         self._claimed = Party(offer.key, offer.name)
         return encode(Proof(share=share, proof=_proof(key, b"guest", frame)))
 
     def confirmed(self, frame: bytes) -> Party:
         """Check the CONFIRM, and return the host that it authenticates. Raises JoinError."""
-        if not hmac.compare_digest(_expect(frame, Confirm).proof, self._awaited):
+        if not hmac.compare_digest(_expect(frame, Confirm).proof, self._expected_host_proof):
             raise JoinError("a CONFIRM without the code")
         return self._claimed
 
@@ -119,7 +124,10 @@ class GuestPairingAttempt:
 class Invitation:
     """A code that is valid once, within `LIFE_S`, `TRIES` guesses and `KNOCKS` offers. `guest` is who has used it.
 
-    Times are those of the wall clock, which also runs while the machine sleeps, and may be set back.
+    `own` is the host's identity, and `since_s` the time of the code's creation. `tries` counts the guesses that are
+    left, and `knocks` the KNOCKs for this code so far.
+
+    Times come from the wall clock, which also runs while the machine sleeps, and may be set back.
     """
 
     code: PairingCode
@@ -131,9 +139,11 @@ class Invitation:
 
     @property
     def is_worn(self) -> bool:
+        """Whether the guesses or the offers are used up."""
         return self.tries <= 0 or self.knocks > KNOCKS
 
     def is_open(self, now_s: float) -> bool:
+        """Return whether a guest can still pair with this code."""
         return self.guest is None and not self.is_worn and abs(now_s - self.since_s) < LIFE_S
 
 
@@ -144,7 +154,7 @@ class HostPairingAttempt:
         self.is_over = False
         self._invitation = invitation
         self._entropy = entropy
-        self._offered: tuple[SPAKE2_B, bytes, Party] | None = None
+        self._pending_offer: tuple[SPAKE2_B, bytes, Party] | None = None
 
     def answer(self, frame: bytes, now_s: float) -> bytes:
         """Return the OFFER for a KNOCK, the CONFIRM for a PROOF, or a REFUSE. Raises JoinError for a bad frame."""
@@ -152,20 +162,24 @@ class HostPairingAttempt:
         self.is_over = True
         if was_over or not self._invitation.is_open(now_s):
             return encode(Refuse(reason="closed"))
-        return self._offer(frame) if self._offered is None else self._check_proof(_expect(frame, Proof), *self._offered)
+        return (
+            self._offer(frame)
+            if self._pending_offer is None
+            else self._check_proof(_expect(frame, Proof), *self._pending_offer)
+        )
 
     def _offer(self, frame: bytes) -> bytes:
         knock = _expect(frame, Knock)
         code = self._invitation.code
-        own = self._invitation.own
+        host = self._invitation.own
         if knock.version != VERSION or knock.number != code.number:
             return encode(Refuse(reason="number" if knock.version == VERSION else "version"))
         self._invitation.knocks += 1
         if self._invitation.is_worn:
             return encode(Refuse(reason="closed"))
-        spake = SPAKE2_B(str(code).encode(), idA=frame, idB=own.key + own.name.encode(), entropy_f=self._entropy)
-        offer = encode(Offer(key=own.key, name=own.name, share=spake.start()))
-        self._offered = (spake, offer, Party(knock.key, knock.name))
+        spake = SPAKE2_B(str(code).encode(), idA=frame, idB=host.key + host.name.encode(), entropy_f=self._entropy)
+        offer = encode(Offer(key=host.key, name=host.name, share=spake.start()))
+        self._pending_offer = (spake, offer, Party(knock.key, knock.name))
         self.is_over = False
         return offer
 

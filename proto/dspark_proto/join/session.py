@@ -47,12 +47,13 @@ COMPUTING_SILENCE_S: Final = 150.0
 
 TCP doubles the time between its retransmissions, so an outage of one minute can be a silence of two.
 """
-_CREDIT_BYTES: Final = WINDOW_BYTES // 4
+_CREDIT_THRESHOLD_BYTES: Final = WINDOW_BYTES // 4
 NUMBER_BYTES: Final = 4
 _HELLO_START: Final = encode(Hello(version=VERSION, services=()), bytes(NUMBER_BYTES))[: NUMBER_BYTES + 1]
 
 
 def _number(count: int) -> bytes:
+    """Encode a frame's sequence number, which wraps around."""
     return (count % 256**NUMBER_BYTES).to_bytes(NUMBER_BYTES, "little")
 
 
@@ -67,6 +68,8 @@ def farewell(bye: Bye) -> bytes:
 
 
 class ByeError(JoinError):
+    """The link has ended with a BYE, for this `reason`."""
+
     def __init__(self, reason: str) -> None:
         super().__init__(f"BYE ({reason})")
         self.reason = reason
@@ -92,7 +95,7 @@ class _Stream:
 class JoinSession:
     """The state of one end of a link, which offers `services` and passes each outgoing frame to `send`.
 
-    `peer` is the other end's HELLO, once that has arrived. `release` and `allowed` go into this end's.
+    `peer` is the other end's HELLO, once that has arrived. `release` and `allowed` go into this end's HELLO.
     """
 
     def __init__(
@@ -119,11 +122,12 @@ class JoinSession:
         self._pinged_s = now_s - PING_S
         self._pings_sent = 0
         self._timed_ping = 0
-        self._is_answered = True
+        self._is_timed_ping_answered = True
         self._frames_sent = self._frames_received = 0
         self.tell(Hello(version=VERSION, services=self._services, release=release, allowed=allowed))
 
     def tell(self, message: JoinRecord | Data) -> None:
+        """Send a message under the next sequence number."""
         frame = encode(message, _number(self._frames_sent))
         self._frames_sent += 1
         self._send(frame)
@@ -138,7 +142,7 @@ class JoinSession:
         self._frames_received += 1
         self._heard_s = now_s
         if self.peer is None:
-            return self._greeted(message)
+            return self._on_hello(message)
         return self._handle(message, now_s)
 
     def _handle(self, message: JoinRecord | Data | None, now_s: float) -> JoinRecord | Data | None:
@@ -188,7 +192,7 @@ class JoinSession:
             # Ping even if the last PING is unanswered. The peer's PONG may be queued after its bulk data, and meanwhile
             # only our PINGs tell it that this end is alive.
             self._pinged_s = now_s
-            self._is_answered = False
+            self._is_timed_ping_answered = False
             self._timed_ping = self.send_ping()
 
     def send_ping(self) -> int:
@@ -211,6 +215,7 @@ class JoinSession:
         return self._streams[stream].send_credit
 
     def send(self, stream: int, payload: Buffer) -> None:
+        """Send `payload` on a stream. The caller must keep it within the stream's `room`."""
         self._streams[stream].send_credit -= len(payload)
         self.tell(Data(stream, payload))
 
@@ -218,7 +223,7 @@ class JoinSession:
         """Record that the owner has consumed `size` bytes of DATA, and return credit once enough has accumulated."""
         state = self._streams[stream]
         state.owed += size
-        if state.owed >= _CREDIT_BYTES:
+        if state.owed >= _CREDIT_THRESHOLD_BYTES:
             self.tell(Credit(stream=stream, size=state.owed))
             state.receive_credit += state.owed
             state.owed = 0
@@ -228,7 +233,7 @@ class JoinSession:
         if self._streams.pop(stream, None) is not None:
             self.tell(Close(stream=stream))
 
-    def _greeted(self, message: JoinRecord | Data | None) -> Hello:
+    def _on_hello(self, message: JoinRecord | Data | None) -> Hello:
         if not isinstance(message, Hello):
             raise JoinError("no HELLO")
         if message.version != VERSION:
@@ -238,18 +243,21 @@ class JoinSession:
         return message
 
     def _answered(self, message: Pong, now_s: float) -> None:
+        """Handle a PONG, and measure the round trip if it answers the latest heartbeat."""
         self.last_answered_ping = message.number
-        if message.number == self._timed_ping and not self._is_answered:
+        if message.number == self._timed_ping and not self._is_timed_ping_answered:
             self.round_trip_s = now_s - self._pinged_s
-            self._is_answered = True
+            self._is_timed_ping_answered = True
 
     def _is_own(self, stream: int) -> bool:
         return stream % 2 == self._is_host
 
     def _count(self, *, own: bool) -> int:
+        """Count the open streams that this end has opened, or without `own` the streams that the peer has opened."""
         return sum(self._is_own(stream) == own for stream in self._streams)
 
     def _opened(self, message: Open) -> Open:
+        """Check the peer's OPEN, and add its stream."""
         if message.stream != self._next[False]:
             raise JoinError(f"an OPEN of stream {message.stream}, out of turn")
         if message.service not in self._services or self._count(own=False) >= STREAMS_MAX:
@@ -259,6 +267,7 @@ class JoinSession:
         return message
 
     def _of_stream(self, message: Data | Credit | Close) -> Data | Credit | Close | None:
+        """Apply a message to its stream's state, and return it. Return None if the stream is already closed."""
         if (state := self._streams.get(message.stream)) is None:
             if not 0 < message.stream < self._next[self._is_own(message.stream)]:
                 raise JoinError(f"a {name_of(type(message))} of stream {message.stream}, which was never opened")

@@ -49,13 +49,15 @@ AS_HEAD = "mtp"
 _WORD: Final = r"[A-Za-z0-9_][A-Za-z0-9_.+-]*"
 
 
-def _known(name: str) -> str:
+def _check_file_name(name: str) -> str:
     if name not in DESCRIPTIONS and not WEIGHTS.fullmatch(name):
         raise ValueError("no name of a model's file")
     return name
 
 
 class TaskFilePiece(JoinRecord):
+    """A range of `size` bytes of a file from `offset` on, with the digest of these bytes."""
+
     offset: Annotated[int, Field(ge=0, lt=FILE_BYTES_MAX, multiple_of=BLOCK_BYTES)]
     size: Annotated[int, Field(ge=1, le=PIECE_BYTES_MAX)]
     digest: Digest
@@ -72,7 +74,7 @@ class HubOrigin(JoinRecord):
 class TaskFile(JoinRecord):
     """A file of a model. The bytes that no piece covers read as zeros."""
 
-    name: Annotated[str, AfterValidator(_known)]
+    name: Annotated[str, AfterValidator(_check_file_name)]
     size: Annotated[int, Field(ge=0, le=FILE_BYTES_MAX)]
     pieces: Annotated[tuple[TaskFilePiece, ...], Field(max_length=PIECES_MAX)]
     origin: HubOrigin | None = None
@@ -91,7 +93,7 @@ class TaskFile(JoinRecord):
         return self
 
 
-def _of_one_model(files: tuple[TaskFile, ...]) -> tuple[TaskFile, ...]:
+def _check_model_files(files: tuple[TaskFile, ...]) -> tuple[TaskFile, ...]:
     if len({file.name.lower() for file in files}) < len(files):
         raise ValueError("two files have one name")
     if len({file.name.endswith(".gguf") for file in files}) > 1:
@@ -99,7 +101,7 @@ def _of_one_model(files: tuple[TaskFile, ...]) -> tuple[TaskFile, ...]:
     return files
 
 
-Files = Annotated[tuple[TaskFile, ...], Field(max_length=FILES_MAX), AfterValidator(_of_one_model)]
+Files = Annotated[tuple[TaskFile, ...], Field(max_length=FILES_MAX), AfterValidator(_check_model_files)]
 
 
 Turn = Annotated[str, Field(max_length=TURN_CHARACTERS)]
@@ -135,15 +137,15 @@ class Task(JoinRecord):
     drafter_files: Files = ()
     """The drafter's files, or none if the target's files contain the drafter."""
     form: Name = AS_GIVEN
-    """Whether those files are the drafter, or a model with an MTP head. A later release may add other forms."""
+    """Whether `drafter_files` are the drafter, or a model with an MTP head. A later release may add other forms."""
     options: TaskWorkerOptions = TaskWorkerOptions()
     turns: tuple[Turn, Turn, Turn, Turn] | None = None
-    """What a draft model's chat template writes before a system message, a first question, a later one, an answer.
+    """The four texts that a draft model's chat template writes before a message.
 
-    A guest runs no template itself.
+    They precede a system message, a first question, a later question, and an answer. A guest runs no template itself.
     """
     draft_model: Text | None = None
-    """The draft model's name for display, if the host has chosen it for this guest in place of the usual one."""
+    """The draft model's name for display, if the host has chosen it for this guest in place of the usual model."""
 
     @model_validator(mode="after")
     def _has_few_pieces(self) -> Self:
@@ -158,6 +160,7 @@ class Task(JoinRecord):
 
     @property
     def size(self) -> int:
+        """The total size of all pieces, in bytes."""
         return sum(piece.size for _, file in self.files() for piece in file.pieces)
 
     def numbered(self) -> Task:

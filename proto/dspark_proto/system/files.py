@@ -20,16 +20,16 @@ def open_private(path: str | Path, flags: int, dir_fd: int | None = None) -> int
 
 
 def describe_exposure(path: Path, file_stat: os.stat_result) -> str | None:
-    """Return a message with the command that fixes it if other users have access to a file, and otherwise None.
+    """Return a warning if other users have access to a file, and otherwise None.
 
-    Windows' administrators are trusted like root.
+    The warning includes the command that removes their access. Windows' administrators are trusted like root.
     """
     if sys.platform == "win32":
-        others = win32_security.read_access(path, win32_security.READ_OR_MODIFY_RIGHTS).others
-        if others:
-            user = win32_security.current_user_sid()
-            to_remove = " ".join(f"*{sid}" for sid in others)
-            return f'others may read it: icacls "{path}" /inheritance:r /grant:r *{user}:F /remove {to_remove}'
+        other_sids = win32_security.read_access(path, win32_security.READ_OR_MODIFY_RIGHTS).others
+        if other_sids:
+            user_sid = win32_security.current_user_sid()
+            to_remove = " ".join(f"*{sid}" for sid in other_sids)
+            return f'others may read it: icacls "{path}" /inheritance:r /grant:r *{user_sid}:F /remove {to_remove}'
     elif file_stat.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
         return f"others may read it (mode {stat.S_IMODE(file_stat.st_mode):o}): chmod 600 {path}"
     return None

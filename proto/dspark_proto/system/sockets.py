@@ -1,4 +1,4 @@
-"""Provides the socket calls and options that the transports need, and emulates those that Windows lacks.
+"""Provides the socket calls and options that the transports need, and emulates the calls that Windows lacks.
 
 `poll` and `send_parts` run in every round. Outside Windows they are aliases of the standard functions, at no cost.
 """
@@ -82,7 +82,7 @@ def allow_rebinding(listener: socket.socket) -> None:
 
 
 def is_same_user(connected: socket.socket) -> bool:
-    """Return whether the other end of a Unix socket belongs to this process's user. Only Linux tells."""
+    """Return whether the other end of a Unix socket belongs to this process's user. Always False outside Linux."""
     if sys.platform == "linux":
         credentials = struct.Struct("iII")
         _pid, uid, _gid = credentials.unpack(

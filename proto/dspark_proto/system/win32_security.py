@@ -70,7 +70,7 @@ class ACCESS_ALLOWED_ACE(ctypes.Structure):
 
 
 class FileAccess(NamedTuple):
-    """The SID of a file's owner, and those of the others who have access to it."""
+    """The SID of a file's owner, and the SIDs of the other users and groups who have access to it."""
 
     owner: str
     others: list[str]
@@ -80,6 +80,7 @@ if sys.platform == "win32":
 
     @cache
     def current_user_sid() -> str:
+        """Return the SID of the user who runs this process."""
         token = c_void_p()
         user = (c_void_p * 32)()  # a TOKEN_USER, which begins with a pointer to the SID, and space for that SID
         win32.check(win32.advapi32.OpenProcessToken(win32.CURRENT_PROCESS, TOKEN_QUERY, byref(token)))

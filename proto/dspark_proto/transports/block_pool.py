@@ -36,22 +36,24 @@ class BlockPool:
 
     def reserve(self, total_bytes: int) -> None:
         """Make ``total_bytes`` ready, or as much as the limit allows. Raises TransportError."""
-        total = min(_round_up(total_bytes), len(self._memory))
-        if total > self.ready_bytes:
-            self._register(self._memory[:total])
-            self._free(self.ready_bytes, total)
-            self.ready_bytes = total
+        new_ready_bytes = min(_round_up(total_bytes), len(self._memory))
+        if new_ready_bytes > self.ready_bytes:
+            self._register(self._memory[:new_ready_bytes])
+            self._free(self.ready_bytes, new_ready_bytes)
+            self.ready_bytes = new_ready_bytes
 
     def take(self, size: int, may_grow: bool = True) -> memoryview | None:
         """Return a block of at least ``size`` bytes, or None if no gap fits and the pool may not or cannot grow."""
-        wanted = _round_up(size)
-        for number, (start, end) in enumerate(self._gaps):
-            if end - start >= wanted:
-                self._gaps[number : number + 1] = [(start + wanted, end)] if end - start > wanted else []
-                block = self._memory[start : start + wanted]
+        block_bytes = _round_up(size)
+        for gap_index, (start, end) in enumerate(self._gaps):
+            if end - start >= block_bytes:
+                self._gaps[gap_index : gap_index + 1] = (
+                    [(start + block_bytes, end)] if end - start > block_bytes else []
+                )
+                block = self._memory[start : start + block_bytes]
                 self._taken[id(block)] = start, block
                 return block
-        return self.take(size, False) if may_grow and self._grow(wanted) else None
+        return self.take(size, False) if may_grow and self._grow(block_bytes) else None
 
     def offset_of(self, block: memoryview) -> int:
         """Return where a block that has been taken begins in the pool's memory."""
@@ -62,19 +64,21 @@ class BlockPool:
         start, _ = self._taken.pop(id(block))
         self._free(start, start + len(block))
 
-    def _grow(self, wanted: int) -> bool:
+    def _grow(self, block_bytes: int) -> bool:
+        """Extend the ready range until a block of `block_bytes` bytes fits at its end. Return whether that worked."""
         start, end = self._gaps[-1] if self._gaps else (0, 0)
-        needed = (start if end == self.ready_bytes else self.ready_bytes) + wanted
-        if needed > len(self._memory):
+        needed_ready_bytes = (start if end == self.ready_bytes else self.ready_bytes) + block_bytes
+        if needed_ready_bytes > len(self._memory):
             return False
         try:
-            self.reserve(max(needed, self.ready_bytes + _GROWTH_BYTES))
+            self.reserve(max(needed_ready_bytes, self.ready_bytes + _GROWTH_BYTES))
         except TransportError as error:
-            logger.warning("a message of %d bytes finds no memory: %s", wanted, str(error))
+            logger.warning("a message of %d bytes finds no memory: %s", block_bytes, str(error))
             return False
         return True
 
     def _free(self, start: int, end: int) -> None:
+        """Add a range to the sorted gaps, and merge it with the gaps that it touches."""
         gaps = self._gaps
         first = last = bisect_left(gaps, (start, end))
         if first and gaps[first - 1][1] == start:

@@ -12,7 +12,7 @@ way. Waits for the rest of a frame have their own :class:`BusyPoll`, since they 
 - Each poll of ``tcp`` and ``ucx`` releases the GIL, so the process's other threads go on.
 - A timeout of 0 is a single poll, and a spin is part of the timeout.
 - A machine with one core never spins, since the other end would need that core. A process that is pinned to one of
-  several cores does.
+  several cores does spin.
 - ZeroMQ does not spin, because its own threads would still sleep.
 """
 
@@ -30,7 +30,7 @@ A drafter that answers at once takes 150 to 350 us on loopback. A later answer g
 EARNED_WAITS: Final = 8
 """The short waits in a row that enable spinning. One reply to a single STEP causes fewer."""
 
-_AT_ONCE_S: Final = 5e-6
+_NO_SLEEP_MAX_S: Final = 5e-6
 """A wait that is no longer than this has not slept, because the frame was already there."""
 
 
@@ -38,20 +38,20 @@ class BusyPoll:
     """Tracks one kind of wait, in one thread. ``clock`` gives seconds, and a ``spin_us`` of 0 never spins."""
 
     def __init__(self, spin_us: int = SPIN_US, clock: Callable[[], float] = time.monotonic) -> None:
-        self._bound_s = spin_us / 1e6 if (os.cpu_count() or 1) > 1 else 0.0
+        self._max_spin_s = spin_us / 1e6 if (os.cpu_count() or 1) > 1 else 0.0
         self._clock = clock
         self._streak = 0
 
     @property
     def spin_s(self) -> float:
         """How long the next wait may spin, in seconds."""
-        return self._bound_s if self._streak >= EARNED_WAITS else 0.0
+        return self._max_spin_s if self._streak >= EARNED_WAITS else 0.0
 
     def ended(self, waited_s: float, found: bool) -> None:
         """Record that a wait took ``waited_s``, and whether it found something."""
-        if not found or waited_s > self._bound_s:
+        if not found or waited_s > self._max_spin_s:
             self._streak = 0
-        elif waited_s > _AT_ONCE_S:
+        elif waited_s > _NO_SLEEP_MAX_S:
             self._streak += 1
 
     def wait[Found](self, look: Callable[[float], Found], timeout_ms: float) -> Found:
@@ -59,17 +59,17 @@ class BusyPoll:
 
         ``look(ms)`` sleeps until something arrives or the time is up, and returns something falsy for nothing.
         """
-        if timeout_ms <= 0 or not self._bound_s:
+        if timeout_ms <= 0 or not self._max_spin_s:
             return look(timeout_ms)
-        began = now = self._clock()
-        spin_ends = began + min(self.spin_s, timeout_ms / 1000)
-        found = None
-        while now < spin_ends and not (found := look(0)):
-            now = self._clock()
-        if not found:
-            found = look(max(0.0, timeout_ms - (now - began) * 1000))
-        self.ended(self._clock() - began, bool(found))
-        return found
+        start_s = now_s = self._clock()
+        spin_end_s = start_s + min(self.spin_s, timeout_ms / 1000)
+        result = None
+        while now_s < spin_end_s and not (result := look(0)):
+            now_s = self._clock()
+        if not result:
+            result = look(max(0.0, timeout_ms - (now_s - start_s) * 1000))
+        self.ended(self._clock() - start_s, bool(result))
+        return result
 
 
 SLEEP_AT_ONCE: Final = BusyPoll(0)

@@ -38,14 +38,14 @@ def serve_curve(context: zmq.Context[zmq.Socket[bytes]], socket: zmq.Socket[byte
     if (files := security.curve) is not None:
         secret_key = read_secret_key(files.secret_key)
         read_public_keys(files.peers)  # an empty list is a mistake at start-up, but later it revokes the last key
-        allowed = Renewed([files.peers], lambda: frozenset(map(z85.decode, _listed_keys(files.peers))))
+        allowed_keys = Renewed([files.peers], lambda: frozenset(map(z85.decode, _listed_keys(files.peers))))
     else:
         secret_key, verifier_key = _derive_secret_keys(security.psk() or b"")
-        allowed = Renewed([], lambda: frozenset([z85.decode(zmq.curve_public(verifier_key))]))
+        allowed_keys = Renewed([], lambda: frozenset([z85.decode(zmq.curve_public(verifier_key))]))
     socket.setsockopt(zmq.CURVE_SERVER, 1)
     socket.setsockopt(zmq.CURVE_SECRETKEY, secret_key)
     socket.setsockopt_string(zmq.ZAP_DOMAIN, "dspark")
-    return CurveGate(context, allowed)
+    return CurveGate(context, allowed_keys)
 
 
 def connect_curve(socket: zmq.Socket[bytes], security: Security) -> Renewed[None]:
@@ -83,11 +83,11 @@ def _derive_secret_keys(secret: bytes) -> tuple[bytes, bytes]:
 class CurveGate:
     """Answers ZeroMQ's authentication requests (ZAP), and admits the clients whose public keys are ``allowed``.
 
-    ``socket`` becomes readable when there is something to answer.
+    ``socket`` becomes readable when there is something to answer. ``refused`` counts the refused requests.
     """
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], allowed: Renewed[frozenset[bytes]]) -> None:
-        self._allowed = allowed
+        self._allowed_keys = allowed
         self.refused = 0
         self.socket: zmq.Socket[bytes] = context.socket(zmq.ROUTER)
         self.socket.linger = 0
@@ -103,19 +103,19 @@ class CurveGate:
             self.socket.send_multipart([route, empty, *self._verdict(request, on_refusal)], zmq.NOBLOCK)
 
     def _verdict(self, request: list[bytes], on_refusal: OnRefusal) -> list[bytes]:
-        allowed = (
+        is_allowed = (
             len(request) == _ZAP_PARTS
             and request[0] == _ZAP_VERSION
             and request[5] == b"CURVE"
-            and request[6] in self._allowed.current()
+            and request[6] in self._allowed_keys.current()
         )
-        if not allowed:
+        if not is_allowed:
             self.refused += 1
-        if not allowed and len(request) == _ZAP_PARTS:
+        if not is_allowed and len(request) == _ZAP_PARTS:
             host = request[3].decode()
             key = z85.encode(request[6]).decode()
             on_refusal(host, "curve", f"its CURVE key is not listed: to admit it, add {key} to --curve-clients")
-        status, text = (b"200", b"OK") if allowed else (b"400", b"key not allowed")
+        status, text = (b"200", b"OK") if is_allowed else (b"400", b"key not allowed")
         return [_ZAP_VERSION, request[1] if len(request) > 1 else b"", status, text, b"", b""]
 
     def close(self) -> None:
@@ -124,7 +124,7 @@ class CurveGate:
 
 
 def write_curve_keys(path: Path) -> Path:
-    """Make a new key pair: the secret key in ``path``, the public one in the returned ``path.pub``.
+    """Make a new key pair: the secret key in ``path``, the public key in the returned ``path.pub``.
 
     Raises :class:`TransportError` when a file is there already or cannot be written.
     """
@@ -141,10 +141,10 @@ def write_curve_keys(path: Path) -> Path:
 
 def read_secret_key(path: Path) -> bytes:
     """Read this end's secret key. Raises :class:`TransportError` if the file has none, or is open to others."""
-    found = _entries(path, read_private(path))
-    if len(found) != 1:
-        raise TransportError(f"{path}: holds {len(found)} lines: give this end's secret CURVE key alone")
-    return _checked_key(found[0])
+    lines = _entries(path, read_private(path))
+    if len(lines) != 1:
+        raise TransportError(f"{path}: holds {len(lines)} lines: give this end's secret CURVE key alone")
+    return _checked_key(lines[0])
 
 
 def read_public_keys(path: Path) -> list[bytes]:

@@ -16,7 +16,7 @@ from .. import system
 from .base import NOBODY_LISTENS
 from .endpoint import PLAIN_IPC, Address, is_local, parse_address
 
-_PAUSE_S: Final = 0.05
+_FIRST_PAUSE_S: Final = 0.05
 _PAUSE_MAX_S: Final = 1.0
 _ATTEMPT_S: Final = 5.0
 _LOOKUP_S: Final = 0.5
@@ -39,7 +39,11 @@ _UNIX_BUFFER_BYTES: Final = 4 << 20
 
 
 class _Lookup(threading.Thread):
-    """Resolves a host name in the background, since a resolver can take many seconds and the caller must not stall."""
+    """Resolves a host name in the background, since a resolver can take many seconds and the caller must not stall.
+
+    ``found`` holds the addresses, and ``trouble`` says why there are none. ``late_s`` is the time from which the caller
+    stops waiting for the result.
+    """
 
     def __init__(self, address: Address) -> None:
         super().__init__(name="dspark-lookup", daemon=True)
@@ -60,7 +64,7 @@ class Dialer:
     """Makes connected, non-blocking sockets to ``address``. Raises OSError for a host that no resolver could know."""
 
     def __init__(self, address: Address) -> None:
-        self.pause_s = _PAUSE_S
+        self.pause_s = _FIRST_PAUSE_S
         self.trouble: str | None = None
         """The latest reason why there is no connection."""
         self._address = address
@@ -78,8 +82,8 @@ class Dialer:
         """Continue or start an attempt. Once the socket is connected, return it, and the caller owns it."""
         now = time.monotonic()
         if self._connecting is None and now >= self._next_attempt_s and self._has_targets(now):
-            self._begin(now)
-        return None if self._connecting is None else self._finish(self._connecting, now)
+            self._begin_attempt(now)
+        return None if self._connecting is None else self._finish_attempt(self._connecting, now)
 
     def is_overdue(self) -> bool:
         """Return whether the latest attempt, including the caller's handshake on it, has run out of time."""
@@ -94,7 +98,7 @@ class Dialer:
 
     def settle(self) -> None:
         """Reset the backoff, because the connection has proved to work."""
-        self.pause_s = _PAUSE_S
+        self.pause_s = _FIRST_PAUSE_S
         self.trouble = None
 
     def wait(self, timeout_ms: float) -> None:
@@ -131,7 +135,7 @@ class Dialer:
             self.retry_later(lookup.trouble)
         return bool(self._targets)
 
-    def _begin(self, now: float) -> None:
+    def _begin_attempt(self, now: float) -> None:
         family, target = self._targets[self._attempts % len(self._targets)]
         self._attempts += 1
         self._attempt_ends_s = now + _ATTEMPT_S
@@ -142,22 +146,22 @@ class Dialer:
         except BlockingIOError:
             pass
         except OSError as error:
-            self.retry_later(_trouble(error))
+            self.retry_later(_describe_error(error))
 
-    def _finish(self, connecting: socket.socket, now: float) -> socket.socket | None:
+    def _finish_attempt(self, connecting: socket.socket, now: float) -> socket.socket | None:
         if not wait_for(connecting, system.POLLOUT, 0):
             if now >= self._attempt_ends_s:
                 self.retry_later("no answer: check the address and the firewall")
             return None
         try:
-            failed = connecting.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-            if failed:
-                raise system.socket_error(failed)
+            error_code = connecting.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+            if error_code:
+                raise system.socket_error(error_code)
             if connecting.getsockname() == connecting.getpeername():
                 raise OSError(errno.ECONNREFUSED, "nobody listens")  # on loopback, a socket can connect to itself
             tune(connecting, UNREACHABLE_S)
         except OSError as error:
-            self.retry_later(_trouble(error))
+            self.retry_later(_describe_error(error))
             return None
         if self.trouble == NOBODY_LISTENS:
             self.trouble = None
@@ -165,12 +169,12 @@ class Dialer:
         return connecting
 
 
-def _trouble(error: OSError) -> str | None:
+def _describe_error(error: OSError) -> str | None:
     return NOBODY_LISTENS if error.errno == errno.ECONNREFUSED else error.strerror
 
 
 def host_of(connected: socket.socket) -> str:
-    """The other end's address, without its port."""
+    """Return the other end's address, without its port."""
     if connected.family == system.UNIX:
         return "localhost"
     try:
@@ -189,13 +193,13 @@ def tune(connected: socket.socket, unreachable_s: int) -> None:
         return
     connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    wanted = {
+    keepalive_options = {
         "TCP_KEEPIDLE": unreachable_s // 2,
         "TCP_KEEPINTVL": 1,
         "TCP_KEEPCNT": unreachable_s - unreachable_s // 2,
         "TCP_USER_TIMEOUT": 1000 * unreachable_s,
     }
-    for name, value in wanted.items():
+    for name, value in keepalive_options.items():
         if hasattr(socket, name):  # not every system has each
             system.try_set_tcp_option(connected, getattr(socket, name), value)
 
@@ -205,8 +209,8 @@ def resolve(address: Address) -> list[Target]:
     if address.scheme == PLAIN_IPC:
         return [(system.UNIX, "\0" + address.host[1:])]
     _check_host(address)
-    found = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
-    return [(family, target) for family, _, _, _, target in found]
+    address_infos = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
+    return [(family, target) for family, _, _, _, target in address_infos]
 
 
 def _check_host(address: Address) -> None:
@@ -230,7 +234,7 @@ def has_name(endpoint: str) -> bool:
 
 
 def is_ipv6_only(endpoint: str) -> bool:
-    """Whether the host of a ``scheme://host:port`` is an IPv6 address, or a name that has no other now."""
+    """Whether the host of a ``scheme://host:port`` is an IPv6 address, or a name with only IPv6 addresses now."""
     if not has_name(endpoint):
         return ":" in _host(endpoint)
     try:
@@ -267,8 +271,8 @@ def listen(address: Address) -> socket.socket:
     return listener
 
 
-def wait_for(one: socket.socket, events: int, timeout_ms: float) -> bool:
+def wait_for(sock: socket.socket, events: int, timeout_ms: float) -> bool:
     """Whether the socket is ready, or broken, within ``timeout_ms``."""
-    waiting = system.poll()
-    waiting.register(one, events)
-    return bool(waiting.poll(timeout_ms))
+    poller = system.poll()
+    poller.register(sock, events)
+    return bool(poller.poll(timeout_ms))

@@ -54,21 +54,21 @@ def completed(typed: str) -> str:
 
     An invalid host gets no port, so that it is refused later.
     """
-    scheme, _, rest = typed.rpartition("://")
+    scheme, _, host_and_port = typed.rpartition("://")
     if scheme in (ZEROMQ_IPC, PLAIN_IPC):
         return typed
     with suppress(ValueError):
-        rest = f"[{ipaddress.IPv6Address(rest)}]"
-    if _HOST.fullmatch(rest):
-        rest += f":{WORKER_PORT}"
-    return f"{scheme or ZEROMQ_TCP}://{rest}"
+        host_and_port = f"[{ipaddress.IPv6Address(host_and_port)}]"
+    if _HOST.fullmatch(host_and_port):
+        host_and_port += f":{WORKER_PORT}"
+    return f"{scheme or ZEROMQ_TCP}://{host_and_port}"
 
 
 def scheme_of(endpoint: str) -> str:
-    """The scheme of ``endpoint``. Raises :class:`TransportError` for one that no transport has."""
+    """Return the scheme of ``endpoint``. Raises :class:`TransportError` for a scheme that no transport has."""
     scheme, separator, _ = endpoint.partition("://")
     if not separator or scheme not in SCHEMES:
-        raise TransportError(f"{endpoint}: give one of " + ", ".join(f"{one}://" for one in SCHEMES))
+        raise TransportError(f"{endpoint}: give one of " + ", ".join(f"{known_scheme}://" for known_scheme in SCHEMES))
     return scheme
 
 

@@ -41,7 +41,7 @@ class FrameBuffer:
 
     def __init__(self, frame_bytes_max: int, grow: Callable[[int], bool], place: Place = lambda prefix: None) -> None:
         self.fault: ErrorCode | None = None
-        self._limit = frame_bytes_max
+        self._frame_bytes_max = frame_bytes_max
         self._grow = grow
         self._place = place
         self._storage = aligned_memory(START_BYTES)
@@ -49,13 +49,14 @@ class FrameBuffer:
         self._end = 0
         self._frame_bytes = 0
         """Length of the frame at ``_start``; 0 while its prefix is incomplete."""
-        self._was_asked = False
+        self._place_was_called = False
         self._memory: memoryview | None = None
         """The buffer for the current frame's last body, if that is placed.
 
-        ``_body`` is then the body's offset in the frame, and ``_written`` the number of its bytes that have arrived.
+        ``_body_offset`` is then the body's offset in the frame, and ``_placed_bytes`` the number of its bytes that have
+        arrived.
         """
-        self._body = self._written = 0
+        self._body_offset = self._placed_bytes = 0
 
     @property
     def capacity(self) -> int:
@@ -70,26 +71,26 @@ class FrameBuffer:
     def recycle(self) -> None:
         """Invalidate the frames that were handed out, and reuse their space."""
         if self._start:
-            rest = self.held
-            if rest:
-                self._storage[:rest] = self._storage[self._start : self._end]
+            held_bytes = self.held
+            if held_bytes:
+                self._storage[:held_bytes] = self._storage[self._start : self._end]
             self._start = 0
-            self._end = rest
+            self._end = held_bytes
 
     def room(self) -> memoryview:
         """Return the memory to receive into next. It is empty, and ``fault`` is set, if the buffer may not grow.
 
         A large frame is received to its end and no further, so that ``recycle`` has little to move.
         """
-        if self._frame_bytes >= PLACED_BYTES and not self._was_asked:
-            self._was_asked = True
+        if self._frame_bytes >= PLACED_BYTES and not self._place_was_called:
+            self._place_was_called = True
             self._ask()
-        if self._memory is not None and self._end == self._body:
-            return self._memory[self._written :]
+        if self._memory is not None and self._end == self._body_offset:
+            return self._memory[self._placed_bytes :]
         if self._end == len(self._storage):
             self._enlarge()
         if self._memory is not None:
-            return self._storage[self._end : self._body]
+            return self._storage[self._end : self._body_offset]
         return self._storage[self._end : max(self._frame_bytes, START_BYTES) if self._frame_bytes else HEAD_BYTES]
 
     def _ask(self) -> None:
@@ -98,20 +99,20 @@ class FrameBuffer:
         if memory is None:
             return
         self._memory = memory
-        self._body = self._frame_bytes - len(memory)
-        self._written = max(0, self._end - self._body)
-        memory[: self._written] = self._storage[self._body : self._body + self._written]
-        self._end -= self._written
+        self._body_offset = self._frame_bytes - len(memory)
+        self._placed_bytes = max(0, self._end - self._body_offset)
+        memory[: self._placed_bytes] = self._storage[self._body_offset : self._body_offset + self._placed_bytes]
+        self._end -= self._placed_bytes
 
     def _enlarge(self) -> None:
-        held = len(self._storage)
-        size = min(2 * held, self._frame_bytes)
-        if not self._grow(size - held):
+        old_bytes = len(self._storage)
+        new_bytes = min(2 * old_bytes, self._frame_bytes)
+        if not self._grow(new_bytes - old_bytes):
             self.fault = ErrorCode.LIMIT_EXCEEDED
             return
-        larger = aligned_memory(size)
-        larger[:held] = self._storage
-        self._storage = larger
+        new_storage = aligned_memory(new_bytes)
+        new_storage[:old_bytes] = self._storage
+        self._storage = new_storage
 
     def add(self, count: int) -> list[Received]:
         """Record that ``count`` bytes were received into ``room``, and return the frames that are now complete."""
@@ -127,22 +128,22 @@ class FrameBuffer:
             frames.append(self._storage[self._start : end].toreadonly())
             self._start = end
             self._frame_bytes = 0
-            self._was_asked = False
+            self._place_was_called = False
         return frames
 
     def _add_placed(self, count: int, memory: memoryview) -> list[Received]:
         """Do the work of ``add`` for a frame whose last body goes to ``memory``."""
-        if self._end < self._body:
+        if self._end < self._body_offset:
             self._end += count
             return []
-        self._written += count
-        if self._written < len(memory):
+        self._placed_bytes += count
+        if self._placed_bytes < len(memory):
             return []
         self._start = self._end
         self._frame_bytes = 0
-        self._was_asked = False
+        self._place_was_called = False
         self._memory = None
-        return [PlacedFrame(self._storage[: self._body].toreadonly(), memory)]
+        return [PlacedFrame(self._storage[: self._body_offset].toreadonly(), memory)]
 
     def _next_length(self) -> int:
         """Return the next frame's length. For a damaged or oversized prefix, set ``fault`` and return 0."""
@@ -151,7 +152,7 @@ class FrameBuffer:
         except RemoteProtocolError as error:
             self.fault = error.code
             return 0
-        if length > self._limit:
+        if length > self._frame_bytes_max:
             self.fault = ErrorCode.LIMIT_EXCEEDED
             return 0
         return length

@@ -21,7 +21,7 @@ class InprocServer:
     """The worker's end, which implements ``ServerTransport``. ``connect`` creates its clients."""
 
     def __init__(self) -> None:
-        self._arrived: deque[PeerFrame] = deque()
+        self._received_frames: deque[PeerFrame] = deque()
         self._clients: dict[bytes, InprocClient] = {}
         self._serial = 0
 
@@ -44,20 +44,20 @@ class InprocServer:
 
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
         """Return the frames that have arrived."""
-        frames = list(self._arrived)
-        self._arrived = deque()
+        frames = list(self._received_frames)
+        self._received_frames = deque()
         return frames
 
     def close(self) -> None:
         """Disconnect every client and drop what is queued."""
         self._clients.clear()
-        self._arrived.clear()
+        self._received_frames.clear()
 
     def deliver(self, client: InprocClient, frames: Sequence[Buffer]) -> bool:
         """Queue copies of a client's frames. Return False if the client is disconnected or the queue is full."""
-        if client.peer not in self._clients or len(self._arrived) + len(frames) > QUEUE_FRAMES:
+        if client.peer not in self._clients or len(self._received_frames) + len(frames) > QUEUE_FRAMES:
             return False
-        self._arrived.extend(PeerFrame(client.peer, memoryview(bytes(frame))) for frame in frames)
+        self._received_frames.extend(PeerFrame(client.peer, memoryview(bytes(frame))) for frame in frames)
         return True
 
     def forget(self, client: InprocClient) -> None:
@@ -73,7 +73,7 @@ class InprocClient:
     def __init__(self, server: InprocServer, peer: bytes) -> None:
         self.peer = peer
         self._server = server
-        self._arrived: deque[memoryview] = deque()
+        self._received_frames: deque[memoryview] = deque()
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
         """Queue copies of ``frames``; False when the server is gone or has no room."""
@@ -81,8 +81,8 @@ class InprocClient:
 
     def poll(self, timeout_ms: int) -> list[memoryview]:
         """Return the frames that have arrived."""
-        frames = list(self._arrived)
-        self._arrived = deque()
+        frames = list(self._received_frames)
+        self._received_frames = deque()
         return frames
 
     def close(self) -> None:
@@ -91,7 +91,7 @@ class InprocClient:
 
     def deliver(self, frames: Sequence[Buffer]) -> bool:
         """Queue copies of the server's frames. Return False if the queue is full."""
-        if len(self._arrived) + len(frames) > QUEUE_FRAMES:
+        if len(self._received_frames) + len(frames) > QUEUE_FRAMES:
             return False
-        self._arrived.extend(memoryview(bytes(frame)) for frame in frames)
+        self._received_frames.extend(memoryview(bytes(frame)) for frame in frames)
         return True

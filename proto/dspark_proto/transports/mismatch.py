@@ -58,19 +58,21 @@ class MismatchFinder:
         self._endpoint = endpoint
         self._security = security
         self._probe: threading.Thread | None = None
-        self._probed_s = 0.0
+        self._probe_started_s = 0.0
         self._has_result = False
         self._mismatch: str | None = None
 
     def explain(self, otherwise: str) -> str | None:
         """Return the mismatch, or ``otherwise`` if there is none. Return None until the first probe has ended."""
-        if self._probe is None or (not self._probe.is_alive() and time.monotonic() - self._probed_s > _PROBE_VALID_S):
-            self._probed_s = time.monotonic()
-            self._probe = threading.Thread(target=self._find, name="dspark-mismatch", daemon=True)
+        if self._probe is None or (
+            not self._probe.is_alive() and time.monotonic() - self._probe_started_s > _PROBE_VALID_S
+        ):
+            self._probe_started_s = time.monotonic()
+            self._probe = threading.Thread(target=self._run_probe, name="dspark-mismatch", daemon=True)
             self._probe.start()
         return (self._mismatch or otherwise) if self._has_result else None
 
-    def _find(self) -> None:
+    def _run_probe(self) -> None:
         worker_encrypts = _probe_encryption(self._endpoint)
         if worker_encrypts is None:
             self._mismatch = None
@@ -93,10 +95,10 @@ def _probe_encryption(endpoint: str) -> bool | None:
                 with connection.makefile("rb") as greeting:
                     mechanism = greeting.read(_ZMTP_MECHANISM.stop)[_ZMTP_MECHANISM].rstrip(b"\0")
                 return {b"CURVE": True, b"NULL": False}.get(mechanism)
-            trusts_nobody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            trusts_nobody.check_hostname = False
+            untrusting_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            untrusting_context.check_hostname = False
             try:
-                trusts_nobody.wrap_socket(connection).close()
+                untrusting_context.wrap_socket(connection).close()
             except ssl.SSLCertVerificationError:
                 return True
     return None

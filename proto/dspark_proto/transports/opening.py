@@ -16,7 +16,7 @@ from .security import NO_SECURITY, Security, check_fits, check_listen
 
 def open_client(endpoint: str, security: Security = NO_SECURITY) -> ClientTransport:
     """Open the verifier's end of a link. The worker need not be up yet. Raises :class:`TransportError`."""
-    with _explained(endpoint):
+    with _as_transport_error(endpoint):
         scheme = scheme_of(endpoint)
         if scheme in (PLAIN_IPC, PLAIN_TCP, TLS_TCP):
             from .tcp import TcpClient
@@ -41,7 +41,7 @@ def open_isolated_client(endpoint: str, security: Security = NO_SECURITY) -> Cli
         from .ucx_proxy import UcxProxyClient
 
         check_fits(endpoint, security)
-        with _explained(endpoint):
+        with _as_transport_error(endpoint):
             return UcxProxyClient(endpoint)
     return open_client(endpoint, security)
 
@@ -51,7 +51,7 @@ def open_server(endpoint: str, security: Security = NO_SECURITY) -> ServerTransp
 
     Raises :class:`LocalProtocolError` for an address that other machines could reach without a secret.
     """
-    with _explained(endpoint):
+    with _as_transport_error(endpoint):
         scheme = scheme_of(endpoint)
         check_listen(endpoint, security)
         if scheme in (PLAIN_IPC, PLAIN_TCP, TLS_TCP):
@@ -69,7 +69,7 @@ def open_server(endpoint: str, security: Security = NO_SECURITY) -> ServerTransp
 
 
 @contextmanager
-def _explained(endpoint: str) -> Iterator[None]:
+def _as_transport_error(endpoint: str) -> Iterator[None]:
     """Convert a missing library or a system error into a :class:`TransportError`."""
     try:
         yield

@@ -45,8 +45,8 @@ _REMEDIES: Final = {
 class CurveFiles:
     """CURVE keys of one ZeroMQ end.
 
-    ``secret_key`` holds this end's secret key. ``peers`` holds public keys, one a line: for a worker those of
-    the verifiers that may connect, for a verifier the worker's.
+    ``secret_key`` holds this end's secret key. ``peers`` holds public keys, one a line. A worker lists the keys of
+    the verifiers that may connect, and a verifier the worker's key.
     """
 
     secret_key: Path
@@ -114,9 +114,9 @@ class Security:
             return None
         from ..auth import Authentication  # it imports the whole codec, which slows commands that open no link
 
-        secret = self.from_secret(bytes)
+        renewed_secret = self.from_secret(bytes)
         new_nonce = partial(secrets.token_bytes, AUTH_NONCE_BYTES)
-        return Authentication(secret.current(), new_nonce, scheme_of(endpoint).encode(), secret.current)
+        return Authentication(renewed_secret.current(), new_nonce, scheme_of(endpoint).encode(), renewed_secret.current)
 
 
 NO_SECURITY: Final = Security()

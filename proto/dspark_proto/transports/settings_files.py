@@ -51,14 +51,14 @@ def read(path: Path, *, is_watched: bool = False) -> SettingsFile:
 
     ``is_watched`` says that the caller follows changes of the file, as it does for a list of keys.
     """
-    key = os.path.abspath(path)
-    if _is_in_memory(key):
-        return _files[key]
+    absolute_path = os.path.abspath(path)
+    if _is_in_memory(absolute_path):
+        return _files[absolute_path]
     if _is_child and is_transient(path):
         raise OSError(errno.ESPIPE, "this pipe belongs to the process that started this one: give a regular file")
     file = read_afresh(path)
-    if not (is_watched and file.is_regular) or _names_descriptor(key):
-        _files[key] = file
+    if not (is_watched and file.is_regular) or _names_descriptor(absolute_path):
+        _files[absolute_path] = file
     return file
 
 
@@ -82,11 +82,13 @@ def read_afresh(path: Path) -> SettingsFile:
 
 def is_transient(path: Path) -> bool:
     """Return whether ``path`` is a pipe or one of this process's descriptors, which no other process can read again."""
-    key = os.path.abspath(path)
+    absolute_path = os.path.abspath(path)
     try:
-        return _names_descriptor(key) or stat.S_ISFIFO(path.stat().st_mode)
+        return _names_descriptor(absolute_path) or stat.S_ISFIFO(path.stat().st_mode)
     except OSError, ValueError:
-        return key in _files and not _files[key].is_regular  # a script may remove its FIFO once it has written to it
+        return (
+            absolute_path in _files and not _files[absolute_path].is_regular
+        )  # a script may remove its FIFO once it has written to it
 
 
 def exists(path: Path) -> bool:
@@ -107,15 +109,18 @@ def snapshot() -> dict[str, SettingsFile]:
 
 
 def inherit(files: Mapping[str, SettingsFile], *, is_child: bool) -> None:
-    """Take over the files of a ``snapshot``. After an ``exec``, which keeps descriptors, this is no child."""
+    """Take over the files of a ``snapshot``.
+
+    ``is_child`` says that the user's descriptors belong to the parent. It is False after an ``exec``, which keeps them.
+    """
     global _is_child
     _is_child = is_child
     _inherited_paths.update(files)
     _files.update(files)
 
 
-def _is_in_memory(key: str) -> bool:
-    return key in _files and (not _files[key].is_regular or key in _inherited_paths)
+def _is_in_memory(absolute_path: str) -> bool:
+    return absolute_path in _files and (not _files[absolute_path].is_regular or absolute_path in _inherited_paths)
 
 
 def _names_descriptor(path: str) -> bool:

@@ -29,14 +29,17 @@ PATIENCE_S: Final = 0.05
 _VIEWS_MAX: Final = 256
 """The most buffers per system call. The system's own limit is 1,024."""
 
-_RECORD_BYTES: Final = 16 * 1024
+_TLS_RECORD_BYTES: Final = 16 * 1024
 """Largest TLS record."""
 
 _MAGIC: Final = (memoryview(MAGIC),)
 
 
 class Stream:
-    """A plain TCP connection. ``queue_bytes_max`` bounds what is queued behind a frame that is under way."""
+    """A plain TCP connection. ``queue_bytes_max`` bounds what is queued behind a frame that is under way.
+
+    ``is_ready`` says that frames can be sent, which under TLS needs the handshake first.
+    """
 
     def __init__(self, connected: socket.socket, buffer: FrameBuffer, queue_bytes_max: int) -> None:
         self.socket = connected
@@ -54,7 +57,7 @@ class Stream:
         self._queue_bytes_max = queue_bytes_max
         self._queue: deque[memoryview] = deque()
         self._queued_bytes = 0
-        self._sent_ahead = 0
+        self._magic_bytes_sent = 0
 
     @property
     def wants_write(self) -> bool:
@@ -70,8 +73,8 @@ class Stream:
 
         This must not be used under TLS, where a failed write has to be repeated.
         """
-        if not (self._queue or self._sent_ahead or self.is_closed):
-            self._sent_ahead = self._write(_MAGIC)
+        if not (self._queue or self._magic_bytes_sent or self.is_closed):
+            self._magic_bytes_sent = self._write(_MAGIC)
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int) -> bool:
         """Send or queue all of ``frames``.
@@ -83,21 +86,21 @@ class Stream:
             return False
         if self.is_closed or not self.is_ready:
             return False
-        if self._sent_ahead:
-            parts[0] = parts[0][self._sent_ahead :]
-            self._sent_ahead = 0
-        rest = parts if self._queue else self._transmit(parts)
-        for part in rest:
+        if self._magic_bytes_sent:
+            parts[0] = parts[0][self._magic_bytes_sent :]
+            self._magic_bytes_sent = 0
+        unsent_parts = parts if self._queue else self._transmit(parts)
+        for part in unsent_parts:
             self._queue.append(memoryview(bytes(part)))
             self._queued_bytes += len(part)
         return not self.is_closed
 
     def drains_to(self, backlog_bytes: int, timeout_ms: int) -> bool:
         """Wait up to ``timeout_ms`` until at most ``backlog_bytes`` are queued, and return whether that is so."""
-        until = time.monotonic() + timeout_ms / 1000
+        deadline = time.monotonic() + timeout_ms / 1000
         self._flush()
         while self._queue and self._queued_bytes > backlog_bytes and not self.is_closed:
-            remaining_ms = (until - time.monotonic()) * 1000
+            remaining_ms = (deadline - time.monotonic()) * 1000
             if remaining_ms <= 0 or not wait_for(self.socket, POLLOUT, remaining_ms):
                 return False
             self._flush()
@@ -105,18 +108,18 @@ class Stream:
 
     def _transmit(self, parts: list[memoryview]) -> list[memoryview]:
         """Write ``parts``, and return what is left when the peer stalls or ``PATIENCE_S`` is over."""
-        until = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + PATIENCE_S
         while parts and not self.is_closed:
             written = self._write(parts)
             if written:
                 parts = _after(parts, written)
-            elif not self.is_closed and not self._takes_more(until):
+            elif not self.is_closed and not self._becomes_writable(deadline):
                 break
         return [] if self.is_closed else parts
 
-    def _takes_more(self, until: float) -> bool:
+    def _becomes_writable(self, deadline: float) -> bool:
         """Whether the peer makes room soon."""
-        return time.monotonic() <= until and wait_for(self.socket, POLLOUT, STALL_MS)
+        return time.monotonic() <= deadline and wait_for(self.socket, POLLOUT, STALL_MS)
 
     def _flush(self) -> None:
         while self._queue and not self.is_closed:
@@ -124,25 +127,25 @@ class Stream:
             if not written:
                 return
             self._queued_bytes -= written
-            rest = _after([self._queue.popleft()], written)
-            self._queue.extendleft(rest)
+            unsent_parts = _after([self._queue.popleft()], written)
+            self._queue.extendleft(unsent_parts)
 
     def receive(self) -> list[Received]:
         """Return the frames that are complete. This invalidates the frames of the previous call."""
         self.buffer.recycle()
         while not self.is_closed:
-            free = self.buffer.room()
-            count = self._read(free) if free else 0
-            if count is None:
+            free_space = self.buffer.room()
+            bytes_read = self._read(free_space) if free_space else 0
+            if bytes_read is None:
                 return []
-            if count == 0:
+            if bytes_read == 0:
                 self.close()
                 return []
-            frames = self.buffer.add(count)
+            frames = self.buffer.add(bytes_read)
             if self.buffer.fault is not None:
                 self.close()
             # A short read means that nothing is left, and reading again would cost a call and an exception.
-            if frames or count < len(free):
+            if frames or bytes_read < len(free_space):
                 return frames
         return []
 
@@ -235,14 +238,14 @@ class TlsStream(Stream):
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int) -> bool:
         """Send as :meth:`Stream.send` does. Small frames share a TLS record, since each record costs a system call."""
-        if len(frames) > 1 and sum(map(len, frames)) <= _RECORD_BYTES:
+        if len(frames) > 1 and sum(map(len, frames)) <= _TLS_RECORD_BYTES:
             frames = [b"".join(frames)]
         return super().send(frames, timeout_ms)
 
     def _write(self, parts: Sequence[memoryview]) -> int:
         """Write at most one TLS record, so that a write which has to be repeated has the same bytes."""
         try:
-            return self._tls.send(parts[0][:_RECORD_BYTES])
+            return self._tls.send(parts[0][:_TLS_RECORD_BYTES])
         except ssl.SSLWantWriteError, ssl.SSLWantReadError:
             return 0
         except OSError as error:

@@ -57,10 +57,10 @@ class HarnessHandshake:
     @property
     def authentication(self) -> Authentication:
         """The authentication from the testee's facts. Reading it skips the case if the testee has no secret."""
-        found = self.facts.authentication
-        if found is None:
+        authentication = self.facts.authentication
+        if authentication is None:
             raise Unsupported("a secret")
-        return found
+        return authentication
 
     def challenged(self, hello: Hello, encode: Callable[[Hello], Buffer] = encode_frame) -> bytes:
         """Send a HELLO that asks for a CHALLENGE; returns its nonce."""

@@ -32,6 +32,7 @@ from ..judging import SlotBook
 from .handshake import HarnessHandshake
 
 SESSION = 1000
+"""The number after which the harness's session ids start."""
 
 
 class MessageMaker:
@@ -42,7 +43,7 @@ class MessageMaker:
         self.facts = handshake.facts
         self.slots = slots
         self.generation = 0
-        self._sessions = SESSION
+        self._last_session = SESSION
 
     def new_generation(self) -> int:
         """Return a generation number above all earlier ones. Each OPEN, RESET, CANCEL and CLOSE needs a new number."""
@@ -52,16 +53,16 @@ class MessageMaker:
     def open_message(self, slot: int = 0, **changes: Any) -> tuple[Open, Key]:
         """Build an OPEN with a new session and generation, by default in the first lane that both sides allow."""
         self.generation += 1
-        self._sessions += 1
+        self._last_session += 1
         tokens_only = self._handshake.terms.wire_version == WireVersion.V1_0
-        lanes = 1 << (Lane.GREEDY - 1) if tokens_only else self.facts.compatibility.lanes
-        lane = changes.pop("lane", None) or next(lane for lane in Lane if lanes & 1 << (lane - 1))
-        most = SupportPolicy.K1 if tokens_only else self._handshake.terms.max_support
+        lane_mask = 1 << (Lane.GREEDY - 1) if tokens_only else self.facts.compatibility.lanes
+        lane = changes.pop("lane", None) or next(lane for lane in Lane if lane_mask & 1 << (lane - 1))
+        max_support = SupportPolicy.K1 if tokens_only else self._handshake.terms.max_support
         values: dict[str, Any] = {
-            "session": self._sessions,
+            "session": self._last_session,
             "seed": 2**64 - 5,
             "draft_temperature_micro": 1_000_000 if lane is Lane.RATIO else 0,
-            "support": max(policy for policy in SupportPolicy if 0 < policy <= most),
+            "support": max(policy for policy in SupportPolicy if 0 < policy <= max_support),
             "lane": lane,
             "choice": 0,
             "context_start": 0,
@@ -94,7 +95,11 @@ class MessageMaker:
         return self.taps(rows, fill) if self.facts.compatibility.reads_taps else self._token_ids(book, rows)
 
     def context_frame(self, slot: int, rows: int, *, tokens: bool = True, fill: int = 1, **changes: Any) -> bytes:
-        """Build a CONTEXT that continues the slot's context, without updating the `SlotBook`."""
+        """Build a CONTEXT that continues the slot's context, without updating the `SlotBook`.
+
+        ``tokens`` adds the optional body of token ids to the taps. ``fill`` is the value of every tap byte, and
+        ``changes`` overrides fields of the message or its ``key``.
+        """
         book = self.slots[slot]
         bodies: list[bytes] = [self._body(book, rows, fill)]
         descriptors = [self.describe_taps(bodies[0], rows)]
@@ -128,29 +133,29 @@ class MessageMaker:
         """
         book = self.slots[slot]
         accepted = NO_COMMIT
-        token = 0
+        commit_token = 0
         rows = 1
         if book.reply is not None and accept is not None:
-            last = book.reply.item
-            accepted = min(accept, last.depth)
+            last_item = book.reply.item
+            accepted = min(accept, last_item.depth)
             for index in range(accepted):
-                book.tokens[last.anchor_position + 1 + index] = book.reply.tokens[index]
-            token = self.token_at(book, last.anchor_position + 1 + accepted)
+                book.tokens[last_item.anchor_position + 1 + index] = book.reply.tokens[index]
+            commit_token = self.token_at(book, last_item.anchor_position + 1 + accepted)
             rows = accepted + 1
         rows = changes.pop("tap_rows", rows)
-        anchor = book.end + rows
+        anchor_position = book.end + rows
         values: dict[str, Any] = {
             "session": book.session,
             "slot": slot,
             "generation": book.generation,
             "round": book.round + 1,
-            "anchor_token": self.token_at(book, anchor),
-            "anchor_position": anchor,
-            "prefix_digest": self.digest(book, anchor),
+            "anchor_token": self.token_at(book, anchor_position),
+            "anchor_position": anchor_position,
+            "prefix_digest": self.digest(book, anchor_position),
             "depth": self._handshake.terms.max_depth,
             "lane": book.lane,
             "accepted_count": accepted,
-            "commit_token": token,
+            "commit_token": commit_token,
             "tap_first": book.end,
             "tap_rows": rows,
             "taps": self._body(book, rows, fill),
@@ -161,12 +166,12 @@ class MessageMaker:
     def step_frame(self, *items: StepItem) -> bytes:
         """Encode a STEP with these items, without updating any `SlotBook`."""
         bodies = []
-        described = []
+        descriptors = []
         for item in (item for item in items if item.tap_rows):
             bodies.append(item.taps)
-            described.append(self.describe_taps(item.taps, item.tap_rows))
+            descriptors.append(self.describe_taps(item.taps, item.tap_rows))
             if self.facts.compatibility.reads_final_norm:
                 bodies.append(item.token_ids)
-                described.append(self._describe_tokens(item.token_ids, item.tap_rows))
+                descriptors.append(self._describe_tokens(item.token_ids, item.tap_rows))
         key = Key(items[0].slot, items[0].generation, items[0].round) if len(items) == 1 else NO_KEY
-        return bytes(encode_frame(Step(items, tuple(described)), key, bodies))
+        return bytes(encode_frame(Step(items, tuple(descriptors)), key, bodies))

@@ -36,7 +36,7 @@ class TesteeProbe:
         """Send PING, and return all frames that arrive before its PONG, except for flow-control updates."""
         self._nonce += 1
         self._wire.say(Ping(self._wire.epoch, self._nonce))
-        before: list[tuple[Frame, bytes]] = []
+        frames_before_pong: list[tuple[Frame, bytes]] = []
         while True:
             frame, raw = self._wire.next("a PONG")
             message = frame.message
@@ -44,21 +44,21 @@ class TesteeProbe:
                 same("PONG nonce", self._nonce, message.nonce, raw)
                 same("PONG epoch", self._handshake.terms.epoch, message.epoch, raw)
                 self._wire.note_credit(message)
-                return before + self._stragglers()
-            before.append((frame, raw))
+                return frames_before_pong + self._stragglers()
+            frames_before_pong.append((frame, raw))
 
     def _stragglers(self) -> list[tuple[Frame, bytes]]:
         """Collect the frames that a testee with background work sends after its PONG, until it is quiet."""
-        late: list[tuple[Frame, bytes]] = []
+        late_frames: list[tuple[Frame, bytes]] = []
         if not self.facts.quiet_ms:
-            return late
+            return late_frames
         end_ns = self.link.clock.now_ns() + self.facts.quiet_ms * NS_PER_MS
         while (raw := self.link.receive(max(0, end_ns - self.link.clock.now_ns()) // NS_PER_MS)) is not None:
             frame = self._wire.decoded(raw)
             if not self._wire.housekeeping(frame.message):
-                late.append((frame, raw))
+                late_frames.append((frame, raw))
                 end_ns = self.link.clock.now_ns() + self.facts.quiet_ms * NS_PER_MS
-        return late
+        return late_frames
 
     def stay_silent(self, heartbeats: int) -> None:
         """Send nothing for this many heartbeat intervals."""
@@ -84,8 +84,8 @@ class TesteeProbe:
 
         A PING must get no PONG. A HELLO that is sure to be rejected marks the end of the wait.
         """
-        refused = self._handshake.offer(auth=b"x")
-        self._wire.send(encode_frame(Ping(self._wire.epoch, 5)), encode_frame(refused))
+        invalid_hello = self._handshake.offer(auth=b"x")
+        self._wire.send(encode_frame(Ping(self._wire.epoch, 5)), encode_frame(invalid_hello))
         frame, raw = self._wire.next("REJECT")
         if isinstance(frame.message, ErrorMessage):
             frame, raw = self._wire.next("REJECT")
@@ -97,8 +97,13 @@ class TesteeProbe:
     def holds_nothing(self) -> None:
         """Require that STATS shows no open slot, unresolved round, cached reply or outstanding credit."""
         report = self.stats()
-        held = (report.slots_open, report.rounds_unresolved, report.replies_cached, report.credit_outstanding_rows)
-        same("slots, rounds, replies and credit held", (0, 0, 0, 0), held)
+        resource_counts = (
+            report.slots_open,
+            report.rounds_unresolved,
+            report.replies_cached,
+            report.credit_outstanding_rows,
+        )
+        same("slots, rounds, replies and credit held", (0, 0, 0, 0), resource_counts)
 
     def counters(self) -> dict[ErrorCode, int]:
         """Return the number of dropped or refused frames for each error code."""

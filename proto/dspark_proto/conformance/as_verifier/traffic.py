@@ -55,7 +55,10 @@ class VerifierSideTraffic:
         return frame
 
     def next(self, what: str = "an answer") -> tuple[Frame, bytes]:
-        """Return the next frame that is not housekeeping, both decoded and as bytes."""
+        """Return the next frame that is not housekeeping, both decoded and as bytes.
+
+        ``what`` names the awaited frame in the message of a timeout.
+        """
         end_ns = self.link.clock.now_ns() + self.facts.deadline_ms * NS_PER_MS
         while self.link.clock.now_ns() <= end_ns:
             raw = self.next_raw(what=what)
@@ -97,8 +100,8 @@ class VerifierSideTraffic:
         if self.link.clock.real and ms > self.facts.max_wait_ms:
             raise Skipped(f"it waits for {ms / 1000:g} s: --max-wait {math.ceil(ms / 1000)} runs it")
         end_ns = self.link.clock.now_ns() + ms * NS_PER_MS
-        while (left := (end_ns - self.link.clock.now_ns()) // NS_PER_MS) > 0:
-            raw = self.link.receive(left)
+        while (remaining_ms := (end_ns - self.link.clock.now_ns()) // NS_PER_MS) > 0:
+            raw = self.link.receive(remaining_ms)
             if raw is not None and not isinstance(self.decoded(raw).message, Ping | Pong):
                 raise Unmet("no frame", shown(self.decoded(raw)), actual_frame=raw)
 

@@ -38,19 +38,21 @@ from .probe import TesteeProbe
 from .traffic import VerifierSideTraffic
 
 PROMPT = 4
+"""The default length of a slot's prompt, in rows of context."""
 
 
 class DrafterUnderTest(Remarks):
     """The handle of a drafter's case. Its methods take valid steps, and check the answers against the spec.
 
     A case that sends something invalid uses the lower-level ``wire``, ``handshake``, ``make`` and ``probe``.
+    ``another`` opens a further link to the testee, if it can, and ``opened`` lists the links that it has opened.
     """
 
     def __init__(self, link: TesteeLink, facts: Facts, another: Callable[[], TesteeLink | None] = lambda: None) -> None:
         self.link = link
         self.facts = facts
         self.opened: list[TesteeLink] = []
-        self._another = another
+        self._open_link = another
         self.slots: dict[int, SlotBook] = {}
         self.wire = VerifierSideTraffic(link, facts)
         self.handshake = HarnessHandshake(self.wire, self.slots)
@@ -135,14 +137,14 @@ class DrafterUnderTest(Remarks):
         book = self.slots[slot]
         generation = self.make.new_generation()
         self.wire.say(Reset(book.session, cause, 0, start_digest), Key(slot, generation))
-        fresh = SlotBook(slot, book.session, generation, book.support, book.lane, start_digest=start_digest)
-        fresh.seed = book.seed
-        fresh.choice = book.choice
-        fresh.opened = book.opened
-        self.slots[slot] = fresh
+        new_book = SlotBook(slot, book.session, generation, book.support, book.lane, start_digest=start_digest)
+        new_book.seed = book.seed
+        new_book.choice = book.choice
+        new_book.opened = book.opened
+        self.slots[slot] = new_book
         if prompt:
             self.context(slot, prompt)
-        return fresh
+        return new_book
 
     def cancel(self, slot: int = 0) -> None:
         """Send CANCEL, which suspends the slot until RESET."""
@@ -158,7 +160,7 @@ class DrafterUnderTest(Remarks):
 
     def second(self) -> DrafterUnderTest:
         """Open a second connection, as another verifier would."""
-        link = self._another()
+        link = self._open_link()
         if link is None:
             raise Unsupported("a second connection")
         self.opened.append(link)
@@ -179,47 +181,50 @@ class DrafterUnderTest(Remarks):
 
     def reply(self, item: StepItem) -> JudgedReply:
         """Receive the reply to ``item``, and check it against every rule for ROW and COMPLETION."""
-        (found,) = self.replies(item)
-        return found
+        (judged_reply,) = self.replies(item)
+        return judged_reply
 
     def replies(self, *items: StepItem) -> list[JudgedReply]:
         """Receive and check the replies to all ``items``, and return them in that order. Any other frame is a fault."""
-        wanted = {Key(item.slot, item.generation, item.round): item for item in items}
-        rows: dict[Key, list[tuple[Frame, bytes]]] = {key: [] for key in wanted}
-        done: dict[Key, JudgedReply] = {}
-        while len(done) < len(wanted):
+        items_by_key = {Key(item.slot, item.generation, item.round): item for item in items}
+        frames_by_key: dict[Key, list[tuple[Frame, bytes]]] = {key: [] for key in items_by_key}
+        replies_by_key: dict[Key, JudgedReply] = {}
+        while len(replies_by_key) < len(items_by_key):
             frame, raw = self.wire.next("the reply to a STEP")
             key = frame.prefix.key
-            if key not in wanted or key in done or not isinstance(frame.message, Row | Completion):
-                raise Unmet(f"ROW or COMPLETION of {sorted(map(str, wanted))}", shown(frame), actual_frame=raw)
-            rows[key].append((frame, raw))
+            if key not in items_by_key or key in replies_by_key or not isinstance(frame.message, Row | Completion):
+                raise Unmet(f"ROW or COMPLETION of {sorted(map(str, items_by_key))}", shown(frame), actual_frame=raw)
+            frames_by_key[key].append((frame, raw))
             if isinstance(frame.message, Completion):
-                done[key] = judged(self.facts, self.handshake.terms, self.slots[key.slot], wanted[key], rows[key])
-                self.slots[key.slot].reply = done[key]
-        return [done[key] for key in wanted]
+                replies_by_key[key] = judged(
+                    self.facts, self.handshake.terms, self.slots[key.slot], items_by_key[key], frames_by_key[key]
+                )
+                self.slots[key.slot].reply = replies_by_key[key]
+        return [replies_by_key[key] for key in items_by_key]
 
     def drops(self, code: ErrorCode, *frames: Buffer) -> None:
         """Send ``frames``, and require that each is counted under ``code`` and gets no answer."""
-        before = self.probe.counters()
+        old_counters = self.probe.counters()
         self.wire.send(*frames)
         self.probe.silence()
-        self._counted(code, before, len(frames))
+        self._require_counted(code, old_counters, len(frames))
 
-    def _counted(self, code: ErrorCode, before: dict[ErrorCode, int], times: int) -> None:
-        after = self.probe.counters()
-        grown = {c.name: n - before.get(c, 0) for c, n in after.items() if n != before.get(c, 0)}
-        if len(grown) == 1 and grown.get(code.name) is None and set(grown.values()) == {times}:
-            raise WrongCode(f"{times} counted as {code.name}", f"{times} as {next(iter(grown))}")
-        same("counters that grew", {code.name: times}, grown)
+    def _require_counted(self, code: ErrorCode, old_counters: dict[ErrorCode, int], times: int) -> None:
+        """Require that the counter of ``code`` has grown by ``times``, and that no other counter has changed."""
+        new_counters = self.probe.counters()
+        increases = {c.name: n - old_counters.get(c, 0) for c, n in new_counters.items() if n != old_counters.get(c, 0)}
+        if len(increases) == 1 and increases.get(code.name) is None and set(increases.values()) == {times}:
+            raise WrongCode(f"{times} counted as {code.name}", f"{times} as {next(iter(increases))}")
+        same("counters that grew", {code.name: times}, increases)
         self.refused = True
 
     def refuses(self, code: ErrorCode, frame: Buffer, key: Key, scope: Scope = Scope.SLOT) -> None:
         """Send ``frame``, and require that it is counted and answered by ERROR, with at least this scope."""
-        before = self.probe.counters()
+        old_counters = self.probe.counters()
         self.wire.send(frame)
         self.told(code, key, scope)
         self.probe.silence()
-        self._counted(code, before, 1)
+        self._require_counted(code, old_counters, 1)
 
     def told(self, code: ErrorCode, key: Key, scope: Scope = Scope.SLOT) -> None:
         """Require that the next frame is an ERROR with this code and key, and at least this scope."""

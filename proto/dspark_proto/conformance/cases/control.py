@@ -26,14 +26,16 @@ _BUG_WRONG_TYPE = "a type outside the profile"
 
 
 def _ping(control: bytes, *codes: ErrorCode) -> partial[None]:
+    """Return a script that requires the refusal of a PING with this control, by default as NONCANONICAL."""
     return partial(_control, "PING", control, codes or (E.NONCANONICAL,))
 
 
 def _control(name: str, control: bytes, codes: tuple[ErrorCode, ...], t: CodecUnderTest) -> None:
+    """Require a refusal, with one of ``codes``, of the example message ``name`` when it has this control."""
     t.refuses(with_control(frame_of(name), control), *codes)
 
 
-_FORMS = (
+_INVALID_PING_CONTROLS = (
     (1, "uint8 for a small number", b"\x92\xcc\x01\x02", _BUG_LONG_FORM),
     (2, "uint16 for a small number", b"\x92\xcd\x00\x01\x02", _BUG_LONG_FORM),
     (3, "uint32 for a small number", b"\x92\xce\x00\x00\x00\x01\x02", _BUG_LONG_FORM),
@@ -78,9 +80,9 @@ _FORMS = (
     (42, "a fourth level of arrays", b"\x92\x91\x91\x91\x01\x02", "no limit of depth"),
 )
 """Invalid controls of a PING, as (number, title, control, bug). 0x92 begins its array of two fields."""
-for _number, _title, _bytes, _bug in _FORMS:
-    _anchor = "REQ-CAN-2" if _number in (40, 41, 42) else "REQ-LIM-1" if 33 <= _number <= 36 else "REQ-CAN-1"
-    CAN.add(_number, _title, _anchor, _bug, _ping(_bytes))
+for _number, _title, _bytes, _bug in _INVALID_PING_CONTROLS:
+    _requirement = "REQ-CAN-2" if _number in (40, 41, 42) else "REQ-LIM-1" if 33 <= _number <= 36 else "REQ-CAN-1"
+    CAN.add(_number, _title, _requirement, _bug, _ping(_bytes))
 
 
 def _refuses_replaced_value(name: str, old: bytes, new: bytes, codes: tuple[ErrorCode, ...], t: CodecUnderTest) -> None:
@@ -94,7 +96,7 @@ _DIGEST = b"\xc4\x08" + bytes(range(8))
 """The encoded digest in the example COMMIT."""
 _TEXT = b"\xaeSTEP.tap_first"
 """The encoded text in the example ERROR."""
-_STRINGS = (
+_INVALID_VALUES = (
     (
         50,
         "bin16 for 8 bytes",
@@ -247,8 +249,8 @@ _STRINGS = (
     ),
 )
 """Invalid values, as (number, title, example message, old bytes, new bytes, error codes, requirement, bug)."""
-for _number, _title, _name, _old, _new, _codes, _anchor, _bug in _STRINGS:
-    CAN.add(_number, _title, _anchor, _bug, partial(_refuses_replaced_value, _name, _old, _new, _codes))
+for _number, _title, _name, _old, _new, _codes, _requirement, _bug in _INVALID_VALUES:
+    CAN.add(_number, _title, _requirement, _bug, partial(_refuses_replaced_value, _name, _old, _new, _codes))
 
 
 @CAN.case(65, "the largest numbers of each width", "REQ-CAN-1", bug="a width that is not implemented")
@@ -269,16 +271,16 @@ def _count(name: str, t: CodecUnderTest) -> None:
     """Require a refusal of a message with one field too few, and with one too many."""
     message, key, bodies = examples()[name]
     values = message.values()
-    less = list(values[:-1])
-    more = [*values, 0]
+    too_few = list(values[:-1])
+    too_many = [*values, 0]
     from ...canonical import encode_canonical
     from ..forge import raw_frame
 
-    for wrong in (less, more):
-        t.refuses(raw_frame(message.TYPE, encode_canonical(wrong), key, bodies), E.BAD_FIELD)
+    for wrong_values in (too_few, too_many):
+        t.refuses(raw_frame(message.TYPE, encode_canonical(wrong_values), key, bodies), E.BAD_FIELD)
 
 
-def _types(name: str, t: CodecUnderTest) -> None:
+def _refuses_wrong_types(name: str, t: CodecUnderTest) -> None:
     """Require a refusal of a value of the wrong type in each field."""
     message, key, bodies = examples()[name]
     for position, field in enumerate(message.LAYOUT):
@@ -288,26 +290,26 @@ def _types(name: str, t: CodecUnderTest) -> None:
 
 def _out_of_range(message: Message) -> list[tuple[int, Value]]:
     """Return values just outside the range of each bounded field, with that field's position."""
-    found: list[tuple[int, Value]] = []
+    bad_values: list[tuple[int, Value]] = []
     for position, field in enumerate(message.LAYOUT):
         match field:
             case UInt():
-                found += [(position, field.maximum + 1)] if field.maximum < 2**64 - 1 else []
-                found += [(position, field.minimum - 1)] if field.minimum > 0 else []
+                bad_values += [(position, field.maximum + 1)] if field.maximum < 2**64 - 1 else []
+                bad_values += [(position, field.minimum - 1)] if field.minimum > 0 else []
             case Choice():
-                known = {int(member) for member in field.members}
-                found.append((position, next(i for i in range(200, 256) if i not in known)))
+                member_ids = {int(member) for member in field.members}
+                bad_values.append((position, next(i for i in range(200, 256) if i not in member_ids)))
             case Bin():
-                found.append((position, bytes(field.maximum + 1)))
-                found += [(position, bytes(field.minimum - 1))] if field.minimum > 0 else []
+                bad_values.append((position, bytes(field.maximum + 1)))
+                bad_values += [(position, bytes(field.minimum - 1))] if field.minimum > 0 else []
             case Text():
-                found.append((position, "x" * (field.maximum + 1)))
+                bad_values.append((position, "x" * (field.maximum + 1)))
             case Records():
-                found += [(position, [])] if field.minimum_count > 0 else []
-    return found
+                bad_values += [(position, [])] if field.minimum_count > 0 else []
+    return bad_values
 
 
-def _ranges(name: str, t: CodecUnderTest) -> None:
+def _refuses_out_of_range(name: str, t: CodecUnderTest) -> None:
     message, key, bodies = examples()[name]
     for position, value in _out_of_range(message):
         t.refuses(with_values(message, {position: value}, key, bodies), E.BAD_FIELD)
@@ -327,7 +329,7 @@ for _name in examples():
         f"{_name}: each field of another type",
         "REQ-CAN-4",
         "a field whose type is not checked",
-        partial(_types, _name),
+        partial(_refuses_wrong_types, _name),
     )
     if _out_of_range(examples()[_name][0]):
         CAN.add(
@@ -335,7 +337,7 @@ for _name in examples():
             f"{_name}: each field just outside its range",
             "REQ-LIM-1",
             "a limit that is checked after use, or never",
-            partial(_ranges, _name),
+            partial(_refuses_out_of_range, _name),
         )
 
 
@@ -377,13 +379,13 @@ def many_items(t: CodecUnderTest) -> None:
 @CAN.case(163, "HELLO with no and with 9 wire versions", "REQ-LIM-1", bug="a list without a limit")
 def many_versions(t: CodecUnderTest) -> None:
     message, key, _ = examples()["HELLO"]
-    place = position_of(type(message), "wire_versions")
+    field_position = position_of(type(message), "wire_versions")
     for versions in ([], [0x0200] * 9):
-        t.refuses(with_values(message, {place: list(versions)}, key), E.BAD_FIELD)
+        t.refuses(with_values(message, {field_position: list(versions)}, key), E.BAD_FIELD)
 
 
 @CAN.case(164, "STATS with 129 counters", "REQ-LIM-1", bug="a list without a limit")
 def many_counters(t: CodecUnderTest) -> None:
     message, key, _ = examples()["STATS"]
-    place = position_of(type(message), "counters")
-    t.refuses(with_values(message, {place: [[1, 1]] * 129}, key), E.BAD_FIELD, E.NONCANONICAL)
+    field_position = position_of(type(message), "counters")
+    t.refuses(with_values(message, {field_position: [[1, 1]] * 129}, key), E.BAD_FIELD, E.NONCANONICAL)

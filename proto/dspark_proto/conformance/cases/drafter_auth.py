@@ -35,7 +35,7 @@ def _get_challenged(t: DrafterUnderTest) -> tuple[Hello, bytes, Hello]:
     return hello, nonce, t.handshake.authentication.proven(hello, nonce)
 
 
-def _refused(t: DrafterUnderTest, hello: Hello, code: ErrorCode) -> None:
+def _require_reject(t: DrafterUnderTest, hello: Hello, code: ErrorCode) -> None:
     """Send ``hello``, and require a REJECT with ``code`` that reveals none of the drafter's values."""
     answer = t.handshake.answer_to(bytes(encode_frame(hello)))
     if isinstance(answer, Accept):
@@ -58,12 +58,12 @@ def proven(t: DrafterUnderTest) -> None:
 
 @AUT.case(2, "a HELLO without a proof", "REQ-AUT-1", bug="a secret that need not be known")
 def missing(t: DrafterUnderTest) -> None:
-    _refused(t, t.handshake.offer(), E.AUTH_REQUIRED)
+    _require_reject(t, t.handshake.offer(), E.AUTH_REQUIRED)
 
 
-def _damaged(offset: int, t: DrafterUnderTest) -> None:
-    _, _, right = _get_challenged(t)
-    _refused(t, replace(right, auth=flipped(right.auth, offset)), E.AUTH_FAILED)
+def _rejects_damaged_proof(offset: int, t: DrafterUnderTest) -> None:
+    _, _, proven_hello = _get_challenged(t)
+    _require_reject(t, replace(proven_hello, auth=flipped(proven_hello.auth, offset)), E.AUTH_FAILED)
     t.hello()
 
 
@@ -73,52 +73,54 @@ for _number, _title, _offset in ((3, "first", AUTH_NONCE_BYTES), (4, "last", -1)
         f"a proof whose {_title} byte is wrong",
         "REQ-AUT-1",
         "a proof that is compared in part",
-        partial(_damaged, _offset),
+        partial(_rejects_damaged_proof, _offset),
     )
 
 
 @AUT.case(5, "the proof of an earlier connection again", "REQ-AUT-3", bug="a recorded HELLO that opens the door")
 def replayed(t: DrafterUnderTest) -> None:
-    _, _, right = _get_challenged(t)
-    answer = t.handshake.answer_to(bytes(encode_frame(right)))
+    _, _, proven_hello = _get_challenged(t)
+    answer = t.handshake.answer_to(bytes(encode_frame(proven_hello)))
     if not isinstance(answer, Accept):
         raise Unmet("ACCEPT", f"REJECT {answer.code.name}")
-    _refused(t, right, E.AUTH_FAILED)
+    _require_reject(t, proven_hello, E.AUTH_FAILED)
 
 
 @AUT.case(6, "an old proof for a new challenge", "REQ-AUT-3", bug="a proof that does not depend on the drafter's nonce")
 def stale(t: DrafterUnderTest) -> None:
-    hello, _, right = _get_challenged(t)
+    hello, _, proven_hello = _get_challenged(t)
     t.handshake.challenged(hello)
-    _refused(t, right, E.AUTH_FAILED)
+    _require_reject(t, proven_hello, E.AUTH_FAILED)
 
 
 @AUT.case(7, "the drafter's own proof sent back", "REQ-AUT-1", bug="a proof that serves both sides")
 def reflected(t: DrafterUnderTest) -> None:
-    own = t.hello().auth
+    drafter_proof = t.hello().auth
     hello, _, _ = _get_challenged(t)
-    _refused(t, replace(hello, auth=hello.auth + own), E.AUTH_FAILED)
+    _require_reject(t, replace(hello, auth=hello.auth + drafter_proof), E.AUTH_FAILED)
     t.hello()
 
 
 @AUT.case(8, "a right proof on another HELLO", "REQ-AUT-2", bug="terms that nobody proved")
 def other_hello(t: DrafterUnderTest) -> None:
-    _, _, right = _get_challenged(t)
-    _refused(t, replace(right, max_slots=right.max_slots + 1), E.AUTH_FAILED)
+    _, _, proven_hello = _get_challenged(t)
+    _require_reject(t, replace(proven_hello, max_slots=proven_hello.max_slots + 1), E.AUTH_FAILED)
 
 
 @AUT.case(9, "a CHALLENGE serves one proof", "REQ-AUT-3", bug="a nonce that lets proofs be tried one after the other")
 def one_try(t: DrafterUnderTest) -> None:
-    _, _, right = _get_challenged(t)
-    _refused(t, replace(right, auth=right.auth[:AUTH_NONCE_BYTES] + bytes(AUTH_PROOF_BYTES)), E.AUTH_FAILED)
-    _refused(t, right, E.AUTH_FAILED)
+    _, _, proven_hello = _get_challenged(t)
+    _require_reject(
+        t, replace(proven_hello, auth=proven_hello.auth[:AUTH_NONCE_BYTES] + bytes(AUTH_PROOF_BYTES)), E.AUTH_FAILED
+    )
+    _require_reject(t, proven_hello, E.AUTH_FAILED)
 
 
 @AUT.case(10, "an incompatible HELLO is not told so before it is proven", "REQ-AUT-1", bug="identities for everybody")
 def tells_nothing(t: DrafterUnderTest) -> None:
-    ours = t.facts.compatibility
-    compat = replace(ours, vocab_size=ours.vocab_size + 1).encoded()
-    _refused(t, t.handshake.offer(compat=compat, compat_hash=sha256(compat).digest()), E.AUTH_REQUIRED)
+    compatibility = t.facts.compatibility
+    compat = replace(compatibility, vocab_size=compatibility.vocab_size + 1).encoded()
+    _require_reject(t, t.handshake.offer(compat=compat, compat_hash=sha256(compat).digest()), E.AUTH_REQUIRED)
     t.rejected(t.handshake.offer(compat=compat, compat_hash=sha256(compat).digest()), E.INCOMPATIBLE)
 
 
@@ -133,9 +135,9 @@ def fresh_nonces(t: DrafterUnderTest) -> None:
 def unproven(t: DrafterUnderTest) -> None:
     t.hello()
     message, key = t.make.open_message()
-    _, _, right = _get_challenged(t)
+    _, _, proven_hello = _get_challenged(t)
     t.wire.send(encode_frame(Ping(t.wire.epoch, 9)), encode_frame(message, Key(0, key.generation)))
-    answer = t.handshake.answer_to(bytes(encode_frame(right)))
+    answer = t.handshake.answer_to(bytes(encode_frame(proven_hello)))
     if not isinstance(answer, Accept):
         raise Unmet("ACCEPT", f"REJECT {answer.code.name}")
     t.probe.holds_nothing()

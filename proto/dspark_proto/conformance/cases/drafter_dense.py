@@ -107,9 +107,9 @@ def sizes(t: DrafterUnderTest) -> None:
     connect_dense(t)
     terms = t.terms
     # Each row has a 16-byte record, and 8 bytes per sparse entry or 4 bytes per dense entry.
-    wanted = terms.max_depth * (16 + max(8 * terms.max_support, 4 * _vocab_size(t)))
-    if terms.reply_bytes != wanted:
-        raise Unmet(f"{wanted} reply bytes", str(terms.reply_bytes))
+    expected_bytes = terms.max_depth * (16 + max(8 * terms.max_support, 4 * _vocab_size(t)))
+    if terms.reply_bytes != expected_bytes:
+        raise Unmet(f"{expected_bytes} reply bytes", str(terms.reply_bytes))
 
 
 @HEL.case(71, "dense rows that are not asked for", "REQ-HEL-13", bug="a capability that only one side has")

@@ -29,21 +29,21 @@ _PAUSE_MS = 100
 def repeat_draws(t: DrafterUnderTest, book: SlotBook, reply: JudgedReply) -> int:
     """Repeat a reply's draws, and return how many rows had several entries. Raises `Unmet` for a wrong token."""
     item = reply.item
-    choices = 0
+    multi_entry_rows = 0
     layout = ReplyLayout(item.depth, int(book.support), t.facts.compatibility.vocab_size)
     for index, row in enumerate(read_rows(reply.block, layout)):
         position = item.anchor_position + 1 + index
         key = DrawKey(book.seed, position, item.round, item.generation - book.opened, book.choice)
-        right = drawn(row.ids, row.counts, key.uniform())
-        if row.token != right:
+        expected_token = drawn(row.ids, row.counts, key.uniform())
+        if row.token != expected_token:
             raise Unmet(
-                f"token {right} at position {position}, which u = {key.uniform()} draws from its row",
+                f"token {expected_token} at position {position}, which u = {key.uniform()} draws from its row",
                 f"token {row.token}; the key is {key}",
                 actual_frame=reply.frames[0],
             )
         if len(row.counts) - row.counts.count(0) > 1:
-            choices += 1
-    return choices
+            multi_entry_rows += 1
+    return multi_entry_rows
 
 
 def _connect(t: DrafterUnderTest) -> None:
@@ -56,8 +56,8 @@ def _require_ratio_lane(t: DrafterUnderTest) -> None:
 
 
 def _draw_rounds(t: DrafterUnderTest, slot: int = 0, rounds: int = _ROUNDS) -> None:
-    choices = sum(repeat_draws(t, t.slots[slot], t.round(slot, accept=n % 3)) for n in range(rounds))
-    t.require(choices > 0, "rows of more than one entry")
+    multi_entry_rows = sum(repeat_draws(t, t.slots[slot], t.round(slot, accept=n % 3)) for n in range(rounds))
+    t.require(multi_entry_rows > 0, "rows of more than one entry")
 
 
 @RNG.case(6, "every token is drawn from its row by its key", "REQ-RNG-4", bug="another word, shift, domain or position")
@@ -96,26 +96,26 @@ def batch(t: DrafterUnderTest) -> None:
     t.require(t.terms.max_slots > 1, "two slots")
     for slot in (0, 1):
         t.open(slot, seed=1000 + slot, prompt=4 + slot, lane=Lane.RATIO)
-    choices = 0
+    multi_entry_rows = 0
     for _ in range(_ROUNDS // 2):
         items = [t.make.item(slot) for slot in (0, 1)]
         t.step(*items)
-        choices += sum(repeat_draws(t, t.slots[reply.item.slot], reply) for reply in t.replies(*items))
-    t.require(choices > 0, "rows of more than one entry")
+        multi_entry_rows += sum(repeat_draws(t, t.slots[reply.item.slot], reply) for reply in t.replies(*items))
+    t.require(multi_entry_rows > 0, "rows of more than one entry")
 
 
 @RNG.case(11, "a pause changes no reply", "REQ-RNG-5", bug="work ahead under another key, or on another text")
 def after_a_pause(t: DrafterUnderTest) -> None:
     t.require(t.facts.deterministic, "determinism")
     t.hello()
-    blocks: dict[int, list[bytes]] = {0: [], _PAUSE_MS: []}
-    for pause_ms, found in blocks.items():
+    replies_by_pause: dict[int, list[bytes]] = {0: [], _PAUSE_MS: []}
+    for pause_ms, reply_blocks in replies_by_pause.items():
         t.open(seed=31)
         for accept in (0, 5, 5, 1, 0, 5):
             t.wire.wait(pause_ms)
-            found.append(t.round(accept=accept).block)
+            reply_blocks.append(t.round(accept=accept).block)
         t.close()
-    t.same_bytes(*blocks.values())
+    t.same_bytes(*replies_by_pause.values())
 
 
 @RNG.case(10, "dense rows are drawn from in the same way", "REQ-RNG-4", bug="another draw for dense rows")

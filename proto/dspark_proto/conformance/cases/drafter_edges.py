@@ -58,9 +58,9 @@ def wrong_hash_later(t: DrafterUnderTest) -> None:
 def counters_stay(t: DrafterUnderTest) -> None:
     t.hello()
     t.drops(E.WRONG_EPOCH, encode_frame(Ping(t.wire.epoch ^ 1, 1)))
-    before = t.probe.counters()
+    old_counters = t.probe.counters()
     t.hello()
-    same("count of WRONG_EPOCH", before.get(E.WRONG_EPOCH, 1), t.probe.counters().get(E.WRONG_EPOCH, 0))
+    same("count of WRONG_EPOCH", old_counters.get(E.WRONG_EPOCH, 1), t.probe.counters().get(E.WRONG_EPOCH, 0))
 
 
 @LIV.case(
@@ -99,8 +99,8 @@ def generation_zero(t: DrafterUnderTest) -> None:
 def generations_by_slot(t: DrafterUnderTest) -> None:
     t.hello()
     t.require(t.terms.max_slots > 1, "two slots")
-    for slot, last in ((0, 100), (1, 0)):
-        t.make.generation = last
+    for slot, last_generation in ((0, 100), (1, 0)):
+        t.make.generation = last_generation
         t.open(slot)
     t.make.generation = 200
     same("open slots", 2, t.probe.stats().slots_open)
@@ -109,10 +109,10 @@ def generations_by_slot(t: DrafterUnderTest) -> None:
 
 @GEN.case(23, "generations are forgotten at HELLO", "REQ-GEN-1", bug="a restarted verifier that is stale for ever")
 def generations_forgotten(t: DrafterUnderTest) -> None:
-    for last in (100, 0):
+    for last_generation in (100, 0):
         t.wire.epoch += 1
         t.hello()
-        t.make.generation = last
+        t.make.generation = last_generation
         t.open()
         same("open slots", 1, t.probe.stats().slots_open)
         t.round()
@@ -129,7 +129,7 @@ def generation_exhausted(t: DrafterUnderTest) -> None:
     t.round()
 
 
-def _busy_and_faulty(t: DrafterUnderTest, code: ErrorCode, **fault: Any) -> None:
+def _send_faulty_open_for_busy_slot(t: DrafterUnderTest, code: ErrorCode, **fault: Any) -> None:
     """Send a faulty OPEN for an occupied slot. The ERROR should name the fault, and the slot must keep working."""
     t.open()
     message, key = t.make.open_message(**fault)
@@ -146,19 +146,19 @@ def _busy_and_faulty(t: DrafterUnderTest, code: ErrorCode, **fault: Any) -> None
 
 @OPN.case(21, "OPEN of a live slot with a wrong lane", "REQ-OPN-7", bug="a refused OPEN that fails the slot's owner")
 def busy_and_lane(t: DrafterUnderTest) -> None:
-    unused = [lane for lane in Lane if not t.facts.compatibility.lanes >> (lane - 1) & 1]
-    t.require(bool(unused) or t.facts.version_1, "a connection on which a lane is not in use")
-    t.handshake.greet(hello_message(t.handshake.parameters(), 0, None if unused else WireVersion.V1_0))
-    _busy_and_faulty(t, E.LANE_MISMATCH, lane=unused[0] if unused else Lane.MATCH)
+    unused_lanes = [lane for lane in Lane if not t.facts.compatibility.lanes >> (lane - 1) & 1]
+    t.require(bool(unused_lanes) or t.facts.version_1, "a connection on which a lane is not in use")
+    t.handshake.greet(hello_message(t.handshake.parameters(), 0, None if unused_lanes else WireVersion.V1_0))
+    _send_faulty_open_for_busy_slot(t, E.LANE_MISMATCH, lane=unused_lanes[0] if unused_lanes else Lane.MATCH)
 
 
 @OPN.case(22, "OPEN of a live slot with a wrong support", "REQ-OPN-7", bug="a refused OPEN that fails the slot's owner")
 def busy_and_support(t: DrafterUnderTest) -> None:
     t.hello()
-    _busy_and_faulty(t, E.SUPPORT_OUT_OF_RANGE, support=SupportPolicy.K256)
+    _send_faulty_open_for_busy_slot(t, E.SUPPORT_OUT_OF_RANGE, support=SupportPolicy.K256)
 
 
-def _two_slots(t: DrafterUnderTest) -> None:
+def _open_two_slots(t: DrafterUnderTest) -> None:
     t.hello()
     t.require(t.terms.max_slots > 1, "two slots")
     t.open(0)
@@ -167,7 +167,7 @@ def _two_slots(t: DrafterUnderTest) -> None:
 
 @STP.case(42, "one slot twice drops the whole STEP", "REQ-STP-11", bug="a second item that is taken for a faulty one")
 def slot_twice(t: DrafterUnderTest) -> None:
-    _two_slots(t)
+    _open_two_slots(t)
     items = [t.make.item(slot, tap_rows=0, round=number).values() for slot, number in ((1, 1), (0, 1), (0, 2))]
     t.drops(E.BAD_FIELD, raw_frame(MessageType.STEP, encode_canonical([[*items], []])))
     t.round(0)
@@ -187,25 +187,25 @@ def round_zero(t: DrafterUnderTest) -> None:
 
 @STP.case(44, "several items under a key", "REQ-STP-2", bug="a batch whose prefix is not looked at")
 def keyed_batch(t: DrafterUnderTest) -> None:
-    _two_slots(t)
+    _open_two_slots(t)
     key = Key(0, t.slots[0].generation, 1)
     t.refuses(E.BAD_FIELD, with_key(t.make.step_frame(t.make.item(0), t.make.item(1)), key), key)
     t.round(1)
     t.is_dead(0)
 
 
-def _rows_come_back(code: ErrorCode, t: DrafterUnderTest) -> None:
+def _refused_rows_return_credit(code: ErrorCode, t: DrafterUnderTest) -> None:
     """Require that the rows of a CONTEXT which is refused with ``code`` are returned as flow-control credit."""
-    window = t.hello(context_credit_rows=8).context_credit_rows
+    credit_rows = t.hello(context_credit_rows=8).context_credit_rows
     book = t.open(prompt=0)
     if code is E.CREDIT_EXCEEDED:
-        rows = window + 1
+        rows = credit_rows + 1
         t.refuses(code, t.make.context_frame(0, rows), book.key)
     else:
-        rows = window
+        rows = credit_rows
         t.cancel()
         t.drops(code, t.make.context_frame(0, rows))
-    same("credit limit in the next PONG", window + rows, t.wire.credit_limit)
+    same("credit limit in the next PONG", credit_rows + rows, t.wire.credit_limit)
     t.is_dead()
 
 
@@ -215,7 +215,7 @@ for _number, _code in ((15, E.CREDIT_EXCEEDED), (16, E.SLOT_NEEDS_RESET)):
         f"rows refused with {_code.name} count as taken in",
         "REQ-CTX-6",
         "two sides that count apart",
-        partial(_rows_come_back, _code),
+        partial(_refused_rows_return_credit, _code),
     )
 
 

@@ -25,17 +25,17 @@ V2_1 = int(WireVersion.V2_1)
 V2_2 = int(WireVersion.V2_2)
 
 
-def _taps(t: DrafterUnderTest, rows: int) -> tok.Body:
+def _taps_body(t: DrafterUnderTest, rows: int) -> tok.Body:
     taps = t.make.taps(rows)
     return t.make.describe_taps(taps, rows), taps
 
 
 @FIN.case(1, "ACCEPT with the final norm", "REQ-FIN-1", bug="token ids that count as taps")
 def accepted(t: DrafterUnderTest) -> None:
-    wanted = V2_2, t.facts.compatibility.tap_row_bytes
+    expected_terms = V2_2, t.facts.compatibility.tap_row_bytes
     for versions in ((V2_2,), (V2_1, V2_2), (0x0300, V2_2, V2_0)):
         accept = t.hello(wire_versions=versions)
-        same("ACCEPT version and tap row bytes", wanted, (accept.wire_version, accept.tap_row_bytes))
+        same("ACCEPT version and tap row bytes", expected_terms, (accept.wire_version, accept.tap_row_bytes))
 
 
 @FIN.case(2, "a verifier of 2.0 or 2.1 is rejected", "REQ-FIN-2", bug="a verifier that sends taps without their tokens")
@@ -56,7 +56,7 @@ def told_why(t: DrafterUnderTest) -> None:
 @FIN.case(6, "CONTEXT without TAPS and TOKENS in this order", "REQ-FIN-4", bug="a row whose next token is unknown")
 def context_bodies(t: DrafterUnderTest) -> None:
     tok.ready(t)
-    taps = _taps(t, 1)
+    taps = _taps_body(t, 1)
     tokens = tok.tokens_body(t, 1)
     for bodies in ((taps,), (tokens,), (tokens, taps)):
         tok.context_is_refused(t, E.BAD_DESCRIPTOR, *bodies)
@@ -65,7 +65,7 @@ def context_bodies(t: DrafterUnderTest) -> None:
 @FIN.case(7, "STEP without TAPS and TOKENS in this order", "REQ-FIN-4", bug="a row whose next token is unknown")
 def step_bodies(t: DrafterUnderTest) -> None:
     tok.ready(t)
-    taps = _taps(t, 1)
+    taps = _taps_body(t, 1)
     tokens = tok.tokens_body(t, 1)
     for bodies in ((taps,), (tokens,), (tokens, taps), (taps, taps), (taps, tok.tokens_body(t, 1, 1))):
         tok.step_is_refused(t, E.BAD_DESCRIPTOR, t.make.item(accept=None), *bodies)
@@ -75,7 +75,7 @@ def step_bodies(t: DrafterUnderTest) -> None:
 def context_range(t: DrafterUnderTest) -> None:
     tok.ready(t)
     for token in (t.facts.compatibility.vocab_size, 2**32 - 1):
-        tok.context_is_refused(t, E.TOKEN_OUT_OF_RANGE, _taps(t, 3), tok.tokens_body(t, 0, token, 0))
+        tok.context_is_refused(t, E.TOKEN_OUT_OF_RANGE, _taps_body(t, 3), tok.tokens_body(t, 0, token, 0))
 
 
 @FIN.case(12, "the same key with other tokens", "REQ-STP-8", bug="a retry that is known by its taps alone")
@@ -83,11 +83,11 @@ def retry(t: DrafterUnderTest) -> None:
     tok.ready(t)
     item = t.make.item()
     frame = t.step(item)
-    first = t.reply(item)
+    first_reply = t.reply(item)
     t.wire.send(frame)
-    t.same_bytes(first.frames, t.reply(item).frames)
-    other = (t.make.token_at(t.slots[0], item.tap_first) + 1) % t.facts.compatibility.vocab_size
-    tok.step_is_refused(t, E.ROUND_KEY_REUSED, replace(item, token_ids=token_bytes_of([other])))
+    t.same_bytes(first_reply.frames, t.reply(item).frames)
+    other_token = (t.make.token_at(t.slots[0], item.tap_first) + 1) % t.facts.compatibility.vocab_size
+    tok.step_is_refused(t, E.ROUND_KEY_REUSED, replace(item, token_ids=token_bytes_of([other_token])))
 
 
 @FIN.case(13, "STEP with damaged TOKENS", "REQ-CRC-3", bug="a second body that is not checked")

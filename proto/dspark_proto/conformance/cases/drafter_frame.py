@@ -32,7 +32,7 @@ def _ping(t: DrafterUnderTest) -> bytes:
     return bytes(encode_frame(Ping(t.wire.epoch, 99)))
 
 
-def _dropped(field: str, value: int, code: ErrorCode, t: DrafterUnderTest) -> None:
+def _drops_patched_ping(field: str, value: int, code: ErrorCode, t: DrafterUnderTest) -> None:
     """Require that a PING with one prefix field changed is counted, and has no other effect."""
     t.hello()
     t.open()
@@ -40,7 +40,7 @@ def _dropped(field: str, value: int, code: ErrorCode, t: DrafterUnderTest) -> No
     t.alive()
 
 
-for _number, _title, _anchor, _field, _value, _code in (
+for _number, _title, _requirement, _field, _value, _code in (
     (100, "another magic", "REQ-PFX-2", "magic", 0x4B505358, E.BAD_MAGIC),
     (101, "major version 1", "REQ-PFX-4", "major", 1, E.BAD_VERSION),
     (102, "major version 3", "REQ-PFX-4", "major", 3, E.BAD_VERSION),
@@ -55,7 +55,11 @@ for _number, _title, _anchor, _field, _value, _code in (
     (111, "a body count without bodies", "REQ-PFX-8", "body_count", 1, E.WRONG_SIZE),
 ):
     PFX.add(
-        _number, f"{_title} is counted and dropped", _anchor, _BUG_NOT_DROPPED, partial(_dropped, _field, _value, _code)
+        _number,
+        f"{_title} is counted and dropped",
+        _requirement,
+        _BUG_NOT_DROPPED,
+        partial(_drops_patched_ping, _field, _value, _code),
     )
 
 
@@ -153,32 +157,32 @@ def step_long(t: DrafterUnderTest) -> None:
     _fails_slot(E.WRONG_SIZE, frame + bytes(64), key, t)
 
 
-def _described(change: dict[str, Any], t: DrafterUnderTest) -> None:
+def _refuses_bad_descriptor(change: dict[str, Any], t: DrafterUnderTest) -> None:
     """Send a CONTEXT in which the descriptor of the hidden states (TAPS) does not fit the message."""
     t.hello()
     book = t.open()
     taps = t.make.taps(2)
-    right = t.make.describe_taps(taps, 2)
-    body = replace(right, **change)
-    if body == right:  # a body of token ids already has one int32 per row
-        body = replace(right, **{name: {"entries": 2, "dtype": Dtype.FP32}[name] for name in change})
-    frame = encode_frame(Context(book.session, book.end, 2, (body,)), Key(0, book.generation), [taps])
+    valid_descriptor = t.make.describe_taps(taps, 2)
+    descriptor = replace(valid_descriptor, **change)
+    if descriptor == valid_descriptor:  # a body of token ids already has one int32 per row
+        descriptor = replace(valid_descriptor, **{name: {"entries": 2, "dtype": Dtype.FP32}[name] for name in change})
+    frame = encode_frame(Context(book.session, book.end, 2, (descriptor,)), Key(0, book.generation), [taps])
     _fails_slot(E.BAD_DESCRIPTOR, bytes(frame), Key(0, book.generation), t)
 
 
-_CHANGES: tuple[tuple[int, str, dict[str, Any]], ...] = (
+_DESCRIPTOR_CHANGES: tuple[tuple[int, str, dict[str, Any]], ...] = (
     (125, "rows", {"rows": 3}),
     (126, "entries", {"entries": 1}),
     (127, "kind", {"kind": BodyKind.Q}),
     (128, "dtype", {"dtype": Dtype.INT32}),
 )
-for _number, _title, _change in _CHANGES:
+for _number, _title, _change in _DESCRIPTOR_CHANGES:
     PFX.add(
         _number,
         f"a descriptor whose {_title} do not fit the message",
         "REQ-BOD-1",
         "two sources for one size, and the wrong one believed",
-        partial(_described, _change),
+        partial(_refuses_bad_descriptor, _change),
     )
 
 
@@ -186,10 +190,10 @@ for _number, _title, _change in _CHANGES:
 def other_checksum(t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open()
-    other = Checksum.CRC32C if t.terms.checksum_kind is Checksum.XXH3_64 else Checksum.XXH3_64
+    other_kind = Checksum.CRC32C if t.terms.checksum_kind is Checksum.XXH3_64 else Checksum.XXH3_64
     taps = t.make.taps(1)
-    body = t.make.describe_taps(taps, 1, other)
-    frame = encode_frame(Context(book.session, book.end, 1, (body,)), Key(0, book.generation), [taps])
+    descriptor = t.make.describe_taps(taps, 1, other_kind)
+    frame = encode_frame(Context(book.session, book.end, 1, (descriptor,)), Key(0, book.generation), [taps])
     _fails_slot(E.BAD_DESCRIPTOR, bytes(frame), Key(0, book.generation), t)
 
 
@@ -199,10 +203,10 @@ def missing_body(t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open()
     frame = t.make.context_frame(0, 1)
-    first = aligned(len(t.make.taps(1)))
-    cut = patched(patched(frame, "body_count", 1), "body_length", first)
-    cut = cut[: len(frame) - field_of(frame, "body_length") + first]
-    _fails_slot(E.BAD_DESCRIPTOR, cut, Key(0, book.generation), t)
+    first_body_bytes = aligned(len(t.make.taps(1)))
+    truncated_frame = patched(patched(frame, "body_count", 1), "body_length", first_body_bytes)
+    truncated_frame = truncated_frame[: len(frame) - field_of(frame, "body_length") + first_body_bytes]
+    _fails_slot(E.BAD_DESCRIPTOR, truncated_frame, Key(0, book.generation), t)
 
 
 @CAN.case(200, "STEP in a longer encoding", "REQ-CAN-1", bug="a decoder that takes any msgpack")
@@ -216,8 +220,8 @@ def overlong(t: DrafterUnderTest) -> None:
 def not_msgpack(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
-    bad = (b"\xc1", b"\x92\x01", b"\xdd\xff\xff\xff\xff", b"\x91" * 4000 + b"\0", b"\x92\xc0\xc0")
-    t.drops(E.NONCANONICAL, *[raw_frame(MessageType.PING, control) for control in bad])
+    bad_controls = (b"\xc1", b"\x92\x01", b"\xdd\xff\xff\xff\xff", b"\x91" * 4000 + b"\0", b"\x92\xc0\xc0")
+    t.drops(E.NONCANONICAL, *[raw_frame(MessageType.PING, control) for control in bad_controls])
     t.alive()
 
 
@@ -231,7 +235,7 @@ def fields(t: DrafterUnderTest) -> None:
     t.alive()
 
 
-def _unknown_id(field: str, value: int, t: DrafterUnderTest) -> None:
+def _refuses_open_field(field: str, value: int, t: DrafterUnderTest) -> None:
     t.hello()
     message, key = t.make.open_message()
     frame = with_values(message, {position_of(Open, field): value}, key)
@@ -246,7 +250,7 @@ for _number, _field, _value in ((203, "support", 17), (204, "lane", 9), (205, "d
         f"OPEN with {_field} {_value}",
         "REQ-VER-1",
         "an unknown id that falls through to a default",
-        partial(_unknown_id, _field, _value),
+        partial(_refuses_open_field, _field, _value),
     )
 
 
@@ -269,7 +273,8 @@ def many_items(t: DrafterUnderTest) -> None:
     t.alive()
 
 
-def _slot(slot: int, t: DrafterUnderTest) -> None:
+def _refuses_slot_out_of_range(slot: int, t: DrafterUnderTest) -> None:
+    """Require that an OPEN of the out-of-range ``slot`` is refused, and that a valid slot then works."""
     t.hello()
     message, _ = t.make.open_message()
     key = Key(slot, 1)
@@ -281,11 +286,17 @@ def _slot(slot: int, t: DrafterUnderTest) -> None:
 @SEC.case(1, "OPEN of the first slot beyond the negotiated number", "REQ-LIM-1", bug="an index that is not bounded")
 def slot_beyond(t: DrafterUnderTest) -> None:
     t.hello()
-    _slot(t.terms.max_slots, t)
+    _refuses_slot_out_of_range(t.terms.max_slots, t)
 
 
 for _number, _value in ((2, 1024), (3, 2**31), (4, 2**32 - 2)):
-    SEC.add(_number, f"OPEN of slot {_value}", "REQ-LIM-1", "an index that is not bounded", partial(_slot, _value))
+    SEC.add(
+        _number,
+        f"OPEN of slot {_value}",
+        "REQ-LIM-1",
+        "an index that is not bounded",
+        partial(_refuses_slot_out_of_range, _value),
+    )
 
 
 @SEC.case(

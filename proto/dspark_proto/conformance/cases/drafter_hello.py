@@ -51,9 +51,9 @@ def echo(t: DrafterUnderTest) -> None:
         t.hello()
 
 
-def _minimum(name: str, t: DrafterUnderTest) -> None:
+def _agrees_on_minimum(name: str, t: DrafterUnderTest) -> None:
     """Offer the lowest and the highest value of one capacity, and require the minimum of both sides in ACCEPT."""
-    usual = getattr(t.hello(), name)
+    default_agreed_value = getattr(t.hello(), name)
     field = next(capacity for capacity in CAPACITIES if capacity.name == name)
     for value in (field.minimum, field.maximum):
         parameters = changed(t.handshake.parameters(), **{name: value})
@@ -61,11 +61,11 @@ def _minimum(name: str, t: DrafterUnderTest) -> None:
         answer = t.handshake.answer_to(hello_message(parameters, t.handshake.serial))
         if isinstance(answer, Reject):
             raise Unmet("ACCEPT", f"REJECT {answer.code.name}")
-        got = getattr(answer, name)
-        if got > value or (value == field.minimum and got != value):
-            raise Unmet(f"{name} at most {value}", str(got))
-        if value == field.maximum and got < usual:
-            raise Unmet(f"{name} at least {usual}", str(got))
+        agreed_value = getattr(answer, name)
+        if agreed_value > value or (value == field.minimum and agreed_value != value):
+            raise Unmet(f"{name} at most {value}", str(agreed_value))
+        if value == field.maximum and agreed_value < default_agreed_value:
+            raise Unmet(f"{name} at least {default_agreed_value}", str(agreed_value))
         # Each drafted row has a 16-byte record, and 8 bytes per entry.
         if answer.reply_bytes != answer.max_depth * (16 + 8 * answer.max_support):
             raise Unmet("reply bytes that follow from depth and support", str(answer.reply_bytes))
@@ -77,7 +77,7 @@ for _number, _capacity in enumerate(CAPACITIES, 3):
         f"{_capacity.name}: the minimum of both sides",
         "REQ-HEL-6",
         "a capacity taken from one side",
-        partial(_minimum, _capacity.name),
+        partial(_agrees_on_minimum, _capacity.name),
     )
 
 
@@ -85,11 +85,11 @@ for _number, _capacity in enumerate(CAPACITIES, 3):
     10, "ACCEPT has the tap row bytes that follow from HELLO", "REQ-HEL-7", bug="sizes that the two sides compute apart"
 )
 def tap_bytes(t: DrafterUnderTest) -> None:
-    wanted = t.facts.compatibility.tap_row_bytes
+    expected_bytes = t.facts.compatibility.tap_row_bytes
     for offer in ({"heartbeat_ms": 1}, {"checksums": 0b01}, {}):  # the first connection expires after 60 ms
         accept = t.hello(**offer)
-        if accept.tap_row_bytes != wanted:
-            raise Unmet(f"{wanted} tap row bytes", str(accept.tap_row_bytes))
+        if accept.tap_row_bytes != expected_bytes:
+            raise Unmet(f"{expected_bytes} tap row bytes", str(accept.tap_row_bytes))
 
 
 _OTHER_VALUE_OF: dict[str, Any] = {
@@ -113,16 +113,16 @@ def _hello_with(t: DrafterUnderTest, compatibility: Compatibility) -> Hello:
     return t.handshake.offer(compat=encoded, compat_hash=sha256(encoded).digest())
 
 
-def _incompatible(name: str, t: DrafterUnderTest) -> None:
+def _rejects_incompatible(name: str, t: DrafterUnderTest) -> None:
     """Change one field of `compat`, and require a REJECT with its name and both values.
 
     A valid HELLO must then work.
     """
-    ours = t.facts.compatibility
+    compatibility = t.facts.compatibility
     if name.startswith("tap_"):
         t.require(t.facts.compatibility.reads_taps, "drafting from taps")
-    other = replace(ours, **{name: _OTHER_VALUE_OF[name](ours)})
-    reject = t.rejected(_hello_with(t, other), E.INCOMPATIBLE)
+    incompatible = replace(compatibility, **{name: _OTHER_VALUE_OF[name](compatibility)})
+    reject = t.rejected(_hello_with(t, incompatible), E.INCOMPATIBLE)
     if reject.field != name or not reject.drafter_value or not reject.verifier_value:
         raise Unmet(f"field {name} with both values", f"{reject.field} {reject.drafter_value} {reject.verifier_value}")
     if reject.drafter_value == reject.verifier_value:
@@ -136,16 +136,16 @@ for _number, _name in enumerate(_OTHER_VALUE_OF, 11):
         f"another {_name} is rejected by name",
         "REQ-HEL-3",
         "drafting for another model, or a refusal that nobody can act on",
-        partial(_incompatible, _name),
+        partial(_rejects_incompatible, _name),
     )
 
 
 @HEL.case(30, "a hash that is not that of compat", "REQ-HEL-1", bug="trusting a declared hash")
 def wrong_hash(t: DrafterUnderTest) -> None:
     t.rejected(t.handshake.offer(compat_hash=bytes(32)), E.BAD_FIELD)
-    other = replace(t.facts.compatibility, vocab_size=t.facts.compatibility.vocab_size + 1)
-    ours = sha256(t.facts.compatibility.encoded()).digest()
-    t.rejected(t.handshake.offer(compat=other.encoded(), compat_hash=ours), E.BAD_FIELD)
+    incompatible = replace(t.facts.compatibility, vocab_size=t.facts.compatibility.vocab_size + 1)
+    valid_hash = sha256(t.facts.compatibility.encoded()).digest()
+    t.rejected(t.handshake.offer(compat=incompatible.encoded(), compat_hash=valid_hash), E.BAD_FIELD)
     t.hello()
 
 
@@ -174,7 +174,7 @@ def checksum_bits(t: DrafterUnderTest) -> None:
     t.round()
 
 
-def _checksum(mask: int, kind: Checksum, t: DrafterUnderTest) -> None:
+def _chooses_checksum(mask: int, kind: Checksum, t: DrafterUnderTest) -> None:
     accept = t.hello(checksums=mask)
     if accept.checksum_kind is not kind:
         raise Unmet(kind.name, accept.checksum_kind.name)
@@ -187,14 +187,14 @@ HEL.add(
     "CRC32C when it is all that is common",
     "REQ-HEL-8",
     "a mandatory checksum that is not implemented",
-    partial(_checksum, 0b01, Checksum.CRC32C),
+    partial(_chooses_checksum, 0b01, Checksum.CRC32C),
 )
 HEL.add(
     35,
     "XXH3-64 when both know it",
     "REQ-HEL-8",
     "another choice than the standard's",
-    partial(_checksum, 0b11, Checksum.XXH3_64),
+    partial(_chooses_checksum, 0b11, Checksum.XXH3_64),
 )
 
 
@@ -208,9 +208,9 @@ def no_checksum(t: DrafterUnderTest) -> None:
     37, "reply bytes that do not follow from the capacities", "REQ-HEL-7", bug="staging of another size than replies"
 )
 def reply_bytes(t: DrafterUnderTest) -> None:
-    right = t.handshake.offer().reply_bytes
-    for wrong in (0, right - 1, right + 4, 2**32 - 1):
-        t.rejected(t.handshake.offer(reply_bytes=wrong), E.BAD_NEGOTIATION)
+    valid_bytes = t.handshake.offer().reply_bytes
+    for wrong_bytes in (0, valid_bytes - 1, valid_bytes + 4, 2**32 - 1):
+        t.rejected(t.handshake.offer(reply_bytes=wrong_bytes), E.BAD_NEGOTIATION)
     t.hello()
 
 
@@ -222,7 +222,7 @@ def auth(t: DrafterUnderTest) -> None:
     t.hello()
 
 
-def _absurd(name: str, value: int, t: DrafterUnderTest) -> None:
+def _drops_out_of_range_hello(name: str, value: int, t: DrafterUnderTest) -> None:
     """Require that a HELLO with a field out of range is only counted, and that the connection goes on."""
     t.hello()
     t.open()
@@ -231,7 +231,7 @@ def _absurd(name: str, value: int, t: DrafterUnderTest) -> None:
     t.alive()
 
 
-for _number, _name, _value, _anchor in (
+for _number, _name, _value, _requirement in (
     (40, "heartbeat_ms", 0, "REQ-HEL-9"),
     (41, "heartbeat_ms", 600_001, "REQ-HEL-9"),
     (42, "step_deadline_ms", 0, "REQ-HEL-9"),
@@ -247,9 +247,9 @@ for _number, _name, _value, _anchor in (
     HEL.add(
         _number,
         f"HELLO with {_name} {_value}",
-        _anchor,
+        _requirement,
         "an absurd limit that is agreed to",
-        partial(_absurd, _name, _value),
+        partial(_drops_out_of_range_hello, _name, _value),
     )
 
 
@@ -293,16 +293,18 @@ def early(t: DrafterUnderTest) -> None:
     for kind in (MessageType.OPEN, MessageType.STEP, MessageType.RESET):
         t.wire.send(raw_frame(kind, b"\x90", Key(0, 1)))
     nonce = bytes(AUTH_NONCE_BYTES) if t.facts.secret else b""
-    answer = MessageType.CHALLENGE if t.facts.secret else MessageType.ACCEPT
-    t.wire.send(t_hello := bytes(encode_frame(t.handshake.offer(auth=nonce))))
-    frames = []
+    answer_type = MessageType.CHALLENGE if t.facts.secret else MessageType.ACCEPT
+    t.wire.send(hello_frame := bytes(encode_frame(t.handshake.offer(auth=nonce))))
+    earlier_messages = []
     while True:
-        frame, _ = t.wire.next(answer.name)
-        if frame.message.TYPE is answer:
+        frame, _ = t.wire.next(answer_type.name)
+        if frame.message.TYPE is answer_type:
             break
-        frames.append(frame.message)
-    if any(not isinstance(one, ErrorMessage) or one.scope is not Scope.CONNECTION for one in frames):
-        raise Unmet(f"nothing but ERROR HELLO_REQUIRED before {answer.name}", str(frames), t_hello)
+        earlier_messages.append(frame.message)
+    if any(
+        not isinstance(message, ErrorMessage) or message.scope is not Scope.CONNECTION for message in earlier_messages
+    ):
+        raise Unmet(f"nothing but ERROR HELLO_REQUIRED before {answer_type.name}", str(earlier_messages), hello_frame)
     t.hello()
     t.probe.holds_nothing()
 
@@ -349,13 +351,13 @@ def epoch(t: DrafterUnderTest) -> None:
         raise Unmet("one epoch", str(epochs))
 
 
-def _versions(versions: tuple[int, ...], t: DrafterUnderTest) -> None:
+def _rejects_versions(versions: tuple[int, ...], t: DrafterUnderTest) -> None:
     """Offer ``versions`` in a HELLO that is otherwise of version 2, and require a REJECT.
 
     A drafter that also speaks version 1 finds such a HELLO incompatible (REQ-HEL-15).
     """
-    known = t.facts.version_1 and 0x0100 in versions
-    t.rejected(t.handshake.offer(wire_versions=versions), E.INCOMPATIBLE if known else E.BAD_VERSION)
+    speaks_offered_version = t.facts.version_1 and 0x0100 in versions
+    t.rejected(t.handshake.offer(wire_versions=versions), E.INCOMPATIBLE if speaks_offered_version else E.BAD_VERSION)
     t.hello()
 
 
@@ -366,19 +368,23 @@ for _number, _title, _offered in (
     (5, "version 0", (0,)),
 ):
     VER.add(
-        _number, f"{_title} is rejected", "REQ-HEL-4", "a silent upgrade or downgrade", partial(_versions, _offered)
+        _number,
+        f"{_title} is rejected",
+        "REQ-HEL-4",
+        "a silent upgrade or downgrade",
+        partial(_rejects_versions, _offered),
     )
 
 
 @VER.case(3, "a verifier of a later minor version only is rejected", "REQ-HEL-4", bug="a silent upgrade or downgrade")
 def later_minor(t: DrafterUnderTest) -> None:
     """Offer only the minor version after the drafter's latest: 2.1 to a drafter of 2.0, and 2.2 to one of 2.1."""
-    later = 0x0201
+    unsupported_version = 0x0201
     for version in (0x0201, 0x0202):
         answer = t.handshake.answer_to(t.handshake.offer(wire_versions=(version,)))
         if isinstance(answer, Accept) and answer.wire_version == version:
-            later = version + 1
-    _versions((later,), t)
+            unsupported_version = version + 1
+    _rejects_versions((unsupported_version,), t)
 
 
 @VER.case(6, "2.0 among others is chosen", "REQ-HEL-4", bug="a silent upgrade or downgrade")

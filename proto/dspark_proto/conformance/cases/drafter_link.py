@@ -26,7 +26,7 @@ FAST_MS = 5
 """A short heartbeat interval, so that a timeout of 60 intervals passes quickly."""
 
 
-def _nonce(nonce: int, t: DrafterUnderTest) -> None:
+def _echoes_nonce(nonce: int, t: DrafterUnderTest) -> None:
     t.hello()
     t.wire.say(Ping(t.wire.epoch, nonce))
     frame, raw = t.wire.expect(Pong)
@@ -42,7 +42,7 @@ for _number, _value in ((1, 1), (2, 2**32), (3, 2**64 - 1)):
         f"PING {_value} is answered with its nonce",
         "REQ-PNG-1",
         "a nonce that is cut, or counted",
-        partial(_nonce, _value),
+        partial(_echoes_nonce, _value),
     )
 
 
@@ -61,8 +61,13 @@ def many(t: DrafterUnderTest) -> None:
 @LIV.case(5, "PING, PONG and STATS of another epoch", "REQ-EPO-1", bug="messages of another process")
 def other_epoch(t: DrafterUnderTest) -> None:
     t.hello()
-    wrong = t.wire.epoch ^ 1
-    t.drops(E.WRONG_EPOCH, encode_frame(Ping(wrong, 1)), encode_frame(Pong(wrong, 1, 0, 0)), encode_frame(Stats(wrong)))
+    wrong_epoch = t.wire.epoch ^ 1
+    t.drops(
+        E.WRONG_EPOCH,
+        encode_frame(Ping(wrong_epoch, 1)),
+        encode_frame(Pong(wrong_epoch, 1, 0, 0)),
+        encode_frame(Stats(wrong_epoch)),
+    )
 
 
 @LIV.case(6, "PING while drafting", "REQ-PNG-1", bug="a heartbeat that waits for the model")
@@ -74,12 +79,12 @@ def during(t: DrafterUnderTest) -> None:
     t.slots[0].round = item.round
     t.slots[0].end = item.anchor_position
     pongs = 0
-    seen: list[bytes] = []
-    while not pongs or len(seen) < 2:
+    reply_frames: list[bytes] = []
+    while not pongs or len(reply_frames) < 2:
         frame, raw = t.wire.next("a PONG and the reply")
         if isinstance(frame.message, Pong):
             pongs += 1
-        seen += [raw] if frame.message.NAME in ("ROW", "COMPLETION") else []
+        reply_frames += [raw] if frame.message.NAME in ("ROW", "COMPLETION") else []
 
 
 @LIV.case(7, "an unsolicited PONG is no news", "REQ-PNG-1", bug="an answer to an answer")
@@ -121,7 +126,7 @@ def counted(t: DrafterUnderTest) -> None:
         t.drops(E.UNKNOWN_TYPE, *[patched(ping, "type", 200)] * times)
 
 
-def _error(scope: Scope, t: DrafterUnderTest) -> None:
+def _does_not_answer_error(scope: Scope, t: DrafterUnderTest) -> None:
     """Require that a verifier's ERROR of this scope gets no answer."""
     t.hello()
     t.open()
@@ -136,7 +141,7 @@ for _number, _scope in enumerate((Scope.FRAME, Scope.ROUND, Scope.SLOT, Scope.SE
         f"ERROR of scope {_scope.name} is not answered with ERROR",
         "REQ-ERR-3",
         "two peers that refuse each other's refusals",
-        partial(_error, _scope),
+        partial(_does_not_answer_error, _scope),
     )
 
 
@@ -192,13 +197,13 @@ def two_peers(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
     t.round()
-    other = t.second()
-    other.wire.epoch ^= 0xFF
-    other.hello()
-    other.probe.holds_nothing()
-    other.open()
-    other.round()
-    other.close()
+    second_verifier = t.second()
+    second_verifier.wire.epoch ^= 0xFF
+    second_verifier.hello()
+    second_verifier.probe.holds_nothing()
+    second_verifier.open()
+    second_verifier.round()
+    second_verifier.close()
     t.round(accept=2)
     if t.probe.stats().slots_open != 1:
         raise Unmet("the first verifier's slot", f"{t.probe.stats().slots_open} slots")
@@ -210,9 +215,9 @@ def two_peers(t: DrafterUnderTest) -> None:
 def junk(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
-    other = t.second()
-    other.wire.send(b"", b"junk", bytes(48), bytes(4096))
-    other.hello()
+    second_verifier = t.second()
+    second_verifier.wire.send(b"", b"junk", bytes(48), bytes(4096))
+    second_verifier.hello()
     t.round()
 
 
@@ -223,12 +228,12 @@ def comes_back(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
     t.round()
-    other = t.second()
-    other.hello()
-    other.probe.holds_nothing()
-    other.open()
-    other.round()
-    other.close()
+    second_verifier = t.second()
+    second_verifier.hello()
+    second_verifier.probe.holds_nothing()
+    second_verifier.open()
+    second_verifier.round()
+    second_verifier.close()
     t.round()
 
 

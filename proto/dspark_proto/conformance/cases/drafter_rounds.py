@@ -31,42 +31,42 @@ RNG = CaseFamily("RNG", Role.DRAFTER)
 E = ErrorCode
 
 
-def _ready(t: DrafterUnderTest, **changes: Any) -> None:
+def _connect_and_open(t: DrafterUnderTest, **changes: Any) -> None:
     t.hello()
     t.open(**changes)
 
 
 @STP.case(1, "rounds follow one another", "REQ-STP-4", bug="a context that drifts from the anchor")
 def rounds(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     for accepted in (0, 1, 2, 5, 0, 3):
         t.round(accept=accepted)
 
 
-def _depth(depth: int, t: DrafterUnderTest) -> None:
-    _ready(t)
+def _drafts_at_depth(depth: int, t: DrafterUnderTest) -> None:
+    _connect_and_open(t)
     t.require(depth <= t.terms.max_depth, f"depth {depth}")
     t.round(depth=depth)
     t.round(depth=depth, accept=depth)
 
 
 for _value in range(1, 6):
-    STP.add(1 + _value, f"depth {_value}", "REQ-STP-5", "replies of one depth only", partial(_depth, _value))
+    STP.add(1 + _value, f"depth {_value}", "REQ-STP-5", "replies of one depth only", partial(_drafts_at_depth, _value))
 
 
-def _broken(
+def _refuses_changed_item(
     code: ErrorCode, change: Callable[[DrafterUnderTest, StepItem], dict[str, Any]], t: DrafterUnderTest
 ) -> None:
     """Require that a STEP with one wrong field gets an ERROR, and fails its slot."""
-    _ready(t)
+    _connect_and_open(t)
     item = t.make.item()
-    wrong = replace(item, **change(t, item))
-    t.refuses(code, t.make.step_frame(wrong), Key(wrong.slot, wrong.generation, wrong.round))
+    bad_item = replace(item, **change(t, item))
+    t.refuses(code, t.make.step_frame(bad_item), Key(bad_item.slot, bad_item.generation, bad_item.round))
     t.is_dead()
 
 
 _Change = Callable[[DrafterUnderTest, StepItem], dict[str, Any]]
-_BROKEN: tuple[tuple[int, str, str, ErrorCode, str, _Change], ...] = (
+_INVALID_ITEMS: tuple[tuple[int, str, str, ErrorCode, str, _Change], ...] = (
     (
         10,
         "depth above the negotiated maximum",
@@ -149,13 +149,13 @@ _BROKEN: tuple[tuple[int, str, str, ErrorCode, str, _Change], ...] = (
     ),
 )
 """Invalid STEP items, as (number, title, requirement, error code, bug, changed fields)."""
-for _number, _title, _anchor, _code, _bug, _alter in _BROKEN:
-    STP.add(_number, _title, _anchor, _bug, partial(_broken, _code, _alter))
+for _number, _title, _requirement, _code, _bug, _change_item in _INVALID_ITEMS:
+    STP.add(_number, _title, _requirement, _bug, partial(_refuses_changed_item, _code, _change_item))
 
 
 @STP.case(20, "STEP of depth 0", "REQ-STP-5", bug="a proposal without rows")
 def depth_zero(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     item = t.make.item()
     key = Key(item.slot, item.generation, item.round)
     values = item.values()
@@ -167,7 +167,7 @@ def depth_zero(t: DrafterUnderTest) -> None:
 
 @STP.case(21, "the identical STEP again gets the identical bytes", "REQ-STP-7", bug="a second draw under one key")
 def retry(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     for accepted in (0, 2):
         item = t.make.item(accept=accepted)
         frame = t.step(item)
@@ -179,22 +179,22 @@ def retry(t: DrafterUnderTest) -> None:
 
 @STP.case(22, "the identical STEP again before the reply", "REQ-STP-7", bug="two drafts of one round")
 def early_retry(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     item = t.make.item()
     frame = t.make.step_frame(item)
     t.wire.send(frame, frame)
     t.slots[0].round = item.round
     t.slots[0].end = item.anchor_position
     reply = t.reply(item)
-    rest = [raw for _, raw in t.probe.barrier()]
-    if rest:
-        t.same_bytes(reply.frames, rest)
+    later_frames = [raw for _, raw in t.probe.barrier()]
+    if later_frames:
+        t.same_bytes(reply.frames, later_frames)
     t.round()
 
 
 @STP.case(23, "retries are not new rounds", "REQ-RNG-3", bug="a retry that moves the round or the context")
 def retry_then_go_on(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     for _ in range(3):
         item = t.make.item(accept=1)
         frame = t.step(item)
@@ -206,7 +206,7 @@ def retry_then_go_on(t: DrafterUnderTest) -> None:
         raise Unmet("no unresolved round and one reply", f"{report.rounds_unresolved}, {report.replies_cached}")
 
 
-_REUSED: tuple[tuple[int, str, _Change], ...] = (
+_CHANGES_UNDER_SAME_KEY: tuple[tuple[int, str, _Change], ...] = (
     (24, "depth", lambda t, item: {"depth": item.depth - 1 or 2}),
     (25, "anchor token", lambda t, item: {"anchor_token": item.anchor_token + 1}),
     (26, "prefix digest", lambda t, item: {"prefix_digest": b"\1" * 8}),
@@ -215,8 +215,9 @@ _REUSED: tuple[tuple[int, str, _Change], ...] = (
 )
 
 
-def _reused(change: _Change, t: DrafterUnderTest) -> None:
-    _ready(t)
+def _refuses_reused_key(change: _Change, t: DrafterUnderTest) -> None:
+    """Require an ERROR for a STEP that has the key of an answered STEP, but the fields that ``change`` returns."""
+    _connect_and_open(t)
     item = t.make.item()
     t.require(item.depth > 1, "depth 2")
     t.step(item)
@@ -225,19 +226,19 @@ def _reused(change: _Change, t: DrafterUnderTest) -> None:
     t.is_dead()
 
 
-for _number, _title, _alter in _REUSED:
+for _number, _title, _change_item in _CHANGES_UNDER_SAME_KEY:
     STP.add(
         _number,
         f"the same key with another {_title}",
         "REQ-STP-8",
         "a redraw, or a cached reply to another question",
-        partial(_reused, _alter),
+        partial(_refuses_reused_key, _change_item),
     )
 
 
 @STP.case(29, "a round that is not above the last one", "REQ-STP-3", bug="a round that is played twice")
 def lower_round(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     t.slots[0].round = 9
     t.round()
     for round_ in (0, 1, 9):
@@ -247,14 +248,14 @@ def lower_round(t: DrafterUnderTest) -> None:
 
 @STP.case(30, "rounds may jump, up to the last number", "REQ-STP-3", bug="rounds that must follow one another")
 def jump(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     for round_ in (1000, 2**31, ROUND_MAX):
         t.round(round=round_)
 
 
 @STP.case(31, "two rounds of one slot at once", "REQ-STP-3", bug="two unresolved rounds of a slot")
 def two_rounds(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     first = t.make.item()
     t.slots[0].round = first.round
     t.slots[0].end = first.anchor_position
@@ -273,7 +274,7 @@ def two_rounds(t: DrafterUnderTest) -> None:
 
 @STP.case(32, "STEP for a free slot", "REQ-LIF-1", bug="a round without a lease")
 def free_slot(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     frame = t.make.step_frame(t.make.item())
     t.close()
     t.drops(E.SLOT_NOT_OPEN, frame)
@@ -281,7 +282,7 @@ def free_slot(t: DrafterUnderTest) -> None:
 
 @STP.case(33, "STEP of another session", "REQ-ERR-2", bug="a round that another session pays for")
 def other_session(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     t.drops(E.WRONG_SESSION, t.make.step_frame(t.make.item(session=1)))
     t.alive()
 
@@ -304,15 +305,15 @@ def faulty_item(t: DrafterUnderTest) -> None:
     t.require(t.terms.max_slots > 1, "two slots")
     t.open(0)
     t.open(1)
-    good = t.make.item(0)
-    bad = t.make.item(1, anchor_position=POSITION_MAX)
-    t.wire.send(t.make.step_frame(bad, good))
-    t.slots[0].round = good.round
-    t.slots[0].end = good.anchor_position
+    good_item = t.make.item(0)
+    bad_item = t.make.item(1, anchor_position=POSITION_MAX)
+    t.wire.send(t.make.step_frame(bad_item, good_item))
+    t.slots[0].round = good_item.round
+    t.slots[0].end = good_item.anchor_position
     error, raw = t.wire.expect(ErrorMessage)
-    if error.prefix.key != Key(1, bad.generation, bad.round):
+    if error.prefix.key != Key(1, bad_item.generation, bad_item.round):
         raise Unmet("ERROR under the faulty item's key", str(error.prefix.key), actual_frame=raw)
-    t.reply(good)
+    t.reply(good_item)
     t.round(0)
     t.is_dead(1)
 
@@ -321,11 +322,11 @@ def faulty_item(t: DrafterUnderTest) -> None:
     36, "a single item under another key than the prefix", "REQ-STP-1", bug="a prefix that speaks of another slot"
 )
 def other_key(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     item = t.make.item()
     message = Step((item,), (t.make.describe_taps(item.taps, item.tap_rows),))
-    wrong = Key(item.slot, item.generation, item.round + 1)
-    t.refuses(E.BAD_FIELD, encode_frame(message, wrong, [item.taps]), wrong)
+    wrong_key = Key(item.slot, item.generation, item.round + 1)
+    t.refuses(E.BAD_FIELD, encode_frame(message, wrong_key, [item.taps]), wrong_key)
     t.is_dead()
 
 
@@ -333,7 +334,7 @@ def other_key(t: DrafterUnderTest) -> None:
     37, "a single item without a key in the prefix", "REQ-STP-1", bug="frames that cannot be dropped from the prefix"
 )
 def no_key(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     item = t.make.item()
     message = Step((item,), (t.make.describe_taps(item.taps, item.tap_rows),))
     t.drops(E.BAD_FIELD, encode_frame(message, bodies=[item.taps]))
@@ -342,14 +343,14 @@ def no_key(t: DrafterUnderTest) -> None:
 
 @STP.case(38, "the context version is echoed", "REQ-STP-10", bug="a completion for another grammar state")
 def version(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     for value in (0, 1, 2**32 - 1):
         t.round(context_version=value)
 
 
 @STP.case(39, "STEP without taps", "REQ-STP-4", bug="taps that are required")
 def no_taps(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     book = t.slots[0]
     t.round(tap_rows=0)
     t.round(accept=None, tap_rows=0)
@@ -358,7 +359,7 @@ def no_taps(t: DrafterUnderTest) -> None:
 
 @STP.case(40, "taps without rows, and rows without taps", "REQ-BOD-1", bug="descriptors that are not counted")
 def tap_count(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     item = t.make.item()
     key = Key(item.slot, item.generation, item.round)
     t.refuses(E.BAD_DESCRIPTOR, encode_frame(Step((item,), ()), key), key)
@@ -367,7 +368,7 @@ def tap_count(t: DrafterUnderTest) -> None:
 
 @STP.case(41, "target-only rounds in between", "REQ-CMT-3", bug="a drafter that counts rounds")
 def alone(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     t.round()
     for _ in range(3):
         t.round(accept=None, tap_rows=3)
@@ -375,12 +376,13 @@ def alone(t: DrafterUnderTest) -> None:
 
 @ROW.case(1, "rows are dyadic, with their draws among them", "REQ-ROW-1", bug="a q that is no distribution")
 def dyadic(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     for accepted in range(6):
         t.round(accept=accepted)
 
 
-def _support(policy: SupportPolicy, t: DrafterUnderTest) -> None:
+def _keeps_within_support(policy: SupportPolicy, t: DrafterUnderTest) -> None:
+    """Require rows of at most ``policy`` entries, also while another slot has a different support."""
     t.hello()
     t.require(policy <= t.terms.max_support, f"support {int(policy)}")
     t.open(support=policy)
@@ -394,12 +396,18 @@ def _support(policy: SupportPolicy, t: DrafterUnderTest) -> None:
 
 
 for _number, _policy in enumerate((SupportPolicy.K1, SupportPolicy.K16, SupportPolicy.K32), 2):
-    ROW.add(_number, f"support {int(_policy)}", "REQ-ROW-2", "rows of one size only", partial(_support, _policy))
+    ROW.add(
+        _number,
+        f"support {int(_policy)}",
+        "REQ-ROW-2",
+        "rows of one size only",
+        partial(_keeps_within_support, _policy),
+    )
 
 
 @ROW.case(5, "frames of one size, whatever is drafted", "REQ-SEC-5", bug="lengths that tell what was drafted")
 def constant(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     sizes = {tuple(len(raw) for raw in t.round(accept=n % 3).frames) for n in range(8)}
     if len(sizes) != 1:
         raise Unmet("one size of replies", str(sorted(sizes)))
@@ -407,7 +415,7 @@ def constant(t: DrafterUnderTest) -> None:
 
 @ROW.case(6, "temperature 0 drafts one entry", "REQ-ROW-6", bug="greedy drafts with a distribution")
 def greedy(t: DrafterUnderTest) -> None:
-    _ready(t, draft_temperature_micro=0)
+    _connect_and_open(t, draft_temperature_micro=0)
     reply = t.round()
     if set(reply.entries) != {1}:
         raise Unmet("rows of one entry", str(reply.entries))
@@ -415,7 +423,7 @@ def greedy(t: DrafterUnderTest) -> None:
 
 def _commit(accepted: int, t: DrafterUnderTest) -> None:
     """Commit one round with a COMMIT message, and later rounds within the next STEP."""
-    _ready(t)
+    _connect_and_open(t)
     t.require(accepted <= t.terms.max_depth, f"depth {accepted}")
     t.round()
     t.commit(0, accepted)
@@ -433,7 +441,7 @@ for _value in range(6):
 
 @CMT.case(10, "the same commit again", "REQ-CMT-4", bug="a commit that counts twice")
 def again(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     t.round()
     frame = t.commit(0, 1)
     t.probe.silence()
@@ -443,14 +451,14 @@ def again(t: DrafterUnderTest) -> None:
 
 @CMT.case(11, "another commit of the same round", "REQ-CMT-1", bug="a round with two outcomes")
 def other(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     book = t.slots[0]
     t.round()
     t.commit(0, 1)
     t.probe.silence()
-    last = book.reply
-    assert last is not None
-    position = last.item.anchor_position + 1
+    last_reply = book.reply
+    assert last_reply is not None
+    position = last_reply.item.anchor_position + 1
     message = Commit(book.session, 0, 5, position, t.make.digest(book, position))
     t.refuses(E.COMMIT_MISMATCH, encode_frame(message, book.key), book.key)
     t.is_dead()
@@ -464,23 +472,29 @@ _WRONG_COMMITS: tuple[tuple[int, str, str, ErrorCode, Callable[[Commit], dict[st
 )
 
 
-def _wrong_commit(code: ErrorCode, change: Callable[[Commit], dict[str, Any]], t: DrafterUnderTest) -> None:
-    _ready(t)
+def _refuses_changed_commit(code: ErrorCode, change: Callable[[Commit], dict[str, Any]], t: DrafterUnderTest) -> None:
+    _connect_and_open(t)
     book = t.slots[0]
     reply = t.round(depth=min(4, t.terms.max_depth))
     position = reply.item.anchor_position + 1
-    right = Commit(book.session, 0, t.make.token_at(book, position), position, t.make.digest(book, position))
-    t.refuses(code, encode_frame(replace(right, **change(right)), book.key), book.key)
+    valid_commit = Commit(book.session, 0, t.make.token_at(book, position), position, t.make.digest(book, position))
+    t.refuses(code, encode_frame(replace(valid_commit, **change(valid_commit)), book.key), book.key)
     t.is_dead()
 
 
-for _number, _title, _anchor, _code, _wrong in _WRONG_COMMITS:
-    CMT.add(_number, f"COMMIT: {_title}", _anchor, "a commit that is believed", partial(_wrong_commit, _code, _wrong))
+for _number, _title, _requirement, _code, _change_commit in _WRONG_COMMITS:
+    CMT.add(
+        _number,
+        f"COMMIT: {_title}",
+        _requirement,
+        "a commit that is believed",
+        partial(_refuses_changed_commit, _code, _change_commit),
+    )
 
 
 @CMT.case(16, "COMMIT before any round", "REQ-CMT-5", bug="a commit of nothing")
 def nothing(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     book = t.slots[0]
     message = Commit(book.session, 0, 1, book.end + 1, bytes(8))
     t.refuses(E.COMMIT_MISMATCH, encode_frame(message, book.key), book.key)
@@ -489,23 +503,23 @@ def nothing(t: DrafterUnderTest) -> None:
 
 @CMT.case(17, "COMMIT under the key of another round", "REQ-CMT-1", bug="a commit of the wrong round")
 def other_round(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     t.round()
     book = t.slots[0]
-    before = t.probe.counters()
+    old_counters = t.probe.counters()
     t.commit(0, 1, key=Key(0, book.generation, book.round + 1))
     t.probe.silence()
-    if t.probe.counters() == before:
+    if t.probe.counters() == old_counters:
         raise Unmet("a counted drop", "nothing counted")
 
 
-def _step_commit(code: ErrorCode, change: _Change, t: DrafterUnderTest) -> None:
+def _refuses_commit_in_step(code: ErrorCode, change: _Change, t: DrafterUnderTest) -> None:
     """Require an ERROR for a STEP whose commit contradicts the previous round or the anchor."""
-    _ready(t)
+    _connect_and_open(t)
     t.round(depth=min(4, t.terms.max_depth))
     item = t.make.item(accept=1)
-    wrong = replace(item, **change(t, item))
-    t.refuses(code, t.make.step_frame(wrong), Key(wrong.slot, wrong.generation, wrong.round))
+    bad_item = replace(item, **change(t, item))
+    t.refuses(code, t.make.step_frame(bad_item), Key(bad_item.slot, bad_item.generation, bad_item.round))
     t.is_dead()
 
 
@@ -520,15 +534,19 @@ _STEP_COMMITS: tuple[tuple[int, str, str, ErrorCode, _Change], ...] = (
     ),
     (20, "an anchor before the committed token", "REQ-CMT-3", E.COMMIT_MISMATCH, lambda t, item: {"accepted_count": 3}),
 )
-for _number, _title, _anchor, _code, _alter in _STEP_COMMITS:
+for _number, _title, _requirement, _code, _change_item in _STEP_COMMITS:
     CMT.add(
-        _number, f"STEP commits {_title}", _anchor, "a commit that is believed", partial(_step_commit, _code, _alter)
+        _number,
+        f"STEP commits {_title}",
+        _requirement,
+        "a commit that is believed",
+        partial(_refuses_commit_in_step, _code, _change_item),
     )
 
 
 @CMT.case(21, "COMMIT and a commit in the next STEP", "REQ-CMT-1", bug="a round that is committed twice")
 def twice(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     t.round()
     reply = t.slots[0].reply
     t.commit(0, 1)
@@ -541,7 +559,7 @@ def twice(t: DrafterUnderTest) -> None:
 
 @CMT.case(22, "a commit and an anchor further on", "REQ-CMT-3", bug="rounds without the drafter that are forbidden")
 def further(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     t.round()
     t.round(accept=1, tap_rows=4)
     t.round(accept=0)
@@ -549,7 +567,7 @@ def further(t: DrafterUnderTest) -> None:
 
 @CMT.case(23, "COMMIT of another session", "REQ-ERR-2", bug="a commit that another session pays for")
 def foreign(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     t.round()
     key = t.slots[0].key
     t.drops(E.WRONG_SESSION, encode_frame(Commit(1, 0, 1, 6, bytes(8)), key))
@@ -558,7 +576,7 @@ def foreign(t: DrafterUnderTest) -> None:
 
 @CMT.case(24, "COMMIT for a free slot", "REQ-LIF-1", bug="a commit without a lease")
 def freed(t: DrafterUnderTest) -> None:
-    _ready(t)
+    _connect_and_open(t)
     t.round()
     key = t.slots[0].key
     t.close()
@@ -579,9 +597,9 @@ def same_draws(t: DrafterUnderTest) -> None:
         t.make.new_generation()
     t.open(2, seed=12345)
     for accepted in (0, 1, 2):
-        one = t.round(0, accept=accepted)
-        two = t.round(2, accept=accepted)
-        t.same_bytes([one.block], [two.block])
+        first_reply = t.round(0, accept=accepted)
+        second_reply = t.round(2, accept=accepted)
+        t.same_bytes([first_reply.block], [second_reply.block])
 
 
 @RNG.case(2, "after RESET too", "REQ-RNG-1", bug="draws that depend on the absolute generation")
@@ -589,17 +607,17 @@ def after_reset(t: DrafterUnderTest) -> None:
     t.require(t.facts.deterministic, "determinism")
     t.hello()
     t.require(t.terms.max_slots > 1, "two slots")
-    blocks = []
+    reply_blocks = []
     for slot in (0, 1):
-        opened = t.open(slot, seed=77)
+        book = t.open(slot, seed=77)
         t.round(slot)
-        t.make.generation = opened.generation
+        t.make.generation = book.generation
         t.reset(slot)
-        blocks.append(t.round(slot).block)
+        reply_blocks.append(t.round(slot).block)
         t.close(slot)
         for _ in range(5):
             t.make.new_generation()
-    t.same_bytes(blocks[:1], blocks[1:])
+    t.same_bytes(reply_blocks[:1], reply_blocks[1:])
 
 
 @RNG.case(3, "the first row does not depend on the seed", "REQ-ROW-1", bug="a q that was made after the draw")
@@ -620,10 +638,10 @@ def fresh(t: DrafterUnderTest) -> None:
     t.require(t.facts.deterministic, "determinism")
     t.hello()
     t.open(seed=5)
-    drawn = {t.round(accept=None, tap_rows=0, round=n).tokens for n in range(1, 17)}
+    distinct_proposals = {t.round(accept=None, tap_rows=0, round=n).tokens for n in range(1, 17)}
     entries = max(t.slots[0].reply.entries) if t.slots[0].reply else 1
     t.require(entries > 1, "rows of more than one entry")
-    if len(drawn) == 1:
+    if len(distinct_proposals) == 1:
         raise Unmet("draws that differ between 16 rounds", "one draw")
 
 
@@ -631,12 +649,12 @@ def fresh(t: DrafterUnderTest) -> None:
 def chosen(t: DrafterUnderTest) -> None:
     t.require(t.facts.deterministic, "determinism")
     t.hello()
-    drawn = set()
+    distinct_proposals = set()
     for choice in range(16):
         t.open(seed=5, choice=choice)
         reply = t.round()
         t.require(max(reply.entries) > 1, "rows of more than one entry")
-        drawn.add(reply.tokens)
+        distinct_proposals.add(reply.tokens)
         t.close()
-    if len(drawn) == 1:
+    if len(distinct_proposals) == 1:
         raise Unmet("draws that differ between 16 choices", "one draw")

@@ -27,6 +27,7 @@ SHORT_MS, LONG_MS = 5, 50
 
 
 def _greet(t: DrafterUnderTest, heartbeat_ms: int) -> None:
+    """Connect with this heartbeat interval, open a slot, and run one round."""
     t.hello(heartbeat_ms=heartbeat_ms)
     t.open()
     t.round()
@@ -77,22 +78,22 @@ def _stays_alive_on(make: Callable[[DrafterUnderTest], bytes], t: DrafterUnderTe
     t.round()
 
 
-def _damaged(t: DrafterUnderTest) -> bytes:
+def _damaged_ping(t: DrafterUnderTest) -> bytes:
     return flipped(encode_frame(Ping(t.wire.epoch, 1)), 50)
 
 
-def _stale(t: DrafterUnderTest) -> bytes:
+def _stale_context(t: DrafterUnderTest) -> bytes:
     return raw_frame(MessageType.CONTEXT, b"\x90", Key(0, t.slots[0].generation - 1))
 
 
-def _pong(t: DrafterUnderTest) -> bytes:
+def _unsolicited_pong(t: DrafterUnderTest) -> bytes:
     return bytes(encode_frame(Pong(t.wire.epoch, 1, 0, 0)))
 
 
 for _number, _title, _bug, _make in (
-    (7, "frames with damaged control", "life that needs a message that can be read", _damaged),
-    (8, "stale frames", "life that needs a key that is alive", _stale),
-    (9, "PONGs that nobody asked for", "life that is inferred from questions only", _pong),
+    (7, "frames with damaged control", "life that needs a message that can be read", _damaged_ping),
+    (8, "stale frames", "life that needs a key that is alive", _stale_context),
+    (9, "PONGs that nobody asked for", "life that is inferred from questions only", _unsolicited_pong),
 ):
     TMO.add(_number, f"{_title} are life", "REQ-PNG-2", _bug, partial(_stays_alive_on, _make), level=Level.SHOULD)
 
@@ -100,28 +101,28 @@ for _number, _title, _bug, _make in (
 @TMO.case(10, "another verifier's frames are no life", "REQ-ROL-1", bug="one clock for all connections")
 def others_life(t: DrafterUnderTest) -> None:
     _greet(t, t.paced(SHORT_MS))
-    other = t.second()
-    other.wire.epoch ^= 0xFF
-    other.hello()
+    second_verifier = t.second()
+    second_verifier.wire.epoch ^= 0xFF
+    second_verifier.hello()
     for _ in range(4):
         t.probe.stay_silent(25)
-        other.probe.barrier()
+        second_verifier.probe.barrier()
     _require_disconnected(t)
 
 
 @TMO.case(11, "a silent verifier ends its own slots only", "REQ-ROL-1", bug="a clean-up that takes others along")
 def others_end(t: DrafterUnderTest) -> None:
     _greet(t, t.paced(SHORT_MS))
-    other = t.second()
-    other.wire.epoch ^= 0xFF
-    _greet(other, t.paced(SHORT_MS) * 100)
+    second_verifier = t.second()
+    second_verifier.wire.epoch ^= 0xFF
+    _greet(second_verifier, t.paced(SHORT_MS) * 100)
     t.probe.stay_silent(100)
     _require_disconnected(t)
-    other.round(accept=2)
-    if other.probe.stats().slots_open != 1:
-        raise Unmet("the other verifier's slot", f"{other.probe.stats().slots_open} slots")
-    other.close()
-    other.probe.holds_nothing()
+    second_verifier.round(accept=2)
+    if second_verifier.probe.stats().slots_open != 1:
+        raise Unmet("the other verifier's slot", f"{second_verifier.probe.stats().slots_open} slots")
+    second_verifier.close()
+    second_verifier.probe.holds_nothing()
 
 
 @TMO.case(

@@ -56,9 +56,9 @@ def busy(t: DrafterUnderTest) -> None:
 @OPN.case(3, "OPEN with the generation of an earlier lease", "REQ-OPN-3", bug="frames of two leases under one key")
 def stale(t: DrafterUnderTest) -> None:
     t.hello()
-    old = t.open().generation
+    old_generation = t.open().generation
     t.close()
-    for generation in (0, old, old + 1):
+    for generation in (0, old_generation, old_generation + 1):
         message, _ = t.make.open_message()
         t.drops(E.STALE_GENERATION, encode_frame(message, Key(0, generation)))
     t.open()
@@ -105,14 +105,14 @@ def later_start(t: DrafterUnderTest) -> None:
     t.require(t.wire.drafted(), "contexts that start after position 0")
 
 
-def _seed(seed: int, t: DrafterUnderTest) -> None:
+def _drafts_with_seed(seed: int, t: DrafterUnderTest) -> None:
     t.hello()
     t.open(seed=seed)
     t.round()
 
 
 for _number, _value in ((8, 0), (9, 2**63), (10, 2**64 - 1)):
-    OPN.add(_number, f"seed {_value}", "REQ-OPN-1", "seeds of one sign only", partial(_seed, _value))
+    OPN.add(_number, f"seed {_value}", "REQ-OPN-1", "seeds of one sign only", partial(_drafts_with_seed, _value))
 
 
 @OPN.case(11, "sessions of any number", "REQ-OPN-1", bug="session numbers cut to 32 bits")
@@ -125,7 +125,7 @@ def sessions(t: DrafterUnderTest) -> None:
         t.close(slot)
 
 
-def _lane(lane: Lane, t: DrafterUnderTest) -> None:
+def _drafts_in_lane(lane: Lane, t: DrafterUnderTest) -> None:
     """Run rounds in one lane. `t.round` checks that every lane but RATIO gets one-hot distributions."""
     t.require(bool(t.facts.compatibility.lanes & 1 << (lane - 1)), f"lane {lane.name}")
     t.hello()
@@ -140,7 +140,7 @@ for _number, _member in enumerate(Lane, 12):
         f"lane {_member.name} drafts",
         "REQ-LAN-2" if _member is Lane.RATIO else "REQ-ROW-6",
         "rows of many entries where one is due",
-        partial(_lane, _member),
+        partial(_drafts_in_lane, _member),
     )
 
 
@@ -159,7 +159,8 @@ def several(t: DrafterUnderTest) -> None:
     t.round()
 
 
-def _position(delta: int, t: DrafterUnderTest) -> None:
+def _refuses_misplaced_context(delta: int, t: DrafterUnderTest) -> None:
+    """Require an ERROR for a CONTEXT that starts ``delta`` positions away from the end of the slot's context."""
     t.hello()
     book = t.open()
     frame = t.make.context_frame(0, 1, first_position=book.end + delta)
@@ -167,8 +168,12 @@ def _position(delta: int, t: DrafterUnderTest) -> None:
     t.is_dead()
 
 
-CTX.add(2, "CONTEXT after a gap", "REQ-CTX-2", "missing rows that nobody notices", partial(_position, 1))
-CTX.add(3, "CONTEXT that overlaps", "REQ-CTX-2", "rows that are appended twice", partial(_position, -1))
+CTX.add(
+    2, "CONTEXT after a gap", "REQ-CTX-2", "missing rows that nobody notices", partial(_refuses_misplaced_context, 1)
+)
+CTX.add(
+    3, "CONTEXT that overlaps", "REQ-CTX-2", "rows that are appended twice", partial(_refuses_misplaced_context, -1)
+)
 
 
 @CTX.case(4, "more context than the credit", "REQ-CTX-4", bug="unbounded memory for context")
@@ -186,17 +191,17 @@ def credit(t: DrafterUnderTest) -> None:
 def granted(t: DrafterUnderTest) -> None:
     t.hello(context_credit_rows=8)
     t.open(prompt=0)
-    sent = 0
+    rows_sent = 0
     for _ in range(8):
         for _ in range(50):  # a drafter may consume rows only after it has answered the next PING
-            if t.wire.credit_limit <= sent:
+            if t.wire.credit_limit <= rows_sent:
                 t.wire.wait(t.facts.deadline_ms // 50)
                 t.probe.barrier()
-        rows = min(4, t.wire.credit_limit - sent)
+        rows = min(4, t.wire.credit_limit - rows_sent)
         if rows <= 0:
             raise Unmet("credit for more rows once the first were used", f"a limit of {t.wire.credit_limit} rows")
         t.context(0, rows)
-        sent += rows
+        rows_sent += rows
         t.probe.barrier()
     t.round()
 
@@ -341,7 +346,7 @@ def adopted(t: DrafterUnderTest) -> None:
 _ENDS: dict[str, type[Reset] | type[Cancel] | type[Close]] = {"RESET": Reset, "CANCEL": Cancel, "CLOSE": Close}
 
 
-def _stale_end(name: str, t: DrafterUnderTest) -> None:
+def _drops_stale_ending(name: str, t: DrafterUnderTest) -> None:
     """Require that a RESET, CANCEL or CLOSE is dropped unless its generation is above the current one."""
     t.hello()
     book = t.open()
@@ -350,7 +355,7 @@ def _stale_end(name: str, t: DrafterUnderTest) -> None:
     t.alive()
 
 
-def _foreign_end(name: str, t: DrafterUnderTest) -> None:
+def _drops_ending_of_other_session(name: str, t: DrafterUnderTest) -> None:
     """Check that only the session that owns a slot can end it."""
     t.hello()
     t.open()
@@ -364,14 +369,14 @@ for _index, _name in enumerate(_ENDS):
         f"{_name} with a generation that is not new",
         "REQ-GEN-2",
         "an old message that ends a new lease",
-        partial(_stale_end, _name),
+        partial(_drops_stale_ending, _name),
     )
     GEN.add(
         4 + _index,
         f"{_name} of another session",
         "REQ-ERR-2",
         "a session that ends another one's lease",
-        partial(_foreign_end, _name),
+        partial(_drops_ending_of_other_session, _name),
     )
 
 
@@ -385,10 +390,10 @@ def reset(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
     item = t.make.item()
-    old = t.step(item)
+    old_step = t.step(item)
     t.reply(item)
     t.reset()
-    t.drops(E.STALE_GENERATION, old)
+    t.drops(E.STALE_GENERATION, old_step)
     t.round()
 
 
@@ -459,12 +464,12 @@ def cancel_race(t: DrafterUnderTest) -> None:
     t.round()
 
 
-def _dead_key(kind: MessageType, t: DrafterUnderTest) -> None:
+def _drops_other_generation(kind: MessageType, t: DrafterUnderTest) -> None:
     """Require that a message of another generation is dropped without being decoded."""
     t.hello()
-    old = t.open().generation
+    old_generation = t.open().generation
     t.reset()
-    for generation in (old, old + 1000):
+    for generation in (old_generation, old_generation + 1000):
         t.drops(E.STALE_GENERATION, raw_frame(kind, b"\x90", Key(0, generation, 1)))
     t.round()
 
@@ -475,7 +480,7 @@ for _number, _kind in ((13, MessageType.CONTEXT), (14, MessageType.STEP), (15, M
         f"{_kind.name} of another generation",
         "REQ-PFX-9",
         "decoding, and failing a slot for, stale frames",
-        partial(_dead_key, _kind),
+        partial(_drops_other_generation, _kind),
     )
 
 
@@ -505,13 +510,13 @@ def aba(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
     item = t.make.item()
-    old = t.step(item)
+    old_step = t.step(item)
     t.reply(item)
     t.close()
     t.open()
-    t.drops(E.STALE_GENERATION, old)
+    t.drops(E.STALE_GENERATION, old_step)
     t.reset()
-    t.drops(E.STALE_GENERATION, old)
+    t.drops(E.STALE_GENERATION, old_step)
     t.round()
 
 

@@ -1,9 +1,9 @@
 """Conformance cases for wire version 2.1, in which a drafter may read token ids only. Spec: SPEC.md 7.10.
 
-Family TOK is for drafters without *taps* (the target's hidden states), and VER for what 2.1 asks of the others. The
-`tap_*` fields then count tokens. A *digest* is a running hash of the committed tokens, which starts from a *scope*, the
-salt of the prefix cache. A *filler* is a padding row after a drafter has stopped early. `compat` holds the model
-identities that both sides must share.
+Family TOK is for drafters without *taps* (the target's hidden states), and VER for what 2.1 asks of drafters with
+taps. Without taps, the `tap_*` fields count tokens. A *digest* is a running hash of the committed tokens, which starts
+from a *scope*, the salt of the prefix cache. A *filler* is a padding row after a drafter has stopped early. `compat`
+holds the model identities that both sides must share.
 
 Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the verifier through
 `t`.
@@ -48,6 +48,7 @@ def offer(t: DrafterUnderTest, version: int, **changes: Any) -> Hello:
 
 
 def tokens_body(t: DrafterUnderTest, *tokens: int) -> Body:
+    """Return the descriptor and the bytes of a TOKENS body with these token ids."""
     body = token_bytes_of(tokens)
     return describe(BodyKind.TOKENS, Dtype.INT32, len(tokens), 1, body, t.terms.checksum_kind), body
 
@@ -59,23 +60,25 @@ def _as_taps(t: DrafterUnderTest, token: int) -> Body:
 
 
 def context_is_refused(t: DrafterUnderTest, code: ErrorCode, *bodies: Body) -> None:
+    """Check that a CONTEXT with these ``bodies`` is refused with ``code``, and fails slot 0."""
     book = t.slots[0]
     key = Key(0, book.generation)
-    described = tuple(one for one, _ in bodies)
-    message = Context(book.session, book.end, described[0].rows, described)
+    descriptors = tuple(descriptor for descriptor, _ in bodies)
+    message = Context(book.session, book.end, descriptors[0].rows, descriptors)
     t.refuses(code, encode_frame(message, key, [raw for _, raw in bodies]), key)
     t.is_dead()
 
 
 def step_is_refused(t: DrafterUnderTest, code: ErrorCode, item: StepItem, *bodies: Body) -> None:
-    """Check that a STEP of ``item`` is refused with ``code``. Any ``bodies`` replace the item's own."""
+    """Check that a STEP of ``item`` is refused with ``code``. Any ``bodies`` replace the item's bodies."""
     key = Key(item.slot, item.generation, item.round)
-    step = Step((item,), tuple(one for one, _ in bodies))
+    step = Step((item,), tuple(descriptor for descriptor, _ in bodies))
     t.refuses(code, encode_frame(step, key, [raw for _, raw in bodies]) if bodies else t.make.step_frame(item), key)
     t.is_dead()
 
 
 def ready(t: DrafterUnderTest) -> None:
+    """Perform the handshake, and open slot 0 with a prompt."""
     t.hello()
     t.open()
 
@@ -185,8 +188,8 @@ def other_story(t: DrafterUnderTest) -> None:
     book = t.slots[0]
     item = t.make.item(accept=1)
     book.tokens[book.end + 1] = (reply.tokens[0] + 1) % t.facts.compatibility.vocab_size
-    told = t.make.item(accept=None, tap_rows=2, accepted_count=1, commit_token=item.commit_token)
-    step_is_refused(t, E.DIGEST_MISMATCH, told)
+    false_item = t.make.item(accept=None, tap_rows=2, accepted_count=1, commit_token=item.commit_token)
+    step_is_refused(t, E.DIGEST_MISMATCH, false_item)
 
 
 @TOK.case(15, "the same key with other tokens", "REQ-STP-8", bug="a cached reply to another question")
@@ -194,14 +197,15 @@ def retry(t: DrafterUnderTest) -> None:
     ready(t)
     item = t.make.item()
     frame = t.step(item)
-    first = t.reply(item)
+    first_reply = t.reply(item)
     t.wire.send(frame)
-    t.same_bytes(first.frames, t.reply(item).frames)
-    other = (t.make.token_at(t.slots[0], item.tap_first) + 1) % t.facts.compatibility.vocab_size
-    step_is_refused(t, E.ROUND_KEY_REUSED, item, tokens_body(t, other))
+    t.same_bytes(first_reply.frames, t.reply(item).frames)
+    other_token = (t.make.token_at(t.slots[0], item.tap_first) + 1) % t.facts.compatibility.vocab_size
+    step_is_refused(t, E.ROUND_KEY_REUSED, item, tokens_body(t, other_token))
 
 
-def _scoped(t: DrafterUnderTest, begin: Callable[..., object]) -> None:
+def _digests_start_from_scope(t: DrafterUnderTest, begin: Callable[..., object]) -> None:
+    """Give slot 0 a scope through ``begin`` (OPEN or RESET), and require that a digest without the scope is refused."""
     begin(start_digest=b"tenant-1")
     t.round()
     t.round(accept=2)
@@ -213,7 +217,7 @@ def _scoped(t: DrafterUnderTest, begin: Callable[..., object]) -> None:
 @TOK.case(16, "digests start from the scope of OPEN", "REQ-SCP-1", bug="a chain that always starts from zeros")
 def scope_of_open(t: DrafterUnderTest) -> None:
     t.hello()
-    _scoped(t, t.open)
+    _digests_start_from_scope(t, t.open)
 
 
 @TOK.case(17, "digests start from the scope of RESET", "REQ-SCP-1", bug="a scope that outlives its generation")
@@ -221,7 +225,7 @@ def scope_of_reset(t: DrafterUnderTest) -> None:
     t.hello()
     t.open(start_digest=b"tenant-0")
     t.round()
-    _scoped(t, t.reset)
+    _digests_start_from_scope(t, t.reset)
 
 
 @TOK.case(18, "fillers have one count and end the reply", "REQ-FIL-1", bug="drafts that a verifier drops or waits for")
@@ -247,7 +251,7 @@ def fillers_first(t: DrafterUnderTest) -> None:
         t.close()
 
 
-def _taps_in_2_1(t: DrafterUnderTest) -> None:
+def _connect_2_1_with_taps(t: DrafterUnderTest) -> None:
     """Connect with 2.1. Skips the case on a drafter of 2.0 alone."""
     t.require(t.facts.compatibility.reads_taps, "drafting from taps")
     answer = t.handshake.answer_to(offer(t, V2_1))
@@ -255,7 +259,7 @@ def _taps_in_2_1(t: DrafterUnderTest) -> None:
     same("ACCEPT version", V2_1, t.hello(wire_versions=(V2_0, V2_1)).wire_version)
 
 
-def _tokens_alone(t: DrafterUnderTest) -> None:
+def _refuses_tokens_without_taps(t: DrafterUnderTest) -> None:
     t.open()
     context_is_refused(t, E.BAD_DESCRIPTOR, tokens_body(t, 1))
     step_is_refused(t, E.BAD_DESCRIPTOR, t.make.item(), tokens_body(t, 1))
@@ -263,25 +267,37 @@ def _tokens_alone(t: DrafterUnderTest) -> None:
 
 def _rounds_with_taps(t: DrafterUnderTest) -> None:
     same("tap row bytes", t.facts.compatibility.tap_row_bytes, t.terms.tap_row_bytes)
-    _scoped(t, t.open)
+    _digests_start_from_scope(t, t.open)
 
 
-def _named(t: DrafterUnderTest) -> None:
+def _rejects_verifier_without_taps(t: DrafterUnderTest) -> None:
     same("the field that differs", "tap_layers", t.rejected(offer(t, V2_1, **_WITHOUT_TAPS), E.INCOMPATIBLE).field)
     t.hello()
 
 
-def _in_2_1(script: Callable[[DrafterUnderTest], None], t: DrafterUnderTest) -> None:
-    _taps_in_2_1(t)
+def _run_in_2_1(script: Callable[[DrafterUnderTest], None], t: DrafterUnderTest) -> None:
+    _connect_2_1_with_taps(t)
     script(t)
 
 
-for _number, _title, _anchor, _bug, _script in (
+for _number, _title, _requirement, _bug, _script in (
     (26, "rounds of 2.1 with taps", "REQ-TOK-7", "2.0 where both list 2.1", _rounds_with_taps),
-    (27, "TOKENS in place of the taps that were agreed on", "REQ-TOK-7", "a body chosen by version", _tokens_alone),
-    (28, "a verifier without taps is rejected by name", "REQ-HEL-3", "the limits of 2.0 in 2.1", _named),
+    (
+        27,
+        "TOKENS in place of the taps that were agreed on",
+        "REQ-TOK-7",
+        "a body chosen by version",
+        _refuses_tokens_without_taps,
+    ),
+    (
+        28,
+        "a verifier without taps is rejected by name",
+        "REQ-HEL-3",
+        "the limits of 2.0 in 2.1",
+        _rejects_verifier_without_taps,
+    ),
 ):
-    VER.add(_number, _title, _anchor, _bug, partial(_in_2_1, _script))
+    VER.add(_number, _title, _requirement, _bug, partial(_run_in_2_1, _script))
 
 
 @VER.case(29, "no taps in a HELLO of 2.0", "REQ-TOK-2", bug="the limits of 2.1 in 2.0")

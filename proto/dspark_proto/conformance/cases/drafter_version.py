@@ -37,7 +37,7 @@ def _offer(t: DrafterUnderTest, **changes: Any) -> Hello:
     return replace(hello_message(t.handshake.parameters(), t.handshake.serial, V1), **changes)
 
 
-def _version_one(t: DrafterUnderTest, **changes: Any) -> Accept:
+def _connect_version_1(t: DrafterUnderTest, **changes: Any) -> Accept:
     accept = t.handshake.greet(_offer(t, **changes))
     same("ACCEPT version", hex(V1), hex(accept.wire_version))
     return accept
@@ -61,25 +61,25 @@ def accepted(t: DrafterUnderTest) -> None:
 
 @VER.case(11, "reply bytes of version 1", "REQ-ONE-1", bug="reply memory for rows that never come")
 def reply_bytes(t: DrafterUnderTest) -> None:
-    accept = _version_one(t)
+    accept = _connect_version_1(t)
     same("reply bytes", 16 * accept.max_depth, accept.reply_bytes)
     same("tap row bytes", t.facts.compatibility.tap_row_bytes, accept.tap_row_bytes)
 
 
 @VER.case(12, "capabilities of a HELLO of version 1 are ignored", "REQ-ONE-1", bug="dense rows where there are no rows")
 def capabilities(t: DrafterUnderTest) -> None:
-    same("capabilities", 0, _version_one(t, capabilities=1 | 1 << 40).capabilities)
+    same("capabilities", 0, _connect_version_1(t, capabilities=1 | 1 << 40).capabilities)
     t.open()
     t.round()
 
 
-def _incompatible(field: str, changes: dict[str, Any], versions: tuple[int, ...], t: DrafterUnderTest) -> None:
+def _rejects_incompatible(field: str, changes: dict[str, Any], versions: tuple[int, ...], t: DrafterUnderTest) -> None:
     hello = _offer(t, wire_versions=versions, **_compat(t, **changes))
     same("the field that differs", field, t.rejected(hello, E.INCOMPATIBLE).field)
-    _version_one(t)
+    _connect_version_1(t)
 
 
-for _number, _title, _anchor, _bug, _field, _changes, _versions in (
+for _number, _title, _requirement, _bug, _field, _changes, _versions in (
     (
         13,
         "compat of version 1 with every lane",
@@ -108,12 +108,18 @@ for _number, _title, _anchor, _bug, _field, _changes, _versions in (
         (V1, V2),
     ),
 ):
-    VER.add(_number, _title, _anchor, _bug, partial(_incompatible, _field, _changes, tuple(map(int, _versions))))
+    VER.add(
+        _number,
+        _title,
+        _requirement,
+        _bug,
+        partial(_rejects_incompatible, _field, _changes, tuple(map(int, _versions))),
+    )
 
 
 @VER.case(16, "rounds of version 1 are records alone", "REQ-ONE-3", bug="rows in a version that has none")
 def rounds(t: DrafterUnderTest) -> None:
-    _version_one(t)
+    _connect_version_1(t)
     t.open()
     for accept in (0, 2, 5, 1):
         t.round(accept=accept)
@@ -123,44 +129,44 @@ def rounds(t: DrafterUnderTest) -> None:
 
 @VER.case(17, "a retry in version 1", "REQ-STP-7", bug="drafts that are made again")
 def retry(t: DrafterUnderTest) -> None:
-    _version_one(t)
+    _connect_version_1(t)
     t.open()
     item = t.make.item()
     t.step(item)
-    first = t.reply(item)
+    first_reply = t.reply(item)
     t.wire.send(t.make.step_frame(item))
-    t.same_bytes(first.frames, t.reply(item).frames)
+    t.same_bytes(first_reply.frames, t.reply(item).frames)
 
 
-def _refused_open(code: ErrorCode, changes: tuple[dict[str, Any], ...], t: DrafterUnderTest) -> None:
-    _version_one(t)
-    for one in changes:
-        message, key = t.make.open_message(**one)
+def _refuses_opens(code: ErrorCode, changes: tuple[dict[str, Any], ...], t: DrafterUnderTest) -> None:
+    _connect_version_1(t)
+    for field_changes in changes:
+        message, key = t.make.open_message(**field_changes)
         t.refuses(code, encode_frame(message, key), key)
     t.probe.holds_nothing()
     t.open()
     t.round()
 
 
-_LANES = tuple({"lane": lane, "draft_temperature_micro": 0} for lane in (Lane.RATIO, Lane.MATCH))
-_SUPPORTS = tuple({"support": support} for support in (SupportPolicy.K16, SupportPolicy.DENSE))
-for _number, _title, _code, _opened in (
-    (18, "another lane than greedy", E.LANE_MISMATCH, _LANES),
+_OTHER_LANES = tuple({"lane": lane, "draft_temperature_micro": 0} for lane in (Lane.RATIO, Lane.MATCH))
+_OTHER_SUPPORTS = tuple({"support": support} for support in (SupportPolicy.K16, SupportPolicy.DENSE))
+for _number, _title, _code, _open_changes in (
+    (18, "another lane than greedy", E.LANE_MISMATCH, _OTHER_LANES),
     (19, "a draft temperature", E.LANE_MISMATCH, ({"draft_temperature_micro": 1},)),
-    (20, "another support than 1", E.SUPPORT_OUT_OF_RANGE, _SUPPORTS),
+    (20, "another support than 1", E.SUPPORT_OUT_OF_RANGE, _OTHER_SUPPORTS),
 ):
     VER.add(
         _number,
         f"OPEN of version 1 with {_title}",
         "REQ-ONE-2",
         "a sampled request in the greedy exchange",
-        partial(_refused_open, _code, _opened),
+        partial(_refuses_opens, _code, _open_changes),
     )
 
 
 @VER.case(21, "version 2 after version 1", "REQ-VER-2", bug="a downgrade that lasts for ever")
 def upgraded(t: DrafterUnderTest) -> None:
-    _version_one(t)
+    _connect_version_1(t)
     t.open()
     t.round()
     same("ACCEPT version", hex(V2), hex(t.hello().wire_version))
@@ -174,29 +180,29 @@ def downgraded(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
     t.round()
-    _version_one(t)
+    _connect_version_1(t)
     t.open()
     t.round()
 
 
 @VER.case(23, "two verifiers of two versions", "REQ-VER-2", bug="one version for all connections")
 def both(t: DrafterUnderTest) -> None:
-    _version_one(t)
+    _connect_version_1(t)
     t.open()
     t.round()
-    other = t.second()
-    other.wire.epoch ^= 0xFF
-    other.hello()
-    other.open()
+    second_verifier = t.second()
+    second_verifier.wire.epoch ^= 0xFF
+    second_verifier.hello()
+    second_verifier.open()
     for accept in (0, 2):
-        other.round(accept=accept)
+        second_verifier.round(accept=accept)
         t.round(accept=accept)
-    other.close()
+    second_verifier.close()
 
 
 @VER.case(24, "the prefix of version 1 is version 2's", "REQ-VER-2", bug="two frame layouts")
 def one_prefix(t: DrafterUnderTest) -> None:
-    _version_one(t)
+    _connect_version_1(t)
     ping = bytes(encode_frame(Ping(t.wire.epoch, 1)))
     t.drops(E.BAD_VERSION, patched(ping, "major", 1))
     if t.probe.barrier():

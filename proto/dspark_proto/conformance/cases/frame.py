@@ -146,11 +146,11 @@ def trailing(t: CodecUnderTest) -> None:
 @PFX.case(25, "a control length that lies by one", "REQ-FRM-1", bug="a frame length that is not recomputed")
 def lying_control(t: CodecUnderTest) -> None:
     frame = frame_of("STATS")
-    control = field_of(frame, "control_length")
+    control_bytes = field_of(frame, "control_length")
     for delta in (-1, 1):
-        inside = aligned(PREFIX_BYTES + control + delta) == aligned(PREFIX_BYTES + control)
-        wrong = patched(frame, "control_length", control + delta)
-        t.refuses(wrong, E.BAD_CONTROL_CRC if inside else E.WRONG_SIZE)
+        same_padded_size = aligned(PREFIX_BYTES + control_bytes + delta) == aligned(PREFIX_BYTES + control_bytes)
+        bad_frame = patched(frame, "control_length", control_bytes + delta)
+        t.refuses(bad_frame, E.BAD_CONTROL_CRC if same_padded_size else E.WRONG_SIZE)
 
 
 @PFX.case(
@@ -201,21 +201,21 @@ def descriptor_count(t: CodecUnderTest) -> None:
 )
 def descriptor_sum(t: CodecUnderTest) -> None:
     message, key, bodies = examples()["CONTEXT"]
-    described = message.bodies  # type: ignore[attr-defined]
+    descriptors = message.bodies  # type: ignore[attr-defined]
     for body_bytes in (0, 64, 193, 2**20):
-        wrong = replace(described[0], body_bytes=body_bytes)
-        lied = changed(message, bodies=(wrong, described[1]))
-        t.refuses(raw_frame(message.TYPE, control(lied), key, bodies), E.BAD_DESCRIPTOR)
+        bad_descriptor = replace(descriptors[0], body_bytes=body_bytes)
+        bad_message = changed(message, bodies=(bad_descriptor, descriptors[1]))
+        t.refuses(raw_frame(message.TYPE, control(bad_message), key, bodies), E.BAD_DESCRIPTOR)
 
 
 @PFX.case(32, "body checksum kind 0, 3 and 255", "REQ-CRC-4", bug="a way to switch checksums off")
 def no_checksum(t: CodecUnderTest) -> None:
     message, key, bodies = examples()["STEP"]
-    body = message.bodies[0]  # type: ignore[attr-defined]
-    place = position_of(type(body), "checksum_kind")
+    descriptor = message.bodies[0]  # type: ignore[attr-defined]
+    field_position = position_of(type(descriptor), "checksum_kind")
     for kind in (0, 3, 255):
-        values = list(body.values())
-        values[place] = kind
+        values = list(descriptor.values())
+        values[field_position] = kind
         t.refuses(with_values(message, {1: [values]}, key, bodies), E.BAD_FIELD)
 
 
@@ -225,11 +225,11 @@ def crc_bodies(t: CodecUnderTest) -> None:
     from ...registry import BodyKind, Checksum, Dtype
 
     message, key, bodies = examples()["STEP"]
-    body = describe(BodyKind.TAPS, Dtype.BF16, 1, 24, bodies[0], Checksum.CRC32C)
-    good = changed(message, bodies=(body,))
-    t.accepts(encode_frame(good, key, bodies))
-    wrong = changed(good, bodies=(replace(body, checksum=body.checksum[:4] + b"\1\0\0\0"),))
-    t.refuses(encode_frame(wrong, key, bodies), E.BAD_BODY_CHECKSUM)
+    descriptor = describe(BodyKind.TAPS, Dtype.BF16, 1, 24, bodies[0], Checksum.CRC32C)
+    good_message = changed(message, bodies=(descriptor,))
+    t.accepts(encode_frame(good_message, key, bodies))
+    bad_message = changed(good_message, bodies=(replace(descriptor, checksum=descriptor.checksum[:4] + b"\1\0\0\0"),))
+    t.refuses(encode_frame(bad_message, key, bodies), E.BAD_BODY_CHECKSUM)
 
 
 @PFX.case(34, "empty frames of every type are refused for their fields", "REQ-CAN-4", bug="types without a field count")
@@ -238,8 +238,8 @@ def empty_array(t: CodecUnderTest) -> None:
         t.refuses(raw_frame(examples()[name][0].TYPE, b"\x90", KEY), E.BAD_FIELD)
 
 
-_PADDING = PREFIX_BYTES + field_of(frame_of("CONTEXT"), "control_length")
-_PRECEDENCE = (
+_CONTEXT_PADDING_OFFSET = PREFIX_BYTES + field_of(frame_of("CONTEXT"), "control_length")
+_TWO_FAULT_FRAMES = (
     (40, "magic before prefix crc", flipped(flipped(frame_of("PING"), 0), 20), E.BAD_MAGIC),
     (41, "size before magic", b"XXXX" + bytes(40), E.WRONG_SIZE),
     (42, "prefix crc before version", patched(frame_of("PING"), "major", 9, seal=False), E.BAD_PREFIX_CRC),
@@ -256,9 +256,21 @@ _PRECEDENCE = (
     (48, "control crc before decoding", flipped(with_control(frame_of("PING"), b"\xc1"), 48), E.BAD_CONTROL_CRC),
     (49, "decoding before fields", with_control(frame_of("PING"), b"\x91\xcc\x01"), E.NONCANONICAL),
     (50, "fields before padding", flipped(with_control(frame_of("PING"), b"\x91\x01"), 60), E.BAD_FIELD),
-    (51, "padding before descriptors", flipped(patched(frame_of("CONTEXT"), "body_count", 1), _PADDING), E.BAD_PADDING),
+    (
+        51,
+        "padding before descriptors",
+        flipped(patched(frame_of("CONTEXT"), "body_count", 1), _CONTEXT_PADDING_OFFSET),
+        E.BAD_PADDING,
+    ),
 )
-_RULES = {40: "REQ-PFX-2", 41: "REQ-PFX-1", 42: "REQ-PFX-3", 43: "REQ-PFX-4", 44: "REQ-PFX-5", 45: "REQ-PFX-6"} | {
+_REQUIREMENT_BY_NUMBER = {
+    40: "REQ-PFX-2",
+    41: "REQ-PFX-1",
+    42: "REQ-PFX-3",
+    43: "REQ-PFX-4",
+    44: "REQ-PFX-5",
+    45: "REQ-PFX-6",
+} | {
     46: "REQ-PFX-7",
     47: "REQ-FRM-1",
     48: "REQ-CRC-2",
@@ -267,11 +279,11 @@ _RULES = {40: "REQ-PFX-2", 41: "REQ-PFX-1", 42: "REQ-PFX-3", 43: "REQ-PFX-4", 44
     51: "REQ-FRM-3",
 }
 
-for _number, _title, _frame, _code in _PRECEDENCE:
+for _number, _title, _frame, _code in _TWO_FAULT_FRAMES:
     PFX.add(
         _number,
         f"two faults: {_title}",
-        _RULES[_number],
+        _REQUIREMENT_BY_NUMBER[_number],
         "checks in another order, so that codes differ between peers",
         partial(_refused, _frame, _code),
     )

@@ -36,10 +36,11 @@ def _open(stream: int, service: str = OFFERED) -> bytes:
 
 
 def _each_ends_a_link(t: JoinerUnderTest, *messages: bytes) -> None:
-    for one in messages:
+    """Send each message on a new link with one open stream, and require that the testee ends that link."""
+    for bad_message in messages:
         t.link()
         t.takes(_open(t.stream))
-        t.refuses(one)
+        t.refuses(bad_message)
 
 
 @both(1, "each end begins with HELLO", "REQ-LNK-3", "a link without a greeting")
@@ -59,15 +60,15 @@ def version(t: JoinerUnderTest) -> None:
 
 @both(3, "BYE ends the link", "REQ-LNK-3", "a link that outlasts its revoking")
 def bye(t: JoinerUnderTest) -> None:
-    _each_ends_a_link(t, *(message("BYE", reason=one) for one in ("leaving", "revoked", "replaced", "fault")))
+    _each_ends_a_link(t, *(message("BYE", reason=reason) for reason in ("leaving", "revoked", "replaced", "fault")))
 
 
 @both(4, "TASK and STATUS go one way, and HELLO comes once", "REQ-LNK-3", "a guest that gives orders")
 def one_way(t: JoinerUnderTest) -> None:
-    wrong, right = (TASK, STATUS) if t.is_host else (STATUS, TASK)
-    _each_ends_a_link(t, wrong, message("HELLO", version=1, services=[]), message("CONFIRM", proof=bytes(32)))
+    wrong_direction, right_direction = (TASK, STATUS) if t.is_host else (STATUS, TASK)
+    _each_ends_a_link(t, wrong_direction, message("HELLO", version=1, services=[]), message("CONFIRM", proof=bytes(32)))
     t.link()
-    t.takes(right)
+    t.takes(right_direction)
     same(t.told is None, False, "a message that is dropped")
 
 
@@ -88,7 +89,7 @@ def long_frame(t: JoinerUnderTest) -> None:
 
 @both(7, "malformed messages", "REQ-JOI-1", "a field that is not checked")
 def malformed(t: JoinerUnderTest) -> None:
-    numbers = (message("PING", number=one) for one in (-1, 1 << 63, "5", 5.0, True, None))
+    numbers = (message("PING", number=number) for number in (-1, 1 << 63, "5", 5.0, True, None))
     shapes = (b"", PING[:1], PING[:-1], PING + b"\0", PING[:1] + b"\x91\5", message("PING"))
     _each_ends_a_link(t, *numbers, *shapes, data(t.stream, 0), data(t.stream, DATA_MAX + 1))
 
@@ -118,9 +119,9 @@ def pings(t: JoinerUnderTest) -> None:
 @both(11, "10 s without a frame end the link", "REQ-LNK-4", "a link that outlasts its peer")
 def silence(t: JoinerUnderTest) -> None:
     t.link()
-    lasts = [t.lasts_until(9.9)]
+    is_open = [t.lasts_until(9.9)]
     t.takes(PING)
-    same([*lasts, t.lasts_until(19.8), t.lasts_until(20)], [True, True, False], "a link at 9.9, 19.8 and 20 s")
+    same([*is_open, t.lasts_until(19.8), t.lasts_until(20)], [True, True, False], "a link at 9.9, 19.8 and 20 s")
 
 
 @both(12, "own streams go in turn, to a service on offer, and 64 at most", "REQ-LNK-5", "an OPEN that ends the link")
@@ -157,8 +158,8 @@ def crossing(t: JoinerUnderTest) -> None:
     t.takes(_open(t.stream))
     t.session.close(t.stream)
     expect(t.answer(), "CLOSE", stream=t.stream)
-    for one in _of_stream(t.stream):
-        t.takes(one)
+    for late_message in _of_stream(t.stream):
+        t.takes(late_message)
         same((t.told, t.sent), (None, []), "its effect")
 
 

@@ -25,27 +25,28 @@ PIECE = 1 << 24
 def _file(
     name: str = "a.safetensors", size: int = BLOCK, pieces: Sequence[tuple[int, int]] = ((0, BLOCK),), **more: object
 ) -> dict[str, object]:
-    listed = [{"offset": offset, "size": length, "digest": bytes(32)} for offset, length in pieces]
-    return {"name": name, "size": size, "pieces": listed, **more}
+    piece_fields = [{"offset": offset, "size": length, "digest": bytes(32)} for offset, length in pieces]
+    return {"name": name, "size": size, "pieces": piece_fields, **more}
 
 
 def _with_origin(**changes: str) -> Files:
     return [_file(origin={"repository": "org/name", "commit": "c" * 40, "name": "Q8/a.gguf"} | changes)]
 
 
-def _complete_file(name: str, size: int, step: int) -> dict[str, object]:
-    return _file(name, size, [(offset, min(step, size - offset)) for offset in range(0, size, step)])
+def _complete_file(name: str, size: int, piece_bytes: int) -> dict[str, object]:
+    """Describe a file of ``size`` bytes that is fully covered by pieces of `piece_bytes` bytes."""
+    return _file(name, size, [(offset, min(piece_bytes, size - offset)) for offset in range(0, size, piece_bytes)])
 
 
 def _judge(t: JoinerUnderTest, good: Files, *bad: Files) -> None:
     """Require that the guest refuses each list of ``bad`` files and accepts ``good``, for target and drafter."""
-    for model in ("target_files", "drafter_files"):
+    for files_field in ("target_files", "drafter_files"):
         task = partial(message, "TASK", number=1, target="model")
         for files in bad:
             t.link()
-            t.refuses_task(task(**{model: files}))
+            t.refuses_task(task(**{files_field: files}))
         t.link()
-        t.takes(task(**{model: good}))
+        t.takes(task(**{files_field: good}))
         same(t.sent, [], "the answers to a valid task")
 
 
@@ -63,7 +64,7 @@ def one_model(t: JoinerUnderTest) -> None:
 
 @TSK.case(3, "an origin that leads elsewhere", "REQ-TSK-1", "a host that chooses an address")
 def origins(t: JoinerUnderTest) -> None:
-    repositories = (_with_origin(repository=one) for one in ("http://a/b", "../b", "a/b/c"))
+    repositories = (_with_origin(repository=repository) for repository in ("http://a/b", "../b", "a/b/c"))
     _judge(
         t,
         _with_origin(),
@@ -84,16 +85,18 @@ def counts(t: JoinerUnderTest) -> None:
 
 @TSK.case(5, "too long a file, piece or description", "REQ-TSK-2", "a download without bound")
 def sizes(t: JoinerUnderTest) -> None:
-    long = (
+    oversized_files = (
         _file(size=2**40 + 1),
         _complete_file("a.gguf", PIECE + 1, 2 * PIECE),
         _complete_file("config.json", 2**26 + 1, PIECE),
     )
-    _judge(t, [_file(size=2**40), _complete_file("config.json", 2**26, PIECE)], *([file] for file in long))
+    _judge(t, [_file(size=2**40), _complete_file("config.json", 2**26, PIECE)], *([file] for file in oversized_files))
 
 
 @TSK.case(6, "pieces that are out of place, and a description with holes", "REQ-TSK-2", "bytes that no digest covers")
 def places(t: JoinerUnderTest) -> None:
-    bad = [(0, BLOCK)] * 2, [(BLOCK, BLOCK), (0, BLOCK)], [(2 * BLOCK, BLOCK)], [(1, BLOCK - 1)], [(0, 1)]
-    good, *others = ([_file(size=2 * BLOCK + 1, pieces=pieces)] for pieces in ([(0, BLOCK), (2 * BLOCK, 1)], *bad))
-    _judge(t, good, *others, [_file("config.json", 2 * BLOCK)])
+    bad_pieces = [(0, BLOCK)] * 2, [(BLOCK, BLOCK), (0, BLOCK)], [(2 * BLOCK, BLOCK)], [(1, BLOCK - 1)], [(0, 1)]
+    good_files, *bad_files = (
+        [_file(size=2 * BLOCK + 1, pieces=pieces)] for pieces in ([(0, BLOCK), (2 * BLOCK, 1)], *bad_pieces)
+    )
+    _judge(t, good_files, *bad_files, [_file("config.json", 2 * BLOCK)])

@@ -49,10 +49,10 @@ class _PendingAccept:
 
 
 def _secret(t: VerifierUnderTest) -> Authentication:
-    found = t.facts.authentication
-    if found is None:
+    authentication = t.facts.authentication
+    if authentication is None:
         raise Unsupported("a secret")
-    return found
+    return authentication
 
 
 def _challenge(t: VerifierUnderTest, hello: Hello, nonce: bytes) -> bytes:
@@ -65,11 +65,11 @@ def _run_until_accept(t: VerifierUnderTest, *, challenged: bool = True) -> _Pend
     if challenged:
         nonce = token_bytes(AUTH_NONCE_BYTES)
         t.wire.send(_challenge(t, hello, nonce))
-        first = hello
+        challenged_hello = hello
         hello = t.peer.await_hello()
-        while hello.serial != first.serial:  # a newer HELLO crossed the CHALLENGE, which is now void
+        while hello.serial != challenged_hello.serial:  # a newer HELLO crossed the CHALLENGE, which is now void
             t.wire.send(_challenge(t, hello, nonce))
-            first = hello
+            challenged_hello = hello
             hello = t.peer.await_hello()
         if not _secret(t).verifier_is_genuine(hello, replace(hello, auth=hello.auth[:AUTH_NONCE_BYTES]), nonce):
             raise Unmet(
@@ -78,10 +78,12 @@ def _run_until_accept(t: VerifierUnderTest, *, challenged: bool = True) -> _Pend
     return _PendingAccept(hello, nonce, t.peer.accept_for(hello), _secret(t))
 
 
-def _refused(make: Callable[[_PendingAccept], Accept], t: VerifierUnderTest, *, challenged: bool = True) -> None:
+def _refuses_forged_accept(
+    forge_accept: Callable[[_PendingAccept], Accept], t: VerifierUnderTest, *, challenged: bool = True
+) -> None:
     """Require that a forged ACCEPT opens no session, and that a genuine drafter works afterwards."""
-    asked = _run_until_accept(t, challenged=challenged)
-    t.wire.say(make(asked))
+    pending = _run_until_accept(t, challenged=challenged)
+    t.wire.say(forge_accept(pending))
     no_session(t)
     t.peer.restart()
     t.peer.connect()
@@ -98,70 +100,84 @@ def proven(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-def _other_secret(asked: _PendingAccept) -> Accept:
-    other = replace(asked.secret, secret=bytes(reversed(asked.secret.secret)) + b"!")
-    return other.sealed(asked.accept, asked.hello, asked.nonce)
+def _sealed_with_other_secret(pending: _PendingAccept) -> Accept:
+    wrong_authentication = replace(pending.secret, secret=bytes(reversed(pending.secret.secret)) + b"!")
+    return wrong_authentication.sealed(pending.accept, pending.hello, pending.nonce)
 
 
-def _other_binding(asked: _PendingAccept) -> Accept:
-    return replace(asked.secret, binding=asked.secret.binding + b"?").sealed(asked.accept, asked.hello, asked.nonce)
+def _sealed_with_other_binding(pending: _PendingAccept) -> Accept:
+    return replace(pending.secret, binding=pending.secret.binding + b"?").sealed(
+        pending.accept, pending.hello, pending.nonce
+    )
 
 
-def _other_terms(asked: _PendingAccept) -> Accept:
-    return replace(asked.sealed, max_slots=max(1, asked.accept.max_slots - 1))
+def _changed_after_sealing(pending: _PendingAccept) -> Accept:
+    return replace(pending.sealed, max_slots=max(1, pending.accept.max_slots - 1))
 
 
-_FORGED: tuple[tuple[int, str, str, str, Callable[[_PendingAccept], Accept]], ...] = (
-    (101, "ACCEPT without a proof", "REQ-AUT-4", "a drafter that need not know the secret", lambda asked: asked.accept),
-    (102, "a proof under another secret", "REQ-AUT-4", "a proof that is not compared", _other_secret),
+_FORGED_ACCEPTS: tuple[tuple[int, str, str, str, Callable[[_PendingAccept], Accept]], ...] = (
+    (
+        101,
+        "ACCEPT without a proof",
+        "REQ-AUT-4",
+        "a drafter that need not know the secret",
+        lambda pending: pending.accept,
+    ),
+    (102, "a proof under another secret", "REQ-AUT-4", "a proof that is not compared", _sealed_with_other_secret),
     (
         103,
         "a proof whose first byte is wrong",
         "REQ-AUT-4",
         "a proof that is compared in part",
-        lambda asked: asked.with_auth(flipped(asked.sealed.auth, 0)),
+        lambda pending: pending.with_auth(flipped(pending.sealed.auth, 0)),
     ),
     (
         104,
         "a proof whose last byte is wrong",
         "REQ-AUT-4",
         "a proof that is compared in part",
-        lambda asked: asked.with_auth(flipped(asked.sealed.auth, -1)),
+        lambda pending: pending.with_auth(flipped(pending.sealed.auth, -1)),
     ),
     (
         105,
         "the verifier's own proof sent back",
         "REQ-AUT-4",
         "a proof that serves both sides",
-        lambda asked: asked.with_auth(asked.hello.auth[AUTH_NONCE_BYTES:]),
+        lambda pending: pending.with_auth(pending.hello.auth[AUTH_NONCE_BYTES:]),
     ),
-    (106, "a right proof on other terms", "REQ-AUT-4", "terms that nobody proved", _other_terms),
+    (106, "a right proof on other terms", "REQ-AUT-4", "terms that nobody proved", _changed_after_sealing),
     (
         107,
         "a proof of zeros",
         "REQ-AUT-4",
         "a proof that is not compared",
-        lambda asked: asked.with_auth(bytes(AUTH_PROOF_BYTES)),
+        lambda pending: pending.with_auth(bytes(AUTH_PROOF_BYTES)),
     ),
-    (108, "a proof that is bound to another sort of link", "REQ-AUT-4", "a proof that is passed on", _other_binding),
+    (
+        108,
+        "a proof that is bound to another sort of link",
+        "REQ-AUT-4",
+        "a proof that is passed on",
+        _sealed_with_other_binding,
+    ),
 )
-for _number, _title, _anchor, _bug, _make in _FORGED:
-    AUT.add(_number, _title, _anchor, _bug, partial(_refused, _make))
+for _number, _title, _requirement, _bug, _make in _FORGED_ACCEPTS:
+    AUT.add(_number, _title, _requirement, _bug, partial(_refuses_forged_accept, _make))
 
 
 @AUT.case(
     109, "a sealed ACCEPT without a CHALLENGE", "REQ-AUT-4", bug="a proof that is bound to no nonce of the drafter's"
 )
 def unchallenged(t: VerifierUnderTest) -> None:
-    _refused(lambda asked: asked.sealed, t, challenged=False)
+    _refuses_forged_accept(lambda pending: pending.sealed, t, challenged=False)
 
 
 @AUT.case(110, "the proof of an earlier connection again", "REQ-AUT-3", bug="a recorded ACCEPT that opens the door")
 def replayed(t: VerifierUnderTest) -> None:
-    old = t.peer.connect()
+    old_accept = t.peer.connect()
     t.serves()
     t.peer.restart()
-    _refused(lambda asked: asked.with_auth(old.auth), t)
+    _refuses_forged_accept(lambda pending: pending.with_auth(old_accept.auth), t)
 
 
 @AUT.case(111, "every HELLO has a nonce of its own", "REQ-AUT-3", bug="a nonce that can be foreseen")
@@ -192,8 +208,8 @@ def twice(t: VerifierUnderTest) -> None:
 @AUT.case(113, "a CHALLENGE for an older HELLO is dropped", "REQ-HEL-10", bug="a proof for a HELLO that is void")
 def stale(t: VerifierUnderTest) -> None:
     hello = t.peer.hello or t.peer.await_hello()
-    older = replace(hello, serial=(hello.serial - 1) % 2**32)
-    t.wire.send(_challenge(t, older, token_bytes(AUTH_NONCE_BYTES)))
+    older_hello = replace(hello, serial=(hello.serial - 1) % 2**32)
+    t.wire.send(_challenge(t, older_hello, token_bytes(AUTH_NONCE_BYTES)))
     t.peer.connect()
     t.serves()
 
@@ -202,9 +218,9 @@ def stale(t: VerifierUnderTest) -> None:
 def same_hello(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
-    first = t.peer.restart()
-    asked = _run_until_accept(t)
-    if replace(asked.hello, auth=first.auth) != first:
+    first_hello = t.peer.restart()
+    pending = _run_until_accept(t)
+    if replace(pending.hello, auth=first_hello.auth) != first_hello:
         raise Unmet("the same HELLO with a proof", "another HELLO", actual_frame=t.peer.hello_frame)
     t.peer.restart()
     t.peer.connect()
@@ -213,8 +229,8 @@ def same_hello(t: VerifierUnderTest) -> None:
 
 @AUT.case(115, "REJECT AUTH_FAILED, then a drafter that accepts", "REQ-LIF-1", bug="a verifier that gives up for ever")
 def rejected(t: VerifierUnderTest) -> None:
-    asked = _run_until_accept(t)
-    t.wire.say(Reject(t.peer.epoch, asked.hello.epoch, asked.hello.serial, E.AUTH_FAILED, "", "", ""))
+    pending = _run_until_accept(t)
+    t.wire.say(Reject(t.peer.epoch, pending.hello.epoch, pending.hello.serial, E.AUTH_FAILED, "", "", ""))
     no_session(t)
     t.peer.restart()
     t.peer.connect()

@@ -25,9 +25,9 @@ CMT = CaseFamily("CMT", Role.VERIFIER)
 E = ErrorCode
 
 
-def _expect(found: VerifierRoundOutcome, *allowed: VerifierRoundOutcome) -> None:
-    if found not in allowed:
-        raise Unmet("the round " + " or ".join(one.value for one in allowed), found.value)
+def _expect(outcome: VerifierRoundOutcome, *allowed: VerifierRoundOutcome) -> None:
+    if outcome not in allowed:
+        raise Unmet("the round " + " or ".join(allowed_outcome.value for allowed_outcome in allowed), outcome.value)
 
 
 def _with_wrong_checksum(reply: HonestReply) -> list[Buffer]:
@@ -93,9 +93,11 @@ def one_of_two(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
     first, second = t.two_steps()
-    wrong = t.honest(first)
-    right = t.honest(second)
-    t.wire.send(wrong.frames[0], right.frames[0], _with_wrong_checksum(wrong)[1], right.frames[1])
+    spoiled_reply = t.honest(first)
+    valid_reply = t.honest(second)
+    t.wire.send(
+        spoiled_reply.frames[0], valid_reply.frames[0], _with_wrong_checksum(spoiled_reply)[1], valid_reply.frames[1]
+    )
     _expect(
         t.outcome(first),
         VerifierRoundOutcome.PASSED_OVER,
@@ -106,12 +108,12 @@ def one_of_two(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-def _token_rounds(row: Callable[[int], DraftedRow], t: VerifierUnderTest) -> None:
+def _token_rounds(make_row: Callable[[int], DraftedRow], t: VerifierUnderTest) -> None:
     """Run rounds whose drafts are all the same token. The harness fails a digest over other tokens."""
     t.peer.connect()
     for _ in range(8):
         item = t.await_step()
-        t.wire.send(*t.honest(item, [row(t.peer.book.parameters.compatibility.vocab_size)] * item.depth).frames)
+        t.wire.send(*t.honest(item, [make_row(t.peer.book.parameters.compatibility.vocab_size)] * item.depth).frames)
         _expect(t.outcome(item), VerifierRoundOutcome.COMMITTED, VerifierRoundOutcome.CLOSED)
 
 
@@ -148,12 +150,12 @@ def second_reply(t: VerifierUnderTest) -> None:
     t.serves()
     for _ in range(4):
         item = t.await_step()
-        first = t.honest(item)
-        t.wire.send(*first.frames, *redrawn(first, 500, t.peer.book.parameters.compatibility.vocab_size))
+        first_reply = t.honest(item)
+        t.wire.send(*first_reply.frames, *redrawn(first_reply, 500, t.peer.book.parameters.compatibility.vocab_size))
         _expect(t.outcome(item), VerifierRoundOutcome.COMMITTED, VerifierRoundOutcome.CLOSED)
 
 
-def _failed_behind(reply: HonestReply) -> Sequence[Buffer]:
+def _with_late_failure(reply: HonestReply) -> Sequence[Buffer]:
     """Return the valid reply, followed by a COMPLETION with the status DRAFT_FAILED (102)."""
     return [*reply.frames, reply.with_completion(status=102, row_count=0, reply_bytes=0, reply_checksum=bytes(8))]
 
@@ -162,8 +164,8 @@ def _failed_behind(reply: HonestReply) -> Sequence[Buffer]:
 def late_failure(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
-    mark = len(t.peer.log)
+    log_start = len(t.peer.log)
     for _ in range(3):
-        t.accepts(_failed_behind)
-    if any(isinstance(frame.message, Reset) for frame in t.peer.log[mark:]):
+        t.accepts(_with_late_failure)
+    if any(isinstance(frame.message, Reset) for frame in t.peer.log[log_start:]):
         raise Unmet("rounds of one generation", "RESET")

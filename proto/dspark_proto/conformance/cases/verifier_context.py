@@ -21,24 +21,24 @@ E = ErrorCode
 _RECONNECTS = 6
 
 
-def _refused_context(t: VerifierUnderTest) -> Key:
+def _refuse_first_context(t: VerifierUnderTest) -> Key:
     """Send an ERROR about the connection's first CONTEXT, and return the key of the slot generation that it ends.
 
     A verifier without credit may already have sent the remaining rows in a STEP, which is left unanswered.
     """
-    sent = [frame.prefix.key for frame in t.peer.log if isinstance(frame.message, Context)]
-    if not sent:
+    context_keys = [frame.prefix.key for frame in t.peer.log if isinstance(frame.message, Context)]
+    if not context_keys:
         raise Unsupported("context before the first STEP")
-    t.wire.say(ErrorMessage(E.BAD_BODY_CHECKSUM, Scope.SLOT, 0, "CONTEXT"), sent[0])
-    t.peer.drop_steps(sent[0].slot)
-    return sent[0]
+    t.wire.say(ErrorMessage(E.BAD_BODY_CHECKSUM, Scope.SLOT, 0, "CONTEXT"), context_keys[0])
+    t.peer.drop_steps(context_keys[0].slot)
+    return context_keys[0]
 
 
 @CTX.case(104, "rows of a refused CONTEXT stay counted", "REQ-CTX-6", bug="credit that a verifier gives back to itself")
 def refused_rows(t: VerifierUnderTest) -> None:
     """The harness fails rows beyond the credit, whichever slot generation they belong to."""
     t.credit.starve(8)
-    _refused_context(t)
+    _refuse_first_context(t)
     t.peer.drain_frames(QUIET_MS)
     t.peer.grants_credit = True
     t.credit.grant()
@@ -98,10 +98,10 @@ def large_totals(t: VerifierUnderTest) -> None:
 def step_taps(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.credit.await_context()
-    prompts = t.credit.rows_sent
+    prompt_rows = t.credit.rows_sent
     t.peer.restart()
     t.peer.grants_credit = False
-    t.peer.connect(context_credit_rows=prompts + 8)
+    t.peer.connect(context_credit_rows=prompt_rows + 8)
     for _ in range(8):
         t.serves()
 
@@ -136,13 +136,13 @@ def same_total(t: VerifierUnderTest) -> None:
 @CTX.case(112, "an error about a CONTEXT, before the first STEP", "REQ-ERR-4", bug="errors that only a round can have")
 def refused_early(t: VerifierUnderTest) -> None:
     t.credit.starve(2)
-    dead = _refused_context(t)
-    mark = len(t.peer.log)
+    failed_key = _refuse_first_context(t)
+    log_start = len(t.peer.log)
     t.peer.grants_credit = True
     t.credit.grant()
     t.serves()
-    keys = [frame.prefix.key for frame in t.peer.log[mark:] if isinstance(frame.message, Context)]
-    steps = [frame.message.items for frame in t.peer.log[mark:] if isinstance(frame.message, Step)]
+    keys = [frame.prefix.key for frame in t.peer.log[log_start:] if isinstance(frame.message, Context)]
+    steps = [frame.message.items for frame in t.peer.log[log_start:] if isinstance(frame.message, Step)]
     keys += [Key(item.slot, item.generation) for items in steps for item in items]
-    if any((key.slot, key.generation) == (dead.slot, dead.generation) for key in keys):
-        raise Unmet(f"nothing more of generation {dead.generation} of slot {dead.slot}", "CONTEXT or STEP")
+    if any((key.slot, key.generation) == (failed_key.slot, failed_key.generation) for key in keys):
+        raise Unmet(f"nothing more of generation {failed_key.generation} of slot {failed_key.slot}", "CONTEXT or STEP")

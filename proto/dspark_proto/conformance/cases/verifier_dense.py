@@ -6,7 +6,7 @@ Each case corrupts (*spoils*) one thing in it. A verifier that never asks for de
 
 Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the drafter through
 `t`, which fails the case on any invalid frame. `t.serves` requires that a valid round of drafts is committed.
-`t.refuses` requires that the spoiled round is not.
+`t.refuses` requires that the spoiled round is not committed.
 """
 
 from collections.abc import Callable, Sequence
@@ -28,21 +28,21 @@ from ..verdicts import TimedOut, Unsupported
 from .verifier_reply import split
 
 ROW = CaseFamily("ROW", Role.VERIFIER)
-_NOT_USED = "sessions of dense rows"
+_DENSE_FEATURE = "sessions of dense rows"
 _Edit = Callable[[EditableReply, int, int], None]
 """Edits a reply, given the index of a row and that row's drafted token."""
 
 
-def _dense(t: VerifierUnderTest) -> None:
+def _connect_dense(t: VerifierUnderTest) -> None:
     """Connect, and make the case wait only for rounds of dense sessions."""
     accept = t.peer.connect(dense_rows=True)
     if not accept.capabilities & Capability.DENSE_ROWS.mask:
-        raise Unsupported(_NOT_USED)
+        raise Unsupported(_DENSE_FEATURE)
     t.suits = partial(_asks_dense, t)
     try:
         t.answer(t.await_step())
     except TimedOut:
-        raise Unsupported(_NOT_USED) from None
+        raise Unsupported(_DENSE_FEATURE) from None
 
 
 def _asks_dense(t: VerifierUnderTest, item: StepItem) -> bool:
@@ -50,7 +50,7 @@ def _asks_dense(t: VerifierUnderTest, item: StepItem) -> bool:
 
 
 def _accepted(spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
-    _dense(t)
+    _connect_dense(t)
     t.accepts(spoil)
     t.serves()
 
@@ -58,14 +58,14 @@ def _accepted(spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnder
 def _refused(
     spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest, *, may_leave: bool = False
 ) -> None:
-    _dense(t)
+    _connect_dense(t)
     t.serves()
     t.refuses(spoil, may_leave=may_leave)
 
 
 @ROW.case(400, "dense rows are committed", "REQ-ROW-2", bug="a verifier that never uses what it asked for")
 def right(t: VerifierUnderTest) -> None:
-    _dense(t)
+    _connect_dense(t)
     for _ in range(6):
         t.serves()
 
@@ -111,36 +111,38 @@ ROW.add(
 def _reencoded(reply: HonestReply, width: int, ids: bool = False, support: int = 0) -> Sequence[Buffer]:
     """Re-encode a reply with another row width, with a body of ids, or labelled sparse. Checksums stay valid."""
     depth = reply.row.depth
-    old = reply.row.bodies[-1].entries
-    kind = reply.row.bodies[0].checksum_kind
+    old_width = reply.row.bodies[-1].entries
+    checksum_kind = reply.row.bodies[0].checksum_kind
     q = reply.bodies[-1]
-    rows = [q[row * old * 4 : (row + 1) * old * 4] for row in range(depth)]
+    rows = [q[row * old_width * 4 : (row + 1) * old_width * 4] for row in range(depth)]
     values = b"".join(row[: width * 4].ljust(width * 4, b"\0") for row in rows)
     parts = [reply.bodies[0], *([bytes(len(values))] if ids else []), values]
-    bodies = [
-        describe(BodyKind.RECORDS, Dtype.BYTES, depth, 16, parts[0], kind),
-        *([describe(BodyKind.IDS, Dtype.INT32, depth, width, parts[1], kind)] if ids else []),
-        describe(BodyKind.Q, Dtype.FP32, depth, width, values, kind),
+    descriptors = [
+        describe(BodyKind.RECORDS, Dtype.BYTES, depth, 16, parts[0], checksum_kind),
+        *([describe(BodyKind.IDS, Dtype.INT32, depth, width, parts[1], checksum_kind)] if ids else []),
+        describe(BodyKind.Q, Dtype.FP32, depth, width, values, checksum_kind),
     ]
     representation = Representation.SPARSE if support else Representation.DENSE
-    row = replace(reply.row, support=support, representation=representation, bodies=tuple(bodies))
+    row = replace(reply.row, support=support, representation=representation, bodies=tuple(descriptors))
     whole = b"".join(parts)
-    done = reply.with_completion(reply_bytes=len(whole), reply_checksum=body_checksum(kind, whole))
-    return [encode_frame(row, reply.key, parts), done]
+    completion = reply.with_completion(reply_bytes=len(whole), reply_checksum=body_checksum(checksum_kind, whole))
+    return [encode_frame(row, reply.key, parts), completion]
 
 
-def _width(change: int, reply: HonestReply) -> Sequence[Buffer]:
+def _with_width_changed(change: int, reply: HonestReply) -> Sequence[Buffer]:
     return _reencoded(reply, reply.row.bodies[-1].entries + change)
 
 
 _SHAPES: tuple[tuple[int, str, str, Callable[[HonestReply], Sequence[Buffer]]], ...] = (
-    (406, "dense rows that are one value short", "REQ-BOD-1", partial(_width, -1)),
-    (407, "dense rows of one value too many", "REQ-BOD-1", partial(_width, 1)),
+    (406, "dense rows that are one value short", "REQ-BOD-1", partial(_with_width_changed, -1)),
+    (407, "dense rows of one value too many", "REQ-BOD-1", partial(_with_width_changed, 1)),
     (408, "a body of ids beside dense rows", "REQ-BOD-1", partial(lambda reply: _reencoded(reply, 1000, ids=True))),
     (409, "sparse rows for a session of dense ones", "REQ-ROW-2", lambda reply: _reencoded(reply, 32, True, 32)),
 )
-for _number, _title, _anchor, _make in _SHAPES:
-    ROW.add(_number, _title, _anchor, "sizes taken from the reply instead of the session", partial(_refused, _make))
+for _number, _title, _requirement, _make in _SHAPES:
+    ROW.add(
+        _number, _title, _requirement, "sizes taken from the reply instead of the session", partial(_refused, _make)
+    )
 
 
 def _spoiled(edit: _Edit, seal: bool, reply: HonestReply) -> Sequence[Buffer]:
@@ -153,22 +155,23 @@ def _spoiled(edit: _Edit, seal: bool, reply: HonestReply) -> Sequence[Buffer]:
     return rewritten(reply, block)
 
 
-def _shift(amount: float) -> _Edit:
+def _add_to_count(amount: float) -> _Edit:
     return lambda block, row, token: block.set_count(row, token, block.count(row, token) + amount)
 
 
-def _halved(block: EditableReply, row: int, token: int) -> None:
+def _move_half_a_count(block: EditableReply, row: int, token: int) -> None:
+    """Move half a count from the drafted token to token 999, so that the total is right but two counts are not."""
     block.set_count(row, token, block.count(row, token) - 0.5)
     block.set_count(row, 999, 0.5)
 
 
-def _emptied(block: EditableReply, row: int, token: int) -> None:
+def _zero_drafted_token(block: EditableReply, row: int, token: int) -> None:
     """Move all probability from the drafted token to another token."""
     block.set_word(row, token, 0)
     block.set_count(row, token - 1, TOTAL)
 
 
-_RECORDS: tuple[tuple[int, str, str, bool, _Edit], ...] = (
+_RECORD_EDITS: tuple[tuple[int, str, str, bool, _Edit], ...] = (
     (420, "entries of a dense row that are its used ones", "REQ-ROW-4", True, lambda b, row, token: b.entries(row, 2)),
     (
         421,
@@ -188,24 +191,24 @@ _RECORDS: tuple[tuple[int, str, str, bool, _Edit], ...] = (
     ),
 )
 """Edits of a row's record, as (number, title, requirement, whether to recompute the CRC, edit)."""
-for _number, _title, _anchor, _seal, _edit in _RECORDS:
+for _number, _title, _requirement, _seal, _edit in _RECORD_EDITS:
     ROW.add(
         _number,
         f"dense rows: {_title}",
-        _anchor,
+        _requirement,
         "trusting a row for its frame's checksum",
         partial(_refused, partial(_spoiled, _edit, _seal)),
     )
 
-_VALUES: tuple[tuple[int, str, _Edit], ...] = (
-    (430, "a total that is short by one count", _shift(-1)),
-    (431, "a total that is one count too high", _shift(1)),
+_VALUE_EDITS: tuple[tuple[int, str, _Edit], ...] = (
+    (430, "a total that is short by one count", _add_to_count(-1)),
+    (431, "a total that is one count too high", _add_to_count(1)),
     (432, "-0.0 for a token without mass", lambda b, row, token: b.set_word(row, 999, 1 << 31)),
     (433, "not a number", lambda b, row, token: b.set_word(row, 999, 0x7FC00000)),
-    (434, "a drafted token without mass", _emptied),
-    (435, "half a count", _halved),
+    (434, "a drafted token without mass", _zero_drafted_token),
+    (435, "half a count", _move_half_a_count),
 )
-for _number, _title, _edit in _VALUES:
+for _number, _title, _edit in _VALUE_EDITS:
     ROW.add(
         _number,
         f"dense rows: {_title}",
@@ -215,7 +218,7 @@ for _number, _title, _edit in _VALUES:
     )
 
 
-def _sparse_size(reply: HonestReply) -> Sequence[Buffer]:
+def _with_sparse_reply_bytes(reply: HonestReply) -> Sequence[Buffer]:
     return [reply.frames[0], reply.with_completion(reply_bytes=ReplyLayout(reply.row.depth, 32).total_bytes)]
 
 
@@ -224,7 +227,7 @@ ROW.add(
     "reply bytes of sparse rows behind dense ones",
     "REQ-CMP-1",
     "two sources for one size",
-    partial(_refused, _sparse_size),
+    partial(_refused, _with_sparse_reply_bytes),
 )
 
 
@@ -248,10 +251,10 @@ def _as_dense(reply: HonestReply) -> Sequence[Buffer]:
 
 
 def _describe(reply: HonestReply, parts: Sequence[bytes]) -> tuple[BodyDescriptor, ...]:
-    kind = reply.row.bodies[0].checksum_kind
+    checksum_kind = reply.row.bodies[0].checksum_kind
     depth = reply.row.depth
-    records = describe(BodyKind.RECORDS, Dtype.BYTES, depth, 16, parts[0], kind)
-    return records, describe(BodyKind.Q, Dtype.FP32, depth, len(parts[1]) // depth // 4, parts[1], kind)
+    records = describe(BodyKind.RECORDS, Dtype.BYTES, depth, 16, parts[0], checksum_kind)
+    return records, describe(BodyKind.Q, Dtype.FP32, depth, len(parts[1]) // depth // 4, parts[1], checksum_kind)
 
 
 @ROW.case(

@@ -29,12 +29,13 @@ HEL = CaseFamily("HEL", Role.VERIFIER)
 VER = CaseFamily("VER", Role.VERIFIER)
 E = ErrorCode
 PATIENCE_MS = 15_000
+"""How long the harness waits for a verifier to repeat an unanswered HELLO."""
 
 
 @HEL.case(100, "HELLO is right", "REQ-HEL-1", bug="a hash or size that does not follow from the fields")
 def right_hello(t: VerifierUnderTest) -> None:
     hello = t.peer.hello or t.peer.await_hello()
-    wanted = hello_message(t.peer.parameters(hello), hello.serial)
+    expected_hello = hello_message(t.peer.parameters(hello), hello.serial)
     if sha256(hello.compat).digest() != hello.compat_hash:
         raise Unmet("the SHA-256 of compat", hello.compat_hash.hex(), actual_frame=t.peer.hello_frame)
     if compatibility_of(hello).encoded() != hello.compat:
@@ -47,7 +48,7 @@ def right_hello(t: VerifierUnderTest) -> None:
         raise Unmet(
             "version 2.0 to 2.2, no auth, no unknown capabilities", f"{hello.wire_versions}, {hello.capabilities:x}"
         )
-    if not hello.checksums & 0b01 and wanted.checksums & 0b01:
+    if not hello.checksums & 0b01 and expected_hello.checksums & 0b01:
         raise Unmet("the mandatory CRC32C among the checksums", bin(hello.checksums))
     if len({version >> 8 for version in hello.wire_versions}) > 1:
         t.tolerate("HELLO lists versions of more than one major (REQ-HEL-15)")
@@ -99,11 +100,11 @@ def no_session(t: VerifierUnderTest) -> None:
         raw = t.link.receive(50)
         if raw is None:
             continue
-        kind = decode_frame(raw).message.TYPE
-        if kind is MessageType.HELLO:
+        message_type = decode_frame(raw).message.TYPE
+        if message_type is MessageType.HELLO:
             break
-        if kind not in (MessageType.ERROR, MessageType.PING):
-            raise Unmet("no session", kind.name, actual_frame=raw)
+        if message_type not in (MessageType.ERROR, MessageType.PING):
+            raise Unmet("no session", message_type.name, actual_frame=raw)
 
 
 def bad_accept(change: Callable[[Accept, Hello], dict[str, Any]], t: VerifierUnderTest) -> None:
@@ -119,7 +120,7 @@ def bad_accept(change: Callable[[Accept, Hello], dict[str, Any]], t: VerifierUnd
 
 for _number, _capacity in enumerate(CAPACITIES, 110):
 
-    def _above(accept: Accept, hello: Hello, name: str = _capacity.name) -> dict[str, Any]:
+    def _exceed_offer(accept: Accept, hello: Hello, name: str = _capacity.name) -> dict[str, Any]:
         return {name: getattr(hello, name) + 1}
 
     HEL.add(
@@ -127,7 +128,7 @@ for _number, _capacity in enumerate(CAPACITIES, 110):
         f"ACCEPT with {_capacity.name} above the offer",
         "REQ-HEL-6",
         "terms that only one side agreed to",
-        partial(bad_accept, _above),
+        partial(bad_accept, _exceed_offer),
     )
 HEL.add(
     120,
@@ -174,7 +175,7 @@ def _connects_at_once(hello: Hello, t: VerifierUnderTest) -> None:
         raise Unmet("no other HELLO", "another HELLO", actual_frame=t.peer.hello_frame)
 
 
-def _stale_accept(change: Callable[[Accept], dict[str, Any]], t: VerifierUnderTest) -> None:
+def _drops_stale_accept(change: Callable[[Accept], dict[str, Any]], t: VerifierUnderTest) -> None:
     """Require that an ACCEPT for another HELLO is dropped, and that the right ACCEPT still works."""
     hello = t.peer.hello or t.peer.await_hello()
     accept = t.peer.accept_for(hello)
@@ -187,14 +188,16 @@ HEL.add(
     "ACCEPT of an older HELLO",
     "REQ-HEL-10",
     "an answer that is taken for another one's",
-    partial(_stale_accept, lambda accept: {"serial": (accept.serial - 1) % 2**32, "epoch": accept.epoch ^ 1}),
+    partial(_drops_stale_accept, lambda accept: {"serial": (accept.serial - 1) % 2**32, "epoch": accept.epoch ^ 1}),
 )
 HEL.add(
     131,
     "ACCEPT for another process",
     "REQ-HEL-10",
     "an answer that is taken for another one's",
-    partial(_stale_accept, lambda accept: {"verifier_epoch": accept.verifier_epoch ^ 1, "epoch": accept.epoch ^ 1}),
+    partial(
+        _drops_stale_accept, lambda accept: {"verifier_epoch": accept.verifier_epoch ^ 1, "epoch": accept.epoch ^ 1}
+    ),
 )
 
 
@@ -252,10 +255,10 @@ def restarted(t: VerifierUnderTest) -> None:
 
 @HEL.case(137, "no answer for 10 s", "REQ-HEL-12", bug="waiting for ever", level=Level.SHOULD, tags=("slow",))
 def no_answer(t: VerifierUnderTest) -> None:
-    first = t.peer.hello or t.peer.await_hello()
-    again = t.peer.await_hello(PATIENCE_MS)
-    if again.serial == first.serial:
-        raise Unmet("a new serial", str(again.serial))
+    first_hello = t.peer.hello or t.peer.await_hello()
+    second_hello = t.peer.await_hello(PATIENCE_MS)
+    if second_hello.serial == first_hello.serial:
+        raise Unmet("a new serial", str(second_hello.serial))
     t.peer.connect()
     t.serves()
 

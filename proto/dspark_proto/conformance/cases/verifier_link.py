@@ -50,20 +50,24 @@ def one_round(t: VerifierUnderTest) -> None:
     item = t.await_step()
     t.honest(item)
     t.peer.watch(t.peer.step_ms * 2 // 3)
-    again = [one for one in t.peer.waiting() if (one.slot, one.generation) == (item.slot, item.generation)]
-    if again:
-        raise Unmet("no other round of the slot", f"round {again[0].round} beside {item.round}")
+    same_slot_items = [
+        other_item
+        for other_item in t.peer.waiting()
+        if (other_item.slot, other_item.generation) == (item.slot, item.generation)
+    ]
+    if same_slot_items:
+        raise Unmet("no other round of the slot", f"round {same_slot_items[0].round} beside {item.round}")
 
 
 @STP.case(102, "every session has its own slot", "REQ-OPN-2", bug="two sessions in one slot")
 def own_slots(t: VerifierUnderTest) -> None:
     t.peer.connect()
-    seen: dict[int, int] = {}
+    slot_by_session: dict[int, int] = {}
     for _ in range(24):
         item = t.await_step()
-        owner = seen.setdefault(item.session, item.slot)
-        if owner != item.slot:
-            raise Unmet(f"session {item.session} in slot {owner}", f"slot {item.slot}")
+        first_slot = slot_by_session.setdefault(item.session, item.slot)
+        if first_slot != item.slot:
+            raise Unmet(f"session {item.session} in slot {first_slot}", f"slot {item.slot}")
         t.answer(item)
 
 
@@ -117,10 +121,10 @@ def reseeded(t: VerifierUnderTest) -> None:
     item = t.await_step()
     t.honest(item)
     t.lost(item)
-    following = t.await_step(item.slot)
-    if following.tap_first + following.tap_rows != following.anchor_position or following.generation == item.generation:
-        raise Unmet("all positions before the anchor in a new generation", f"from {following.tap_first}")
-    t.answer(following)
+    next_item = t.await_step(item.slot)
+    if next_item.tap_first + next_item.tap_rows != next_item.anchor_position or next_item.generation == item.generation:
+        raise Unmet("all positions before the anchor in a new generation", f"from {next_item.tap_first}")
+    t.answer(next_item)
     t.serves()
 
 
@@ -158,7 +162,7 @@ def numbers(t: VerifierUnderTest) -> None:
         previous = t.answer(item)
 
 
-def _ignored(extra: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
+def _drops_extra_frames(extra: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
     """Send the frames of ``extra``, which must be dropped, and require that the valid reply after them is used."""
     t.peer.connect()
     t.serves()
@@ -169,14 +173,14 @@ def _ignored(extra: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderT
 def _rekeyed(reply: HonestReply, generation: int = 0, round_: int = 0, slot: int = 0) -> list[bytes]:
     """Encode an invalid copy of a reply, with these offsets added to its generation, round and slot."""
     key = reply.key
-    other = Key(key.slot + slot, max(0, key.generation + generation), max(0, key.round + round_))
+    other_key = Key(key.slot + slot, max(0, key.generation + generation), max(0, key.round + round_))
     return [
-        bytes(encode_frame(reply.row, other, reply.bodies)),
-        bytes(encode_frame(replace(reply.completion, reply_checksum=bytes(8)), other)),
+        bytes(encode_frame(reply.row, other_key, reply.bodies)),
+        bytes(encode_frame(replace(reply.completion, reply_checksum=bytes(8)), other_key)),
     ]
 
 
-_KEYS: tuple[tuple[int, str, Callable[[HonestReply], Sequence[Buffer]]], ...] = (
+_WRONG_KEY_REPLIES: tuple[tuple[int, str, Callable[[HonestReply], Sequence[Buffer]]], ...] = (
     (100, "an older generation", lambda reply: _rekeyed(reply, generation=-1)),
     (101, "a newer generation", lambda reply: _rekeyed(reply, generation=1)),
     (102, "an older round", lambda reply: _rekeyed(reply, round_=-1)),
@@ -191,24 +195,24 @@ _KEYS: tuple[tuple[int, str, Callable[[HonestReply], Sequence[Buffer]]], ...] = 
         ],
     ),
 )
-for _number, _title, _extra in _KEYS:
+for _number, _title, _extra in _WRONG_KEY_REPLIES:
     GEN.add(
         _number,
         f"a reply to {_title}",
         "REQ-PFX-9" if _number > 103 else "REQ-GEN-2",
         "a reply to another STEP that is used",
-        partial(_ignored, _extra),
+        partial(_drops_extra_frames, _extra),
     )
 
 
 @GEN.case(106, "the reply of the round before, again", "REQ-GEN-2", bug="a late duplicate that is used")
 def replayed(t: VerifierUnderTest) -> None:
     t.peer.connect()
-    old: list[bytes] = []
+    previous_frames: list[bytes] = []
 
     def spoil(reply: HonestReply) -> Sequence[Buffer]:
-        frames = [*old, *reply.frames]
-        old[:] = reply.frames
+        frames = [*previous_frames, *reply.frames]
+        previous_frames[:] = reply.frames
         return frames
 
     for _ in range(6):
@@ -217,18 +221,18 @@ def replayed(t: VerifierUnderTest) -> None:
 
 @GEN.case(107, "generations only grow, across reconnects too", "REQ-GEN-1", bug="keys that come back after a reconnect")
 def growing(t: VerifierUnderTest) -> None:
-    highest: dict[int, int] = {}
+    highest_generations: dict[int, int] = {}
     for _ in range(3):
         t.peer.connect()
         t.serves()
-        opened: dict[int, int] = {}
+        open_generations: dict[int, int] = {}
         for frame in t.peer.log:
             if isinstance(frame.message, Open):
-                opened[frame.prefix.slot] = frame.prefix.generation
-        for slot, generation in opened.items():
-            if generation <= highest.get(slot, 0):
-                raise Unmet(f"a generation above {highest[slot]} in slot {slot}", str(generation))
-            highest[slot] = generation
+                open_generations[frame.prefix.slot] = frame.prefix.generation
+        for slot, generation in open_generations.items():
+            if generation <= highest_generations.get(slot, 0):
+                raise Unmet(f"a generation above {highest_generations[slot]} in slot {slot}", str(generation))
+            highest_generations[slot] = generation
         t.peer.restart()
     t.peer.connect()
     t.serves()
@@ -237,16 +241,16 @@ def growing(t: VerifierUnderTest) -> None:
 @GEN.case(108, "replies of an older process are dropped", "REQ-EPO-1", bug="a reply that outlives a restart")
 def older_process(t: VerifierUnderTest) -> None:
     t.peer.connect()
-    kept: list[HonestReply] = []
+    old_replies: list[HonestReply] = []
     item = t.await_step()
-    kept.append(t.honest(item))
+    old_replies.append(t.honest(item))
     t.peer.restart()
     t.peer.epoch ^= 0xF0
     t.peer.connect()
-    t.accepts(lambda reply: [*kept[0].frames, *reply.frames])
+    t.accepts(lambda reply: [*old_replies[0].frames, *reply.frames])
 
 
-def _error(scope: Scope, outcome: VerifierRoundOutcome, t: VerifierUnderTest) -> None:
+def _obeys_error_scope(scope: Scope, outcome: VerifierRoundOutcome, t: VerifierUnderTest) -> None:
     """Require that an ERROR about the current round ends just what its scope says."""
     t.peer.connect()
     t.serves()
@@ -256,14 +260,14 @@ def _error(scope: Scope, outcome: VerifierRoundOutcome, t: VerifierUnderTest) ->
     t.wire.send(
         encode_frame(message, reply.key), *([] if outcome is not VerifierRoundOutcome.COMMITTED else reply.frames)
     )
-    found = t.outcome(item)
+    actual_outcome = t.outcome(item)
     allowed = (
         {outcome}
         if outcome is VerifierRoundOutcome.COMMITTED
         else {outcome, VerifierRoundOutcome.NEW_GENERATION, VerifierRoundOutcome.CLOSED}
     )
-    if found not in allowed:
-        raise Unmet(outcome.value, found.value)
+    if actual_outcome not in allowed:
+        raise Unmet(outcome.value, actual_outcome.value)
     t.serves()
 
 
@@ -278,7 +282,7 @@ for _number, _scope, _outcome in (
         f"ERROR of scope {_scope.name}",
         "REQ-ERR-4",
         "an error that ends too much, or too little",
-        partial(_error, _scope, _outcome),
+        partial(_obeys_error_scope, _scope, _outcome),
     )
 
 
@@ -288,7 +292,7 @@ def stale_error(t: VerifierUnderTest) -> None:
         message = ErrorMessage(E.CONTEXT_GAP, Scope.SLOT, reply.item.session, "test")
         return [encode_frame(message, Key(reply.key.slot, reply.key.generation + n, reply.key.round)) for n in (-1, 1)]
 
-    _ignored(extra, t)
+    _drops_extra_frames(extra, t)
 
 
 @GEN.case(115, "ERROR of scope CONNECTION ends every slot", "REQ-ERR-4", bug="sessions on a connection that is gone")
@@ -307,12 +311,12 @@ def idle_error(t: VerifierUnderTest) -> None:
     t.peer.connect()
     item = t.await_step()
     reply = t.honest(item)
-    before = len([frame for frame in t.peer.log if isinstance(frame.message, Reset)])
+    earlier_resets = len([frame for frame in t.peer.log if isinstance(frame.message, Reset)])
     message = ErrorMessage(E.BAD_BODY_CHECKSUM, Scope.SLOT, item.session, "CONTEXT")
     t.wire.send(encode_frame(message, Key(item.slot, item.generation, 0)), *reply.frames)
     outcome = t.lost(item)
     resets = len([frame for frame in t.peer.log if isinstance(frame.message, Reset)])
-    if outcome is not VerifierRoundOutcome.CLOSED and resets == before:
+    if outcome is not VerifierRoundOutcome.CLOSED and resets == earlier_resets:
         raise Unmet("RESET or CLOSE", outcome.value)
     t.serves()
 
@@ -347,7 +351,7 @@ def late(t: VerifierUnderTest) -> None:
     item = t.await_step()
     reply = t.honest(item)
     t.lost(item)
-    t.accepts(lambda right: [*reply.frames, *right.frames])
+    t.accepts(lambda next_reply: [*reply.frames, *next_reply.frames])
     t.wire.send(*reply.frames)
     t.serves()
 
@@ -358,10 +362,10 @@ def bumped(t: VerifierUnderTest) -> None:
     item = t.await_step()
     t.honest(item)
     t.lost(item)
-    following = t.await_step(item.slot)
-    if following.generation <= item.generation:
-        raise Unmet(f"a generation above {item.generation}", str(following.generation))
-    t.answer(following)
+    next_item = t.await_step(item.slot)
+    if next_item.generation <= item.generation:
+        raise Unmet(f"a generation above {item.generation}", str(next_item.generation))
+    t.answer(next_item)
     t.serves()
 
 
@@ -393,7 +397,7 @@ def heartbeat(t: VerifierUnderTest) -> None:
     raise Unmet("3 PINGs", f"{pings}")
 
 
-def _exhausts(spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
+def _releases_reply_buffers(spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
     """Lose far more rounds than there are reply buffers, so that a leaked buffer stalls the verifier."""
     t.peer.connect(max_in_flight=2)
     for _ in range(10):
@@ -403,7 +407,7 @@ def _exhausts(spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnder
     t.serves()
 
 
-_LOST: tuple[tuple[int, str, str, Callable[[HonestReply], Sequence[Buffer]]], ...] = (
+_ROUND_ENDINGS: tuple[tuple[int, str, str, Callable[[HonestReply], Sequence[Buffer]]], ...] = (
     (
         100,
         "refused completions",
@@ -421,17 +425,17 @@ _LOST: tuple[tuple[int, str, str, Callable[[HonestReply], Sequence[Buffer]]], ..
         lambda reply: [encode_frame(ErrorMessage(E.CONTEXT_GAP, Scope.SLOT, 0, "x"), reply.key)],
     ),
 )
-_GENERATIONS_LOST = {102, 103, 105}
+_SLOT_FAILING_CASES = {102, 103, 105}
 """The cases that fail a slot ten times in a row. They are slow on a real clock, since a verifier may back off."""
 
-for _number, _title, _anchor, _spoil in _LOST:
+for _number, _title, _requirement, _spoil in _ROUND_ENDINGS:
     BUF.add(
         _number,
         f"staging comes back after {_title}",
-        _anchor,
+        _requirement,
         "a block that is never released",
-        partial(_exhausts, _spoil),
-        tags=("losses",) if _number in _GENERATIONS_LOST else (),
+        partial(_releases_reply_buffers, _spoil),
+        tags=("losses",) if _number in _SLOT_FAILING_CASES else (),
     )
 
 
@@ -444,10 +448,10 @@ for _number, _title, _anchor, _spoil in _LOST:
 def poison(t: VerifierUnderTest) -> None:
     t.peer.connect(max_in_flight=2)
     item = t.await_step()
-    old = t.honest(item, t.rows_for(item, 60))
+    late_reply = t.honest(item, t.rows_for(item, 60))
     t.lost(item)
     for _ in range(6):
-        t.accepts(lambda reply: [reply.frames[0], *old.frames, reply.frames[1]])
+        t.accepts(lambda reply: [reply.frames[0], *late_reply.frames, reply.frames[1]])
 
 
 @BUF.case(107, "a restart gives every block back", "REQ-STG-1", bug="blocks of a connection that is gone")
@@ -499,9 +503,9 @@ def drain(t: VerifierUnderTest) -> None:
     t.serves()
     t.wire.say(Drain(t.peer.epoch, 5000))
     t.peer.drain_frames(0)
-    mark = len(t.peer.log)
+    log_start = len(t.peer.log)
     _rounds(60, t)
-    if any(isinstance(frame.message, Open) for frame in t.peer.log[mark:]):
+    if any(isinstance(frame.message, Open) for frame in t.peer.log[log_start:]):
         raise Unmet("no OPEN after DRAIN", "OPEN")
 
 
@@ -511,9 +515,9 @@ def foreign_drain(t: VerifierUnderTest) -> None:
     t.serves()
     t.wire.say(Drain(t.peer.epoch ^ 1, 5000))
     t.peer.drain_frames(0)
-    mark = len(t.peer.log)
+    log_start = len(t.peer.log)
     _rounds(60, t)
-    t.peer.log = t.peer.log[mark:]
+    t.peer.log = t.peer.log[log_start:]
     if not any(isinstance(frame.message, Open) for frame in t.peer.log):
         raise Unsupported("a new session within 60 rounds")
 
@@ -522,11 +526,11 @@ def foreign_drain(t: VerifierUnderTest) -> None:
 def no_error_back(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
-    mark = len(t.peer.log)
+    log_start = len(t.peer.log)
     t.wire.send(raw_frame(MessageType.ERROR, b"\xc1", Key(0, 1, 1)), raw_frame(MessageType.ERROR, b"\x90"))
     t.wire.say(ErrorMessage(E.BAD_FIELD, Scope.FRAME, 0, "x"))
     t.serves()
-    if any(isinstance(frame.message, ErrorMessage) for frame in t.peer.log[mark:]):
+    if any(isinstance(frame.message, ErrorMessage) for frame in t.peer.log[log_start:]):
         raise Unmet("no ERROR", "ERROR")
 
 
@@ -546,7 +550,7 @@ def unasked(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-def _junk(make: Callable[[], bytes], t: VerifierUnderTest) -> None:
+def _drops_junk(make: Callable[[], bytes], t: VerifierUnderTest) -> None:
     """Require that junk in the middle of a reply is dropped, and that the reply is used."""
     t.peer.connect()
     t.serves()
@@ -576,13 +580,13 @@ _JUNK: tuple[tuple[int, str, str, Callable[[], bytes]], ...] = (
     (214, "a megabyte of junk", "REQ-ERR-5", lambda: b"J" * 2**20),
     (215, "ACCEPT on a live connection", "REQ-LIF-1", lambda: raw_frame(MessageType.ACCEPT, b"\x90")),
 )
-for _number, _title, _anchor, _make in _JUNK:
+for _number, _title, _requirement, _make in _JUNK:
     PFX.add(
         _number,
         f"{_title}, between ROW and COMPLETION",
-        _anchor,
+        _requirement,
         "a bad frame that takes a good reply along",
-        partial(_junk, _make),
+        partial(_drops_junk, _make),
     )
 
 
@@ -594,7 +598,7 @@ def minor(t: VerifierUnderTest) -> None:
 
 @VER.case(103, "a newer message type is dropped", "REQ-VER-1", bug="an unknown type that ends the connection")
 def newer_type(t: VerifierUnderTest) -> None:
-    _junk(lambda: patched(_a_ping(), "type", NEWER_TYPE), t)
+    _drops_junk(lambda: patched(_a_ping(), "type", NEWER_TYPE), t)
 
 
 @TRN.case(100, "a reply frame by frame", "REQ-TRN-1", bug="two frames that must come together")
@@ -626,15 +630,15 @@ def out_of_order(t: VerifierUnderTest) -> None:
     t.peer.connect()
     first = t.await_step()
     t.peer.drain_frames(20)
-    others = [item for item in t.peer.waiting() if item.slot != first.slot]
-    if not others:
+    other_slot_items = [item for item in t.peer.waiting() if item.slot != first.slot]
+    if not other_slot_items:
         t.answer(first)
         t.serves()
         return
-    second = t.await_step(others[0].slot)
-    one = t.honest(first)
-    two = t.honest(second)
-    t.wire.send(one.frames[0], two.frames[0], two.frames[1], one.frames[1])
+    second = t.await_step(other_slot_items[0].slot)
+    first_reply = t.honest(first)
+    second_reply = t.honest(second)
+    t.wire.send(first_reply.frames[0], second_reply.frames[0], second_reply.frames[1], first_reply.frames[1])
     for item in (first, second):
         if t.outcome(item) is not VerifierRoundOutcome.COMMITTED:
             raise Unmet("both rounds committed", t.outcome(item).value)

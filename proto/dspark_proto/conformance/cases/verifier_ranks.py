@@ -20,7 +20,7 @@ TPR = CaseFamily("TPR", Role.VERIFIER)
 _ROUNDS = 24
 
 
-def _served(t: VerifierUnderTest) -> list[StepItem]:
+def _run_rounds(t: VerifierUnderTest) -> list[StepItem]:
     """Run enough rounds for some sessions to end, and return all STEP items of the connection."""
     t.peer.connect()
     for _ in range(_ROUNDS):
@@ -29,42 +29,42 @@ def _served(t: VerifierUnderTest) -> list[StepItem]:
     return [item for step in steps for item in step.items]
 
 
-def _require_once(what: str, counted: Counter[Key]) -> None:
-    several = [key for key, times in counted.items() if times > 1]
-    if several:
-        raise Unmet(f"one {what} for each round", f"{counted[several[0]]} for {several[0]}")
+def _require_once(what: str, counts: Counter[Key]) -> None:
+    repeated_keys = [key for key, times in counts.items() if times > 1]
+    if repeated_keys:
+        raise Unmet(f"one {what} for each round", f"{counts[repeated_keys[0]]} for {repeated_keys[0]}")
 
 
 @TPR.case(100, "one rank speaks for all", "REQ-ROL-2", bug="a HELLO, or a connection, of each rank")
 def one_voice(t: VerifierUnderTest) -> None:
-    known = t.wire.peers()
-    _served(t)
-    if t.peer.left or t.wire.peers() > known:
-        raise Unmet("one HELLO on one connection", f"{t.wire.peers() - known} more connections")
+    initial_peers = t.wire.peers()
+    _run_rounds(t)
+    if t.peer.left or t.wire.peers() > initial_peers:
+        raise Unmet("one HELLO on one connection", f"{t.wire.peers() - initial_peers} more connections")
 
 
 @TPR.case(101, "a round is asked for once", "REQ-ROL-2", bug="ranks that choose depth or anchor for themselves")
 def one_item(t: VerifierUnderTest) -> None:
     """An identical item is a retry, which is allowed, so it counts only once."""
     _require_once(
-        "STEP item", Counter(Key(item.slot, item.generation, item.round) for item in dict.fromkeys(_served(t)))
+        "STEP item", Counter(Key(item.slot, item.generation, item.round) for item in dict.fromkeys(_run_rounds(t)))
     )
 
 
 @TPR.case(102, "a round is committed once", "REQ-ROL-2", bug="ranks that each report what they committed")
 def one_commit(t: VerifierUnderTest) -> None:
-    _served(t)
-    last: dict[tuple[int, int], int] = {}
+    _run_rounds(t)
+    last_rounds: dict[tuple[int, int], int] = {}
     commits: Counter[Key] = Counter()
     for frame in t.peer.log:
         message = frame.message
         if isinstance(message, Commit):
             commits[frame.prefix.key] += 1
         for item in message.items if isinstance(message, Step) else ():
-            slot = item.slot, item.generation
+            slot_and_generation = item.slot, item.generation
             if item.accepted_count != NO_COMMIT:
-                commits[Key(*slot, last.get(slot, 0))] += 1
-            last[slot] = item.round
+                commits[Key(*slot_and_generation, last_rounds.get(slot_and_generation, 0))] += 1
+            last_rounds[slot_and_generation] = item.round
     _require_once("commit", commits)
 
 
@@ -72,7 +72,7 @@ def one_commit(t: VerifierUnderTest) -> None:
 def one_reset(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
-    mark = len(t.peer.log)
+    log_start = len(t.peer.log)
     item = t.await_step()
     t.honest(item)
     if t.lost(item) is not VerifierRoundOutcome.NEW_GENERATION:
@@ -80,7 +80,7 @@ def one_reset(t: VerifierUnderTest) -> None:
         return
     t.answer(t.await_step(item.slot))
     resets = [
-        frame for frame in t.peer.log[mark:] if isinstance(frame.message, Reset) and frame.prefix.slot == item.slot
+        frame for frame in t.peer.log[log_start:] if isinstance(frame.message, Reset) and frame.prefix.slot == item.slot
     ]
     if len(resets) > 1:
         raise Unmet("one RESET", f"{len(resets)}, to {[frame.prefix.generation for frame in resets]}")

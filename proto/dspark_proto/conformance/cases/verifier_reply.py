@@ -6,7 +6,7 @@ harness's rows have two entries. Each case corrupts (*spoils*) one thing, and ke
 
 Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the drafter through
 `t`, which fails the case on any invalid frame. `t.serves` requires that a valid round of drafts is committed.
-`t.refuses` requires that the spoiled round is not.
+`t.refuses` requires that the spoiled round is not committed.
 """
 
 from collections.abc import Callable, Sequence
@@ -46,17 +46,17 @@ def spoiled(edit: _Edit, last: bool, seal: bool, t: VerifierUnderTest) -> Callab
     return spoil
 
 
-def _refused(edit: _Edit, last: bool, seal: bool, t: VerifierUnderTest, *, may_leave: bool = False) -> None:
+def _refuses_row_edit(edit: _Edit, last: bool, seal: bool, t: VerifierUnderTest, *, may_leave: bool = False) -> None:
     t.peer.connect()
     t.serves()
     t.refuses(spoiled(edit, last, seal, t), may_leave=may_leave)
 
 
 def _swap_ids(block: EditableReply, row: int) -> None:
-    one = block.id(row, 0)
-    two = block.id(row, 1)
-    block.set_id(row, 0, two)
-    block.set_id(row, 1, one)
+    first_id = block.id(row, 0)
+    second_id = block.id(row, 1)
+    block.set_id(row, 0, second_id)
+    block.set_id(row, 1, first_id)
 
 
 def _big_endian(block: EditableReply, row: int) -> None:
@@ -92,13 +92,13 @@ def _half_counts(block: EditableReply, row: int) -> None:
     block.set_count(row, 1, block.count(row, 1) + 0.5)
 
 
-def _shift(amount: float) -> _Edit:
+def _add_to_count(amount: float) -> _Edit:
     return lambda block, row: block.set_count(row, 0, block.count(row, 0) + amount)
 
 
-_DYADIC: tuple[tuple[int, str, _Edit], ...] = (
-    (100, "a total that is short by one count", _shift(-1)),
-    (101, "a total that is one count too high", _shift(1)),
+_DISTRIBUTION_EDITS: tuple[tuple[int, str, _Edit], ...] = (
+    (100, "a total that is short by one count", _add_to_count(-1)),
+    (101, "a total that is one count too high", _add_to_count(1)),
     (102, "a total of 0", _everything_zero),
     (103, "a total of twice 2^24", lambda block, row: block.set_count(row, 0, 2 * TOTAL - block.count(row, 1))),
     (104, "counts that are no integers but total 2^24", _half_counts),
@@ -126,25 +126,25 @@ _DYADIC: tuple[tuple[int, str, _Edit], ...] = (
     (126, "big-endian values", _big_endian),
 )
 """Edits that make a row's distribution invalid, as (number, title, edit). `set_word` writes float32 bits."""
-for _number, _title, _edit in _DYADIC:
+for _number, _title, _edit in _DISTRIBUTION_EDITS:
     for _last in (False, True):
         ROW.add(
             _number + (50 if _last else 0),
             f"{_title}, in the {'last' if _last else 'first'} row",
             "REQ-ROW-7",
             "sampling from a q that is no distribution, or repairing it",
-            partial(_refused, _edit, _last, True, may_leave=True),
+            partial(_refuses_row_edit, _edit, _last, True, may_leave=True),
         )
 
 
-def _exchange(block: EditableReply, row: int) -> None:
+def _swap_counts(block: EditableReply, row: int) -> None:
     """Swap the probabilities of the two entries."""
-    first = block.count(row, 0)
+    first_count = block.count(row, 0)
     block.set_count(row, 0, block.count(row, 1))
-    block.set_count(row, 1, first)
+    block.set_count(row, 1, first_count)
 
 
-_RECORDS: tuple[tuple[int, str, str, bool, _Edit], ...] = (
+_RECORD_EDITS: tuple[tuple[int, str, str, bool, _Edit], ...] = (
     (201, "no entries", "REQ-ROW-4", True, lambda block, row: block.entries(row, 0)),
     (
         202,
@@ -164,7 +164,7 @@ _RECORDS: tuple[tuple[int, str, str, bool, _Edit], ...] = (
         "values that the row crc does not cover",
         "REQ-ROW-3",
         False,
-        _exchange,
+        _swap_counts,
     ),
     (
         210,
@@ -175,14 +175,14 @@ _RECORDS: tuple[tuple[int, str, str, bool, _Edit], ...] = (
     ),
 )
 """Edits of a row's record, as (number, title, requirement, whether to recompute the CRC, edit)."""
-for _number, _title, _anchor, _seal, _edit in _RECORDS:
+for _number, _title, _requirement, _seal, _edit in _RECORD_EDITS:
     for _last in (False, True):
         ROW.add(
             _number + (20 if _last else 0),
             f"{_title}, in the {'last' if _last else 'first'} row",
-            _anchor,
+            _requirement,
             "trusting a row for its frame's checksum",
-            partial(_refused, _edit, _last, _seal),
+            partial(_refuses_row_edit, _edit, _last, _seal),
         )
 
 
@@ -192,7 +192,7 @@ def _accepted(spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnder
     t.serves()
 
 
-def _rejected(spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
+def _refuses_reply(spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
     t.refuses(spoil)
@@ -212,11 +212,11 @@ def split(reply: HonestReply) -> list[bytes]:
     frames = []
     for index in range(layout.depth):
         bodies = [data[start : start + length] for start, length in layout.spans(index, 1)]
-        described = tuple(
+        descriptors = tuple(
             describe(old.kind, old.dtype, 1, old.entries, body, old.checksum_kind)
             for old, body in zip(reply.row.bodies, bodies, strict=True)
         )
-        row = replace(reply.row, first_row=index, row_count=1, bodies=described)
+        row = replace(reply.row, first_row=index, row_count=1, bodies=descriptors)
         frames.append(bytes(encode_frame(row, reply.key, bodies)))
     return frames
 
@@ -247,29 +247,29 @@ ROW.add(
     "rows in another order",
     "REQ-ROW-5",
     "rows placed by arrival",
-    partial(_rejected, lambda reply: [*reversed(split(reply)), reply.frames[1]]),
+    partial(_refuses_reply, lambda reply: [*reversed(split(reply)), reply.frames[1]]),
 )
 ROW.add(
     305,
     "a row missing",
     "REQ-ROW-5",
     "a hole filled with an older reply",
-    partial(_rejected, lambda reply: [*split(reply)[:-1], reply.frames[1]]),
+    partial(_refuses_reply, lambda reply: [*split(reply)[:-1], reply.frames[1]]),
 )
 ROW.add(
     306,
     "the first row missing",
     "REQ-ROW-5",
     "a hole filled with an older reply",
-    partial(_rejected, lambda reply: [*split(reply)[1:], reply.frames[1]]),
+    partial(_refuses_reply, lambda reply: [*split(reply)[1:], reply.frames[1]]),
 )
 
 
-def _row_fields(changes: dict[str, Any], reply: HonestReply) -> Sequence[Buffer]:
+def _with_row_fields(changes: dict[str, Any], reply: HonestReply) -> Sequence[Buffer]:
     return [reply.with_row(**changes), reply.frames[1]]
 
 
-for _number, _title, _anchor, _changes in (
+for _number, _title, _requirement, _changes in (
     (310, "a ROW of another depth", "REQ-ROW-2", {"depth": 1}),
     (311, "a ROW of another support", "REQ-ROW-2", {"support": 16}),
     (312, "more rows than the bodies hold", "REQ-BOD-1", {"row_count": 6}),
@@ -278,13 +278,14 @@ for _number, _title, _anchor, _changes in (
     ROW.add(
         _number,
         _title,
-        _anchor,
+        _requirement,
         "sizes taken from the reply instead of the STEP",
-        partial(_rejected, partial(_row_fields, _changes)),
+        partial(_refuses_reply, partial(_with_row_fields, _changes)),
     )
 
 
-def _raw_row(name: str, value: Any, reply: HonestReply) -> Sequence[Buffer]:
+def _with_unchecked_row_field(name: str, value: Any, reply: HonestReply) -> Sequence[Buffer]:
+    """Return the reply with the ROW's field ``name`` set to ``value``, which may be out of range."""
     return [with_values(reply.row, {position_of(Row, name): value}, reply.key, reply.bodies), reply.frames[1]]
 
 
@@ -293,14 +294,14 @@ ROW.add(
     "an unknown representation",
     "REQ-VER-1",
     "an unknown id that falls through to a default",
-    partial(_rejected, partial(_raw_row, "representation", 9)),
+    partial(_refuses_reply, partial(_with_unchecked_row_field, "representation", 9)),
 )
 ROW.add(
     315,
     "depth 0 in a ROW",
     "REQ-LIM-1",
     "a division by a count of the peer",
-    partial(_rejected, partial(_raw_row, "depth", 0)),
+    partial(_refuses_reply, partial(_with_unchecked_row_field, "depth", 0)),
 )
 
 
@@ -312,7 +313,7 @@ def _body_start(frame: bytes) -> int:
     return len(frame) - field_of(frame, "body_length")
 
 
-_DAMAGED: tuple[tuple[int, str, str, Callable[[bytes], bytes]], ...] = (
+_FRAME_DAMAGES: tuple[tuple[int, str, str, Callable[[bytes], bytes]], ...] = (
     (320, "a damaged record", "REQ-CRC-3", lambda frame: flipped(frame, _body_start(frame) + 1)),
     (
         321,
@@ -338,13 +339,13 @@ _DAMAGED: tuple[tuple[int, str, str, Callable[[bytes], bytes]], ...] = (
     (327, "a set flag", "REQ-PFX-6", lambda frame: patched(frame, "flags", 1)),
     (328, "another major version", "REQ-PFX-4", lambda frame: patched(frame, "major", 3)),
 )
-for _number, _title, _anchor, _damage in _DAMAGED:
+for _number, _title, _requirement, _damage in _FRAME_DAMAGES:
     ROW.add(
         _number,
         f"a ROW with {_title}",
-        _anchor,
+        _requirement,
         "using bytes that were damaged on the way",
-        partial(_rejected, partial(_spoiled_frame, _damage)),
+        partial(_refuses_reply, partial(_spoiled_frame, _damage)),
     )
 
 
@@ -354,11 +355,11 @@ def _other_row(reply: HonestReply, **changes: Any) -> bytes:
     for row in range(block.layout.depth):
         block.token(row, block.id(row, 0))
     block.seal()
-    moved = decode_frame(rewritten(reply, block)[0])
-    return bytes(encode_frame(changed(moved.message, **changes), reply.key, moved.bodies))
+    edited_frame = decode_frame(rewritten(reply, block)[0])
+    return bytes(encode_frame(changed(edited_frame.message, **changes), reply.key, edited_frame.bodies))
 
 
-def _descriptor(changes: dict[str, Any], reply: HonestReply) -> Sequence[Buffer]:
+def _with_q_descriptor(changes: dict[str, Any], reply: HonestReply) -> Sequence[Buffer]:
     """Return the reply with a changed descriptor of its body Q, the probabilities."""
     *others, q = reply.row.bodies
     return [reply.with_row(bodies=(*others, replace(q, **changes))), reply.frames[1]]
@@ -367,12 +368,12 @@ def _descriptor(changes: dict[str, Any], reply: HonestReply) -> Sequence[Buffer]
 @ROW.case(330, "a body under the other checksum", "REQ-BOD-2", bug="a checksum kind that the peer chooses per frame")
 def other_checksum(t: VerifierUnderTest) -> None:
     accept = t.peer.connect()
-    other = Checksum.CRC32C if accept.checksum_kind is Checksum.XXH3_64 else Checksum.XXH3_64
+    other_kind = Checksum.CRC32C if accept.checksum_kind is Checksum.XXH3_64 else Checksum.XXH3_64
     t.serves()
 
     def spoil(reply: HonestReply) -> Sequence[Buffer]:
         bodies = tuple(
-            describe(old.kind, old.dtype, old.rows, old.entries, body, other)
+            describe(old.kind, old.dtype, old.rows, old.entries, body, other_kind)
             for old, body in zip(reply.row.bodies, reply.bodies, strict=True)
         )
         return [reply.with_row(bodies=bodies), reply.frames[1]]
@@ -385,7 +386,7 @@ ROW.add(
     "a descriptor of other entries",
     "REQ-BOD-1",
     "two sources for one size",
-    partial(_rejected, partial(_descriptor, {"entries": 1})),
+    partial(_refuses_reply, partial(_with_q_descriptor, {"entries": 1})),
 )
 ROW.add(
     332,
@@ -403,44 +404,85 @@ ROW.add(
 )
 
 
-def _completion(changes: dict[str, Any], reply: HonestReply) -> Sequence[Buffer]:
+def _with_completion_fields(changes: dict[str, Any], reply: HonestReply) -> Sequence[Buffer]:
     return [reply.frames[0], reply.with_completion(**changes)]
 
 
-def _off(name: str, amount: int, reply: HonestReply) -> Sequence[Buffer]:
-    return _completion({name: max(0, getattr(reply.completion, name) + amount)}, reply)
+def _with_field_offset(name: str, amount: int, reply: HonestReply) -> Sequence[Buffer]:
+    """Return the reply with ``amount`` added to the COMPLETION's field ``name``."""
+    return _with_completion_fields({name: max(0, getattr(reply.completion, name) + amount)}, reply)
 
 
-_BELIEVED = "a reply that is believed to answer another STEP"
-CMP.add(1, "another position", "REQ-CMP-2", _BELIEVED, partial(_rejected, partial(_off, "anchor_position", 1)))
-CMP.add(2, "another context version", "REQ-CMP-2", _BELIEVED, partial(_rejected, partial(_off, "context_version", 1)))
+_BUG_BELIEVED = "a reply that is believed to answer another STEP"
 CMP.add(
-    3, "another digest", "REQ-CMP-2", _BELIEVED, partial(_rejected, partial(_completion, {"prefix_digest": b"\1" * 8}))
+    1,
+    "another position",
+    "REQ-CMP-2",
+    _BUG_BELIEVED,
+    partial(_refuses_reply, partial(_with_field_offset, "anchor_position", 1)),
 )
-CMP.add(4, "a row count below the depth", "REQ-CMP-1", _BELIEVED, partial(_rejected, partial(_off, "row_count", -1)))
-CMP.add(5, "a row count above the depth", "REQ-CMP-1", _BELIEVED, partial(_rejected, partial(_off, "row_count", 1)))
-CMP.add(6, "reply bytes 4 too few", "REQ-CMP-1", _BELIEVED, partial(_rejected, partial(_off, "reply_bytes", -4)))
-CMP.add(7, "reply bytes 4 too many", "REQ-CMP-1", _BELIEVED, partial(_rejected, partial(_off, "reply_bytes", 4)))
+CMP.add(
+    2,
+    "another context version",
+    "REQ-CMP-2",
+    _BUG_BELIEVED,
+    partial(_refuses_reply, partial(_with_field_offset, "context_version", 1)),
+)
+CMP.add(
+    3,
+    "another digest",
+    "REQ-CMP-2",
+    _BUG_BELIEVED,
+    partial(_refuses_reply, partial(_with_completion_fields, {"prefix_digest": b"\1" * 8})),
+)
+CMP.add(
+    4,
+    "a row count below the depth",
+    "REQ-CMP-1",
+    _BUG_BELIEVED,
+    partial(_refuses_reply, partial(_with_field_offset, "row_count", -1)),
+)
+CMP.add(
+    5,
+    "a row count above the depth",
+    "REQ-CMP-1",
+    _BUG_BELIEVED,
+    partial(_refuses_reply, partial(_with_field_offset, "row_count", 1)),
+)
+CMP.add(
+    6,
+    "reply bytes 4 too few",
+    "REQ-CMP-1",
+    _BUG_BELIEVED,
+    partial(_refuses_reply, partial(_with_field_offset, "reply_bytes", -4)),
+)
+CMP.add(
+    7,
+    "reply bytes 4 too many",
+    "REQ-CMP-1",
+    _BUG_BELIEVED,
+    partial(_refuses_reply, partial(_with_field_offset, "reply_bytes", 4)),
+)
 CMP.add(
     8,
     "another reply checksum",
     "REQ-CMP-1",
     "a reply that changed on its way into staging",
-    partial(_rejected, partial(_completion, {"reply_checksum": bytes(8)})),
+    partial(_refuses_reply, partial(_with_completion_fields, {"reply_checksum": bytes(8)})),
 )
 CMP.add(
     9,
     "COMPLETION without rows",
     "REQ-CMP-1",
     "the rows of the round before",
-    partial(_rejected, lambda reply: [reply.frames[1]]),
+    partial(_refuses_reply, lambda reply: [reply.frames[1]]),
 )
 CMP.add(
     10,
     "COMPLETION before ROW",
     "REQ-CMP-1",
     "rows that are used before they are complete",
-    partial(_rejected, lambda reply: [reply.frames[1], reply.frames[0]]),
+    partial(_refuses_reply, lambda reply: [reply.frames[1], reply.frames[0]]),
 )
 CMP.add(
     11,
@@ -489,20 +531,20 @@ CMP.add(
     "any draft time",
     "REQ-CMP-5",
     "a measurement that decides",
-    partial(_accepted, partial(_completion, {"draft_us": 2**32 - 1})),
+    partial(_accepted, partial(_with_completion_fields, {"draft_us": 2**32 - 1})),
 )
 CMP.add(
     16,
     "damaged COMPLETION control",
     "REQ-CRC-2",
     "using bytes that were damaged on the way",
-    partial(_rejected, lambda reply: [reply.frames[0], flipped(reply.frames[1], 52)]),
+    partial(_refuses_reply, lambda reply: [reply.frames[0], flipped(reply.frames[1], 52)]),
 )
 CMP.add(
     17,
     "COMPLETION under the key of another slot",
     "REQ-GEN-2",
-    _BELIEVED,
+    _BUG_BELIEVED,
     partial(
         _accepted,
         lambda reply: [
@@ -520,7 +562,7 @@ CMP.add(
     "REQ-FRM-4",
     "bytes that nobody looks at",
     partial(
-        _rejected,
+        _refuses_reply,
         lambda reply: [
             reply.frames[0],
             patched(patched(reply.frames[1], "body_count", 1), "body_length", 64) + bytes(64),
@@ -529,7 +571,7 @@ CMP.add(
 )
 
 
-def _status(status: int, t: VerifierUnderTest) -> None:
+def _status_ends_generation(status: int, t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
     t.kills(lambda reply: [reply.with_completion(status=status, row_count=0, reply_bytes=0, reply_checksum=bytes(8))])
@@ -546,7 +588,7 @@ for _number, _title, _value in (
         f"COMPLETION with {_title} ends the generation",
         "REQ-CMP-4",
         "a failed round that is used, or retried in the same generation",
-        partial(_status, _value),
+        partial(_status_ends_generation, _value),
     )
 
 
@@ -562,5 +604,5 @@ ROW.add(
     "a descriptor with another checksum",
     "REQ-CRC-3",
     "a body checksum that is not compared",
-    partial(_rejected, partial(_descriptor, {"checksum": bytes(8)})),
+    partial(_refuses_reply, partial(_with_q_descriptor, {"checksum": bytes(8)})),
 )

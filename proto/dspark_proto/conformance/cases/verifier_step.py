@@ -22,15 +22,15 @@ from ..verdicts import Unmet, Unsupported
 
 STP = CaseFamily("STP", Role.VERIFIER)
 E = ErrorCode
-_ENDED = (VerifierRoundOutcome.NEW_GENERATION, VerifierRoundOutcome.CLOSED)
+_GENERATION_ENDED = (VerifierRoundOutcome.NEW_GENERATION, VerifierRoundOutcome.CLOSED)
 
 
-def _expect(found: VerifierRoundOutcome, *allowed: VerifierRoundOutcome) -> None:
-    if found not in allowed:
-        raise Unmet("the round " + " or ".join(one.value for one in allowed), found.value)
+def _expect(outcome: VerifierRoundOutcome, *allowed: VerifierRoundOutcome) -> None:
+    if outcome not in allowed:
+        raise Unmet("the round " + " or ".join(allowed_outcome.value for allowed_outcome in allowed), outcome.value)
 
 
-def _harmless(make: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
+def _ends_nothing(make: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
     """Send the frames of ``make``, which must end nothing, and require that the valid reply after them is used."""
     t.peer.connect()
     for _ in range(3):
@@ -40,16 +40,17 @@ def _harmless(make: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderT
 
 
 def _error(reply: HonestReply, code: ErrorCode, scope: Scope, key: Key, session: int | None = None) -> list[Buffer]:
-    about = reply.item.session if session is None else session
-    return [encode_frame(ErrorMessage(code, scope, about, "test"), key)]
+    """Return an ERROR frame under ``key``, in a list. It names ``session``, by default the session of ``reply``."""
+    error_session = reply.item.session if session is None else session
+    return [encode_frame(ErrorMessage(code, scope, error_session, "test"), key)]
 
 
-def _round_before(reply: HonestReply) -> Sequence[Buffer]:
+def _error_about_previous_round(reply: HonestReply) -> Sequence[Buffer]:
     key = reply.key
     return _error(reply, E.CONTEXT_GAP, Scope.ROUND, Key(key.slot, key.generation, key.round - 1))
 
 
-def _without_key(reply: HonestReply) -> Sequence[Buffer]:
+def _errors_without_key(reply: HonestReply) -> Sequence[Buffer]:
     scopes = (Scope.ROUND, Scope.SLOT, Scope.SESSION)
     return [frame for scope in scopes for frame in _error(reply, E.CONTEXT_GAP, scope, NO_KEY)]
 
@@ -58,20 +59,20 @@ def _hello_required(reply: HonestReply) -> Sequence[Buffer]:
     return _error(reply, E.HELLO_REQUIRED, Scope.FRAME, reply.key)
 
 
-for _number, _title, _anchor, _bug, _make in (
+for _number, _title, _requirement, _bug, _make in (
     (
         103,
         "ERROR of scope ROUND about the round before",
         "REQ-ERR-4",
         "an error that ends whatever round there is",
-        _round_before,
+        _error_about_previous_round,
     ),
     (
         104,
         "ERROR without a key, of scopes below CONNECTION",
         "REQ-ERR-4",
         "a slot that is guessed from a session",
-        _without_key,
+        _errors_without_key,
     ),
     (
         105,
@@ -81,7 +82,7 @@ for _number, _title, _anchor, _bug, _make in (
         _hello_required,
     ),
 ):
-    STP.add(_number, _title, _anchor, _bug, partial(_harmless, _make))
+    STP.add(_number, _title, _requirement, _bug, partial(_ends_nothing, _make))
 
 
 @STP.case(106, "a code of a bad frame, with scope SLOT", "REQ-ERR-7", bug="a reaction to the code and not to the scope")
@@ -90,7 +91,7 @@ def wide_scope(t: VerifierUnderTest) -> None:
     t.serves()
     reply = t.honest(t.await_step())
     t.wire.send(*_error(reply, E.BAD_PADDING, Scope.SLOT, reply.key), *reply.frames)
-    _expect(t.lost(reply.item), *_ENDED)
+    _expect(t.lost(reply.item), *_GENERATION_ENDED)
     t.serves()
 
 
@@ -99,13 +100,13 @@ def free_slot(t: VerifierUnderTest) -> None:
     accept = t.peer.connect()
     t.serves()
     t.peer.drain_frames(0)
-    used = {frame.prefix.slot for frame in t.peer.log}
-    free = next((slot for slot in range(accept.max_slots) if slot not in used), None)
-    if free is None:
+    used_slots = {frame.prefix.slot for frame in t.peer.log}
+    unused_slot = next((slot for slot in range(accept.max_slots) if slot not in used_slots), None)
+    if unused_slot is None:
         raise Unsupported("a free slot")
     t.accepts(
         lambda reply: [
-            *_error(reply, E.CONTEXT_GAP, Scope.SLOT, Key(free, reply.key.generation, reply.key.round)),
+            *_error(reply, E.CONTEXT_GAP, Scope.SLOT, Key(unused_slot, reply.key.generation, reply.key.round)),
             *reply.frames,
         ]
     )
@@ -117,10 +118,10 @@ def one_item(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
     first, second = t.two_steps()
-    wrong = t.honest(first)
-    right = t.honest(second)
-    t.wire.send(*_error(wrong, E.DIGEST_MISMATCH, Scope.SLOT, wrong.key), *right.frames)
-    _expect(t.outcome(first), *_ENDED)
+    failed_reply = t.honest(first)
+    valid_reply = t.honest(second)
+    t.wire.send(*_error(failed_reply, E.DIGEST_MISMATCH, Scope.SLOT, failed_reply.key), *valid_reply.frames)
+    _expect(t.outcome(first), *_GENERATION_ENDED)
     _expect(t.outcome(second), VerifierRoundOutcome.COMMITTED, VerifierRoundOutcome.CLOSED)
     t.serves()
 
@@ -135,7 +136,7 @@ def one_unanswered(t: VerifierUnderTest) -> None:
     t.answer(second)
     _expect(t.outcome(second), VerifierRoundOutcome.COMMITTED)
     third = t.await_step(second.slot)
-    _expect(t.lost(first), *_ENDED)
+    _expect(t.lost(first), *_GENERATION_ENDED)
     t.answer(third)
     _expect(t.outcome(third), VerifierRoundOutcome.COMMITTED, VerifierRoundOutcome.CLOSED)
     t.serves()
@@ -177,5 +178,5 @@ def ends_at_once(t: VerifierUnderTest) -> None:
     t.serves()
     reply = t.honest(t.await_step())
     t.wire.send(*_error(reply, E.CONTEXT_GAP, Scope.ROUND, reply.key))
-    _expect(t.outcome(reply.item, t.peer.step_ms * 7 // 10), VerifierRoundOutcome.PASSED_OVER, *_ENDED)
+    _expect(t.outcome(reply.item, t.peer.step_ms * 7 // 10), VerifierRoundOutcome.PASSED_OVER, *_GENERATION_ENDED)
     t.serves()

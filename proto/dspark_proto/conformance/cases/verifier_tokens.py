@@ -25,16 +25,18 @@ from .verifier_hello import bad_accept
 TOK = CaseFamily("TOK", Role.VERIFIER, (NO_TAPS,))
 
 
-def _asks_for_no_older(t: VerifierUnderTest) -> None:
+def _require_no_older_version(t: VerifierUnderTest) -> None:
     hello = t.peer.hello or t.peer.await_hello()
-    (least,) = spoken_versions(compatibility_of(hello), drafter=False)
-    if min(hello.wire_versions) < least:
-        raise Unmet(f"no version below {least.text}", str(hello.wire_versions), actual_frame=t.peer.hello_frame)
+    (lowest_version,) = spoken_versions(compatibility_of(hello), drafter=False)
+    if min(hello.wire_versions) < lowest_version:
+        raise Unmet(
+            f"no version below {lowest_version.text}", str(hello.wire_versions), actual_frame=t.peer.hello_frame
+        )
 
 
 @TOK.case(100, "HELLO without taps", "REQ-TOK-2", bug="a compat that the version does not have")
 def right_hello(t: VerifierUnderTest) -> None:
-    _asks_for_no_older(t)
+    _require_no_older_version(t)
     t.peer.connect()
     t.serves()
 
@@ -74,7 +76,7 @@ def rounds(t: VerifierUnderTest) -> None:
         t.serves()
 
 
-def _damaged(reply: HonestReply) -> Sequence[Buffer]:
+def _with_damaged_row(reply: HonestReply) -> Sequence[Buffer]:
     return [flipped(reply.frames[0], -64), reply.frames[1]]
 
 
@@ -83,11 +85,11 @@ def after_refusal(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
     for _ in range(4):
-        t.attempt(_damaged)
-    t.refuses(_damaged)
+        t.attempt(_with_damaged_row)
+    t.refuses(_with_damaged_row)
 
 
-def _failed(reply: HonestReply) -> Sequence[Buffer]:
+def _failed_completion(reply: HonestReply) -> Sequence[Buffer]:
     status = int(ErrorCode.DRAFT_FAILED)
     return [reply.with_completion(status=status, row_count=0, reply_bytes=0, reply_checksum=bytes(8))]
 
@@ -96,7 +98,7 @@ def _failed(reply: HonestReply) -> Sequence[Buffer]:
 def after_reset(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
-    t.kills(_failed)
+    t.kills(_failed_completion)
     for _ in range(3):
         t.serves()
 
@@ -112,6 +114,6 @@ def credit(t: VerifierUnderTest) -> None:
 @TOK.case(108, "replies that end in fillers", "REQ-FIL-3", bug="a filler that is taken for a fault")
 def fillers(t: VerifierUnderTest) -> None:
     t.peer.connect()
-    for real in (2, 1):
-        t.real_rows = real
+    for real_rows in (2, 1):
+        t.real_rows = real_rows
         t.serves()

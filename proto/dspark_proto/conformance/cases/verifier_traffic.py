@@ -39,9 +39,9 @@ def _serves_on(accept: Accept, t: VerifierUnderTest, rounds: int) -> None:
 def told_often(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
-    required = encode_frame(ErrorMessage(E.HELLO_REQUIRED, Scope.CONNECTION, 0, "connection"))
+    error_frame = encode_frame(ErrorMessage(E.HELLO_REQUIRED, Scope.CONNECTION, 0, "connection"))
     t.peer.hello = None
-    t.wire.send(*[required] * 5)
+    t.wire.send(*[error_frame] * 5)
     t.peer.await_hello()
     t.peer.connect()
     for _ in range(3):
@@ -52,9 +52,9 @@ def told_often(t: VerifierUnderTest) -> None:
 def between(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
-    old = t.honest(t.await_step())
+    old_reply = t.honest(t.await_step())
     t.peer.restart()
-    t.peer.connect(lambda hello: old.frames)
+    t.peer.connect(lambda hello: old_reply.frames)
     for _ in range(3):
         t.serves()
 
@@ -89,34 +89,34 @@ def burst(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
     nonces = range(1000, 1000 + _BURST)
-    mark = len(t.peer.log)
+    log_start = len(t.peer.log)
     pings = [encode_frame(Ping(t.peer.epoch, nonce)) for nonce in nonces]
-    asked: list[int] = []
+    ping_nonces: list[int] = []
 
     def with_pings(reply: HonestReply) -> Sequence[Buffer]:
-        asked.extend(nonces)  # more than once if a session ends with the round
+        ping_nonces.extend(nonces)  # more than once if a session ends with the round
         return [reply.frames[0], *pings, reply.frames[1]]
 
     t.accepts(with_pings)
-    answered = [frame.message.nonce for frame in t.peer.log[mark:] if isinstance(frame.message, Pong)]
-    if answered != asked:
-        raise Unmet(f"PONGs {nonces[0]} to {nonces[-1]} in order", f"{len(answered)}: {answered[:8]} ..")
+    pong_nonces = [frame.message.nonce for frame in t.peer.log[log_start:] if isinstance(frame.message, Pong)]
+    if pong_nonces != ping_nonces:
+        raise Unmet(f"PONGs {nonces[0]} to {nonces[-1]} in order", f"{len(pong_nonces)}: {pong_nonces[:8]} ..")
 
 
 @TRN.case(109, "everything that was sent comes again", "REQ-GEN-2", bug="keys that are compared in part")
 def replayed(t: VerifierUnderTest) -> None:
     """Replay the replies of six earlier rounds, of all slots, around another round's ROW."""
-    sent: list[Buffer] = []
+    sent_frames: list[Buffer] = []
 
     def keeps(reply: HonestReply) -> Sequence[Buffer]:
-        sent.extend(reply.frames)
+        sent_frames.extend(reply.frames)
         return reply.frames
 
     t.peer.connect()
     for _ in range(6):
         t.accepts(keeps)
     for _ in range(4):
-        t.accepts(lambda reply: [*sent, reply.frames[0], *sent, reply.frames[1]])
+        t.accepts(lambda reply: [*sent_frames, reply.frames[0], *sent_frames, reply.frames[1]])
 
 
 @TMO.case(106, "replies without any PONG", "REQ-PNG-2", bug="life that is inferred from PONG only")

@@ -35,7 +35,7 @@ VER = CaseFamily("VER", Role.VERIFIER)
 E = ErrorCode
 V1 = int(WireVersion.V1_0)
 V2 = int(WireVersion.V2_0)
-_NOT_OFFERED = "version 1"
+_VERSION_1_FEATURE = "version 1"
 
 
 def _reject(t: VerifierUnderTest, code: ErrorCode) -> None:
@@ -44,15 +44,15 @@ def _reject(t: VerifierUnderTest, code: ErrorCode) -> None:
     t.wire.say(Reject(t.peer.epoch, hello.epoch, hello.serial, code, "HELLO.wire_versions", "", ""))
 
 
-def _version_one(t: VerifierUnderTest) -> Hello:
+def _force_version_1(t: VerifierUnderTest) -> Hello:
     """Reject version 2, and return the HELLO of version 1 that follows."""
     _reject(t, E.BAD_VERSION)
     try:
         hello = t.peer.await_hello(t.facts.deadline_ms)
     except TimedOut:
-        raise Unsupported(_NOT_OFFERED) from None
+        raise Unsupported(_VERSION_1_FEATURE) from None
     if V1 not in hello.wire_versions:
-        raise Unsupported(_NOT_OFFERED)
+        raise Unsupported(_VERSION_1_FEATURE)
     return hello
 
 
@@ -60,9 +60,9 @@ def _version_one(t: VerifierUnderTest) -> Hello:
     110, "HELLO of version 1 is right", "REQ-ONE-1", bug="lanes, major or sizes of version 2 in a HELLO of version 1"
 )
 def right_hello(t: VerifierUnderTest) -> None:
-    hello = _version_one(t)
-    wanted = hello_message(t.peer.parameters(hello), hello.serial, WireVersion.V1_0, hello.auth)
-    if (hello.compat, hello.compat_hash) != (wanted.compat, wanted.compat_hash):
+    hello = _force_version_1(t)
+    expected_hello = hello_message(t.peer.parameters(hello), hello.serial, WireVersion.V1_0, hello.auth)
+    if (hello.compat, hello.compat_hash) != (expected_hello.compat, expected_hello.compat_hash):
         raise Unmet("wire major 1 and the greedy lane alone", hello.compat.hex(), actual_frame=t.peer.hello_frame)
     if hello.reply_bytes != 16 * hello.max_depth:
         raise Unmet(f"{16 * hello.max_depth} reply bytes", str(hello.reply_bytes), actual_frame=t.peer.hello_frame)
@@ -72,20 +72,20 @@ def right_hello(t: VerifierUnderTest) -> None:
 
 @VER.case(111, "rounds of version 1", "REQ-ONE-2", bug="a sampled request, or rows, for a drafter that has none")
 def rounds(t: VerifierUnderTest) -> None:
-    _version_one(t)
+    _force_version_1(t)
     t.peer.connect()
     for _ in range(6):
         t.serves()
-    opened_as = [frame.message for frame in t.peer.log if isinstance(frame.message, Open)]
-    wanted = (Lane.GREEDY, 0, SupportPolicy.K1)
-    for one in opened_as:
-        found = (one.lane, one.draft_temperature_micro, one.support)
-        if found != wanted:
-            raise Unmet("OPEN of lane greedy, temperature 0 and support 1", str(found))
+    open_messages = [frame.message for frame in t.peer.log if isinstance(frame.message, Open)]
+    expected_fields = (Lane.GREEDY, 0, SupportPolicy.K1)
+    for open_message in open_messages:
+        actual_fields = (open_message.lane, open_message.draft_temperature_micro, open_message.support)
+        if actual_fields != expected_fields:
+            raise Unmet("OPEN of lane greedy, temperature 0 and support 1", str(actual_fields))
 
 
 def _refused(spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
-    _version_one(t)
+    _force_version_1(t)
     t.peer.connect()
     t.serves()
     t.refuses(spoil)
@@ -95,7 +95,7 @@ def _as_sparse(reply: HonestReply) -> Sequence[Buffer]:
     """Re-encode a version 1 reply with the token ids and probabilities of version 2. Checksums stay valid."""
     layout = ReplyLayout(reply.row.depth, 1)
     records = reply.bodies[0]
-    tokens = [int.from_bytes(records[at : at + 4], "little") for at in range(0, len(records), 16)]
+    tokens = [int.from_bytes(records[offset : offset + 4], "little") for offset in range(0, len(records), 16)]
     packed = pack([one_hot(token) for token in tokens], 1, 0)
     block = EditableReply(bytearray(records + packed.ids + packed.q), layout, 0)
     block.seal()
@@ -114,15 +114,15 @@ def as_tokens(reply: HonestReply) -> Sequence[Buffer]:
 
 def _reencoded(reply: HonestReply, block: EditableReply, representation: Representation) -> Sequence[Buffer]:
     """Encode ``block`` as a reply in the given representation."""
-    kind = reply.row.bodies[0].checksum_kind
+    checksum_kind = reply.row.bodies[0].checksum_kind
     layout = block.layout
     parts = [bytes(block.data[start : start + length]) for start, length in layout.spans(0, layout.depth)]
     shapes = [shape[:4] for shape in layout.shapes(layout.depth)]
-    bodies = tuple(describe(*shape, part, kind) for shape, part in zip(shapes, parts, strict=True))
-    row = replace(reply.row, support=1, representation=representation, bodies=bodies)
-    checksum = body_checksum(kind, bytes(block.data))
-    done = reply.with_completion(reply_bytes=layout.total_bytes, reply_checksum=checksum)
-    return [encode_frame(row, reply.key, parts), done]
+    descriptors = tuple(describe(*shape, part, checksum_kind) for shape, part in zip(shapes, parts, strict=True))
+    row = replace(reply.row, support=1, representation=representation, bodies=descriptors)
+    checksum = body_checksum(checksum_kind, bytes(block.data))
+    completion = reply.with_completion(reply_bytes=layout.total_bytes, reply_checksum=checksum)
+    return [encode_frame(row, reply.key, parts), completion]
 
 
 def _two_entries(reply: HonestReply) -> Sequence[Buffer]:
@@ -139,22 +139,28 @@ def _no_entries(reply: HonestReply) -> Sequence[Buffer]:
     return rewritten(reply, block)
 
 
-def _old_size(reply: HonestReply) -> Sequence[Buffer]:
+def _with_version_2_reply_bytes(reply: HonestReply) -> Sequence[Buffer]:
     return [reply.frames[0], reply.with_completion(reply_bytes=ReplyLayout(reply.row.depth, 1).total_bytes)]
 
 
-_REPLIES: tuple[tuple[int, str, str, str, Callable[[HonestReply], Sequence[Buffer]]], ...] = (
+_INVALID_REPLIES: tuple[tuple[int, str, str, str, Callable[[HonestReply], Sequence[Buffer]]], ...] = (
     (112, "sparse rows in version 1", "REQ-ONE-4", "rows of a version that was not agreed on", _as_sparse),
     (113, "two entries in a row of version 1", "REQ-ONE-3", "a record whose entries nobody looks at", _two_entries),
     (114, "no entries in a row of version 1", "REQ-ONE-3", "a record whose entries nobody looks at", _no_entries),
-    (115, "reply bytes of version 2 in version 1", "REQ-ONE-3", "two sources for one size", _old_size),
+    (
+        115,
+        "reply bytes of version 2 in version 1",
+        "REQ-ONE-3",
+        "two sources for one size",
+        _with_version_2_reply_bytes,
+    ),
 )
-for _number, _title, _anchor, _bug, _spoil in _REPLIES:
-    VER.add(_number, _title, _anchor, _bug, partial(_refused, _spoil))
+for _number, _title, _requirement, _bug, _spoil in _INVALID_REPLIES:
+    VER.add(_number, _title, _requirement, _bug, partial(_refused, _spoil))
 
 
 def _bad_accept(change: Callable[[Accept, Hello], dict[str, Any]], t: VerifierUnderTest) -> None:
-    hello = _version_one(t)
+    hello = _force_version_1(t)
     accept = t.peer.accept_for(hello)
     t.wire.say(replace(accept, **change(accept, hello)), NO_KEY)
     no_session(t)
@@ -181,7 +187,7 @@ VER.add(
 
 @VER.case(118, "version 2 is asked for again after version 1", "REQ-HEL-16", bug="a downgrade that lasts for ever")
 def again(t: VerifierUnderTest) -> None:
-    _version_one(t)
+    _force_version_1(t)
     t.peer.connect()
     t.serves()
     hello = t.peer.restart()
@@ -211,7 +217,7 @@ def tokens_only(t: VerifierUnderTest) -> None:
 
 @VER.case(121, "frames of version 1 have the same prefix", "REQ-VER-2", bug="two layouts for one connection")
 def one_prefix(t: VerifierUnderTest) -> None:
-    _version_one(t)
+    _force_version_1(t)
     t.peer.connect()
     t.accepts(lambda reply: [reply.frames[0], raw_frame(99, b"\x90"), reply.frames[1]])
     t.serves()

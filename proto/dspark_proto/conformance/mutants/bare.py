@@ -1,7 +1,7 @@
 """Drafters with one planted bug each in the capability BARE_TOKENS, which the conformance suite must detect.
 
 That capability lets a verifier send a CONTEXT message with token ids but without hidden states. Such "bare" tokens use
-no flow-control credit. Each mutant tampers with a correct drafter's state just before it handles one.
+no flow-control credit. Each mutant tampers with a correct drafter's state just before a bare CONTEXT arrives.
 """
 
 from dataclasses import replace
@@ -38,7 +38,7 @@ def _charge_credit(peer: FilteredPeer, frame: Frame, *, refunds: bool) -> None:
 
 
 def _forget_digest(peer: FilteredPeer, frame: Frame) -> None:
-    """Forget the context's digest, so that the drafter adopts the verifier's next one without comparing it."""
+    """Forget the context's digest, so that the drafter adopts the verifier's next digest without comparing it."""
     if _is_bare(frame) and (slot := slot_of(peer, frame.prefix.slot)) is not None:
         slot.digest = None
 

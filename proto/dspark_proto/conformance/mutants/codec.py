@@ -4,7 +4,7 @@ A frame has a fixed-size header (the prefix), a msgpack array of fields (the con
 4 to 7 of the prefix are the major version, the minor version, the message type and the flags.
 
 Each mutant wraps the correct decoder. Most simulate a missing check: they recognise one kind of invalid frame, and
-replace it with a valid one before decoding. The others report a wrong error code, or refuse a valid frame.
+replace it with a valid frame before decoding. The other mutants report a wrong error code, or refuse a valid frame.
 """
 
 from collections.abc import Callable

@@ -58,9 +58,9 @@ def _redraft_on_retry(peer: FilteredPeer, raw: bytes) -> list[bytes]:
         # Given the COMPLETION that follows, that filter takes the reply out again and corrects the checksum. That is
         # all that is wanted here, so the edit is empty.
         return edit_reply_bytes(lambda block, layout: None)(peer, raw) if "block" in peer.memory else [raw]
-    seen = peer.memory.setdefault("seen", set())
-    if frame.prefix.key not in seen:
-        seen.add(frame.prefix.key)
+    answered_keys = peer.memory.setdefault("seen", set())
+    if frame.prefix.key not in answered_keys:
+        answered_keys.add(frame.prefix.key)
         return [raw]
     depth = frame.message.depth
     support = frame.message.support
@@ -82,14 +82,14 @@ def _change_epoch_per_hello(peer: FilteredPeer, accept: Accept) -> dict[str, Any
 
 def _reorder_pongs(peer: FilteredPeer, frame: Frame) -> list[bytes]:
     """Delay the fifth of every eight PONGs until after the next one."""
-    held = peer.memory.setdefault("held", [])
+    delayed_pongs = peer.memory.setdefault("held", [])
     count = peer.memory["count"] = peer.memory.get("count", 0) + 1
     if count % 8 == 5:
-        held.append(reencode(frame))
+        delayed_pongs.append(reencode(frame))
         return []
-    out = [reencode(frame), *held]
-    held.clear()
-    return out
+    frames = [reencode(frame), *delayed_pongs]
+    delayed_pongs.clear()
+    return frames
 
 
 def _split_reply_by_token(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
@@ -103,12 +103,12 @@ def _split_reply_by_token(peer: FilteredPeer, frame: Frame) -> list[bytes] | Non
     frames = []
     for index in range(layout.depth):
         parts = [data[start : start + length] for start, length in layout.spans(index, 1)]
-        described = tuple(
+        descriptors = tuple(
             describe(old.kind, old.dtype, 1, old.entries, part, old.checksum_kind)
             for old, part in zip(row.bodies, parts, strict=True)
         )
-        one = replace(row, first_row=index, row_count=1, bodies=described)
-        frames.append(bytes(encode_frame(one, frame.prefix.key, parts)))
+        single_row = replace(row, first_row=index, row_count=1, bodies=descriptors)
+        frames.append(bytes(encode_frame(single_row, frame.prefix.key, parts)))
     return frames
 
 
@@ -434,9 +434,9 @@ def drafter_mutants() -> list[Mutant]:
         for name, bug, change in (*_OUTGOING, *drafter_rare.OUTGOING, *drafter_edges.OUTGOING)
     ]
     tables = (drafter_silence.MUTANTS, drafter_version.MUTANTS, drafter_draws.MUTANTS)
-    replaced = (*_REPLACED, *chain.from_iterable(tables))
-    mutants += [Mutant(f"drafter-{name}", Role.DRAFTER, bug, make) for name, bug, make in replaced]
-    with_secret = drafter_auth.MUTANTS
+    drafter_factories = (*_REPLACED, *chain.from_iterable(tables))
+    mutants += [Mutant(f"drafter-{name}", Role.DRAFTER, bug, make) for name, bug, make in drafter_factories]
+    auth_mutants = drafter_auth.MUTANTS
     return mutants + [
-        Mutant(f"drafter-{name}", Role.DRAFTER, bug, make, secret=True) for name, bug, make in with_secret
+        Mutant(f"drafter-{name}", Role.DRAFTER, bug, make, secret=True) for name, bug, make in auth_mutants
     ]

@@ -53,12 +53,14 @@ class _FaultyAuthentication(Authentication):
 
 
 def _make_drafter(kind: str = "") -> ReferenceDrafter:
-    correct = reference_facts(REFERENCE_SECRET).authentication
-    assert correct is not None
+    correct_authentication = reference_facts(REFERENCE_SECRET).authentication
+    assert correct_authentication is not None
     # The base class is frozen, so the mutant's state goes into a subclass of its own.
     attributes: dict[str, Any] = {"kind": kind, "sent_proofs": [], "__slots__": ()}
     subclass = type("FaultyAuthentication", (_FaultyAuthentication,), attributes)
-    authentication = subclass(correct.secret, correct.nonces, correct.binding)
+    authentication = subclass(
+        correct_authentication.secret, correct_authentication.nonces, correct_authentication.binding
+    )
     if kind == "same-nonce":
         authentication = replace(authentication, nonces=lambda: bytes(AUTH_NONCE_BYTES))
     drafter = ReferenceDrafter(replace(drafter_parameters(reference_facts()), authentication=authentication))
@@ -75,11 +77,11 @@ def _allow_missing_proof(connection: Any, authenticate: Callable[[Hello], bool],
 
 def _reuse_challenge(connection: Any, authenticate: Callable[[Hello], bool], hello: Hello) -> bool:
     """Keep a challenge valid after its first use, which allows replays."""
-    kept = connection._handshake._challenge
+    old_challenge = connection._handshake._challenge
     try:
         return authenticate(hello)
     finally:
-        connection._handshake._challenge = connection._handshake._challenge or kept
+        connection._handshake._challenge = connection._handshake._challenge or old_challenge
 
 
 def _check_compatibility_first(connection: Any, authenticate: Callable[[Hello], bool], hello: Hello) -> bool:

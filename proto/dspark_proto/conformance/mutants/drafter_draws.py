@@ -18,6 +18,8 @@ Uniform = Callable[[DrawKey], int]
 
 
 class _WrongRandomDrafter(ReferenceDrafter):
+    """A drafter that gets each draft's random number from ``uniform``."""
+
     def __init__(self, uniform: Uniform) -> None:
         super().__init__(drafter_parameters(reference_facts()))
         self._wrong_uniform = uniform

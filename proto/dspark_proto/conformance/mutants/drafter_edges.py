@@ -60,7 +60,10 @@ def _accept_generation_zero(peer: FilteredPeer, frame: Frame) -> bytes | None:
 
 
 def _share_generations(group_of: Callable[[FilteredPeer, Frame], Any]) -> Filter:
-    """Return a filter that drops an OPEN whose generation is below the highest in its group, instead of its slot."""
+    """Return a filter that drops an OPEN whose generation is below the highest generation of its group.
+
+    A correct drafter compares generations within one slot of one connection. `group_of` names the group instead.
+    """
 
     def edit(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
         group = group_of(peer, frame)

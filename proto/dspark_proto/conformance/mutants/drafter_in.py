@@ -1,7 +1,7 @@
 """Drafters with one planted bug each in how they handle incoming frames, which the conformance suite must detect.
 
 Each mutant is a filter in front of a correct drafter, and returns the frames that this drafter gets to see. A filter
-that repairs an invalid frame simulates a missing check. One that drops a valid frame simulates a missing feature.
+that repairs an invalid frame simulates a missing check. A filter that drops a valid frame simulates a missing feature.
 
 A session is a request, and occupies a slot. A frame's key is that slot, its generation (which rises whenever its state
 is discarded) and the round. Bytes 4 to 7 of a frame's header (its prefix) are the major version, the minor version, the
@@ -40,8 +40,8 @@ from ..forge import field_of, patched
 
 def _drop_bad_prefix(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Drop a frame with an invalid prefix, so that the drafter neither counts nor reports it."""
-    known = repairs.has_valid_prefix(raw) and raw[4] == 2 and raw[6] in {int(k) for k in MessageType} and raw[7] == 0
-    return [raw] if known and 0 < field_of(raw, "control_length") <= 4096 else []
+    is_valid = repairs.has_valid_prefix(raw) and raw[4] == 2 and raw[6] in {int(k) for k in MessageType} and raw[7] == 0
+    return [raw] if is_valid and 0 < field_of(raw, "control_length") <= 4096 else []
 
 
 def _crash_if(when: Callable[[bytes], bool]) -> Filter:
@@ -68,16 +68,18 @@ def _clamp_except_hello(peer: FilteredPeer, raw: bytes) -> list[bytes]:
 
 
 def _ignore_capacities(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
-    ours = hello_message(reference_facts().parameters(1), 1)
-    return {capacity.name: getattr(ours, capacity.name) for capacity in CAPACITIES} | {"reply_bytes": ours.reply_bytes}
+    reference_hello = hello_message(reference_facts().parameters(1), 1)
+    return {capacity.name: getattr(reference_hello, capacity.name) for capacity in CAPACITIES} | {
+        "reply_bytes": reference_hello.reply_bytes
+    }
 
 
 def _wrap_slot(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Reduce a slot number that is out of range modulo the number of slots."""
-    count = len(peer.inner.connection._slots)
-    if not repairs.has_valid_prefix(raw) or not count or not count <= field_of(raw, "slot") < 2**32 - 1:
+    slot_count = len(peer.inner.connection._slots)
+    if not repairs.has_valid_prefix(raw) or not slot_count or not slot_count <= field_of(raw, "slot") < 2**32 - 1:
         return [raw]
-    return [patched(raw, "slot", field_of(raw, "slot") % count)]
+    return [patched(raw, "slot", field_of(raw, "slot") % slot_count)]
 
 
 def _repair_generation(peer: FilteredPeer, raw: bytes) -> list[bytes]:
@@ -90,8 +92,8 @@ def _repair_generation(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     frame = try_decode(patched(raw, "generation", slot.generation))
     if frame is None or not isinstance(frame.message, Step):
         return [patched(raw, "generation", slot.generation)]
-    fixed = tuple(replace(item, generation=slot.generation) for item in frame.message.items)
-    return [reencode(frame, replace(frame.message, items=fixed))]
+    new_items = tuple(replace(item, generation=slot.generation) for item in frame.message.items)
+    return [reencode(frame, replace(frame.message, items=new_items))]
 
 
 def _repair_new_generation(peer: FilteredPeer, raw: bytes) -> list[bytes]:
@@ -110,7 +112,7 @@ def _repair_new_generation(peer: FilteredPeer, raw: bytes) -> list[bytes]:
 
 
 def _repair_session(peer: FilteredPeer, raw: bytes) -> list[bytes]:
-    """Replace a message's session with the one that owns the slot."""
+    """Replace a message's session with the session that owns the slot."""
     frame = try_decode(raw)
     if frame is None or frame.prefix.type not in (
         MessageType.CONTEXT,
@@ -126,8 +128,8 @@ def _repair_session(peer: FilteredPeer, raw: bytes) -> list[bytes]:
         return [raw]
     message: Any = frame.message
     if isinstance(message, Step):
-        fixed = tuple(replace(item, session=slot.session) for item in message.items)
-        return [reencode(frame, replace(message, items=fixed))]
+        new_items = tuple(replace(item, session=slot.session) for item in message.items)
+        return [reencode(frame, replace(message, items=new_items))]
     return [reencode(frame, replace(message, session=slot.session))]
 
 
@@ -137,8 +139,8 @@ def _close_before_open(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
     if slot is None or slot.state.value == "free":
         return None
     key = Key(slot.index, slot.generation + 1)
-    closing = bytes(encode_frame(Close(slot.session, Cause.FINISHED), key))
-    return [closing, reencode(frame, key=Key(slot.index, frame.prefix.generation + 2))]
+    close_frame = bytes(encode_frame(Close(slot.session, Cause.FINISHED), key))
+    return [close_frame, reencode(frame, key=Key(slot.index, frame.prefix.generation + 2))]
 
 
 def _repair_context_position(peer: FilteredPeer, frame: Frame) -> bytes | None:
@@ -178,16 +180,16 @@ def _remove_commit(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
 def _repair_round(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
     """Replace a stale round number with the slot's next one."""
     slot = slot_of(peer, item.slot)
-    older = slot is not None and item.round < slot.round and slot.generation == item.generation
-    return {"round": slot.round + 1} if older else {}
+    is_stale = slot is not None and item.round < slot.round and slot.generation == item.generation
+    return {"round": slot.round + 1} if is_stale else {}
 
 
 def _replay_first_step(peer: FilteredPeer, frame: Frame) -> bytes | None:
-    """Replace a STEP with the first one that had its key, so that it gets the cached reply whatever it asks for."""
+    """Replace a STEP with the first STEP that had its key, so that it gets the cached reply whatever it asks for."""
     step = frame.message
     assert isinstance(step, Step)
-    known = peer.memory.setdefault(frame.prefix.key, reencode(frame))
-    return bytes(known) if len(step.items) == 1 else None
+    first_step = peer.memory.setdefault(frame.prefix.key, reencode(frame))
+    return bytes(first_step) if len(step.items) == 1 else None
 
 
 def _repair_key(peer: FilteredPeer, raw: bytes) -> list[bytes]:
@@ -232,9 +234,9 @@ def _drop_retry(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Drop a STEP that has been received before."""
     if not has_type(raw, MessageType.STEP):
         return [raw]
-    seen = peer.memory.setdefault("steps", set())
-    repeated = raw in seen
-    seen.add(raw)
+    seen_steps = peer.memory.setdefault("steps", set())
+    repeated = raw in seen_steps
+    seen_steps.add(raw)
     return [] if repeated else [raw]
 
 

@@ -1,7 +1,7 @@
 """Drafters whose one planted bug shows only in a rare situation, such as the third round or the 65th RESET.
 
-Some conformance cases play a valid conversation. Any badly broken drafter fails those, so these mutants show that the
-cases also find subtle bugs. `INCOMING` filters edit what a correct drafter receives, and `OUTGOING` what it sends.
+Some conformance cases play a valid conversation. Any badly broken drafter fails those cases. These mutants show that
+they also find subtle bugs. `INCOMING` filters edit what a correct drafter receives, and `OUTGOING` what it sends.
 
 In a reply, a row is one draft's distribution, and its support is its top-k, where 0 means dense (the whole vocabulary).
 In CONTEXT, rows are token positions, and credit is their flow control.
@@ -41,10 +41,16 @@ def _echo_previous_position(peer: FilteredPeer, frame: Frame) -> bytes | None:
     """Make COMPLETION name the previous round's position, from the third round of a generation on."""
     completion = frame.message
     assert isinstance(completion, Completion)
-    rounds = peer.memory.setdefault((frame.prefix.slot, frame.prefix.generation), {})
-    rounds[frame.prefix.round] = completion.anchor_position
-    before = sorted(position for number, position in rounds.items() if number < frame.prefix.round)
-    return reencode(frame, changed(completion, anchor_position=before[-1])) if len(before) > 1 else None
+    position_by_round = peer.memory.setdefault((frame.prefix.slot, frame.prefix.generation), {})
+    position_by_round[frame.prefix.round] = completion.anchor_position
+    earlier_positions = sorted(
+        position for number, position in position_by_round.items() if number < frame.prefix.round
+    )
+    return (
+        reencode(frame, changed(completion, anchor_position=earlier_positions[-1]))
+        if len(earlier_positions) > 1
+        else None
+    )
 
 
 def _refuse_early_retry(peer: FilteredPeer, raw: bytes) -> list[bytes]:
@@ -64,9 +70,9 @@ def _truncate_long_step(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     values = repairs.values_of(raw) if repairs.has_valid_prefix(raw) and raw[6] == MessageType.STEP else None
     if values is None or not isinstance(values[0], list) or len(values[0]) <= 32:
         return [raw]
-    first = values[0][0]
-    cut = with_control(raw, encode_canonical([[first], *values[1:]]))
-    return [repairs.with_key(cut, Key(first[1], first[2], first[3]))]
+    first_item = values[0][0]
+    truncated_frame = with_control(raw, encode_canonical([[first_item], *values[1:]]))
+    return [repairs.with_key(truncated_frame, Key(first_item[1], first_item[2], first_item[3]))]
 
 
 def _drop_after(kind: MessageType, max_frames: int) -> Filter:
@@ -91,15 +97,15 @@ def _echo_pong(peer: FilteredPeer, frame: Frame) -> None:
 
 
 def _reuse_first_support(peer: FilteredPeer, message: Open) -> dict[str, Any]:
-    """Give every slot the support of the first one that was opened."""
-    known: SupportPolicy = peer.memory.setdefault("support", message.support)
-    return {"support": known} if known is not message.support else {}
+    """Give every slot the support of the first slot that was opened."""
+    first_support: SupportPolicy = peer.memory.setdefault("support", message.support)
+    return {"support": first_support} if first_support is not message.support else {}
 
 
-def _replace_dense_with_sparse(peer: FilteredPeer, opened: Open) -> dict[str, Any]:
+def _replace_dense_with_sparse(peer: FilteredPeer, open_message: Open) -> dict[str, Any]:
     """Turn a request for dense rows, which should be refused without that capability, into one for sparse rows."""
-    agreed = peer.inner.connection.negotiated.dense_rows
-    return {"support": SupportPolicy.K32} if opened.support is SupportPolicy.DENSE and not agreed else {}
+    dense_agreed = peer.inner.connection.negotiated.dense_rows
+    return {"support": SupportPolicy.K32} if open_message.support is SupportPolicy.DENSE and not dense_agreed else {}
 
 
 def _add_one_count(block: EditableReply) -> None:

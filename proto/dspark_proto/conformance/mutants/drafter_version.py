@@ -32,8 +32,8 @@ from ..reference_drafter import ReferenceDrafter
 
 V1 = int(WireVersion.V1_0)
 V2 = int(WireVersion.V2_0)
-_GREEDY = 1 << (Lane.GREEDY - 1)
-_LAST = {"version": V2}
+_GREEDY_LANE_MASK = 1 << (Lane.GREEDY - 1)
+_LAST_HELLO = {"version": V2}
 """The version of the last HELLO on any connection, for the mutant that has one version for all."""
 
 
@@ -68,9 +68,9 @@ def _repair_compat_field(name: str, valid_value: int) -> Filter:
     def change(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
         if hello.wire_versions != (V1,):
             return {}
-        found = Compatibility.from_values(decode_canonical(hello.compat, "compat"))
+        compatibility = Compatibility.from_values(decode_canonical(hello.compat, "compat"))
         changes: dict[str, Any] = {name: valid_value}
-        compat = replace(found, **changes).encoded()
+        compat = replace(compatibility, **changes).encoded()
         return {"compat": compat, "compat_hash": sha256(compat).digest()}
 
     return edit_fields(Hello, change)
@@ -82,36 +82,36 @@ def _choose_version_by_compat(peer: FilteredPeer, hello: Hello) -> dict[str, Any
     return {"wire_versions": (V1,)} if is_v1 else {}
 
 
-def _stick_to_version(first: WireVersion) -> Filter:
-    """Return a filter that forces every later HELLO to the version `first`, once one has asked for only that."""
+def _stick_to_version(version: WireVersion) -> Filter:
+    """Return a filter that forces every later HELLO to the version `version`, once a HELLO has offered only it."""
 
     def change(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
-        peer.memory["stuck"] = peer.memory.get("stuck") or hello.wire_versions == (int(first),)
-        if not peer.memory["stuck"] or hello.wire_versions == (int(first),):
+        peer.memory["stuck"] = peer.memory.get("stuck") or hello.wire_versions == (int(version),)
+        if not peer.memory["stuck"] or hello.wire_versions == (int(version),):
             return {}
-        size = 16 if first is WireVersion.V1_0 else 16 + 8 * hello.max_support
-        return {**_hello_fields_for(first), "reply_bytes": hello.max_depth * size, "capabilities": 0}
+        row_bytes = 16 if version is WireVersion.V1_0 else 16 + 8 * hello.max_support
+        return {**_hello_fields_for(version), "reply_bytes": hello.max_depth * row_bytes, "capabilities": 0}
 
     return edit_fields(Hello, change)
 
 
 def _note_version(peer: FilteredPeer, frame: Frame) -> None:
     assert isinstance(frame.message, Hello)
-    _LAST["version"] = max(frame.message.wire_versions)
+    _LAST_HELLO["version"] = max(frame.message.wire_versions)
 
 
 def _encode_row(peer: FilteredPeer, frame: Frame, block: EditableReply) -> list[bytes]:
-    """Encode the ROW with `block` as its contents, and remember those for COMPLETION's checksum."""
+    """Encode the ROW with `block` as its contents, and remember the bytes for COMPLETION's checksum."""
     row = frame.message
     layout = block.layout
     assert isinstance(row, Row)
     block.seal()
-    kind = row.bodies[0].checksum_kind
+    checksum_kind = row.bodies[0].checksum_kind
     parts = [bytes(block.data[start : start + length]) for start, length in layout.spans(0, layout.depth)]
     shapes = [shape[:4] for shape in layout.shapes(layout.depth)]
-    bodies = tuple(describe(*shape, part, kind) for shape, part in zip(shapes, parts, strict=True))
+    descriptors = tuple(describe(*shape, part, checksum_kind) for shape, part in zip(shapes, parts, strict=True))
     peer.memory["block"] = bytes(block.data)
-    new_row = replace(row, representation=layout.representation, bodies=bodies)
+    new_row = replace(row, representation=layout.representation, bodies=descriptors)
     return [bytes(encode_frame(new_row, frame.prefix.key, parts))]
 
 
@@ -140,22 +140,22 @@ def _as_sparse(peer: FilteredPeer, frame: Frame) -> EditableReply:
     row = frame.message
     records = bytes(frame.bodies[0])
     assert isinstance(row, Row)
-    tokens = [int.from_bytes(records[at : at + 4], "little") for at in range(0, len(records), 16)]
+    tokens = [int.from_bytes(records[offset : offset + 4], "little") for offset in range(0, len(records), 16)]
     packed = pack([one_hot(token) for token in tokens], 1, VOCAB_SIZE)
     return EditableReply(bytearray(records + packed.ids + packed.q), ReplyLayout(row.depth, 1), VOCAB_SIZE)
 
 
 def _use_last_version(peer: FilteredPeer, frame: Frame) -> EditableReply | None:
-    return _as_sparse(peer, frame) if _LAST["version"] == V2 else None
+    return _as_sparse(peer, frame) if _LAST_HELLO["version"] == V2 else None
 
 
 def _redraft_on_retry(peer: FilteredPeer, frame: Frame) -> EditableReply | None:
     """Change the first token of a reply that has been sent before."""
     row = frame.message
-    seen = peer.memory.setdefault("seen", set())
+    answered_keys = peer.memory.setdefault("seen", set())
     assert isinstance(row, Row)
-    is_retry = frame.prefix.key in seen
-    seen.add(frame.prefix.key)
+    is_retry = frame.prefix.key in answered_keys
+    answered_keys.add(frame.prefix.key)
     layout = ReplyLayout(row.depth, 1, tokens_only=True)
     block = EditableReply(bytearray(frame.bodies[0]), layout, VOCAB_SIZE)
     block.token(0, 500 if is_retry else int.from_bytes(block.data[:4], "little"))
@@ -167,8 +167,8 @@ def _repair_v1_open(changes: dict[str, Any]) -> Filter:
     return edit_fields(Open, lambda peer, opened: changes if _is_v1(peer) else {})
 
 
-def _repair_temperature(peer: FilteredPeer, opened: Open) -> dict[str, Any]:
-    greedy = _is_v1(peer) and opened.lane is Lane.GREEDY
+def _repair_temperature(peer: FilteredPeer, open_message: Open) -> dict[str, Any]:
+    greedy = _is_v1(peer) and open_message.lane is Lane.GREEDY
     return {"draft_temperature_micro": 0} if greedy else {}
 
 
@@ -183,7 +183,7 @@ def _make_filtered(incoming: Filter | None = None, outgoing: Filter | None = Non
 
 
 _INCOMING: tuple[tuple[str, str, Filter], ...] = (
-    ("v1-any-lanes", "does not compare the lanes of version 1", _repair_compat_field("lanes", _GREEDY)),
+    ("v1-any-lanes", "does not compare the lanes of version 1", _repair_compat_field("lanes", _GREEDY_LANE_MASK)),
     ("v1-any-major", "does not compare the wire major of version 1", _repair_compat_field("wire_major", 1)),
     ("v1-by-compat", "takes the version of compat", edit_fields(Hello, _choose_version_by_compat)),
     ("v1-any-lane", "drafts in any lane of version 1", _repair_v1_open({"lane": Lane.GREEDY})),

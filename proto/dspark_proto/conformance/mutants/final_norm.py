@@ -4,7 +4,7 @@ Version 2.2 serves MTP heads. They need the target's hidden state after its fina
 CONTEXT and STEP carry pairs of bodies: TAPS (the hidden states) and TOKENS.
 
 Most mutants filter the frames of a correct peer, where repairing an invalid frame simulates a missing check. Many reuse
-the bugs of version 2.1, whose terms `tokens` explains.
+the bugs of version 2.1, whose terms the module `tokens` explains.
 """
 
 from dataclasses import replace
@@ -39,8 +39,8 @@ def _add_missing_tokens(peer: FilteredPeer, frame: Frame) -> bytes | None:
         return None
     (taps,) = message.bodies
     zeros = bytes(4 * taps.rows)
-    described = taps, describe(*tokens_shape(taps.rows)[:4], zeros, taps.checksum_kind)
-    return bytes(encode_frame(replace(message, bodies=described), frame.prefix.key, [*frame.bodies, zeros]))
+    descriptors = taps, describe(*tokens_shape(taps.rows)[:4], zeros, taps.checksum_kind)
+    return bytes(encode_frame(replace(message, bodies=descriptors), frame.prefix.key, [*frame.bodies, zeros]))
 
 
 def _strip_tokens(peer: FilteredPeer, frame: Frame) -> bytes:
@@ -61,10 +61,10 @@ def _strip_tokens_after_reset(peer: FilteredPeer, raw: bytes) -> list[bytes]:
 
 
 def _match_retry_by_taps(peer: FilteredPeer, frame: Frame) -> bytes:
-    """Treat a STEP as a retry of an earlier one with the same items and taps, even if its tokens differ."""
+    """Treat a STEP as a retry of an earlier STEP with the same items and taps, even if its tokens differ."""
     assert isinstance(frame.message, Step)
-    first: bytes = peer.memory.setdefault((frame.message.items, frame.message.bodies[::2]), reencode(frame))
-    return first
+    first_step: bytes = peer.memory.setdefault((frame.message.items, frame.message.bodies[::2]), reencode(frame))
+    return first_step
 
 
 def _repair_tokens_checksum(peer: FilteredPeer, raw: bytes) -> list[bytes]:
@@ -77,7 +77,10 @@ def _repair_tokens_checksum(peer: FilteredPeer, raw: bytes) -> list[bytes]:
         return [raw]
     if not isinstance(step, Step) or len(step.bodies) != 2:
         return [raw]
-    bodies = [padded[: one.body_bytes] for one, padded in zip(step.bodies, body_views(prefix, step, view), strict=True)]
+    bodies = [
+        padded[: descriptor.body_bytes]
+        for descriptor, padded in zip(step.bodies, body_views(prefix, step, view), strict=True)
+    ]
     taps, ids = step.bodies
     repaired = replace(ids, checksum=body_checksum(ids.checksum_kind, bodies[1]))
     return [bytes(encode_frame(replace(step, bodies=(taps, repaired)), prefix.key, bodies))]

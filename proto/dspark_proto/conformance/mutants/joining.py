@@ -25,17 +25,22 @@ from .mutant import Mutant
 
 Wrapper = Callable[..., Any]
 """A replacement for a method. It takes the original bound method, the instance, and the method's arguments."""
-_FIELDS = {Invitation: "invitation", HostPairingAttempt: "host", GuestPairingAttempt: "guest", JoinSession: "session"}
+_JOINER_FIELD_BY_CLASS = {
+    Invitation: "invitation",
+    HostPairingAttempt: "host",
+    GuestPairingAttempt: "guest",
+    JoinSession: "session",
+}
 
 
-def _wrap_method(kind: Any, method: str, wrapper: Wrapper) -> Joiner:
-    """Return an implementation in which one method of the class `kind` goes through `wrapper`."""
+def _wrap_method(cls: Any, method: str, wrapper: Wrapper) -> Joiner:
+    """Return an implementation in which one method of the class `cls` goes through `wrapper`."""
 
     def wrapped(instance: object, *arguments: object) -> object:
-        return wrapper(partial(getattr(kind, method), instance), instance, *arguments)
+        return wrapper(partial(getattr(cls, method), instance), instance, *arguments)
 
-    changed: dict[str, Any] = {_FIELDS[kind]: type(kind.__name__, (kind,), {method: wrapped})}
-    return Joiner(**changed)
+    joiner_fields: dict[str, Any] = {_JOINER_FIELD_BY_CLASS[cls]: type(cls.__name__, (cls,), {method: wrapped})}
+    return Joiner(**joiner_fields)
 
 
 def _suppress_error(error_text: str, fallback: Callable[[Any], object] = lambda instance: None) -> Wrapper:
@@ -58,13 +63,15 @@ def _raise(error: Exception) -> NoReturn:
 
 def _open_as_if(**fields: object) -> Joiner:
     """Return a host that decides whether its invitation is still valid as if it had these field values."""
-    changed: dict[str, Any] = fields
+    overrides: dict[str, Any] = fields
     return _wrap_method(
-        Invitation, "is_open", lambda _, instance, now_s: Invitation.is_open(replace(instance, **changed), now_s)
+        Invitation, "is_open", lambda _, instance, now_s: Invitation.is_open(replace(instance, **overrides), now_s)
     )
 
 
 def _edit_knock(change: Callable[[messages.Knock], bytes]) -> Joiner:
+    """Return a host that passes each KNOCK through `change` before it makes its OFFER."""
+
     def answer(original: Wrapper, instance: HostPairingAttempt, frame: bytes) -> object:
         return original(change(knock) if isinstance(knock := messages.decode(frame), messages.Knock) else frame)
 
@@ -91,17 +98,17 @@ def _freeze_counter(field: str) -> Joiner:
     """Return a host that never changes this counter of its invitation."""
 
     def answer(original: Wrapper, instance: HostPairingAttempt, *arguments: object) -> object:
-        before = getattr(instance._invitation, field)
+        old_value = getattr(instance._invitation, field)
         result = original(*arguments)
-        setattr(instance._invitation, field, before)
+        setattr(instance._invitation, field, old_value)
         return result
 
     return _wrap_method(HostPairingAttempt, "answer", answer)
 
 
-def _fix_randomness(kind: type) -> Joiner:
+def _fix_randomness(cls: type) -> Joiner:
     return _wrap_method(
-        kind, "__init__", lambda original, instance, *arguments: original(*arguments, lambda size: b"\1" * size)
+        cls, "__init__", lambda original, instance, *arguments: original(*arguments, lambda size: b"\1" * size)
     )
 
 
@@ -111,16 +118,20 @@ def _replace_host_key(original: Wrapper, instance: GuestPairingAttempt, frame: b
     return original(frame)
 
 
-def _flip_last_bit(kind: type, method: str) -> Joiner:
+def _flip_last_bit(cls: type, method: str) -> Joiner:
     def wrapper(original: Wrapper, instance: object, *arguments: object) -> object:
         frame = original(*arguments)
         return frame if frame[:1] == message("REFUSE")[:1] else frame[:-1] + bytes([frame[-1] ^ 1])
 
-    return _wrap_method(kind, method, wrapper)
+    return _wrap_method(cls, method, wrapper)
 
 
-def _never_send(kind: type) -> Joiner:
-    return _wrap_method(JoinSession, "tell", lambda original, instance, sent: isinstance(sent, kind) or original(sent))
+def _never_send(message_class: type) -> Joiner:
+    return _wrap_method(
+        JoinSession,
+        "tell",
+        lambda original, instance, outgoing: isinstance(outgoing, message_class) or original(outgoing),
+    )
 
 
 def _skip_receive_check(error_text: str) -> Joiner:
@@ -227,6 +238,7 @@ _TABLES = {Role.HOST: {"PAI": _HOSTS, "LNK": _LINKS}, Role.GUEST: {"PAI": _GUEST
 
 
 def joining_mutants() -> Iterator[Mutant]:
+    """Yield the mutants of this module, for the host and for the guest."""
     for role, tables in _TABLES.items():
         for family, table in tables.items():
             for name, (bug, joiner) in table.items():

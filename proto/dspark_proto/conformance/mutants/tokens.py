@@ -42,9 +42,9 @@ _IDLE_NS = 40_000_000
 def _with_bodies(frame: Frame, shapes: list[tuple[BodyKind, Dtype, int, int]], bodies: list[bytes]) -> bytes:
     """Encode a CONTEXT or STEP with other bodies."""
     message: Any = frame.message
-    kind = message.bodies[0].checksum_kind
-    described = tuple(describe(*shape, body, kind) for shape, body in zip(shapes, bodies, strict=True))
-    return bytes(encode_frame(replace(message, bodies=described), frame.prefix.key, bodies))
+    checksum_kind = message.bodies[0].checksum_kind
+    descriptors = tuple(describe(*shape, body, checksum_kind) for shape, body in zip(shapes, bodies, strict=True))
+    return bytes(encode_frame(replace(message, bodies=descriptors), frame.prefix.key, bodies))
 
 
 def _repair_tap_fields(when: Callable[[list[Any]], bool]) -> Filter:
@@ -85,15 +85,15 @@ def skip_vocabulary_check(kind: type[Context | Step]) -> Filter:
     def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
         connection = peer.inner.connection
         if connection.negotiated is not None and len(raw) > 6:
-            size = 2**32 if raw[6] == kind.TYPE else _FACTS.compatibility.vocab_size
-            connection.negotiated = replace(connection.negotiated, vocab_size=size)
+            vocab_limit = 2**32 if raw[6] == kind.TYPE else _FACTS.compatibility.vocab_size
+            connection.negotiated = replace(connection.negotiated, vocab_size=vocab_limit)
         return [raw]
 
     return apply
 
 
 def forget_digest(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
-    """Forget the context's digest after a round without drafts, so that the verifier's is adopted unchecked."""
+    """Forget the context's digest after a round without drafts, so that the verifier's digest is adopted."""
     slot = slot_of(peer, item.slot)
     if slot is not None and item.accepted_count == NO_COMMIT and item.tap_rows > len(slot.known_tokens):
         slot.digest = None
@@ -109,13 +109,14 @@ def forget_drafts(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
 
 
 def _match_retry_by_items(peer: FilteredPeer, frame: Frame) -> bytes:
-    """Treat a STEP as a retry of an earlier one with the same items, even if its tokens differ."""
+    """Treat a STEP as a retry of an earlier STEP with the same items, even if its tokens differ."""
     assert isinstance(frame.message, Step)
-    first: bytes = peer.memory.setdefault(frame.message.items, reencode(frame))
-    return first
+    first_step: bytes = peer.memory.setdefault(frame.message.items, reencode(frame))
+    return first_step
 
 
 def clear_scope(peer: FilteredPeer, message: Open | Reset) -> dict[str, Any]:
+    """Zero the scope of an OPEN or RESET whose context starts at position 0."""
     return {"start_digest": bytes(8)} if message.context_start == 0 else {}
 
 
@@ -123,8 +124,10 @@ class _FullFillers(ReferenceDrafter):
     """A drafter whose fillers have whole distributions instead of one-hot ones."""
 
     def _rows(self, item: StepItem, policy: Any) -> list[DraftedRow]:
-        correct = super()._rows(item, policy)
-        return [replace(self._row(item, policy, index), confidence=one.confidence) for index, one in enumerate(correct)]
+        correct_rows = super()._rows(item, policy)
+        return [
+            replace(self._row(item, policy, index), confidence=row.confidence) for index, row in enumerate(correct_rows)
+        ]
 
 
 class DraftAfterFiller(ReferenceDrafter):
@@ -139,8 +142,8 @@ class FillersAfterSampling(ReferenceDrafter):
 
     def _rows(self, item: StepItem, policy: Any) -> list[DraftedRow]:
         rows = super()._rows(item, policy)
-        likely = [one.counts[one.ids.index(one.token)] == max(one.counts) for one in rows]
-        return [one if all(likely[: index + 1]) else filler(0) for index, one in enumerate(rows)]
+        is_argmax = [row.counts[row.ids.index(row.token)] == max(row.counts) for row in rows]
+        return [row if all(is_argmax[: index + 1]) else filler(0) for index, row in enumerate(rows)]
 
 
 class _StaleKeyAfterIdle(ReferenceDrafter):
@@ -164,10 +167,10 @@ def zero_token_ids(when: Callable[[FilteredPeer, StepItem], bool]) -> Filter:
     def edit(peer: FilteredPeer, frame: Frame) -> bytes | None:
         step = frame.message
         assert isinstance(step, Step)
-        with_rows = (item for item in step.items if item.tap_rows)
+        items_with_rows = (item for item in step.items if item.tap_rows)
         bodies = [
-            bytes(len(body) if one.kind is BodyKind.TOKENS and when(peer, next(with_rows)) else body)
-            for one, body in zip(step.bodies, frame.bodies, strict=True)
+            bytes(len(body) if descriptor.kind is BodyKind.TOKENS and when(peer, next(items_with_rows)) else body)
+            for descriptor, body in zip(step.bodies, frame.bodies, strict=True)
         ]
         return _with_bodies(frame, [body.shape[:4] for body in step.bodies], bodies) if bodies else None
 
@@ -178,16 +181,18 @@ def follows_two_unused_replies(peer: FilteredPeer, item: StepItem) -> bool:
     """Return whether this item and the one before it both follow a round whose reply was not used."""
     key = (item.slot, item.generation)
     was_unused = item.round > 1 and item.accepted_count == NO_COMMIT
-    before = peer.memory.get(key, False)
+    previous_was_unused = peer.memory.get(key, False)
     peer.memory[key] = was_unused
-    return bool(was_unused and before)
+    return bool(was_unused and previous_was_unused)
 
 
 def remember_rejection(peer: FilteredPeer, frame: Frame) -> None:
+    """Record that a REJECT has arrived, for `fall_back_to_2_0`."""
     peer.memory["refused"] = True
 
 
 def fall_back_to_2_0(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
+    """Make the first HELLO after a REJECT offer only version 2.0."""
     return {"wire_versions": (V2_0,)} if peer.memory.pop("refused", False) else {}
 
 
@@ -214,11 +219,13 @@ def _make_verifier(incoming: Filter | None = None, outgoing: Filter | None = Non
 
 
 def is_long(step: Step) -> bool:
+    """Return whether any item of the STEP brings more than 32 new positions."""
     return any(item.tap_rows > 32 for item in step.items)
 
 
-def override_versions(*listed: int) -> Filter:
-    return edit_fields(Hello, lambda peer, message: {"wire_versions": listed})
+def override_versions(*versions: int) -> Filter:
+    """Return a filter that makes every HELLO offer these wire versions."""
+    return edit_fields(Hello, lambda peer, message: {"wire_versions": versions})
 
 
 MutantTable = tuple[tuple[str, str, Callable[[], Any]], ...]

@@ -1,7 +1,7 @@
 """Verifiers with one planted bug each, which the conformance suite must detect.
 
 Most are filters around a correct reference verifier. An `_INCOMING` filter that repairs an invalid frame simulates a
-missing check, and one that forges an ERROR simulates an overreaction. An `_OUTGOING` filter corrupts what is sent.
+missing check. A filter that forges an ERROR simulates an overreaction. An `_OUTGOING` filter corrupts what is sent.
 
 A verifier asks for drafts with STEP, which has one item per request (session), and also commits the previous round. The
 drafter replies with ROW frames, which hold the drafts and their distributions, and then with COMPLETION. A frame's key
@@ -56,10 +56,10 @@ def _make_reference() -> ReferenceVerifier:
 
 def _next_step(item: StepItem) -> bytes:
     """Encode a STEP for the round after `item`, at the same position and without a commit."""
-    second = replace(
+    next_item = replace(
         item, round=item.round + 1, tap_first=item.anchor_position, tap_rows=0, taps=b"", accepted_count=NO_COMMIT
     )
-    return bytes(encode_frame(Step((second,), ()), Key(item.slot, item.generation, second.round)))
+    return bytes(encode_frame(Step((next_item,), ()), Key(item.slot, item.generation, next_item.round)))
 
 
 class _PatchedVerifier(ReferenceVerifier):
@@ -98,11 +98,11 @@ class _PatchedVerifier(ReferenceVerifier):
 
     def start(self, now_ns: int) -> list[bytes]:
         if self._bug == "generations":
-            first = self.connection._handshake.serial
-            fresh = ReferenceVerifier(verifier_parameters(reference_facts()))
-            self.connection = fresh.connection
+            serial = self.connection._handshake.serial
+            new_verifier = ReferenceVerifier(verifier_parameters(reference_facts()))
+            self.connection = new_verifier.connection
             self._sessions = []
-            self.connection._handshake.serial = first
+            self.connection._handshake.serial = serial
         return super().start(now_ns)
 
 
@@ -162,9 +162,11 @@ def _drop_interleaved_rows(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     item = _item_of(peer, frame)
     if item is None or Key(item.slot, item.generation, item.round) != frame.prefix.key:
         return [raw]
-    under_way = peer.memory.get("reply")
-    alive = {Key(one.slot, one.generation, one.round) for one in _rounds_in_flight(peer).values()}
-    if isinstance(frame.message, Row) and under_way in alive and under_way != frame.prefix.key:
+    incomplete_key = peer.memory.get("reply")
+    keys_in_flight = {
+        Key(other_item.slot, other_item.generation, other_item.round) for other_item in _rounds_in_flight(peer).values()
+    }
+    if isinstance(frame.message, Row) and incomplete_key in keys_in_flight and incomplete_key != frame.prefix.key:
         return []
     peer.memory["reply"] = frame.prefix.key if isinstance(frame.message, Row) else None
     return [raw]
@@ -182,8 +184,8 @@ class _SinglePollVerifier(FilteredPeer):
         if frame is not None and isinstance(frame.message, Row):
             peer.memory.setdefault("rows", []).append(raw)
             return []
-        ends = frame is not None and isinstance(frame.message, Completion)
-        return [*peer.memory.pop("rows", []), raw] if ends else [raw]
+        is_completion = frame is not None and isinstance(frame.message, Completion)
+        return [*peer.memory.pop("rows", []), raw] if is_completion else [raw]
 
     def expire(self, now_ns: int) -> list[bytes]:
         self.memory.pop("rows", None)
@@ -266,12 +268,12 @@ def _repair_rows(clamp: bool) -> Filter:
         data = bytearray(b"".join(bytes(body) for body in frame.bodies))
         if len(data) != layout.total_bytes:
             return [raw]
-        before = bytes(data)
+        original_bytes = bytes(data)
         block = EditableReply(data, layout, 1000)
         if clamp:
             _clamp_records(block)
         block.seal()
-        if bytes(data) == before:
+        if bytes(data) == original_bytes:
             return [raw]
         peer.memory["block"] = data
         return [repairs.redescribed(_encode_with_bodies(frame, data, layout))]
@@ -291,9 +293,9 @@ def _clamp_records(block: Any) -> None:
         token = int.from_bytes(block.data[start : start + 4], "little", signed=True)
         entries = int.from_bytes(block.data[start + 4 : start + 8], "little")
         confidence = int.from_bytes(block.data[start + 12 : start + 16], "little")
-        used = [block.id(row, column) for column in range(min(2, block.layout.support))]
-        block.token(row, token if 0 <= token < 1000 else used[0])
-        block.entries(row, entries if 1 <= entries <= block.layout.support else len(used))
+        entry_ids = [block.id(row, column) for column in range(min(2, block.layout.support))]
+        block.token(row, token if 0 <= token < 1000 else entry_ids[0])
+        block.entries(row, entries if 1 <= entries <= block.layout.support else len(entry_ids))
         block.confidence(row, min(confidence, 2**24))
 
 
@@ -312,7 +314,7 @@ def _sort_rows(peer: FilteredPeer, raw: bytes) -> list[bytes]:
 
 
 def _reuse_old_rows(peer: FilteredPeer, raw: bytes) -> list[bytes]:
-    """Supply the last complete ROW again when a COMPLETION arrives without its own."""
+    """Supply the last complete ROW again when a COMPLETION arrives without a ROW."""
     frame = try_decode(raw)
     if frame is None or frame.prefix.slot >= 4:
         return [raw]
@@ -320,15 +322,15 @@ def _reuse_old_rows(peer: FilteredPeer, raw: bytes) -> list[bytes]:
         peer.memory["last"] = frame
         peer.memory["row of"] = frame.prefix.key
     item = _item_of(peer, frame)
-    late = isinstance(frame.message, Completion) and peer.memory.get("row of") != frame.prefix.key
-    if not late or item is None or "last" not in peer.memory or frame.message.status:  # type: ignore[attr-defined]
+    lacks_row = isinstance(frame.message, Completion) and peer.memory.get("row of") != frame.prefix.key
+    if not lacks_row or item is None or "last" not in peer.memory or frame.message.status:  # type: ignore[attr-defined]
         return [raw]
-    last: Frame = peer.memory["last"]
+    last_row: Frame = peer.memory["last"]
     terms = peer.inner.connection.negotiated
-    row = changed(last.message, session=item.session)
-    checksum = body_checksum(terms.checksum, b"".join(bytes(body) for body in last.bodies))
-    done = changed(frame.message, reply_checksum=checksum)
-    return [reencode(last, row, frame.prefix.key), reencode(frame, done)]
+    row = changed(last_row.message, session=item.session)
+    checksum = body_checksum(terms.checksum, b"".join(bytes(body) for body in last_row.bodies))
+    completion = changed(frame.message, reply_checksum=checksum)
+    return [reencode(last_row, row, frame.prefix.key), reencode(frame, completion)]
 
 
 def _fail_on_duplicate(kind: type[Row] | type[Completion]) -> Filter:
@@ -338,12 +340,12 @@ def _fail_on_duplicate(kind: type[Row] | type[Completion]) -> Filter:
         frame = try_decode(raw)
         if frame is None or not isinstance(frame.message, kind):
             return [raw]
-        seen = peer.memory.setdefault("seen", set())
-        if raw in seen and frame.prefix.slot < 4:
+        seen_frames = peer.memory.setdefault("seen", set())
+        if raw in seen_frames and frame.prefix.slot < 4:
             slot = peer.inner.connection._slots[frame.prefix.slot]
             error = ErrorMessage(ErrorCode.DUPLICATE, Scope.SLOT, 0, "x")
             return [bytes(encode_frame(error, Key(slot.index, slot.generation, max(slot.round, 0))))]
-        seen.add(raw)
+        seen_frames.add(raw)
         return [raw]
 
     return apply
@@ -376,12 +378,12 @@ def _remember_hello(peer: FilteredPeer, frame: Frame) -> None:
 
 
 def _ignore_negotiated_limits(peer: FilteredPeer, accept: Accept) -> dict[str, Any]:
-    """Overwrite the limits in ACCEPT with those that the verifier offered."""
-    ours = peer.inner.connection.parameters
-    depth = ours.max_depth
-    support = ours.max_support
+    """Overwrite the limits in ACCEPT with the limits that the verifier offered."""
+    offered = peer.inner.connection.parameters
+    depth = offered.max_depth
+    support = offered.max_support
     return {
-        "max_slots": ours.max_slots,
+        "max_slots": offered.max_slots,
         "max_depth": depth,
         "max_support": support,
         "reply_bytes": ReplyLayout(depth, support).total_bytes,
@@ -419,8 +421,8 @@ def _fail_rounds_if(is_bad: Callable[[bytes], bool]) -> Filter:
         if not is_bad(raw):
             return [raw]
         error = ErrorMessage(ErrorCode.BAD_FIELD, Scope.ROUND, 0, "x")
-        flight = _rounds_in_flight(peer).values()
-        return [bytes(encode_frame(error, Key(item.slot, item.generation, item.round))) for item in flight]
+        items_in_flight = _rounds_in_flight(peer).values()
+        return [bytes(encode_frame(error, Key(item.slot, item.generation, item.round))) for item in items_in_flight]
 
     return apply
 
@@ -469,8 +471,8 @@ def _commit_unused_round(peer: FilteredPeer, item: Any) -> dict[str, Any]:
 def _open_before_accept(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Send an OPEN when a PING arrives before ACCEPT."""
     if peer.inner.connection.state.value == "hello_sent" and has_type(raw, MessageType.PING):
-        opened = Open(1, 1, 0, SupportPolicy.K1, 3, 0, 0, bytes(8), 0, 0, 0)  # type: ignore[arg-type]
-        peer.inject.append(bytes(encode_frame(opened, Key(0, 1))))
+        open_message = Open(1, 1, 0, SupportPolicy.K1, 3, 0, 0, bytes(8), 0, 0, 0)  # type: ignore[arg-type]
+        peer.inject.append(bytes(encode_frame(open_message, Key(0, 1))))
     return [raw]
 
 

@@ -41,7 +41,7 @@ def _key(item: StepItem) -> Key:
 def _rounds_in_flight(peer: FilteredPeer) -> dict[int, StepItem]:
     """Return the STEP items that await a reply, by slot."""
     slots = peer.inner.connection._slots
-    return {one.index: one.item for one in slots if one.state is SlotState.AWAITING and one.item is not None}
+    return {slot.index: slot.item for slot in slots if slot.state is SlotState.AWAITING and slot.item is not None}
 
 
 def _encode_error(key: Key, scope: Scope, code: ErrorCode = ErrorCode.CONTEXT_GAP) -> bytes:
@@ -54,17 +54,17 @@ class _PatchedVerifier(ReferenceVerifier):
     def __init__(self, bug: str) -> None:
         self._bug = bug
         super().__init__(verifier_parameters(reference_facts()))
-        self._shortened: set[Key] = set()
+        self._halved_keys: set[Key] = set()
         start_credit = self.connection._credit.start
 
         def start_with_old_credit(terms: Any) -> None:
-            limit = self.connection._credit.limit
-            sent = self.connection._credit.rows_sent
+            old_limit = self.connection._credit.limit
+            old_rows_sent = self.connection._credit.rows_sent
             start_credit(terms)
             if self._bug == "old-credit":
-                self.connection._credit.limit = max(limit, self.connection._credit.limit)
+                self.connection._credit.limit = max(old_limit, self.connection._credit.limit)
             if self._bug == "rows-for-ever":
-                self.connection._credit.rows_sent = sent
+                self.connection._credit.rows_sent = old_rows_sent
 
         self.connection._credit.start = start_with_old_credit  # type: ignore[method-assign]
         if self._bug == "hasty-silence":
@@ -72,8 +72,12 @@ class _PatchedVerifier(ReferenceVerifier):
 
     def _early_timeout_ns(self) -> int:
         """Return the time at which the drafter counts as silent, after only one and a half heartbeats."""
-        since = self.connection._liveness.unanswered_ns
-        return 2**64 if since is None else since + self.connection._liveness._heartbeat_ns() * 3 // 2
+        unanswered_since_ns = self.connection._liveness.unanswered_ns
+        return (
+            2**64
+            if unanswered_since_ns is None
+            else unanswered_since_ns + self.connection._liveness._heartbeat_ns() * 3 // 2
+        )
 
     def expire(self, now_ns: int) -> list[bytes]:
         if self._bug == "half-deadline":
@@ -83,8 +87,8 @@ class _PatchedVerifier(ReferenceVerifier):
     def _halve_deadlines(self) -> None:
         terms = self.connection.negotiated
         for slot in self.connection._slots:
-            if terms is not None and slot.state is SlotState.AWAITING and slot.key not in self._shortened:
-                self._shortened.add(slot.key)
+            if terms is not None and slot.state is SlotState.AWAITING and slot.key not in self._halved_keys:
+                self._halved_keys.add(slot.key)
                 slot.deadline_ns -= terms.step_deadline_ms * NS_PER_MS // 2
 
     def _on(self, event: VerifierEvent, now_ns: int) -> list[memoryview]:
@@ -94,7 +98,7 @@ class _PatchedVerifier(ReferenceVerifier):
         if self._bug == "each-resets" and frames and isinstance(event, StepTimedOut | SlotFailed):
             frames.append(self.connection.reset(event.slot, Cause.ROUND_TIMED_OUT))
         if self._bug == "one-deadline" and isinstance(event, StepTimedOut):
-            for session in [one for one in self._sessions if one.slot != event.slot]:
+            for session in [candidate for candidate in self._sessions if candidate.slot != event.slot]:
                 frames.append(self.connection.reset(session.slot, Cause.ROUND_TIMED_OUT))
                 session.tokens = []
                 session.prompted = False
@@ -191,15 +195,15 @@ def _complete_on_error(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     frame = try_decode(raw)
     if frame is not None and isinstance(frame.message, Row):
         peer.memory[frame.prefix.key] = frame
-    rows = None if frame is None else peer.memory.get(frame.prefix.key)
-    ends = frame is not None and isinstance(frame.message, ErrorMessage) and frame.message.scope is Scope.ROUND
+    row_frame = None if frame is None else peer.memory.get(frame.prefix.key)
+    ends_round = frame is not None and isinstance(frame.message, ErrorMessage) and frame.message.scope is Scope.ROUND
     item = None if frame is None else _rounds_in_flight(peer).get(frame.prefix.slot)
-    if not ends or rows is None or item is None:
+    if not ends_round or row_frame is None or item is None:
         return [raw]
-    block = b"".join(bytes(body) for body in rows.bodies)
+    block = b"".join(bytes(body) for body in row_frame.bodies)
     checksum = body_checksum(peer.inner.connection.negotiated.checksum, block)
-    echo = (item.session, rows.message.epoch, item.anchor_position, item.context_version, item.prefix_digest)
-    return [bytes(encode_frame(Completion(*echo, 0, item.depth, len(block), checksum), rows.prefix.key))]
+    echo = (item.session, row_frame.message.epoch, item.anchor_position, item.context_version, item.prefix_digest)
+    return [bytes(encode_frame(Completion(*echo, 0, item.depth, len(block), checksum), row_frame.prefix.key))]
 
 
 def _apply_stale_failure(peer: FilteredPeer, frame: Frame) -> bytes | None:
@@ -207,8 +211,10 @@ def _apply_stale_failure(peer: FilteredPeer, frame: Frame) -> bytes | None:
     completion = frame.message
     item = _rounds_in_flight(peer).get(frame.prefix.slot)
     assert isinstance(completion, Completion)
-    late = item is not None and item.generation == frame.prefix.generation and item.round != frame.prefix.round
-    return _encode_error(_key(item), Scope.SLOT) if completion.status and late and item is not None else None
+    is_other_round = (
+        item is not None and item.generation == frame.prefix.generation and item.round != frame.prefix.round
+    )
+    return _encode_error(_key(item), Scope.SLOT) if completion.status and is_other_round and item is not None else None
 
 
 def _drop_while_draining(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
@@ -236,7 +242,7 @@ class _LastWins(FilteredPeer):
         self._replies = {}
         frames = [frame for reply in replies.values() for frame in reply]
         return self._filter_outgoing(
-            [one for frame in frames for one in self.inner.receive(frame, now_ns)]
+            [answer for frame in frames for answer in self.inner.receive(frame, now_ns)]
         ) + super().expire(now_ns)
 
 
@@ -244,8 +250,8 @@ def _commit_after(kind: type[Hello] | type[Reset]) -> Filter:
     """Return a filter that adds a commit to the first STEP after a reconnect or a RESET, where there can be none."""
 
     def commit(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
-        fresh = peer.memory.setdefault("fresh", {})
-        if not fresh.pop(item.slot, False) or item.accepted_count != NO_COMMIT:
+        restarted_slots = peer.memory.setdefault("fresh", {})
+        if not restarted_slots.pop(item.slot, False) or item.accepted_count != NO_COMMIT:
             return {}
         return {"accepted_count": 0, "commit_token": item.anchor_token}
 
@@ -266,8 +272,10 @@ def _match_round_modulo_4(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     if frame is None or not isinstance(frame.message, Row | Completion):
         return [raw]
     item = _rounds_in_flight(peer).get(frame.prefix.slot)
-    same = item is not None and item.generation == frame.prefix.generation and not (item.round - frame.prefix.round) % 4
-    return [reencode(frame, key=_key(item))] if same and item is not None else [raw]
+    matches = (
+        item is not None and item.generation == frame.prefix.generation and not (item.round - frame.prefix.round) % 4
+    )
+    return [reencode(frame, key=_key(item))] if matches and item is not None else [raw]
 
 
 # Errors
@@ -283,7 +291,10 @@ def _apply_to_current_round(peer: FilteredPeer, frame: Frame) -> bytes | None:
 
 
 def _match_error_by_session(keyless: bool) -> Filter:
-    """Return a filter that redirects an ERROR without a key, or else one for a free slot, to its session's round."""
+    """Return a filter that redirects an ERROR to the round of the session that it names.
+
+    With `keyless` it redirects the ERRORs without a key, and otherwise the ERRORs for a free slot.
+    """
 
     def edit(peer: FilteredPeer, frame: Frame) -> bytes | None:
         error = frame.message
@@ -314,12 +325,12 @@ def _narrow_round_scope(peer: FilteredPeer, error: ErrorMessage) -> dict[str, An
 def _apply_to_all_rounds(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
     """Copy an ERROR about one round to all rounds in flight."""
     error = frame.message
-    flight = _rounds_in_flight(peer)
+    items_in_flight = _rounds_in_flight(peer)
     assert isinstance(error, ErrorMessage)
-    item = flight.get(frame.prefix.slot)
+    item = items_in_flight.get(frame.prefix.slot)
     if item is None or error.scope not in (Scope.SLOT, Scope.ROUND) or _key(item) != frame.prefix.key:
         return None
-    return [reencode(frame, key=_key(one)) for one in flight.values()]
+    return [reencode(frame, key=_key(other_item)) for other_item in items_in_flight.values()]
 
 
 # Connections
@@ -383,10 +394,10 @@ class _PongsOnly(FilteredPeer):
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
         """Handle a frame, but count only a PONG as a sign of life."""
         connection = self.inner.connection
-        before = connection._liveness.unanswered_ns
+        old_unanswered_ns = connection._liveness.unanswered_ns
         frames = super().receive(frame, now_ns)
         if not has_type(frame, MessageType.PONG) and connection.state is VerifierState.ACTIVE:
-            connection._liveness.unanswered_ns = before
+            connection._liveness.unanswered_ns = old_unanswered_ns
         return frames
 
 
@@ -409,28 +420,28 @@ def _duplicate_step(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
     assert isinstance(step, Step)
     if any(item.round < _LATE_ROUND or item.depth < 2 for item in step.items):
         return None
-    shorter = tuple(replace(item, depth=item.depth - 1) for item in step.items)
-    return [reencode(frame), reencode(frame, replace(step, items=shorter))]
+    shorter_items = tuple(replace(item, depth=item.depth - 1) for item in step.items)
+    return [reencode(frame), reencode(frame, replace(step, items=shorter_items))]
 
 
 def _duplicate_commit(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
     """Move each commit out of its STEP into a COMMIT message, and send that twice."""
     step = frame.message
-    last = peer.memory.setdefault("last", {})
+    last_items = peer.memory.setdefault("last", {})
     assert isinstance(step, Step)
     commits = []
-    plain = []
+    new_items = []
     for item in step.items:
-        before = last.get(item.slot)
-        last[item.slot] = item
-        late = item.round >= _LATE_ROUND and item.accepted_count != NO_COMMIT and before is not None
-        plain.append(replace(item, accepted_count=NO_COMMIT, commit_token=0) if late else item)
-        if late:
-            position = before.anchor_position + item.accepted_count + 1
+        previous_item = last_items.get(item.slot)
+        last_items[item.slot] = item
+        moves_commit = item.round >= _LATE_ROUND and item.accepted_count != NO_COMMIT and previous_item is not None
+        new_items.append(replace(item, accepted_count=NO_COMMIT, commit_token=0) if moves_commit else item)
+        if moves_commit:
+            position = previous_item.anchor_position + item.accepted_count + 1
             tokens = peer.inner._session(item.slot).tokens[:position]
             message = Commit(item.session, item.accepted_count, item.commit_token, position, prefix_digest(tokens))
-            commits += [bytes(encode_frame(message, _key(before)))] * 2
-    return [*commits, reencode(frame, replace(step, items=tuple(plain)))] if commits else None
+            commits += [bytes(encode_frame(message, _key(previous_item)))] * 2
+    return [*commits, reencode(frame, replace(step, items=tuple(new_items)))] if commits else None
 
 
 def _make_reference() -> ReferenceVerifier:

@@ -90,8 +90,8 @@ def _is_proof_without_challenge(connection: Any, accept: Accept) -> bool:
     """Return whether ACCEPT came without a CHALLENGE, and has a proof for a nonce of zeros."""
     is_unchallenged = connection.state is VerifierState.HELLO_SENT
     nonce = bytes(AUTH_NONCE_BYTES)
-    secret = connection.parameters.authentication
-    return is_unchallenged and bool(secret.drafter_is_genuine(accept, connection._handshake.hello, nonce))
+    authentication = connection.parameters.authentication
+    return is_unchallenged and bool(authentication.drafter_is_genuine(accept, connection._handshake.hello, nonce))
 
 
 def _allow_second_challenge(peer: FilteredPeer, frame: Frame) -> None:
@@ -106,11 +106,11 @@ def _repair_serial(peer: FilteredPeer, challenge: Challenge) -> dict[str, Any]:
 
 
 def _reuse_first_proof(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
-    """Replace the proof of every HELLO with that of the first."""
+    """Replace the proof of every HELLO with the proof of the first HELLO."""
     if len(hello.auth) <= AUTH_NONCE_BYTES:
         return {}
-    first = peer.memory.setdefault("proof", hello.auth[AUTH_NONCE_BYTES:])
-    return {"auth": hello.auth[:AUTH_NONCE_BYTES] + first}
+    first_proof = peer.memory.setdefault("proof", hello.auth[AUTH_NONCE_BYTES:])
+    return {"auth": hello.auth[:AUTH_NONCE_BYTES] + first_proof}
 
 
 def _change_challenged_hello(peer: FilteredPeer, raw: bytes) -> list[bytes]:
@@ -131,9 +131,9 @@ def _change_challenged_hello(peer: FilteredPeer, raw: bytes) -> list[bytes]:
 
 
 def _remember_auth_failure(peer: FilteredPeer, frame: Frame) -> None:
-    refused = frame.message
-    assert isinstance(refused, Reject)
-    peer.memory["auth_failed"] = refused.code is ErrorCode.AUTH_FAILED
+    reject = frame.message
+    assert isinstance(reject, Reject)
+    peer.memory["auth_failed"] = reject.code is ErrorCode.AUTH_FAILED
 
 
 def _drop_after_auth_failure(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
@@ -149,7 +149,7 @@ def _answer_without_secret(peer: FilteredPeer, frame: Frame) -> None:
 
 
 def _repair_version(peer: FilteredPeer, accept: Accept) -> dict[str, Any]:
-    """Overwrite the version in ACCEPT with the one that the verifier asked for."""
+    """Overwrite the version in ACCEPT with the version that the verifier asked for."""
     return {"wire_version": int(peer.inner.connection._handshake.version)}
 
 
@@ -168,14 +168,14 @@ class _Downgraded(ReferenceVerifier):
 
     def __init__(self) -> None:
         super().__init__(verifier_parameters(reference_facts()))
-        self._lowest = self._version
+        self._lowest_version = self._version
 
     def start(self, now_ns: int) -> list[bytes]:
-        self._lowest = self._version = min(self._lowest, self._version)
+        self._lowest_version = self._version = min(self._lowest_version, self._version)
         return super().start(now_ns)
 
 
-def _add_v1_temperature(peer: FilteredPeer, opened: Open) -> dict[str, Any]:
+def _add_v1_temperature(peer: FilteredPeer, open_message: Open) -> dict[str, Any]:
     """Ask for a temperature of 1 in an OPEN of version 1."""
     terms: Negotiated | None = peer.inner.connection.negotiated
     return {"draft_temperature_micro": 1_000_000} if terms is not None and terms.tokens_only else {}
