@@ -15,28 +15,35 @@ ROOT = Path(__file__).resolve().parent.parent
 FILES, FOLDERS = ("setup.py", "README.md", "LICENSE"), ("dspark", "proto", "spark", "workers")
 
 
-def without_torch(project: str) -> str:
+def without_torch(pyproject_text: str) -> str:
+    """Return the text of pyproject.toml with the name `dspark-cpu` and without the requirement of torch."""
     for old, new in (r'^name = "dspark"$', 'name = "dspark-cpu"'), (r'^ +"torch[<>=].*\n', ""):
-        project, count = re.subn(old, new, project, flags=re.MULTILINE)
+        pyproject_text, count = re.subn(old, new, pyproject_text, flags=re.MULTILINE)
         if count != 1:
             raise ValueError(f"pyproject.toml has {count} lines like {old}, and dspark-cpu needs one")
-    return project
+    return pyproject_text
 
 
 @contextmanager
 def _in_a_copy() -> Iterator[None]:
-    """It has nothing that was built before, and the same modes for every user, since a wheel records them."""
-    mask, built = os.umask(0o022), shutil.ignore_patterns("*.so", "*.pyd", "__pycache__", "*.egg-info")
+    """Run the block in a temporary copy of the checkout.
+
+    The copy has no earlier build products. Its file modes are the same for every user, since a wheel records them.
+    """
+    previous_umask, ignore_build_products = (
+        os.umask(0o022),
+        shutil.ignore_patterns("*.so", "*.pyd", "__pycache__", "*.egg-info"),
+    )
     try:
         with tempfile.TemporaryDirectory() as copy, chdir(copy):
             for name in FOLDERS:
-                shutil.copytree(ROOT / name, name, ignore=built, copy_function=shutil.copyfile)
+                shutil.copytree(ROOT / name, name, ignore=ignore_build_products, copy_function=shutil.copyfile)
             for name in FILES:
                 shutil.copyfile(ROOT / name, name)
             Path("pyproject.toml").write_text(without_torch((ROOT / "pyproject.toml").read_text("utf-8")), "utf-8")
             yield
     finally:
-        os.umask(mask)
+        os.umask(previous_umask)
 
 
 def get_requires_for_build_wheel(config_settings: Any = None) -> list[str]:

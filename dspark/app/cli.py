@@ -93,7 +93,7 @@ class RootCommandGroup(help_pages.PlainHelpGroup):
             raise
 
     def _load(self, name: str) -> Any:
-        """Return a command, or None if it is unknown, or the laboratory's and not loaded yet."""
+        """Import and return a command. Return None for an unknown name, or a laboratory command that is not loaded."""
         for module, names in COMMAND_MODULES.items():
             if name in names and name not in self._commands:
                 self._commands |= _build_commands(resolve_name(f"{module}:register"))
@@ -151,10 +151,10 @@ def keys(
     from dspark_proto.transports.curve import write_curve_keys
 
     try:
-        public = write_curve_keys(path)
+        public_key_path = write_curve_keys(path)
     except TransportError as error:
         raise UserError(str(error)) from None
-    typer.echo(f"secret key: {path} (keep it here)\npublic key: {public} (give it to the other end)")
+    typer.echo(f"secret key: {path} (keep it here)\npublic key: {public_key_path} (give it to the other end)")
 
 
 @app.command()
@@ -220,14 +220,14 @@ def doctor(
 help_pages.use_for_commands(app)
 
 
-def _restart_with_torch(venv: str, variables: dict[str, str]) -> None:
-    """Install torch and run this command again.
+def _restart_with_torch(venv: str, environment: dict[str, str]) -> None:
+    """Install torch into `venv`, and run this command again with the given environment variables.
 
     `make serve` relies on this, because only start-up knows whether the target, its drafter and the options need torch.
     """
     print("setup: this needs torch, so it is installed now, and then dspark starts again", flush=True)
     if not subprocess.run([Path(__file__).parents[2] / "deploy" / "setup.sh", venv, "torch"]).returncode:
-        handover.replace_process([sys.executable, "-P", "-m", "dspark.cli", *sys.argv[1:]], variables)
+        handover.replace_process([sys.executable, "-P", "-m", "dspark.cli", *sys.argv[1:]], environment)
 
 
 def main(transport: Transport | None = None) -> None:
@@ -238,7 +238,7 @@ def main(transport: Transport | None = None) -> None:
     from dspark.process.hardware.device_health import explain_out_of_memory
 
     venv = os.environ.pop(TORCH_SETUP, None)  # removed, so that no child process installs torch too
-    variables = dict(os.environ)
+    environment = dict(os.environ)
     streams.prepare()
     system.prepare_process()
     try:
@@ -252,8 +252,8 @@ def main(transport: Transport | None = None) -> None:
             # On Windows, typer would expand `*`, `$NAME` and `%NAME%` even in a quoted question or API key.
             app(obj=transport, windows_expand_args=False)
     except (UserError, GroupBrokenError) as error:
-        if venv and packages.NEEDS_TORCH in str(error):  # by its text, which may be a worker's
-            _restart_with_torch(venv, variables)
+        if venv and packages.NEEDS_TORCH in str(error):  # by its text, since a worker may have sent the error
+            _restart_with_torch(venv, environment)
         logs.print_last_line(str(error))
         raise SystemExit(2 if isinstance(error, UserError) else error.EXIT_STATUS) from None
     except (DeviceFailedError, HungError) as error:  # freeing the model could abort the process, or hang

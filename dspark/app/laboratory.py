@@ -55,9 +55,9 @@ def find(name: str) -> Any:
 
 def load(name: str, needed_by: str) -> Any:
     """Return the entry point `name`. Without it, raise a UserError that names the command `needed_by`."""
-    if (found := find(name)) is None:
+    if (entry_point := find(name)) is None:
         raise missing_error(needed_by)
-    return found
+    return entry_point
 
 
 def missing_error(needed_by: str) -> UserError:

@@ -54,9 +54,9 @@ class ChatAnswer:
         for choice in event["choices"]:
             if reason := choice.get("finish_reason"):
                 self.is_cut = reason == "length"
-            flags = (choice.get("dspark") or {}).get("from_draft") or [False]
-            # A token may end inside a character, so a chunk's text gets one colour: that of most of its tokens.
-            is_drafted = sum(flags) * 2 >= len(flags)
+            draft_flags = (choice.get("dspark") or {}).get("from_draft") or [False]
+            # A token may end inside a character, so a chunk's text gets the colour of most of its tokens.
+            is_drafted = sum(draft_flags) * 2 >= len(draft_flags)
             if reasoning := choice["delta"].get("reasoning"):
                 self.reasoning += reasoning
                 pieces.append(AnswerPiece(reasoning, True, is_drafted))
@@ -85,19 +85,25 @@ class ChatAnswer:
         return f"{speed}, {self.accepted_drafts} of {self.verified_drafts} draft tokens accepted{source}"
 
 
-def verdict(alone: ChatAnswer, drafted: ChatAnswer) -> str:
+def verdict(baseline: ChatAnswer, speculative: ChatAnswer) -> str:
     """Compare the decoding of one request without and with drafts, in a sentence."""
-    times = f"Decoding took {alone.timing.decode_s:.1f} s without drafts, {drafted.timing.decode_s:.1f} s with them"
-    if (alone.reasoning, alone.text) != (drafted.reasoning, drafted.text):
-        return f"{times}, but the texts differ: in bf16 and on GPUs a near-tie can fall the other way."
-    if not (alone.timing.tokens_per_s and drafted.timing.tokens_per_s):
-        return "The text is the same, but it is too short to be timed."
-    if not drafted.verified_drafts:
-        return "The text is the same, but no drafts were used: the server's log says why."
-    gain = drafted.timing.tokens_per_s / alone.timing.tokens_per_s
-    speed = (
-        f"{gain:.2f} times as fast" if gain > _TIE_FACTOR else "slower" if gain < 1 / _TIE_FACTOR else "about as fast"
+    times = (
+        f"Decoding took {baseline.timing.decode_s:.1f} s without drafts, {speculative.timing.decode_s:.1f} s with them"
     )
-    if drafted.verified_lookup_drafts == drafted.verified_drafts:
+    if (baseline.reasoning, baseline.text) != (speculative.reasoning, speculative.text):
+        return f"{times}, but the texts differ: in bf16 and on GPUs a near-tie can fall the other way."
+    if not (baseline.timing.tokens_per_s and speculative.timing.tokens_per_s):
+        return "The text is the same, but it is too short to be timed."
+    if not speculative.verified_drafts:
+        return "The text is the same, but no drafts were used: the server's log says why."
+    speedup = speculative.timing.tokens_per_s / baseline.timing.tokens_per_s
+    speed = (
+        f"{speedup:.2f} times as fast"
+        if speedup > _TIE_FACTOR
+        else "slower"
+        if speedup < 1 / _TIE_FACTOR
+        else "about as fast"
+    )
+    if speculative.verified_lookup_drafts == speculative.verified_drafts:
         times = times.replace("with them", "with prompt lookup alone")
     return f"{times}: {speed}. The text is the same."

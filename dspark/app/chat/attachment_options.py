@@ -24,26 +24,29 @@ _FILE_NAME = re.compile(r"\S*(\w\.[A-Za-z]\w*|[\w*.~][/\\][\w*.]\S*|[*?\]]\.\w+)
 
 def repeat_for_following_paths(words: Sequence[str]) -> list[str]:
     """Return the command line with `--file` or `--image` repeated for each path that directly follows its value."""
-    result: list[str] = []
+    expanded_words: list[str] = []
     option = ""  # the option whose value the previous word was
-    previous = ""
+    previous_word = ""
     for index, word in enumerate(words):
-        if previous in _OPTIONS:
-            option = previous
+        if previous_word in _OPTIONS:
+            option = previous_word
         elif word == "--":
-            return [*result, *words[index:]]
-        elif option and _is_further_attachment(word, previous.removeprefix(f"{option}=")):
-            result.append(option)
+            return [*expanded_words, *words[index:]]
+        elif option and _is_further_attachment(word, previous_word.removeprefix(f"{option}=")):
+            expanded_words.append(option)
         else:
             name, has_value, _ = word.partition("=")
             option = name if has_value and name in _OPTIONS else ""
-        result.append(word)
-        previous = word
-    return result
+        expanded_words.append(word)
+        previous_word = word
+    return expanded_words
 
 
 def check_question(question_words: Sequence[str], attached: Sequence[str | Path], command_line: Sequence[str]) -> None:
-    """Raise UserError if a path, even a mistyped one, would become a word of the question."""
+    """Raise UserError if a path, even a mistyped one, would become a word of the question.
+
+    `attached` has the paths of --file and --image. `command_line` has all arguments in the order they were typed.
+    """
     attached_paths = {attachments.real_path(Path(path)) for path in attached}
     later_words = set(dropwhile(lambda word: word.partition("=")[0] not in _OPTIONS, command_line))
     intended_paths = _guess_intended_paths(question_words, later_words)
@@ -63,10 +66,10 @@ def check_question(question_words: Sequence[str], attached: Sequence[str | Path]
 def _guess_intended_paths(question_words: Sequence[str], later_words: Set[str]) -> list[str]:
     """Return the words of the question that may be mistyped paths. `later_words` follow --file or --image."""
     following_words = [word for word in question_words if word in later_words]
-    # If the question stands before the option, what follows is hardly more of it, whatever it looks like.
+    # If the question stands before the option, the words after the option are hardly part of the question.
     if len(following_words) < len(question_words):
         return following_words
-    # The same goes for what stands between the files and a question in quotes.
+    # Words between the files and a question in quotes are hardly part of the question either.
     if following_words and re.search(r"\s", following_words[-1]):
         return following_words[:-1]
     return list(takewhile(_FILE_NAME.fullmatch, following_words))

@@ -71,15 +71,15 @@ class AttachmentStore:
         path.with_suffix(_UNUSED_SUFFIX).unlink(missing_ok=True)
 
     def delete_unused(self) -> None:
-        """Delete the attachments that have long been unused, and mark those that have become so."""
-        with suppress(OSError):  # what cannot be read may name any attachment
+        """Delete the attachments that have long been unused, and mark the newly unused attachments."""
+        with suppress(OSError):  # an unreadable file may name any attachment, so nothing is deleted
             if self.folder.is_symlink():  # conversations in other folders may share it
                 return
-            stored = {path.name for path in self.folder.iterdir() if _DIGEST.fullmatch(path.name)}
-            unused = self._find_unused(stored)
-            for digest in stored:
+            stored_digests = {path.name for path in self.folder.iterdir() if _DIGEST.fullmatch(path.name)}
+            unused_digests = self._find_unused(stored_digests)
+            for digest in stored_digests:
                 marker = self.folder / f"{digest}{_UNUSED_SUFFIX}"
-                if digest not in unused:
+                if digest not in unused_digests:
                     marker.unlink(missing_ok=True)
                 elif not marker.exists():
                     marker.touch(0o600)
@@ -89,12 +89,12 @@ class AttachmentStore:
 
     def _find_unused(self, digests: Set[str]) -> set[str]:
         """Return the digests that no file mentions. A backup, or a file of a later format, counts too."""
-        unused = set(digests)
+        unused_digests = set(digests)
         for path in self._list_files(self.chats_folder):
             # An editor may have saved the file in UTF-16.
             content = path.read_bytes().replace(b"\0", b"")
-            unused -= {found.decode() for found in re.findall(rb'"([0-9a-f]{64})"', content)}
-        return unused
+            unused_digests -= {digest.decode() for digest in re.findall(rb'"([0-9a-f]{64})"', content)}
+        return unused_digests
 
     def _list_files(self, folder: Path) -> Iterator[Path]:
         """Yield all files below `folder` but the attachments. Raises OSError, also for a link to no file."""

@@ -69,21 +69,21 @@ def read_image(path: Path) -> AttachedImage:
 
     _refuse_folder(path)
     try:
-        with path.expanduser().open("rb") as opened:
-            file = opened.read(MAX_FILE_BYTES + 1)
-        media_type = check_file(file)
+        with path.expanduser().open("rb") as file_handle:
+            image_bytes = file_handle.read(MAX_FILE_BYTES + 1)
+        media_type = check_file(image_bytes)
     except OSError as error:
         raise UserError(f"the image {path} cannot be read: {error.strerror}") from None
     except (ImageError, ValueError, RuntimeError) as error:  # the last two: a null character, or an unknown `~user`
         raise UserError(f"the image {path} cannot be used: {error}") from None
-    return AttachedImage(real_path(path), f"data:{media_type};base64,{base64.b64encode(file).decode()}")
+    return AttachedImage(real_path(path), f"data:{media_type};base64,{base64.b64encode(image_bytes).decode()}")
 
 
 def read_text_files(paths: Sequence[Path], encoding: str | None) -> list[TextFile]:
-    """Read text files in `encoding`, or else in the one that is detected. Raises UserError.
+    """Read text files in `encoding`, or else in each file's detected encoding. Raises UserError.
 
-    An empty file is left out with a note, since a pattern often matches an `__init__.py`. If all are, that is an error.
-    Files of the same name keep their folders, so that the model can tell them apart.
+    An empty file is left out with a note, since a pattern often matches an `__init__.py`. It is an error if all
+    files are empty. Files of the same name keep their folders, so that the model can tell them apart.
     """
     texts = [(path, _read_text(path, encoding)) for path in paths]
     name_counts = Counter(path.name for path in set(paths))
@@ -100,8 +100,8 @@ def read_text_files(paths: Sequence[Path], encoding: str | None) -> list[TextFil
 def _read_text(path: Path, encoding: str | None) -> str:
     _refuse_folder(path)
     try:
-        with path.expanduser().open("rb") as opened:
-            raw = opened.read(piped_text.MAX_INPUT_BYTES + 1)
+        with path.expanduser().open("rb") as file:
+            raw = file.read(piped_text.MAX_INPUT_BYTES + 1)
     except OSError as error:
         raise UserError(f"the file {path} cannot be read: {error.strerror}") from None
     except (ValueError, RuntimeError) as error:  # a null character, or an unknown `~user`

@@ -23,7 +23,7 @@ _API_PATH = re.compile(r"(/v1(/chat/completions|/completions|/models)?)?/*$")
 
 
 class ChatError(RuntimeError):
-    """The endpoint refused or is not there; the text says which. `code` is that of the API's error."""
+    """The endpoint refused or is unreachable, as the message says. `code` is the API's error code."""
 
     def __init__(self, message: str, code: str | None = None) -> None:
         super().__init__(message)
@@ -50,6 +50,7 @@ class ChatClient:
     """Whether the chat's own server has ended. Nothing is sent then, because another user may have taken its port."""
 
     def model(self) -> str:
+        """Return the model name to send: the chosen model, or else the first that the server lists."""
         return self.chosen_model or str(self.model_card()["id"])
 
     def model_card(self) -> dict[str, Any]:
@@ -87,7 +88,7 @@ class ChatClient:
     def chat_hints(self) -> dict[str, Any]:
         """Return the server's advice: the `sampling` to use if nobody has chosen any, and a `note` on the model.
 
-        There is none while the model is not loaded, or behind a proxy that passes on /v1 alone.
+        The result is empty while the model is not loaded, or behind a proxy that passes on /v1 alone.
         """
         query = f"{self._model_query}&autoload=false" if self.chosen_model else ""
         with suppress(ChatError), self._response("GET", f"/props{query}") as response:
@@ -134,7 +135,7 @@ class ChatClient:
                 problem = "does not know this API key" if key else "asks for an API key"
                 raise ChatError(f"401: {self.url} {problem}: give one with --api-key-file, --api-key or DSPARK_API_KEY")
             if response.status != 200:
-                raise _refusal(response.status, response.read())
+                raise _parse_refusal(response.status, response.read())
             yield response
         except OSError as error:
             raise ChatError(f"cannot reach {self.url}: {error}; start it with `dspark serve`") from None
@@ -147,7 +148,7 @@ class ChatClient:
         return urlsplit(self.url if "://" in self.url else f"http://{self.url}")
 
     def _connection(self) -> http.client.HTTPConnection:
-        kinds: dict[str, type[http.client.HTTPConnection]] = {
+        connection_classes: dict[str, type[http.client.HTTPConnection]] = {
             "http": http.client.HTTPConnection,
             "https": http.client.HTTPSConnection,
         }
@@ -155,11 +156,12 @@ class ChatClient:
             parts = self.split_url()
             host = parts.hostname or ""
             if host_names.is_well_formed(host):
-                return kinds[parts.scheme](host, parts.port)
+                return connection_classes[parts.scheme](host, parts.port)
         raise ChatError(f"--url {self.url!r}: give the endpoint's base URL, e.g. http://127.0.0.1:8000")
 
 
 def _events(response: http.client.HTTPResponse) -> Iterator[dict[str, Any]]:
+    """Yield the JSON events of a stream. Raises ChatError for an error event, or if the stream is cut off."""
     for data in http_client.read_event_data(response):
         if data == http_client.END_OF_STREAM:
             return
@@ -172,7 +174,7 @@ def _events(response: http.client.HTTPResponse) -> Iterator[dict[str, Any]]:
     raise ChatError("the answer was cut off")
 
 
-def _refusal(status: int, body: bytes) -> ChatError:
+def _parse_refusal(status: int, body: bytes) -> ChatError:
     try:
         error = json.loads(body)["error"]
         return ChatError(f"{status}: {error['message']}", error.get("code"))

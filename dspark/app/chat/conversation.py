@@ -36,8 +36,11 @@ class ChatOptions:
     """The only question, or None for an interactive chat."""
     api_key: str | None = field(default=None, repr=False)
     compare: bool = False
+    """Whether the only question is answered twice, without and with speculation."""
     encoding: str | None = None
+    """The encoding of piped text and attached files, or None to detect it."""
     has_server_ended: Callable[[], bool] = lambda: False
+    """Returns whether the server that this chat has started has exited."""
     shows_statistics: bool = True
     shows_prefill: bool = True
     """Whether a line may show a prefill's progress. A server's log on the same terminal would run into it."""
@@ -90,18 +93,18 @@ class TerminalChat:
             card = self.client.model_card()
         self.model = models.identify(self.client, card, self.options.target)
         self._has_several_models = "status" in card
-        # A server of several models reorders its list. Any other server is asked for whichever model it has.
+        # A server of several models reorders its list. A single-model server needs no fixed name.
         if self._has_several_models or resumed:
             self.client = replace(self.client, chosen_model=self.model.name)
         if resumed:
-            self._take_up(resumed)
+            self._load_saved_chat(resumed)
             self._apply_options(resumed)
         if self.options.prompt is not None:
             self.history = self.history.with_all_turns_sent()
 
     def resume(self, chat: saved.SavedChat) -> None:
         """Go on with a saved conversation, with its own settings but with the present model."""
-        self._take_up(chat)
+        self._load_saved_chat(chat)
         if self.options.system not in (None, self.history.system):
             self.display.note("This conversation keeps its own system prompt, which /system shows.")
         saved_model = models.read_saved(chat.record)
@@ -150,8 +153,8 @@ class TerminalChat:
         exchange = self._build_exchange(self.history, self._build_question(text))
         earlier_history = self.history
         self._stream(exchange)
-        self._keep(exchange)  # before anything is printed, so that a late Ctrl-C cannot lose the turn
-        self._conclude(exchange.answer, earlier_history)
+        self._append_turn(exchange)  # before anything is printed, so that a late Ctrl-C cannot lose the turn
+        self._report_turn(exchange.answer, earlier_history)
 
     def retry(self) -> None:
         """Ask the last question again. Its earlier answer stays unless the new one ends. Raises ChatError."""
@@ -170,7 +173,7 @@ class TerminalChat:
         if is_answered:
             self._has_unsaved_retry = True
             self.history = exchange.history_with_answer()
-        self._conclude(exchange.answer, earlier_history)
+        self._report_turn(exchange.answer, earlier_history)
         if not is_answered:
             self.display.note("The earlier answer stays.")
 
@@ -191,10 +194,10 @@ class TerminalChat:
         for title, speculate in (("Without drafts:", False), ("With drafts:", True)):
             self.display.console.print(title, style="bold")
             exchange = self._build_exchange(history, question, may_continue=False)
-            # One seed makes the texts equal. A salt for each keeps the second from finding its prompt in the cache.
+            # One seed makes the texts equal. Separate salts keep the second request from hitting the prefix cache.
             self._stream(exchange, seed=seed, cache_salt=secrets.token_hex(8), dspark_speculate=speculate)
             if text and speculate and not exchange.answer.is_stopped:
-                self._keep(exchange)
+                self._append_turn(exchange)
             self._report(exchange.answer)
             if exchange.answer.is_stopped:
                 return
@@ -267,7 +270,7 @@ class TerminalChat:
             f"Serve that model, or go on with another one, as by: {shlex.join(command)}"
         )
 
-    def _take_up(self, chat: saved.SavedChat) -> None:
+    def _load_saved_chat(self, chat: saved.SavedChat) -> None:
         self.saved_chat = chat
         self._saved_model = ChatModel(chat.record.model, chat.record.target, chat.record.path_digest)
         self._unanswered_text = None
@@ -324,7 +327,7 @@ class TerminalChat:
         fields["enable_thinking"] = self.think
         try:
             with without_echo(self.display.console):
-                # Only the question itself may load the model, or a server that unloads idle ones would do so twice.
+                # Only the question itself may load the model, or a server that unloads idle models would load it twice.
                 is_loaded = not self._has_several_models or self.client.is_model_loaded()
                 if not is_loaded and self.options.shows_statistics:
                     self.display.note(f"loading {self.model.name}")
@@ -335,20 +338,22 @@ class TerminalChat:
         except KeyboardInterrupt:
             exchange.answer.is_stopped = True
 
-    def _keep(self, exchange: ChatExchange) -> None:
+    def _append_turn(self, exchange: ChatExchange) -> None:
         if exchange.answer.text:
             self.history = exchange.history_with_answer()
             self._unanswered_text = None
             self.attached_images = []
             self.attached_files = []
 
-    def _conclude(self, answer: ChatAnswer, earlier_history: ChatHistory) -> None:
+    def _report_turn(self, answer: ChatAnswer, earlier_history: ChatHistory) -> None:
+        """Report an answer's statistics, any dropped turns, and any draft workers that are down."""
         self._report(answer)
         self.display.report_drop(earlier_history, self.history)
         if not answer.is_stopped:
             self.warn_of_workers()
 
     def _report(self, answer: ChatAnswer) -> None:
+        """Show an answer's statistics, any reason for its early end, and any note about the model."""
         if answer.is_stopped:
             self.display.warn("[stopped]")
             return

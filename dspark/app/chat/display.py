@@ -35,6 +35,7 @@ class ChatDisplay:
         self.notes.print(escape(text), style="yellow", markup=False, emoji=False)
 
     def complain(self, problem: str) -> None:
+        """Print an error message in red."""
         self.notes.print(escape(f"dspark: {problem}"), style="red", markup=False, emoji=False)
 
     def show_answer(self, pieces: Iterable[AnswerPiece]) -> None:
@@ -57,7 +58,7 @@ class ChatDisplay:
             self.note(text)
 
     def report_drop(self, before: ChatHistory, after: ChatHistory) -> None:
-        """Say if the model sees other turns than before."""
+        """Tell the user if the number of dropped turns differs between two states of the history."""
         if after.dropped_turns == before.dropped_turns:
             return
         if after.dropped_turns:
@@ -66,29 +67,29 @@ class ChatDisplay:
             self.note("The context is larger now, so the model sees all turns again.")
 
     def report_workers(self, engine_facts: Mapping[str, Any]) -> None:
-        """Say once why a worker does not draft, and when it does again."""
+        """Say once why a worker does not draft, and say when it drafts again. `engine_facts` come from /ready."""
         workers = pool_view.views(engine_facts)
         # The local drafter is idle by design whenever another machine drafts.
-        idle = [one for one in workers if one.is_down or not (one.is_drafting or one.is_own)]
-        before = self._idle_workers
-        self._idle_workers = {(one.name, one.state, one.is_down) for one in idle}
-        for worker in idle:
-            if (worker.name, worker.state, worker.is_down) in before:
+        idle_workers = [view for view in workers if view.is_down or not (view.is_drafting or view.is_own)]
+        previously_idle = self._idle_workers
+        self._idle_workers = {(view.name, view.state, view.is_down) for view in idle_workers}
+        for worker in idle_workers:
+            if (worker.name, worker.state, worker.is_down) in previously_idle:
                 continue
             if worker.is_down:
                 self.warn(f"warning: {worker.why}")
             else:
                 self.note(worker.why)
-        drafting = [one.name for one in workers if one.is_drafting]
-        if drafting and before != self._idle_workers:
-            self.note(f"Drafting now: {', '.join(drafting)}")
+        drafting_names = [view.name for view in workers if view.is_drafting]
+        if drafting_names and previously_idle != self._idle_workers:
+            self.note(f"Drafting now: {', '.join(drafting_names)}")
 
     def _show(self, pieces: Iterable[AnswerPiece], answer_console: Console) -> None:
-        for index, (is_reasoning, part) in enumerate(groupby(pieces, lambda piece: piece.is_reasoning)):
+        for index, (is_reasoning, section_pieces) in enumerate(groupby(pieces, lambda piece: piece.is_reasoning)):
             if index:
                 self.notes.print()
             console = self.notes if is_reasoning else answer_console
-            view = (RenderedScreen if can_redraw(console) else PlainScreen)(console, is_reasoning)
-            with closing(view):
-                for piece in part:
-                    view.add(piece.text, piece.is_drafted)
+            screen = (RenderedScreen if can_redraw(console) else PlainScreen)(console, is_reasoning)
+            with closing(screen):
+                for piece in section_pieces:
+                    screen.add(piece.text, piece.is_drafted)

@@ -36,9 +36,9 @@ def editor() -> PromptSession[str]:
     keys = KeyBindings()
     pending_sends: list[asyncio.Task[None]] = []
 
-    async def send(buffer: Buffer, question: Document, with_line_end: str) -> None:
+    async def send(buffer: Buffer, question: Document, text_after_enter: str) -> None:
         await asyncio.sleep(PASTE_GAP_S)
-        if buffer.text == with_line_end:
+        if buffer.text == text_after_enter:
             buffer.document = question
             buffer.validate_and_handle()
 

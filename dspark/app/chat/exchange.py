@@ -31,7 +31,7 @@ class ConversationTooLong(ChatError):
 
 @dataclass(slots=True)
 class ChatExchange:
-    """A question on its way to an answer. Afterwards, `history` says which turns had to be dropped for it.
+    """The requests that answer one question. Afterwards, `history` says which turns had to be dropped for it.
 
     Without `may_drop`, a conversation that does not fit raises `ConversationTooLong`.
     With `may_continue`, an answer that reaches the end of the context goes on after a drop.
@@ -60,6 +60,7 @@ class ChatExchange:
                 self._restore_turns_if_context_grew(max_context)
 
     def history_with_answer(self) -> ChatHistory:
+        """Return `history` with this question and its answer as the last turn."""
         return replace(self.history, turns=(*self.history.turns, HistoryTurn(self.question, self.answer.text)))
 
     def _request_until_complete(self, fields: Mapping[str, object]) -> Iterator[AnswerPiece]:

@@ -79,17 +79,17 @@ def _find_unclosed_opener(line: str) -> str | None:
 
 
 def _parse_inline(state: StateInline, silent: bool) -> bool:
-    if found := _match_formula(state.src, state.pos, state.posMax):
-        state.pending += "" if silent else found[0]
-        state.pos = found.end()
-    return bool(found)
+    if formula := _match_formula(state.src, state.pos, state.posMax):
+        state.pending += "" if silent else formula[0]
+        state.pos = formula.end()
+    return bool(formula)
 
 
 def _parse_block(state: StateBlock, start: int, end: int, silent: bool) -> bool:
     """Keep the lines of a display formula together, or a line such as `+ b` or `=` would make a list or a heading."""
 
-    def read_line(number: int) -> str:
-        return state.src[state.bMarks[number] + state.tShift[number] : state.eMarks[number]]
+    def read_line(line_number: int) -> str:
+        return state.src[state.bMarks[line_number] + state.tShift[line_number] : state.eMarks[line_number]]
 
     opener = _find_unclosed_opener(read_line(start))
     if opener is None or state.sCount[start] - state.blkIndent >= _CODE_INDENT:
@@ -99,14 +99,14 @@ def _parse_block(state: StateBlock, start: int, end: int, silent: bool) -> bool:
     # A delimiter that may be a stray one must not turn the rest of the answer into a formula.
     may_have_blank_lines = opener != "$$" and read_line(start).startswith(opener)
     state.line = start + 1
-    for number in range(start + 1, end):
-        line = read_line(number)
+    for line_number in range(start + 1, end):
+        line = read_line(line_number)
         if not line and may_have_blank_lines:
             continue
-        if opener is None or not line or line.startswith("```") or state.sCount[number] < state.blkIndent:
+        if opener is None or not line or line.startswith("```") or state.sCount[line_number] < state.blkIndent:
             break
         opener = _find_unclosed_opener(f"{opener} {line}")
-        state.line = number + 1
+        state.line = line_number + 1
     token = state.push("inline", "", 0)
     token.content = state.getLines(start, state.line, state.blkIndent, False)
     token.map = [start, state.line]

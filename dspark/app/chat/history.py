@@ -70,6 +70,7 @@ class ChatHistory:
 
     @property
     def sent_turns(self) -> tuple[HistoryTurn, ...]:
+        """The turns that have not been dropped, and so are still sent to the model."""
         return self.turns[self.dropped_turns :]
 
     def as_messages(self) -> list[Message]:
@@ -89,20 +90,21 @@ class ChatHistory:
         return replace(self, turns=turns, dropped_turns=min(self.dropped_turns, len(turns)))
 
     def with_all_turns_sent(self) -> ChatHistory:
+        """Return the history with its dropped turns restored."""
         return replace(self, dropped_turns=0, max_context=None)
 
     def drop_older_half(self, max_context: int | None) -> ChatHistory:
         """Return the history without the older half of the sent turns, of which there must be at least one.
 
         Every drop changes the start of the prompt, and so costs a prefill of all the rest. After a large drop, many
-        turns hit the prefix cache again. The newest turn goes last, because the next question usually refers to it.
+        turns hit the prefix cache again. The newest turn is dropped last: the next question usually refers to it.
         """
         sizes = [turn.size_characters for turn in self.sent_turns]
         half_size = sum(sizes) / 2
-        count = 1
-        while count < len(sizes) - 1 and sum(sizes[count:]) > half_size:
-            count += 1
-        return replace(self, dropped_turns=self.dropped_turns + count, max_context=max_context)
+        drop_count = 1
+        while drop_count < len(sizes) - 1 and sum(sizes[drop_count:]) > half_size:
+            drop_count += 1
+        return replace(self, dropped_turns=self.dropped_turns + drop_count, max_context=max_context)
 
     def describe_drop(self) -> str:
         turns = "turn" if self.dropped_turns == 1 else f"{self.dropped_turns} turns"

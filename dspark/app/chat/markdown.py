@@ -27,14 +27,14 @@ Line = list[Segment]
 
 DRAFT_STYLE = "green"
 _STYLES = {"strong": "bold", "em": "italic", "s": "strike", "a": "underline"}
-_ALIGNED: dict[object, JustifyMethod] = {"text-align:right": "right", "text-align:center": "center"}
+_ALIGNMENT_BY_CSS: dict[object, JustifyMethod] = {"text-align:right": "right", "text-align:center": "center"}
 _MAX_NESTING = 12
-"""Quotes and lists below this level stay as they were written. At its own limit the parser would drop them."""
-_LONGEST_MARKUP = 200
+"""Quotes and lists that nest deeper stay as written. The parser would drop them at its own nesting limit."""
+_MAX_MARKUP_CHARACTERS = 200
 """The most characters of markup that may lie between two parsed pieces of text."""
 _NARROWEST_COLUMN = 8
 """The least width of a table's column, or of indented text, in characters."""
-_RUNS = re.compile(b"\0+|\1+")
+_FLAG_RUN = re.compile(b"\0+|\1+")
 """A run of equal draft flags."""
 
 
@@ -86,14 +86,14 @@ class _Source:
 
     def take(self, piece: str) -> bytes:
         """Move past `piece`, and return its draft flags."""
-        found = self.text.find(piece, self.at, min(self.end, self.at + len(piece) + _LONGEST_MARKUP))
-        if found >= 0:
-            self.at = found + len(piece)
-            return self.drafted[found : self.at]
+        offset = self.text.find(piece, self.at, min(self.end, self.at + len(piece) + _MAX_MARKUP_CHARACTERS))
+        if offset >= 0:
+            self.at = offset + len(piece)
+            return self.drafted[offset : self.at]
         if len(piece) == 1:
             return self._next_flag()
         # The parser has changed it: a space may have been a tab or a line's end, and `|` may have been `\|`.
-        return b"".join(self._next_flag() if one == " " else self.take(one) for one in piece)
+        return b"".join(self._next_flag() if character == " " else self.take(character) for character in piece)
 
     def _next_flag(self) -> bytes:
         return self.drafted[self.at : self.at + 1] or b"\0"
@@ -101,13 +101,13 @@ class _Source:
     def styled(self, piece: str, style: str = "") -> Text:
         """Move past `piece`, and return it with `style` and the colour of drafts."""
         text = Text()
-        for run in _RUNS.finditer(self.take(piece)):
+        for run in _FLAG_RUN.finditer(self.take(piece)):
             characters = piece[run.start() : run.end()]
             text.append(escape(characters), with_draft_style(style, bool(run[0][0])))
         return text
 
-    def inline(self, block: Token, base: str = "") -> Text:
-        """Return a block's text with its emphasis, code and links styled, on top of the style `base`."""
+    def inline(self, block: Token, base_style: str = "") -> Text:
+        """Return a block's text with its emphasis, code and links styled, on top of the style `base_style`."""
         text = Text()
         link = block
         depths = dict.fromkeys(_STYLES, 0)
@@ -116,7 +116,7 @@ class _Source:
         for token in block.children or ():
             if token.nesting:
                 depths[token.tag] += token.nesting
-            style = " ".join([base, *(_STYLES[tag] for tag, depth in depths.items() if depth)]).strip()
+            style = " ".join([base_style, *(_STYLES[tag] for tag, depth in depths.items() if depth)]).strip()
             match token.type:
                 case "text":
                     text.append(self.styled(token.content, style))
@@ -164,36 +164,39 @@ class MarkdownLayout:
         self._console = console
         self._width = width
         self._margins: list[tuple[Text, Text]] = []  # of each open quote or item: for the next line, and for later ones
-        self._latest = 0  # the line of the text on which the latest block began
+        self._block_start_line = 0  # the line of the text on which the latest block began
         tokens = iter(_PARSER.parse(text))
         for token in tokens:
             if token.map:
-                self._begin(token, *token.map)
-            self._block(token, tokens)
+                self._begin_block(token, *token.map)
+            self._add_block(token, tokens)
 
-    def _begin(self, token: Token, first: int, end: int) -> None:
+    def _begin_block(self, token: Token, first_line: int, end_line: int) -> None:
+        """Enter the block from `first_line` up to `end_line`, and mark the lines above it final if that is safe."""
         source = self._source
-        source.enter(first, end)
-        if first == self._latest:
+        source.enter(first_line, end_line)
+        if first_line == self._block_start_line:
             return
-        self._latest = first
-        above = source.lines[first - 1]
-        if self.lines and not above.strip("> \t"):
-            self._add([])
+        self._block_start_line = first_line
+        line_above = source.lines[first_line - 1]
+        if self.lines and not line_above.strip("> \t"):
+            self._add_line([])
         # Until two of its lines are whole, a block may still turn out to belong to the one above.
-        if not above.strip(" \t") or first + 2 < len(source.lines):
+        if not line_above.strip(" \t") or first_line + 2 < len(source.lines):
             self.final_lines = len(self.lines)
             outermost_level = 1 if token.type == "list_item_open" else 0
             if token.level == outermost_level:
-                self.done = source.starts[first], self.final_lines
+                self.done = source.starts[first_line], self.final_lines
 
-    def _block(self, token: Token, tokens: Iterator[Token]) -> None:
+    def _add_block(self, token: Token, tokens: Iterator[Token]) -> None:
         source = self._source
         match token.type:
             case "inline":
-                self._wrap(source.inline(token))
+                self._add_wrapped(source.inline(token))
             case "heading_open":
-                self._wrap(source.inline(next(tokens), "bold underline" if token.tag in ("h1", "h2") else "bold"))
+                self._add_wrapped(
+                    source.inline(next(tokens), "bold underline" if token.tag in ("h1", "h2") else "bold")
+                )
             case "blockquote_open":
                 self._margins.append((Text("│ ", "dim"),) * 2)
             case "list_item_open":
@@ -202,12 +205,12 @@ class MarkdownLayout:
                 self._margins.append((Text(marker, DRAFT_STYLE if is_drafted else ""), Text(" " * len(marker))))
             case "blockquote_close" | "list_item_close":
                 if self._margins[-1][0] != self._margins[-1][1]:  # an item without text, such as the answer "42."
-                    self._add([])
+                    self._add_line([])
                 self._margins.pop()
             case "fence" | "code_block":
-                self._code(token)
+                self._add_code(token)
             case "hr":
-                self._rule(Text())
+                self._add_rule(Text())
             case "table_open":
                 self._table(takewhile(lambda inner: inner.type != "table_close", tokens))
 
@@ -218,52 +221,57 @@ class MarkdownLayout:
     def _segments(self, text: Text) -> Line:
         return list(Segment.apply_style(text.render(self._console), self._console.get_style(text.style or Style())))
 
-    def _add(self, line: Line) -> None:
+    def _add_line(self, line: Line) -> None:
+        """Append a line behind the margins of the open quotes and list items."""
         self.lines.append([*(part for margin, _ in self._margins for part in self._segments(margin)), *line])
         self._margins = [(later, later) for _, later in self._margins]
 
-    def _wrap(self, text: Text) -> None:
+    def _add_wrapped(self, text: Text) -> None:
         for line in text.wrap(self._console, self._text_width):
-            self._add(self._segments(line))
+            self._add_line(self._segments(line))
 
-    def _rule(self, title: Text) -> None:
-        self._wrap(title.append("─" * (min(self._text_width, 40) - title.cell_len), "dim"))
+    def _add_rule(self, title: Text) -> None:
+        self._add_wrapped(title.append("─" * (min(self._text_width, 40) - title.cell_len), "dim"))
 
-    def _code(self, token: Token) -> None:
+    def _add_code(self, token: Token) -> None:
         source = self._source
-        first = self._latest + 1 if token.type == "fence" else self._latest
+        first = self._block_start_line + 1 if token.type == "fence" else self._block_start_line
         language = token.info.strip()
-        self._rule(source.styled(language, "dim").append(" " if language else ""))
+        self._add_rule(source.styled(language, "dim").append(" " if language else ""))
         for number, code in enumerate(token.content.rstrip("\n").split("\n"), first):
             source.enter(min(number, len(source.lines)), min(number + 1, len(source.lines)))
             text = source.styled(code)
             text.expand_tabs(4)
-            self._add(self._segments(text))
+            self._add_line(self._segments(text))
             if code.strip() and number + 2 < len(source.lines):
                 self.final_lines = len(self.lines)
-        self._rule(Text())
+        self._add_rule(Text())
 
     def _table(self, tokens: Iterator[Token]) -> None:
+        """Lay out a table from its tokens, and append its lines."""
         rows: list[list[Text]] = []
-        aligned: list[JustifyMethod] = []
+        alignments: list[JustifyMethod] = []
         for token in tokens:
             if token.type == "tr_open" and token.map:
                 self._source.enter(*token.map)
                 rows.append([])
             elif token.type == "th_open":
-                aligned.append(_ALIGNED.get(token.attrs.get("style"), "left"))
+                alignments.append(_ALIGNMENT_BY_CSS.get(token.attrs.get("style"), "left"))
             elif token.type == "inline":
                 rows[-1].append(self._source.inline(token, "bold" if len(rows) == 1 else ""))
             elif token.type == "tr_close":
                 rows[-1][-1].append(self._source.surplus())
-        if len(aligned) * _NARROWEST_COLUMN > self._text_width:  # columns would be squeezed until their text is gone
+        if len(alignments) * _NARROWEST_COLUMN > self._text_width:  # columns would be squeezed until their text is gone
             for row in rows:
-                self._wrap(Text(" │ ").join(row))
-                self._rule(Text())
+                self._add_wrapped(Text(" │ ").join(row))
+                self._add_rule(Text())
             return
-        columns = (Column(head, justify=side, overflow="fold") for head, side in zip(rows[0], aligned, strict=True))
+        columns = (
+            Column(header, justify=alignment, overflow="fold")
+            for header, alignment in zip(rows[0], alignments, strict=True)
+        )
         table = Table(*columns, box=box.SQUARE, border_style="dim")
         for row in rows[1:]:
             table.add_row(*row)
         for line in self._console.render_lines(table, self._console.options.update_width(self._text_width), pad=False):
-            self._add(line)
+            self._add_line(line)

@@ -48,9 +48,11 @@ class ChatModel(NamedTuple):
         return f"another model named {self.name}" if self.describe() == other.describe() else self.describe()
 
     def find_path_digest(self) -> str | None:
+        """Return the digest of the path of the model's files, or None if it is unknown."""
         return _digest_files(self.target) if self.target else self.path_digest
 
     def is_same(self, other: ChatModel) -> bool:
+        """Return whether both are the same model: by their files if both are known, and otherwise by name."""
         if not (self.has_known_files and other.has_known_files):
             return self.name == other.name
         if self.target is None or other.target is None:
@@ -105,8 +107,8 @@ def is_resolved(name: str) -> bool:
 def find_card(client: ChatClient, model: ChatModel) -> Card | None:
     """Return the card of a model under any name, or None if the server lacks that model. Raises ChatError.
 
-    A server on this machine must have the model's very files, if those are known. One on another machine has its own
-    copy, so there the name is enough.
+    A server on this machine must have the model's very files, if those are known. A server on another machine has
+    its own copy, so there the name is enough.
     """
     cards = client.list_cards()
     namesakes = [card for card in cards if card["id"] == model.name]
@@ -114,9 +116,9 @@ def find_card(client: ChatClient, model: ChatModel) -> Card | None:
         return next(iter(namesakes), None)
     if "status" not in cards[0]:
         return next((card for card in namesakes or cards if identify(client, card).is_same(model)), None)
-    own_cards = [card for card in cards if card["id"] == card.get("root")]  # the others are aliases
+    canonical_cards = [card for card in cards if card["id"] == card.get("root")]  # the others are aliases
     digest = model.find_path_digest()
-    matches = _select_by_digest(namesakes, digest) or _select_by_digest(own_cards, digest)
+    matches = _select_by_digest(namesakes, digest) or _select_by_digest(canonical_cards, digest)
     if len(matches) == 1:  # several may have different settings
         return matches[0]
     return None if _is_on_this_machine(client) else next(iter(namesakes), None)
@@ -140,12 +142,12 @@ def _list_possible_targets(client: ChatClient, card: Card, typed_target: str | N
     """Yield the names and paths that may mean the files of a card from a server of several models."""
     if typed_target:
         yield typed_target
-    own_name: str = card.get("root") or card["id"]  # the id may be an alias
-    yield own_name
+    canonical_name: str = card.get("root") or card["id"]  # the id may be an alias
+    yield canonical_name
     server = _find_server_record(client)
     if server and server.models_dir:
         # The name is that of the model's folder, of the folder of its only GGUF, or of one GGUF among several.
-        named_path = os.path.join(server.models_dir, own_name)
+        named_path = os.path.join(server.models_dir, canonical_name)
         for folder in (named_path, os.path.dirname(named_path)):
             yield from glob.glob(os.path.join(glob.escape(folder), "*.gguf"))
         yield named_path  # last, because a folder would later stand for another GGUF in it

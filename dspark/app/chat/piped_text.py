@@ -87,14 +87,14 @@ def decode(raw: bytes, encoding: str | None = None, source: str = "standard inpu
         raise UserError(f"{source} has more than {MAX_INPUT_BYTES >> 20} MiB: send a part of it")
     if raw.startswith(b"%PDF-"):  # it may be valid UTF-8
         raise UserError(f"{source} {_NOT_TEXT}")
-    is_named = encoding is not None
+    is_encoding_given = encoding is not None
     encoding = encoding or ("utf-8" if _is_utf8(raw) else _detect_encoding(raw, source))
     try:
         text = raw.decode(encoding)
     except LookupError:
         raise UserError(f"--encoding {encoding}: give a name such as utf-8, utf-16, cp1252 or shift_jis") from None
     except UnicodeDecodeError as error:
-        if is_named:
+        if is_encoding_given:
             raise UserError(f"{source} is not valid {encoding} at byte {error.start}: correct --encoding") from None
         note(f"warning: {source}: bytes that are not valid {encoding} were replaced, the first at offset {error.start}")
         text = raw.decode(encoding, "replace")
@@ -107,7 +107,7 @@ def decode(raw: bytes, encoding: str | None = None, source: str = "standard inpu
 def _is_utf8(raw: bytes) -> bool:
     """Return whether the bytes are UTF-8, perhaps with a few invalid ones, which would mislead chardet.
 
-    A log may have those, and `head -c` may cut a character. NUL bytes reveal UTF-16 or a binary file.
+    A log may have invalid bytes, and `head -c` may cut a character. NUL bytes reveal UTF-16 or a binary file.
     """
     valid_text = raw.decode("utf-8", "ignore")
     invalid_bytes = len(raw) - len(valid_text.encode())
@@ -122,22 +122,24 @@ def _detect_encoding(raw: bytes, source: str) -> str:
     # ASCII lines, as in source code, would outweigh the few lines that show the code page. UTF-16 must stay whole.
     sample = raw if b"\0" in raw else b"\n".join(line for line in raw.splitlines() if not line.isascii())
     detect = partial(chardet.detect, sample, prefer_superset=True, max_bytes=len(sample))
-    detected = detect(encoding_era=chardet.EncodingEra.ALL)
-    encoding = detected["encoding"]
+    detection = detect(encoding_era=chardet.EncodingEra.ALL)
+    encoding = detection["encoding"]
     if encoding is None:
         raise UserError(f"{source} {_NOT_TEXT}")
-    rival = encoding
-    if detected["confidence"] < _SURE_CONFIDENCE:
-        # Among all code pages, a lone £ passes for a Greek letter of DOS. Among the web's, no DOS text is read rightly.
-        rival = detect(encoding_era=chardet.EncodingEra.MODERN_WEB)["encoding"] or encoding
-        if _MIXED_WORD.search(sample.decode(rival, "replace")):
-            rival = "Windows-1252"
+    alternative_encoding = encoding
+    if detection["confidence"] < _SURE_CONFIDENCE:
+        # Among all code pages, a lone £ passes for a Greek letter of DOS. The web's encodings misread all DOS text.
+        alternative_encoding = detect(encoding_era=chardet.EncodingEra.MODERN_WEB)["encoding"] or encoding
+        if _MIXED_WORD.search(sample.decode(alternative_encoding, "replace")):
+            alternative_encoding = "Windows-1252"
     text = sample.decode(encoding, "replace")
-    # chardet takes a lone `à` for a Russian word, and `°C` for a Korean syllable. But both have longer words too.
+    # chardet takes a lone `à` for a Russian word, and `°C` for a Korean syllable. Real texts have longer words too.
     if b"\0" not in raw and _has_only_lone_non_latin_letters(text):
-        rival = "Windows-1252"
-    if sample.decode(rival, "replace") != text:
-        raise UserError(f"{source} may be in {rival} or {encoding}: name which with --encoding, or save it as UTF-8")
+        alternative_encoding = "Windows-1252"
+    if sample.decode(alternative_encoding, "replace") != text:
+        raise UserError(
+            f"{source} may be in {alternative_encoding} or {encoding}: name which with --encoding, or save it as UTF-8"
+        )
     if not encoding.lower().startswith("utf") and b"\0" not in raw:  # with a NUL, `decode` refuses it
         note(f"{source} is not UTF-8, so it is read as {encoding}; --encoding names another encoding")
     return encoding

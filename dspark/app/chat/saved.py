@@ -40,9 +40,9 @@ _LOCK_POLL_S = 0.02
 
 @dataclass(frozen=True, slots=True)
 class SavedChat:
-    """A file as this process last read or wrote it.
+    """A conversation's file as this process last read or wrote it.
 
-    `verified_attachments` has the digests of the attachments that were whole in the store at that time.
+    `verified_attachments` has the digests of the attachments that were intact in the store at that time.
     """
 
     path: Path
@@ -78,8 +78,8 @@ def update(chat: SavedChat, record: ChatFileRecord) -> SavedChat:
     """Save the next state of `chat`, under a new name if its file has changed meanwhile. Raises UserError."""
     with _lock_folder():
         # The file already has the new content if Ctrl-C has interrupted the end of an earlier call.
-        own_digests = (chat.file_digest, hashlib.sha256(saved_format.encode(record)).digest())
-        has_changed = chat.path.exists() and _hash_file(chat.path) not in own_digests
+        expected_digests = (chat.file_digest, hashlib.sha256(saved_format.encode(record)).digest())
+        has_changed = chat.path.exists() and _hash_file(chat.path) not in expected_digests
         return _write(_find_free_path(chat.name) if has_changed else chat.path, record, chat.verified_attachments)
 
 
@@ -104,7 +104,7 @@ def load(name: str) -> SavedChat:
 
 def is_same_name(first: str, second: str) -> bool:
     """Return whether two names are equal but for case and Unicode normal form."""
-    return _fold(first) == _fold(second)
+    return _fold_case(first) == _fold_case(second)
 
 
 def describe_lost_attachments(chat: SavedChat) -> list[str]:
@@ -144,7 +144,7 @@ def _list_paths() -> list[Path]:
     return sorted(folder().glob("[!.]*.json"))
 
 
-def _fold(name: str) -> str:
+def _fold_case(name: str) -> str:
     """Return the form in which Unicode compares texts without regard to case."""
     return unicodedata.normalize("NFD", unicodedata.normalize("NFD", name).casefold())
 
@@ -157,7 +157,7 @@ def _find_namesakes(name: str) -> list[Path]:
     return namesakes or ([exact_path] if os.path.lexists(exact_path) else [])
 
 
-def _is_usable(name: str) -> bool:
+def _is_usable_name(name: str) -> bool:
     try:
         return len(os.fsencode(name)) <= _MAX_NAME_BYTES and not _UNUSABLE_NAME.search(name)
     except UnicodeEncodeError:  # the locale lacks one of its characters
@@ -165,7 +165,7 @@ def _is_usable(name: str) -> bool:
 
 
 def _path_of(name: str) -> Path:
-    if not _is_usable(name):
+    if not _is_usable_name(name):
         raise UserError(f"{name!r} cannot name a conversation: give a short, plain name, such as trip-2")
     return folder() / f"{name}.json"
 
@@ -173,11 +173,11 @@ def _path_of(name: str) -> Path:
 def _suggest_name(history: ChatHistory) -> str:
     words = re.findall(r"\w+", history.turns[0].question.text.lower()) if history.turns else []
     name = "-".join(words[:_WORDS_IN_NAME])[:_TITLE_CHARACTERS]
-    return name if _is_usable(name) else "chat"
+    return name if _is_usable_name(name) else "chat"
 
 
 def _find_free_path(name: str) -> Path:
-    stem = name if _is_usable(f"{name}-9999") else name[:_TITLE_CHARACTERS]
+    stem = name if _is_usable_name(f"{name}-9999") else name[:_TITLE_CHARACTERS]
     names = chain([name], (f"{stem}-{number}" for number in count(2)))
     return _path_of(next(candidate for candidate in names if not _find_namesakes(candidate)))
 

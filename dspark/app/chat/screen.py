@@ -27,6 +27,7 @@ _ERASE_ROW_ABOVE = Control(ControlType.CARRIAGE_RETURN, (ControlType.CURSOR_UP, 
 
 
 def can_redraw(console: Console) -> bool:
+    """Return whether the console is a terminal on which lines can be erased and drawn again."""
     return console.file.isatty() and console.is_terminal and not console.is_dumb_terminal
 
 
@@ -50,7 +51,7 @@ class PlainScreen:
 
 
 class RenderedScreen:
-    """Renders Markdown. It prints final lines once, and draws the others again below them.
+    """Renders Markdown. It prints final lines once, and redraws the unfinished lines below them.
 
     The cursor cannot reach what has scrolled away, so of the lines that may change only one screenful is shown.
     """
@@ -68,43 +69,45 @@ class RenderedScreen:
         piece = escape(piece)
         self._pieces.append((piece, bytes([is_drafted]) * len(piece)))
         if time.monotonic() >= self._next_draw_s:
-            began = time.process_time()
+            start_cpu_s = time.process_time()
             self._draw(is_last=False)
-            self._next_draw_s = time.monotonic() + _REDRAW_PAUSE_FACTOR * (time.process_time() - began)
+            self._next_draw_s = time.monotonic() + _REDRAW_PAUSE_FACTOR * (time.process_time() - start_cpu_s)
 
     def close(self) -> None:
         self._draw(is_last=True)
 
     def _draw(self, *, is_last: bool) -> None:
         text = "".join(piece for piece, _ in self._pieces)
-        drafted = b"".join(flags for _, flags in self._pieces)
+        draft_flags = b"".join(flags for _, flags in self._pieces)
         width, height = self._console.size
         width = max(width - 1, 1)  # terminals differ in what they do at the last column
         if not self._printed_count:  # a new width would move the lines that are counted
             self._width = width
-        layout = MarkdownLayout(text, drafted, self._console, self._width)
+        layout = MarkdownLayout(text, draft_flags, self._console, self._width)
         final_lines = max(len(layout.lines) if is_last else layout.final_lines, self._printed_count)
         max_rows = max(height - 2, 1)
-        rows = [row for line in layout.lines[final_lines:][-max_rows:] for row in _rows_of(line, width)][-max_rows:]
-        changes = self._changes(layout.lines[self._printed_count : final_lines] + rows)
-        characters, lines = layout.done
+        rows = [row for line in layout.lines[final_lines:][-max_rows:] for row in _split_into_rows(line, width)][
+            -max_rows:
+        ]
+        changes = self._build_redraw(layout.lines[self._printed_count : final_lines] + rows)
+        done_characters, done_lines = layout.done
         self._console.print(changes, end="", crop=False)
-        self._pieces = [(text[characters:], drafted[characters:])]
-        self._printed_count = final_lines - lines
+        self._pieces = [(text[done_characters:], draft_flags[done_characters:])]
+        self._printed_count = final_lines - done_lines
         self._rows = rows
 
-    def _changes(self, lines: list[Line]) -> Segments:
+    def _build_redraw(self, lines: list[Line]) -> Segments:
         """Return the output that turns the rows on the screen into these lines."""
-        same = 0
-        while same < min(len(lines), len(self._rows)) and lines[same] == self._rows[same]:
-            same += 1
-        segments = [_ERASE_ROW_ABOVE.segment] * (len(self._rows) - same)
-        for line in lines[same:]:
+        unchanged_rows = 0
+        while unchanged_rows < min(len(lines), len(self._rows)) and lines[unchanged_rows] == self._rows[unchanged_rows]:
+            unchanged_rows += 1
+        segments = [_ERASE_ROW_ABOVE.segment] * (len(self._rows) - unchanged_rows)
+        for line in lines[unchanged_rows:]:
             segments += [*Segment.apply_style(line, self._style), Segment.line()]
         return Segments(segments)
 
 
-def _rows_of(line: Line, width: int) -> list[Line]:
+def _split_into_rows(line: Line, width: int) -> list[Line]:
     length = Segment.get_line_length(line)
     return [line] if length <= width else list(Segment.divide(line, [*range(width, length, width), length]))
 

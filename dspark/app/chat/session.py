@@ -46,7 +46,7 @@ def run(options: ChatOptions) -> int:
         return EXIT_CUT_OFF
     except ChatError as error:
         conversation.display.complain(str(error))
-    except OSError as error:  # the client reports its own as ChatError
+    except OSError as error:  # from writing, since the client turns its OSErrors into ChatError
         conversation.display.complain(f"the answer cannot be written: {error.strerror}")
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # or the flush at exit would fail again
     return EXIT_FAILED
@@ -88,7 +88,7 @@ def _chat_at_terminal(conversation: TerminalChat) -> int:
     notes = conversation.display.notes
     notes.print("Accepted drafts are ", Text("green", style=DRAFT_STYLE), ". /help lists the commands.", sep="")
     conversation.display.show_last_turn(conversation.history)
-    read = _reader(conversation)
+    read_input = _reader(conversation)
     is_interrupted = False
     with suppress(EOFError):
         while True:
@@ -98,7 +98,7 @@ def _chat_at_terminal(conversation: TerminalChat) -> int:
                 if is_interrupted:
                     conversation.display.note("To end the chat, press Ctrl-D or type /exit.")
                     is_interrupted = False
-                _try_input(conversation, read())
+                _try_input(conversation, read_input())
             except KeyboardInterrupt:
                 is_interrupted = True
     notes.print()
@@ -142,6 +142,7 @@ def _try_saving(conversation: TerminalChat) -> bool:
 
 
 def _reader(conversation: TerminalChat) -> Callable[[], str]:
+    """Return a function that prompts for the user's next input, with a line editor if the terminal allows that."""
     if not can_redraw(conversation.display.console):
         return lambda: conversation.display.notes.input("> ")
     # The import takes a tenth of a second, which single questions and pipes do not pay.

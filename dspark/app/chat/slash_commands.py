@@ -48,43 +48,43 @@ def handle_input(conversation: TerminalChat, line: str) -> None:
         conversation.ask(line[1:] if line.startswith("//") and not is_block else line)
 
 
-def _attach_files(conversation: TerminalChat, typed: str) -> None:
+def _attach_files(conversation: TerminalChat, argument: str) -> None:
     """Attach either all of the named text files or none."""
-    if not typed:
+    if not argument:
         conversation.attached_files = []
         conversation.display.note("No text file is attached now. To attach one, name it after /file.")
         return
-    files = attachments.read_text_files(typed_paths.parse(typed), conversation.options.encoding)
+    files = attachments.read_text_files(typed_paths.parse(argument), conversation.options.encoding)
     conversation.attached_files += files
     for file in files:
         conversation.display.note(f"{file.name} goes with the next question.")
 
 
-def _attach_images(conversation: TerminalChat, typed: str) -> None:
+def _attach_images(conversation: TerminalChat, argument: str) -> None:
     """Attach either all of the named images or none."""
-    if not typed:
+    if not argument:
         conversation.attached_images = []
         conversation.display.note("No image is attached now. To attach one, name its file after /image.")
         return
-    paths = typed_paths.parse(typed)
+    paths = typed_paths.parse(argument)
     conversation.attached_images += [attachments.read_image(path) for path in paths]
     for path in paths:
         conversation.display.note(f"{path.name} goes with the next question.")
 
 
-def _switch_reasoning(conversation: TerminalChat, typed: str) -> None:
-    if typed.lower() in ("on", "off"):
-        conversation.set_think(typed.lower() == "on")
-    elif typed:
+def _switch_reasoning(conversation: TerminalChat, argument: str) -> None:
+    if argument.lower() in ("on", "off"):
+        conversation.set_think(argument.lower() == "on")
+    elif argument:
         raise UserError("type /think on or /think off, on a line of its own")
     states = {True: "on, if the model can reason", False: "off", None: "left to the model and the server"}
-    hint = "" if typed else " /think on and /think off switch it."
+    hint = "" if argument else " /think on and /think off switch it."
     conversation.display.note(f"Reasoning is {states[conversation.think]}.{hint}")
 
 
-def _switch_model(conversation: TerminalChat, typed: str) -> None:
-    if typed:
-        conversation.switch_model(_unquote(typed))
+def _switch_model(conversation: TerminalChat, argument: str) -> None:
+    if argument:
+        conversation.switch_model(_unquote(argument))
         conversation.display.note(f"{conversation.model.name} answers from now on. /retry asks it the last question.")
         return
     names = sorted(card["id"] for card in conversation.client.list_cards())
@@ -93,21 +93,21 @@ def _switch_model(conversation: TerminalChat, typed: str) -> None:
     conversation.display.note("\n".join([*rows, hint]))
 
 
-def _set_system(conversation: TerminalChat, typed: str) -> None:
-    if typed:
-        conversation.set_system(_unquote(typed) or None)
+def _set_system(conversation: TerminalChat, argument: str) -> None:
+    if argument:
+        conversation.set_system(_unquote(argument) or None)
     system = conversation.history.system
     conversation.display.note(
         f"The system prompt is:\n{system}" if system else "There is no system prompt. /system TEXT sets one."
     )
-    if typed and conversation.saved_chat:
+    if argument and conversation.saved_chat:
         conversation.display.note(
             f"{conversation.saved_chat.name!r} gets this change with the next turn, or with /save."
         )
 
 
-def _save(conversation: TerminalChat, typed: str) -> None:
-    name = _unquote(typed)
+def _save(conversation: TerminalChat, argument: str) -> None:
+    name = _unquote(argument)
     chat = conversation.saved_chat
     if chat and (not name or saved.is_same_name(name, chat.name)):
         chat = saved.update(chat, conversation.as_record())
@@ -117,19 +117,19 @@ def _save(conversation: TerminalChat, typed: str) -> None:
     conversation.display.note(f"Saved as {chat.name!r} in {chat.path.parent}. Each further turn is saved too.")
 
 
-def _resume(conversation: TerminalChat, typed: str) -> None:
-    if not typed:
+def _resume(conversation: TerminalChat, argument: str) -> None:
+    if not argument:
         raise UserError("name a conversation after /resume: /list shows the names")
-    chat = saved.load(_unquote(typed))
+    chat = saved.load(_unquote(argument))
     if conversation.has_unsaved_turns:
         raise UserError("this conversation is not saved: first keep it with /save, or forget it with /new")
     conversation.resume(chat)
     conversation.display.show_last_turn(conversation.history)
 
 
-def _unquote(typed: str) -> str:
-    """Remove quotes that enclose the whole text. Those of `"yes" or "no"` stay."""
-    return re.sub(r"""^(['"])((?:(?!\1).)*)\1$""", r"\2", typed)
+def _unquote(argument: str) -> str:
+    """Remove quotes that enclose the whole text. The quotes of `"yes" or "no"` stay."""
+    return re.sub(r"""^(['"])((?:(?!\1).)*)\1$""", r"\2", argument)
 
 
 def _begin_anew(conversation: TerminalChat) -> None:

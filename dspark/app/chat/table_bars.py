@@ -31,14 +31,14 @@ def add_rules(parser: MarkdownIt) -> None:
 def _mask_tables(state: StateCore) -> None:
     lines = state.src.split("\n")
     column_count = 0
-    for number, line in enumerate(lines):
+    for line_number, line in enumerate(lines):
         if "|" not in line:
             column_count = 0
         elif column_count:
-            lines[number] = _mask_row(line, column_count)
-        elif number and _DELIMITER_ROW.fullmatch(line):
+            lines[line_number] = _mask_row(line, column_count)
+        elif line_number and _DELIMITER_ROW.fullmatch(line):
             column_count = _count_cells(line)
-            lines[number - 1] = _mask_row(lines[number - 1], column_count)
+            lines[line_number - 1] = _mask_row(lines[line_number - 1], column_count)
     state.src = "\n".join(lines)
 
 
@@ -66,13 +66,13 @@ def _mask_row(row: str, column_count: int) -> str:
 
 
 def _mask_spans(row: str, spans: Iterable[re.Match[str]], column_count: int, *, is_latex: bool) -> str:
-    surplus = _count_cells(row) - column_count
+    surplus_bars = _count_cells(row) - column_count
     characters = list(row)
     for span in spans:
         # LaTeX's `\|` is a double bar. Anywhere else it is Markdown's escape, whose backslash the parser removes.
         masked = span[0].replace(r"\|", "\\" + _MASK) if is_latex else span[0]
-        if (bar_count := len(_BORDER.findall(masked))) <= surplus:
+        if (bar_count := len(_BORDER.findall(masked))) <= surplus_bars:
             masked = _BORDER.sub(_MASK, masked)
-            surplus -= bar_count
+            surplus_bars -= bar_count
         characters[span.start() : span.end()] = masked
     return "".join(characters)

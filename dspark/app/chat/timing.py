@@ -1,4 +1,4 @@
-"""Divides the time of a chat's answer into the time to its first token and the decoding of the others.
+"""Divides the time of a chat's answer into the time to its first token and the decoding of the later tokens.
 
 That wait covers the model's load, the queue and the prefill. The tokens of a stream's first event were computed during
 the wait, so they do not count as decoded, however many they are. The web chat does the same in `timing.mjs`.
@@ -34,6 +34,7 @@ class AnswerStopwatch:
         self._last_token_s = began_s
 
     def follow(self, event: Mapping[str, Any], now_s: float) -> None:
+        """Record a stream event that arrived at the time `now_s`."""
         if tokens := sum(map(_count_tokens, event["choices"])):
             self._last_token_s = now_s
             if not self._first_event_tokens:

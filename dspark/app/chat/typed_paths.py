@@ -50,23 +50,23 @@ def is_network_path(word: str) -> bool:
 
 def exists_locally(word: str) -> bool:
     """Return whether a word is the path of anything, be it a folder, a pipe or a broken link."""
-    return not is_network_path(word) and _check(os.path.lexists, word)
+    return not is_network_path(word) and _test_path(os.path.lexists, word)
 
 
 def is_folder(path: str) -> bool:
-    return _check(os.path.isdir, path)
+    return _test_path(os.path.isdir, path)
 
 
 def find_images(text: str) -> list[Path]:
     """Return the existing image files that a question names, up to `_MAX_IMAGES` from its end."""
-    found = []
+    image_paths = []
     for suffix in list(_IMAGE_SUFFIX.finditer(text))[-_MAX_IMAGES:]:
         tail = text[max(0, suffix.end() - _MAX_PATH_CHARACTERS) : suffix.end()]
         endings = (tail[start.start() :] for start in _PATH_START.finditer(tail))
         candidates = (path for ending in endings for path in (_from_url(ending), _unescape(ending)))
-        if longest := next(filter(_is_local_file, candidates), None):
-            found.append(Path(longest))
-    return list(dict.fromkeys(found))
+        if longest_path := next(filter(_is_local_file, candidates), None):
+            image_paths.append(Path(longest_path))
+    return list(dict.fromkeys(image_paths))
 
 
 def _list_readings(typed: str) -> Iterator[list[str]]:
@@ -99,11 +99,11 @@ def _from_url(name: str) -> str:
 
 def _is_local_file(path: str) -> bool:
     """Return whether a file exists. A network path is not tried, because Windows would log in to its host."""
-    return not is_network_path(path) and _check(os.path.isfile, path)
+    return not is_network_path(path) and _test_path(os.path.isfile, path)
 
 
 def _find_literally(name: str) -> list[str]:
-    return [name] if _check(os.path.lexists, name) else []
+    return [name] if _test_path(os.path.lexists, name) else []
 
 
 def _expand_wildcards(pattern: str) -> list[str]:
@@ -113,7 +113,7 @@ def _expand_wildcards(pattern: str) -> list[str]:
     if "\0" in pattern:
         return []
     deadline_s = time.monotonic() + _SEARCH_TIMEOUT_S
-    matches: dict[str, str] = {}  # by their place, since links may lead to a folder in several ways
+    matches: dict[str, str] = {}  # keyed by real folder and name, since links may lead to a folder in several ways
     for path in _find_matches(os.path.expanduser(pattern), deadline_s):
         folder, name = os.path.split(path)
         matches.setdefault(os.path.join(os.path.realpath(folder), name), path)
@@ -158,7 +158,8 @@ def _walk_folders(root: str, deadline_s: float) -> Iterator[str]:
         yield folder
 
 
-def _check(test: Callable[[str], bool], path: str) -> bool:
+def _test_path(test: Callable[[str], bool], path: str) -> bool:
+    """Apply a test such as `os.path.isdir` to a path with `~` expanded. An invalid path fails the test."""
     try:
         return test(os.path.expanduser(path))
     except ValueError:  # a null character after `~`

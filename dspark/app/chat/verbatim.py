@@ -4,7 +4,7 @@ CommonMark would drop a backslash of `C:\me\.ssh`, the asterisks of `COUNT(*)` a
 sign is markup only where it is unlikely to be anything else, because a stray sign misleads less than a missing one.
 
 CommonMark also expects a space beside emphasis that ends with punctuation, which Chinese, Japanese and Korean do not
-have. These rules expect none, and instead name the neighbours that make a sign a part of code.
+have. These rules expect no space. Instead they name the neighbours that make a sign a part of code.
 
 A *sign* is a punctuation character that Markdown may take for markup. The patterns below match a sign's surroundings.
 The web chat has the same rules in `dspark_spark/ui/verbatim.mjs`. `tests/support/markdown_examples.toml` tests both.
@@ -116,9 +116,9 @@ _ESCAPE = _any_of(
     rf"{_HERE}<[^\\\n]+\\>|\\<[^\\\n]+{_HERE}>",  # \<b\>
     rf"{_HERE}\$[0-9]|[0-9] ?{_HERE}[*<>~] ?[0-9]",  # a price, or a sign between numbers
     rf"{_OPERAND}{_HERE}[#!](?!{_OPERAND})|\s{_HERE}#{_OPERAND}",  # C\#, \#1
-    f"{_HERE}`",  # the backtick would pair with that of the next code
+    f"{_HERE}`",  # the backtick would pair with the backtick of the next code span
 )
-"""The places where a backslash is an escape. Any other may belong to a path, as in `src\\_build`, or to a command."""
+"""The places where a backslash is an escape. Elsewhere it may belong to a path (`src\\_build`) or a command."""
 _PATH_OR_REGEX = _any_of(
     rf"(\\[^*_$#`~<>]|[\[^])\S*{_HERE}",  # the same word has another backslash, or a sign of a regular expression
     rf"{_HERE}\S*(\\[^*_$#`~<>]|[\[^+])",
@@ -218,10 +218,10 @@ def _parse_entity(state: StateInline, silent: bool) -> bool:
 
 
 def _take_as_text(pattern: re.Pattern[str], state: StateInline, silent: bool) -> bool:
-    if found := pattern.match(state.src, state.pos, state.posMax):
-        state.pending += "" if silent else found[0]
-        state.pos = found.end()
-    return bool(found)
+    if literal := pattern.match(state.src, state.pos, state.posMax):
+        state.pending += "" if silent else literal[0]
+        state.pos = literal.end()
+    return bool(literal)
 
 
 def _parse_line_of_code(state: StateBlock, start: int, end: int, silent: bool) -> bool:

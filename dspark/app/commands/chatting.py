@@ -1,4 +1,4 @@
-"""Implements `dspark run`, which finds or starts its server, and `dspark chat`, which is given the URL of one.
+"""Implements `dspark run`, which finds or starts its server, and `dspark chat`, which is given a server's URL.
 
 Without a running server of its model, `run` starts a *private server*: a child `dspark serve` that ends with it.
 Running servers are found in `registry`. A *target* is a model's name as `dspark serve` takes it. The docstrings of the
@@ -93,14 +93,14 @@ class _ChatCommand(help_pages.PlainHelpCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         words = [_OLLAMA_SPELLINGS.get(word, word) for word in args]
-        rest = super().parse_args(ctx, attachment_options.repeat_for_following_paths(words))
+        remaining_args = super().parse_args(ctx, attachment_options.repeat_for_following_paths(words))
         if not ctx.resilient_parsing:
             question_words = ctx.params["words"] or ()
             if self.name == "run":
                 _, question_words = question.split_model(ctx.params["model"], question_words)
-            attached = [*(ctx.params["images"] or ()), *(ctx.params["files"] or ())]
-            attachment_options.check_question(question_words, attached, words)
-        return rest
+            attached_paths = [*(ctx.params["images"] or ()), *(ctx.params["files"] or ())]
+            attachment_options.check_question(question_words, attached_paths, words)
+        return remaining_args
 
 
 def register(app: typer.Typer) -> None:
@@ -177,25 +177,25 @@ def run(
         "--drafter": drafter,
         "--threads": threads,
     }
-    arguments = [f"{flag}={value}" for flag, value in server_options.items() if value is not None]
+    server_arguments = [f"{flag}={value}" for flag, value in server_options.items() if value is not None]
 
     if resumed and not names_model:
-        model, running = _find_saved_model(resumed, api_key, api_key_file, may_use_running=not arguments)
+        model, running_model = _find_saved_model(resumed, api_key, api_key_file, may_use_running=not server_arguments)
     else:
-        running = None if arguments else _choose_running_model(model, api_key, api_key_file)
-    if running:
+        running_model = None if server_arguments else _choose_running_model(model, api_key, api_key_file)
+    if running_model:
         if shows_progress and not is_interactive:
-            console.note(f"asking {running.describe()}")
-        access = running.access
+            console.note(f"asking {running_model.describe()}")
+        access = running_model.access
     else:
         if not (device or quantization):  # the child has no terminal at which to ask
-            arguments += offer.offer_for_model(model)
+            server_arguments += offer.offer_for_model(model)
         if model:
-            arguments.append(f"--target={model}")
+            server_arguments.append(f"--target={model}")
         if not is_interactive:
-            arguments.append("--single-answer")
+            server_arguments.append("--single-answer")
         server = children.private_server(
-            arguments, shows_progress=shows_progress, verbose=verbose, meanwhile=_import_chat
+            server_arguments, shows_progress=shows_progress, verbose=verbose, meanwhile=_import_chat
         )
         try:
             access = context.with_resource(server)
@@ -214,8 +214,8 @@ def run(
         access.api_key,
         encoding=encoding,
         shows_statistics=shows_progress,
-        shows_prefill=running is not None or not verbose,
-        model=running.name if running else None,
+        shows_prefill=running_model is not None or not verbose,
+        model=running_model.name if running_model else None,
         target=model,
         images=attached_images,
         files=attached_files,
@@ -280,8 +280,10 @@ def _find_saved_model(
         )
     if model.target and not may_use_running:
         return model.target, None
-    if model.target and (single := _find_server(model.target)):
-        return model.target, _RunningModel(single, _read_access(single, api_key, api_key_file))
+    if model.target and (single_model_server := _find_server(model.target)):
+        return model.target, _RunningModel(
+            single_model_server, _read_access(single_model_server, api_key, api_key_file)
+        )
     for instance in reversed(registry.running()):
         is_candidate = instance.record.has_several_models or model.target is None
         if is_candidate and _wait_until_ready(instance):
@@ -289,21 +291,22 @@ def _find_saved_model(
             client = ChatClient(access.url, access.api_key)
             with suppress(ChatError):  # it has just stopped, or refuses the key
                 if card := models.find_card(client, model):
-                    running = _RunningModel(instance, access, card["id"])
+                    running_model = _RunningModel(instance, access, card["id"])
                     if may_use_running:
-                        return model.target, running
-                    return _choose_private_target(chat, running, models.identify(client, card).target), None
+                        return model.target, running_model
+                    return _choose_private_target(chat, running_model, models.identify(client, card).target), None
     return model.target or _find_target_of_served_name(chat), None
 
 
-def _choose_private_target(chat: SavedChat, running: _RunningModel, target: str | None) -> str | None:
-    """Return what a private server needs to load the same model as `running`. Raises UserError without a `target`."""
+def _choose_private_target(chat: SavedChat, running_model: _RunningModel, target: str | None) -> str | None:
+    """Return the target with which a private server loads `running_model`. Raises UserError without a `target`."""
     from dspark.app.serving import default_pair
 
     if target is None:
         raise UserError(
-            f"{chat.name!r} was held with {running.describe()}. Your options need a private server, but only that "
-            f"server knows the model's files. Leave them out, or restart it with them. {_describe_other_model(chat)}"
+            f"{chat.name!r} was held with {running_model.describe()}. Your options need a private server, but only "
+            "that server knows the model's files. Leave them out, or restart it with them. "
+            f"{_describe_other_model(chat)}"
         )
     return None if chat.record.model == default_pair.TARGET else target  # naming it would lose its settings
 
@@ -334,9 +337,9 @@ def _describe_other_model(chat: SavedChat) -> str:
 
 
 def _choose_running_model(model: str | None, api_key: str | None, api_key_file: Path | None) -> _RunningModel | None:
-    """Find `model` on a running server. One of a single model is preferred, because it has nothing to load."""
-    if single := _find_server(model):
-        return _RunningModel(single, _read_access(single, api_key, api_key_file))
+    """Find `model` on a running server. A single-model server is preferred, because it has nothing to load."""
+    if single_model_server := _find_server(model):
+        return _RunningModel(single_model_server, _read_access(single_model_server, api_key, api_key_file))
     for instance in reversed(registry.running()):
         if instance.record.has_several_models and _wait_until_ready(instance):
             from dspark.app.instances import served_models  # its HTTP client would slow down every start
@@ -344,7 +347,7 @@ def _choose_running_model(model: str | None, api_key: str | None, api_key_file: 
             access = _read_access(instance, api_key, api_key_file)
             if name := served_models.find_name(access, model):
                 return _RunningModel(instance, access, name)
-            if served_models.refuses_key(access):  # its name for a model may mean another model without it, or none
+            if served_models.refuses_key(access):  # without this server, the name may mean another model, or none
                 console.note(
                     f"warning: the server at {access.url} is not asked, because it needs one of its API keys: "
                     "give that with --api-key-file, --api-key or DSPARK_API_KEY"
@@ -355,7 +358,7 @@ def _choose_running_model(model: str | None, api_key: str | None, api_key_file: 
 def _read_access(
     instance: registry.ServerInstance, api_key: str | None, api_key_file: Path | None
 ) -> children.ServerAccess:
-    """Return a server's URL with the user's key, or else with one from the server's own key file or variable."""
+    """Return a server's URL with the user's key, or else with a key from the server's key file or variable."""
     if not api_key and instance.record.has_key_from_variable:
         api_key = read_key_variable_to_send()
     if not (api_key or api_key_file) and instance.record.api_key_file:
@@ -368,7 +371,7 @@ def _read_access(
 def _find_server(model: str | None) -> registry.ServerInstance | None:
     """Return the latest running server of `model` alone, or of any single language model for None.
 
-    A server that has loaded older files than those that `model` now names is passed over.
+    A server that has loaded older files than `model` now names is skipped.
     """
     for instance in reversed(registry.running()):
         if instance.record.has_several_models:

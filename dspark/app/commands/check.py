@@ -57,16 +57,16 @@ def check(
     if target is None and (drafter or digest_whole_files):
         raise UserError("--drafter and --digest-whole-files belong to a target: give --target too")
     security = link_keys.link_security(link)
-    expected = None if target is None else _expected(target, drafter, digest_whole_files)
-    compare = None if replay is None else _replayer(replay)
-    report = worker_check.check(address, security, timeout, expected, link.allow_v1)
-    if compare is not None and report.problem is None:
-        compare(report, security)
+    expected_models = None if target is None else _describe_expected_models(target, drafter, digest_whole_files)
+    compare_with_recording = None if replay is None else _load_replay(replay)
+    report = worker_check.check(address, security, timeout, expected_models, link.allow_v1)
+    if compare_with_recording is not None and report.problem is None:
+        compare_with_recording(report, security)
     typer.echo(json.dumps(report.as_object(), indent=1) if as_json else report.as_text())
     raise typer.Exit(0 if report.problem is None else 1)
 
 
-def _replayer(path: Path) -> Callable[[WorkerCheckReport, Security], None]:
+def _load_replay(path: Path) -> Callable[[WorkerCheckReport, Security], None]:
     """Return the comparison for --replay. The file is read now, so damage is reported even if the worker fails."""
     from dspark.app.diagnostics.replay import replay
     from dspark_vllm import recording
@@ -74,7 +74,9 @@ def _replayer(path: Path) -> Callable[[WorkerCheckReport, Security], None]:
     return partial(replay, *recording.read(path.expanduser()))
 
 
-def _expected(target: str, drafter: str | None, digest_whole_files: bool) -> tuple[Compatibility, ModelNames]:
+def _describe_expected_models(
+    target: str, drafter: str | None, digest_whole_files: bool
+) -> tuple[Compatibility, ModelNames]:
     """Return the digests and sizes that a worker of this target and drafter must have, and the models' names."""
     from dspark.hub import hub
     from dspark.process.access.refusals import ModelNames
@@ -83,9 +85,9 @@ def _expected(target: str, drafter: str | None, digest_whole_files: bool) -> tup
     from dspark.targets.identity import tokenizer_hash
     from dspark.targets.outline import open_outline
 
-    source = open_outline(target, digest_whole_files)
+    target_outline = open_outline(target, digest_whole_files)
     drafter = hub.canonical_name(drafter) if drafter else default_drafter(target, "--drafter ORG/NAME")
-    found = resolve(SpeculativeConfig(model=drafter), target, source.config)
-    assert found is not None
-    names = ModelNames(source.name, found.directory.as_posix())
-    return found.config.compatibility(source, tokenizer_hash(source.tokenizer())), names
+    resolved_drafter = resolve(SpeculativeConfig(model=drafter), target, target_outline.config)
+    assert resolved_drafter is not None
+    names = ModelNames(target_outline.name, resolved_drafter.directory.as_posix())
+    return resolved_drafter.config.compatibility(target_outline, tokenizer_hash(target_outline.tokenizer())), names

@@ -2,7 +2,7 @@
 
 A *cluster* is the set of processes that a cluster file describes, on one or more hosts. Its *launcher* starts and
 restarts them. A *verifier* serves the model, and a *worker* runs its drafter. A *group* has the replicas of a verifier,
-a *pool* those of a worker, and a *role* is one of their processes. A *server* here is a plain `dspark serve`.
+and a *pool* the replicas of a worker. A *role* is a process of a replica. A *server* is a plain `dspark serve`.
 """
 
 import json
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from dspark.app.launcher.cluster import ClusterSpec
     from dspark.app.launcher.control import ClusterControl
 
-_WHICH = "The cluster's name or file; not needed while only one runs."
-Which = Annotated[str | None, Option("--cluster", "-c", help=_WHICH)]
+_CLUSTER_HELP = "The cluster's name or file; not needed while only one runs."
+Which = Annotated[str | None, Option("--cluster", "-c", help=_CLUSTER_HELP)]
 Status = tuple[dict[str, Any], str, bool]
 """A status as JSON, the same as text, and whether all is well."""
 
@@ -76,19 +76,19 @@ def launch(
     if [check, preflight, dry_run, bool(systemd)].count(True) > 1:
         raise typer.BadParameter("give only one of --check, --preflight, --dry-run and --systemd")
     if check:
-        cluster, unchecked = cluster_file.check(context, file, backend)
+        cluster, unchecked_files = cluster_file.check(context, file, backend)
     else:
         cluster = cluster_file.read_to_run(context, file, backend)
-    printed = {"slurm": slurm.script, "kubernetes": manifests.text}.get(cluster.backend, starting.dry_run)
+    render_dry_run = {"slurm": slurm.script, "kubernetes": manifests.text}.get(cluster.backend, starting.dry_run)
     if check:
-        printed(cluster)
+        render_dry_run(cluster)
         _warn(consistency.describe_inconsistent_groups(cluster))
-        roles = sum(len(replica.roles) for replica in cluster.replicas)
-        typer.echo(f"{file} is valid: {roles} role(s) on {len(cluster.hosts)} host(s), backend {cluster.backend}")
-        if unchecked:
-            typer.echo(f"--preflight checks the models and files that are not here: {', '.join(unchecked)}")
+        role_count = sum(len(replica.roles) for replica in cluster.replicas)
+        typer.echo(f"{file} is valid: {role_count} role(s) on {len(cluster.hosts)} host(s), backend {cluster.backend}")
+        if unchecked_files:
+            typer.echo(f"--preflight checks the models and files that are not here: {', '.join(unchecked_files)}")
     elif dry_run:
-        typer.echo(printed(cluster), nl=False)
+        typer.echo(render_dry_run(cluster), nl=False)
     elif systemd:
         _write_units(cluster, systemd)
     elif preflight:
@@ -115,9 +115,9 @@ def apply(
 
     if file.exists() and not file.is_file():
         raise UserError(f"{file}: the launcher reads the cluster file itself, and again later: give a regular file")
-    if in_kubernetes := kubernetes.control_for_file(file):
+    if kubernetes_control := kubernetes.control_for_file(file):
         cluster, _ = cluster_file.check(context, file)
-        in_kubernetes.apply(cluster, dry_run)
+        kubernetes_control.apply(cluster, dry_run)
         return
     given_name = cluster_file.read_name(file)
     name = given_name or cluster_file.default_name(file)
@@ -178,12 +178,13 @@ def _preflight(cluster: ClusterSpec, in_allocation: bool) -> None:
 
 
 def _control(which: str | None) -> ClusterControl:
+    """Return the control of the cluster with this name or file. None selects the running or latest cluster."""
     systems.need_posix("the launcher, which knows clusters by name,")
     from dspark.app.launcher import control
     from dspark.app.launcher.kubernetes import verbs as kubernetes
 
-    if which and (in_kubernetes := kubernetes.control_for_file(Path(which))):
-        return in_kubernetes
+    if which and (kubernetes_control := kubernetes.control_for_file(Path(which))):
+        return kubernetes_control
     folder = control.find(which)
     return (kubernetes.KubernetesControl if folder.record()["backend"] == "kubernetes" else control.ClusterControl)(
         folder
@@ -202,18 +203,20 @@ def _find_cluster(which: str | None) -> ClusterControl | None:
         return None
 
 
-def _find_server(given: str | None, cluster: ClusterControl | None, command: str) -> registry.ServerInstance | None:
+def _find_server(
+    server_name: str | None, cluster: ClusterControl | None, command: str
+) -> registry.ServerInstance | None:
     """Return the server that `command` is meant for, or None if it is meant for the `cluster`.
 
     A running cluster comes first, then a running server, then whichever ran last.
     """
-    candidates = servers.matching(given)
+    candidates = servers.matching(server_name)
     if cluster and (cluster.is_alive() or not candidates):
         return None
     if not candidates:
-        if given:
-            running = "; ".join(instance.describe() for instance in registry.running()) or "none"
-            raise UserError(f"no server or cluster {given} was started here; running servers: {running}")
+        if server_name:
+            running_servers = "; ".join(instance.describe() for instance in registry.running()) or "none"
+            raise UserError(f"no server or cluster {server_name} was started here; running servers: {running_servers}")
         raise UserError("no server or cluster runs here: `dspark serve -d` or `dspark launch FILE` starts one")
     server = servers.choose(candidates, command)
     if cluster and not server.is_running() and cluster.folder.path.stat().st_mtime > server.folder.stat().st_mtime:
@@ -256,7 +259,7 @@ def status(
     if watch:
         from dspark.app.diagnostics import status_watch
 
-        status_watch.watch(partial(_watched, fetch_status, as_json), in_place=not as_json)
+        status_watch.watch(partial(_format_watch_update, fetch_status, as_json), in_place=not as_json)
         return
     facts, text, healthy = fetch_status()
     typer.echo(json.dumps(facts, indent=2) if as_json else text)
@@ -266,7 +269,7 @@ def status(
 def _cluster_is_meant() -> bool:
     """Return whether a bare `dspark status` should show a cluster instead of the local server.
 
-    A running server takes precedence over a stopped cluster, but not over a failed one, which the user should see.
+    A running server takes precedence over a stopped cluster, but not over a failed cluster, which the user should see.
     """
     cluster = _find_cluster(None)
     if cluster is None:
@@ -275,6 +278,7 @@ def _cluster_is_meant() -> bool:
 
 
 def _answers(url: str) -> bool:
+    """Return whether a dspark server answers at `url`."""
     from dspark.app.diagnostics import pool_table
 
     try:
@@ -293,28 +297,43 @@ def _default_url() -> str:
 def _server_status(url: str, *, show_url: bool) -> Status:
     from dspark.app.diagnostics import model_table, pool_table, replica_status
 
-    recorded = servers.matching(url)
-    serving = next((one for one in recorded if one.is_running() and one.is_ready()), None)
-    with_replicas = replica_status.fetch(serving.folder, serving.record.url) if serving else None
-    view = replica_status if with_replicas else pool_table
+    recorded_servers = servers.matching(url)
+    ready_server = next(
+        (instance for instance in recorded_servers if instance.is_running() and instance.is_ready()), None
+    )
+    facts_with_replicas = replica_status.fetch(ready_server.folder, ready_server.record.url) if ready_server else None
+    view = replica_status if facts_with_replicas else pool_table
     try:
-        facts = with_replicas or pool_table.fetch(url)
+        facts = facts_with_replicas or pool_table.fetch(url)
     except UserError:
-        if recorded and not recorded[-1].is_locked() and recorded[-1].log.exists():
-            remedy = f"`dspark logs {recorded[-1].record.port}` shows why, and `dspark serve -d` starts a server"
-            raise UserError(f"{recorded[-1].describe()} has ended: {remedy}") from None
-        if recorded and recorded[-1].is_running() and not recorded[-1].is_ready():
-            return {"ready": False}, f"{recorded[-1].describe()} is starting", False
+        if recorded_servers and not recorded_servers[-1].is_locked() and recorded_servers[-1].log.exists():
+            remedy = (
+                f"`dspark logs {recorded_servers[-1].record.port}` shows why, and `dspark serve -d` starts a server"
+            )
+            raise UserError(f"{recorded_servers[-1].describe()} has ended: {remedy}") from None
+        if recorded_servers and recorded_servers[-1].is_running() and not recorded_servers[-1].is_ready():
+            return {"ready": False}, f"{recorded_servers[-1].describe()} is starting", False
         raise
     if "models" in facts:
         view = model_table
-        if serving:
-            model_table.add_names(facts, serving.folder)
+        if ready_server:
+            model_table.add_names(facts, ready_server.folder)
     lines = [view.render(facts)]
     if show_url:
-        running = registry.running()
-        heading = next((one.describe() for one in running if one in recorded), f"the server at {url}")
-        lines = [heading, *lines, *(f"also running: {one.describe()}" for one in running if one not in recorded)]
+        running_servers = registry.running()
+        heading = next(
+            (instance.describe() for instance in running_servers if instance in recorded_servers),
+            f"the server at {url}",
+        )
+        lines = [
+            heading,
+            *lines,
+            *(
+                f"also running: {instance.describe()}"
+                for instance in running_servers
+                if instance not in recorded_servers
+            ),
+        ]
     return facts, "\n".join(lines), view.is_healthy(facts)
 
 
@@ -325,7 +344,7 @@ def _cluster_status(control: ClusterControl) -> Status:
     return facts, status_text(facts), facts["healthy"]
 
 
-def _watched(fetch_status: Callable[[], Status], as_json: bool) -> str:
+def _format_watch_update(fetch_status: Callable[[], Status], as_json: bool) -> str:
     """Return one update for `--watch`. An error is only shown, because the server may be restarting."""
     try:
         facts, text, _ = fetch_status()
@@ -365,10 +384,10 @@ def _names_cluster(word: str) -> bool:
     if _find_cluster(word) is None:
         return False
     try:
-        default = _control(None)
+        default_cluster = _control(None)
     except UserError:  # several run, or the only one is a file for Kubernetes
         return True
-    return not (default.is_alive() and default.has_role(word))
+    return not (default_cluster.is_alive() and default_cluster.has_role(word))
 
 
 def stop(
@@ -416,7 +435,7 @@ def stop(
 
 
 def _may_name_loaded_model(which: str) -> bool:
-    """Return whether `which` can mean a model of a server of several. A port, a server and a cluster all come first."""
+    """Return whether `which` can mean a model on a multi-model server. Ports, servers and clusters come first."""
     if which.isdigit() or not any(instance.record.has_several_models for instance in registry.running()):
         return False
     return not any(instance.is_running() for instance in servers.matching(which)) and _find_cluster(which) is None

@@ -85,18 +85,18 @@ def install(
         return
     if backend or max_cuda:
         raise UserError(f"{addon} is the same on all hardware: leave out --backend and --cuda-version")
-    module, arguments = _PLAIN_ADDONS[addon]
+    module, pip_arguments = _PLAIN_ADDONS[addon]
     if packages.has(module):
         staging.say(f"{addon} is already installed")
         return
     with staging.staged(addon) as stage:
-        stage.install(*arguments)
+        stage.install(*pip_arguments)
 
 
-def _parse_cuda_version(typed: str | None) -> nvidia.CudaVersion | None:
-    if typed is None:
+def _parse_cuda_version(version_text: str | None) -> nvidia.CudaVersion | None:
+    if version_text is None:
         return None
-    match = re.fullmatch(r"(\d\d)\.(\d\d?)", typed)
+    match = re.fullmatch(r"(\d\d)\.(\d\d?)", version_text)
     if match is None:
-        raise UserError(f"--cuda-version {typed}: give a version such as 12.6")
+        raise UserError(f"--cuda-version {version_text}: give a version such as 12.6")
     return int(match[1]), int(match[2])

@@ -110,8 +110,8 @@ def _choose_host(store: PairingStore, arguments: str, *, lends: bool) -> tuple[H
     hosts = store.pairings("host")
     for host in hosts:
         if host.name == name_or_address:
-            for other in filter(host.is_namesake, hosts):
-                say(f"if {host.name} has a new key, join {other.name} ({other.describe_last_seen()})")
+            for namesake in filter(host.is_namesake, hosts):
+                say(f"if {host.name} has a new key, join {namesake.name} ({namesake.describe_last_seen()})")
             return host, None
 
     address = parse_address(name_or_address) if name_or_address else None
@@ -153,13 +153,13 @@ def pairings(
     from dspark_proto.join.messages import COMPUTE, MEMORY
 
     store = PairingStore()
-    changes = [
+    permission_changes = [
         (allow_lend, MEMORY, True),
         (deny_lend, MEMORY, False),
         (allow_compute, COMPUTE, True),
         (deny_compute, COMPUTE, False),
     ]
-    for name, service, is_allowed in changes:
+    for name, service, is_allowed in permission_changes:
         if name is not None:
             pairing_list.set_permission(store, name, service, is_allowed=is_allowed)
     if revoke is not None:
@@ -169,5 +169,5 @@ def pairings(
         lines = inviting.format_invitation(address, code)
         typer.echo(json.dumps({"code": str(code), "address": str(address)}) if as_json else "\n".join(lines))
         return
-    stored = store.pairings()
-    typer.echo(pairing_list.format_json(stored) if as_json else pairing_list.format_table(stored))
+    stored_pairings = store.pairings()
+    typer.echo(pairing_list.format_json(stored_pairings) if as_json else pairing_list.format_table(stored_pairings))

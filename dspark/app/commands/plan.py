@@ -15,7 +15,7 @@ from typer import Option
 
 from dspark.app.options.common import Json
 
-_REPORT = """\
+_REPORT_TEMPLATE = """\
 with drafts     {tok_s:,.0f} tokens/s, {session_tok_s:,.1f} a request, {tokens_per_step:.2f} a step
 target alone    {target_only_tok_s:,.0f} tokens/s: remote drafting {verdict}, {speedup:.2f}x
 round           {round_ms:.1f} ms: verify {verify_ms:.1f}, draft {draft_ms:.1f}, queue {queue_ms:.1f}, \
@@ -73,25 +73,25 @@ def plan(
     """
     from dspark.startup import capacity
 
-    values = {field.name: context.params[field.name] for field in fields(capacity.CapacityInputs)}
+    inputs = {field.name: context.params[field.name] for field in fields(capacity.CapacityInputs)}
     if target is not None:
-        values["tap_bytes"], values["depth"] = _of_drafter(context, target)
-    for name, value in values.items():
+        inputs["tap_bytes"], inputs["depth"] = _read_drafter_defaults(context, target)
+    for name, value in inputs.items():
         if not math.isfinite(value):
             raise typer.BadParameter("give a finite number", param_hint=f"--{name.replace('_', '-')}")
-    setup = capacity.CapacityInputs(**values | {"groups": min(groups, sessions)})
-    result = capacity.plan(setup)
+    capacity_inputs = capacity.CapacityInputs(**inputs | {"groups": min(groups, sessions)})
+    result = capacity.plan(capacity_inputs)
     typer.echo(json.dumps(result, indent=1) if as_json else _report(result))
 
 
-def _of_drafter(context: typer.Context, target: str) -> tuple[int, int]:
-    """Return --tap-bytes and --depth for a target. The weights of a drafter inside it are not downloaded."""
+def _read_drafter_defaults(context: typer.Context, target: str) -> tuple[int, int]:
+    """Return --tap-bytes and --depth for a target. A drafter inside the target is not downloaded."""
     from dspark.startup.drafter_choice import default_drafter
     from dspark.startup.speculative import SpeculativeConfig, resolve
     from dspark.targets.outline import open_outline
 
-    named = SpeculativeConfig(model=default_drafter(target, "--tap-bytes in place of --target"))
-    drafter = resolve(named, target, open_outline(target).config)
+    speculative_config = SpeculativeConfig(model=default_drafter(target, "--tap-bytes in place of --target"))
+    drafter = resolve(speculative_config, target, open_outline(target).config)
     assert drafter is not None
     values = {"tap_bytes": 2 * drafter.config.tap_width, "depth": drafter.depth}
     for name in values:
@@ -104,11 +104,11 @@ def _of_drafter(context: typer.Context, target: str) -> tuple[int, int]:
 
 
 def _report(result: dict[str, float | None]) -> str:
-    rtt = result["break_even_rtt_ms"]
+    max_rtt_ms = result["break_even_rtt_ms"]
     min_acceptance = result["break_even_acceptance"]
-    words = {
+    phrases = {
         "verdict": "wins" if (result["speedup"] or 0) > 1 else "LOSES",
-        "rtt": "on any link" if rtt is None else f"above a round trip of {rtt:.1f} ms",
+        "rtt": "on any link" if max_rtt_ms is None else f"above a round trip of {max_rtt_ms:.1f} ms",
         "acceptance": "at any acceptance" if min_acceptance is None else f"below an acceptance of {min_acceptance:.2f}",
     }
-    return _REPORT.format(**result, **words)
+    return _REPORT_TEMPLATE.format(**result, **phrases)

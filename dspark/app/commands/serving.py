@@ -65,8 +65,8 @@ def register(app: typer.Typer) -> None:
     """Add the commands."""
     worker_only = ["draft_reach", "curve_clients"]
     app.command()(binding.command(serve, defaults={"target": default_pair.TARGET}, without=worker_only))
-    not_of_spark = ["curve_clients", "invite", "compute", "headless", *ModelOptions.DRAFT_ONLY]
-    app.command()(binding.command(spark, without=not_of_spark))
+    not_for_spark = ["curve_clients", "invite", "compute", "headless", *ModelOptions.DRAFT_ONLY]
+    app.command()(binding.command(spark, without=not_for_spark))
     verifier_only = [
         "curve_server_key",
         "access_log",
@@ -110,16 +110,16 @@ def spark(
     speculative = shorthands.merge_into(decoding.speculative)
     place = placement.place(ranks)
     link_keys.check_ranks_have_secret(place, link)
-    requested = read_model_options(context, parsed, model)
+    model_options = read_model_options(context, parsed, model)
     logs.start(place.name("spark"))
     progress.set_deadline(http.progress_deadline_s)
     conflicts.check(context.params)
     context.with_resource(kept_files.keeping())
     if place.rank > 0:
-        groups.follow_verifier(place, requested, link)
+        groups.follow_verifier(place, model_options, link)
         return
 
-    rank_options = place.share_of(requested)
+    rank_options = place.share_of(model_options)
     process_setup.prepare(rank_options)
     has_workers = bool(worker or workers_file)
     target = None
@@ -150,7 +150,7 @@ def spark(
             return
     unused_gpu.mention(rank_options, target.engine)
     worker_origin = WorkerOrigin.USER if has_workers else WorkerOrigin.NONE
-    resolved = model_setup.resolve(rank_options, target, speculative, place, worker_origin=worker_origin)
+    resolved_models = model_setup.resolve(rank_options, target, speculative, place, worker_origin=worker_origin)
     options = VerifierOptions(
         decoding=replace(decoding, speculative=speculative),
         drafting=DraftingOptions(copy=copy),
@@ -163,7 +163,7 @@ def spark(
         chat_template=endpoint.chat_template,
     )
     single.run_verifier(
-        VerifierRunner(resolved, options, single.read_sampling_defaults(resolved, http)), place, endpoint
+        VerifierRunner(resolved_models, options, single.read_sampling_defaults(resolved_models, http)), place, endpoint
     )
 
 
@@ -217,9 +217,9 @@ def worker(
     rank_link = (
         link if place.rank == 0 else LinkOptions()
     )  # only rank 0 talks to verifiers, so only its host needs the keys
-    location = Path(hub.canonical_name(drafter)) if drafter else None  # a path would lose a slash of `https://`
+    drafter_path = Path(hub.canonical_name(drafter)) if drafter else None  # a path would lose a slash of `https://`
     settings = worker_setup.worker_settings(
-        options, drafting, rank_link, http, location, completed(listen), parent_pid, remembering
+        options, drafting, rank_link, http, drafter_path, completed(listen), parent_pid, remembering
     )
     if draft_turns is not None:
         settings = replace(settings, draft_turns=tuple(json.loads(draft_turns)))

@@ -76,17 +76,17 @@ def ls(
         from dspark.app.storage import suggestions
 
         machine = suggestions.measure_machine()
-        fitting = suggestions.suggest(machine)
-        report = suggestions.as_json(machine, fitting)
-        text = suggestions.as_text(machine, fitting)
+        fitting_models = suggestions.suggest(machine)
+        report = suggestions.as_json(machine, fitting_models)
+        text = suggestions.as_text(machine, fitting_models)
     else:
         from dspark.app.storage import inventory
 
-        stored = inventory.list_items()
-        summaries = inventory.summarize_models(stored)
-        listed = [inventory.as_json(item, summaries.get(item)) for item in stored]
-        report = {"items": listed, "total_bytes": inventory.total_bytes(stored)}
-        text = inventory.as_text(stored, summaries)
+        stored_items = inventory.list_items()
+        summaries = inventory.summarize_models(stored_items)
+        json_items = [inventory.as_json(item, summaries.get(item)) for item in stored_items]
+        report = {"items": json_items, "total_bytes": inventory.total_bytes(stored_items)}
+        text = inventory.as_text(stored_items, summaries)
     typer.echo(json.dumps(report, indent=2) if as_json else text)
 
 
@@ -100,19 +100,19 @@ def rm(
     """Delete models or caches, after asking. Ollama's and LM Studio's files are never deleted."""
     from dspark.app.storage import inventory, items, removal
 
-    planned = removal.plan(names, inventory.list_items())
-    listed = [inventory.as_json(item) for item in planned.items]
-    typer.echo(planned.describe(), err=True)
+    removal_plan = removal.plan(names, inventory.list_items())
+    json_items = [inventory.as_json(item) for item in removal_plan.items]
+    typer.echo(removal_plan.describe(), err=True)
     if not yes:
         if not sys.stdin or not sys.stdin.isatty():
             raise UserError("nothing was deleted, because there is no terminal to ask on: give --yes")
-        size = items.format_size(items.size_bytes(planned.entries))
+        size = items.format_size(items.size_bytes(removal_plan.entries))
         typer.confirm(f"Delete this, and free {size}?", abort=True, err=True)
-        planned = planned.without_needed(inventory.list_items())  # a download may have ended meanwhile
-    freed_bytes, failures = planned.execute()
+        removal_plan = removal_plan.without_needed(inventory.list_items())  # a download may have ended meanwhile
+    freed_bytes, failures = removal_plan.execute()
     for failure in failures:
         typer.echo(f"dspark: {failure}", err=True)
-    report = {"items": listed, "freed_bytes": freed_bytes, "failures": failures}
+    report = {"items": json_items, "freed_bytes": freed_bytes, "failures": failures}
     typer.echo(json.dumps(report, indent=2) if as_json else f"freed {items.format_size(freed_bytes)}")
     raise typer.Exit(1 if failures else 0)
 

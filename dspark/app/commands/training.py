@@ -152,10 +152,10 @@ def train(
     from dspark.training.held_out import PROMPT_SETS
     from dspark.training.options import TrainOptions
 
-    benchmarks = tuple(prompt for prompts in PROMPT_SETS.values() for prompt in prompts)
+    benchmark_prompts = tuple(prompt for prompts in PROMPT_SETS.values() for prompt in prompts)
     options = TrainOptions(
         output=output,
-        excluded=benchmarks,
+        excluded=benchmark_prompts,
         target=training.target,
         device=training.device,
         tokens=training.tokens,
@@ -197,5 +197,5 @@ def export(
     from dspark.targets.outline import open_outline
     from dspark.training import portable
 
-    size = portable.export(checkpoint, open_outline(target), output)
-    console.say(f"{output}: {size / 1e6:.1f} MB")
+    size_bytes = portable.export(checkpoint, open_outline(target), output)
+    console.say(f"{output}: {size_bytes / 1e6:.1f} MB")

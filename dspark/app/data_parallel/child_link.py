@@ -34,7 +34,11 @@ CLEAN_UP_S = 30
 
 
 class ChildLink(HostLink):
-    """The link to the only host of `cluster`. `cpus` has the logical CPUs to which a role is pinned, by its name."""
+    """The link to the only host of `cluster`, which is this machine.
+
+    `files` has the settings files that the children inherit. `cpus` maps a role's name to the logical CPUs to which the
+    role is pinned.
+    """
 
     def __init__(
         self,
@@ -105,7 +109,7 @@ class ChildLink(HostLink):
 
 @contextmanager
 def _pinned(cpus: Sequence[int]) -> Iterator[None]:
-    """Pin this thread to any `cpus` for the block, so that a child inherits them before it starts threads."""
+    """Pin this thread to `cpus`, if any, for the block, so that a child is pinned before it starts threads."""
     if sys.platform == "linux" and cpus:
         allowed_cpus = os.sched_getaffinity(0)
         try:

@@ -64,11 +64,11 @@ class LocalLayout(ClusterLayout):
         words += [f"--log-level={self.logs.log_level.value}", f"--log-format={self.logs.log_format.value}"]
         words += ["--access-log"] if self.logs.access_log else []
         for flag in (*control.ACCESS_FLAGS, *control.LIMIT_FLAGS):
-            given = getattr(http, flag[2:].replace("-", "_"))
-            for value in filter(None, given if isinstance(given, list) else [given]):
+            option_value = getattr(http, flag[2:].replace("-", "_"))
+            for value in filter(None, option_value if isinstance(option_value, list) else [option_value]):
                 words.append(flag if value is True else f"{flag}={value}")
-        hashes = " ".join(f"sha256:{digest.hex()}" for digest in key_digests(http.api_key or ()))
-        return RoleCommand(child_processes.module_command(*words), {control.KEYS_VARIABLE: hashes})
+        key_hashes = " ".join(f"sha256:{digest.hex()}" for digest in key_digests(http.api_key or ()))
+        return RoleCommand(child_processes.module_command(*words), {control.KEYS_VARIABLE: key_hashes})
 
 
 def lay_out(

@@ -45,6 +45,7 @@ class Deployment:
     place: RankPlacement
     """The tensor-parallel or pipeline ranks of one replica."""
     speculative: str
+    """The configuration of speculative decoding, as the user has given it."""
     local_workers: int
     """The number of drafter processes that each replica starts."""
     names_workers: bool
@@ -126,8 +127,8 @@ def _prepare_embedding_model(deployment: Deployment, options: ModelOptions, thre
 
 
 def _announce(shares: list[ReplicaShare]) -> None:
-    for number, share in enumerate(shares):
-        say(f"replica {number} gets {share.describe()}")
+    for replica_index, share in enumerate(shares):
+        say(f"replica {replica_index} gets {share.describe()}")
 
 
 def choose_threads(deployment: Deployment) -> int:
@@ -146,10 +147,10 @@ def divide_machine(engine: ModelEngine, replica_count: int, threads: int) -> lis
     return _divide_cores_and_ram(gpus, threads, engine.options.ranks)
 
 
-def _divide_cores_and_ram(gpus: list[list[str]], threads: int, ranks: int) -> list[ReplicaShare]:
-    """Complete the share of each replica, whose GPUs are given."""
-    replica_count = len(gpus)
-    is_on_cpu = not gpus[0]
+def _divide_cores_and_ram(gpus_by_replica: list[list[str]], threads: int, ranks: int) -> list[ReplicaShare]:
+    """Return each replica's share of the cores and the RAM. `gpus_by_replica` has the GPUs of each replica."""
+    replica_count = len(gpus_by_replica)
+    is_on_cpu = not gpus_by_replica[0]
     cores = topology.fastest(topology.cores())
     total_threads = threads * ranks * replica_count
     has_enough_cores = total_threads <= len(cores)
@@ -160,11 +161,16 @@ def _divide_cores_and_ram(gpus: list[list[str]], threads: int, ranks: int) -> li
         )
     # A replica on a GPU is not pinned, since that could tie it to the NUMA node that is far from its GPU.
     is_pinned = system.IS_LINUX and is_on_cpu and has_enough_cores
-    cpus = divide_cores(cores if is_pinned else [], replica_count)
+    cpus_by_replica = divide_cores(cores if is_pinned else [], replica_count)
     ram_bytes = host_memory.free_bytes() // replica_count
     return [
-        ReplicaShare(threads=threads, ram_bytes=ram_bytes, cpus=cpus[number], gpus=gpus[number])
-        for number in range(replica_count)
+        ReplicaShare(
+            threads=threads,
+            ram_bytes=ram_bytes,
+            cpus=cpus_by_replica[replica_index],
+            gpus=gpus_by_replica[replica_index],
+        )
+        for replica_index in range(replica_count)
     ]
 
 

@@ -41,7 +41,7 @@ def divide_cores(
 ) -> list[list[int]]:
     """Return the logical CPUs of each replica. No two replicas share a physical core.
 
-    Each gets a run of the cores in the order of their NUMA nodes. If the nodes are equal, and the numbers of nodes and
+    Each gets consecutive cores, sorted by their NUMA nodes. If the nodes are equal, and the numbers of nodes and
     replicas divide each other, a replica gets whole nodes or stays within one. Linux then allocates its memory there.
     """
 
@@ -56,7 +56,7 @@ def divide_cores(
 
 
 def gpu_variable() -> str:
-    """Return the environment variable that limits a process's GPUs. ROCm obeys CUDA's, unless its own is set."""
+    """Return the environment variable that limits a process's GPUs. ROCm obeys CUDA's variable unless HIP's is set."""
     return _HIP_VISIBLE if os.environ.get(_HIP_VISIBLE) else nvidia.VISIBLE
 
 
@@ -73,7 +73,7 @@ def divide_gpus(engine: ModelEngine, replica_count: int) -> list[list[str]]:
 
 
 def divide_llama_gpus(gpus: Sequence[EngineDevice], replica_count: int) -> list[list[str]]:
-    """Return the same as `divide_gpus`, for the GPUs that llama.cpp would use."""
+    """Return the GPUs of each replica, out of the `gpus` that llama.cpp would use. Raises UserError."""
     if not gpus:
         return [[] for _ in range(replica_count)]
     backend = gpus[0].backend
@@ -88,10 +88,10 @@ def divide_llama_gpus(gpus: Sequence[EngineDevice], replica_count: int) -> list[
 
 def _assign_gpus(indices: Sequence[int], gpus_per_replica: int, replica_count: int) -> list[list[str]]:
     option = f"--data-parallel-size {replica_count}"
-    needed = replica_count * gpus_per_replica
-    if needed > len(indices):
+    needed_gpus = replica_count * gpus_per_replica
+    if needed_gpus > len(indices):
         remedy = "lower it, and raise --slots for more requests on each GPU"
-        raise UserError(f"{option} needs {needed} GPUs, and dspark finds {len(indices)}: {remedy}")
-    visible = nvidia.names_in(os.environ.get(gpu_variable(), ""))
-    names = [visible[index] if visible else str(index) for index in indices]
-    return [names[first : first + gpus_per_replica] for first in range(0, needed, gpus_per_replica)]
+        raise UserError(f"{option} needs {needed_gpus} GPUs, and dspark finds {len(indices)}: {remedy}")
+    visible_names = nvidia.names_in(os.environ.get(gpu_variable(), ""))
+    names = [visible_names[index] if visible_names else str(index) for index in indices]
+    return [names[first : first + gpus_per_replica] for first in range(0, needed_gpus, gpus_per_replica)]

@@ -63,10 +63,10 @@ def serve(
     replica_ports = [held_ports.hold(LOOPBACK, 0, shared=True) for _ in prepared.shares]
     held_ports.hand_over()
     commands = []
-    for number, (share, port) in enumerate(zip(prepared.shares, replica_ports, strict=True)):
-        words = options.replica_arguments(arguments, number, port, share, deployment.model, answers_folder)
-        gpus = {gpu_variable(): ",".join(share.gpus)} if share.gpus else {}
-        commands.append(RoleCommand([*head_start.SERVE_COMMAND, *words], gpus))
+    for replica_index, (share, port) in enumerate(zip(prepared.shares, replica_ports, strict=True)):
+        words = options.replica_arguments(arguments, replica_index, port, share, deployment.model, answers_folder)
+        gpu_environment = {gpu_variable(): ",".join(share.gpus)} if share.gpus else {}
+        commands.append(RoleCommand([*head_start.SERVE_COMMAND, *words], gpu_environment))
     loaded_model.record_for_this_server()
     with ExitStack() as stack, garbage.freeze_existing_objects():
         instance = registry.find_this_server()
@@ -77,7 +77,7 @@ def serve(
             logger.warning("the router's files may not fit into %s (%s): %s", folder.parent, reason, remedy)
         http = replace(endpoint.http, port=ports.number(endpoint.sockets))
         layout = local_cluster.lay_out(deployment.model.target, commands, replica_ports, http, deployment.logs, folder)
-        cpus = {_name_replica(number): share.cpus for number, share in enumerate(prepared.shares)}
+        cpus = {_name_replica(replica_index): share.cpus for replica_index, share in enumerate(prepared.shares)}
         link = ChildLink(layout.cluster, files, cpus, deployment.place.options.load_deadline_s)
         asyncio.run(ReplicaServer(layout, link, endpoint).run())
 
@@ -89,7 +89,7 @@ class ReplicaServer:
         self._layout = layout
         self._link = link
         self._endpoint = endpoint
-        no_files = state.ClusterFolder(f"_{layout.cluster.name}")  # the children's output goes to this process's own
+        no_files = state.ClusterFolder(f"_{layout.cluster.name}")  # the children write to this process's output
         self._shared = ClusterContext({local_cluster.HOST: link}, no_files, _log, log=lambda role, line: None)
         self._shared.remedy = "restart the server"
         *self._replicas, router = [add_runner(replica, layout, self._shared) for replica in layout.cluster.replicas]
@@ -105,36 +105,40 @@ class ReplicaServer:
         """Serve until a signal. Raises SystemExit if the start fails or is interrupted."""
         loop = asyncio.get_running_loop()
         loop.set_default_executor(ThreadPoolExecutor(2 * len(self._shared.runners)))  # a probe may wait for each
-        working = asyncio.create_task(self._work())
-        for number in (signal.SIGINT, *system.termination_signals()):
-            loop.add_signal_handler(number, self._take_signal, number, working)
-        await asyncio.wait([working])
+        serving_task = asyncio.create_task(self._work())
+        for signal_number in (signal.SIGINT, *system.termination_signals()):
+            loop.add_signal_handler(signal_number, self._handle_signal, signal_number, serving_task)
+        await asyncio.wait([serving_task])
         failed_children = [child for child in self._link.children.values() if child.has_ended]
         await self._stop()
-        if working.cancelled():
+        if serving_task.cancelled():
             if not self._is_ready:
                 raise SystemExit(128 + self._signals[0])
-        elif isinstance(working.exception(), UserError) and failed_children:
+        elif isinstance(serving_task.exception(), UserError) and failed_children:
             children.exit_like(failed_children[0])
         else:
-            working.result()
+            serving_task.result()
 
-    def _take_signal(self, number: int, working: asyncio.Task[None]) -> None:
-        if system.is_duplicate_signal(number):
+    def _handle_signal(self, signal_number: int, serving_task: asyncio.Task[None]) -> None:
+        if system.is_duplicate_signal(signal_number):
             return
-        self._signals.append(number)
-        working.cancel()
+        self._signals.append(signal_number)
+        serving_task.cancel()
         if len(self._signals) > 1:
             for child in self._link.children.values():
                 child.close_input()
 
     async def _work(self) -> None:
+        """Start the replicas, open the endpoint, and then keep the routing up to date until cancelled."""
         await start_together(self._replicas)
         # The replicas have equal shares of the RAM, but their GPUs may differ in size, or have other programs on them.
-        common, misaligned = alignment.find_misaligned(self._replicas)
+        common_settings, misaligned = alignment.find_misaligned(self._replicas)
         for replica in misaligned:
-            say(f"starting {replica.name} again, to give it {common} like the others: --max-context avoids that")
-        await alignment.restart_with(misaligned, common)
+            say(
+                f"starting {replica.name} again, to give it {common_settings} like the others: "
+                "--max-context avoids that"
+            )
+        await alignment.restart_with(misaligned, common_settings)
         self._follow_replicas()
         await self._open_endpoint()
         while True:
@@ -182,7 +186,7 @@ def _name_replica(number: int) -> str:
 
 
 def _log(text: str) -> None:
-    """Log what a runner says. All but a finished start is trouble."""
+    """Log a runner's message. It is a warning unless it reports a finished start."""
     logger.log(logging.INFO if " is ready after " in text else logging.WARNING, "%s", text.removeprefix("warning: "))
 
 

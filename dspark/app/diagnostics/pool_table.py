@@ -26,8 +26,8 @@ def fetch(url: str, timeout_s: float = 2.0) -> dict[str, Any]:
     """Return the facts from /ready, which needs no API key, and whether the server is `ready`. Raises UserError."""
     try:
         # A 503 describes the engine too.
-        with http_client.request(f"{http_client.to_base_url(url)}/ready", timeout_s=timeout_s) as answer:
-            return {**json.load(answer)["engine"], "ready": answer.status == 200}
+        with http_client.request(f"{http_client.to_base_url(url)}/ready", timeout_s=timeout_s) as response:
+            return {**json.load(response)["engine"], "ready": response.status == 200}
     except OSError as error:
         remedy = "start `dspark serve`, or give the URL of a running endpoint"
         raise UserError(f"{url}: {error}: {remedy}") from None
@@ -45,7 +45,7 @@ def is_healthy(facts: Mapping[str, Any]) -> bool:
 
 
 def render(facts: Mapping[str, Any]) -> str:
-    """Return a row for each worker, the reasons why any is idle, and a line for each alarm and long prefill."""
+    """Return a row for each worker, a reason for each idle worker, and a line for each alarm and long prefill."""
     workers = pool_view.views(facts)
     lines = [worker.why for worker in workers if worker.why]
     if facts.get("worker_error") not in (None, *(worker["last_error"] for worker in facts.get("workers", ()))):
@@ -64,8 +64,10 @@ def render(facts: Mapping[str, Any]) -> str:
     elif facts.get("task") in ("embed", "score"):
         lines.insert(0, escape_line(_describe_embedding_model(facts)))
     elif facts.get("ready", True):  # while the model is down, /ready does not list the workers
-        alone = "drafts come from prompt lookup" if facts.get("num_speculative_tokens") else "the target runs alone"
-        lines.insert(0, f"no workers: {alone}")
+        explanation = (
+            "drafts come from prompt lookup" if facts.get("num_speculative_tokens") else "the target runs alone"
+        )
+        lines.insert(0, f"no workers: {explanation}")
     if stages := pool_view.stage_views(facts):
         lines.append(_tabulate_stages(stages))
     return "\n".join([*lines, *describe_prefills(facts)])
@@ -93,5 +95,8 @@ def _tabulate_stages(stages: Sequence[pool_view.StageView]) -> str:
 
 def _table(workers: list[pool_view.WorkerView]) -> str:
     titles = [title for title in workers[0].figures if any(worker.figures[title] for worker in workers)]
-    rows = [[one.name, one.state, *(one.figures[title] or "-" for title in titles)] for one in workers]
+    rows = [
+        [worker_view.name, worker_view.state, *(worker_view.figures[title] or "-" for title in titles)]
+        for worker_view in workers
+    ]
     return as_columns([["WORKER", "STATE", *map(str.upper, titles)], *rows], str.ljust)

@@ -29,7 +29,7 @@ from dspark_vllm.recording import RecordedRequest, RecordingHeader
 MIN_AGREEMENT = 0.8
 """The share of drafts that must agree at each position.
 
-Two correct drafters that round differently have agreed on 93 % of fifth drafts, and on more of the earlier ones.
+Two correct drafters that round differently have agreed on 93 % of fifth drafts, and more often at earlier positions.
 """
 MIN_COMPARISONS = 20
 """The number of comparisons from which a position's agreement is meaningful."""
@@ -39,22 +39,26 @@ Drafts = tuple[list[int], list[int]]
 
 
 def replay(
-    header: RecordingHeader, texts: Sequence[RecordedRequest], report: WorkerCheckReport, security: Security
+    header: RecordingHeader, requests: Sequence[RecordedRequest], report: WorkerCheckReport, security: Security
 ) -> None:
-    """Add the agreement to the report of a worker that has passed the check, and the problem if there is one."""
+    """Replay the recorded requests on a worker that has passed the check. Add the agreement or problem to `report`."""
     facts: Mapping[str, Any] = report.facts
     try:
-        _check_fits(facts, header, texts)
+        _check_fits(facts, header, requests)
         with closing(_link(report.address, facts, security)) as link:
-            pairs = [pair for session, text in enumerate(texts, 1) for pair in _drafts(link, facts, session, text)]
+            pairs = [
+                pair
+                for session, request in enumerate(requests, 1)
+                for pair in _replay_request(link, facts, session, request)
+            ]
     except CheckError as error:
         report.problem = str(error)
         return
     counts = agreement(pairs)
     for position, (agreed, compared) in enumerate(counts, 1):
         report.facts[f"draft_{position}"] = PartOfTotal(agreed=agreed, compared=compared)
-    checked = [counts[0], *(count for count in counts[1:] if count[1] >= MIN_COMPARISONS)]
-    if any(agreed < MIN_AGREEMENT * compared for agreed, compared in checked):
+    meaningful_counts = [counts[0], *(count for count in counts[1:] if count[1] >= MIN_COMPARISONS)]
+    if any(agreed < MIN_AGREEMENT * compared for agreed, compared in meaningful_counts):
         report.problem = (
             f"fewer than {MIN_AGREEMENT:.0%} of its drafts at a position are vLLM's: start it with --no-copy, and "
             "see that both have the same release and block size; if so, dspark computes this drafter wrongly"
@@ -75,28 +79,35 @@ class PartOfTotal(dict[str, int]):
 def agreement(pairs: Sequence[Drafts]) -> list[tuple[int, int]]:
     """Return how many drafts agree and how many were compared, for each position.
 
-    A draft depends on those before it, so it is compared only if all of them agree.
+    A draft token depends on the earlier drafts of its round, so it is compared only if they all agree.
     """
     counts: list[tuple[int, int]] = []
     while pairs := [pair for pair in pairs if min(map(len, pair)) > len(counts)]:
         compared = len(pairs)
-        pairs = [(one, other) for one, other in pairs if one[len(counts)] == other[len(counts)]]
+        pairs = [
+            (vllm_drafts, worker_drafts)
+            for vllm_drafts, worker_drafts in pairs
+            if vllm_drafts[len(counts)] == worker_drafts[len(counts)]
+        ]
         counts.append((len(pairs), compared))
     return counts
 
 
-def _check_fits(facts: Mapping[str, Any], header: RecordingHeader, texts: Sequence[RecordedRequest]) -> None:
+def _check_fits(facts: Mapping[str, Any], header: RecordingHeader, requests: Sequence[RecordedRequest]) -> None:
     if (tuple(facts["tap_layers"]), facts["tap_width"]) != (wire_tap_layers(header.layers), header.width):
         raise CheckError(
             f"it reads layers {facts['tap_layers']} of width {facts['tap_width']}, and vLLM's drafter has read "
             f"{header.layers} of width {header.width}: give both the same model and drafter"
         )
-    largest = max(max(*text.tokens, *(round_.anchor for round_ in text.rounds)) for text in texts)
-    if largest >= facts["vocab_size"]:
-        raise CheckError(f"it knows {facts['vocab_size']} tokens, and vLLM has had id {largest}: give both one model")
+    largest_token_id = max(max(*request.tokens, *(round_.anchor for round_ in request.rounds)) for request in requests)
+    if largest_token_id >= facts["vocab_size"]:
+        raise CheckError(
+            f"it knows {facts['vocab_size']} tokens, and vLLM has had id {largest_token_id}: give both one model"
+        )
 
 
 def _link(address: str, facts: Mapping[str, Any], security: Security) -> DraftLink:
+    """Return a link to the worker, whose offer has the models that `facts` describe."""
     compatibility = Compatibility(
         **{name: facts[name] for name in ("vocab_size", "draft_identity", "target_identity", "tap_width")},
         token_map_hash=bytes.fromhex(facts["token_map_hash"]),
@@ -117,26 +128,32 @@ def _link(address: str, facts: Mapping[str, Any], security: Security) -> DraftLi
     return DraftLink(address, offer, 1000 * TIMEOUT_S, connect=lambda: open_client(address, security))
 
 
-def _drafts(link: DraftLink, facts: Mapping[str, Any], session: int, text: RecordedRequest) -> Iterator[Drafts]:
+def _replay_request(
+    link: DraftLink, facts: Mapping[str, Any], session: int, recorded_request: RecordedRequest
+) -> Iterator[Drafts]:
     """Yield both sides' drafts for each round, while the text continues as it did in vLLM.
 
     Raise CheckError on failure.
     """
     # A greedy request in slot 0. `lease.known` counts the tokens that are committed so far.
-    lease = DraftLease(0, session, 0, Lane.GREEDY, 1, 0.0, np.concatenate(text.taps), text.tokens)
+    lease = DraftLease(
+        0, session, 0, Lane.GREEDY, 1, 0.0, np.concatenate(recorded_request.taps), recorded_request.tokens
+    )
     reader = ReplyReader(link, facts["vocab_size"], audit_rate=0)
     link.lease(lease)
-    for position, anchor, theirs in text.rounds:
-        lease.digest = prefix_digest(text.tokens[lease.known : position], lease.digest)
+    for position, anchor, vllm_drafts in recorded_request.rounds:
+        lease.digest = prefix_digest(recorded_request.tokens[lease.known : position], lease.digest)
         lease.known = position
-        until = time.monotonic() + TIMEOUT_S
+        deadline_s = time.monotonic() + TIMEOUT_S
         link.feed(lease)
         while refusal := link.refusal(lease, ()):
-            if time.monotonic() > until:
+            if time.monotonic() > deadline_s:
                 raise CheckError(f"it takes no round: {link.last_error or refusal}")
             time.sleep(0.005)
             link.pump()
-        request = DraftRequest(lease, position, anchor, position, min(len(theirs), facts["max_depth"]), None, anchor)
+        request = DraftRequest(
+            lease, position, anchor, position, min(len(vllm_drafts), facts["max_depth"]), None, anchor
+        )
         proposal = reader.read({0: request}, link.collect(link.step([request])), rows=False).proposals.get(0)
         if proposal is None:
             reason = link.last_error or ", ".join(link.discards)
@@ -144,6 +161,6 @@ def _drafts(link: DraftLink, facts: Mapping[str, Any], session: int, text: Recor
                 f"it gave no drafts at position {position} ({reason}): read its log, and see that it has a free slot "
                 "and that its --max-context is longer"
             )
-        yield theirs, proposal.tokens
+        yield vllm_drafts, proposal.tokens
         link.pump()
     link.release(lease)

@@ -63,8 +63,8 @@ def is_healthy(facts: Mapping[str, Any]) -> bool:
 
 def find_differences(replicas: Sequence[Mapping[str, Any]], titles: Mapping[str, str]) -> str:
     """Return the `titles` of the facts in which these replicas differ, as one phrase, or an empty text."""
-    differing = [name for name in titles if len({replica[name] for replica in replicas if name in replica}) > 1]
-    return " and ".join(titles[name] for name in differing)
+    differing_facts = [name for name in titles if len({replica[name] for replica in replicas if name in replica}) > 1]
+    return " and ".join(titles[name] for name in differing_facts)
 
 
 def render(facts: Mapping[str, Any]) -> str:
@@ -74,10 +74,14 @@ def render(facts: Mapping[str, Any]) -> str:
     heading = f"endpoint: {facts['url']} ({ready_count} of {len(replicas)} replicas are ready)"
     if not facts["ready"]:
         heading += "\nthe endpoint takes no requests now"
-    if chosen := find_differences(replicas, _FROM_MEMORY):
-        heading += f"\nwarning: the replicas have different {chosen}: restart with --max-context and --kv-cache-dtype"
-    if changed := find_differences(replicas, FROM_FILES):
-        heading += f"\nwarning: the replicas have different {changed}, since the model's files have changed: restart it"
+    if memory_facts := find_differences(replicas, _FROM_MEMORY):
+        heading += (
+            f"\nwarning: the replicas have different {memory_facts}: restart with --max-context and --kv-cache-dtype"
+        )
+    if file_facts := find_differences(replicas, FROM_FILES):
+        heading += (
+            f"\nwarning: the replicas have different {file_facts}, since the model's files have changed: restart it"
+        )
         heading += "\nuntil then, a replica that has loaded the new files gets no requests while the others serve"
     loads = [load_table.ReplicaLoad(str(number), replica.get("load"), None) for number, replica in enumerate(replicas)]
     sections = [heading, load_table.render(loads) + load_table.describe_queue(facts.get("waiting_requests", 0))]

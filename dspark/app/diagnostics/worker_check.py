@@ -5,7 +5,7 @@ describes its models. The worker accepts it or answers REJECT (see proto/SPEC.md
 
 The check needs no model files, and takes no request slot. A REJECT names the first field that differs and the worker's
 value, so the check offers placeholders and adopts one value after the other until the worker accepts. A worker with a
-secret or keys answers only those who have them.
+secret or keys answers only a peer that has them too.
 """
 
 import secrets
@@ -40,10 +40,13 @@ from dspark_proto.transports.dialer import has_name
 from dspark_proto.transports.endpoint import check_peer, completed
 
 PINGS = 5
-_SLICE_MS = 20
+_MAX_WAIT_MS = 20
 """The longest single wait to send or to receive."""
 _PLACEHOLDERS = Compatibility(PROBE_VOCABULARY, bytes(32), "unknown", "unknown", bytes(32), (0,), Dtype.BF16, 1)
-_TAPS_OF: dict[str, dict[str, Any]] = {"2.1": {"tap_layers": (), "tap_width": 0}, "2.2": {"tap_layers": (FINAL_NORM,)}}
+_TAP_FIELDS_BY_VERSION: dict[str, dict[str, Any]] = {
+    "2.1": {"tap_layers": (), "tap_width": 0},
+    "2.2": {"tap_layers": (FINAL_NORM,)},
+}
 """The hidden states (taps) that a drafter reads, by the version it needs: a draft model 2.1, and an MTP head 2.2."""
 
 
@@ -86,19 +89,21 @@ class WorkerProbe:
         With `names`, the offer describes these models and must be accepted as it is. Otherwise it adopts the worker's
         values.
         """
-        learnt: set[str] = set()
+        adopted_fields: set[str] = set()
         while True:
             answer = self._ask(self._connection.hello(time.monotonic_ns()), Accepted, Rejected)
             if isinstance(answer, Accepted):
                 return answer.negotiated
             if names is None and not self.offer.compatibility.reads_tokens and (taps := _needed_taps(answer)):
-                other = replace(self.offer.compatibility, **taps)
-                self.offer = replace(self.offer, compatibility=other, versions=spoken_versions(other, drafter=False))
+                compatibility = replace(self.offer.compatibility, **taps)
+                self.offer = replace(
+                    self.offer, compatibility=compatibility, versions=spoken_versions(compatibility, drafter=False)
+                )
             elif answer.code is ErrorCode.BAD_VERSION and self.offer.versions[1:]:
                 self.offer = replace(self.offer, versions=self.offer.versions[1:])
-            elif answer.code is ErrorCode.INCOMPATIBLE and names is None and answer.field not in learnt:
-                learnt.add(answer.field)
-                self._adopt(answer)
+            elif answer.code is ErrorCode.INCOMPATIBLE and names is None and answer.field not in adopted_fields:
+                adopted_fields.add(answer.field)
+                self._adopt_worker_value(answer)
             else:
                 reason = explain(answer.code, answer.field, answer.local, answer.peer, names or ModelNames())
                 raise CheckError(f"refused: {reason}")
@@ -107,27 +112,28 @@ class WorkerProbe:
 
     def ping(self) -> tuple[float, int]:
         """Return the round trip in milliseconds, and the worker's load in thousandths. Raises CheckError."""
-        started = time.monotonic_ns()
-        pong = self._ask(self._connection.ping(started), PongReceived)
-        return (time.monotonic_ns() - started) / 1e6, pong.load_permille
+        started_ns = time.monotonic_ns()
+        pong = self._ask(self._connection.ping(started_ns), PongReceived)
+        return (time.monotonic_ns() - started_ns) / 1e6, pong.load_permille
 
-    def _adopt(self, refusal: Rejected) -> None:
-        ours = self.offer.compatibility
+    def _adopt_worker_value(self, refusal: Rejected) -> None:
+        """Put the worker's value of the field that a REJECT names into the offer. Raises CheckError."""
+        compatibility = self.offer.compatibility
         try:
-            value = _parsed(refusal.peer, asdict(ours)[refusal.field])
-            self.offer = replace(self.offer, compatibility=replace(ours, **{refusal.field: value}))
+            value = _parse_reject_value(refusal.peer, asdict(compatibility)[refusal.field])
+            self.offer = replace(self.offer, compatibility=replace(compatibility, **{refusal.field: value}))
         except KeyError, ValueError, LocalProtocolError:
             raise CheckError("it answers, but does not say which models it serves: name them with --target") from None
 
-    def _ask(self, frame: memoryview, *kinds: type) -> Any:
-        """Send a frame, and return the first event of one of these `kinds`. Raises CheckError."""
-        until = time.monotonic() + self._timeout_s
-        sent = False
-        while time.monotonic() < until:
-            sent = sent or self._client.send([frame], _SLICE_MS)
-            for arrived in self._client.poll(_SLICE_MS if sent else 0):
-                for event in self._connection.receive(arrived, time.monotonic_ns()):
-                    if isinstance(event, kinds):
+    def _ask(self, frame: memoryview, *event_types: type) -> Any:
+        """Send a frame, and return the first event of one of these `event_types`. Raises CheckError."""
+        deadline_s = time.monotonic() + self._timeout_s
+        is_sent = False
+        while time.monotonic() < deadline_s:
+            is_sent = is_sent or self._client.send([frame], _MAX_WAIT_MS)
+            for received_frame in self._client.poll(_MAX_WAIT_MS if is_sent else 0):
+                for event in self._connection.receive(received_frame, time.monotonic_ns()):
+                    if isinstance(event, event_types):
                         return event
                 self._client.send(self._connection.frames_to_send())
             # A silent worker may only be slow, and a name may have another address to try.
@@ -135,7 +141,7 @@ class WorkerProbe:
             if trouble and not trouble.startswith((NO_GREETING, NO_PATH)) and not has_name(self._address):
                 break
         suspicion = getattr(self._client, "suspicion", None)
-        raise CheckError(suspicion or self._trouble() or (NO_ANSWER if sent else NO_CONNECTION))
+        raise CheckError(suspicion or self._trouble() or (NO_ANSWER if is_sent else NO_CONNECTION))
 
     def _trouble(self) -> str | None:
         return getattr(self._client, "trouble", None)
@@ -143,19 +149,20 @@ class WorkerProbe:
 
 def _needed_taps(refusal: Rejected) -> dict[str, Any] | None:
     """Return the offer's fields for the version that a worker says it needs (REQ-TOK-3 and REQ-FIN-3 in SPEC.md)."""
-    return _TAPS_OF.get(refusal.peer[:3]) if refusal.code is ErrorCode.BAD_VERSION else None
+    return _TAP_FIELDS_BY_VERSION.get(refusal.peer[:3]) if refusal.code is ErrorCode.BAD_VERSION else None
 
 
-def _parsed(text: str, like: Any) -> Any:
-    """Parse a value from the text of a REJECT, into the type of `like`."""
-    if isinstance(like, bytes):
+def _parse_reject_value(text: str, example: Any) -> Any:
+    """Parse a value from the text of a REJECT, into the type of `example`."""
+    if isinstance(example, bytes):
         return bytes.fromhex(text)
-    if isinstance(like, tuple):
+    if isinstance(example, tuple):
         return tuple(map(int, text.split(",")))
-    return text if isinstance(like, str) else type(like)(int(text))
+    return text if isinstance(example, str) else type(example)(int(text))
 
 
-def _shown(value: object) -> object:
+def _to_printable(value: object) -> object:
+    """Return a value of the offer in a form that can be printed and written as JSON."""
     if isinstance(value, bytes):
         return value.hex()
     if isinstance(value, tuple):
@@ -167,14 +174,14 @@ def check(
     address: str,
     security: Security,
     timeout_s: float,
-    expected: tuple[Compatibility, ModelNames] | None = None,
+    expected_models: tuple[Compatibility, ModelNames] | None = None,
     allow_v1: bool = False,
 ) -> WorkerCheckReport:
-    """Check the worker at `address`, which must serve the `expected` models if they are given.
+    """Check the worker at `address`, which must serve the `expected_models` models if they are given.
 
     Raise UserError for an address or keys that cannot be used.
     """
-    compatibility, names = expected or (_PLACEHOLDERS, None)
+    compatibility, names = expected_models or (_PLACEHOLDERS, None)
     address = completed(address)
     slots, in_flight = PROBE_OFFER
     try:
@@ -200,32 +207,42 @@ def check(
             report.problem = str(error)
         if path := getattr(client, "path", ""):
             report.facts["path"] = path
-        _look_at_certificates(report, security, getattr(client, "peer_certificate", None))
+        _report_certificate_expiry(report, security, getattr(client, "peer_certificate", None))
     return report
 
 
 def _facts(probe: WorkerProbe, names: ModelNames | None) -> dict[str, object]:
     terms = probe.shake_hands(names)
-    times, loads = zip(*(probe.ping() for _ in range(PINGS)), strict=True)
-    shown = ("target_identity", "draft_identity", "tokenizer_hash", "token_map_hash", "vocab_size", "tap_layers")
+    round_trips_ms, loads_permille = zip(*(probe.ping() for _ in range(PINGS)), strict=True)
+    reported_fields = (
+        "target_identity",
+        "draft_identity",
+        "tokenizer_hash",
+        "token_map_hash",
+        "vocab_size",
+        "tap_layers",
+    )
     return {
         "wire_version": terms.version.text,
         "epoch": f"{terms.peer_epoch:016x}",
-        "round_trip_ms": round(median(times), 3),
+        "round_trip_ms": round(median(round_trips_ms), 3),
         "slots": terms.max_slots,
-        "load": loads[-1] / 1000,
+        "load": loads_permille[-1] / 1000,
         "max_depth": terms.max_depth,
         **(asdict(names) if names else {}),
-        **{name: _shown(getattr(probe.offer.compatibility, name)) for name in (*shown, "tap_width", "tap_dtype")},
+        **{
+            name: _to_printable(getattr(probe.offer.compatibility, name))
+            for name in (*reported_fields, "tap_width", "tap_dtype")
+        },
     }
 
 
-def _look_at_certificates(report: WorkerCheckReport, security: Security, theirs: bytes | None) -> None:
-    own = certificates.earliest_expiry(security.tls) if security.tls else None
-    if own and (warning := certificates.warning(*own)):
+def _report_certificate_expiry(report: WorkerCheckReport, security: Security, worker_certificate: bytes | None) -> None:
+    local_expiry = certificates.earliest_expiry(security.tls) if security.tls else None
+    if local_expiry and (warning := certificates.warning(*local_expiry)):
         report.warnings.append(warning)
-    if theirs:
-        end = certificates.not_after(theirs)
-        report.facts["certificate_end"] = end.isoformat()
-        if warning := certificates.warning(end, "the worker"):
+    if worker_certificate:
+        worker_expiry = certificates.not_after(worker_certificate)
+        report.facts["certificate_end"] = worker_expiry.isoformat()
+        if warning := certificates.warning(worker_expiry, "the worker"):
             report.warnings.append(warning)

@@ -84,7 +84,9 @@ def _call_and_kill(child: ChildConnection, check: DoctorCheck) -> DoctorOutcome:
     finally:
         with interrupts.ignored():
             child.kill()
-            for orphan in [one for one in descendants if one.is_running()]:  # psutil notices a reused process id
+            for orphan in [
+                descendant for descendant in descendants if descendant.is_running()
+            ]:  # psutil notices a reused process id
                 for process in (orphan, *_list_descendants(orphan.pid)):
                     with suppress(psutil.Error):
                         process.kill()
@@ -103,8 +105,10 @@ def _read_stack(file: Path) -> str:
     if not file.exists():
         return ""
     threads = [part for part in file.read_text("utf-8", "replace").split("\n\n") if '  File "' in part]
-    crashed = [thread for thread in threads if "Current thread" in thread]
-    frames = [line for thread in (crashed or threads)[-1:] for line in thread.splitlines() if line.startswith("  ")]
+    crashed_threads = [thread for thread in threads if "Current thread" in thread]
+    frames = [
+        line for thread in (crashed_threads or threads)[-1:] for line in thread.splitlines() if line.startswith("  ")
+    ]
     frames = list(takewhile(lambda frame: __file__ not in frame, frames))  # the rest is the same for every check
     return "\n".join(["Stack (most recent call first):", *frames[:_SHOWN_FRAMES]]) if frames else ""
 
@@ -123,7 +127,7 @@ def answer_call(folder: Path) -> NoReturn:
 
 def _call(function: str, arguments: dict[str, object]) -> DoctorOutcome:
     try:
-        seen = resolve_name(function)(**arguments)
+        result = resolve_name(function)(**arguments)
     except CannotCheckError as error:
         return DoctorOutcome(DoctorVerdict.NOT_CHECKED, str(error))
     except (MismatchError, UserError) as error:
@@ -132,4 +136,4 @@ def _call(function: str, arguments: dict[str, object]) -> DoctorOutcome:
     except Exception as error:  # whatever a GPU does is a finding
         summary = f"{type(error).__name__}: {error}".partition("\n")[0]
         return DoctorOutcome(DoctorVerdict.FAILED, summary, traceback.format_exc(limit=-_SHOWN_FRAMES, chain=False))
-    return seen if isinstance(seen, DoctorOutcome) else DoctorOutcome(DoctorVerdict.PASSED, seen)
+    return result if isinstance(result, DoctorOutcome) else DoctorOutcome(DoctorVerdict.PASSED, result)

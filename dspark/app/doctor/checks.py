@@ -47,7 +47,7 @@ class DoctorOutcome:
     details: str = ""
     """The traceback and the last output of a check that has not passed."""
     table: list[list[str]] = field(default_factory=list)
-    """What the check has measured or listed. The first row is the head."""
+    """What the check has measured or listed. The first row has the column titles."""
     has_timed_out: bool = False
 
 

@@ -57,26 +57,32 @@ PASSES = (
 
 
 def check_greedy_text(device: str) -> str:
+    """Check that a tiny target decodes the same greedy text on `device` as on the CPU."""
     with _tiny_target() as target:
         return greedy_text(target, device)
 
 
 def check_dspark_drafter(device: str) -> str:
+    """Check that a tiny DSpark drafter drafts the same on `device` as on the CPU."""
     with _tiny_target() as target:
         return rounds(target, write_drafter(target.with_name("dspark"), target), device)
 
 
 def check_draft_model(device: str) -> str:
+    """Check that a tiny draft model drafts the same on `device` as on the CPU."""
     with _tiny_target() as target:
         return rounds(target, write_sibling(target.with_name("sibling"), target), device)
 
 
 def check_mtp_head(device: str) -> str:
+    """Check that a tiny MTP head drafts the same on `device` as on the CPU."""
     with _tiny_target(write_target_with_head) as target:
         return rounds(target, Path(mtp.name_of(str(target))), device)
 
 
 def check_deepseek_drafter(device: str) -> str:
+    """Check that the built-in drafter of a tiny DeepSeek-V4 drafts the same on `device` as on the CPU."""
+
     def write(folder: Path) -> None:
         # Rounding its keys to FP8 would turn a last bit into a visible step.
         random_v4.write(folder, {**random_v4.SMALL, "dspark_round_keys": False}, log=lambda line: None)
@@ -98,84 +104,94 @@ def _tiny_target(write: Callable[[Path], object] = write_target) -> Iterator[Pat
 def rows(device: str) -> str:
     """Check that the same logits give the same integer draft distributions and draws."""
     random = np.random.default_rng(0)
-    compared = 0
-    for width, count in ((64, 8), (256, 8), (VOCAB, 2)):
-        logits = np.round(16 * random.standard_normal((count, VOCAB), np.float32)) / 4  # with many ties
-        temperatures = random.uniform(0.2, 1.5, count)
-        random_draws = random.integers(0, MASS, count)
-        entries = np.append(random.integers(1, width, count - 1), width)
-        *given, on_device = (
+    compared_counts = 0
+    for width, row_count in ((64, 8), (256, 8), (VOCAB, 2)):
+        logits = np.round(16 * random.standard_normal((row_count, VOCAB), np.float32)) / 4  # with many ties
+        temperatures = random.uniform(0.2, 1.5, row_count)
+        random_draws = random.integers(0, MASS, row_count)
+        entries = np.append(random.integers(1, width, row_count - 1), width)
+        *row_inputs, device_draws = (
             torch.tensor(array, device=device) for array in (logits, temperatures, entries, random_draws)
         )
-        made = device_rows.rows(given[0], given[1], given[2], width)
-        places, counts, drawn = (tensor.cpu().numpy() for tensor in (*made, device_rows.draw(*made, on_device)))
-        for n, kept in enumerate(counts > 0):
-            row = sparse_row(logits[n], None, float(temperatures[n]), int(entries[n]))
-            same = np.array_equal(places[n][kept], row.ids) and np.array_equal(counts[n][kept], row.counts)
-            if not same or drawn[n] != draw(row, int(random_draws[n])):
-                raise MismatchError(f"a row of {entries[n]} entries has other counts or another draw than the CPU's")
-            compared += len(row)
-    return f"{compared:,} counts are the CPU's"
+        sparse_rows = device_rows.rows(row_inputs[0], row_inputs[1], row_inputs[2], width)
+        token_ids, counts, drawn_tokens = (
+            tensor.cpu().numpy() for tensor in (*sparse_rows, device_rows.draw(*sparse_rows, device_draws))
+        )
+        for row_index, is_nonzero in enumerate(counts > 0):
+            row = sparse_row(logits[row_index], None, float(temperatures[row_index]), int(entries[row_index]))
+            is_same_row = np.array_equal(token_ids[row_index][is_nonzero], row.ids) and np.array_equal(
+                counts[row_index][is_nonzero], row.counts
+            )
+            if not is_same_row or drawn_tokens[row_index] != draw(row, int(random_draws[row_index])):
+                raise MismatchError(
+                    f"a row of {entries[row_index]} entries has other counts or another draw than the CPU's"
+                )
+            compared_counts += len(row)
+    return f"{compared_counts:,} counts are the CPU's"
 
 
 def attention(device: str) -> str:
     """Check attention over contexts so long that the kernel splits their keys, as flash-decoding does."""
-    ways = set()
-    for heads, (dtype, tolerance) in itertools.product(
+    split_notes = set()
+    for head_shape, (dtype, tolerance) in itertools.product(
         HEADS, ((torch.float32, FP32_TOLERANCE), (torch.bfloat16, BF16_TOLERANCE))
     ):
-        error, because = attention_error(device, dtype, *heads)
+        error, unsplit_reason = attention_error(device, dtype, *head_shape)
         if not error < tolerance:
-            raise MismatchError(f"heads of {heads[2]} in {dtype} differ from the CPU's by {error:.1%}")
-        ways.add(f"the keys are not split, because {because}" if because else "the keys are split")
-    return f"{len(HEADS)} shapes of heads give the CPU's results; {'; '.join(sorted(ways))}"
+            raise MismatchError(f"heads of {head_shape[2]} in {dtype} differ from the CPU's by {error:.1%}")
+        split_notes.add(f"the keys are not split, because {unsplit_reason}" if unsplit_reason else "the keys are split")
+    return f"{len(HEADS)} shapes of heads give the CPU's results; {'; '.join(sorted(split_notes))}"
 
 
 @torch.inference_mode()
 def attention_error(
-    device: str, dtype: torch.dtype, heads: int, kv_heads: int, size: int, window: int, has_sinks: bool
+    device: str, dtype: torch.dtype, heads: int, kv_heads: int, head_size: int, window: int, has_sinks: bool
 ) -> tuple[float, str | None]:
     """Return the largest relative error of a token's output against the CPU's, and why any keys were not split."""
-    config = DecoderConfig(1, 1, 1, heads, kv_heads, size, 1, 1e-5, 1104, True, windows=(window,))
-    on_host = KVCache(config, 3, config.max_context, torch.device("cpu"), torch.float32)
+    config = DecoderConfig(1, 1, 1, heads, kv_heads, head_size, 1, 1e-5, 1104, True, windows=(window,))
+    cpu_cache = KVCache(config, 3, config.max_context, torch.device("cpu"), torch.float32)
     cache = KVCache(config, 3, config.max_context, torch.device(device), dtype)
     random = torch.Generator().manual_seed(0)
-    error = []
+    token_errors = []
     staging = DeviceStaging(device, grows=True)
-    for rows, copy in zip((*on_host.keys, *on_host.values), (*cache.keys, *cache.values), strict=True):
-        copy.copy_(rows.normal_(generator=random))
+    for rows, device_tensor in zip((*cpu_cache.keys, *cpu_cache.values), (*cache.keys, *cache.values), strict=True):
+        device_tensor.copy_(rows.normal_(generator=random))
     sinks = torch.linspace(0, 8, heads) if has_sinks else None
     for segments in PASSES:
-        count = sum(len(segment.tokens) for segment in segments)
-        q, k, v = (torch.randn(count, n, size, generator=random) for n in (heads, kv_heads, kv_heads))
-        wanted = RaggedAttention(on_host, segments)(0, q, (k, v), sinks)
-        laid = lay_out(cache, segments, None, staging)
-        q, k, v = (rows.to(device, dtype)[laid.places.argsort()] for rows in (q, k, v))
-        found = laid.attention(0, q, (k, v), None if sinks is None else sinks.to(device))[laid.places].cpu()
-        error.append((found - wanted).norm(dim=1) / wanted.norm(dim=1))
-    return float(torch.cat(error).max()), cache.split_keys.unused_because
+        token_count = sum(len(segment.tokens) for segment in segments)
+        q, k, v = (torch.randn(token_count, n, head_size, generator=random) for n in (heads, kv_heads, kv_heads))
+        cpu_output = RaggedAttention(cpu_cache, segments)(0, q, (k, v), sinks)
+        layout = lay_out(cache, segments, None, staging)
+        q, k, v = (rows.to(device, dtype)[layout.places.argsort()] for rows in (q, k, v))
+        device_output = layout.attention(0, q, (k, v), None if sinks is None else sinks.to(device))[layout.places].cpu()
+        token_errors.append((device_output - cpu_output).norm(dim=1) / cpu_output.norm(dim=1))
+    return float(torch.cat(token_errors).max()), cache.split_keys.unused_because
 
 
 def experts(device: str) -> str:
-    return _like_the_cpu(device, tiny_experts.MODELS)
+    """Check that tiny MoE models give the CPU's logits."""
+    return _compare_logits_with_cpu(device, tiny_experts.MODELS)
 
 
 def recurrent_layers(device: str) -> str:
-    return _like_the_cpu(device, {"Qwen3.5": tiny_experts.LIKE_QWEN_3_5})
+    """Check that a tiny model with recurrent layers gives the CPU's logits."""
+    return _compare_logits_with_cpu(device, {"Qwen3.5": tiny_experts.LIKE_QWEN_3_5})
 
 
-def _like_the_cpu(device: str, models: dict[str, DecoderConfig]) -> str:
+def _compare_logits_with_cpu(device: str, models: dict[str, DecoderConfig]) -> str:
     """Check that random models give the CPU's logits.
 
     In bf16 a token may be routed to other experts where two scores are close, so the median token is checked there.
     """
-    for like, config in models.items():
-        wanted = logits_of_random(config, "cpu", torch.float32)
+    for family, config in models.items():
+        cpu_logits = logits_of_random(config, "cpu", torch.float32)
         checks = ((torch.float32, FP32_TOLERANCE, torch.max), (torch.bfloat16, BF16_TOLERANCE, torch.median))
         for dtype, tolerance, statistic in checks:
-            error = statistic((logits_of_random(config, device, dtype) - wanted).norm(dim=1) / wanted.norm(dim=1))
+            error = statistic(
+                (logits_of_random(config, device, dtype) - cpu_logits).norm(dim=1) / cpu_logits.norm(dim=1)
+            )
             if not error < tolerance:
-                raise MismatchError(f"logits of a model like {like} in {dtype} differ from the CPU's by {error:.1%}")
+                raise MismatchError(f"logits of a model like {family} in {dtype} differ from the CPU's by {error:.1%}")
     return f"models like {', '.join(models)} give the CPU's logits"
 
 
@@ -193,60 +209,70 @@ def logits_of_random(config: DecoderConfig, device: str, dtype: torch.dtype) -> 
 def greedy_text(target: Path, device: str) -> str:
     """Check that batches which verify one token or several give the text that the CPU decodes token by token."""
     texts = [list(prompt) for prompt in PROMPTS]
-    wanted = _logits(target, "cpu", "fp32", texts, 1)
-    for step in (1, DEPTH + 1):
-        if not np.array_equal(_logits(target, device, "fp32", texts, step).argmax(-1), wanted.argmax(-1)):
-            raise MismatchError(f"with {step} tokens per request, the text differs from the CPU's")
-    error = np.linalg.norm(_logits(target, device, "bf16", texts, DEPTH + 1) - wanted) / np.linalg.norm(wanted)
+    cpu_logits = _logits(target, "cpu", "fp32", texts, 1)
+    for tokens_per_pass in (1, DEPTH + 1):
+        if not np.array_equal(
+            _logits(target, device, "fp32", texts, tokens_per_pass).argmax(-1), cpu_logits.argmax(-1)
+        ):
+            raise MismatchError(f"with {tokens_per_pass} tokens per request, the text differs from the CPU's")
+    error = np.linalg.norm(_logits(target, device, "bf16", texts, DEPTH + 1) - cpu_logits) / np.linalg.norm(cpu_logits)
     if not error < BF16_TOLERANCE:
         raise MismatchError(f"logits in bf16 differ from the CPU's by {error:.1%}")
     return f"{len(texts) * TOKENS} tokens are the CPU's; bf16 moves the logits by {error:.1%}"
 
 
-def _logits(target: Path, device: str, dtype: str, texts: list[list[int]], step: int) -> np.ndarray:
-    """Return the logits [texts, TOKENS, vocabulary] after the prompts, computed with `step` tokens in each pass.
+def _logits(target: Path, device: str, dtype: str, texts: list[list[int]], tokens_per_pass: int) -> np.ndarray:
+    """Return the logits [texts, TOKENS, vocabulary] after the prompts, computed `tokens_per_pass` at a time.
 
     A text that is too short is continued greedily, in place.
     """
     model, _ = load_for_serving(open_target(str(target)), device=device, dtype=dtype)
     cache = model.new_cache(len(texts), 128)
-    found = []
+    pass_logits = []
     model.forward(cache, [Segment(slot, 0, prompt) for slot, prompt in enumerate(PROMPTS)], logit_rows=[0])
-    for done in range(0, TOKENS, step):
-        starts = [len(prompt) - 1 + done for prompt in PROMPTS]
-        segments = [Segment(slot, start, texts[slot][start : start + step]) for slot, start in enumerate(starts)]
-        found.append(model.forward(cache, segments).logits.reshape(len(texts), step, -1).copy())
-        for text, start, logits in zip(texts, starts, found[-1], strict=True):
-            if len(text) == start + step:
+    for done_tokens in range(0, TOKENS, tokens_per_pass):
+        starts = [len(prompt) - 1 + done_tokens for prompt in PROMPTS]
+        segments = [
+            Segment(slot, start, texts[slot][start : start + tokens_per_pass]) for slot, start in enumerate(starts)
+        ]
+        pass_logits.append(model.forward(cache, segments).logits.reshape(len(texts), tokens_per_pass, -1).copy())
+        for text, start, logits in zip(texts, starts, pass_logits[-1], strict=True):
+            if len(text) == start + tokens_per_pass:
                 text.append(int(logits[-1].argmax()))
-    return np.concatenate(found, axis=1)
+    return np.concatenate(pass_logits, axis=1)
 
 
 def rounds(target: Path, drafter: Path, device: str) -> str:
     """Check that a drafter drafts what it does on the CPU. In bf16, where tokens may differ, it only has to run."""
     outline = open_outline(str(target))
-    kind = kind_of(str(drafter))
-    spec = kind.read(str(drafter), outline.config)
-    made = []
-    graphs = set()
-    for place, dtype in (("cpu", "fp32"), (device, "fp32"), (device, "bf16")):
+    drafter_kind = kind_of(str(drafter))
+    spec = drafter_kind.read(str(drafter), outline.config)
+    proposals_by_run = []
+    graph_notes = set()
+    for run_device, dtype in (("cpu", "fp32"), (device, "fp32"), (device, "bf16")):
         # No early stop: a CPU ends a sampled chain by another rule than a GPU, which runs all passes anyway.
-        loading = LoadSettings(place, dtype, slots=5, length=64, stop_below=0.0)
-        drafting = DraftedRounds(kind.load(drafter, outline, loading), spec, loading)
-        made.append(drafting.mixed(min(spec.max_depth, DEPTH), 6))
-        if place != "cpu":
-            graphs.add(describe_graphs(drafting))
-    error = max(distance(on_host, on_device) for on_host, on_device in zip(made[0], made[1], strict=True))
+        loading = LoadSettings(run_device, dtype, slots=5, length=64, stop_below=0.0)
+        drafting = DraftedRounds(drafter_kind.load(drafter, outline, loading), spec, loading)
+        proposals_by_run.append(drafting.mixed(min(spec.max_depth, DEPTH), 6))
+        if run_device != "cpu":
+            graph_notes.add(describe_graphs(drafting))
+    error = max(
+        distance(cpu_proposal, device_proposal)
+        for cpu_proposal, device_proposal in zip(proposals_by_run[0], proposals_by_run[1], strict=True)
+    )
     if not error < FP32_TOLERANCE:
         raise MismatchError(
             "other tokens than the CPU's" if error == 1 else f"draft distributions differ from the CPU's by {error:.1e}"
         )
-    return f"{len(made[0])} chains are the CPU's, distributions within {error:.0e}; {'; '.join(sorted(graphs))}"
+    return (
+        f"{len(proposals_by_run[0])} chains are the CPU's, distributions within {error:.0e}; "
+        f"{'; '.join(sorted(graph_notes))}"
+    )
 
 
 def describe_graphs(drafting: DraftedRounds) -> str:
     """Say whether a drafter's rounds on a GPU run in CUDA graphs."""
     if not isinstance(drafting.sampler, DeviceSampler):
         return "the host draws the tokens"
-    because = drafting.sampler.eager_because
-    return f"no CUDA graphs, because {because}" if because else "in CUDA graphs"
+    eager_reason = drafting.sampler.eager_because
+    return f"no CUDA graphs, because {eager_reason}" if eager_reason else "in CUDA graphs"

@@ -51,7 +51,7 @@ class DraftedRounds:
         self._anchors: dict[int, int] = {}
 
     def open(self, slot: int, prompt: int) -> None:
-        """Open a request with a prompt of `prompt` tokens, and let the drafter prefill it."""
+        """Open a request with a prompt of `prompt` made-up tokens, and let the drafter prefill it."""
         self.slots.open(slot)
         self._anchors[slot] = self._tokens[0]
         self.commit(slot, prompt)
@@ -60,24 +60,26 @@ class DraftedRounds:
 
     def commit(self, slot: int, count: int) -> None:
         """Add `count` tokens to a request's context, beginning with its anchor, and choose the next anchor."""
-        first = self.slots.context_end(slot)
+        first_position = self.slots.context_end(slot)
         tokens = self._random.choice(self._tokens, count).tolist()
         # The upper half of a float32 is its bf16.
         taps = self._random.standard_normal((count, self._tap_width), np.float32).view(np.uint16)[:, 1::2]
-        self.slots.extend(slot, first, np.ascontiguousarray(taps))
-        self.slots.add_tokens(slot, first, [self._anchors[slot], *tokens[:-1]])
+        self.slots.extend(slot, first_position, np.ascontiguousarray(taps))
+        self.slots.add_tokens(slot, first_position, [self._anchors[slot], *tokens[:-1]])
         self._anchors[slot] = tokens[-1]
 
     def draft(self, requests: Sequence[tuple[int, int, DraftPolicy]]) -> list[ProposalBuilder]:
         """Draft one round for these requests, each of which is a slot, a depth and a policy."""
-        drafts = []
+        builders = []
         for slot, depth, policy in requests:
-            end = self.slots.context_end(slot)
-            drafts.append(
-                ProposalBuilder(DraftChain(slot, depth, policy, [self._anchors[slot]]), end, Keys(slot, 0, end))
+            context_end = self.slots.context_end(slot)
+            builders.append(
+                ProposalBuilder(
+                    DraftChain(slot, depth, policy, [self._anchors[slot]]), context_end, Keys(slot, 0, context_end)
+                )
             )
-        self.sampler.sample(drafts)
-        return drafts
+        self.sampler.sample(builders)
+        return builders
 
     def mixed(self, depth: int, rounds: int) -> list[WorkerProposal]:
         """Draft batches of changing size, with every policy and depths up to `depth`.
@@ -86,17 +88,19 @@ class DraftedRounds:
         """
         random = self._random
         proposals = []
-        slots = self.slots.slots
-        for slot in range(slots):
+        slot_count = self.slots.slots
+        for slot in range(slot_count):
             self.open(slot, int(random.integers(1, self.slots.length - rounds * (depth + 1))))
         for _ in range(rounds):
-            batch = random.permutation(slots)[: random.integers(1, slots + 1)].tolist()
+            batch = random.permutation(slot_count)[: random.integers(1, slot_count + 1)].tolist()
             for slot in batch:
                 self.commit(slot, int(random.integers(1, depth + 2)))
-            for draft in self.draft([(s, depth - s % 2, POLICIES[s % len(POLICIES)]) for s in batch]):
-                if draft.error is not None:
-                    raise draft.error
-                proposals.append(draft.proposal)
+            for builder in self.draft(
+                [(batch_slot, depth - batch_slot % 2, POLICIES[batch_slot % len(POLICIES)]) for batch_slot in batch]
+            ):
+                if builder.error is not None:
+                    raise builder.error
+                proposals.append(builder.proposal)
         return proposals
 
 
@@ -104,8 +108,8 @@ def distance(first: WorkerProposal, second: WorkerProposal) -> float:
     """Return the largest total variation distance or difference of confidences, or 1 if the tokens differ."""
     if first.tokens != second.tokens:
         return 1.0
-    apart = [abs(a - b) / CONFIDENCE_MAX for a, b in zip(first.confidences, second.confidences, strict=True)]
+    distances = [abs(a - b) / CONFIDENCE_MAX for a, b in zip(first.confidences, second.confidences, strict=True)]
     for a, b in zip(first.rows, second.rows, strict=True):
         differences = np.bincount(np.concatenate([a.ids, b.ids]), np.concatenate([a.counts, -b.counts]))
-        apart.append(float(np.abs(differences).sum()) / (2 * MASS))
-    return max(apart)
+        distances.append(float(np.abs(differences).sum()) / (2 * MASS))
+    return max(distances)

@@ -57,7 +57,7 @@ KNOWN_DIGESTS = {
 
 def list_differences(instructions: str) -> list[KnownBitsCase]:
     """Return the known cases for which this instruction set computes other bits."""
-    return [case for case, known in KNOWN_DIGESTS.items() if compute_digest(case, instructions) != known]
+    return [case for case, known_digest in KNOWN_DIGESTS.items() if compute_digest(case, instructions) != known_digest]
 
 
 def compute_digest(case: KnownBitsCase, instructions: str) -> str:
@@ -68,13 +68,15 @@ def compute_digest(case: KnownBitsCase, instructions: str) -> str:
     cache = model.new_cache(1, token_count)
     digest = hashlib.sha256()
     start = 0
-    for count in (token_count - sum(_SHORT_PASS_TOKENS), *_SHORT_PASS_TOKENS):
-        result = model.forward(cache, [Segment(0, start, tokens[start : start + count])], tap_layers=(0, FINAL_NORM))
+    for pass_tokens in (token_count - sum(_SHORT_PASS_TOKENS), *_SHORT_PASS_TOKENS):
+        result = model.forward(
+            cache, [Segment(0, start, tokens[start : start + pass_tokens])], tap_layers=(0, FINAL_NORM)
+        )
         if not np.isfinite(result.logits).all():
             return "not finite"
         digest.update(result.logits.tobytes())
         digest.update(result.taps.tobytes())
-        start += count
+        start += pass_tokens
     for part in model.save_kv(cache, 0, token_count):
         digest.update(part.tobytes())
     if cache.states:

@@ -36,6 +36,7 @@ SIZES = {
     "expert_used_count": 2,  # all, since a near-tie between two of them would look like an error
     "expert_feed_forward_length": 256,
 }
+"""The GGUF metadata that shrinks the random model."""
 PASSES = {
     "two prompts": ([Segment(0, 0, range(300, 340)), Segment(1, 0, range(500, 503))], [39, 42]),
     "drafts of two requests": ([Segment(0, 40, range(700, 706)), Segment(1, 3, [800, 801])], list(range(8))),
@@ -56,29 +57,33 @@ def run(gpu: int | None) -> Iterator[tuple[str, bool, str]]:
     # Windows cannot delete a file that is still mapped.
     with tempfile.TemporaryDirectory(prefix="dspark-doctor-", ignore_cleanup_errors=True) as folder:
         file = Path(folder, "tiny.gguf")
-        like = random_gguf.named("qwen3-30b-a3b", None)
-        tiny = replace(like, vocab=1024, tied=True, thinks=False, metadata={**like.metadata, **SIZES})
-        random_gguf.write(file, tiny, "Q4_K_M", lambda line: None, vocabulary=tiny_gguf.make_vocabulary("gpt-2"))
-        on_cpu = _results(file, ModelEngineOptions(LLAMA, n_gpu_layers=0))
+        full_size_model = random_gguf.named("qwen3-30b-a3b", None)
+        tiny_model = replace(
+            full_size_model, vocab=1024, tied=True, thinks=False, metadata={**full_size_model.metadata, **SIZES}
+        )
+        random_gguf.write(file, tiny_model, "Q4_K_M", lambda line: None, vocabulary=tiny_gguf.make_vocabulary("gpt-2"))
+        cpu_results = _run_passes(file, ModelEngineOptions(LLAMA, n_gpu_layers=0))
         if gpu is not None:
-            other = _results(file, ModelEngineOptions(LLAMA, n_gpu_layers=ALL_LAYERS, tensor_split="0," * gpu + "1"))
+            compared_results = _run_passes(
+                file, ModelEngineOptions(LLAMA, n_gpu_layers=ALL_LAYERS, tensor_split="0," * gpu + "1")
+            )
         elif step_library.library() is not None:
-            other = _results(file, ModelEngineOptions("packed", dtype="packed"))
+            compared_results = _run_passes(file, ModelEngineOptions("packed", dtype="packed"))
         else:  # without dspark's kernels, llama.cpp's other implementation of attention is the only reference
-            other = _results(file, ModelEngineOptions(LLAMA, n_gpu_layers=0, flash_attn="off"))
-    for name, wanted, found in zip(PASSES, on_cpu, other, strict=True):
-        logits, taps = map(_distance, found, wanted, strict=True)
+            compared_results = _run_passes(file, ModelEngineOptions(LLAMA, n_gpu_layers=0, flash_attn="off"))
+    for name, reference, result in zip(PASSES, cpu_results, compared_results, strict=True):
+        logit_error, tap_error = map(_max_relative_error, result, reference, strict=True)
         yield (
             name,
-            logits <= TOLERANCE and taps <= TOLERANCE,
-            f"logits differ by {logits:.1%} of their norm, taps by {taps:.1%}",
+            logit_error <= TOLERANCE and tap_error <= TOLERANCE,
+            f"logits differ by {logit_error:.1%} of their norm, taps by {tap_error:.1%}",
         )
 
 
 def tabulate_comparisons(gpu: int | None) -> DoctorOutcome:
     """Run all comparisons as one `DoctorCheck`, whose table has a row for each."""
     results = list(run(gpu))
-    rows = [[name, seen if passed else f"FAILED: {seen}"] for name, passed, seen in results]
+    rows = [[name, differences if passed else f"FAILED: {differences}"] for name, passed, differences in results]
     verdict = DoctorVerdict.PASSED if all(passed for _, passed, _ in results) else DoctorVerdict.FAILED
     return DoctorOutcome(verdict, f"{len(rows)} passes were compared", table=[["pass", "what it saw"], *rows])
 
@@ -86,19 +91,20 @@ def tabulate_comparisons(gpu: int | None) -> DoctorOutcome:
 def check_gpu(gpu: int) -> str:
     """Run all comparisons of a GPU as one `DoctorCheck`. Raises MismatchError."""
     results = list(run(gpu))
-    seen = "; ".join(f"for {name}, {differences}" for name, _, differences in results)
+    summary = "; ".join(f"for {name}, {differences}" for name, _, differences in results)
     if not all(passed for _, passed, _ in results):
-        raise MismatchError(f"the limit of {TOLERANCE:.0%} is exceeded: {seen}")
-    return seen
+        raise MismatchError(f"the limit of {TOLERANCE:.0%} is exceeded: {summary}")
+    return summary
 
 
-def _distance(found: Rows, wanted: Rows) -> float:
-    return float(np.max(np.linalg.norm(found - wanted, axis=1) / np.linalg.norm(wanted, axis=1)))
+def _max_relative_error(rows: Rows, reference_rows: Rows) -> float:
+    """Return the largest error of any token's row, relative to the norm of its reference row."""
+    return float(np.max(np.linalg.norm(rows - reference_rows, axis=1) / np.linalg.norm(reference_rows, axis=1)))
 
 
-def _results(file: Path, options: ModelEngineOptions) -> list[tuple[Rows, Rows]]:
+def _run_passes(file: Path, options: ModelEngineOptions) -> list[tuple[Rows, Rows]]:
     """Return the logits and the taps of each pass. The taps are converted from bf16 to float32."""
     model = register.choose(open_target(str(file)), options).load(64)
     cache = model.new_cache(2, 64)
     passes = (model.forward(cache, segments, tap_layers=[0], logit_rows=rows) for segments, rows in PASSES.values())
-    return [(one.logits.copy(), (one.taps.astype(np.uint32) << 16).view(np.float32)) for one in passes]
+    return [(output.logits.copy(), (output.taps.astype(np.uint32) << 16).view(np.float32)) for output in passes]

@@ -37,7 +37,7 @@ _PACKAGES = {
 NO_GPU = "llama.cpp finds no GPU"
 _CHECK_LIMIT_S = 600.0
 """The time after which a check of a GPU counts as hung. It is long, because `doctor` has no option to raise it."""
-_REQUIRED = ("zmq", "uvicorn")
+_REQUIRED_PACKAGES = ("zmq", "uvicorn")
 _LABELS = {
     "memory_gib": "RAM in GiB",
     "native_bf16": "bf16 instructions",
@@ -51,12 +51,16 @@ _LABELS = {
     "decode_kernels": "decode kernels under torch",
     "packed_fp32_products": "batch-invariant fp32 matmul",
 }
-"""The labels of the keys that do not explain themselves. Programs read the keys in the JSON report, so those stay."""
+"""The labels of the keys that do not explain themselves. The keys stay, since programs read the JSON report."""
 
 
 @dataclass
 class MachineDiagnosis:
-    """The sections of the report. `usable` is False if a finding keeps dspark from working correctly."""
+    """The sections of the report. `usable` is False if a finding keeps dspark from working correctly.
+
+    `facts` says what the machine has, and `choices` what dspark would choose on it. `transports`, `device` (a GPU under
+    torch) and `llama_cpp` have the results of the checks, by title.
+    """
 
     facts: dict[str, object] = field(default_factory=dict)
     choices: dict[str, object] = field(default_factory=dict)
@@ -69,14 +73,14 @@ class MachineDiagnosis:
 
 def examine(device: str = "cpu", engine: str = AUTO) -> MachineDiagnosis:
     """Look at the machine, in a second or two. A GPU is checked with tiny models, each in a process of its own."""
-    chosen = cores.choose()
-    cores.prepare(chosen)
+    core_choice = cores.choose()
+    cores.prepare(core_choice)
     report = MachineDiagnosis()
     report.facts = {
         "dspark": __version__,
         "python": platform.python_version(),
         "system": f"{platform.system()} {platform.machine()}",
-        "cores": len(chosen.cores),
+        "cores": len(core_choice.cores),
         "memory_gib": _memory_gib(),
         "native_bf16": cores.fast_bf16(),
         "row_kernels": str(native.choice()),
@@ -93,8 +97,8 @@ def examine(device: str = "cpu", engine: str = AUTO) -> MachineDiagnosis:
         _check_llama(report, int(device.partition(":")[2] or 0) if report.device else 0)
     _check_port(report, 8000)
     report.choices = {
-        "threads_per_role": chosen.threads,
-        "cores_shared_by_worker_and_verifier": list(chosen.cores),
+        "threads_per_role": core_choice.threads,
+        "cores_shared_by_worker_and_verifier": list(core_choice.cores),
         "pinning": "none: worker and verifier alternate on the same cores",
         "waiting": "passive (OMP_WAIT_POLICY=PASSIVE): no role spins while the other works",
         "dtype": cores.choose_dtype("auto", device, engine),
@@ -124,7 +128,7 @@ def _check_packages(report: MachineDiagnosis) -> None:
     for name, purpose in _PACKAGES.items():
         if importlib.util.find_spec(name) is not None:
             continue
-        if name in _REQUIRED:
+        if name in _REQUIRED_PACKAGES:
             report.findings.append(f"{name} is not installed ({purpose})")
             report.usable = False
         else:
@@ -138,8 +142,12 @@ def _check_kernels(report: MachineDiagnosis) -> None:
     if step_library.library():
         report.facts["known_bits"] = True
         # Check each instruction set that may be used: the engine skips a faulty set, and picks ARM's set by timing.
-        usable = step_library.usable_instructions()
-        candidates = {best_instructions(), usable[-1], *(name for name in usable if name.startswith("neon"))}
+        usable_instructions = step_library.usable_instructions()
+        candidates = {
+            best_instructions(),
+            usable_instructions[-1],
+            *(name for name in usable_instructions if name.startswith("neon")),
+        }
         for instructions in sorted(candidates):
             _check_known_bits(report, instructions)
     report.findings += filter(None, [step_library.why_slow()])
@@ -174,10 +182,10 @@ def _check_torch(report: MachineDiagnosis) -> None:
 
     from dspark.models.engines.on_torch import fp32_products
 
-    cuda = torch.cuda.is_available()
+    has_cuda = torch.cuda.is_available()
     report.facts |= {
         "torch": torch.__version__,
-        "cuda_devices": [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())] if cuda else [],
+        "cuda_devices": [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())] if has_cuda else [],
         "decode_kernels": "native" if fp32_products.works() else "torch",
         "packed_fp32_products": fp32_products.works(),
     }
@@ -186,7 +194,7 @@ def _check_torch(report: MachineDiagnosis) -> None:
             "the native decode kernels are not in use: verifying several tokens costs more, and greedy near-ties can "
             "differ with speculation; install again, and without DSPARK_NATIVE=0"
         )
-    if not cores.fast_bf16() and not cuda and step_library.library() is None:
+    if not cores.fast_bf16() and not has_cuda and step_library.library() is None:
         report.findings.append("this CPU has no native bf16: --dtype auto takes fp32, bf16 would be slower")
 
 
@@ -195,9 +203,9 @@ def _check_transports(report: MachineDiagnosis) -> None:
     from dspark.app.doctor import transport_check
 
     report.transports = transport_check.examine()
-    default, answer = next(iter(report.transports.items()))
+    default_transport, answer = next(iter(report.transports.items()))
     if answer != transport_check.WORKS:
-        report.findings.append(f"the default transport does not work: {default}: {answer}")
+        report.findings.append(f"the default transport does not work: {default_transport}: {answer}")
         report.usable = False
 
 
@@ -231,7 +239,7 @@ def _run_check(check: checks.DoctorCheck) -> checks.DoctorOutcome:
 
 
 def _check_llama(report: MachineDiagnosis, gpu: int) -> None:
-    """List llama.cpp's devices, and compare one of its GPUs with the CPU. Lacking it matters only beside a GPU."""
+    """List llama.cpp's devices, and compare one of its GPUs with the CPU. A machine without a GPU may lack it."""
     from dspark.app.serving.unused_gpu import explain_missing_gpu
     from dspark.models.engines.llama_cpp import library
 
@@ -249,8 +257,8 @@ def _check_llama(report: MachineDiagnosis, gpu: int) -> None:
         if library.FOLDER_VARIABLE in os.environ:
             report.usable = False
         return
-    for one in library.devices():
-        facts[one.name] = f"{one.description}, {one.free / 2**30:.1f} of {one.total / 2**30:.1f} GiB free"
+    for device in library.devices():
+        facts[device.name] = f"{device.description}, {device.free / 2**30:.1f} of {device.total / 2**30:.1f} GiB free"
     if library.FOLDER_VARIABLE in os.environ:  # `dspark install` has not checked that build
         _compare_results(report, None, "CPU")
     if not (gpus := library.gpus()):
@@ -261,16 +269,18 @@ def _check_llama(report: MachineDiagnosis, gpu: int) -> None:
     _compare_results(report, gpu, gpus[gpu].name)
 
 
-def _compare_results(report: MachineDiagnosis, gpu: int | None, name: str) -> None:
+def _compare_results(report: MachineDiagnosis, gpu: int | None, device_name: str) -> None:
     """Compare a GPU of llama.cpp with its CPU or, if `gpu` is None, its CPU with dspark's own engine."""
     reference = "dspark's own engine" if gpu is None else "the CPU"
     remedy = "use another build" if gpu is None else "update its driver, or give --device cpu"
-    print(f"checking llama.cpp's {name} against {reference} ...", file=sys.stderr, flush=True)
-    outcome = _run_check(checks.DoctorCheck(name, "dspark.app.doctor.llama_check:tabulate_comparisons", {"gpu": gpu}))
+    print(f"checking llama.cpp's {device_name} against {reference} ...", file=sys.stderr, flush=True)
+    outcome = _run_check(
+        checks.DoctorCheck(device_name, "dspark.app.doctor.llama_check:tabulate_comparisons", {"gpu": gpu})
+    )
     rows = outcome.table[1:] or [["a tiny model", f"FAILED: {outcome.summary}"]]
-    report.llama_cpp |= {f"{name}, {what}": seen for what, seen in rows}
+    report.llama_cpp |= {f"{device_name}, {pass_name}": differences for pass_name, differences in rows}
     if outcome.verdict is not checks.DoctorVerdict.PASSED:
-        report.findings.append(f"llama.cpp's {name} fails against {reference}: {remedy}")
+        report.findings.append(f"llama.cpp's {device_name} fails against {reference}: {remedy}")
         report.usable = False
 
 
@@ -280,11 +290,11 @@ def _check_port(report: MachineDiagnosis, port: int) -> None:
             report.facts["running_server"] = instance.describe()
             return
     try:
-        (taken,) = ports.take_port("127.0.0.1", port)  # as a server does, ignoring connections in TIME_WAIT
+        (bound_socket,) = ports.take_port("127.0.0.1", port)  # as a server does, ignoring connections in TIME_WAIT
     except UserError:
         report.findings.append(f"port {port} is taken: give another one with --port")
     else:
-        taken.close()
+        bound_socket.close()
 
 
 def as_json(report: MachineDiagnosis) -> str:

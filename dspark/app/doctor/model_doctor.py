@@ -2,7 +2,7 @@
 
 Every byte is compared with the Hugging Face hub's digests. A file without a known digest is searched for *holes*, the
 runs of zeros that an interrupted copy leaves. A *snapshot* is one commit's folder in the hub's cache. A drafter's
-process (*worker*) downloads only some shards, so a snapshot may lack others.
+process (*worker*) downloads only some shards, so a snapshot may lack the other shards.
 """
 
 import os
@@ -51,8 +51,8 @@ def examine(model: str, device: str = "cpu", engine: str = AUTO) -> MachineDiagn
     for file in _files(path):
         problem = _problem(file)
         has_digest = cache_digests.recorded_digest(file) is not None
-        whole = "its digest matches" if has_digest else "readable; no digest is known"
-        report.facts[file.relative_to(folder).as_posix()] = "DAMAGED" if problem else whole
+        intact_verdict = "its digest matches" if has_digest else "readable; no digest is known"
+        report.facts[file.relative_to(folder).as_posix()] = "DAMAGED" if problem else intact_verdict
         if problem:
             report.findings.append(f"{file}: {problem}: {_remedy(model, file) if is_cached else _LOCAL_FILE_REMEDY}")
     report.usable = not report.findings
@@ -63,7 +63,7 @@ def examine(model: str, device: str = "cpu", engine: str = AUTO) -> MachineDiagn
         report.findings.append(summarize(path).refusal or f"it has {NO_SAFETENSORS}")
         report.usable = False
     if report.usable:
-        _ask_engines(report, path, engine_options(device, engine))
+        _add_engine_choice(report, path, engine_options(device, engine))
     return report
 
 
@@ -75,14 +75,14 @@ def _remedy(model: str, file: Path) -> str:
     return f"unless you have edited it, run `{command}`"
 
 
-def _ask_engines(report: MachineDiagnosis, path: Path, options: ModelEngineOptions) -> None:
+def _add_engine_choice(report: MachineDiagnosis, path: Path, options: ModelEngineOptions) -> None:
     """Add to the report which engine serves the model.
 
     A refusal is a finding, unless the files are a drafter and no engine was named.
     """
     if path.is_dir() and not (path / "config.json").is_file():
-        found = gguf_names.models(sorted(map(str, path.rglob("*.gguf"))))  # a snapshot of a repository of GGUFs
-        path = Path(found[0]) if found else path
+        gguf_models = gguf_names.models(sorted(map(str, path.rglob("*.gguf"))))  # a snapshot of a repository of GGUFs
+        path = Path(gguf_models[0]) if gguf_models else path
     try:
         source = open_target(str(path))
         if register.is_servable_embedding_model(source):
@@ -99,10 +99,10 @@ def _ask_engines(report: MachineDiagnosis, path: Path, options: ModelEngineOptio
         return
     report.choices["engine"] = engine.name
     _add_chat_format(report, source)
-    if state := engine.description.slot_bytes:  # with many slots it can outweigh the keys and values
-        token = engine.description.position_bytes
+    if state_bytes := engine.description.slot_bytes:  # with many slots it can outweigh the keys and values
+        bytes_per_token = engine.description.position_bytes
         report.choices["cache"] = (
-            f"{token / 1024:,.1f} KiB a token, and {state / 1024**2:,.1f} MiB a slot for its state"
+            f"{bytes_per_token / 1024:,.1f} KiB a token, and {state_bytes / 1024**2:,.1f} MiB a slot for its state"
         )
     if isinstance(engine, DecoderEngine) and path.parent.name != "snapshots":  # a snapshot may lack shards
         try:
@@ -118,7 +118,7 @@ def _add_chat_format(report: MachineDiagnosis, source: TargetSource) -> None:
     """Add the formats of tool calls and reasoning that a server would find in the chat template, and its warnings."""
     from dspark_spark.chat.format_detection import detect_chat_format
 
-    with suppress(UserError):  # a worker needs no tokenizer, and another engine may bring its own
+    with suppress(UserError):  # a worker needs no tokenizer, and another engine may bring its own tokenizer
         tokenizer = source.tokenizer()
         if tokenizer.has_chat_template:
             chat_format = detect_chat_format(tokenizer, None, "{}", -1)
@@ -156,6 +156,7 @@ def _has_only_pytorch_weights(path: Path) -> bool:
 
 
 def _files(path: Path) -> list[Path]:
+    """Return the files of the model to check, including weight files that should exist and are missing."""
     if not path.is_dir():
         return [path.with_name(name) for name in gguf_files(path.name)]
     files = {file for file in visible_files(path, "**/*") if not file.is_dir()}
@@ -164,11 +165,12 @@ def _files(path: Path) -> list[Path]:
     if not any(file.suffix in (".safetensors", ".gguf") for file in files):
         files.add(path / "model.safetensors")
     elif path.parent.name != "snapshots" and (path / "model.safetensors.index.json").is_file():
-        files |= {path / name for name in listed_weights(path)}  # of a snapshot a worker needs only some
+        files |= {path / name for name in listed_weights(path)}  # a snapshot may lack shards, as on a worker
     return sorted(files)
 
 
 def _problem(file: Path) -> str | None:
+    """Return what is wrong with a file, or None if no damage is found."""
     if not file.is_file():
         return "it is missing"
     if not os.access(file, os.R_OK):

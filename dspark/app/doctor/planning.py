@@ -41,13 +41,16 @@ def examine(options: ModelOptions, memory: str | None, gpu_memory: str | None) -
 def plan_for_machine(
     options: ModelOptions, memory: str | None, gpu_memory: str | None, say: steps.Say
 ) -> tuple[ModelPair, MemoryPlan]:
-    """Choose the drafter and plan the memory as `dspark serve` would there, without reading any weights."""
+    """Choose the drafter and plan the memory as `dspark serve` would on such a machine, without reading weights.
+
+    `memory` and `gpu_memory` are the texts of --memory and --gpu-memory. `say` gets the messages of the planner.
+    """
     host_bytes = free_bytes() if memory is None else _parse_size("--memory", memory)
     gpus = () if gpu_memory is None else (_make_gpu(gpu_memory, host_bytes),)
-    free = MemoryAmount(host_bytes, gpus[0].free, gpus[0].shares_memory) if gpus else MemoryAmount(host_bytes)
-    located = locate(options.target)
+    free_memory = MemoryAmount(host_bytes, gpus[0].free, gpus[0].shares_memory) if gpus else MemoryAmount(host_bytes)
+    located_target = locate(options.target)
     if gpus and options.engine == AUTO:
-        if isinstance(located.source, GgufSource):
+        if isinstance(located_target.source, GgufSource):
             options = replace(options, engine=LLAMA)
         else:
             options = replace(options, device="cuda")
@@ -55,7 +58,7 @@ def plan_for_machine(
     options = llama_options.apply_defaults(options, device_is_given=False)
     process_setup.prepare(options)
 
-    target = steps.describe(located, replace(process_setup.engine_options(options), role="verifier", gpus=gpus))
+    target = steps.describe(located_target, replace(process_setup.engine_options(options), role="verifier", gpus=gpus))
     pair = steps.choose(target, SpeculativeConfig(), say, local_workers=1)
     return steps.fit(
         replace(pair, encoder=encoder_choice.choose(target, model_setup.image_request(options), say)),
@@ -63,7 +66,7 @@ def plan_for_machine(
         say,
         worker_options=replace(process_setup.draft_engine_options(options), gpus=gpus),
         worker_count=1,
-        free=free,
+        free=free_memory,
     )
 
 
@@ -74,20 +77,22 @@ def _describe_plan(pair: ModelPair, plan: MemoryPlan, has_gpu: bool) -> dict[str
     else:
         layers = "all" if has_gpu else "none"
     cpu_moe_layers = plan.gpu_layers.cpu_moe_layers if plan.gpu_layers else 0
-    experts = {"layers with experts in RAM": cpu_moe_layers} if cpu_moe_layers else {}
+    expert_facts = {"layers with experts in RAM": cpu_moe_layers} if cpu_moe_layers else {}
     encoder = pair.encoder
-    images = {"image encoder": encoder.file.path.name} if isinstance(encoder, encoder_choice.ChosenEncoder) else {}
+    encoder_facts = (
+        {"image encoder": encoder.file.path.name} if isinstance(encoder, encoder_choice.ChosenEncoder) else {}
+    )
     unquantised_dtype = "f16" if pair.engine.options.packed else pair.engine.dtype
     return {
         "engine": pair.engine.name,
         "layers on the GPU": layers,
-        **experts,
+        **expert_facts,
         "context": plan.shape.max_context,
         "slots": plan.shape.slots,
         "tokens of all slots": plan.shape.kv_cache_tokens,
         "cache": "int8" if plan.has_int8_kv_cache else unquantised_dtype,
         "drafter": pair.drafter.directory.as_posix() if pair.drafter else "copies",
-        **images,
+        **encoder_facts,
         "GiB of the host": round(plan.peak_usage.host_bytes / GIB, 1),
         "GiB of the GPU": round(plan.peak_usage.gpu_bytes / GIB, 1),
         "GiB for saved prefixes": plan.prefix_cache_gib,
@@ -97,7 +102,7 @@ def _describe_plan(pair: ModelPair, plan: MemoryPlan, has_gpu: bool) -> dict[str
 def _make_gpu(size: str, host_bytes: int) -> EngineDevice:
     """Return the GPU that --gpu-memory describes.
 
-    One with unified memory is limited only by the host's RAM, unless `shared:SIZE` gives it Metal's working set.
+    A GPU with unified memory is limited only by the host's RAM, unless `shared:SIZE` gives it Metal's working set.
     """
     kind, has_size, working_set = size.partition(":")
     if has_size and kind.strip().lower() == SHARED:
@@ -110,8 +115,8 @@ def _make_gpu(size: str, host_bytes: int) -> EngineDevice:
 
 def _parse_size(option: str, size: str) -> int:
     """Return a size in bytes. Units are powers of two however they are spelled, and a bare number is in GiB."""
-    found = re.fullmatch(r"(\d{1,7}(?:\.\d+)?) *(?:([MGT])(?:i?B)?)?", size.strip(), re.IGNORECASE)
-    size_bytes = int(float(found[1]) * _UNIT_BYTES[(found[2] or "G").upper()]) if found else 0
+    match = re.fullmatch(r"(\d{1,7}(?:\.\d+)?) *(?:([MGT])(?:i?B)?)?", size.strip(), re.IGNORECASE)
+    size_bytes = int(float(match[1]) * _UNIT_BYTES[(match[2] or "G").upper()]) if match else 0
     if not size_bytes:
         alternative = f", or '{SHARED}' for a GPU that uses the host's" if option == "--gpu-memory" else ""
         raise UserError(f"{option} {size}: give a size such as 24G{alternative}")

@@ -41,7 +41,10 @@ def examine() -> dict[str, str]:
 
 
 def round_trip(endpoint: str, worker: Security | None = None, verifier: Security | None = None) -> str:
-    """Send a frame there and back between two ends in this process."""
+    """Send a frame there and back between two ends in this process, and return "works" or the reason for a failure.
+
+    `worker` and `verifier` are the security settings of the listening end and of the connecting end.
+    """
     try:
         server = open_server(endpoint, worker or Security())
         try:
@@ -59,12 +62,12 @@ def round_trip(endpoint: str, worker: Security | None = None, verifier: Security
 def _exchange(server: ServerTransport, client: ClientTransport) -> str:
     """Poll both ends in turn until a PING has come back, and return the verdict."""
     ping = encode_frame(Ping(1, 1))
-    sent = False
-    until = time.monotonic() + _WAIT_S
-    while time.monotonic() < until:
-        sent = sent or client.send([ping], 10)
-        for arrived in server.poll(5):
-            server.send(arrived.peer, [arrived.frame])
+    is_sent = False
+    deadline_s = time.monotonic() + _WAIT_S
+    while time.monotonic() < deadline_s:
+        is_sent = is_sent or client.send([ping], 10)
+        for message in server.poll(5):
+            server.send(message.peer, [message.frame])
         if any(bytes(frame) == bytes(ping) for frame in client.poll(5)):
             path = getattr(client, "path", "")
             return f"{WORKS} over {path}" if path else WORKS
@@ -103,5 +106,5 @@ def _ucx() -> str:
     except TransportError as error:
         return str(error)
     answer = round_trip("ucx://127.0.0.1:0")
-    named = os.environ.get("UCX_TLS")
-    return f"{answer}{f', with UCX_TLS={named}' if named else ''}; {description()}"
+    ucx_transports = os.environ.get("UCX_TLS")
+    return f"{answer}{f', with UCX_TLS={ucx_transports}' if ucx_transports else ''}; {description()}"

@@ -35,7 +35,7 @@ class ForwardedExchange(asyncio.Protocol):
         self.headers: dict[bytes, bytes] = {}
         """The last value of each header."""
         self.repeated_headers: list[tuple[bytes, bytes]] = []
-        """The earlier values of headers that came more than once."""
+        """The earlier values of the headers that came more than once."""
         self.is_stream = False
         self.max_silence_s = math.inf
         """The time after which `read` stops waiting."""
@@ -43,9 +43,9 @@ class ForwardedExchange(asyncio.Protocol):
         """Called once, when `is_server_ahead` becomes true."""
         self._loop = asyncio.get_running_loop()
         self._parser: httptools.HttpResponseParser | None = httptools.HttpResponseParser(self)
-        self._pieces: list[bytes] = []
+        self._unread_pieces: list[bytes] = []
         self._unread_bytes = 0
-        self._has_arrived = False
+        self._has_whole_answer = False
         self._keeps_alive = False
         self._is_closed = False
         self._is_paused = False
@@ -58,11 +58,11 @@ class ForwardedExchange(asyncio.Protocol):
     @classmethod
     def on(cls, transport: asyncio.Transport) -> ForwardedExchange:
         """Return a new exchange on an open connection, and detach the connection's earlier protocol."""
-        previous = transport.get_protocol()
+        previous_protocol = transport.get_protocol()
         exchange = cls()
         transport.set_protocol(exchange)
         exchange.connection_made(transport)
-        previous.connection_lost(None)
+        previous_protocol.connection_lost(None)
         return exchange
 
     @property
@@ -73,14 +73,15 @@ class ForwardedExchange(asyncio.Protocol):
     @property
     def is_complete(self) -> bool:
         """Whether the whole answer has been read."""
-        return self._has_arrived and not self._pieces
+        return self._has_whole_answer and not self._unread_pieces
 
     @property
     def is_server_ahead(self) -> bool:
         """Whether the whole answer has arrived, or more of it than may stay unread."""
-        return self._has_arrived or self._is_paused
+        return self._has_whole_answer or self._is_paused
 
     def write_head(self, method: str, target: bytes, headers: Headers) -> None:
+        """Send the request line and the headers. `target` is the path with its query."""
         request_line = b"%s %s HTTP/1.1" % (method.encode(), target)
         self.transport.write(b"\r\n".join([request_line, *(b"%s: %s" % header for header in headers), b"", b""]))
 
@@ -94,18 +95,18 @@ class ForwardedExchange(asyncio.Protocol):
 
     async def wait_for_answer(self) -> None:
         """Wait for the head of a stream, or for all of any other answer. Raises OSError."""
-        while not (self._has_arrived or self.is_stream):
-            await self._expect_arrival()
+        while not (self._has_whole_answer or self.is_stream):
+            await self._wait_for_data()
 
     async def read(self) -> bytes:
         """Return what has arrived of the body, or b"" at its end. Raises OSError if the answer breaks off.
 
         After a TimeoutError for `max_silence_s`, it may be called again.
         """
-        while not (self._pieces or self._has_arrived):
-            await self._expect_arrival()
-        part = b"".join(self._pieces)
-        self._pieces.clear()
+        while not (self._unread_pieces or self._has_whole_answer):
+            await self._wait_for_data()
+        part = b"".join(self._unread_pieces)
+        self._unread_pieces.clear()
         self._unread_bytes = 0
         if self._is_paused and not self.transport.is_closing():
             self._is_paused = False
@@ -120,7 +121,7 @@ class ForwardedExchange(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_closed = True
-        # These refer to this object, which would have to wait for the garbage collector.
+        # Both refer to this object, and that reference cycle would have to wait for the garbage collector.
         self._parser = self.on_server_ahead = None
         if self._silence_timer is not None:
             self._silence_timer.cancel()
@@ -161,13 +162,13 @@ class ForwardedExchange(asyncio.Protocol):
         self.is_stream = self.headers.get(b"content-type", b"").startswith(b"text/event-stream")
 
     def on_body(self, body: bytes) -> None:
-        self._pieces.append(body)
+        self._unread_pieces.append(body)
         self._unread_bytes += len(body)
 
     def on_message_complete(self) -> None:
-        self._has_arrived = True
+        self._has_whole_answer = True
 
-    def _expect_arrival(self) -> asyncio.Future[None]:
+    def _wait_for_data(self) -> asyncio.Future[None]:
         if self._is_closed:
             raise ConnectionError("the server has closed the connection")
         self._arrival = self._loop.create_future()

@@ -4,7 +4,7 @@ The check runs a tiny quantised MoE model. It compares llama.cpp's logits and hi
 CPU kernels, and its GPU with its CPU. The *binding* is llama-cpp-python, whose wheels contain llama.cpp. Each attempt
 installs into a *stage*, a temporary folder that replaces the installed copy only if the check passes.
 
-For NVIDIA, the newest wheel that the driver supports is tried first, and then one for CUDA 12, which older GPUs need.
+For NVIDIA, the newest wheel that the driver supports is tried first, then a wheel for CUDA 12, which older GPUs need.
 Without a GPU, or with `--backend cpu`, the CPU's wheel is tried before a build.
 """
 
@@ -30,7 +30,7 @@ BACKENDS = {"cpu": CPU, "cuda": CUDA, "metal": METAL, "rocm": ROCM, "vulkan": VU
 PACKAGE = "llama-cpp-python"
 REQUIREMENT = f"{PACKAGE}=={library.PINNED}"
 DEPENDENCY = "diskcache>=5.6.1"
-"""The only dependency of the binding that dspark does not have. Copies of the others would hide the environment's."""
+"""The binding's only dependency that dspark lacks. Installing the others would shadow the environment's packages."""
 INDEX = "https://abetlen.github.io/llama-cpp-python/whl"
 """The index of the binding's official wheels, which has a folder for each back end."""
 MIRROR = "DSPARK_LLAMA_INDEX"
@@ -99,10 +99,14 @@ def _hip_variables() -> dict[str, str]:
     """
     if (program := ROCM.find_compiler()) is None:
         return {}
-    folder, root = (
+    compiler_folder, hip_root = (
         subprocess.run([program, flag], capture_output=True, text=True).stdout.strip() for flag in ("-l", "-R")
     )
-    return {"HIPCXX": f"{folder}/clang", "HIP_PATH": root} if root and Path(f"{folder}/clang").is_file() else {}
+    return (
+        {"HIPCXX": f"{compiler_folder}/clang", "HIP_PATH": hip_root}
+        if hip_root and Path(f"{compiler_folder}/clang").is_file()
+        else {}
+    )
 
 
 def install(
@@ -112,7 +116,11 @@ def install(
     check: bool = True,
     cuda_version: nvidia.CudaVersion | None = None,
 ) -> None:
-    """Do what `dspark install llama` asks for. Without options, a llama.cpp that works is kept. Raises UserError."""
+    """Do what `dspark install llama` asks for. Without options, a llama.cpp that works is kept. Raises UserError.
+
+    `build` compiles instead of taking a wheel. `check` tests the result before it is kept. `cuda_version` is the newest
+    CUDA to use, by default the driver's.
+    """
     if os.environ.get(library.SWITCH) == "0":
         raise UserError(f"{library.SWITCH}=0 switches llama.cpp off: unset it first")
     if library.FOLDER_VARIABLE in os.environ:
@@ -131,8 +139,12 @@ def install(
 
 def gpu_backends() -> list[LlamaBuildBackend]:
     """Return the back ends that could use this machine's GPU, the best first."""
-    best = llama_install.detect_backend()
-    return [backend for backend in (best, llama_install.fallback_backend(best)) if backend and backend is not CPU]
+    best_backend = llama_install.detect_backend()
+    return [
+        backend
+        for backend in (best_backend, llama_install.fallback_backend(best_backend))
+        if backend and backend is not CPU
+    ]
 
 
 def plan_attempts(
@@ -163,8 +175,8 @@ def plan_attempts(
 def _wheels(backend: LlamaBuildBackend, cuda_version: nvidia.CudaVersion | None) -> list[LlamaWheel]:
     """Return the official wheels to try. CUDA 13 has dropped older GPUs, so a wheel for CUDA 12 follows it."""
     if backend is not CUDA:
-        rocm = "hip-radeon" if platform.system() == "Windows" else "rocm72"
-        return [LlamaWheel(backend, {CPU: "cpu", METAL: "metal", VULKAN: "vulkan", ROCM: rocm}[backend])]
+        rocm_folder = "hip-radeon" if platform.system() == "Windows" else "rocm72"
+        return [LlamaWheel(backend, {CPU: "cpu", METAL: "metal", VULKAN: "vulkan", ROCM: rocm_folder}[backend])]
     max_version = cuda_version or nvidia.driver_cuda_version()
     if max_version is None:
         say("nvidia-smi names no version of CUDA, so no wheel can be chosen for it: --cuda-version names one")

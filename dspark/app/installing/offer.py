@@ -80,7 +80,7 @@ def _find_missing_addon(options: ModelOptions) -> str | None:
     torch_helps = options.engine in (AUTO, "torch") and lacks_torch and not engine_options.needs_llama
     if not (llama_helps or torch_helps):
         return None
-    located = locate(options.target)  # kept in a variable, since its temporary headers end with it
+    located = locate(options.target)  # kept in a variable, since its temporary headers are deleted with it
     if isinstance(located.source, GgufSource):  # torch would expand its quantised weights
         return "llama" if llama_helps and llama_install.is_language_model(located.source) else None
     return "torch" if torch_helps and not is_embedding_checkpoint(located.source.path) else None
@@ -91,10 +91,12 @@ def _ask(addon: str) -> bool:
     from dspark.models.engines.llama_cpp import llama_install
 
     if addon == "llama":
-        what = f"llama.cpp for {llama_install.detect_backend().name}, which is compiled if no prebuilt wheel works"
+        description = (
+            f"llama.cpp for {llama_install.detect_backend().name}, which is compiled if no prebuilt wheel works"
+        )
     else:
-        what = "torch for CUDA, a download of about 3 GB"
-    print(f"To run this model on the GPU, dspark needs {what}.", file=sys.stderr)
+        description = "torch for CUDA, a download of about 3 GB"
+    print(f"To run this model on the GPU, dspark needs {description}.", file=sys.stderr)
     print("Install it now? [Y/n] ", end="", file=sys.stderr, flush=True)
     answer = sys.stdin.readline()
     if answer and answer.strip().lower() in ("", "y", "yes"):

@@ -18,7 +18,7 @@ from dspark.process.installation import addons, packages
 
 INDEX = "https://download.pytorch.org/whl"
 MIRROR = "TORCH_INDEX"
-"""The environment variable that names the index to take torch from, instead of one below `INDEX`."""
+"""The environment variable that names the index to take torch from, instead of an index below `INDEX`."""
 
 
 def install(
@@ -54,7 +54,7 @@ def choose_index(on_gpu: bool, cuda_version: nvidia.CudaVersion | None = None) -
 
 
 def _advise_replacing(index: str | None) -> str:
-    """Return the advice on how to replace the environment's own torch by the one in `index`."""
+    """Return the advice on how to replace the environment's own torch by the build in `index`."""
     command = packages.install_command("--force-reinstall", packages.TORCH, *(["--index-url", index] if index else []))
     if index and _has_old_pip():
         upgrade = packages.install_command("--upgrade", "pip")
@@ -71,6 +71,7 @@ def _has_old_pip() -> bool:
 
 
 def _is_in_environment() -> bool:
+    """Return whether torch is installed outside dspark's folder of optional packages."""
     spec = importlib.util.find_spec("torch")
     return bool(spec and spec.origin and not Path(spec.origin).is_relative_to(addons.root()))
 

@@ -68,10 +68,10 @@ class StagedAddon:
         if not packages.has("pip"):
             if uv := shutil.which("uv"):
                 return [uv, "pip", "install", "--python", python]
-            helper = self.root / "pip"
-            if _run([sys.executable, "-P", "-m", "venv", str(helper)], os.environ):
+            pip_venv = self.root / "pip"
+            if _run([sys.executable, "-P", "-m", "venv", str(pip_venv)], os.environ):
                 raise UserError("neither pip nor uv is available: put uv on the PATH, or install pip for this Python")
-            python = os.path.join(sysconfig.get_path("scripts", "venv", {"base": str(helper)}), "python")
+            python = os.path.join(sysconfig.get_path("scripts", "venv", {"base": str(pip_venv)}), "python")
         # Compiling all of torch to bytecode would take a minute, and most of it is never imported.
         options = ["--no-compile", "--no-user", "--no-warn-conflicts", "--disable-pip-version-check"]
         return [python, "-P", "-m", "pip", "install", *options]
@@ -104,7 +104,9 @@ def staged(name: str) -> Iterator[StagedAddon]:
             if not system.try_lock(lock.fileno()):
                 raise UserError(f"another `dspark install` is writing to {root}: wait until it has finished")
             shutil.rmtree(stage.root, ignore_errors=True)
-            if not os.environ.get(addons.ROOT_VARIABLE):  # elsewhere, release 0.6.0's name may be the user's too
+            if not os.environ.get(
+                addons.ROOT_VARIABLE
+            ):  # in a custom root, release 0.6.0's `.staging` may be the user's
                 shutil.rmtree(root / ".staging", ignore_errors=True)
             try:
                 stage.folder.mkdir(parents=True)
@@ -130,21 +132,21 @@ def _check_replaceable(destination: Path) -> None:
     remedy = f"move that away, or set {addons.ROOT_VARIABLE} to a folder that only dspark uses"
     if os.path.lexists(destination) and not (destination.is_dir() and os.access(destination, os.R_OK)):
         raise UserError(f"{destination} exists, and is not an add-on: {remedy}")
-    if foreign := addons.list_foreign_entries(destination):
-        examples = ", ".join(foreign[:3])
+    if foreign_entries := addons.list_foreign_entries(destination):
+        examples = ", ".join(foreign_entries[:3])
         raise UserError(f"{destination} holds what dspark has not installed, such as {examples}: {remedy}")
 
 
 def _swap_in(stage: StagedAddon, destination: Path) -> None:
-    """Move the staged add-on to `destination`. A rename cannot replace a folder, so the earlier one moves away."""
-    earlier = stage.root / "earlier"
+    """Move the staged add-on to `destination`. A rename cannot replace a folder, so the old add-on moves away first."""
+    old_addon = stage.root / "earlier"
     try:
         if destination.exists():
-            destination.rename(earlier)
+            destination.rename(old_addon)
         stage.folder.rename(destination)
     finally:
-        if earlier.exists() and not destination.exists():
-            earlier.rename(destination)
+        if old_addon.exists() and not destination.exists():
+            old_addon.rename(destination)
 
 
 def check(name: str, root: Path, *, on_gpu: bool) -> None:

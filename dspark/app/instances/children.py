@@ -39,7 +39,7 @@ class ServerAccess:
 def start_in_background(arguments: Sequence[str], files: Mapping[str, SettingsFile]) -> None:
     """Start a server that outlives this process, and show its log until it is ready.
 
-    It inherits `files`, which are those that its `arguments` name.
+    It inherits `files`, the settings files that its `arguments` name.
     If it fails to start, SystemExit is raised with its status. Ctrl-C before it is ready stops it.
     """
     try:
@@ -84,7 +84,8 @@ def private_server(
     """Run a server for this process alone during the block. Raise SystemExit with its status if it fails to start.
 
     It shares this process's standard error, where it draws the progress of a download and explains a failure.
-    `meanwhile` is called while it starts.
+    `meanwhile` is called while it starts. Without `shows_progress`, the only start-up notices shown are warnings.
+    `verbose` lowers the server's log level to info.
     """
     api_key = secrets.token_urlsafe()
     options = ["--parent-pid", str(os.getpid()), "--port", "0", "--slots", "1", "--no-ui"]
@@ -109,8 +110,8 @@ def private_server(
         try:
             server.on_end = explain_hang
             meanwhile()
-            ready = server.wait_ready() or exit_like(server)
-            yield ServerAccess(ready["url"], api_key, lambda: server.has_ended)
+            ready_message = server.wait_ready() or exit_like(server)
+            yield ServerAccess(ready_message["url"], api_key, lambda: server.has_ended)
         finally:
             stop(server)
 

@@ -24,17 +24,17 @@ CLEAN_UP_TIMEOUT_S = 60.0
 """The longest wait for a server to end, beyond the --shutdown-timeout that it gives its running requests."""
 
 
-def matching(given: str | None) -> list[ServerInstance]:
+def matching(server_name: str | None) -> list[ServerInstance]:
     """Return the known servers with this port, URL or model, the oldest first. None matches all of them."""
     instances = registry.known()
-    if given is None:
+    if server_name is None:
         return instances
-    address = re.sub(r"^http://|(/v1)?/?$", "", given).replace("localhost", "127.0.0.1")
-    targets = [] if "://" in given else _find_targets(given, instances)
+    address = re.sub(r"^http://|(/v1)?/?$", "", server_name).replace("localhost", "127.0.0.1")
+    targets = [] if "://" in server_name else _find_targets(server_name, instances)
     return [
         instance
         for instance in instances
-        if given == str(instance.record.port)
+        if server_name == str(instance.record.port)
         or f"http://{address}" == instance.record.url
         or instance.record.target in targets
     ]
@@ -49,20 +49,23 @@ def _find_targets(model: str, instances: Sequence[ServerInstance]) -> list[str]:
         return [model, *short_names.select(model, targets)]
     if (same_spelling := registry.canonical_name(model)) in targets:
         return [same_spelling]
-    wanted = model_names.resolve(model)
-    return [target for target in targets if _is_target_of(wanted, target)]
+    resolved_name = model_names.resolve(model)
+    return [target for target in targets if _is_target_of(resolved_name, target)]
 
 
-def _is_target_of(wanted: ResolvedName, target: str) -> bool:
+def _is_target_of(resolved_name: ResolvedName, target: str) -> bool:
     from dspark.hub import model_names
 
     with suppress(UserError):  # the name of a server's model may have become ambiguous since its start
-        return model_names.is_same_model(wanted, model_names.resolve_stored(target))
+        return model_names.is_same_model(resolved_name, model_names.resolve_stored(target))
     return False
 
 
 def choose(candidates: Sequence[ServerInstance], command: str) -> ServerInstance:
-    """Return the running server among `candidates`, or else the latest. Raise UserError if several run."""
+    """Return the running server among `candidates`, or else the latest.
+
+    If several run, raise a UserError that shows how to name each to the subcommand `command`.
+    """
     running = [instance for instance in candidates if instance.is_running()]
     if len(running) > 1:
         choices = [f"  dspark {command} {instance.record.port}  # {instance.describe()}" for instance in running]
@@ -74,10 +77,10 @@ def show_log(instance: ServerInstance, *, follow: bool, last_lines: int | None, 
     """Print a background server's log, or with `previous` the log of its predecessor on that port."""
     if previous:
         same_port = matching(str(instance.record.port))
-        earlier = [other for other in same_port if other.folder < instance.folder and other.log.exists()]
-        if not earlier:
+        earlier_servers = [other for other in same_port if other.folder < instance.folder and other.log.exists()]
+        if not earlier_servers:
             raise UserError(f"--previous: no earlier server on port {instance.record.port} has left a log")
-        instance = earlier[-1]
+        instance = earlier_servers[-1]
     if not instance.log.exists():
         raise UserError(f"{instance.describe()} prints its log where it was started: `dspark serve -d` keeps one")
     view = LogView({instance.log: ""}, last_lines)
@@ -93,13 +96,13 @@ def stop(instance: ServerInstance) -> None:
         print(f"{instance.describe()} has already ended")
         return
     print(f"stopping {instance.describe()}", flush=True)
-    deadline = time.monotonic() + instance.record.shutdown_timeout_s + CLEAN_UP_TIMEOUT_S
+    deadline_s = time.monotonic() + instance.record.shutdown_timeout_s + CLEAN_UP_TIMEOUT_S
     try:
         # The file is opened first, because a server may remove its folder before its process ends.
         with open(system.open_private(instance.folder / registry.LOCK_FILE, os.O_RDWR), "rb") as lock:
             (instance.folder / registry.STOP_FILE).touch()
             while not system.try_lock(lock.fileno()):
-                if time.monotonic() > deadline:
+                if time.monotonic() > deadline_s:
                     raise SystemExit(f"dspark: the server does not react: kill process {instance.record.pid}")
                 time.sleep(POLL_S)
     except FileNotFoundError:

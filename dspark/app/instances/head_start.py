@@ -72,7 +72,7 @@ def cancel() -> None:
 
 
 def start_server(arguments: Sequence[str], on_message: Callable[[Message], None]) -> Child:
-    """Return a `dspark serve` with these arguments: the waiting child, or else a new one."""
+    """Return a `dspark serve` with these arguments: the waiting child, or else a new process."""
     if not _waiting_servers:
         return _spawn_server(arguments, subprocess.DEVNULL, on_message)
     server = _waiting_servers.pop()
@@ -84,8 +84,8 @@ def start_server(arguments: Sequence[str], on_message: Callable[[Message], None]
 def take_worker(environment: Mapping[str, str]) -> Child | None:
     """Return the waiting worker, to which the caller must `send_arguments`, or None if none has this environment."""
     if _waiting_workers:
-        worker, its_environment = _waiting_workers[0]
-        if worker.is_available and its_environment == environment:
+        worker, worker_environment = _waiting_workers[0]
+        if worker.is_available and worker_environment == environment:
             _waiting_workers.clear()
             return worker
         cancel()
@@ -100,7 +100,7 @@ def send_arguments(child: Child, arguments: Sequence[str]) -> None:
 
 
 def is_waiting_child(words: Sequence[str]) -> bool:
-    """Return whether this command line, without the program's name, is that of a child whose arguments follow."""
+    """Return whether this command line, without the program's name, starts a child whose arguments follow."""
     return any(list(words) == [command, ARGUMENTS_FOLLOW] for command in _MODULES_BY_COMMAND)
 
 

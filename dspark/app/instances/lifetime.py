@@ -77,6 +77,6 @@ def _rotate_log(log: Path) -> None:
 
 
 def tie_to_parent(parent_pid: int) -> AbstractContextManager[None]:
-    """End this server with its parent, even if that is killed. In the returned block, SIGTERM lets it clean up."""
+    """End this server with its parent, even a killed parent. In the returned block, SIGTERM lets it clean up."""
     link.end_with_parent(parent_pid)
     return exit_on_signals(is_ending=link.is_stopping)

@@ -29,16 +29,16 @@ def record_for_this_server() -> None:
 
 
 def is_outdated(instance: registry.ServerInstance) -> bool:
-    """Return whether the name of a ready server's model now stands for other files. A removed model has none."""
+    """Return whether the name of a ready server's model now stands for other files. Removing it does not count."""
     stamps_file = instance.folder / STAMPS_FILE
     try:
-        current = _stamp_files(instance.record.target)
-        loaded = json.loads(stamps_file.read_bytes())
+        current_stamps = _stamp_files(instance.record.target)
+        loaded_stamps = json.loads(stamps_file.read_bytes())
     except OSError, ValueError:
         return False
     # A further shard is no change: another program may download a vision tower that dspark has left on the hub.
-    has_changed = any(current.get(name) != (stamp and _Stamp(*stamp)) for name, stamp in loaded.items())
-    return has_changed and any(current.values())
+    has_changed = any(current_stamps.get(name) != (stamp and _Stamp(*stamp)) for name, stamp in loaded_stamps.items())
+    return has_changed and any(current_stamps.values())
 
 
 def _stamp_files(target: str) -> dict[str, _Stamp | None]:
@@ -50,9 +50,9 @@ def _stamp_files(target: str) -> dict[str, _Stamp | None]:
 
 
 def stamp_path(path: Path, target: str = "") -> dict[str, _Stamp | None]:
-    """Return a stamp for each file that the model has on disk, and None for each optional one that it lacks.
+    """Return a stamp for each file that the model has on disk, and None for each optional file that it lacks.
 
-    If the model's name `target` is Ollama's, its manifest counts too, since `ollama create` may change only that.
+    If the model's name `target` is Ollama's, its manifest counts too, since `ollama create` may change nothing else.
     """
     from dspark.hub import hub, ollama
     from dspark.models.files.weight_files import gguf_files, visible_files

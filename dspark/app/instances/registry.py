@@ -46,9 +46,9 @@ class InstanceRecord:
     listens_on_all_ipv4: bool = False
     api_key_file: str | None = None
     has_key_from_variable: bool = False
-    """Whether its API key is that of `VLLM_API_KEY`, where its user's other commands find it too."""
+    """Whether its API key comes from `VLLM_API_KEY`, where its user's other commands find it too."""
     process_identity: str | None = None
-    """What tells this process from one with its id on another machine. Release 0.6.0 did not record it."""
+    """Distinguishes this process from a process with the same id on another machine. Release 0.6.0 lacks it."""
     shutdown_timeout_s: int = 30
     """The server's --shutdown-timeout. The default is the fixed value of release 0.6.0."""
     has_several_models: bool = False
@@ -107,6 +107,7 @@ class ServerInstance:
         return False
 
     def is_locked(self) -> bool:
+        """Return whether a process on any machine holds the server's lock file."""
         try:
             with (self.folder / LOCK_FILE).open("r+b") as lock:
                 return not system.try_lock(lock.fileno())
@@ -137,12 +138,12 @@ def known() -> list[ServerInstance]:
         folders = sorted(_servers_root().iterdir())
     except OSError, RuntimeError:
         return []
-    names = {field.name for field in fields(InstanceRecord)}
+    field_names = {field.name for field in fields(InstanceRecord)}
     instances = []
     for folder in folders:
         with suppress(OSError, ValueError, TypeError):  # it is being written or removed
-            stored = dict(json.loads((folder / RECORD_FILE).read_bytes()))
-            record = InstanceRecord(**{name: value for name, value in stored.items() if name in names})
+            stored_fields = dict(json.loads((folder / RECORD_FILE).read_bytes()))
+            record = InstanceRecord(**{name: value for name, value in stored_fields.items() if name in field_names})
             instances.append(ServerInstance(folder, record))
     return instances
 
@@ -165,11 +166,11 @@ def mark_embedding_server() -> None:
 
 
 def create_folder() -> Path:
-    """Create the folder of a new server, and remove outdated ones. Raises OSError, or RuntimeError without a home."""
-    ended = [instance for instance in known() if not instance.is_locked()]
-    kept = [instance for instance in ended if instance.log.exists()][-KEPT_LOGS:]
-    for instance in ended:
-        if instance not in kept:
+    """Create the folder of a new server, and remove old folders. Raises OSError, or RuntimeError without a home."""
+    ended_servers = [instance for instance in known() if not instance.is_locked()]
+    servers_to_keep = [instance for instance in ended_servers if instance.log.exists()][-KEPT_LOGS:]
+    for instance in ended_servers:
+        if instance not in servers_to_keep:
             shutil.rmtree(instance.folder, ignore_errors=True)
     folder = _servers_root() / f"{time.time_ns()}-{os.getpid()}"
     folder.mkdir(0o700, parents=True)

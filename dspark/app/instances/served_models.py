@@ -23,18 +23,20 @@ UNAVAILABLE_CODE = "model_unavailable"
 """The error of a name that the server has reserved for a model which it cannot serve."""
 UNLOAD_PATH = "/models/unload"
 UNLOAD_WAIT_S = 60.0
-"""How long that route waits for the model's running requests. The unload goes on afterwards."""
+"""How long `UNLOAD_PATH` waits for the model's running requests. The unload goes on afterwards."""
 TIMEOUT_S = 60.0
 
 
 def digest_path(path: Path) -> str:
+    """Return a short digest of a path with its links resolved. It does not depend on the file's content."""
     return hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest()[:16]
 
 
 def find_name(access: ServerAccess, model: str | None) -> str | None:
     """Return the name to send for `model`, or None if the server lacks it or refuses the key.
 
-    For None, that is the server's most recently used language model. Raises UserError as `find_card` does.
+    If `model` is None, return the server's most recently used language model.
+    Raises UserError as `find_card` does.
     """
     if model is None:
         cards = [card for card in _get(access, "/v1/models").get("data", []) if not http_client.is_embedding_card(card)]
@@ -46,28 +48,31 @@ def find_name(access: ServerAccess, model: str | None) -> str | None:
 def find_card(access: ServerAccess, model: str) -> dict[str, Any] | None:
     """Return the server's card of the model that the user has named, or None.
 
-    The server decides only the names that it lists. Any other means what it would mean without the server.
-    Raise UserError for an ambiguous name, and for a name of the server's own whose model it cannot serve.
+    A name that the server lists is resolved by the server. Any other name is resolved locally, to a file.
+    Raise UserError for an ambiguous name, and for a name that the server has reserved for a model it cannot serve.
     """
     # A path means that file, even if the server has another model of the same name.
-    answer = {} if stores.names_path(model) else _get_card(access, model)
-    error = answer.get("error", {})
+    card_response = {} if stores.names_path(model) else _get_card(access, model)
+    error = card_response.get("error", {})
     if error.get("code") in (UNAVAILABLE_CODE, "model_ambiguous"):
         raise UserError(f"{access.url}: {error['message']}")
-    if "id" in answer and _is_listed_name(model, answer):
-        return answer
+    if "id" in card_response and _is_listed_name(model, card_response):
+        return card_response
     resolved = model_names.resolve(model)
     path = resolved.find_path()
     if path is None:
         return None
-    digest = digest_path(path)
+    path_digest = digest_path(path)
 
     def is_same(card: dict[str, Any]) -> bool:
-        """Models of Ollama may share their weights, and differ in their Modelfiles."""
-        return card.get(PATH_DIGEST_FIELD) == digest and ollama.read_modelfile(card["id"]) == resolved.read_modelfile()
+        """Return whether a card has the named model. Ollama models may share weights, but differ in Modelfiles."""
+        return (
+            card.get(PATH_DIGEST_FIELD) == path_digest
+            and ollama.read_modelfile(card["id"]) == resolved.read_modelfile()
+        )
 
-    if is_same(answer):
-        return answer
+    if is_same(card_response):
+        return card_response
     cards = _get(access, "/v1/models").get("data", [])
     matches = {card["id"]: card for card in cards if is_same(card) and card["id"] == card["root"]}
     if len(matches) > 1:  # they may have different settings
@@ -86,8 +91,8 @@ def find_card_to_unload(access: ServerAccess, model: str) -> dict[str, Any] | No
             return card
     except UserError:  # the name of a loaded model may have become ambiguous
         cards = _get(access, "/v1/models").get("data", [])
-        if loaded := [card for card in cards if card["id"] == model and card["status"]["value"] == "loaded"]:
-            return dict(loaded[0])
+        if loaded_cards := [card for card in cards if card["id"] == model and card["status"]["value"] == "loaded"]:
+            return dict(loaded_cards[0])
         raise
     card = _get_card(access, model)
     if "id" not in card:
@@ -120,7 +125,7 @@ def refuses_key(access: ServerAccess) -> bool:
 
 
 def _get(access: ServerAccess, path: str) -> dict[str, Any]:
-    """Return the body of the answer, or an empty one if the server has just stopped."""
+    """Return the body of the answer, or an empty dict if the server has just stopped."""
     try:
         return _request(access, path, None, TIMEOUT_S)
     except OSError, HTTPException, ValueError:

@@ -27,7 +27,7 @@ class _Offer(NamedTuple):
 def unload(model: str, instances: Sequence[ServerInstance], api_key: str | None) -> bool:
     """Unload a model from the one server among `instances` that has it loaded. Return False if none offers it.
 
-    Raise UserError if several servers have the model loaded, or if none has and one refuses the name or the key.
+    Raise UserError if several servers have the model loaded, or if none has and a server refuses the name or key.
     """
     offers = []
     urls_refusing_key = []
@@ -43,13 +43,15 @@ def unload(model: str, instances: Sequence[ServerInstance], api_key: str | None)
             offers.append(_Offer(instance, access, card["id"], card["status"]["value"] != "unloaded"))
         elif served_models.refuses_key(access):
             urls_refusing_key.append(access.url)
-    loaded = [offer for offer in offers if offer.has_process]
-    if len(loaded) > 1:
-        commands = [f"  dspark stop {offer.instance.record.port} --model {quote(offer.name)}" for offer in loaded]
+    loaded_offers = [offer for offer in offers if offer.has_process]
+    if len(loaded_offers) > 1:
+        commands = [
+            f"  dspark stop {offer.instance.record.port} --model {quote(offer.name)}" for offer in loaded_offers
+        ]
         raise UserError("\n".join([f"several servers have loaded {model}, so name one by its port:", *commands]))
-    if loaded:
-        say(f"unloading {loaded[0].name} at {loaded[0].access.url}")
-        served_models.unload(loaded[0].access, loaded[0].name)
+    if loaded_offers:
+        say(f"unloading {loaded_offers[0].name} at {loaded_offers[0].access.url}")
+        served_models.unload(loaded_offers[0].access, loaded_offers[0].name)
         say("unloaded")
     elif urls_refusing_key:
         raise UserError(

@@ -2,8 +2,8 @@
 
 A *role* is one process of the cluster, such as a rank of a model server, a draft worker or the router.
 
-It reads JSON calls from stdin, a call per line, and writes replies and the roles' output to stdout, so nothing passes
-through a shell. It decides nothing. When its session with the launcher ends, it stops its roles and exits.
+The agent reads JSON calls from stdin, a call per line, and writes replies and the roles' output to stdout, so nothing
+passes through a shell. It decides nothing. When its session with the launcher ends, it stops its roles and exits.
 `agent_session` says when that is.
 """
 
@@ -39,11 +39,13 @@ class GuardedProcess:
     """A role in a process group with a guard process, which kills the group when its pipe from the agent closes.
 
     So neither a role nor its children outlive the agent, even if the agent is killed.
+
+    `words` is the command line. `lock` is the descriptor of the host's lock file, which the role inherits.
     """
 
     def __init__(self, words: list[str], env: dict[str, str], lock: int) -> None:
-        guard = ["/bin/sh", "-c", "trap '' TERM HUP INT; read _; kill -s KILL 0"]
-        self._guard = subprocess.Popen(guard, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, process_group=0)
+        guard_command = ["/bin/sh", "-c", "trap '' TERM HUP INT; read _; kill -s KILL 0"]
+        self._guard = subprocess.Popen(guard_command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, process_group=0)
         try:
             self.process = subprocess.Popen(
                 words,
@@ -60,11 +62,12 @@ class GuardedProcess:
         self.ended = threading.Event()
 
     def follow(self, on_line: Callable[[str], None], on_exit: Callable[[int], None]) -> None:
+        """Block until the process ends. Pass each line of its output to `on_line`, and its exit code to `on_exit`."""
         reader = in_thread(self._read, on_line)
-        code = self.process.wait()
+        exit_code = self.process.wait()
         self._guard.communicate()
         reader.join(1)  # the last lines of output explain the exit
-        on_exit(code)
+        on_exit(exit_code)
         self.ended.set()
 
     def _read(self, on_line: Callable[[str], None]) -> None:
@@ -74,6 +77,7 @@ class GuardedProcess:
                 on_line(line.decode("utf-8", "replace").rstrip("\r\n"))
 
     def stop(self, grace_s: float) -> None:
+        """Send SIGTERM, and SIGKILL after `grace_s`. Raises UserError if the process still does not end."""
         self.process.terminate()
         if not self.ended.wait(grace_s):
             self.process.kill()
@@ -89,7 +93,7 @@ class Agent:
         self._children: dict[int, GuardedProcess] = {}
         self._lock: IO[bytes] | None = None
         ports = HeldPorts()
-        self._in_order: dict[str, Callable[..., object]] = {
+        self._quick_handlers: dict[str, Callable[..., object]] = {
             "hello": self._hello,
             "allow_resume": self._session.allow_resume,
             "ping": time.time,
@@ -100,7 +104,7 @@ class Agent:
             "hold": ports.hold,
             "hand_over": ports.hand_over,
         }
-        self._slow: dict[str, Callable[..., object]] = {
+        self._slow_handlers: dict[str, Callable[..., object]] = {
             "stop": self._stop,
             "inspect": self._inspect,
             "reach": probes.try_connect,
@@ -113,12 +117,13 @@ class Agent:
         }
 
     def run(self) -> None:
+        """Answer calls until the session ends, and then stop all roles."""
         try:
             for call in self._session.calls():
                 if call["call"] == "resume":
                     forward_to_first_agent(call)
                     return
-                if call["call"] in self._slow:
+                if call["call"] in self._slow_handlers:
                     in_thread(self._answer, call)
                 else:
                     self._answer(call)
@@ -128,12 +133,13 @@ class Agent:
 
     def _answer(self, call: AgentMessage) -> None:
         try:
-            answer = {"result": (self._in_order | self._slow)[call["call"]](**call["with"])}
+            answer = {"result": (self._quick_handlers | self._slow_handlers)[call["call"]](**call["with"])}
         except Exception as error:  # a failed call must not take down the host's roles
             answer = {"error": str(error) or repr(error)}
         self._session.send({"id": call["id"], **answer})
 
     def _hello(self, cluster: str, host: str, directory: str, silence_s: float) -> AgentMessage:
+        """Take the host's lock and enter `directory`. Return dspark's version and this host's folders."""
         folder = state.ClusterFolder(cluster).path
         file = folder / f"{host}.host-lock"
         self._lock = state.lock(file)

@@ -39,10 +39,12 @@ AgentMessage = dict[str, Any]
 
 
 def encode(message: AgentMessage) -> bytes:
+    """Return a message as a line of JSON, with the protocol's version in the field `agent`."""
     return json.dumps({"agent": protocol.VERSION, **message}).encode() + b"\n"
 
 
 def in_thread(function: Callable[..., object], *arguments: object) -> threading.Thread:
+    """Start `function` in a daemon thread, and return that thread."""
     thread = threading.Thread(target=function, args=arguments, daemon=True)
     thread.start()
     return thread
@@ -76,6 +78,7 @@ class _LauncherConnection:
             return b""
 
     def split_calls(self, data: bytes) -> list[AgentMessage]:
+        """Return the calls that `data` completes, without the lifeline's heartbeats."""
         *lines, self._partial_line = (self._partial_line + data.replace(lifeline.ALIVE, b"")).split(b"\n")
         return [json.loads(line) for line in lines]
 
@@ -101,7 +104,7 @@ class AgentSession:
     def __init__(self) -> None:
         self.silence_s = 600.0
         self._connection: _LauncherConnection | None = _LauncherConnection()
-        self._changed = threading.Condition()
+        self._condition = threading.Condition()
         self._unsent: deque[AgentMessage] = deque()
         self._unconfirmed: deque[AgentMessage] = deque()
         self._message_count = 0
@@ -116,10 +119,10 @@ class AgentSession:
         return len(self._unsent) + len(self._unconfirmed)
 
     def send(self, message: AgentMessage) -> None:
-        with self._changed:
+        with self._condition:
             self._message_count += 1
             self._unsent.append({**message, "serial": self._message_count})
-            self._changed.notify_all()
+            self._condition.notify_all()
 
     def allow_resume(self, path: str) -> str:
         """Listen for later connections at `path`, and return the token that they must present."""
@@ -144,8 +147,8 @@ class AgentSession:
         with self._cleanup:
             while (self._connection or self._listener) and clock.now_s() - heard_at_s < self.silence_s:
                 sources = [source for source in (self._connection, self._listener) if source]
-                ready = select.select(sources, [], [], min(TICK_S, self.silence_s))[0]
-                if self._connection and self._connection in ready:
+                readable_sources = select.select(sources, [], [], min(TICK_S, self.silence_s))[0]
+                if self._connection and self._connection in readable_sources:
                     data = self._connection.read()
                     if lifeline.GOODBYE in data:
                         return
@@ -154,10 +157,11 @@ class AgentSession:
                         continue
                     heard_at_s = clock.now_s()
                     yield from self._select_new(self._connection.split_calls(data))
-                elif self._listener and ready and self._accept(self._listener):
+                elif self._listener and readable_sources and self._accept(self._listener):
                     heard_at_s = clock.now_s()
 
     def _select_new(self, calls: list[AgentMessage]) -> Iterator[AgentMessage]:
+        """Apply the acknowledgements in `calls`, and yield each call that is no duplicate."""
         for call in calls:
             self._confirm(call.get("received", 0))
             if call["id"] > self._last_call_id:
@@ -165,12 +169,12 @@ class AgentSession:
                 yield call
 
     def _confirm(self, serial: int) -> None:
-        with self._changed:
+        with self._condition:
             while self._unconfirmed and self._unconfirmed[0]["serial"] <= serial:
                 self._unconfirmed.popleft()
 
     def _accept(self, listener: socket.socket) -> bool:
-        """Accept a connection, resume the session on it if it has the token, and return whether it has."""
+        """Accept a connection, resume the session on it if the peer has the token, and return whether it did."""
         peer, _ = listener.accept()
         try:
             peer.settimeout(RESUME_CALL_S)
@@ -193,27 +197,27 @@ class AgentSession:
     def _switch_to(self, connection: _LauncherConnection | None) -> None:
         if self._connection:
             self._connection.hang_up()
-        with self._changed:
+        with self._condition:
             self._connection = connection
             if connection:
                 self._unsent.extendleft(reversed(self._unconfirmed))
                 self._unconfirmed.clear()
-            self._changed.notify_all()
+            self._condition.notify_all()
 
     def _keep_sending(self, connection: _LauncherConnection, greeting: bytes = b"") -> None:
-        """Send messages on a connection. Each has a separate thread, since a write to a dead peer may block forever."""
+        """Send the queued messages. Each connection has a thread, since a write to a dead peer may block forever."""
         with suppress(OSError):
             connection.write(greeting)
             while message := self._take_unsent(connection):
                 connection.write(encode(message))
-        with self._changed:
-            self._changed.wait_for(lambda: self._connection is not connection)
+        with self._condition:
+            self._condition.wait_for(lambda: self._connection is not connection)
         connection.close()
 
     def _take_unsent(self, connection: _LauncherConnection) -> AgentMessage | None:
         """Wait for the next message, or return None when `connection` has been replaced."""
-        with self._changed:
-            self._changed.wait_for(lambda: self._unsent or self._connection is not connection)
+        with self._condition:
+            self._condition.wait_for(lambda: self._unsent or self._connection is not connection)
             if self._connection is not connection:
                 return None
             message = self._unsent.popleft()

@@ -6,7 +6,7 @@ adopt.
 
 The values come only from running replicas. They cannot be planned in advance, because only a process that loads the
 model knows what its engine and its GPU have room for. A starting replica adopts the values of the serving replicas, as
-`dspark.app.serving.common_kv` describes. If it has memory only for less, the others are restarted to match it.
+`dspark.app.serving.common_kv` describes. If its memory only allows smaller values, the others restart to match it.
 """
 
 import asyncio
@@ -23,81 +23,83 @@ if TYPE_CHECKING:
 
 
 async def align_at_launch(shared: ClusterContext) -> None:
-    """Restart the replicas that have chosen more than the common settings, before any gets requests.
+    """Restart the replicas that have chosen a longer context or a wider KV type than others, before any gets requests.
 
     Raises UserError.
     """
-    common, misaligned = find_misaligned(shared.runners)
+    common_settings, misaligned = find_misaligned(shared.runners)
     if misaligned:
-        shared.say(describe_restart(common, misaligned))
-        await restart_with(misaligned, common)
+        shared.say(describe_restart(common_settings, misaligned))
+        await restart_with(misaligned, common_settings)
     for warning in describe_remaining_difference(shared.runners):
         shared.say(f"warning: {warning}")
 
 
-async def restart_with(runners: Sequence[ReplicaRunner], common: KvSettings | None) -> None:
+async def restart_with(runners: Sequence[ReplicaRunner], common_settings: KvSettings | None) -> None:
     """Restart replicas that get no requests yet, with these settings. Raises UserError."""
     await asyncio.gather(*(runner.stop() for runner in runners))
-    await start_together(runners, ReplicaKvAdvice(common))
+    await start_together(runners, ReplicaKvAdvice(common_settings))
 
 
 def find_misaligned(runners: Iterable[ReplicaRunner]) -> tuple[KvSettings | None, list[ReplicaRunner]]:
     """Return the common settings, and the replicas that would adopt them on a restart."""
-    serving = list_serving(runners)
-    common = find_common(runner.engine for runner in serving)
-    return common, [runner for runner in serving if common and _would_follow(runner, common)]
+    serving_runners = list_serving(runners)
+    common_settings = find_common(runner.engine for runner in serving_runners)
+    return common_settings, [
+        runner for runner in serving_runners if common_settings and _would_follow(runner, common_settings)
+    ]
 
 
-def describe_restart(common: KvSettings | None, misaligned: Sequence[ReplicaRunner]) -> str:
+def describe_restart(common_settings: KvSettings | None, misaligned: Sequence[ReplicaRunner]) -> str:
     """Return a message that says why replicas restart, and how to avoid that."""
     names = ", ".join(runner.name for runner in misaligned)
     return (
-        f"a replica behind the router has {common}, so {names} must start again to match it: "
+        f"a replica behind the router has {common_settings}, so {names} must start again to match it: "
         "to choose the values yourself, give `max_context` and `kv_cache_dtype` at the top of the file"
     )
 
 
 def describe_context_changes(changes: ClusterChanges) -> list[str]:
     """Return a warning if a rollout brings a context length that the running router backends do not have."""
-    routed = changes.cluster.routed_replicas
-    given_tokens = {replica.service.max_context for replica in changes.starting if replica in routed} - {0}
-    matches = [match for match in changes.matches if match.replica in routed and match.runner.is_routed]
+    routed_replicas = changes.cluster.routed_replicas
+    given_tokens = {replica.service.max_context for replica in changes.starting if replica in routed_replicas} - {0}
+    matches = [match for match in changes.matches if match.replica in routed_replicas and match.runner.is_routed]
     running_tokens = {match.runner: tokens for match in matches if (tokens := match.runner.engine.get("max_context"))}
-    left_behind = [
+    not_growing_names = [
         match.runner.name
         for match in matches
         if not match.differences
         and not match.replica.service.max_context
         and 0 < running_tokens.get(match.runner, 0) < max(given_tokens, default=0)
     ]
-    if left_behind:
+    if not_growing_names:
         return [
-            f"the context of {', '.join(left_behind)} will not grow to {max(given_tokens):,} tokens, so one prompt "
-            "may fit only some replicas: give `max_context` once, at the top of the file"
+            f"the context of {', '.join(not_growing_names)} will not grow to {max(given_tokens):,} tokens, "
+            "so one prompt may fit only some replicas: give `max_context` once, at the top of the file"
         ]
     is_changing = any(given != running for given in given_tokens for running in running_tokens.values())
-    is_reopened = any(
+    is_limit_removed = any(
         match.runner.replica.service.max_context and not match.replica.service.max_context for match in matches
     )
-    if len(routed) > 1 and (is_changing or is_reopened):
+    if len(routed_replicas) > 1 and (is_changing or is_limit_removed):
         return ["the contexts may differ while the rollout lasts, so one prompt may fit only some replicas"]
     return []
 
 
 def describe_remaining_difference(runners: Iterable[ReplicaRunner]) -> list[str]:
     """Return a warning if the file gives some replicas a longer context than the other replicas have chosen."""
-    serving = [runner for runner in list_serving(runners) if runner.engine.get("max_context")]
-    longest_given_tokens = max((runner.replica.service.max_context for runner in serving), default=0)
-    shorter = [
+    serving_runners = [runner for runner in list_serving(runners) if runner.engine.get("max_context")]
+    longest_given_tokens = max((runner.replica.service.max_context for runner in serving_runners), default=0)
+    shorter_contexts = [
         f"{runner.name} ({runner.engine['max_context']:,} tokens)"
-        for runner in serving
+        for runner in serving_runners
         if not runner.replica.service.max_context and runner.engine["max_context"] < longest_given_tokens
     ]
-    if not shorter:
+    if not shorter_contexts:
         return []
     return [
-        f"the context of {', '.join(shorter)} is shorter than the {longest_given_tokens:,} tokens of another group, so "
-        "one prompt may fit only some replicas: give `max_context` once, at the top of the file"
+        f"the context of {', '.join(shorter_contexts)} is shorter than the {longest_given_tokens:,} tokens "
+        "of another group, so one prompt may fit only some replicas: give `max_context` once, at the top of the file"
     ]
 
 
@@ -113,12 +115,13 @@ def warn_without_launcher(cluster: ClusterSpec) -> list[str]:
 
 
 def _would_follow(runner: ReplicaRunner, common: KvSettings) -> bool:
+    """Return whether a restart with `common` as advice would shorten a replica's context or quantise its KV cache."""
     settings = KvSettings.of(runner.engine)
     if settings is None or not takes_advice(runner.engine):
         return False
     service = runner.replica.service
     if settings.context_tokens > common.context_tokens and not service.max_context:
         return True
-    is_type_open = service.option("--kv-cache-dtype") is None and runner.engine["kv_cache_dtype"] == "auto"
+    is_kv_type_unset = service.option("--kv-cache-dtype") is None and runner.engine["kv_cache_dtype"] == "auto"
     can_quantise = len(runner.replica.ranks) == 1 and runner.engine.get("engine") != "torch"
-    return common.is_int8 and is_type_open and can_quantise
+    return common.is_int8 and is_kv_type_unset and can_quantise

@@ -49,6 +49,7 @@ class ProcessChannel:
 
     @classmethod
     async def start(cls, words: list[str]) -> ProcessChannel:
+        """Start the command line `words` with a lifeline, and return its channel. Raises UserError."""
         pipe = asyncio.subprocess.PIPE
         try:
             # A new session keeps Ctrl-C from the agents, which the launcher still needs in order to stop the roles.
@@ -91,8 +92,8 @@ class ProcessChannel:
 
     async def _read_stderr(self) -> None:
         assert self._process.stderr is not None
-        while more := await self._process.stderr.read(1 << 16):
-            self._stderr_tail = (self._stderr_tail + more)[-2000:]
+        while chunk := await self._process.stderr.read(1 << 16):
+            self._stderr_tail = (self._stderr_tail + chunk)[-2000:]
 
     def write(self, line: bytes) -> None:
         if not self._input.is_closing():
@@ -102,8 +103,8 @@ class ProcessChannel:
         if (line := await self._output.readline()).endswith(b"\n"):  # a reset may cut the last line
             return line
         await asyncio.wait([self._stderr_reader], timeout=1)
-        last = self._stderr_tail.decode("utf-8", "replace").strip().splitlines()[-2:]
-        raise UserError(" ".join(last) or "the connection to its agent has closed")
+        last_lines = self._stderr_tail.decode("utf-8", "replace").strip().splitlines()[-2:]
+        raise UserError(" ".join(last_lines) or "the connection to its agent has closed")
 
     async def close(self) -> None:
         self.write(lifeline.GOODBYE)
@@ -120,7 +121,7 @@ class ProcessChannel:
 
 
 class LaunchBackend:
-    """The local launch backend, where every host is this machine, and the base class of the others.
+    """The local launch backend, where every host is this machine, and the base class of the other backends.
 
     `hints` holds the addresses by which the backend knows each host.
     """
@@ -146,6 +147,7 @@ class LaunchBackend:
         return [host.python, "-P", "-m", AGENT_MODULE]
 
     async def connect(self, host: HostSpec) -> AgentChannel:
+        """Start an agent on `host`, and return the channel to it. Raises UserError."""
         return await ProcessChannel.start(self.words(host))
 
 
@@ -157,5 +159,5 @@ class SshBackend(LaunchBackend):
     def words(self, host: HostSpec) -> list[str]:
         python = "~/" + shlex.quote(host.python[2:]) if host.python.startswith("~/") else shlex.quote(host.python)
         *options, destination = map(os.path.expanduser, host.ssh)
-        ours = ["-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=10"]
-        return ["ssh", *options, *ours, "--", destination, python, "-P", "-m", AGENT_MODULE]
+        launcher_options = ["-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=10"]
+        return ["ssh", *options, *launcher_options, "--", destination, python, "-P", "-m", AGENT_MODULE]

@@ -2,7 +2,8 @@
 
 A *runner* (`ReplicaRunner`) keeps one replica running. A *group* is a service of model servers (verifiers), and a
 *pool* is a service of draft workers.
-Its `layout` holds the addresses, ports and GPUs that it was started with. *Preflight* checks the hosts before a change.
+A runner's `layout` holds the addresses, ports and GPUs that its replica was started with.
+*Preflight* checks the hosts before a change.
 
 A running replica is matched by its service and its hosts, and not by its number. So removing a host from the middle of
 a list removes only that host's replica, and merely renames the later replicas.
@@ -41,6 +42,7 @@ class ClusterChanges:
 
     @property
     def replaced(self) -> list[ReplicaMatch]:
+        """The matches whose running replica must be replaced."""
         return [match for match in self.matches if match.differences]
 
     @property
@@ -54,6 +56,7 @@ class ClusterChanges:
 
     @property
     def starting(self) -> list[ReplicaSpec]:
+        """The replicas that will be started: the added replicas and the replacements."""
         return [*self.added, *(match.replica for match in self.replaced)]
 
     @property
@@ -76,38 +79,39 @@ class ClusterChanges:
 
     def find_port_holders(self, replica: ReplicaSpec) -> list[ReplicaRunner]:
         """Return the other running replicas that listen on a port which the file gives to `replica`."""
-        others = [*self.removed, *(match.runner for match in self.matches if match.replica != replica)]
-        wanted = _fixed_ports(self.cluster, replica)
-        return [runner for runner in others if wanted & _held_ports(self.cluster, runner)]
+        other_runners = [*self.removed, *(match.runner for match in self.matches if match.replica != replica)]
+        wanted_ports = _fixed_ports(self.cluster, replica)
+        return [runner for runner in other_runners if wanted_ports & _held_ports(self.cluster, runner)]
 
     def describe_larger_shares(self) -> list[str]:
         """Return a warning for each service with running replicas that keep too large a share of their host."""
-        lines = {}
+        warning_by_service = {}
         for match in self.matches:
             service = match.runner.replica.service
             for host in () if match.differences or service.kind == VLLM else match.replica.ranks:
-                before = match.runner.layout.cluster.count_sharing(service, host)
-                after = self.cluster.count_sharing(match.replica.service, host)
-                if after > before:
-                    lines[service.name] = (
-                        f"{after} replicas will share {host}, and the running ones of {service.name} keep their "
-                        f"larger part of its cores and RAM: `dspark restart {service.name}` divides them anew"
+                old_sharing_count = match.runner.layout.cluster.count_sharing(service, host)
+                new_sharing_count = self.cluster.count_sharing(match.replica.service, host)
+                if new_sharing_count > old_sharing_count:
+                    warning_by_service[service.name] = (
+                        f"{new_sharing_count} replicas will share {host}, and the running ones of {service.name} "
+                        f"keep their larger part of its cores and RAM: `dspark restart {service.name}` "
+                        "divides them anew"
                     )
-        return list(lines.values())
+        return list(warning_by_service.values())
 
     def _updates_in_place(self, match: ReplicaMatch) -> list[str]:
         runner = match.runner
-        before = runner.layout.cluster
+        old_cluster = runner.layout.cluster
         is_routed = self.cluster.router is not None and match.replica.service.name in self.cluster.router.routes_to
-        differs = {
+        is_changed_by_label = {
             f"now named {match.replica.name}": runner.name != match.replica.name,
             "workers": runner.pools != match.replica.service.pools,
             "joins the router": is_routed and runner.backend_id is None,
             "leaves the router": not is_routed and runner.backend_id is not None,
-            "deadlines": before.deadlines != self.cluster.deadlines,
-            "restart": before.restart != self.cluster.restart,
+            "deadlines": old_cluster.deadlines != self.cluster.deadlines,
+            "restart": old_cluster.restart != self.cluster.restart,
         }
-        return [text for text, is_different in differs.items() if is_different]
+        return [label for label, is_different in is_changed_by_label.items() if is_different]
 
     def inherit_layout(self) -> ClusterLayout:
         """Return the layout of `cluster`, with the addresses, ports and GPUs that its replicas have already."""
@@ -118,10 +122,10 @@ class ClusterChanges:
             match.replica.name: usable_ports(self.cluster, match.replica, match.runner) for match in self.matches
         }
         # Preflight cannot reserve a port on which a running role still listens. Its agent holds it already.
-        held = {port for runner in self._runners for port in _held_ports(self.cluster, runner)}
+        held_ports = {port for runner in self._runners for port in _held_ports(self.cluster, runner)}
         for replica in self.cluster.replicas:
             for key, port in replica.ports.items():
-                if (_machine(self.cluster, replica), port) in held:
+                if (_machine(self.cluster, replica), port) in held_ports:
                     layout.ports.setdefault(replica.name, {})[key] = port
         layout.gpu_indices = self._assign_gpus()
         return layout
@@ -129,40 +133,42 @@ class ClusterChanges:
     def _assign_gpus(self) -> dict[tuple[str, int], int]:
         """Leave running ranks on their GPUs, and give each new rank the first GPU that is free."""
         indices = {}
-        taken: defaultdict[tuple[str, str | None], set[int]] = defaultdict(set)
+        taken_gpus: defaultdict[tuple[str, str | None], set[int]] = defaultdict(set)
         for match in self.matches:
             runner = match.runner
             for rank, host in enumerate(match.replica.ranks):
                 if runner.replica.service.on_gpu:
                     index = runner.layout.gpu_index(runner.replica, rank)
                     indices[match.replica.name, rank] = index
-                    taken[host, self.cluster.visible_gpus(match.replica.service, host)].add(index)
+                    taken_gpus[host, self.cluster.visible_gpus(match.replica.service, host)].add(index)
         for replica in self.cluster.replicas:
             for rank, host in enumerate(replica.ranks):
                 if replica.service.on_gpu and (replica.name, rank) not in indices:
-                    in_use = taken[host, self.cluster.visible_gpus(replica.service, host)]
-                    index = next(index for index in itertools.count() if index not in in_use)
+                    gpus_in_use = taken_gpus[host, self.cluster.visible_gpus(replica.service, host)]
+                    index = next(index for index in itertools.count() if index not in gpus_in_use)
                     indices[replica.name, rank] = index
-                    in_use.add(index)
+                    gpus_in_use.add(index)
         return indices
 
 
 def plan(runners: Sequence[ReplicaRunner], cluster: ClusterSpec) -> ClusterChanges:
     """Return the changes from `runners` to `cluster`. Raises UserError if a change needs a new launch."""
     for runner in runners:
-        if fixed := _changed_fixed_setting(runner, cluster) or _moved_endpoint(runners, cluster):
-            raise UserError(f"{cluster.file}: {fixed} cannot change while the cluster runs: stop and launch again")
+        if fixed_setting := _changed_fixed_setting(runner, cluster) or _moved_endpoint(runners, cluster):
+            raise UserError(
+                f"{cluster.file}: {fixed_setting} cannot change while the cluster runs: stop and launch again"
+            )
     changes = ClusterChanges(cluster)
-    unmatched = defaultdict(list)
+    unmatched_runners = defaultdict(list)
     for runner in runners:
-        unmatched[_identity(runner.replica)].append(runner)
+        unmatched_runners[_identity(runner.replica)].append(runner)
     for replica in cluster.replicas:
-        if candidates := unmatched[_identity(replica)]:
+        if candidates := unmatched_runners[_identity(replica)]:
             runner = candidates.pop(0)
             changes.matches.append(ReplicaMatch(replica, runner, _differences(cluster, replica, runner)))
         else:
             changes.added.append(replica)
-    changes.removed = [runner for candidates in unmatched.values() for runner in candidates]
+    changes.removed = [runner for candidates in unmatched_runners.values() for runner in candidates]
     _check_port_handovers(changes)
     return changes
 
@@ -172,8 +178,8 @@ def usable_ports(cluster: ClusterSpec, replica: ReplicaSpec, runner: ReplicaRunn
     ports = runner.layout.ports.get(runner.replica.name, {})
     machine = _machine(cluster, replica)
     neighbours = [other for other in cluster.replicas if _machine(cluster, other) == machine]
-    fixed = {port for other in neighbours if any(other.service.ports.values()) for port in other.ports.values()}
-    return {key: port for key, port in ports.items() if replica.ports.get(key) == (port if port in fixed else 0)}
+    fixed_ports = {port for other in neighbours if any(other.service.ports.values()) for port in other.ports.values()}
+    return {key: port for key, port in ports.items() if replica.ports.get(key) == (port if port in fixed_ports else 0)}
 
 
 def _machine(cluster: ClusterSpec, replica: ReplicaSpec) -> str:
@@ -208,19 +214,20 @@ def _check_port_handovers(changes: ClusterChanges) -> None:
 
 
 def _identity(replica: ReplicaSpec) -> tuple[object, ...]:
+    """Return the key by which a running replica is matched with a replica in the file."""
     service = replica.service
     return service.name, service.is_group, replica.ranks
 
 
 def _changed_fixed_setting(runner: ReplicaRunner, cluster: ClusterSpec) -> str | None:
     """Return the name of a setting that `cluster` changes, although the running replica depends on it."""
-    before = runner.layout.cluster
+    old_cluster = runner.layout.cluster
     for key in ("name", "network", "slurm", "ray"):
-        if getattr(before, key) != getattr(cluster, key):
+        if getattr(old_cluster, key) != getattr(cluster, key):
             return f"`{key}`"
     for host in cluster.hosts.keys() & runner.replica.ranks:
         for key in ("ssh", "address", "directory"):
-            if getattr(before.hosts[host], key) != getattr(cluster.hosts[host], key):
+            if getattr(old_cluster.hosts[host], key) != getattr(cluster.hosts[host], key):
                 return f"`{key}` of the host {host}"
         is_loopback = ipaddress.ip_address(runner.layout.sites[host].address).is_loopback
         if is_loopback and len(cluster.hosts) > 1 and cluster.backend != "local":
@@ -229,18 +236,21 @@ def _changed_fixed_setting(runner: ReplicaRunner, cluster: ClusterSpec) -> str |
 
 
 def _moved_endpoint(runners: Sequence[ReplicaRunner], cluster: ClusterSpec) -> str | None:
-    """Name the router's host as a fixed setting if `cluster` keeps no running router, since clients have its URL."""
-    running = [runner.replica.ranks for runner in runners if runner.replica.service.kind == ROUTER]
-    if running and cluster.router and not set(running) & set(cluster.router.placements):
-        return f"the router's host (`router: {{node: {running[0][0]}}}` keeps it, and `nodes` adds others)"
+    """Return a phrase for the router's host if `cluster` keeps no running router, or else None.
+
+    That host cannot change, since clients have its URL.
+    """
+    router_placements = [runner.replica.ranks for runner in runners if runner.replica.service.kind == ROUTER]
+    if router_placements and cluster.router and not set(router_placements) & set(cluster.router.placements):
+        return f"the router's host (`router: {{node: {router_placements[0][0]}}}` keeps it, and `nodes` adds others)"
     return None
 
 
 def _differences(cluster: ClusterSpec, replica: ReplicaSpec, runner: ReplicaRunner) -> list[str]:
     """Return the reasons to replace a running replica, which are mostly keys of the file."""
-    before = _settings(runner.layout.cluster, runner.replica)
-    after = _settings(cluster, replica)
-    differences = [key for key in before | after if before.get(key) != after.get(key)]
+    old_settings = _settings(runner.layout.cluster, runner.replica)
+    new_settings = _settings(cluster, replica)
+    differences = [key for key in old_settings | new_settings if old_settings.get(key) != new_settings.get(key)]
     differences += [key for key in replica.ports if key not in usable_ports(cluster, replica, runner)]
     differences += [key for key in runner.replica.ports if key == "metrics_port" and key not in replica.ports]
     if _needs_restart_for_drafter(cluster, replica, runner):
@@ -262,9 +272,9 @@ def _needs_restart_for_drafter(cluster: ClusterSpec, replica: ReplicaSpec, runne
     service = replica.service
     if _gets_first_drafter(cluster, replica, runner):
         return not runner.engine.get("tap_layers")  # it has a draft model, or is vLLM, which does not report its taps
-    started_for = runner.started_for_drafters or runner.layout.drafters(runner.replica.service)
+    initial_drafters = runner.started_for_drafters or runner.layout.drafters(runner.replica.service)
     # A workers file has no name for the default drafter.
-    return service.is_group and cluster.chooses_drafter(service) and any(started_for[:1])
+    return service.is_group and cluster.chooses_drafter(service) and any(initial_drafters[:1])
 
 
 def _settings(cluster: ClusterSpec, replica: ReplicaSpec) -> dict[str, object]:

@@ -17,7 +17,7 @@ from typing import Any
 from dspark.process.hardware.nvidia import VISIBLE
 
 BACKENDS = ("local", "ssh", "slurm", "kubernetes", "ray")
-# The kinds of service. Those of verifiers, workers and lenders are the dspark commands that they run.
+# The kinds of service. SPARK, WORKER and LENDER are also the names of the dspark commands that they run.
 SPARK = "spark"
 VLLM = "vllm"
 WORKER = "worker"
@@ -40,13 +40,13 @@ FOLLOWED_FILES = ("--api-key-file", "--curve-clients")
 
 def is_prompt_lookup(fields: Mapping[str, Any]) -> bool:
     """Return whether a --speculative-config asks for prompt lookup. Its `model` may name the method too."""
-    if not (named := fields.get("method") or fields.get("model")):
+    if not (method := fields.get("method") or fields.get("model")):
         return False
     from dspark.startup.speculative import (
         PROMPT_LOOKUP_METHODS,  # imported late, because it loads numpy
     )
 
-    return named in PROMPT_LOOKUP_METHODS
+    return method in PROMPT_LOOKUP_METHODS
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +73,8 @@ class ServiceSpec:
         placements: for each replica, the host of each rank.
         options: the values of each flag. A switch has none.
         ports: the ports that the file gives for the first replica on a host, by key.
+        pools: for a group, the names of the pools whose workers draft for it.
+        transport: for a pool, the transport on which its workers listen.
         args: further arguments of `vllm serve`.
         ranks_per_process: the number of consecutive ranks that a single process starts.
         lenders: the number of a group's lenders.
@@ -95,10 +97,12 @@ class ServiceSpec:
     routes_to: tuple[str, ...] = ()
 
     def option(self, flag: str) -> str | None:
+        """Return the first value of a flag, or None if the flag is missing or is a switch."""
         return next(iter(self.options.get(flag, ())), None)
 
     @property
     def is_group(self) -> bool:
+        """Whether it is a group of verifiers, be they dspark's or vLLM's."""
         return self.kind in (SPARK, VLLM)
 
     @property
@@ -161,13 +165,15 @@ class ServiceSpec:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaSpec:
+    """One replica of a service. `index` is its position in the service's `placements`."""
+
     service: ServiceSpec
     index: int
 
     @property
     def name(self) -> str:
-        alone = self.service.kind in (SPARK, VLLM, ROUTER) and len(self.service.placements) == 1
-        return self.service.name if alone else f"{self.service.name}-{self.index}"
+        is_only_replica = self.service.kind in (SPARK, VLLM, ROUTER) and len(self.service.placements) == 1
+        return self.service.name if is_only_replica else f"{self.service.name}-{self.index}"
 
     @property
     def ranks(self) -> tuple[str, ...]:
@@ -196,6 +202,13 @@ class ReplicaSpec:
 
 @dataclass(frozen=True, slots=True)
 class Deadlines:
+    """The cluster file's `deadlines`, in seconds.
+
+    `join_s` is for a replica's ranks to meet, `load_s` for a role to load its model, and `step_s` for a silent rank to
+    answer. `health_s` is for an unhealthy role to recover, `host_s` for a host that is cut off to come back, and
+    `stop_s` for requests to drain.
+    """
+
     join_s: int = 120
     load_s: int = 900
     step_s: int = 8
@@ -225,12 +238,16 @@ class RestartLimit:
 
 @dataclass(frozen=True, slots=True)
 class RaySettings:
+    """The cluster file's section `ray`."""
+
     address: str = "auto"
     cpus: int = 1
 
 
 @dataclass(frozen=True, slots=True)
 class KubernetesSettings:
+    """The cluster file's section `kubernetes`. `kind` is the kind of workload for a replica of several ranks."""
+
     image: str = ""
     namespace: str = "default"
     context: str = ""
@@ -291,8 +308,13 @@ class ClusterSpec:
 
     def ranks_on(self, host: str) -> list[tuple[ReplicaSpec, int]]:
         """Return the replica and rank of everything that computes on a host. The router is left out."""
-        computing = [replica for replica in self.replicas if replica.service.kind != ROUTER]
-        return [(replica, rank) for replica in computing for rank, where in enumerate(replica.ranks) if where == host]
+        computing_replicas = [replica for replica in self.replicas if replica.service.kind != ROUTER]
+        return [
+            (replica, rank)
+            for replica in computing_replicas
+            for rank, rank_host in enumerate(replica.ranks)
+            if rank_host == host
+        ]
 
     def count_sharing(self, service: ServiceSpec, host: str) -> int:
         """Return the number of replicas that share a host's cores and RAM with a replica of `service`, itself included.
@@ -301,14 +323,20 @@ class ClusterSpec:
         """
         if self.backend == "kubernetes" or service.kind in (LENDER, ROUTER):  # Kubernetes limits each pod
             return 1
-        rivals = [
+        competing_services = [
             other for other in self.services.values() if (other.is_group if service.is_group else other.kind == WORKER)
         ]
         return len(
-            [ranks for rival in rivals for ranks in rival.placements if self.backend == "local" or host in ranks]
+            [
+                ranks
+                for competitor in competing_services
+                for ranks in competitor.placements
+                if self.backend == "local" or host in ranks
+            ]
         )
 
     def gpus_on(self, host: str) -> int:
+        """Return the number of GPUs that the ranks on a host need."""
         return sum(replica.service.on_gpu for replica, _ in self.ranks_on(host))
 
     def visible_gpus(self, service: ServiceSpec, host: str) -> str | None:
@@ -318,21 +346,24 @@ class ClusterSpec:
     def gpu_index(self, replica: ReplicaSpec, rank: int) -> int:
         """The rank's index among its host's ranks that see the same GPUs."""
         host = replica.ranks[rank]
-        visible = self.visible_gpus(replica.service, host)
-        sharing = [
-            (other.name, number)
-            for other, number in self.ranks_on(host)
-            if other.service.on_gpu and self.visible_gpus(other.service, host) == visible
+        visible_gpus = self.visible_gpus(replica.service, host)
+        sharing_ranks = [
+            (other.name, other_rank)
+            for other, other_rank in self.ranks_on(host)
+            if other.service.on_gpu and self.visible_gpus(other.service, host) == visible_gpus
         ]
-        return sharing.index((replica.name, rank))
+        return sharing_ranks.index((replica.name, rank))
 
     def workers_of(self, group: ServiceSpec) -> list[ReplicaSpec]:
+        """Return the replicas of all pools that draft for a group."""
         return [replica for pool in group.pools for replica in self.services[pool].replicas]
 
     def borrower(self, lenders: ServiceSpec) -> ReplicaSpec:
+        """Return the verifier replica whose layers these lenders hold."""
         return self.services[lenders.lends_to].replicas[0]
 
     def target(self, service: ServiceSpec, host: str) -> str:
+        """Return the name or path of a service's model on a host. The host's own `target` takes precedence."""
         return self.hosts[host].target or service.options["--target"][0]
 
     def drafted_target(self, service: ServiceSpec, host: str) -> str:
@@ -343,9 +374,9 @@ class ClusterSpec:
         """The named drafters that a service reads. A verifier needs the digests of its workers' drafters."""
         if service.uses_prompt_lookup:
             return []
-        configured = service.speculative.get("model") or service.option("--drafter")
-        named = [configured, *(self.services[pool].option("--drafter") for pool in service.pools)]
-        return [path for path in dict.fromkeys(named) if path]
+        configured_drafter = service.speculative.get("model") or service.option("--drafter")
+        named_drafters = [configured_drafter, *(self.services[pool].option("--drafter") for pool in service.pools)]
+        return [path for path in dict.fromkeys(named_drafters) if path]
 
     def chooses_drafter(self, service: ServiceSpec) -> bool:
         """Whether it uses the target's default drafter, as a group does if any of its pools names none."""

@@ -71,14 +71,14 @@ def check(context: typer.Context, path: Path, backend: str | None = None) -> tup
     reader = _ClusterFileReader(context, path, backend)
     cluster = reader.cluster()
     reader.check_encryption(cluster)
-    elsewhere = []
+    unchecked_names = []
     # Pools first, so that a bad drafter is reported at its pool and not at the groups that read it too.
     for service in sorted(cluster.services.values(), key=lambda service: service.kind != WORKER):
         if service.kind in (LENDER, ROUTER):
             continue
         with reader.at_its_line(service):
-            elsewhere += start_checks.check_here(cluster, service)
-    return cluster, list(dict.fromkeys(elsewhere))
+            unchecked_names += start_checks.check_here(cluster, service)
+    return cluster, list(dict.fromkeys(unchecked_names))
 
 
 def default_name(path: Path) -> str:
@@ -88,21 +88,23 @@ def default_name(path: Path) -> str:
 
 def read_name(path: Path) -> str | None:
     """Return the `name` that a cluster file gives, if any. Raises UserError."""
-    named = FileSection(config_file.read(path, "cluster file")).take("name")
-    return checked_name(written(named), named) if named else None
+    name_value = FileSection(config_file.read(path, "cluster file")).take("name")
+    return checked_name(written(name_value), name_value) if name_value else None
 
 
 class _ClusterFileReader:
+    """Turns a cluster file into a `ClusterSpec`, and remembers the line of each option for error messages."""
+
     def __init__(self, context: typer.Context, path: Path, backend: str | None) -> None:
         self._path = path.absolute()
-        self._top = top = FileSection(config_file.read(path, "cluster file"))
+        self._top_section = top = FileSection(config_file.read(path, "cluster file"))
         top.choice("version", ["1"])
-        in_file = top.choice("backend", BACKENDS)
-        self._backend = backend or in_file
+        file_backend = top.choice("backend", BACKENDS)
+        self._backend = backend or file_backend
         self._options = {kind: RoleOptions(context, kind) for kind in (SPARK, VLLM, WORKER, LENDER)}
-        elsewhere = self._backend in ("ssh", "kubernetes")
-        self._python = top.text("python") or ("python3" if elsewhere else sys.executable)
-        self._directory = top.text("directory") or ("~" if elsewhere else str(self._path.parent))
+        is_remote = self._backend in ("ssh", "kubernetes")
+        self._python = top.text("python") or ("python3" if is_remote else sys.executable)
+        self._directory = top.text("directory") or ("~" if is_remote else str(self._path.parent))
         self._env = top.environment()
         self._host_sections = top.named("hosts")
         self._groups = top.named("groups")
@@ -112,31 +114,37 @@ class _ClusterFileReader:
         self._secrets = top.section("secrets")
         self._secrets.finish([flag.removeprefix("--").replace("-", "_") for flag in KEY_FILES])
         self._pods: dict[str, dict[str, Any]] = {}
-        self._places: dict[str, dict[str, config_file.ConfigValue]] = {}
+        self._option_sources: dict[str, dict[str, config_file.ConfigValue]] = {}
         self._lenders: dict[str, ServiceSpec] = {}
 
     @contextmanager
     def at_its_line(self, service: ServiceSpec) -> Iterator[None]:
-        """Attach a line of the file to a UserError: that of the flag that begins its message, or else the service's."""
+        """Attach a line of the file to a UserError from the block.
+
+        If the message begins with a flag that the file sets, the flag's line is used. Otherwise the service's line is.
+        """
         try:
             yield
         except UserError as error:
             section = (self._groups | self._pools)[service.name]
             text = str(error)
             flag = match[0] if (match := re.match(r"--[a-z-]+", text)) else ""
-            found = [value for name, value in self._places[service.name].items() if flag and name.startswith(flag)]
-            rest = text.removeprefix(flag).lstrip("*: ")
-            if found:
-                raise found[0].error(rest) from None
-            ranks = "ranks_per_worker" if service.kind == WORKER else "ranks"
-            if key := {"--tensor-parallel-size": ranks, "--transport": "transport"}.get(flag):
-                raise section.error(key, rest) from None
+            flag_values = [
+                value for name, value in self._option_sources[service.name].items() if flag and name.startswith(flag)
+            ]
+            problem = text.removeprefix(flag).lstrip("*: ")
+            if flag_values:
+                raise flag_values[0].error(problem) from None
+            ranks_key = "ranks_per_worker" if service.kind == WORKER else "ranks"
+            if key := {"--tensor-parallel-size": ranks_key, "--transport": "transport"}.get(flag):
+                raise section.error(key, problem) from None
             raise section.value.error(text) from None
 
     def cluster(self) -> ClusterSpec:
-        top = self._top
-        named = top.take("name")
-        name = checked_name(written(named), named) if named else default_name(self._path)
+        """Read and validate the whole file. Raises UserError."""
+        top = self._top_section
+        name_value = top.take("name")
+        name = checked_name(written(name_value), name_value) if name_value else default_name(self._path)
         network = self._network()
         slurm = self._slurm()
         kubernetes = self._kubernetes()
@@ -146,20 +154,25 @@ class _ClusterFileReader:
         top.finish([key for kind in (SPARK, WORKER, LENDER) for key in self._options[kind].by_key], role_options.hint)
         if not self._groups and not self._pools:
             raise top.error("groups", "nothing to start: add one, as in `groups: {main: {ranks: 1}}`")
-        for both in self._groups.keys() & self._pools.keys():
-            raise self._pools[both].value.error("a group has this name too: rename one of them")
+        for duplicate_name in self._groups.keys() & self._pools.keys():
+            raise self._pools[duplicate_name].value.error("a group has this name too: rename one of them")
         services = {name: self._group(name, section) for name, section in self._groups.items()}
         services |= {name: self._pool(name, section) for name, section in self._pools.items()}
-        for both in services.keys() & self._lenders.keys():
-            raise (self._groups | self._pools)[both].value.error("a group's lenders have this name: choose another")
+        for duplicate_name in services.keys() & self._lenders.keys():
+            raise (self._groups | self._pools)[duplicate_name].value.error(
+                "a group's lenders have this name: choose another"
+            )
         services |= self._lenders
         if self._backend == "slurm":
             services = packing.packed(services, packing.gpus_per_node(slurm))
         if self._router:
             services[ROUTER] = self._router_service(self._router, services)
-        described = {name: self._host(name, section) for name, section in self._host_sections.items()}
-        used = [host for service in services.values() for ranks in service.placements for host in ranks]
-        hosts = {host: described.get(host) or HostSpec(host, self._python, self._directory, (host,)) for host in used}
+        described_hosts = {name: self._host(name, section) for name, section in self._host_sections.items()}
+        used_hosts = [host for service in services.values() for ranks in service.placements for host in ranks]
+        hosts = {
+            host: described_hosts.get(host) or HostSpec(host, self._python, self._directory, (host,))
+            for host in used_hosts
+        }
         cluster = ClusterSpec(
             self._path,
             name,
@@ -182,7 +195,7 @@ class _ClusterFileReader:
         return generated_keys.add_missing(offers.with_one_model_name(cluster))
 
     def _restart(self) -> RestartLimit:
-        section = self._top.section("restart")
+        section = self._top_section.section("restart")
         restart = RestartLimit(
             is_limited=bool(section.rest),
             attempts=section.number("attempts", RestartLimit().attempts, low=0),
@@ -196,18 +209,18 @@ class _ClusterFileReader:
             raise (self._groups | self._pools)[ROUTER].value.error("the router has this name: choose another")
         self._pods[ROUTER] = json.loads(written(section.section("pod").value))
         groups = [services[name] for name in self._routed_groups]
-        listen = checked_listen_host(self._top.rest["host"]) if "host" in self._top.rest else None
+        listen = checked_listen_host(self._top_section.rest["host"]) if "host" in self._top_section.rest else None
         return router_section.read_service(section, groups, self._host_sections, listen, self._env, self._backend)
 
     def _network(self) -> str | None:
-        text = self._top.text("network")
+        text = self._top_section.text("network")
         try:
             return text and str(ipaddress.ip_network(text, strict=False))
         except ValueError:
-            raise self._top.error("network", "give a subnet, such as 10.20.0.0/24") from None
+            raise self._top_section.error("network", "give a subnet, such as 10.20.0.0/24") from None
 
     def _slurm(self) -> dict[str, str]:
-        fields = self._top.section("slurm").rest
+        fields = self._top_section.section("slurm").rest
         for key, value in fields.items():
             if key in ("nodes", "ntasks", "ntasks_per_node", "output", "error"):
                 raise value.error("the launcher sets this option: delete the line")
@@ -216,7 +229,7 @@ class _ClusterFileReader:
         return {key.replace("_", "-"): written(value) for key, value in fields.items()}
 
     def _kubernetes(self) -> KubernetesSettings:
-        section = self._top.section("kubernetes")
+        section = self._top_section.section("kubernetes")
         settings = section.fill(KubernetesSettings(kind=section.choice("kind", ("LeaderWorkerSet", "StatefulSet"))))
         if self._backend == "kubernetes" and not settings.image:
             raise section.error("image", "name the image that you built from deploy/containers/Containerfile")
@@ -241,17 +254,17 @@ class _ClusterFileReader:
         return host
 
     def _group(self, name: str, section: FileSection) -> ServiceSpec:
-        named = section.rest.get("engine")
+        engine_value = section.rest.get("engine")
         engine = section.choice("engine", ("dspark", VLLM, AUTO, *ENGINES))
         kind = VLLM if engine == VLLM else SPARK
-        if named is not None and engine not in ("dspark", VLLM):
-            section.rest["engine"] = named  # it is the option --engine too
-        listed = section.texts("ranks") or ("1",)
-        counted = len(listed) == 1 and listed[0].isdecimal()
-        size = int(listed[0]) if counted else len(listed)
-        if not 1 <= size <= MAX_RANKS:
+        if engine_value is not None and engine not in ("dspark", VLLM):
+            section.rest["engine"] = engine_value  # it is the option --engine too
+        rank_entries = section.texts("ranks") or ("1",)
+        is_count = len(rank_entries) == 1 and rank_entries[0].isdecimal()
+        rank_count = int(rank_entries[0]) if is_count else len(rank_entries)
+        if not 1 <= rank_count <= MAX_RANKS:
             raise section.error("ranks", f"give 1 to {MAX_RANKS} ranks")
-        if kind == VLLM and len(set(Counter(listed).values())) > 1:
+        if kind == VLLM and len(set(Counter(rank_entries).values())) > 1:
             raise section.error("ranks", "vLLM needs the same number of ranks on every host")
         pools = section.texts("workers")
         for pool in set(pools or ()) - self._pools.keys():
@@ -259,11 +272,11 @@ class _ClusterFileReader:
         args = section.texts("args") or () if kind == VLLM else ()
         if any(word.partition("=")[0].replace("_", "-") in ("--api-key", "--hf-token") for word in args):
             raise section.error("args", "every user of a host can read arguments: give secrets as files")
-        placements = self._placements(name, section, "ranks", () if counted else listed, size)
+        placements = self._placements(name, section, "ranks", () if is_count else rank_entries, rank_count)
         lenders = self._lenders_of(name, section) if kind == SPARK else ()
         ports = {"port": 0 if name in self._routed_groups else 8000}
         group = self._service(name, kind, section, placements, ports, args=args, lenders=len(lenders))
-        if group.pipeline_stages not in (1, size):
+        if group.pipeline_stages not in (1, rank_count):
             stages = group.pipeline_stages
             raise section.error(
                 "ranks", f"each of the {stages} pipeline stages is a rank: give {stages}, or as many hosts"
@@ -278,50 +291,58 @@ class _ClusterFileReader:
 
     def _lenders_of(self, name: str, section: FileSection) -> tuple[str, ...]:
         """Return the host of each of a group's lenders."""
-        listed = section.texts("lenders") or ()
-        counted = len(listed) == 1 and listed[0].isdecimal()
-        if (size := int(listed[0]) if counted else len(listed)) > MAX_LENDERS:
+        lender_entries = section.texts("lenders") or ()
+        is_count = len(lender_entries) == 1 and lender_entries[0].isdecimal()
+        if (lender_count := int(lender_entries[0]) if is_count else len(lender_entries)) > MAX_LENDERS:
             raise section.error("lenders", f"give at most {MAX_LENDERS}")
-        if size and self._backend == "kubernetes":
+        if lender_count and self._backend == "kubernetes":
             raise section.error("lenders", "the launcher makes no pods for lenders: use another backend, or `ranks`")
         return (
-            self._placements(f"{name}-lender", section, "lenders", () if counted else listed, size)[0] if size else ()
+            self._placements(f"{name}-lender", section, "lenders", () if is_count else lender_entries, lender_count)[0]
+            if lender_count
+            else ()
         )
 
     def _add_lenders(self, group: ServiceSpec, section: FileSection, hosts: tuple[str, ...]) -> None:
         if len(group.placements) > 1 or len(group.placements[0]) > 1 or group.option("--rpc"):
             raise section.error("lenders", "they serve a group of one rank and one replica, and without `rpc`")
         name = f"{group.name}-lender"
-        options = self._options[LENDER].read(self._top.rest, {})[0]
+        options = self._options[LENDER].read(self._top_section.rest, {})[0]
         if secret := group.options.get("--secret-file"):
             options["--secret-file"] = secret
         placements = tuple((host,) for host in hosts)
         self._lenders[name] = ServiceSpec(name, LENDER, placements, options, {}, self._env, lends_to=group.name)
 
     def _pool(self, name: str, section: FileSection) -> ServiceSpec:
-        size = section.number("ranks_per_worker", 1, high=MAX_RANKS)
-        listed = section.texts("hosts") or ()
-        if len(listed) % size:
-            raise section.error("hosts", f"name the host of every rank, {size} for each worker")
-        placements = self._placements(name, section, "hosts", listed, size)
+        ranks_per_worker = section.number("ranks_per_worker", 1, high=MAX_RANKS)
+        listed_hosts = section.texts("hosts") or ()
+        if len(listed_hosts) % ranks_per_worker:
+            raise section.error("hosts", f"name the host of every rank, {ranks_per_worker} for each worker")
+        placements = self._placements(name, section, "hosts", listed_hosts, ranks_per_worker)
         transport = section.choice("transport", TRANSPORTS)
         return self._service(name, WORKER, section, placements, {"port": 0, "http_port": 0}, transport=transport)
 
     def _placements(
-        self, name: str, section: FileSection, key: str, listed: tuple[str, ...], size: int
+        self, name: str, section: FileSection, key: str, listed_hosts: tuple[str, ...], size: int
     ) -> tuple[tuple[str, ...], ...]:
-        replicas = section.number("replicas", 1, high=MAX_REPLICAS)
-        for host in listed:
+        """Return the host of each rank of each replica, for replicas of `size` ranks.
+
+        `listed_hosts` are the hosts that the file gives under `key`. Without any, the backend decides.
+        """
+        replica_count = section.number("replicas", 1, high=MAX_REPLICAS)
+        for host in listed_hosts:
             if self._host_sections and host not in self._host_sections:
                 raise section.error(key, f"no host is named {host}: use {', '.join(self._host_sections)}")
             checked_name(host, section.value)
-        if listed:
-            return tuple(listed[first : first + size] for first in range(0, len(listed), size)) * replicas
+        if listed_hosts:
+            return (
+                tuple(listed_hosts[first : first + size] for first in range(0, len(listed_hosts), size)) * replica_count
+            )
         if self._backend == "ssh":
             raise section.error(key, "ssh needs the host of each rank, as in [spark-a, spark-b]")
         if self._backend == "local":
-            return (("local",) * size,) * replicas
-        return packing.open_places(name, replicas, size)
+            return (("local",) * size,) * replica_count
+        return packing.open_places(name, replica_count, size)
 
     def _service(
         self,
@@ -332,13 +353,15 @@ class _ClusterFileReader:
         ports: dict[str, int],
         **other_fields: Any,
     ) -> ServiceSpec:
-        highest = 65536 - len(placements)
-        ports = {key: section.number(key, port, 0, highest) for key, port in (ports | {"master_port": 0}).items()}
+        highest_port = 65536 - len(placements)
+        ports = {key: section.number(key, port, 0, highest_port) for key, port in (ports | {"master_port": 0}).items()}
         env = self._env | section.environment()
         pod = section.section("pod").value
         self._pods[name] = json.loads(written(pod))
         section.finish(self._options[kind].by_key, self._options[kind].hint)
-        options, self._places[name] = self._options[kind].read(self._top.rest | self._secrets.rest, section.rest)
+        options, self._option_sources[name] = self._options[kind].read(
+            self._top_section.rest | self._secrets.rest, section.rest
+        )
         if "--target" not in options:
             raise section.error("target", "name the model, here or at the top of the file")
         return ServiceSpec(name, kind, placements, options, ports, env, **other_fields)

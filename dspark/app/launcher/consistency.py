@@ -6,7 +6,7 @@ options. *Preflight* is the check of the hosts before anything starts.
 Invariants:
 
 - A started replica gets requests only if it is consistent with a serving replica, or the operator has asked for its
-  replacement. If no replica is serving, any replica may, so the check never takes the service down.
+  replacement. If no replica is serving, any replica gets requests, so the check never takes the service down.
 - A serving replica keeps getting requests. Operators rotate keys host by host, so a difference that arises later is
   only reported.
 - A difference in context length, KV cache, chat template or sampling defaults never keeps a new replica out, because a
@@ -55,6 +55,9 @@ class ReplicaProfile:
     """What a replica was configured to serve, and what it does serve. None stands for an unknown value.
 
     `options` are its group's options, and `facts` come from its /ready route.
+
+    `replica` is its name. `offer` is what the file has it offer through the router, and `names` are the model names
+    that it reports.
     """
 
     replica: str
@@ -164,15 +167,18 @@ _CHECKS = (
 
 
 def find_objection(
-    newcomer: ReplicaProfile, serving: Sequence[ReplicaProfile], earlier: ReplicaProfile | None = None, remedy: str = ""
+    newcomer: ReplicaProfile,
+    serving: Sequence[ReplicaProfile],
+    earlier_profile: ReplicaProfile | None = None,
+    remedy: str = "",
 ) -> str:
     """Return why a replica must not join the `serving` replicas, or "" if it may.
 
-    `earlier` is its profile from the last time that it got requests. `remedy` replaces the usual advice.
+    `earlier_profile` is its profile from the last time that it got requests. `remedy` replaces the usual advice.
     """
     for check in _CHECKS:
         value = check.value(newcomer)
-        if check.flags and (earlier is None or check.value(earlier) in (value, None)):
+        if check.flags and (earlier_profile is None or check.value(earlier_profile) in (value, None)):
             continue
         peers = [peer for peer in serving if check.setting(peer) == check.setting(newcomer) and check.value(peer)]
         if value and peers and value not in map(check.value, peers):
@@ -184,13 +190,13 @@ def can_continue_streams(old: ReplicaProfile, new: ReplicaProfile) -> bool:
     """Return whether `new` can take over all streams of `old`, judging by the facts that both report."""
     if not old.weights_digest or not new.weights_digest:
         return False
-    names = [name for name in _STREAM_FACTS if name in old.facts and name in new.facts]
+    shared_facts = [name for name in _STREAM_FACTS if name in old.facts and name in new.facts]
     has_context = new.facts.get("max_context", 0) >= old.facts.get("max_context", 0)
-    return has_context and all(old.facts[name] == new.facts[name] for name in names)
+    return has_context and all(old.facts[name] == new.facts[name] for name in shared_facts)
 
 
-def describe_differences(profiles: Sequence[ReplicaProfile], wanted: Sequence[RouterOffer]) -> list[str]:
-    """Return a line for each inconsistency between the replicas that the file's `wanted` offers do not ask for.
+def describe_differences(profiles: Sequence[ReplicaProfile], wanted_offers: Sequence[RouterOffer]) -> list[str]:
+    """Return a line for each inconsistency between the replicas that the file's `wanted_offers` do not ask for.
 
     An unusable key file gets a line even if all replicas have it, because they then accept keys that it has revoked.
     """
@@ -199,17 +205,17 @@ def describe_differences(profiles: Sequence[ReplicaProfile], wanted: Sequence[Ro
         by_setting = defaultdict(list)
         for profile in profiles:
             by_setting[check.setting(profile)].append(profile)
-        lines += filter(None, (_describe_variants(check, alike) for alike in by_setting.values()))
+        lines += filter(None, (_describe_variants(check, same_setting) for same_setting in by_setting.values()))
     if with_flawed_file := [profile for profile in profiles if profile.keys_fingerprint == UNREADABLE_KEYS]:
         lines.append(
             f"the `api_key_file` of {_list_replicas(with_flawed_file)} is missing, unreadable or malformed, so only "
             "its valid lines are keys: fix the file, which needs no restart"
         )
-    strays = [profile for profile in profiles if profile.offer not in wanted]
-    if strays and len({profile.offer for profile in profiles}) > 1:
+    unwanted_profiles = [profile for profile in profiles if profile.offer not in wanted_offers]
+    if unwanted_profiles and len({profile.offer for profile in profiles}) > 1:
         lines.append(
-            f"an unfinished rollout has given {_list_replicas(strays)} another `target`, `served_model_name` or "
-            "`api_key_file` than the rest: finish or undo it with `dspark apply`"
+            f"an unfinished rollout has given {_list_replicas(unwanted_profiles)} another `target`, "
+            "`served_model_name` or `api_key_file` than the rest: finish or undo it with `dspark apply`"
         )
     return lines
 
@@ -250,8 +256,8 @@ def _describe_variants(check: _ConsistencyCheck, profiles: Sequence[ReplicaProfi
     if len(by_value) < 2:
         return ""
     variants = [
-        _list_replicas(alike) if check.is_secret else f"{_list_replicas(alike)} ({value})"
-        for value, alike in by_value.items()
+        _list_replicas(same_value) if check.is_secret else f"{_list_replicas(same_value)} ({value})"
+        for value, same_value in by_value.items()
     ]
     return f"the {check.title} differ between {' and '.join(variants)}: {ending or check.remedy}"
 

@@ -43,7 +43,7 @@ def list_folders() -> list[state.ClusterFolder]:
     return [folder for file in files if (folder := state.ClusterFolder(file.parent.name)).record()]
 
 
-def find(given: str | None) -> state.ClusterFolder:
+def find(name_or_file: str | None) -> state.ClusterFolder:
     """Return the folder of the cluster with this name or file, or raise UserError.
 
     By default, that is the running cluster, or else the cluster that ran last.
@@ -51,52 +51,64 @@ def find(given: str | None) -> state.ClusterFolder:
     folders = list_folders()
     if not folders:
         raise NoClusterError("no cluster was launched here: run `dspark launch FILE`")
-    known = ", ".join(folder.name for folder in folders)
-    if given:
-        path = Path(given).resolve()
+    known_names = ", ".join(folder.name for folder in folders)
+    if name_or_file:
+        path = Path(name_or_file).resolve()
         folders = [
-            folder for folder in folders if folder.name == given or Path(folder.record()["file"]).resolve() == path
+            folder
+            for folder in folders
+            if folder.name == name_or_file or Path(folder.record()["file"]).resolve() == path
         ]
         if not folders:
-            raise NoClusterError(f"no cluster {given} was launched here: use {known}")
-    alive = [folder for folder in folders if ClusterControl(folder).is_alive()]
-    if len(alive) > 1:
-        raise UserError(f"several clusters run: choose with --cluster {' or '.join(folder.name for folder in alive)}")
-    return (alive or folders)[-1]
+            raise NoClusterError(f"no cluster {name_or_file} was launched here: use {known_names}")
+    running_folders = [folder for folder in folders if ClusterControl(folder).is_alive()]
+    if len(running_folders) > 1:
+        raise UserError(
+            f"several clusters run: choose with --cluster {' or '.join(folder.name for folder in running_folders)}"
+        )
+    return (running_folders or folders)[-1]
 
 
 class ClusterControl:
+    """Inspects and controls one cluster through its state folder."""
+
     def __init__(self, folder: state.ClusterFolder) -> None:
         self.folder = folder
-        self._queued_until = 0.0
+        self._queued_until_s = 0.0
 
     def is_alive(self) -> bool:
+        """Return whether the cluster's launcher runs, or Slurm or Kubernetes still has the cluster."""
         record = self.folder.record()
         if state.is_locked(self.folder.lock_file):
             return True
         if not record or record["state"] in ENDED:
             return False
         # Not every shared file system shows a lock to other nodes.
-        if record.get("job") and time.monotonic() > self._queued_until and slurm.is_queued(record["job"]):
-            self._queued_until = time.monotonic() + SQUEUE_S
-        return time.monotonic() < self._queued_until or record["backend"] == "kubernetes"
+        if record.get("job") and time.monotonic() > self._queued_until_s and slurm.is_queued(record["job"]):
+            self._queued_until_s = time.monotonic() + SQUEUE_S
+        return time.monotonic() < self._queued_until_s or record["backend"] == "kubernetes"
 
     def status(self) -> dict[str, Any]:
-        alive = self.is_alive()
+        """Return the record with the added field `healthy`. Its state is corrected if the launcher is gone or stale."""
+        is_alive = self.is_alive()
         record = self.folder.record()
-        if not alive and record["state"] not in ENDED:
+        if not is_alive and record["state"] not in ENDED:
             why = "its launcher is gone"
             if any(map(state.is_locked, self.folder.path.glob("*.host-lock"))):
                 why += ", and processes of it are still alive"
             record |= {"state": "failed", "why": why, "replicas": {}}
-        elif alive and (why := self._find_stale_reason(record)):
+        elif is_alive and (why := self._find_stale_reason(record)):
             record |= {"state": "unknown", "why": why, "replicas": {}}
         replicas = record.setdefault("replicas", {}).values()
         _name_pools(record["replicas"])
-        well = all(replica["state"] == "running" and pool_table.is_healthy(replica["engine"]) for replica in replicas)
+        are_replicas_healthy = all(
+            replica["state"] == "running" and pool_table.is_healthy(replica["engine"]) for replica in replicas
+        )
         are_routed = all(backend["is_up"] for replica in replicas for backend in replica.get("seats", ()))
         are_consistent = not record.get("differences") and not any(replica.get("objection") for replica in replicas)
-        return record | {"healthy": record["state"] == "running" and well and are_routed and are_consistent}
+        return record | {
+            "healthy": record["state"] == "running" and are_replicas_healthy and are_routed and are_consistent
+        }
 
     def _find_stale_reason(self, record: dict[str, Any]) -> str:
         """Return why a live launcher's record may be out of date, or "" if it is current."""
@@ -134,14 +146,20 @@ class ClusterControl:
     def has_role(self, name: str) -> bool:
         """Return whether `logs` takes this name."""
         roles: dict[str, list[str]] = self.folder.record().get("roles", {})
-        return name == state.LAUNCHER or any(name in (role, *also) for role, also in roles.items())
+        return name == state.LAUNCHER or any(name in (role, *aliases) for role, aliases in roles.items())
 
     def logs(self, role: str | None, follow: bool, last: int | None, previous: bool) -> None:
+        """Print the logs of a role, replica or service, or all logs if `role` is None.
+
+        `last` limits the lines of each file. `previous` selects the output from before the last restart.
+        """
         roles: dict[str, list[str]] = self.folder.record()["roles"] | {state.LAUNCHER: []}
-        chosen = [name for name, also in roles.items() if role in (None, name, *also)]
-        if not chosen:
+        selected_roles = [name for name, aliases in roles.items() if role in (None, name, *aliases)]
+        if not selected_roles:
             raise UserError(f"no role is named {role}: use {', '.join(roles)}")
-        files = {self.folder.log(name, previous): f"[{name}] " if len(chosen) > 1 else "" for name in chosen}
+        files = {
+            self.folder.log(name, previous): f"[{name}] " if len(selected_roles) > 1 else "" for name in selected_roles
+        }
         if previous and not any(file.exists() for file in files):
             raise UserError("--previous: there was no attempt before this one")
         view = LogView(files, last)
@@ -149,6 +167,7 @@ class ClusterControl:
             view.follow(until=lambda: not self.is_alive())
 
     def stop(self) -> None:
+        """Ask the launcher to stop the cluster, and show its log until it has ended."""
         record = self.folder.record()
         if not self.is_alive():
             print(f"{self.folder.name} does not run")
@@ -157,14 +176,14 @@ class ClusterControl:
             self.folder.update(state="stopped")
         else:
             view = self.view()
-            until = time.monotonic() + record["longest_stop_s"]
+            deadline_s = time.monotonic() + record["longest_stop_s"]
             self.folder.ask("stop")
             if launcher := self._find_paused_launcher():
                 print(f"continuing the paused launcher (process {launcher.pid}), which stops the roles", flush=True)
                 with suppress(psutil.NoSuchProcess):
                     launcher.resume()
             with _explain_interrupt(f"{self.folder.name} goes on stopping, and its requests keep their time"):
-                view.follow(until=lambda: not self.is_alive() or time.monotonic() > until)
+                view.follow(until=lambda: not self.is_alive() or time.monotonic() > deadline_s)
             if self.is_alive():
                 raise SystemExit(f"dspark: the launcher (process {record['pid']}) does not answer: kill it")
             if self.folder.record()["state"] != "stopped":
@@ -178,15 +197,16 @@ class ClusterControl:
             print(f"{self.folder.name} has no rollout in progress")
             return
         view = self.view()
-        answer = self.folder.ask("abort")
+        answer_file = self.folder.ask("abort")
         with _explain_interrupt("the rollout is aborted all the same"):
             view.follow(
-                until=lambda: not self.is_alive() or (answer.exists() and not self.folder.record().get("rollout"))
+                until=lambda: not self.is_alive() or (answer_file.exists() and not self.folder.record().get("rollout"))
             )
-        answer.unlink(missing_ok=True)
+        answer_file.unlink(missing_ok=True)
         print("the rollout has ended: replicas that it has finished keep their new settings until the next apply")
 
     def restart(self, role: str) -> None:
+        """Restart a group, a pool or a replica, one replica at a time. Raises UserError."""
         self._roll_out("restart", role)
 
     def apply(self, cluster: ClusterSpec, dry_run: bool) -> None:
@@ -206,18 +226,20 @@ class ClusterControl:
             )
 
     def _roll_out(self, verb: str, argument: str) -> None:
+        """Send a request to the launcher, and show its log until it answers. Raises UserError with its error."""
         self._require_running()
         view = self.view()
-        answer = self.folder.ask(verb, argument)
+        answer_file = self.folder.ask(verb, argument)
         consequence = f"the rollout goes on: `dspark stop --rollout {self.folder.name}` ends it"
         with _explain_interrupt("nothing was changed" if verb == "plan" else consequence):
-            view.follow(until=lambda: answer.exists() or not self.is_alive())
-        trouble = answer.read_text("utf-8") if answer.exists() else "the cluster ended meanwhile"
-        answer.unlink(missing_ok=True)
-        if trouble:
-            raise UserError(trouble)
+            view.follow(until=lambda: answer_file.exists() or not self.is_alive())
+        error_text = answer_file.read_text("utf-8") if answer_file.exists() else "the cluster ended meanwhile"
+        answer_file.unlink(missing_ok=True)
+        if error_text:
+            raise UserError(error_text)
 
     def view(self, last: int | None = 0) -> LogView:
+        """Return a view of the launcher's log that begins with its `last` lines."""
         return LogView({self.folder.log(state.LAUNCHER): ""}, last)
 
 
@@ -240,35 +262,38 @@ def _explain_interrupt(consequence: str) -> Iterator[None]:
 
 
 def status_text(status: dict[str, Any]) -> str:
+    """Format the result of `ClusterControl.status` for a terminal."""
     why = status.get("why", "").partition("\n")[0]
     job = f", job {status['job']}" if status.get("job") else ""
-    head = f"{status['name']} ({status['backend']}{job}): {status['state']}"
+    heading = f"{status['name']} ({status['backend']}{job}): {status['state']}"
     if why:
-        head += f": {why}"
+        heading += f": {why}"
     if status.get("endpoint") and status["state"] not in ENDED:
         for url in status.get("endpoints") or [status["endpoint"]]:
-            head += f"\nendpoint: {url}"
+            heading += f"\nendpoint: {url}"
     rows: list[tuple[object, ...]] = []
     notes = _describe_changes(status) if status["state"] == "running" else []
     silent_hosts = status.get("silent_hosts", {}) if status["replicas"] else {}
     notes += [f"warning: no contact with host {host}: {why}" for host, why in silent_hosts.items()]
     for name, replica in status["replicas"].items():
-        for rank, (role, where) in enumerate(replica["roles"].items()):
+        for rank, (role, process) in enumerate(replica["roles"].items()):
             address = replica["address"] if rank == 0 else ""
-            rows.append((role, where["host"], where["pid"] or "-", replica["state"], replica["restarts"], address))
+            rows.append((role, process["host"], process["pid"] or "-", replica["state"], replica["restarts"], address))
         if replica.get("objection"):
             notes.append(f"warning: {name} gets no requests, because {replica['objection']}")
         if replica["why"]:
-            what, *output = replica["why"].splitlines()
-            shown = [line for line in output if replica["state"] == "failed" or "dspark: " in line]
-            notes.append("\n".join([f"last failure of {name}: {what}", *shown]))
+            failure, *output = replica["why"].splitlines()
+            shown_lines = [line for line in output if replica["state"] == "failed" or "dspark: " in line]
+            notes.append("\n".join([f"last failure of {name}: {failure}", *shown_lines]))
         if replica["engine"].get("workers"):
             notes.append(f"as {name} sees its pool:\n{pool_table.render(replica['engine'])}")
         else:
             lines = [pool_view.describe_speedup(replica["engine"]), *pool_table.describe_prefills(replica["engine"])]
             notes += [f"{name}: {line}" for line in lines if line]
-    roles = [as_columns([("ROLE", "HOST", "PID", "STATE", "RESTARTS", "ADDRESS"), *rows], str.ljust)] if rows else []
-    return "\n\n".join(filter(None, [head, *roles, _load_table(status["replicas"]), *notes]))
+    role_table = (
+        [as_columns([("ROLE", "HOST", "PID", "STATE", "RESTARTS", "ADDRESS"), *rows], str.ljust)] if rows else []
+    )
+    return "\n\n".join(filter(None, [heading, *role_table, _load_table(status["replicas"]), *notes]))
 
 
 def _describe_changes(status: dict[str, Any]) -> list[str]:
@@ -283,6 +308,7 @@ def _describe_changes(status: dict[str, Any]) -> list[str]:
 
 
 def _load_table(replicas: dict[str, dict[str, Any]]) -> str:
+    """Return the table of the replicas' loads. A *seat* is the id of a replica as a backend of the routers."""
     backends: dict[int, dict[str, Any]] = {}
     for backend in (backend for router in replicas.values() for backend in router.get("seats", ())):
         total = backends.setdefault(backend["seat"], {"is_up": True, "open_requests": 0})

@@ -39,6 +39,7 @@ def written(value: ConfigValue) -> str:
 
 
 def checked_name(name: str, where: ConfigValue) -> str:
+    """Return `name` if it can name a cluster, host or service. Otherwise raise UserError at the line of `where`."""
     if not NAME.fullmatch(name):
         raise where.error(f"{name!r} cannot be a name: use up to 40 lower-case letters, digits and inner hyphens")
     return name
@@ -75,36 +76,40 @@ class FileSection:
     def __init__(self, value: ConfigValue) -> None:
         self.value = value
         self.rest: dict[str, ConfigValue] = {}
-        for spelled, field in value.fields(_example(value)).items():
-            key = aliases.canonical_key(spelled)
+        for spelled_key, field in value.fields(_example(value)).items():
+            key = aliases.canonical_key(spelled_key)
             if key in self.rest:
                 raise field.error(f"line {self.rest[key].line} has it too: keep one of them")
             if not key.startswith("x_"):
                 self.rest[key] = field
-        self._all = dict(self.rest)
-        self._asked: list[str] = []
+        self._all_fields = dict(self.rest)
+        self._asked_keys: list[str] = []
 
     def error(self, key: str, text: str) -> UserError:
-        return self._all[key].error(text) if key in self._all else self.value.error(f"{key}: {text}")
+        """Return an error at the line of `key`, or at the section's line if the key is missing."""
+        return self._all_fields[key].error(text) if key in self._all_fields else self.value.error(f"{key}: {text}")
 
     def take(self, key: str) -> ConfigValue | None:
-        self._asked.append(key)
+        """Remove a key from `rest`, and return its value, or None if it is missing."""
+        self._asked_keys.append(key)
         return self.rest.pop(key, None)
 
     def text(self, key: str) -> str | None:
+        """Take a key whose value is one line of text."""
         value = self.take(key)
         return None if value is None else _single_line(value)
 
     def texts(self, key: str) -> tuple[str, ...] | None:
+        """Take a key whose value is a list of texts."""
         value = self.take(key)
         return None if value is None else tuple(written(item) for item in value.items())
 
     def choice(self, key: str, choices: Sequence[str]) -> str:
         """Return which of `choices` the key names, ignoring case. The first choice is the default."""
-        found = {choice.lower(): choice for choice in choices}.get((self.text(key) or choices[0]).lower())
-        if found is None:
+        choice_value = {choice.lower(): choice for choice in choices}.get((self.text(key) or choices[0]).lower())
+        if choice_value is None:
             raise self.error(key, f"use {' or '.join(choices)}")
-        return found
+        return choice_value
 
     def switch(self, key: str, *, default: bool) -> bool:
         """Return the value of a key that is true or false, in any of YAML's spellings."""
@@ -115,19 +120,23 @@ class FileSection:
         return bool(value)
 
     def number(self, key: str, default: int, low: int = 1, high: int = 86400) -> int:
+        """Take a key whose value is a whole number from `low` to `high`."""
         text = self.text(key) or str(default)
         if not text.isdecimal() or not low <= int(text) <= high:
             raise self.error(key, f"give a whole number from {low} to {high}")
         return int(text)
 
     def section(self, key: str) -> FileSection:
+        """Take a key whose value is a mapping. A missing key gives an empty section."""
         return FileSection(self.take(key) or dataclasses.replace(self.value, node=yaml.MappingNode("", []), field=key))
 
     def named(self, key: str) -> dict[str, FileSection]:
+        """Take a key whose value maps names to sections, as `groups` does."""
         fields = value.fields(f"NAME: {{{_example(value)}}}") if (value := self.take(key)) else {}
         return {checked_name(name, field): FileSection(field) for name, field in fields.items()}
 
     def environment(self) -> dict[str, str]:
+        """Take the key `env`, and return its variables. Refuse a variable whose name suggests a secret."""
         fields = value.fields() if (value := self.take("env")) else {}
         for name, field in fields.items():
             if not (name.isidentifier() and name.isascii()):
@@ -152,7 +161,7 @@ class FileSection:
         """
         for key, value in self.rest.items():
             if key not in also:
-                known = list(dict.fromkeys([*self._asked, *also]))
-                similar = aliases.similar(key, [aliases.as_flag(name) for name in known])
-                guess = similar and f"did you mean {aliases.as_key(similar)}?"
-                raise value.error(hint(key) or f"no such key here: {guess or 'use ' + ', '.join(known)}")
+                known_keys = list(dict.fromkeys([*self._asked_keys, *also]))
+                similar_flag = aliases.similar(key, [aliases.as_flag(name) for name in known_keys])
+                guess = similar_flag and f"did you mean {aliases.as_key(similar_flag)}?"
+                raise value.error(hint(key) or f"no such key here: {guess or 'use ' + ', '.join(known_keys)}")

@@ -29,7 +29,7 @@ from dspark.process.access.api_keys import read_key_variable
 LINK_SECRET = "link-secret"
 API_KEY = "api-key"
 ROUTER_SECRET = "router-secret"
-"""The secret of the router's link, which only Kubernetes keeps beside the other two."""
+"""The secret of the router's link, which only Kubernetes keeps beside the link secret and the API key."""
 _FILE_NAMES = {"--secret-file": LINK_SECRET, "--api-key-file": API_KEY}
 
 
@@ -66,7 +66,7 @@ def original(cluster_name: str, file_name: str) -> Path:
 
 
 def read_or_create(cluster_name: str, file_name: str) -> str:
-    """Return the text of an original, which is generated at its first use. Raises UserError."""
+    """Return the text of a key's original file, which is generated at its first use. Raises UserError."""
     path = original(cluster_name, file_name)
     try:
         secret_files.create_if_missing(path)
@@ -90,11 +90,15 @@ def describe_access(cluster: ClusterSpec, key_place: str) -> list[str]:
     router = cluster.router
     has_tls = router is not None and "--tls-certificate" in router.options
     routed_with_tls = router.routes_to if router and has_tls else ()
-    exposed = [service for service in cluster.services.values() if service.is_group and _is_exposed(cluster, service)]
-    if any(group.name not in routed_with_tls for group in exposed):
+    exposed_groups = [
+        service for service in cluster.services.values() if service.is_group and _is_exposed(cluster, service)
+    ]
+    if any(group.name not in routed_with_tls for group in exposed_groups):
         lines.append("the endpoint is plain HTTP, so the network can read requests: give `router` a `tls_certificate`")
-    if open_names := [group.name for group in exposed if "--no-api-key" in group.options]:
-        lines.append(f"warning: whoever reaches {', '.join(open_names)} may use it, since the file says `no_api_key`")
+    if keyless_groups := [group.name for group in exposed_groups if "--no-api-key" in group.options]:
+        lines.append(
+            f"warning: whoever reaches {', '.join(keyless_groups)} may use it, since the file says `no_api_key`"
+        )
     return lines
 
 
@@ -107,16 +111,16 @@ def _is_loopback(address: str) -> bool:
 
 def _leaves_loopback(cluster: ClusterSpec) -> bool:
     """Return whether preflight will choose an address for some host that other machines can reach."""
-    given = [address for host in cluster.hosts.values() if (address := host.address or cluster.network)]
-    return cluster.spans_hosts or not all(map(_is_loopback, given))
+    given_addresses = [address for host in cluster.hosts.values() if (address := host.address or cluster.network)]
+    return cluster.spans_hosts or not all(map(_is_loopback, given_addresses))
 
 
 def _is_exposed(cluster: ClusterSpec, group: ServiceSpec) -> bool:
     """Return whether other machines can reach a group's endpoint, directly or through the router."""
     router = cluster.router
     for service in (group, router) if router and group.name in router.routes_to else (group,):
-        listen = service.option("--host") if cluster.backend != "kubernetes" else None
-        if not _is_loopback(listen) if listen else _leaves_loopback(cluster):
+        listen_host = service.option("--host") if cluster.backend != "kubernetes" else None
+        if not _is_loopback(listen_host) if listen_host else _leaves_loopback(cluster):
             return True
     return False
 
@@ -124,10 +128,10 @@ def _is_exposed(cluster: ClusterSpec, group: ServiceSpec) -> bool:
 def _find_open_groups(cluster: ClusterSpec) -> set[str]:
     """Return the groups that need a generated API key. The router and its groups must take the same keys."""
     groups = {name: service for name, service in cluster.services.items() if service.is_group}
-    exposed = {name for name, group in groups.items() if _is_exposed(cluster, group)}
-    if cluster.router and exposed.intersection(cluster.router.routes_to):
-        exposed.update(cluster.router.routes_to)
-    names = {name for name in exposed if not _has_chosen_access(cluster, groups[name])}
+    exposed_names = {name for name, group in groups.items() if _is_exposed(cluster, group)}
+    if cluster.router and exposed_names.intersection(cluster.router.routes_to):
+        exposed_names.update(cluster.router.routes_to)
+    names = {name for name in exposed_names if not _has_chosen_access(cluster, groups[name])}
     return names | {cluster.router.name} if cluster.router and names.issuperset(cluster.router.routes_to) else names
 
 
@@ -152,6 +156,6 @@ def _find_open_links(cluster: ClusterSpec) -> set[str]:
     links = [
         {service.name, partner} for service in services for partner in filter(None, (*service.pools, service.lends_to))
     ]
-    while joined := {name for ends in links if ends & names for name in ends} - names:
-        names |= joined
+    while linked_names := {name for ends in links if ends & names for name in ends} - names:
+        names |= linked_names
     return names

@@ -28,7 +28,11 @@ SILENT_AFTER_S = 10.0
 
 
 class RoleProcess:
-    """A role's process on a host. The future `ended` resolves to a phrase that says how it ended."""
+    """A role's process on a host. The future `ended` resolves to a phrase that says how it ended.
+
+    `number` identifies the process to the agent. `code` is its exit code, and `tail` has its last lines of output.
+    `log` is called with the role's name and each line.
+    """
 
     _numbers = itertools.count()
 
@@ -53,17 +57,17 @@ class HostLink:
         self._silence_s = backend.cluster.deadlines.host_s
         self._channel: AgentChannel | None = None
         self._reader: asyncio.Task[None] | None = None
-        self._why = "not connected"
-        self._connecting = asyncio.Lock()
-        self._ids = itertools.count()
+        self._down_reason = "not connected"
+        self._connect_lock = asyncio.Lock()
+        self._call_ids = itertools.count()
         self._calls: dict[int, asyncio.Future[Any]] = {}
-        self._unanswered: dict[int, bytes] = {}
+        self._unanswered_lines: dict[int, bytes] = {}
         self._received_serial = 0
         self._resume_arguments: dict[str, str] | None = None
         self._broken_because = ""
         self._heard_at_s = 0.0
         self._processes: dict[int, RoleProcess] = {}
-        self._held: dict[int, dict[str, object]] = {}
+        self._held_ports: dict[int, dict[str, object]] = {}
         self.sent_keys: dict[str, str] = {}
         """The text of each generated key that the host has, by file name."""
 
@@ -82,7 +86,7 @@ class HostLink:
 
     async def connect(self) -> None:
         """Start an agent unless it is running. A new agent reserves the old agent's ports. Raises UserError."""
-        async with self._connecting:
+        async with self._connect_lock:
             if self.is_up:
                 return
             await self.close()
@@ -99,8 +103,8 @@ class HostLink:
                 )
                 if self._backend.can_resume:
                     await self._allow_resume()
-                for port in list(self._held.values()):
-                    await self.call("hold", **port)
+                for hold_arguments in list(self._held_ports.values()):
+                    await self.call("hold", **hold_arguments)
                 await self.call("hand_over")
             except BaseException:
                 await self.close()
@@ -119,22 +123,22 @@ class HostLink:
     async def call(self, name: str, **arguments: object) -> Any:
         """Call the agent and return its result. Raise UserError with the agent's error, or with why it is gone."""
         if self._channel is None:
-            raise UserError(self._why)
-        number = next(self._ids)
-        answer = self._calls[number] = asyncio.get_running_loop().create_future()
-        self._unanswered[number] = self._encode_call(number, name, arguments)
+            raise UserError(self._down_reason)
+        call_id = next(self._call_ids)
+        reply = self._calls[call_id] = asyncio.get_running_loop().create_future()
+        self._unanswered_lines[call_id] = self._encode_call(call_id, name, arguments)
         if not self._broken_because:
-            self._channel.write(self._unanswered[number])
+            self._channel.write(self._unanswered_lines[call_id])
         try:
-            message = await answer
+            message = await reply
         finally:
-            del self._calls[number]
+            del self._calls[call_id]
         if "error" in message:
             raise UserError(message["error"])
         return message["result"]
 
-    def _encode_call(self, number: int, name: str, arguments: Mapping[str, object]) -> bytes:
-        call = {"id": number, "call": name, "with": arguments, "received": self._received_serial}
+    def _encode_call(self, call_id: int, name: str, arguments: Mapping[str, object]) -> bytes:
+        call = {"id": call_id, "call": name, "with": arguments, "received": self._received_serial}
         return json.dumps(call).encode() + b"\n"
 
     def expanded(self, word: str) -> str:
@@ -147,15 +151,17 @@ class HostLink:
         self.sent_keys[file_name] = text
 
     async def hold(self, address: str, port: int, shared: bool) -> int:
+        """Have the agent reserve a port, or any free port for 0, and return it. A later agent reserves it again."""
         port = int(await self.call("hold", address=address, port=port, shared=shared))
-        self._held[port] = {"address": address, "port": port, "shared": shared}
+        self._held_ports[port] = {"address": address, "port": port, "shared": shared}
         return port
 
     def keep_only_ports(self, ports: Collection[int]) -> None:
         """Forget all other ports, so that a new agent does not try to reserve them."""
-        self._held = {port: arguments for port, arguments in self._held.items() if port in ports}
+        self._held_ports = {port: arguments for port, arguments in self._held_ports.items() if port in ports}
 
     async def start(self, process: RoleProcess, command: RoleCommand) -> None:
+        """Have the agent start a role's process, and set its `pid`. Raises UserError."""
         self._processes[process.number] = process
         process.pid = await self.call("start", number=process.number, words=command.words, env=command.env)
 
@@ -167,7 +173,7 @@ class HostLink:
 
     async def _keep_session(self, channel: AgentChannel) -> None:
         """Handle the agent's messages until the host is lost, and then fail all pending calls and processes."""
-        beat = asyncio.create_task(self._send_heartbeats())
+        heartbeat_task = asyncio.create_task(self._send_heartbeats())
         try:
             while True:
                 try:
@@ -180,22 +186,22 @@ class HostLink:
                     channel = await self._resume(self._resume_arguments)
                     self._channel = channel
                     self._broken_because = ""
-                    for line in self._unanswered.values():
+                    for line in self._unanswered_lines.values():
                         channel.write(line)
         except (ValueError, TimeoutError) as error:
-            self._why = str(error) or self._broken_because or f"no answer for {self._silence_s} s"
+            self._down_reason = str(error) or self._broken_because or f"no answer for {self._silence_s} s"
         finally:
-            beat.cancel()
+            heartbeat_task.cancel()
             self._channel = None
             self._resume_arguments = None
             self._broken_because = ""
             self._received_serial = 0
-            self._unanswered.clear()
+            self._unanswered_lines.clear()
             while self._processes:
-                self._processes.popitem()[1].ended.set_result(f"is lost with its host: {self._why}")
+                self._processes.popitem()[1].ended.set_result(f"is lost with its host: {self._down_reason}")
             for answer in self._calls.values():
                 if not answer.done():
-                    answer.set_result({"error": self._why})
+                    answer.set_result({"error": self._down_reason})
             await channel.close()
 
     async def _read_message(self, channel: AgentChannel) -> dict[str, Any]:
@@ -207,13 +213,13 @@ class HostLink:
         return dict(json.loads(line))
 
     async def _resume(self, arguments: Mapping[str, str]) -> AgentChannel:
-        """Return a new connection to the running agent. Raises UserError if that has ended, or TimeoutError."""
+        """Return a new connection to the running agent. Raises UserError if it has ended, or TimeoutError."""
         while _now_s() < self._heard_at_s + self._silence_s:
             async with AsyncExitStack() as unless_resumed:
                 try:
                     channel = await self._backend.connect(self.host)
                     unless_resumed.push_async_callback(channel.close)
-                    channel.write(self._encode_call(next(self._ids), "resume", arguments))
+                    channel.write(self._encode_call(next(self._call_ids), "resume", arguments))
                     answer = await self._read_message(channel)
                 except UserError as error:
                     self._broken_because = str(error)
@@ -230,15 +236,19 @@ class HostLink:
             raise UserError(protocol.OTHER_VERSION)
         self._received_serial = message.get("serial", 0)
         if "id" in message:
-            self._unanswered.pop(message["id"], None)
+            self._unanswered_lines.pop(message["id"], None)
             if (answer := self._calls.get(message["id"])) and not answer.done():
                 answer.set_result(message)
         elif "exit" in message:
-            ended = self._processes.pop(message["process"])
-            code = message["exit"]
-            ended.code = code
-            how = f"with code {code}" if code >= 0 else f"by signal {-code} ({signal.strsignal(-code)})"
-            ended.ended.set_result(f"ended {how}")
+            ended_process = self._processes.pop(message["process"])
+            exit_code = message["exit"]
+            ended_process.code = exit_code
+            how = (
+                f"with code {exit_code}"
+                if exit_code >= 0
+                else f"by signal {-exit_code} ({signal.strsignal(-exit_code)})"
+            )
+            ended_process.ended.set_result(f"ended {how}")
         elif process := self._processes.get(message["process"]):
             process.tail.append(message["line"])
             process.log(process.role, message["line"])

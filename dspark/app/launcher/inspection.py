@@ -80,8 +80,13 @@ def answer(questions: Facts) -> Facts:
 
 
 def inspect(services: dict[str, Facts], salt: str, gpus: bool, router: Facts | None = None) -> Facts:
-    visible = nvidia.visible() if gpus else []
-    lockable = memlock.limit_bytes()
+    """Return this host's facts, and the result of checking each service's models, options and keys.
+
+    `services` has the questions about each service, by name. `salt` goes into the digests of secrets. `gpus` says
+    whether to list the GPUs. `router` has the paths of the router's files, by option.
+    """
+    visible_gpus = nvidia.visible() if gpus else []
+    lockable_bytes = memlock.limit_bytes()
     return {
         "versions": _versions(),
         "router": _facts_or_error(_router, router or {}),
@@ -89,12 +94,12 @@ def inspect(services: dict[str, Facts], salt: str, gpus: bool, router: Facts | N
         "reached_at": os.environ.get("SSH_CONNECTION", "").split()[2:3],
         "memory": free_bytes(),
         "shared_memory": shutil.disk_usage("/dev/shm").free if os.path.isdir("/dev/shm") else None,
-        "memlock": -1 if lockable is None else lockable,
+        "memlock": -1 if lockable_bytes is None else lockable_bytes,
         "cores": cores.choose().threads,
-        "gpus": len(visible),
-        "visible": visible,
+        "gpus": len(visible_gpus),
+        "visible": visible_gpus,
         "cards": nvidia.list_gpus() if gpus else [],
-        "services": {name: _service(wanted, salt) for name, wanted in services.items()},
+        "services": {name: _service(questions, salt) for name, questions in services.items()},
     }
 
 
@@ -118,10 +123,10 @@ def _check_ucx() -> Facts:
 
 def _measure_ram(pids: dict[str, list[int]]) -> Facts:
     """Return the free RAM, and the RAM that each replica would release. `pids` has their processes on this host."""
-    resident_bytes = {replica: sum(map(_count_private_bytes, numbers)) for replica, numbers in pids.items()}
+    resident_bytes = {replica: sum(map(_count_private_bytes, replica_pids)) for replica, replica_pids in pids.items()}
     # The limit of a job or a container also covers the roles that run in it already.
-    below_limits = [limit_bytes - sum(resident_bytes.values()) for limit_bytes in memory_limits()]
-    return {"free_bytes": max(0, min([free_bytes(), *below_limits])), "resident_bytes": resident_bytes}
+    bytes_below_limits = [limit_bytes - sum(resident_bytes.values()) for limit_bytes in memory_limits()]
+    return {"free_bytes": max(0, min([free_bytes(), *bytes_below_limits])), "resident_bytes": resident_bytes}
 
 
 def _count_private_bytes(pid: int) -> int:
@@ -134,22 +139,25 @@ def _count_private_bytes(pid: int) -> int:
 
 
 _SEPARATE_QUESTIONS: dict[str, Callable[..., Facts]] = {"ucx": _check_ucx, "ram": _measure_ram}
-"""The questions that are answered in a separate process."""
+"""The questions that are asked alone, in place of an inspection of the whole host."""
 
 
-def _service(wanted: Facts, salt: str) -> Facts:
-    keys = {flag: _facts_or_error(_key, flag, path, salt, wanted["kind"]) for flag, path in wanted["keys"].items()}
-    if wanted["kind"] == LENDER:
-        return {"drafters": {}, "keys": keys, "options": _facts_or_error(_can_spread)}
+def _service(questions: Facts, salt: str) -> Facts:
+    """Answer the questions about one service: the facts of its target, drafters and keys, or their errors."""
+    keys = {
+        flag: _facts_or_error(_key, flag, path, salt, questions["kind"]) for flag, path in questions["keys"].items()
+    }
+    if questions["kind"] == LENDER:
+        return {"drafters": {}, "keys": keys, "options": _facts_or_error(_check_rpc_support)}
     target = _facts_or_error(
-        _target, wanted["target"], wanted["kind"], wanted["ranks"], wanted["whole"], wanted["demands"]
+        _target, questions["target"], questions["kind"], questions["ranks"], questions["whole"], questions["demands"]
     )
-    drafters = _drafters(wanted)
+    drafters = _drafters(questions)
     facts = {"target": target, "drafters": drafters, "keys": keys}
-    if not any("error" in found for found in (target, *drafters.values())):
-        facts["options"] = _facts_or_error(_options, wanted, drafters)
-    if "error" not in facts.get("options", {}) and not any("error" in found for found in (target, *keys.values())):
-        facts["options"] = _facts_or_error(_files, wanted)
+    if not any("error" in result for result in (target, *drafters.values())):
+        facts["options"] = _facts_or_error(_options, questions, drafters)
+    if "error" not in facts.get("options", {}) and not any("error" in result for result in (target, *keys.values())):
+        facts["options"] = _facts_or_error(_files, questions)
     return facts
 
 
@@ -162,7 +170,7 @@ def _router(files: Facts) -> Facts:
     return {}
 
 
-def _can_spread() -> Facts:
+def _check_rpc_support() -> Facts:
     """Check that llama.cpp can run an RPC server here, as a lender needs in order to hold offloaded layers."""
     from dspark.models.engines.llama_cpp import llama_install
 
@@ -171,38 +179,40 @@ def _can_spread() -> Facts:
     return {}
 
 
-def _files(wanted: Facts) -> Facts:
-    check_key_files(wanted["keys"])
-    if generation := wanted.get("generation"):
-        check_generation_config(generation["config"], wanted["target"], Path(), generation["override"])
+def _files(questions: Facts) -> Facts:
+    """Check a service's key files and generation config. Raises UserError."""
+    check_key_files(questions["keys"])
+    if generation := questions.get("generation"):
+        check_generation_config(generation["config"], questions["target"], Path(), generation["override"])
     return {}
 
 
-def _options(wanted: Facts, drafters: dict[str, Facts]) -> Facts:
-    demands = ModelRequirements(**wanted["demands"])
-    if demands.is_spread:
-        _can_spread()
-    demands.check_target(wanted["target"])
-    locations = [facts.get("directory") or _drafter_name(key, wanted) for key, facts in drafters.items()]
-    demands.check_drafters(wanted["target"], locations)
+def _options(questions: Facts, drafters: dict[str, Facts]) -> Facts:
+    """Check that a service's target and drafters can run with its options. Raises UserError."""
+    requirements = ModelRequirements(**questions["demands"])
+    if requirements.is_spread:
+        _check_rpc_support()
+    requirements.check_target(questions["target"])
+    locations = [facts.get("directory") or _drafter_name(key, questions) for key, facts in drafters.items()]
+    requirements.check_drafters(questions["target"], locations)
     return {}
 
 
-def _drafter_name(key: str, wanted: Facts) -> str:
+def _drafter_name(key: str, questions: Facts) -> str:
     """Return the name by which the role opens the drafter that `_drafters` reports under `key`."""
-    if key not in wanted["drafters"]:
-        return _default_drafter(wanted)
-    return mtp.name_of(wanted["target"]) if key == mtp.METHOD else key
+    if key not in questions["drafters"]:
+        return _default_drafter(questions)
+    return mtp.name_of(questions["target"]) if key == mtp.METHOD else key
 
 
-def _default_drafter(wanted: Facts) -> str:
+def _default_drafter(questions: Facts) -> str:
     remedy = "a pool's `drafter`; or delete the pool and give the method suffix"
-    return default_drafter(wanted["target"], remedy, outline=_open_outline(wanted))
+    return default_drafter(questions["target"], remedy, outline=_open_outline(questions))
 
 
-def _open_outline(wanted: Facts) -> TargetOutline:
+def _open_outline(questions: Facts) -> TargetOutline:
     """Open the target as its role will. A worker downloads only the tensors that it reads, even of a GGUF."""
-    return open_outline(wanted["target"], wanted["whole"], in_parts=wanted["kind"] == WORKER)
+    return open_outline(questions["target"], questions["whole"], in_parts=questions["kind"] == WORKER)
 
 
 def _facts_or_error(inspector: Callable[..., Facts], *arguments: object) -> Facts:
@@ -213,45 +223,50 @@ def _facts_or_error(inspector: Callable[..., Facts], *arguments: object) -> Fact
 
 
 def _versions() -> dict[str, str]:
-    found = {"dspark": __version__, "python": "{}.{}".format(*sys.version_info)}
+    versions = {"dspark": __version__, "python": "{}.{}".format(*sys.version_info)}
     for package in ("torch", "vllm"):
         with suppress(metadata.PackageNotFoundError):
-            found[package] = metadata.version(package)
-    return found
+            versions[package] = metadata.version(package)
+    return versions
 
 
 def _interfaces() -> dict[str, str]:
     """Return the name of the network interface for each of this host's addresses."""
-    up = {name for name, interface in psutil.net_if_stats().items() if interface.isup}
+    active_interfaces = {name for name, interface in psutil.net_if_stats().items() if interface.isup}
     return {
         str(ipaddress.ip_address(entry.address)): name
         for name, addresses in psutil.net_if_addrs().items()
         for entry in addresses
-        if name.partition(":")[0] in up
+        if name.partition(":")[0] in active_interfaces
         and entry.family in (socket.AF_INET, socket.AF_INET6)
         and "%" not in entry.address
     }
 
 
-def _target(name: str, kind: str, ranks: int, whole: bool, demands: Facts | None = None) -> Facts:
+def _target(name: str, kind: str, ranks: int, digests_whole_files: bool, requirements: Facts | None = None) -> Facts:
+    """Return the digests and weight sizes of a service's target, which a dspark verifier downloads first.
+
+    `kind` is the kind of service. `digests_whole_files` is --digest-whole-files. `requirements` has the fields of
+    `ModelRequirements`.
+    """
     if kind != SPARK:  # workers and vLLM take any family, and a worker does not have all its weights
-        outline = open_outline(name, whole, in_parts=kind == WORKER)
+        outline = open_outline(name, digests_whole_files, in_parts=kind == WORKER)
         facts: Facts = {"digest": outline.identity()}
         if kind == VLLM and isinstance(outline, DirectoryOutline):
             with suppress(UserError):  # vLLM has yet to download them
                 facts["gpu_bytes"] = _bytes_on_gpu(outline.files.directory)
                 facts["weights_digest"] = digest_weights(text_weight_files(outline.files.directory))
         return facts
-    located = locate(name, whole)
-    options = _options_of(demands)
+    located = locate(name, digests_whole_files)
+    options = _options_of(requirements)
     # `resources` checks the ranks of a host together, after the download.
     is_embedding_model = register.is_servable_embedding_model(located.source, options.pooling)
-    if not (located.files.is_whole or is_embedding_model or (demands or {}).get("is_spread")):
+    if not (located.files.is_whole or is_embedding_model or (requirements or {}).get("is_spread")):
         ram_bytes = memory.free_memory("cpu", total=True)
         vram_bytes = max((gpu["total"] or ram_bytes for gpu in nvidia.list_gpus()), default=math.inf)
         admission.admit(steps.describe(located, options), MemoryAmount(ranks * ram_bytes, ranks * vram_bytes))
     source = located.download()
-    weight_bytes = _weight_bytes(lambda options: register.choose(source, options).footprint(), demands)
+    weight_bytes = _weight_bytes(lambda options: register.choose(source, options).footprint(), requirements)
     return {
         "digest": source.identity(),
         "weights_digest": source.weights_digest(),
@@ -261,17 +276,17 @@ def _target(name: str, kind: str, ranks: int, whole: bool, demands: Facts | None
     }
 
 
-def _options_of(demands: Facts | None) -> ModelEngineOptions:
-    return ModelEngineOptions(**demands["options"]) if demands else ModelEngineOptions()
+def _options_of(requirements: Facts | None) -> ModelEngineOptions:
+    return ModelEngineOptions(**requirements["options"]) if requirements else ModelEngineOptions()
 
 
-def _weight_bytes(footprint: Callable[[ModelEngineOptions], Footprint], demands: Facts | None) -> Facts:
+def _weight_bytes(footprint: Callable[[ModelEngineOptions], Footprint], requirements: Facts | None) -> Facts:
     """Return the size of the weights on the role's device.
 
     It is the size before `--quantization`, which `resources` accounts for.
     """
     with suppress(UserError):  # the check of the options says why no engine takes them
-        unquantized = footprint(replace(_options_of(demands), quantization="none"))
+        unquantized = footprint(replace(_options_of(requirements), quantization="none"))
         # llama.cpp may divide them between host and GPUs in any way.
         return dict.fromkeys(("bytes", "gpu_bytes"), 0 if unquantized.offload else int(unquantized.weight_bytes))
     return {}
@@ -290,94 +305,99 @@ def _sharding_error(source: TargetSource, ranks: int, key: str) -> Facts:
 def _bytes_on_gpu(directory: Path) -> int:
     """Return a lower bound of vLLM's weights on the GPU: float32 is halved, and all other types keep their size."""
     config = read_json(directory / "config.json")
-    is_wide = (config.get("dtype") or config.get("torch_dtype") or "float32") == "float32"
-    dropped = ModelFiles(directory).drafter_weights() if has_drafter(config) else []  # a worker holds these
-    size = sum(file.stat().st_size for file in weight_files(directory) if file.name not in dropped)
-    return size // 2 if is_wide and "quantization_config" not in config else size
+    is_fp32 = (config.get("dtype") or config.get("torch_dtype") or "float32") == "float32"
+    drafter_files = ModelFiles(directory).drafter_weights() if has_drafter(config) else []  # a worker holds these
+    size_bytes = sum(file.stat().st_size for file in weight_files(directory) if file.name not in drafter_files)
+    return size_bytes // 2 if is_fp32 and "quantization_config" not in config else size_bytes
 
 
-def _drafters(wanted: Facts) -> dict[str, Facts]:
+def _drafters(questions: Facts) -> dict[str, Facts]:
     """Return the facts of each drafter by its name."""
-    named = {name: _facts_or_error(_drafter, name, wanted) for name in wanted["drafters"]}
-    if not wanted.get("chooses"):
-        return named
+    facts_by_name = {name: _facts_or_error(_drafter, name, questions) for name in questions["drafters"]}
+    if not questions.get("chooses"):
+        return facts_by_name
     try:
-        name = _default_drafter(wanted)
+        name = _default_drafter(questions)
     except Exception as error:  # as in `_facts_or_error`
-        return named | {_DEFAULT_DRAFTER_KEY: {"error": str(error)}}
+        return facts_by_name | {_DEFAULT_DRAFTER_KEY: {"error": str(error)}}
     # The path of a shipped drafter differs from host to host, and so may the target's.
-    is_host_specific = name.removeprefix(mtp.PREFIX) == wanted["target"] or Path(name) in SHIPPED.values()
-    return named | {_DEFAULT_DRAFTER_KEY if is_host_specific else name: _facts_or_error(_drafter, name, wanted)}
+    is_host_specific = name.removeprefix(mtp.PREFIX) == questions["target"] or Path(name) in SHIPPED.values()
+    return facts_by_name | {
+        _DEFAULT_DRAFTER_KEY if is_host_specific else name: _facts_or_error(_drafter, name, questions)
+    }
 
 
-def _drafter(name: str, wanted: Facts) -> Facts:
-    name = mtp.name_of(wanted["target"]) if name == mtp.METHOD else name
-    kind = kind_of(name)
-    method = wanted.get("method")
+def _drafter(name: str, questions: Facts) -> Facts:
+    name = mtp.name_of(questions["target"]) if name == mtp.METHOD else name
+    drafter_kind = kind_of(name)
+    method = questions.get("method")
     inspectors: dict[DrafterKind, _Inspector] = {
         mtp: _mtp_head,
         deepseek_v4: _inside_a_model,
         draft_model: _draft_model,
     }
     inspectors[on_llama_cpp] = _on_llama_cpp
-    spec, facts = inspectors.get(kind, _checkpoint)(name, wanted)
+    spec, facts = inspectors.get(drafter_kind, _checkpoint)(name, questions)
     facts["tap_layers"] = list(spec.target_layer_ids)
-    if wanted["kind"] == WORKER:
-        facts |= _weight_bytes(spec.footprint, wanted.get("demands"))
-    if method in METHODS and kind.METHOD not in (method, None):
-        facts["error"] = f"its method is {kind.METHOD}, and speculative_config says {method}: leave `method` out"
+    if questions["kind"] == WORKER:
+        facts |= _weight_bytes(spec.footprint, questions.get("demands"))
+    if method in METHODS and drafter_kind.METHOD not in (method, None):
+        facts["error"] = (
+            f"its method is {drafter_kind.METHOD}, and speculative_config says {method}: leave `method` out"
+        )
     return facts
 
 
-def _draft_model(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
-    target = _open_outline(wanted)
+def _draft_model(name: str, questions: Facts) -> tuple[DrafterSpec, Facts]:
+    target = _open_outline(questions)
     spec = draft_model.read(name, target.config)
     digest = spec.compatibility(target, tokenizer_hash(target.tokenizer())).draft_identity
-    facts = _sharding_error(spec.source, wanted["ranks"] if wanted["kind"] == WORKER else 1, "ranks_per_worker")
+    facts = _sharding_error(spec.source, questions["ranks"] if questions["kind"] == WORKER else 1, "ranks_per_worker")
     return spec, facts | {"digest": digest, "directory": str(spec.source.path.absolute())}
 
 
-def _mtp_head(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
-    target = _open_outline(wanted)
+def _mtp_head(name: str, questions: Facts) -> tuple[DrafterSpec, Facts]:
+    target = _open_outline(questions)
     spec = mtp.read(name, target.config)
-    if wanted["kind"] == WORKER and wanted["ranks"] > 1:
+    if questions["kind"] == WORKER and questions["ranks"] > 1:
         raise UserError(mtp.ONE_RANK)
     return spec, {"digest": spec.compatibility(target, tokenizer_hash(target.tokenizer())).draft_identity}
 
 
-def _on_llama_cpp(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
-    target = _open_outline(wanted)
+def _on_llama_cpp(name: str, questions: Facts) -> tuple[DrafterSpec, Facts]:
+    target = _open_outline(questions)
     spec = on_llama_cpp.read(name, target.config)
     spec.check_runs_in_worker()
-    if wanted["kind"] == WORKER and wanted["ranks"] > 1:
+    if questions["kind"] == WORKER and questions["ranks"] > 1:
         on_llama_cpp.sizes(spec.location)  # raises UserError
     return spec, {"digest": spec.compatibility(target, tokenizer_hash(target.tokenizer())).draft_identity}
 
 
-def _inside_a_model(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
+def _inside_a_model(name: str, questions: Facts) -> tuple[DrafterSpec, Facts]:
     """Inspect a drafter inside a target's checkpoint.
 
     Only a worker needs its weights. A snapshot in the hub's cache lacks files, so no directory is reported for it.
     """
-    target = _open_outline(wanted)
+    target = _open_outline(questions)
     spec = deepseek_v4.read(name, target.config)
     files = spec.checkpoint.files
-    facts: Facts = {"digest": weights_identity(files, wanted["whole"], of_drafter=True)}
+    facts: Facts = {"digest": weights_identity(files, questions["whole"], of_drafter=True)}
     if files.repository is None:
         facts["directory"] = str(files.directory.absolute())
-    if wanted["kind"] == WORKER:
+    if questions["kind"] == WORKER:
         target.tokenizer()  # DeepSeek's GGUF tokenizer needs llama.cpp, so fail before the download
         spec.checkpoint.tensors()
     return spec, facts
 
 
-def _checkpoint(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
+def _checkpoint(name: str, questions: Facts) -> tuple[DrafterSpec, Facts]:
     files = hub.locate_drafter(name, drafter_config.from_json)
     spec = CheckpointSpec(files.path, drafter_config.read(files.path), files)
-    return spec, {"digest": spec.weights_digest(wanted["whole"]), "directory": str(files.path.absolute())}
+    return spec, {"digest": spec.weights_digest(questions["whole"]), "directory": str(files.path.absolute())}
 
 
 def _key(flag: str, name: str, salt: str, kind: str) -> Facts:
+    """Check the key file that `flag` names, and return any digest or warning. Raises UserError."""
     path = Path(name).expanduser()
     if not path.is_file():
         raise UserError(NO_SUCH_FILE)

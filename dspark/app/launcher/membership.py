@@ -25,7 +25,7 @@ from dspark.errors import UserError
 VLLM_RELOAD_S = 3.0
 """The time in which vLLM reads its workers file twice. It has no route that lists its workers."""
 IN_FLIGHT_S = 0.5
-"""The time in which the router's last requests reach a group, before that closes its port."""
+"""The time in which the router's last requests reach a group, before the group closes its port."""
 EXPLAIN_AFTER_S = 8.0
 """The time after which a rollout says why a group has not taken a worker yet."""
 OTHER_TAPS = "it taps target layers"
@@ -57,17 +57,19 @@ async def leave_service(
     runner.listed = False
     await _tell_groups(shared, runner, outdated)
     stop_s = runner.layout.cluster.deadlines.stop_s
-    began = runner.withdrawn_s = runner.withdrawn_s or time.monotonic()  # a stop may have interrupted a rollout's drain
+    drain_began_s = runner.withdrawn_s = (
+        runner.withdrawn_s or time.monotonic()
+    )  # a stop may have interrupted a rollout's drain
     if runner.backend_id is not None:
-        timeout_s = IN_FLIGHT_S if _drains_by_itself(runner) else stop_s - (time.monotonic() - began)
+        timeout_s = IN_FLIGHT_S if _drains_by_itself(runner) else stop_s - (time.monotonic() - drain_began_s)
         await asyncio.gather(*(router.wait_until_idle(runner, timeout_s) for router in find_routers(shared)))
-    await runner.stop(drained_s=time.monotonic() - began)
-    if runner.replica.service.is_group and time.monotonic() - began > stop_s:
-        late = f"took more than {stop_s} s (deadlines.stop_s)"
+    await runner.stop(drained_s=time.monotonic() - drain_began_s)
+    if runner.replica.service.is_group and time.monotonic() - drain_began_s > stop_s:
+        lateness = f"took more than {stop_s} s (deadlines.stop_s)"
         if _can_move_streams(shared, runner):
-            shared.say(f"{runner.name} {late} to stop: any streams that it still had move to other replicas")
+            shared.say(f"{runner.name} {lateness} to stop: any streams that it still had move to other replicas")
         else:
-            shared.say(f"warning: {runner.name} has cut the requests that {late}")
+            shared.say(f"warning: {runner.name} has cut the requests that {lateness}")
 
 
 async def change_pools(shared: ClusterContext, group: ReplicaRunner, pools: tuple[str, ...]) -> None:
@@ -105,8 +107,10 @@ def groups_of(shared: ClusterContext, pool: str) -> list[ReplicaRunner]:
 
 def _can_move_streams(shared: ClusterContext, group: ReplicaRunner) -> bool:
     """Return whether a router moves streams, and has a replica that computes the same logits to continue them on."""
-    moves = any(router.is_serving and NO_MOVES not in router.replica.service.options for router in find_routers(shared))
-    if not moves or group.backend_id is None or group.admitted_profile is None:
+    has_moving_router = any(
+        router.is_serving and NO_MOVES not in router.replica.service.options for router in find_routers(shared)
+    )
+    if not has_moving_router or group.backend_id is None or group.admitted_profile is None:
         return False
     peers = [runner for runner in shared.runners if runner.is_routed and runner.state == "running"]
     return any(consistency.can_continue_streams(group.admitted_profile, peer.profile) for peer in peers)
@@ -139,23 +143,32 @@ async def _wait_until_taken(
     shared: ClusterContext, group: ReplicaRunner, worker: ReplicaRunner, deadline: float
 ) -> None:
     """Return when a group drafts with a worker, or does not report its workers. Raises UserError."""
-    explain_at = time.monotonic() + EXPLAIN_AFTER_S
-    while "workers" in group.engine and (seen := _as_seen_by(group, worker)).get("state") != "up":
-        why = seen.get("last_error") or group.engine.get("worker_error") or "no answer"
+    explain_at_s = time.monotonic() + EXPLAIN_AFTER_S
+    while "workers" in group.engine and (worker_report := _as_seen_by(group, worker)).get("state") != "up":
+        why = worker_report.get("last_error") or group.engine.get("worker_error") or "no answer"
         service_name = group.replica.service.name
         if OTHER_TAPS in why:
             why += f". To replace the group {service_name} too, give it the new `drafter` as well"
-        elif seen.get("state") == "refused":  # a verifier keeps the target and the draft model that it started with
+        elif (
+            worker_report.get("state") == "refused"
+        ):  # a verifier keeps the target and the draft model that it started with
             why += f". If you have replaced a model's files, run `dspark restart {service_name}` first"
         if time.monotonic() > deadline:
             raise UserError(f"{group.name} does not take {worker.name}: {why}")
-        if time.monotonic() > explain_at:
+        if time.monotonic() > explain_at_s:
             left_s = deadline - time.monotonic()
             shared.say(f"waiting up to {left_s:.0f} s for {group.name} to take {worker.name}: {why}")
-            explain_at = math.inf
+            explain_at_s = math.inf
         await asyncio.sleep(POLL_S)
 
 
 def _as_seen_by(group: ReplicaRunner, worker: ReplicaRunner) -> dict[str, Any]:
     """Return what a group last reported of a worker. Another task keeps `group.engine` up to date."""
-    return next((seen for seen in group.engine.get("workers", ()) if seen["address"] == worker.address), {})
+    return next(
+        (
+            worker_report
+            for worker_report in group.engine.get("workers", ())
+            if worker_report["address"] == worker.address
+        ),
+        {},
+    )

@@ -23,6 +23,7 @@ class RouterOffer:
     Attributes:
         names: the model names that its clients may use, with the main name first.
         target: its group's `target`. A host's `target` is only another path of that model.
+        key_file: its --api-key-file, if any.
         digests_whole_files: whether it has --digest-whole-files, which gives the same weights another digest.
     """
 
@@ -33,6 +34,7 @@ class RouterOffer:
 
     @classmethod
     def of(cls, cluster: ClusterSpec, replica: ReplicaSpec) -> RouterOffer:
+        """Return the offer of a replica in a cluster file."""
         group = replica.service
         target = cluster.target(group, replica.ranks[0])
         default_name = target if group.kind == VLLM else _derive_model_name(target)
@@ -81,7 +83,7 @@ def _names_among_vllm_arguments(words: Sequence[str]) -> tuple[str, ...]:
 def with_one_model_name(cluster: ClusterSpec) -> ClusterSpec:
     """Name the model after the file's `target` if the replicas behind the router would name it differently.
 
-    That happens when a host keeps it at another path, and when vLLM serves beside dspark.
+    That happens when a host keeps the model at another path, and when vLLM serves beside dspark.
     """
     offers = routed_offers(cluster)
     groups = [cluster.services[name] for name in (cluster.router.routes_to if cluster.router else ())]
@@ -92,43 +94,47 @@ def with_one_model_name(cluster: ClusterSpec) -> ClusterSpec:
     names = tuple(dict.fromkeys((_derive_model_name(target), _name_after_path(target))))
     if target == "embedded":
         names = names[:1]
-    named = {group.name: replace(group, options={**group.options, _NAMES_OPTION: names}) for group in groups}
-    return replace(cluster, services={**cluster.services, **named})
+    renamed_groups = {group.name: replace(group, options={**group.options, _NAMES_OPTION: names}) for group in groups}
+    return replace(cluster, services={**cluster.services, **renamed_groups})
 
 
-def describe_change(before: Sequence[RouterOffer], after: Sequence[RouterOffer]) -> list[str]:
+def describe_change(old_offers: Sequence[RouterOffer], new_offers: Sequence[RouterOffer]) -> list[str]:
     """Return what clients will notice while the replicas of an endpoint are replaced in turn.
 
     Each argument has an offer for each replica. Raises UserError as `check_rename` does.
     """
-    if not before or not after:
+    if not old_offers or not new_offers:
         return []
-    check_rename(before, after)
+    check_rename(old_offers, new_offers)
     lines = []
-    old_names = _unique(name for offer in before for name in offer.names)
-    new_names = _unique(name for offer in after for name in offer.names)
-    if added := [name for name in new_names if not all(_accepts(offer, name) for offer in before)]:
-        lines.append(f"requests for the model {', '.join(added)} can get 404 until the rollout has ended")
-    if dropped := [name for name in old_names if not all(_accepts(offer, name) for offer in after)]:
-        lines.append(f"requests for the model {', '.join(dropped)} get 404 from each replica that has been replaced")
-    old_targets = _unique(offer.target for offer in before)
-    new_targets = _unique(offer.target for offer in after)
+    old_names = _unique(name for offer in old_offers for name in offer.names)
+    new_names = _unique(name for offer in new_offers for name in offer.names)
+    if added_names := [name for name in new_names if not all(_accepts(offer, name) for offer in old_offers)]:
+        lines.append(f"requests for the model {', '.join(added_names)} can get 404 until the rollout has ended")
+    if dropped_names := [name for name in old_names if not all(_accepts(offer, name) for offer in new_offers)]:
+        lines.append(
+            f"requests for the model {', '.join(dropped_names)} get 404 from each replica that has been replaced"
+        )
+    old_targets = _unique(offer.target for offer in old_offers)
+    new_targets = _unique(offer.target for offer in new_offers)
     if set(old_targets) != set(new_targets):
         lines.append(f"answers come from {' or '.join(_unique([*old_targets, *new_targets]))} during the rollout")
-    if {offer.key_file for offer in before} != {offer.key_file for offer in after}:
+    if {offer.key_file for offer in old_offers} != {offer.key_file for offer in new_offers}:
         lines.append("`api_key_file` changes: a request that only some replicas accept can get 401 during the rollout")
     return lines
 
 
-def check_rename(before: Sequence[RouterOffer], after: Sequence[RouterOffer]) -> None:
+def check_rename(old_offers: Sequence[RouterOffer], new_offers: Sequence[RouterOffer]) -> None:
     """Raise UserError if an endpoint would have old and new replicas without any model name in common."""
-    if not before or not after or len(before) == len(after) == 1:  # a single replica is never old and new at once
+    if (
+        not old_offers or not new_offers or len(old_offers) == len(new_offers) == 1
+    ):  # a single replica is never old and new at once
         return
     # If the running replicas have no name in common, only a rollout can fix that.
-    if _have_common_name([*before, *after]) or not _have_common_name(before):
+    if _have_common_name([*old_offers, *new_offers]) or not _have_common_name(old_offers):
         return
-    old_name = before[0].names[0]
-    new_name = after[0].names[0]
+    old_name = old_offers[0].names[0]
+    new_name = new_offers[0].names[0]
     raise UserError(
         f"the model's name would change from {old_name} to {new_name}, so requests for either would get 404 during the "
         f"rollout: keep the old name with `served_model_name: [{old_name}, {new_name}]`, and drop it in a later apply"

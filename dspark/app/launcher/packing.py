@@ -22,10 +22,10 @@ class _Node:
 
 def gpus_per_node(options: Mapping[str, str]) -> int:
     """Return a node's GPUs from sbatch options such as `gpus-per-node: a100:8` or `gres: gpu:4`, or 0 without any."""
-    wanted = [f"gpu:{entry}" for entry in options.get("gpus-per-node", "").split(",")] + options.get("gres", "").split(
-        ","
-    )
-    return sum(int(found[1]) for entry in wanted if (found := re.fullmatch(r"gpu:(?:[^:]+:)?([0-9]+)", entry)))
+    gres_entries = [f"gpu:{entry}" for entry in options.get("gpus-per-node", "").split(",")] + options.get(
+        "gres", ""
+    ).split(",")
+    return sum(int(match[1]) for entry in gres_entries if (match := re.fullmatch(r"gpu:(?:[^:]+:)?([0-9]+)", entry)))
 
 
 def open_places(name: str, replicas: int, ranks: int) -> tuple[tuple[str, ...], ...]:
@@ -53,22 +53,28 @@ def packed(services: Mapping[str, ServiceSpec], gpus: int) -> dict[str, ServiceS
 
 
 def _placed(service: ServiceSpec, nodes: list[_Node], gpus: int) -> ServiceSpec:
-    size = len(service.placements[0])
-    share = max(count for count in range(1, gpus + 1) if size % count == 0)
+    """Return the service with its ranks placed on `nodes`. This takes their GPUs, and appends new nodes as needed."""
+    rank_count = len(service.placements[0])
+    ranks_per_node = max(count for count in range(1, gpus + 1) if rank_count % count == 0)
     # Fixed ports count up among the replicas on a node.
-    ports = {first + step: service.name for first in service.ports.values() if first for step in range(gpus // share)}
-    usable = [node for node in nodes if not node.ports.keys() & ports.keys()]
+    ports = {
+        first_port + step: service.name
+        for first_port in service.ports.values()
+        if first_port
+        for step in range(gpus // ranks_per_node)
+    }
+    usable_nodes = [node for node in nodes if not node.ports.keys() & ports.keys()]
     placements = []
-    for places in service.placements:
+    for placeholder_hosts in service.placements:
         ranks: list[str] = []
-        while len(ranks) < size:
-            usable = [node for node in usable if node.free_gpus >= share]
-            if (node := next((node for node in usable if node.name not in ranks), None)) is None:
-                node = _Node(places[len(ranks)], gpus)
+        while len(ranks) < rank_count:
+            usable_nodes = [node for node in usable_nodes if node.free_gpus >= ranks_per_node]
+            if (node := next((node for node in usable_nodes if node.name not in ranks), None)) is None:
+                node = _Node(placeholder_hosts[len(ranks)], gpus)
                 nodes.append(node)
-                usable.append(node)
-            node.free_gpus -= share
+                usable_nodes.append(node)
+            node.free_gpus -= ranks_per_node
             node.ports |= ports
-            ranks += [node.name] * share
+            ranks += [node.name] * ranks_per_node
         placements.append(tuple(ranks))
     return replace(service, placements=tuple(placements))

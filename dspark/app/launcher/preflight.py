@@ -29,8 +29,8 @@ from dspark.process.output.tables import as_columns
 
 CLOCK_WARN_S = 1.0
 CLOCK_FAIL_S = 60.0
-_ALL_BYTES = "the digest of all bytes of target"
-_COPY = "copy one over the other"
+_FULL_DIGEST_TITLE = "the digest of all bytes of target"
+_COPY_REMEDY = "copy one over the other"
 
 
 class Preflight:
@@ -52,9 +52,9 @@ class Preflight:
 
     def text(self) -> str:
         """Return the results as a table. Failures come last, where the user sees them."""
-        order = sorted(self._rows, key=lambda row: ((OK, WARN, FAIL).index(row[2]), row[0]))
+        sorted_rows = sorted(self._rows, key=lambda row: ((OK, WARN, FAIL).index(row[2]), row[0]))
         lines = [("HOST", "CHECK", "RESULT", "")]
-        for row in order:
+        for row in sorted_rows:
             lines += [(*row, text) for text in (["; ".join(self._rows[row])] if row[2] == OK else self._rows[row])]
         return as_columns(lines, str.ljust)
 
@@ -76,8 +76,10 @@ class Preflight:
 
         It cannot change `tap_layers`, the layers whose hidden states it sends to drafters.
         """
-        found = self._facts.get(group.ranks[0], {}).get("services", {}).get(group.service.name, {}).get("drafters", {})
-        drafters = [found.get(name, {}) for name in self._cluster.drafters(group.service)]
+        drafter_facts = (
+            self._facts.get(group.ranks[0], {}).get("services", {}).get(group.service.name, {}).get("drafters", {})
+        )
+        drafters = [drafter_facts.get(name, {}) for name in self._cluster.drafters(group.service)]
         # A workers file names a drafter by its directory.
         return all("directory" in facts and facts.get("tap_layers") == tap_layers for facts in drafters)
 
@@ -93,30 +95,34 @@ class Preflight:
         """Check `hosts`, by default all, and complete the layout.
 
         For a running cluster, first put the sites and ports that it already has into `layout`, and name the replicas
-        that are `starting`.
+        that are `starting`. `hints` has the addresses by which the launch backend knows each host.
         """
-        running = list(self.layout.ports)
+        running_names = list(self.layout.ports)
         await self._check_files(self._cluster.hosts if hosts is None else hosts)
         self._compare_routed(self._cluster.replicas if starting is None else starting)
         for host in self._facts:
             with self._checking(host, "interface"):
                 self._assign_site(host, hints.get(host, []))
-            for finding in resources.findings(self.layout, host, self._facts[host], running):
+            for finding in resources.findings(self.layout, host, self._facts[host], running_names):
                 self._add_row(host, *finding)
-        placed = [replica for replica in self._cluster.replicas if replica.ranks[0] in self.layout.sites]
-        missing = [
+        placed_replicas = [replica for replica in self._cluster.replicas if replica.ranks[0] in self.layout.sites]
+        missing_ports = [
             (replica, key)
-            for replica in placed
+            for replica in placed_replicas
             for key in replica.ports
             if key not in self.layout.ports.get(replica.name, ())
         ]
         # Reserve the file's fixed ports first, so that none of them is handed out as a free port.
-        for named in (True, False):
+        for is_fixed in (True, False):
             await asyncio.gather(
-                *(self._reserve_port(replica, key) for replica, key in missing if bool(replica.ports[key]) == named)
+                *(
+                    self._reserve_port(replica, key)
+                    for replica, key in missing_ports
+                    if bool(replica.ports[key]) == is_fixed
+                )
             )
-        listening = {(replica.name, key) for replica, key in missing}
-        await asyncio.gather(*(self._check_route(*route) for route in self._routes(listening)))
+        held_ports = {(replica.name, key) for replica, key in missing_ports}
+        await asyncio.gather(*(self._check_route(*route) for route in self._routes(held_ports)))
 
     async def _check_files(self, hosts: Collection[str]) -> None:
         """Check that the hosts answer, and agree in software and files."""
@@ -127,8 +133,12 @@ class Preflight:
                 if service.kind == VLLM:
                     packages.append(VLLM)
                 for package in packages:
-                    found = [(h, self._facts[h]["versions"].get(package)) for h in replica.ranks if h in self._facts]
-                    self._require_equal("versions", package, found, "install the same on all ranks")
+                    versions = [
+                        (rank_host, self._facts[rank_host]["versions"].get(package))
+                        for rank_host in replica.ranks
+                        if rank_host in self._facts
+                    ]
+                    self._require_equal("versions", package, versions, "install the same on all ranks")
             partners = filter(None, (*service.pools, service.lends_to))
             self._compare([service, *(self._cluster.services[name] for name in partners)])
         releases = [(host, facts["versions"]["dspark"]) for host, facts in sorted(self._facts.items())]
@@ -136,20 +146,24 @@ class Preflight:
 
     def _drafters(self, host: str) -> dict[str, str]:
         """Return the directory of each drafter on a host."""
-        found = [item for service in self._facts[host]["services"].values() for item in service["drafters"].items()]
-        return {name: facts["directory"] for name, facts in found if "directory" in facts}
+        drafter_items = [
+            item for service in self._facts[host]["services"].values() for item in service["drafters"].items()
+        ]
+        return {name: facts["directory"] for name, facts in drafter_items if "directory" in facts}
 
     def _add_row(self, host: str, check: str, text: str, verdict: str = OK) -> None:
         self._rows.setdefault((host, check, verdict), {})[text] = None
 
     @contextmanager
-    def _checking(self, host: str, check: str, form: str = "{}") -> Iterator[None]:
+    def _checking(self, host: str, check: str, template: str = "{}") -> Iterator[None]:
+        """Turn a UserError of the block into a failed row. `template` is a format string for the error."""
         try:
             yield
         except UserError as error:
-            self._add_row(host, check, form.format(error), FAIL)
+            self._add_row(host, check, template.format(error), FAIL)
 
     async def _inspect(self, name: str) -> None:
+        """Connect to a host, check its clock, send it the generated keys, and collect its facts."""
         cluster = self._cluster
         link = self._links[name]
         host = self._cluster.hosts[name]
@@ -158,11 +172,11 @@ class Preflight:
             advice = " (ssh must log in without a question, and `python` must have dspark)"
         with self._checking(name, "reachable", "{}" + advice):
             await link.connect()
-            before = time.time()
-            there = await link.call("ping")
-            after = time.time()
-            self._add_row(name, "reachable", f"{1000 * (after - before):.0f} ms")
-            skew_s = max(0, before - there, there - after)
+            sent_at_s = time.time()
+            host_time_s = await link.call("ping")
+            received_at_s = time.time()
+            self._add_row(name, "reachable", f"{1000 * (received_at_s - sent_at_s):.0f} ms")
+            skew_s = max(0, sent_at_s - host_time_s, host_time_s - received_at_s)
             verdict = FAIL if skew_s > CLOCK_FAIL_S else WARN if skew_s > CLOCK_WARN_S else OK
             remedy = "" if verdict == OK else ": run NTP"
             self._add_row(name, "clock", f"{skew_s:.1f} s apart{remedy}", verdict)
@@ -171,16 +185,16 @@ class Preflight:
             services = {replica.service.name: replica.service for replica, _ in cluster.ranks_on(name)}
             env = {key: value for service in services.values() for key, value in service.env.items()}
             env.pop(nvidia.VISIBLE, None)  # it is per service, and would hide the host's other GPUs
-            wanted = {service.name: self._questions(service, name) for service in services.values()}
-            for asked in wanted.values():
-                asked["keys"] = {flag: link.expanded(path) for flag, path in asked["keys"].items()}
-            questions = {"services": wanted, "salt": self._salt, "gpus": cluster.gpus_on(name) > 0}
+            service_questions = {service.name: self._questions(service, name) for service in services.values()}
+            for question in service_questions.values():
+                question["keys"] = {flag: link.expanded(path) for flag, path in question["keys"].items()}
+            questions = {"services": service_questions, "salt": self._salt, "gpus": cluster.gpus_on(name) > 0}
             questions |= self._router_questions(name)
             facts = await link.call("inspect", python=host.python, env={**env, **host.env}, questions=questions)
             self._facts[name] = facts
             self._add_row(name, "versions", ", ".join(" ".join(item) for item in facts["versions"].items()))
-            for service, found in facts["services"].items():
-                if refusal := found.get("options", {}).get("error"):
+            for service, service_facts in facts["services"].items():
+                if refusal := service_facts.get("options", {}).get("error"):
                     self._add_row(name, "options", f"{service}: {refusal}", FAIL)
             if VLLM not in facts["versions"] and any(service.kind == VLLM for service in services.values()):
                 self._add_row(name, "versions", f"{host.python} has no vLLM: install it beside dspark", FAIL)
@@ -203,7 +217,8 @@ class Preflight:
     def _compare_routed(self, starting: Collection[ReplicaSpec]) -> None:
         """Check that the router's backends will be consistent.
 
-        Replicas that start together must be. Otherwise it is a warning, so that hosts can be upgraded in turn.
+        A difference between replicas that start together fails the check. Any other difference is only a warning, so
+        that hosts can be upgraded in turn.
         """
         inspected = [replica for replica in self._cluster.routed_replicas if replica.ranks[0] in self._facts]
         starting_names = {replica.name for replica in starting}
@@ -227,13 +242,13 @@ class Preflight:
             offer = offers.RouterOffer.of(self._cluster, replica)
             model = replica.service.original or offer.target
             if "weights_digest" in facts:
-                digests.setdefault((_ALL_BYTES, model), []).append((host, facts["weights_digest"][-12:]))
+                digests.setdefault((_FULL_DIGEST_TITLE, model), []).append((host, facts["weights_digest"][-12:]))
             if "digest" in facts:  # the only digest if vLLM has yet to download its weights
                 key = ("the digest of target", (model, offer.digests_whole_files))
                 digests.setdefault(key, []).append((host, facts["digest"][-12:]))
         self._require_equal("router", "the model's name", names, "give the groups one `served_model_name`", verdict)
-        for (what, _), found in digests.items():
-            self._require_equal("weights", what, found, _COPY, verdict)
+        for (what, _), host_digests in digests.items():
+            self._require_equal("weights", what, host_digests, _COPY_REMEDY, verdict)
         routers = self._cluster.router.replicas if self._cluster.router and verdict == WARN else []
         hosts = list(dict.fromkeys(replica.ranks[0] for replica in (*replicas, *routers)))
         known_hosts = [host for host in hosts if host in self._key_fingerprints]
@@ -251,19 +266,22 @@ class Preflight:
         return {"router": {flag: self._links[host].expanded(path) for flag, path in paths.items()}}
 
     def _check_router(self, host: str, facts: dict[str, Any]) -> None:
-        found = facts["router"]
-        if "error" in found:
-            self._add_row(host, "router", found["error"], FAIL)
+        router_facts = facts["router"]
+        if "error" in router_facts:
+            self._add_row(host, "router", router_facts["error"], FAIL)
 
     def _questions(self, service: ServiceSpec, host: str) -> dict[str, Any]:
+        """Return the questions about a service that `inspection` answers on a host."""
         if service.kind == LENDER:
             return {"kind": LENDER, "keys": {"--secret-file": service.option("--secret-file")}}
-        leads = any(ranks[0] == host for ranks in service.placements)
-        keys = [flag for flag in (KEY_FILES if leads else ["--secret-file"]) if flag in service.options]
+        has_first_rank = any(ranks[0] == host for ranks in service.placements)
+        keys = [flag for flag in (KEY_FILES if has_first_rank else ["--secret-file"]) if flag in service.options]
         config = service.option("--generation-config")
         override = service.option("--override-generation-config")
         return {
-            "generation": {"config": config or "auto", "override": override} if leads and service.kind == SPARK else {},
+            "generation": {"config": config or "auto", "override": override}
+            if has_first_rank and service.kind == SPARK
+            else {},
             "kind": service.kind,
             "ranks": len(service.placements[0]),
             "target": self._cluster.drafted_target(service, host),
@@ -279,40 +297,45 @@ class Preflight:
         """Check that services that talk to each other have the same files."""
         files: dict[tuple[str, str], list[tuple[str, str, dict[str, Any]]]] = {}
         for service, host in ((service, host) for service in services for host in self._cluster.hosts):
-            if found := self._facts.get(host, {}).get("services", {}).get(service.name):
+            if service_facts := self._facts.get(host, {}).get("services", {}).get(service.name):
                 if service.kind != LENDER:
                     target = self._cluster.drafted_target(service, host)
-                    files.setdefault(("weights", "target"), []).append((host, target, found["target"]))
-                for path, facts in found["drafters"].items():
+                    files.setdefault(("weights", "target"), []).append((host, target, service_facts["target"]))
+                for path, facts in service_facts["drafters"].items():
                     files.setdefault(("weights", path), []).append((host, path, facts))
-                for flag, facts in found["keys"].items():
+                for flag, facts in service_facts["keys"].items():
                     files.setdefault(("secrets", flag[2:].replace("-", "_")), []).append((host, "", facts))
-        for (check, what), copies in files.items():
+        for (check, file_title), copies in files.items():
             source = next((f"{host}:{path}" for host, path, facts in copies if path and "error" not in facts), None)
             for host, path, facts in copies:
                 slash = "" if path.endswith(".gguf") else "/"
-                copy = f" (to copy it: rsync -aL {source}{slash} {path})" if source and "digest" not in facts else ""
+                copy_hint = (
+                    f" (to copy it: rsync -aL {source}{slash} {path})" if source and "digest" not in facts else ""
+                )
                 if "error" in facts:
-                    self._add_row(host, check, f"{what}: {facts['error']}{copy}", FAIL)
+                    self._add_row(host, check, f"{file_title}: {facts['error']}{copy_hint}", FAIL)
                 elif "warning" in facts:
-                    self._add_row(host, check, f"{what}: {facts['warning']}", WARN)
+                    self._add_row(host, check, f"{file_title}: {facts['warning']}", WARN)
                 else:
-                    self._add_row(host, check, f"{what} {facts['digest'][-12:]}" if path else what)
-            self._compare_digests(check, what, [(host, facts) for host, _, facts in copies])
+                    self._add_row(host, check, f"{file_title} {facts['digest'][-12:]}" if path else file_title)
+            self._compare_digests(check, file_title, [(host, facts) for host, _, facts in copies])
 
     def _compare_digests(self, check: str, what: str, copies: list[tuple[str, dict[str, Any]]]) -> None:
         """Compare the hosts' copies. Only verifiers have a digest of all bytes, since a worker has only a part."""
-        for field, title in (("digest", f"the digest of {what}"), ("weights_digest", _ALL_BYTES)):
+        for field, title in (("digest", f"the digest of {what}"), ("weights_digest", _FULL_DIGEST_TITLE)):
             self._require_equal(
-                check, title, [(host, facts[field][-12:]) for host, facts in copies if field in facts], _COPY
+                check, title, [(host, facts[field][-12:]) for host, facts in copies if field in facts], _COPY_REMEDY
             )
 
     def _require_equal(
-        self, check: str, what: str, found: list[tuple[str, Any]], remedy: str, verdict: str = FAIL
+        self, check: str, what: str, host_values: list[tuple[str, Any]], remedy: str, verdict: str = FAIL
     ) -> None:
-        for host, value in found[1:]:
-            if value != found[0][1]:
-                self._add_row(host, check, f"{what} is {value}, on {found[0][0]} {found[0][1]}: {remedy}", verdict)
+        """Add a row for each host whose value differs from the first host's. `what` names the value."""
+        for host, value in host_values[1:]:
+            if value != host_values[0][1]:
+                self._add_row(
+                    host, check, f"{what} is {value}, on {host_values[0][0]} {host_values[0][1]}: {remedy}", verdict
+                )
 
     def _assign_site(self, host: str, hints: list[str]) -> None:
         facts = self._facts[host]
@@ -349,41 +372,49 @@ class Preflight:
     def _routes(self, listening: Collection[tuple[str, str]]) -> Iterator[tuple[str, str, int]]:
         """Yield (client host, server host, port) for each link. `listening` has each held port's replica and key."""
         for replica in self._cluster.replicas:
-            wanted = [(host, replica, "master_port") for host in replica.ranks]
-            wanted += [(replica.ranks[0], worker, "port") for worker in self._cluster.workers_of(replica.service)]
+            connections = [(host, replica, "master_port") for host in replica.ranks]
+            connections += [(replica.ranks[0], worker, "port") for worker in self._cluster.workers_of(replica.service)]
             if replica.service.kind == LENDER:
-                wanted.append((replica.ranks[0], self._cluster.borrower(replica.service), "master_port"))
+                connections.append((replica.ranks[0], self._cluster.borrower(replica.service), "master_port"))
             if replica.service.kind == ROUTER:
-                wanted += [(replica.ranks[0], group, "port") for group in self._cluster.routed_replicas]
-            for host, server, key in wanted:
+                connections += [(replica.ranks[0], group, "port") for group in self._cluster.routed_replicas]
+            for host, server, key in connections:
                 port = self.layout.ports.get(server.name, {}).get(key)
                 can_try = (server.name, key) in listening and host in self._facts and host in self.layout.sites
                 if port and can_try and host != server.ranks[0]:
                     yield host, server.ranks[0], port
 
-    async def _check_route(self, host: str, other: str, port: int) -> None:
-        address = self.layout.sites[other].address
+    async def _check_route(self, host: str, server_host: str, port: int) -> None:
+        address = self.layout.sites[server_host].address
         remedy = "open the port, or choose another `address`"
-        with self._checking(host, "routes", f"to {other} ({address} port {port}): {{}}: {remedy}"):
+        with self._checking(host, "routes", f"to {server_host} ({address} port {port}): {{}}: {remedy}"):
             source = await self._links[host].call("reach", address=address, port=port)
-            self._add_row(host, "routes", f"to {other} by {self._facts[host]['interfaces'].get(source, source)}")
+            self._add_row(host, "routes", f"to {server_host} by {self._facts[host]['interfaces'].get(source, source)}")
 
 
 def choose_address(cluster: ClusterSpec, host: str, interfaces: Mapping[str, str], hints: list[str]) -> str:
-    """Choose an address from the host's interfaces, since its name often resolves to loopback. Raises UserError."""
-    outer = [address for address in interfaces if not ipaddress.ip_address(address).is_loopback]
-    wanted = cluster.hosts[host].address or cluster.network
-    if wanted:
-        found = [address for address in interfaces if ipaddress.ip_address(address) in ipaddress.ip_network(wanted)][:1]
+    """Choose an address from the host's interfaces, since its name often resolves to loopback. Raises UserError.
+
+    `interfaces` maps each address to its interface's name. `hints` are addresses by which the host is known.
+    """
+    external_addresses = [address for address in interfaces if not ipaddress.ip_address(address).is_loopback]
+    wanted_network = cluster.hosts[host].address or cluster.network
+    if wanted_network:
+        candidates = [
+            address for address in interfaces if ipaddress.ip_address(address) in ipaddress.ip_network(wanted_network)
+        ][:1]
     elif cluster.backend == "local" or len(cluster.hosts) == 1:
-        found = ["127.0.0.1"]
+        candidates = ["127.0.0.1"]
     else:
-        found = (
-            [hint for hint in hints if hint in outer][:1]
-            or [address for address in outer if ":" not in address]
-            or outer
+        candidates = (
+            [hint for hint in hints if hint in external_addresses][:1]
+            or [address for address in external_addresses if ":" not in address]
+            or external_addresses
         )
-    if len(found) != 1:
-        has = ", ".join(f"{address} ({interfaces[address]})" for address in outer) or "loopback only"
-        raise UserError(f"it has {has}{f', and not {wanted}' if wanted else ''}: choose with `address` or `network`")
-    return found[0]
+    if len(candidates) != 1:
+        available = ", ".join(f"{address} ({interfaces[address]})" for address in external_addresses) or "loopback only"
+        raise UserError(
+            f"it has {available}{f', and not {wanted_network}' if wanted_network else ''}: "
+            "choose with `address` or `network`"
+        )
+    return candidates[0]

@@ -83,10 +83,11 @@ def _make_headers(key_file: str | None, allowed_host: str | None) -> dict[str, s
 def request_token(url: str, key_file: str | None, allowed_host: str | None, timeout_s: float) -> bool:
     """Have the server generate a token, which exercises every rank, or else compute an embedding or a score.
 
-    Return False if it is too busy with clients, and raise UserError if it fails.
+    Return False if it is too busy with clients, and raise UserError if it fails. `allowed_host` is the Host header to
+    send, and `key_file` has the server's API keys.
     """
     if (headers := _make_headers(key_file, allowed_host)) is None:
-        return True  # preflight has warned of that
+        return True  # only hashes of the keys are known, of which preflight has warned
     status, answer = _request(url, "/v1/models", timeout_s, headers)
     if status == 200 and http_client.is_embedding_card(answer["data"][0]):
         card = answer["data"][0]

@@ -4,8 +4,8 @@ A *role* is one process of the cluster, such as a rank of a model server, a draf
 (`ReplicaRunner`) keeps one replica running.
 
 The list has the format of Prometheus's `file_sd_configs` and `http_sd_configs`. It is kept in the cluster's folder, and
-in that of each router with a `metrics_port`, which serves it. A role that has failed stays listed, so that its series
-`up` shows that. A role that is being stopped does not, since it has closed its port, which a successor may have.
+in the folder of each router with a `metrics_port`, which serves the list. A failed role stays listed, so that its `up`
+series shows the failure. A role that is being stopped is left out, since a successor may have taken its port.
 """
 
 import asyncio
@@ -22,30 +22,34 @@ from dspark.errors import UserError
 
 UPDATE_INTERVAL_S = 1.0
 WRITE_TIMEOUT_S = 5.0
-"""The longest wait for a router's host, which must not hold up the lists of the others."""
+"""The longest wait for a router's host, which must not hold up the other routers' lists."""
 
 
 def format_targets(shared: ClusterContext) -> str:
     """Return the list of all roles that serve metrics, or are meant to."""
-    groups = [
+    target_groups = [
         {"targets": [address], "labels": {"cluster": shared.folder.name, "replica": runner.name, **labels}}
         for runner in shared.runners
         if runner.state not in ("stopping", "stopped")
         for address, labels in _list_endpoints(runner)
     ]
-    return json.dumps(groups, indent=2) + "\n"
+    return json.dumps(target_groups, indent=2) + "\n"
 
 
 async def keep_published(shared: ClusterContext) -> None:
     """Keep the list up to date until this task is cancelled."""
-    sent: dict[str, tuple[ReplicaRunner, int, str]] = {}
+    sent_versions: dict[str, tuple[ReplicaRunner, int, str]] = {}
     try:
         while True:
             text = _write_locally(shared)
             for router in list(shared.runners):
                 version = (router, router.restarts, text)  # a host that has rebooted may have lost the file
-                if _serves_targets(router) and sent.get(router.name) != version and await _send(shared, router, text):
-                    sent[router.name] = version
+                if (
+                    _serves_targets(router)
+                    and sent_versions.get(router.name) != version
+                    and await _send(shared, router, text)
+                ):
+                    sent_versions[router.name] = version
             await asyncio.sleep(UPDATE_INTERVAL_S)
     finally:
         _write_locally(shared)

@@ -23,10 +23,14 @@ except ImportError:
 
 
 KINDS = ("CPU", "GPU")
+"""The Ray resources that a bundle asks for."""
 
 
 class AgentActor:
+    """The Ray actor that starts a host's agent, and relays its stdin and stdout."""
+
     async def start(self, words: list[str]) -> str:
+        """Start the agent's command line, and return the IP address of this node."""
         self._channel = await ProcessChannel.start(words)
         return str(ray.util.get_node_ip_address())
 
@@ -41,6 +45,8 @@ class AgentActor:
 
 
 class ActorChannel:
+    """An `AgentChannel` that reaches the agent through its `AgentActor`."""
+
     def __init__(self, actor: Any) -> None:
         self._actor = actor
 
@@ -57,24 +63,26 @@ class ActorChannel:
 
 
 class RayBackend(LaunchBackend):
+    """The launch backend that reserves a bundle of a Ray placement group for each host."""
+
     async def allocate(self) -> None:
         cluster = self.cluster
         try:
             ray.init(address=cluster.ray.address, logging_level="error", log_to_driver=False)
         except (OSError, ValueError, RuntimeError, RayError) as error:
             raise UserError(f"ray.address {cluster.ray.address}: {error}") from None
-        self._places: dict[str, tuple[Any, int]] = {}
+        self._bundle_by_host: dict[str, tuple[Any, int]] = {}
         """The placement group of each host, and the index of its bundle there."""
         await self._reserve(cluster, list(cluster.hosts))
 
     async def add_host(self, cluster: ClusterSpec, host: str) -> None:
-        if host not in self._places:
+        if host not in self._bundle_by_host:
             await self._reserve(cluster, [host])
 
     def release_host(self, host: str) -> None:
         # Ray frees only whole placement groups. So the hosts of the launch stay reserved, and can come back.
         if host not in self.cluster.hosts:
-            group, _ = self._places.pop(host)
+            group, _ = self._bundle_by_host.pop(host)
             ray.util.remove_placement_group(group)
 
     async def _reserve(self, cluster: ClusterSpec, hosts: list[str]) -> None:
@@ -87,19 +95,23 @@ class RayBackend(LaunchBackend):
             await asyncio.wait_for(_result(group.ready()), cluster.deadlines.join_s)
         except TimeoutError:
             ray.util.remove_placement_group(group)
-            free = ray.available_resources()
-            sums = (f"{sum(b[kind] for b in bundles)} {kind} asked, {free.get(kind, 0):g} free" for kind in KINDS)
+            free_resources = ray.available_resources()
+            summaries = (
+                f"{sum(bundle[kind] for bundle in bundles)} {kind} asked, {free_resources.get(kind, 0):g} free"
+                for kind in KINDS
+            )
             raise UserError(
-                f"Ray found no room in {cluster.deadlines.join_s} s ({'; '.join(sums)}): add nodes, or lower ray.cpus"
+                f"Ray found no room in {cluster.deadlines.join_s} s ({'; '.join(summaries)}): "
+                "add nodes, or lower ray.cpus"
             ) from None
-        self._places |= {host: (group, index) for index, host in enumerate(hosts)}
+        self._bundle_by_host |= {host: (group, index) for index, host in enumerate(hosts)}
 
     async def connect(self, host: HostSpec) -> AgentChannel:
-        group, index = self._places[host.name]
+        group, index = self._bundle_by_host[host.name]
         bundle = group.bundle_specs[index]
-        where = PlacementGroupSchedulingStrategy(group, index)
-        kind = ray.remote(num_cpus=bundle["CPU"], num_gpus=bundle.get("GPU", 0))(AgentActor)
-        actor = kind.options(scheduling_strategy=where).remote()
+        strategy = PlacementGroupSchedulingStrategy(group, index)
+        actor_class = ray.remote(num_cpus=bundle["CPU"], num_gpus=bundle.get("GPU", 0))(AgentActor)
+        actor = actor_class.options(scheduling_strategy=strategy).remote()
         self.hints[host.name] = [await _result(actor.start.remote(self.words(host)))]
         return ActorChannel(actor)
 

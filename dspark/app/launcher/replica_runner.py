@@ -44,6 +44,8 @@ class ClusterContext:
     """The state that all runners of a cluster share.
 
     Attributes:
+        links: the link to each host's agent, by the host's name.
+        say: takes a line for the launcher's log.
         log: takes a role's name and a line of its output.
         backend_watchers: an event for each router's runner, which it clears itself.
         salt: makes the fingerprints of API keys useless outside this launch.
@@ -88,6 +90,7 @@ class ReplicaRunner:
         is_admitted: whether its current processes passed the `consistency` check. If not, `objection` says why.
         admitted_profile: its profile when it was last admitted, which outlasts its processes.
         withdrawn_s: the monotonic time at which it began to drain, or None.
+        why: the reason of its last failure.
         engine: what a group reported about itself and its workers at the last health check.
     """
 
@@ -139,6 +142,7 @@ class ReplicaRunner:
 
     @property
     def profile(self) -> ReplicaProfile:
+        """What the `consistency` check compares of this replica."""
         offer = RouterOffer.of(self.layout.cluster, self.replica)
         weights_digest = self.engine.get(WEIGHTS_FACT)
         options = self.replica.service.options
@@ -161,6 +165,7 @@ class ReplicaRunner:
             process.role = role
 
     def record(self) -> dict[str, object]:
+        """Return this replica's entry in the record that `dspark status` reads."""
         pids = {process.role: process.pid for process in self._processes if not process.ended.done()}
         is_unknown = any(process.link.unknown_reason for process in self._processes if not process.ended.done())
         return {
@@ -179,7 +184,7 @@ class ReplicaRunner:
     async def start(self, advice: ReplicaKvAdvice | None = None) -> None:
         """Start the replica, return when it is ready, and keep it running from then on.
 
-        A failed first start raises UserError without a retry, because the next would fail in the same way. `advice`
+        A failed first start raises UserError without a retry, because a retry would fail in the same way. `advice`
         applies to that start. Restarts follow the replicas that serve by then.
         """
         self._first_advice = advice
@@ -201,7 +206,7 @@ class ReplicaRunner:
         self._restart_task = asyncio.create_task(self._keep_running(has_failed=True))
 
     async def stop(self, drained_s: float = 0) -> None:
-        """Stop its processes, and return when they are gone. Raises UserError where that is not certain.
+        """Stop its processes, and return when they are gone. Raises UserError if a process may still be alive.
 
         `drained_s` is the part of `stop_s` that its requests have already had. Cancelling the call does not disturb the
         drain, and another call waits for the same drain: a second signal would cut the requests.
@@ -229,22 +234,25 @@ class ReplicaRunner:
         reports it.
         """
         group = self.replica
-        listed = [
+        listed_workers = [
             runner for runner in self._shared.runners if runner.listed and runner.replica.service.name in self.pools
         ]
-        workers = {worker.address: worker.replica.service for worker in listed}
+        workers = {worker.address: worker.replica.service for worker in listed_workers}
         if self._is_loading:
-            expected = [None, *self.started_for_drafters]
-            workers = {address: pool for address, pool in workers.items() if pool.option("--drafter") in expected}
+            expected_drafters = [None, *self.started_for_drafters]
+            workers = {
+                address: pool for address, pool in workers.items() if pool.option("--drafter") in expected_drafters
+            }
         text = self.layout.workers_text(group, workers, self.started_for_drafters)
         await self._leader.call("write", path=self.layout.workers_file(group), text=text)
 
     async def _attempt(self) -> None:
+        """Start the replica's processes once, and return when it is ready. Raises UserError."""
         replica = self.replica
         shared = self._shared
         self.state = "starting"
         self.withdrawn_s = None
-        began = time.monotonic()
+        began_s = time.monotonic()
         if replica.service.is_group:
             self.started_for_drafters = self.layout.drafters(replica.service)
             self._is_loading = True
@@ -263,16 +271,16 @@ class ReplicaRunner:
             self._is_loading = False
             await self.write_workers()
         self.state = "running"
-        took = time.monotonic() - began
+        took_s = time.monotonic() - began_s
         hosts = ", ".join(replica.ranks)
-        what = f"is ready after {took:.1f} s at {address}" if (address := self.layout.address(replica)) else "runs"
-        shared.say(f"{self.name} {what} (on {hosts})")
+        outcome = f"is ready after {took_s:.1f} s at {address}" if (address := self.layout.address(replica)) else "runs"
+        shared.say(f"{self.name} {outcome} (on {hosts})")
 
     def _command(self, rank: int) -> RoleCommand:
         command = self.layout.command(self.replica, rank)
         advice = self._first_advice or advising.advise(self, self._shared.runners)
-        advised = RoleCommand(command.words, advice.as_variables() | command.env)
-        return self._shared.with_router_secret(advised, self.replica)
+        advised_command = RoleCommand(command.words, advice.as_variables() | command.env)
+        return self._shared.with_router_secret(advised_command, self.replica)
 
     async def _while_alive(self, work: Coroutine[Any, Any, None]) -> None:
         """Await `work`. As soon as any rank exits, raise UserError with the last lines of the rank at fault."""
@@ -282,9 +290,9 @@ class ReplicaRunner:
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
         finally:
             task.cancel()
-        if ended := [process for process in self._processes if process.ended.done()]:
-            first = min(ended, key=lambda process: process.code == GROUP_BROKEN_STATUS)
-            raise _with_last_lines(first, first.ended.result())
+        if ended_processes := [process for process in self._processes if process.ended.done()]:
+            process_at_fault = min(ended_processes, key=lambda process: process.code == GROUP_BROKEN_STATUS)
+            raise _with_last_lines(process_at_fault, process_at_fault.ended.result())
         if error := task.exception():
             raise _with_last_lines(self._processes[0], str(error))
 
@@ -331,17 +339,17 @@ class ReplicaRunner:
         clock = asyncio.get_running_loop().time  # it excludes the time that the launcher was suspended
         while True:
             health_s = self.layout.cluster.deadlines.health_s
-            until = clock() + health_s
+            deadline_s = clock() + health_s
             await asyncio.sleep(PROBE_INTERVAL_S)
             status = await self._probe(routes[0], health_s)
             self.state = "running" if status == 200 else "not ready"
             if status:  # if this answer is late, the link to the host has delayed it
-                until = clock() + health_s
+                deadline_s = clock() + health_s
             while status != 200:
                 await asyncio.sleep(POLL_S)
-                if (left := until - clock()) <= 0:
+                if (remaining_s := deadline_s - clock()) <= 0:
                     raise UserError(f"has not been healthy for {health_s} s (deadlines.health_s)")
-                status = await self._probe(routes[-1], left)
+                status = await self._probe(routes[-1], remaining_s)
 
     @property
     def _restart_policy(self) -> RestartPolicy:
@@ -405,14 +413,15 @@ class ReplicaRunner:
                     await asyncio.sleep(RECONNECT_S)
 
     async def _end(self, grace_s: float) -> None:
+        """Stop the replica's processes, and kill any that outlasts `grace_s`. Raises UserError if that fails."""
         self.is_admitted = False  # the next processes may find other files
         self.objection = ""
         self._shared.wake_routers()
-        alive = [process for process in self._processes if not process.ended.done()]
-        calls = (process.link.call("stop", number=process.number, grace_s=grace_s) for process in alive)
+        live_processes = [process for process in self._processes if not process.ended.done()]
+        calls = (process.link.call("stop", number=process.number, grace_s=grace_s) for process in live_processes)
         results = await asyncio.gather(*calls, return_exceptions=True)
         self.engine = {}
-        for process, error in zip(alive, results, strict=True):
+        for process, error in zip(live_processes, results, strict=True):
             if error:
                 raise UserError(f"{process.role} (process {process.pid} on {process.link.host.name}) may live: {error}")
 
@@ -456,5 +465,5 @@ def admit(
     shared.wake_routers()
 
 
-def _with_last_lines(process: RoleProcess, what: str) -> UserError:
-    return UserError("\n  | ".join([f"{process.role} on {process.link.host.name} {what}", *process.tail]))
+def _with_last_lines(process: RoleProcess, failure: str) -> UserError:
+    return UserError("\n  | ".join([f"{process.role} on {process.link.host.name} {failure}", *process.tail]))

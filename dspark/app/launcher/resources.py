@@ -28,48 +28,54 @@ def findings(layout: ClusterLayout, host: str, facts: Facts, running: Collection
     cluster = layout.cluster
     cards = facts["cards"]
     ram_bytes = 0.0
-    on_cards: defaultdict[int, list[tuple[str, float]]] = defaultdict(list)
+    weights_by_card: defaultdict[int, list[tuple[str, float]]] = defaultdict(list)
     for replica, rank in cluster.ranks_on(host):
         if replica.name in running:
             continue
         service = replica.service
-        weights = count_weight_bytes(replica, facts["services"][replica.service.name])
+        weight_bytes = count_weight_bytes(replica, facts["services"][replica.service.name])
         yield from _check_links(cluster, replica, facts)
         if not service.on_gpu:
-            ram_bytes += weights
+            ram_bytes += weight_bytes
             continue
-        visible = cluster.visible_gpus(service, host)
-        names = facts["visible"] if visible is None else nvidia.names_in(visible)
-        named = (service.option("--device") or "").partition(":")[2]
-        if len(names) < replica.ranks.count(host):
-            yield "gpus", f"{len(names)} found: each rank of {replica.name} needs its own", FAIL
-        elif named.isdecimal() and int(named) >= len(names):
-            yield "gpus", f"{len(names)} found, and {replica.name} asks for cuda:{named}: give `device: cuda`", FAIL
+        visible_gpus = cluster.visible_gpus(service, host)
+        gpu_names = facts["visible"] if visible_gpus is None else nvidia.names_in(visible_gpus)
+        device_index = (service.option("--device") or "").partition(":")[2]
+        if len(gpu_names) < replica.ranks.count(host):
+            yield "gpus", f"{len(gpu_names)} found: each rank of {replica.name} needs its own", FAIL
+        elif device_index.isdecimal() and int(device_index) >= len(gpu_names):
+            yield (
+                "gpus",
+                f"{len(gpu_names)} found, and {replica.name} asks for cuda:{device_index}: give `device: cuda`",
+                FAIL,
+            )
         else:
-            name = names[int(named) if named.isdecimal() else layout.gpu_index(replica, rank) % len(names)]
+            gpu_name = gpu_names[
+                int(device_index) if device_index.isdecimal() else layout.gpu_index(replica, rank) % len(gpu_names)
+            ]
             # A MIG partition is not listed among the cards, and is not checked.
-            for number in (number for number, card in enumerate(cards) if _is_named(card, name)):
-                if cards[number]["free"] is None:
-                    ram_bytes += weights
+            for card_index in (card_index for card_index, card in enumerate(cards) if _is_named(card, gpu_name)):
+                if cards[card_index]["free"] is None:
+                    ram_bytes += weight_bytes
                 else:
-                    on_cards[number].append((replica.name, weights))
-    yield from (_check_vram(cards[number], roles, cards) for number, roles in sorted(on_cards.items()))
+                    weights_by_card[card_index].append((replica.name, weight_bytes))
+    yield from (_check_vram(cards[card_index], roles, cards) for card_index, roles in sorted(weights_by_card.items()))
     text = f"{facts['memory'] / GIB:.1f} GiB available, weights take at least {ram_bytes / GIB:.1f}"
     yield "memory", text, OK if ram_bytes < facts["memory"] else FAIL
 
 
-def count_weight_bytes(replica: ReplicaSpec, found: Facts) -> float:
+def count_weight_bytes(replica: ReplicaSpec, service_facts: Facts) -> float:
     """Return a lower bound of the bytes of weights that one rank holds."""
     service = replica.service
     if service.kind == LENDER or service.is_spread:  # layers are divided only at start-up
         return 0
     if service.original or any(word == "-q" or "quantization" in word or "offload" in word for word in service.args):
         return 0  # vLLM keeps less on the GPU than the inspected files hold
-    files = found["drafters"].values() if service.kind == WORKER else [found["target"]]
+    files = service_facts["drafters"].values() if service.kind == WORKER else [service_facts["target"]]
     if service.on_gpu:
         return float(sum(file.get("gpu_bytes", 0) for file in files) / len(replica.ranks))
-    shrunk = {"int8": 0.25, "int4": 0.125}.get(service.option("--quantization") or "", 1.0)
-    return float(shrunk * sum(file.get("bytes", 0) for file in files) / len(replica.ranks))
+    quantized_fraction = {"int8": 0.25, "int4": 0.125}.get(service.option("--quantization") or "", 1.0)
+    return float(quantized_fraction * sum(file.get("bytes", 0) for file in files) / len(replica.ranks))
 
 
 def _is_named(card: Facts, name: str) -> bool:
@@ -77,13 +83,16 @@ def _is_named(card: Facts, name: str) -> bool:
 
 
 def _check_vram(card: Facts, roles: list[tuple[str, float]], cards: list[Facts]) -> Finding:
-    needed = sum(weights for _, weights in roles)
+    needed_bytes = sum(weight_bytes for _, weight_bytes in roles)
     names = ", ".join(name for name, _ in roles)
-    text = f"GPU {card['index']} has {card['free'] / GIB:.1f} GiB free, {names} at least {needed / GIB:.1f} of weights"
-    if needed < card["free"]:
+    text = (
+        f"GPU {card['index']} has {card['free'] / GIB:.1f} GiB free, "
+        f"{names} at least {needed_bytes / GIB:.1f} of weights"
+    )
+    if needed_bytes < card["free"]:
         return "gpus", text, OK
     # CUDA orders cards by speed and nvidia-smi by bus, so with mixed cards the role may get another card.
-    may_fit = any(other["total"] != card["total"] and needed < (other["free"] or 0) for other in cards)
+    may_fit = any(other["total"] != card["total"] and needed_bytes < (other["free"] or 0) for other in cards)
     return "gpus", f"{text}: free the GPU, give more ranks, or take a smaller model", WARN if may_fit else FAIL
 
 

@@ -68,6 +68,8 @@ class HostSite:
 
 @dataclass(frozen=True, slots=True)
 class RoleCommand:
+    """A role's command line, and the variables to add to its environment."""
+
     words: list[str]
     env: dict[str, str]
 
@@ -133,6 +135,7 @@ class ClusterLayout:
         return path and self.sites[group.ranks[0]].expanded(path)
 
     def workers_file(self, group: ReplicaSpec) -> str:
+        """Return the path of a verifier replica's workers file on its first host."""
         suffix = "spare.workers" if self.uses_spare_files else "workers"
         return f"{self.sites[group.ranks[0]].state}/{group.name}.{suffix}"
 
@@ -144,8 +147,8 @@ class ClusterLayout:
         `started_for` is what `drafters` returned when the group's current process was started.
         """
         site = self.sites[group.ranks[0]]
-        configured = (started_for or self.drafters(group.service))[:1]
-        return "".join(worker_line(address, pool, site, configured) for address, pool in workers.items())
+        configured_drafters = (started_for or self.drafters(group.service))[:1]
+        return "".join(worker_line(address, pool, site, configured_drafters) for address, pool in workers.items())
 
     def router_folder(self, router: ReplicaSpec) -> str:
         """Return the folder of a router's files and sockets. Several hosts may share a state folder."""
@@ -182,19 +185,19 @@ class ClusterLayout:
         python = [site.expanded(host.python), "-P", "-m"]
         env = {"PYTHONUNBUFFERED": "1", **self._endpoint_variables(service)}
         if service.kind == LENDER:
-            given = {flag: tuple(map(site.expanded, values)) for flag, values in service.options.items()}
+            lender_options = {flag: tuple(map(site.expanded, values)) for flag, values in service.options.items()}
             words = [self._join_place(self.cluster.borrower(service)), "--lend", "--lender-number", str(replica.index)]
             return RoleCommand(
-                [*python, "dspark.cli", LENDER, *words, *_words(given)], {**env, **service.env, **host.env}
+                [*python, "dspark.cli", LENDER, *words, *_words(lender_options)], {**env, **service.env, **host.env}
             )
         if service.kind != VLLM and (replica_count := self.cluster.count_sharing(service, host.name)) > 1:
             env[host_share.VARIABLE] = str(replica_count)
-        assigned = self._listening(replica) | self._ranks(replica, rank) | self._share(replica, rank)
-        assigned |= {flag: value for flag, value in (instead or {}).items() if flag in assigned}
-        assigned["--target"] = self.cluster.target(service, host.name)
+        assigned_flags = self._listening(replica) | self._ranks(replica, rank) | self._share(replica, rank)
+        assigned_flags |= {flag: value for flag, value in (instead or {}).items() if flag in assigned_flags}
+        assigned_flags["--target"] = self.cluster.target(service, host.name)
         if folder := service.option("--answers-folder"):  # two verifiers must never share it
-            assigned["--answers-folder"] = posixpath.join(folder, replica.name)
-        options = {**service.options, **{flag: (str(value),) for flag, value in assigned.items()}}
+            assigned_flags["--answers-folder"] = posixpath.join(folder, replica.name)
+        options = {**service.options, **{flag: (str(value),) for flag, value in assigned_flags.items()}}
         options = {flag: tuple(map(site.expanded, values)) for flag, values in options.items()}
         if site.interface and len(replica.ranks) > 1:
             env |= dict.fromkeys(("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"), site.interface)
@@ -225,15 +228,16 @@ class ClusterLayout:
         return variables
 
     def _listening(self, replica: ReplicaSpec) -> dict[str, object]:
+        """Return the flags with a role's addresses and ports, and with a verifier's workers file and lenders."""
         address = self.sites[replica.ranks[0]].address
         ports = self.ports[replica.name]
         if replica.service.kind == WORKER:
             return {"--listen": self.address(replica), "--http-host": address, "--http-port": ports["http_port"]}
         host = replica.service.option("--host") or address
-        workers = {} if replica.service.uses_prompt_lookup else {"--workers-file": self.workers_file(replica)}
-        count = replica.service.lenders
-        lenders = {"--lenders": count, "--join-listen": self._join_place(replica)} if count else {}
-        return {"--host": host, "--port": ports["port"], **workers, **lenders}
+        worker_flags = {} if replica.service.uses_prompt_lookup else {"--workers-file": self.workers_file(replica)}
+        lender_count = replica.service.lenders
+        lender_flags = {"--lenders": lender_count, "--join-listen": self._join_place(replica)} if lender_count else {}
+        return {"--host": host, "--port": ports["port"], **worker_flags, **lender_flags}
 
     def _join_place(self, group: ReplicaSpec) -> str:
         """Return the HOST:PORT to which a group's lenders connect."""
@@ -241,6 +245,7 @@ class ClusterLayout:
         return str(address).removeprefix("tcp://")
 
     def _ranks(self, replica: ReplicaSpec, rank: int) -> dict[str, object]:
+        """Return the flags with which the ranks of a replica find each other."""
         is_tensor_parallel = len(replica.ranks) > 1 and replica.service.pipeline_stages == 1
         flags: dict[str, object] = {"--tensor-parallel-size": len(replica.ranks)} if is_tensor_parallel else {}
         if len(replica.roles) > 1:
@@ -269,13 +274,14 @@ class ClusterLayout:
             has_own_threads = "OMP_NUM_THREADS" in {**service.env, **self.cluster.hosts[host].env}
             replica_count = 1 if has_own_threads else self.cluster.count_sharing(service, host)
             flags["--threads"] = max(1, site.cores // (replica_count * ranks_on_host))
-        visible = self.cluster.visible_gpus(service, host)
-        count = site.gpus if visible is None else len(nvidia.names_in(visible))
-        if site.gpus and count > 1 and service.option("--device") == "cuda":
-            flags["--device"] = f"cuda:{self.gpu_index(replica, rank) % count}"
+        visible_gpus = self.cluster.visible_gpus(service, host)
+        gpu_count = site.gpus if visible_gpus is None else len(nvidia.names_in(visible_gpus))
+        if site.gpus and gpu_count > 1 and service.option("--device") == "cuda":
+            flags["--device"] = f"cuda:{self.gpu_index(replica, rank) % gpu_count}"
         return flags
 
     def _speculative(self, group: ServiceSpec) -> dict[str, object]:
+        """Return the fields of a group's --speculative-config."""
         if group.uses_prompt_lookup:
             return group.speculative
         if not group.pools:
@@ -286,39 +292,43 @@ class ClusterLayout:
     def _worker_slots(self, group: ServiceSpec) -> int:
         """Return a replica's share of its pools' slots."""
         services = self.cluster.services
-        share = 0.0
+        slot_share = 0.0
         for pool in (services[name] for name in group.pools):
-            users = sum(len(service.placements) for service in services.values() if pool.name in service.pools)
-            share += len(pool.placements) * int(pool.option("--slots") or WORKER_SLOTS) / users
-        return math.ceil(share)
+            verifier_count = sum(len(service.placements) for service in services.values() if pool.name in service.pools)
+            slot_share += len(pool.placements) * int(pool.option("--slots") or WORKER_SLOTS) / verifier_count
+        return math.ceil(slot_share)
 
     def _vllm(self, replica: ReplicaSpec, site: HostSite, options: dict[str, tuple[str, ...]]) -> list[str]:
+        """Return the arguments of `vllm serve`. dspark's own flags move from `options` into the plugin's config."""
         (target,) = options.pop("--target")
         config = json.loads(options.pop("--speculative-config", ("{}",))[0])
         config.pop("model", None)
         options.pop("--device", None)
-        link = [flag for flag in ("--workers-file", *KEY_FILES) if flag != "--api-key-file"]
-        plugin: dict[str, object] = {
-            flag[2:].replace("-", "_"): options.pop(flag)[0] for flag in link if flag in options
+        link_flags = [flag for flag in ("--workers-file", *KEY_FILES) if flag != "--api-key-file"]
+        plugin_options: dict[str, object] = {
+            flag[2:].replace("-", "_"): options.pop(flag)[0] for flag in link_flags if flag in options
         }
         if drafter := self.configured_drafter(replica.service):
-            plugin["drafter"] = site.expanded(drafter)
+            plugin_options["drafter"] = site.expanded(drafter)
         elif replica.service.method == "mtp":  # vLLM's `method` must name the plugin
-            plugin["drafter"] = "mtp"
+            plugin_options["drafter"] = "mtp"
         contexts = [self.cluster.services[pool].option("--max-context") for pool in replica.service.pools]
         if contexts and all(contexts):
-            plugin["worker_context"] = min(int(context or 0) for context in contexts)
+            plugin_options["worker_context"] = min(int(context or 0) for context in contexts)
         if slots := self._worker_slots(replica.service):
-            plugin["worker_slots"] = slots
+            plugin_options["worker_slots"] = slots
         for switch in ("--digest-whole-files", "--private-network"):
             if options.pop(switch, None) is not None:
-                plugin[switch[2:].replace("-", "_")] = True
+                plugin_options[switch[2:].replace("-", "_")] = True
         options.pop("--no-api-key", None)
-        plugin |= {key: config.pop(key) for key in PLUGIN_FIELDS if key in config}
+        plugin_options |= {key: config.pop(key) for key in PLUGIN_FIELDS if key in config}
         if replica.service.uses_prompt_lookup:
             options["--speculative-config"] = (json.dumps(replica.service.speculative),)
         elif replica.service.pools and config.get("num_speculative_tokens") != 0:
-            config |= {"method": "dspark_remote", "speculator_options": plugin | config.get("speculator_options", {})}
+            config |= {
+                "method": "dspark_remote",
+                "speculator_options": plugin_options | config.get("speculator_options", {}),
+            }
             options["--speculative-config"] = (json.dumps(config),)
         names = options.pop("--served-model-name", ())
         return [target, *_words(options), *(("--served-model-name", *names) if names else ())]
@@ -342,7 +352,11 @@ def router_options(cluster: ClusterSpec, router: ServiceSpec, locate: Callable[[
 
 
 def worker_line(address: str, pool: ServiceSpec, reader: HostSite, configured: Collection[str | None]) -> str:
-    """Return a line of a workers file. Directories are made absolute, or they would be relative to that file."""
+    """Return a line of a workers file. Directories are made absolute, or they would be relative to that file.
+
+    `reader` is the host of the group that reads the file. `configured` has the drafter that this group was started
+    with, which the line need not name.
+    """
     drafter = pool.option("--drafter")
     if drafter is None or drafter in configured:
         return f"{address}\n"
@@ -353,15 +367,15 @@ def worker_line(address: str, pool: ServiceSpec, reader: HostSite, configured: C
 
 
 def fixed_ports(replicas: Collection[ReplicaSpec]) -> dict[str, dict[str, int]]:
-    """Return all ports. Where the file gives none, use the default port or the next that is free on the host."""
-    taken = {(replica.ranks[0], port) for replica in replicas for port in replica.ports.values()}
+    """Return all ports by replica and key. A port that the file omits is the default, or the host's next free port."""
+    taken_ports = {(replica.ranks[0], port) for replica in replicas for port in replica.ports.values()}
     ports = {replica.name: replica.ports for replica in replicas}
     for replica in replicas:
         for key in [key for key, port in replica.ports.items() if not port]:
             port = 8000 if key == "port" and replica.service.kind != WORKER else DEFAULT_PORTS[key]
-            while (replica.ranks[0], port) in taken:
+            while (replica.ranks[0], port) in taken_ports:
                 port += 1
-            taken.add((replica.ranks[0], port))
+            taken_ports.add((replica.ranks[0], port))
             ports[replica.name][key] = port
     return ports
 

@@ -62,7 +62,10 @@ def hint(key: str) -> str | None:
 
 
 class RoleOptions:
-    """The options that a kind of service takes. `context` is the context of any running `dspark` command."""
+    """The options that a kind of service takes. `context` is the context of any running `dspark` command.
+
+    `by_key` maps each key of the cluster file to its flag and the parser's option.
+    """
 
     def __init__(self, context: typer.Context, kind: str) -> None:
         root: Any = context.find_root().command
@@ -81,8 +84,8 @@ class RoleOptions:
     def hint(self, key: str) -> str | None:
         """Return the remedy for a key that this kind of service does not take, or None."""
         if self._kind == VLLM and key != "api_key" and key not in SET_BY_LAUNCHER:
-            known = ", ".join(("engine", "ranks", "workers", "replicas", "port", "master_port", "env", "pod"))
-            return f"no such key: options of `vllm serve` go into `args`, beside {known}, {', '.join(self.by_key)}"
+            known_keys = ", ".join(("engine", "ranks", "workers", "replicas", "port", "master_port", "env", "pod"))
+            return f"no such key: options of `vllm serve` go into `args`, beside {known_keys}, {', '.join(self.by_key)}"
         return hint(key)
 
     def read(
@@ -94,30 +97,33 @@ class RoleOptions:
         """
         if self._kind != WORKER:  # a top-level drafter belongs to the pools, from which groups take it
             shared = {key: value for key, value in shared.items() if key != "drafter"}
-        by_name = {}
+        parsed_by_name = {}
         for key, value in (*shared.items(), *specific.items()):
             if key in self.by_key:
-                by_name[self.by_key[key][1].name] = self._parsed(key, value), value
-        options = {flag: values for found, _ in by_name.values() for flag, values in found.items()}
-        places = {flag: value for found, value in by_name.values() for flag in found}
+                parsed_by_name[self.by_key[key][1].name] = self._parsed(key, value), value
+        options = {
+            flag: values for parsed_options, _ in parsed_by_name.values() for flag, values in parsed_options.items()
+        }
+        source_by_flag = {flag: value for parsed_options, value in parsed_by_name.values() for flag in parsed_options}
         for flag in _SHORTHANDS:  # in this order, since a method may need its model
             if flag in options and self._kind != WORKER:
-                self._fold(flag, options, places)
-        return options, places
+                self._fold_shorthand(flag, options, source_by_flag)
+        return options, source_by_flag
 
-    def _fold(self, flag: str, options: OptionValues, places: dict[str, ConfigValue]) -> None:
+    def _fold_shorthand(self, flag: str, options: OptionValues, source_by_flag: dict[str, ConfigValue]) -> None:
         """Move a shorthand flag into --speculative-config, which the launcher reads."""
         (text,) = options.pop(flag)
         name = _SHORTHANDS[flag]
         fields = json.loads(options.get("--speculative-config", ("{}",))[0])
-        wanted = int(text) if name == "num_speculative_tokens" else text
-        if fields.setdefault(name, wanted) != wanted:
-            raise places[flag].error(f"speculative_config has {name} {fields[name]}: keep one of them")
-        _check_speculative(json.dumps(fields), places[flag], self._kind)
+        flag_value = int(text) if name == "num_speculative_tokens" else text
+        if fields.setdefault(name, flag_value) != flag_value:
+            raise source_by_flag[flag].error(f"speculative_config has {name} {fields[name]}: keep one of them")
+        _check_speculative(json.dumps(fields), source_by_flag[flag], self._kind)
         options["--speculative-config"] = (json.dumps(fields),)
-        places.setdefault("--speculative-config", places[flag])
+        source_by_flag.setdefault("--speculative-config", source_by_flag[flag])
 
     def _parsed(self, key: str, value: ConfigValue) -> OptionValues:
+        """Check a key's value with the command's own parser, and return it as a flag with its values."""
         flag, option = self.by_key[key]
         texts = [written(item) for item in (value.items() if option.multiple else [value])]
         if flag == "--host":

@@ -55,7 +55,7 @@ class _RolloutStage(Enum):
 class SupervisedRollout:
     """A rolling change of the running cluster, towards `cluster`. The constructor and all methods raise UserError.
 
-    Setting `abort` ends it early.
+    Setting the event `abort` ends the rollout early.
     """
 
     def __init__(
@@ -77,20 +77,23 @@ class SupervisedRollout:
         """Say what `apply` would change, as far as that is known without a preflight."""
         self._describe_plan()
         self._warn(*consistency.describe_inconsistent_groups(self._cluster))
-        if only := outages.find_only_routed(self._cluster, self._changes.replaced):
-            obstacle = successors.find_obstacle(self._cluster, only.replica, only.runner)
-            self._warn(outages.describe_only_routed(only.runner, obstacle))
+        if only_routed := outages.find_only_routed(self._cluster, self._changes.replaced):
+            obstacle = successors.find_obstacle(self._cluster, only_routed.replica, only_routed.runner)
+            self._warn(outages.describe_only_routed(only_routed.runner, obstacle))
 
     def _describe_plan(self) -> None:
         changes = self._changes
-        for_clients = self._describe_for_clients()
-        common, misaligned = alignment.find_misaligned(
+        client_warnings = self._describe_for_clients()
+        common_settings, misaligned = alignment.find_misaligned(
             match.runner for match in changes.matches if not match.differences
         )
-        lines = [*changes.describe(), *(f"replace {runner.name} (to give it {common})" for runner in misaligned)]
+        lines = [
+            *changes.describe(),
+            *(f"replace {runner.name} (to give it {common_settings})" for runner in misaligned),
+        ]
         for line in lines or ["nothing to change"]:
             self._shared.say(f"plan: {line}")
-        self._warn(*for_clients, *outages.describe_closed_ports(changes), *changes.describe_larger_shares())
+        self._warn(*client_warnings, *outages.describe_closed_ports(changes), *changes.describe_larger_shares())
         self._warn(*alignment.describe_context_changes(changes))
         self._warn(*outages.describe_restarts(self._cluster, changes.replaced))
 
@@ -108,21 +111,21 @@ class SupervisedRollout:
             await self._warn_of_outage(changes.replaced)
             self._rename_runners()
             for stage in _RolloutStage:
-                added = [replica for replica in changes.added if _RolloutStage.of(replica) == stage]
-                await self._add(added)
+                added_replicas = [replica for replica in changes.added if _RolloutStage.of(replica) == stage]
+                await self._add(added_replicas)
                 await self._replace([match for match in changes.replaced if _RolloutStage.of(match.replica) == stage])
                 # A new router needs backends before the groups are replaced.
-                if stage == _RolloutStage.ROUTER and added:
+                if stage == _RolloutStage.ROUTER and added_replicas:
                     for match in changes.matches:
                         await self._update_backend_id(match)
             for match in changes.matches:
                 if match.runner in self._shared.runners:  # or a successor has taken its place
                     await self._update_in_place(match)
-            for groups in (True, False):  # groups first, since their last requests still need the other roles
-                leaving = [runner for runner in changes.removed if runner.replica.service.is_group == groups]
-                for runner in leaving:
+            for is_group in (True, False):  # groups first, since their last requests still need the other roles
+                leaving_runners = [runner for runner in changes.removed if runner.replica.service.is_group == is_group]
+                for runner in leaving_runners:
                     await self._wait_for_peers(runner)
-                _raise_first_error(await asyncio.gather(*map(self._remove, leaving), return_exceptions=True))
+                _raise_first_error(await asyncio.gather(*map(self._remove, leaving_runners), return_exceptions=True))
             await self._align()
         self._shared.say(f"{self._cluster.name} matches {self._cluster.file}")
 
@@ -136,24 +139,26 @@ class SupervisedRollout:
         if changes.added or changes.removed or not keeps_ports:
             file = self._cluster.file
             raise UserError(f"{file}: hosts, ranks or ports have changed: run `dspark apply {file}`")
-        chosen = [
+        selected_matches = [
             match
             for match in changes.matches
             if role in (match.replica.service.name, match.runner.name, *match.runner.roles)
         ]
-        if not chosen:
+        if not selected_matches:
             names = dict.fromkeys([*self._cluster.services, *(runner.name for runner in self._shared.runners)])
             raise UserError(f"no role is named {role}: use {', '.join(names)}")
-        has_routed = any(match.runner.backend_id is not None for match in chosen)
+        has_routed = any(match.runner.backend_id is not None for match in selected_matches)
         if has_routed:
             self._warn(*self._describe_for_clients())
-        self._warn(*outages.describe_restarts(self._cluster, chosen))
-        async with self._prepared_hosts([match.replica for match in chosen], "nothing was restarted"):
-            await self._warn_of_outage(chosen)
-            await self._replace(chosen)
-            restarted = {match.replica.service.name for match in chosen}
+        self._warn(*outages.describe_restarts(self._cluster, selected_matches))
+        async with self._prepared_hosts([match.replica for match in selected_matches], "nothing was restarted"):
+            await self._warn_of_outage(selected_matches)
+            await self._replace(selected_matches)
+            restarted_services = {match.replica.service.name for match in selected_matches}
             for match in changes.matches:
-                if match.runner.pools == match.replica.service.pools and restarted.intersection(match.runner.pools):
+                if match.runner.pools == match.replica.service.pools and restarted_services.intersection(
+                    match.runner.pools
+                ):
                     _renew_drafters(self._cluster, match)
             if has_routed:
                 await self._align()
@@ -164,14 +169,17 @@ class SupervisedRollout:
 
     async def _warn_of_outage(self, replaced: Sequence[ReplicaMatch]) -> None:
         """Warn if the router's only replica will have to stop before its successor starts."""
-        if only := outages.find_only_routed(self._cluster, replaced):
-            room = await successors.measure_room(self._shared, self._preflight, only.replica, only.runner)
+        if only_routed := outages.find_only_routed(self._cluster, replaced):
+            room = await successors.measure_room(self._shared, self._preflight, only_routed.replica, only_routed.runner)
             if room.obstacle:
-                self._warn(outages.describe_only_routed(only.runner, room.obstacle))
+                self._warn(outages.describe_only_routed(only_routed.runner, room.obstacle))
 
     @asynccontextmanager
     async def _prepared_hosts(self, starting: Sequence[ReplicaSpec], refusal: str) -> AsyncIterator[None]:
-        """Allocate and check the hosts of the replicas that will start. Afterwards, release whatever is unused."""
+        """Allocate and check the hosts of the replicas that will start. Afterwards, release whatever is unused.
+
+        `refusal` begins the message of the UserError with which a failed check ends the rollout.
+        """
         links = self._shared.links
         try:
             for name, host in self._cluster.hosts.items():
@@ -179,9 +187,9 @@ class SupervisedRollout:
                     await self._backend.add_host(self._cluster, name)
                     links[name] = HostLink(host, self._backend)
             preflight = self._preflight
-            checking = preflight.run(self._backend.hints, self._hosts_to_check(starting), starting)
+            preflight_run = preflight.run(self._backend.hints, self._hosts_to_check(starting), starting)
             try:
-                await _run_unless_set(self._abort, checking)  # a host may download a model for hours
+                await _run_unless_set(self._abort, preflight_run)  # a host may download a model for hours
             except UserError as error:
                 raise UserError(f"{refusal}, because {error}") from None
             finally:
@@ -208,7 +216,7 @@ class SupervisedRollout:
     def _hosts_to_check(self, starting: Sequence[ReplicaSpec]) -> set[str]:
         """Return the hosts of these replicas and of the live roles linked to them.
 
-        Another host may be down without harm.
+        Any other host may be down without harm.
         """
         services = {replica.service.name for replica in starting}
         pools = {pool for replica in starting for pool in replica.service.pools}
@@ -222,10 +230,10 @@ class SupervisedRollout:
 
     def _rename_runners(self) -> None:
         """Give the replicas their names in the file. A replica that will be removed is renamed if its name is taken."""
-        taken = {replica.name for replica in self._cluster.replicas}
+        taken_names = {replica.name for replica in self._cluster.replicas}
         for runner in self._changes.removed:
-            _rename_as_old(runner, taken)
-            taken.add(runner.name)
+            _rename_as_old(runner, taken_names)
+            taken_names.add(runner.name)
         for match in self._changes.matches:
             match.runner.rename(match.replica.name)
 
@@ -267,25 +275,25 @@ class SupervisedRollout:
         peers = [
             other for other in self._shared.runners if _takes_over(other, runner) and other not in self._changes.removed
         ]
-        has_said = False
+        has_announced_wait = False
         while not self._abort.is_set():
             if not runner.is_serving:
                 return
-            down = [peer for peer in peers if peer in self._expected_up and peer.state != "running"]
-            if not down and _is_last_routed(runner, peers):
+            down_peers = [peer for peer in peers if peer in self._expected_up and peer.state != "running"]
+            if not down_peers and _is_last_routed(runner, peers):
                 behind_router = [peer for peer in peers if peer.backend_id is not None]
                 _refuse_held_back(runner, behind_router)
-                down = [peer for peer in behind_router if peer.state not in ("failed", "stopped", "waiting")]
-                if behind_router and not down and not has_successor:
+                down_peers = [peer for peer in behind_router if peer.state not in ("failed", "stopped", "waiting")]
+                if behind_router and not down_peers and not has_successor:
                     self._warn(f"new requests fail once {runner.name} stops, since no other replica serves")
-            if not down:
+            if not down_peers:
                 return
-            names = ", ".join(peer.name for peer in down)
-            if time.monotonic() > deadline or any(peer.state == "failed" for peer in down):
+            names = ", ".join(peer.name for peer in down_peers)
+            if time.monotonic() > deadline or any(peer.state == "failed" for peer in down_peers):
                 raise UserError(f"the rollout has stopped before {runner.name}, because {names} has gone down")
-            if not has_said:
+            if not has_announced_wait:
                 self._shared.say(f"waiting up to {timeout_s} s for {names} to come back, before {runner.name} stops")
-                has_said = True
+                has_announced_wait = True
             await asyncio.sleep(POLL_S)
         raise UserError(f"{ABORTED} before {runner.name}")
 
@@ -317,46 +325,52 @@ class SupervisedRollout:
         Return the reason if the replica has to stop first after all, and "" otherwise.
         """
         runners = self._shared.runners
-        old = match.runner
-        name = old.name
-        layout = await successors.lay_out(self._shared, self._layout, match.replica, old)
-        _rename_as_old(old, {runner.name for runner in runners})
-        new = add_runner(match.replica, layout, self._shared)
-        runners.insert(runners.index(old), runners.pop())  # the next plan matches a service's replicas in this order
-        new.listed = False
-        new.admitted_profile = old.admitted_profile
-        advice = replace(_advise(self._shared, new), predecessor_ram_bytes=room.predecessor_ram_bytes)
+        predecessor = match.runner
+        name = predecessor.name
+        layout = await successors.lay_out(self._shared, self._layout, match.replica, predecessor)
+        _rename_as_old(predecessor, {runner.name for runner in runners})
+        successor = add_runner(match.replica, layout, self._shared)
+        runners.insert(
+            runners.index(predecessor), runners.pop()
+        )  # the next plan matches a service's replicas in this order
+        successor.listed = False
+        successor.admitted_profile = predecessor.admitted_profile
+        advice = replace(_advise(self._shared, successor), predecessor_ram_bytes=room.predecessor_ram_bytes)
         try:
-            await _run_unless_set(self._abort, new.start(advice))
-            if _has_shorter_context(new, advice):
-                await self._remove(new)
-                old.rename(name)
+            await _run_unless_set(self._abort, successor.start(advice))
+            if _has_shorter_context(successor, advice):
+                await self._remove(successor)
+                predecessor.rename(name)
                 return f"its host has no RAM for a second copy with {advice.settings}"
-            entering = membership.enter_service(self._shared, new, [*self._outdated, old], may_differ=True)
+            entering = membership.enter_service(
+                self._shared, successor, [*self._outdated, predecessor], may_differ=True
+            )
             await _run_unless_set(self._abort, entering)
         except UserError as error:
-            await self._remove(new)
-            old.rename(name)
+            await self._remove(successor)
+            predecessor.rename(name)
             raise UserError(f"{name} goes on with its old process and settings, because {error}") from None
-        self._expected_up.add(new)
+        self._expected_up.add(successor)
         try:
-            await self._remove(old)
+            await self._remove(predecessor)
         finally:  # even if their host is lost, since it then starts anew
-            successors.inherit_ports(new, self._layout)
-        self._shared.say(f"{name} has taken over at {new.address}")
-        new.backend_id = old.backend_id
+            successors.inherit_ports(successor, self._layout)
+        self._shared.say(f"{name} has taken over at {successor.address}")
+        successor.backend_id = predecessor.backend_id
         await asyncio.gather(*(router.backends.try_to_update() for router in find_routers(self._shared)))
         return ""
 
     async def _align(self) -> None:
         """Restart the replicas with a longer context or a wider KV cache type than another replica has memory for."""
-        common, misaligned = alignment.find_misaligned(self._shared.runners)
+        common_settings, misaligned = alignment.find_misaligned(self._shared.runners)
         if misaligned:
-            self._warn(alignment.describe_restart(common, misaligned))
+            self._warn(alignment.describe_restart(common_settings, misaligned))
         for runner in misaligned:
             await self._wait_for_peers(runner)
             self._shared.say(f"replacing {runner.name}")
-            await self._restart_or_restore(runner, runner.replica, runner.layout, runner.pools, ReplicaKvAdvice(common))
+            await self._restart_or_restore(
+                runner, runner.replica, runner.layout, runner.pools, ReplicaKvAdvice(common_settings)
+            )
         self._warn(*alignment.describe_remaining_difference(self._shared.runners))
 
     async def _restart_or_restore(
@@ -471,18 +485,18 @@ def _advise(shared: ClusterContext, runner: ReplicaRunner) -> ReplicaKvAdvice:
     return advising.advise(runner, shared.runners, runner.layout.cluster)
 
 
-def _rename_as_old(runner: ReplicaRunner, taken: Collection[str]) -> None:
-    """Append `-old` to the name of a replica that is about to be removed, until the name is not `taken`."""
-    while runner.name in taken:
+def _rename_as_old(runner: ReplicaRunner, taken_names: Collection[str]) -> None:
+    """Append `-old` to the name of a replica that is about to be removed, until the name is not `taken_names`."""
+    while runner.name in taken_names:
         runner.rename(f"{runner.name}-old")
 
 
 def _has_shorter_context(runner: ReplicaRunner, advice: ReplicaKvAdvice) -> bool:
     """Return whether a replica has chosen a shorter context than it was advised to."""
-    chosen = KvSettings.of(runner.engine)
-    if chosen is None or advice.settings is None or runner.replica.service.max_context:
+    chosen_settings = KvSettings.of(runner.engine)
+    if chosen_settings is None or advice.settings is None or runner.replica.service.max_context:
         return False
-    return chosen.context_tokens < advice.settings.context_tokens
+    return chosen_settings.context_tokens < advice.settings.context_tokens
 
 
 def _takes_over(peer: ReplicaRunner, runner: ReplicaRunner) -> bool:
@@ -512,11 +526,11 @@ async def _run_unless_set(abort: asyncio.Event, work: Coroutine[Any, Any, None])
         work.close()
         raise UserError(ABORTED)
     task = asyncio.create_task(work)
-    waiting = asyncio.create_task(abort.wait())
+    abort_wait = asyncio.create_task(abort.wait())
     try:
-        await asyncio.wait([task, waiting], return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([task, abort_wait], return_when=asyncio.FIRST_COMPLETED)
     finally:
-        waiting.cancel()
+        abort_wait.cancel()
         task.cancel()
     await asyncio.wait([task])
     if task.cancelled():

@@ -52,6 +52,7 @@ class RouterBackends:
         }
 
     def is_up(self, group: ReplicaRunner) -> bool:
+        """Return whether the router last reported a replica as healthy."""
         return group.backend_id in self.statuses and self.statuses[group.backend_id]["is_up"]
 
     async def try_to_update(self) -> bool:
@@ -115,22 +116,22 @@ class RouterRunner(ReplicaRunner):
         if old_pid is None or not self.is_serving:
             return False
         await self._stop_watching()
-        (old,) = self._processes
-        new = RoleProcess(old.role, self._leader, self._shared.log)
-        self._processes = [new]
+        (old_process,) = self._processes
+        new_process = RoleProcess(old_process.role, self._leader, self._shared.log)
+        self._processes = [new_process]
         try:
             async with self.backends.updating:  # either process could answer on the control socket
                 command = layout.router_command(replica, self.backends.wanted, self._folder, take_over=True)
-                await self._leader.start(new, self._shared.with_router_secret(command, replica))
+                await self._leader.start(new_process, self._shared.with_router_secret(command, replica))
                 await self._while_alive(
                     _hand_over(self._leader, self._folder, old_pid, layout.cluster.deadlines.load_s, abort)
                 )
-                self._draining_routers.add(old, self.layout.cluster.deadlines.kill_s)
+                self._draining_routers.add(old_process, self.layout.cluster.deadlines.kill_s)
                 self.replica = replica
                 self.layout = layout
         except BaseException:
-            self._processes = [old]
-            self._draining_routers.add(new, self.layout.cluster.deadlines.kill_s)
+            self._processes = [old_process]
+            self._draining_routers.add(new_process, self.layout.cluster.deadlines.kill_s)
             raise
         finally:
             self._restart_task = asyncio.create_task(self._keep_running())
@@ -138,18 +139,18 @@ class RouterRunner(ReplicaRunner):
         return True
 
     async def close_port(self) -> None:
-        """Let the process finish its streams in the background, and return as soon as another can have its port."""
+        """Let the process finish its streams in the background, and return as soon as its port is free."""
         if not self.is_serving:
             await super().stop()
             return
         await self._stop_watching()
-        (old,) = self._processes
+        (old_process,) = self._processes
         self._processes = []
         self.state = "stopped"
-        retiring = self._draining_routers.add(old, self.layout.cluster.deadlines.kill_s)
+        drain_task = self._draining_routers.add(old_process, self.layout.cluster.deadlines.kill_s)
         endpoint = urlsplit(self.address)
         with suppress(UserError):  # the port refuses connections
-            while not retiring.done():
+            while not drain_task.done():
                 await self._leader.call("reach", address=endpoint.hostname, port=endpoint.port)
                 await asyncio.sleep(POLL_S / 10)
 
@@ -238,6 +239,7 @@ async def _hand_over(link: HostLink, folder: str, old_pid: int, timeout_s: int, 
 
 
 def _listening_place(router: ReplicaSpec, layout: ClusterLayout) -> tuple[str | None, int]:
+    """Return the --host and the port on which a router listens."""
     return router.service.option("--host"), layout.ports[router.name]["port"]
 
 
@@ -248,8 +250,8 @@ def find_routers(shared: ClusterContext) -> list[RouterRunner]:
 
 def add_runner(replica: ReplicaSpec, layout: ClusterLayout, shared: ClusterContext) -> ReplicaRunner:
     """Add the runner of any replica to the cluster, without starting it."""
-    kind = RouterRunner if replica.service.kind == ROUTER else ReplicaRunner
-    runner = kind(replica, layout, shared)
+    runner_class = RouterRunner if replica.service.kind == ROUTER else ReplicaRunner
+    runner = runner_class(replica, layout, shared)
     update_backend_id(runner, layout.cluster, shared)
     shared.runners.append(runner)
     return runner
@@ -263,7 +265,7 @@ def update_backend_id(runner: ReplicaRunner, cluster: ClusterSpec, shared: Clust
         runner.objection = ""
     elif runner.backend_id is None:
         # A withdrawn replica keeps its backend id at the routers until its last request has ended.
-        taken = {other.backend_id for other in shared.runners}.union(
+        taken_ids = {other.backend_id for other in shared.runners}.union(
             *(router.backends.statuses for router in find_routers(shared))
         )
-        runner.backend_id = next(backend_id for backend_id in itertools.count() if backend_id not in taken)
+        runner.backend_id = next(backend_id for backend_id in itertools.count() if backend_id not in taken_ids)

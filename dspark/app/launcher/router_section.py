@@ -17,8 +17,8 @@ MAX_ROUTERS = 64
 
 def read_groups(section: FileSection, all_groups: Collection[str]) -> tuple[str, ...]:
     """Return the names of the groups behind the router. Raises UserError."""
-    named = section.texts("groups")
-    groups = tuple(dict.fromkeys(all_groups if named is None else named))
+    listed_groups = section.texts("groups")
+    groups = tuple(dict.fromkeys(all_groups if listed_groups is None else listed_groups))
     if not groups:
         raise section.error("groups", "a router needs at least one group")
     for group in groups:
@@ -35,7 +35,10 @@ def read_service(
     env: Mapping[str, str],
     backend: str,
 ) -> ServiceSpec:
-    """Return the router in front of `groups`. `hosts` are the hosts that the file lists, if any. Raises UserError."""
+    """Return the router in front of `groups`. `hosts` are the hosts that the file lists, if any. Raises UserError.
+
+    `default_listen` is the address to listen on if the section has no `host`. `backend` is the launch backend.
+    """
     _check_interchangeable(section, groups)
     nodes = _read_nodes(section, hosts) or (groups[0].placements[0][0],)
     replica_count = section.number("replicas", len(nodes), high=MAX_ROUTERS)
@@ -68,12 +71,12 @@ def _merge_access_rules(groups: list[ServiceSpec]) -> dict[str, tuple[str, ...]]
     """Return the options with which the router guards its endpoint. Where groups differ, it takes the widest value."""
     rules: dict[str, tuple[str, ...]] = {}
     for flag in (*ACCESS_FLAGS, *LIMIT_FLAGS):
-        given = [group.options[flag] for group in groups if flag in group.options]
-        if not given or (len(given) < len(groups) and flag == "--allowed-host"):
+        group_values = [group.options[flag] for group in groups if flag in group.options]
+        if not group_values or (len(group_values) < len(groups) and flag == "--allowed-host"):
             continue
-        values = tuple(dict.fromkeys(value for values in given for value in values))
+        values = tuple(dict.fromkeys(value for values in group_values for value in values))
         default = getattr(HttpOptions(), flag[2:].replace("-", "_"))
-        if default and len(given) < len(groups):
+        if default and len(group_values) < len(groups):
             values += (str(default),)
         rules[flag] = (max(values, key=int),) if flag in LIMIT_FLAGS else values
     return rules
@@ -82,12 +85,12 @@ def _merge_access_rules(groups: list[ServiceSpec]) -> dict[str, tuple[str, ...]]
 def _read_nodes(section: FileSection, hosts: Collection[str]) -> tuple[str, ...]:
     """Return the hosts that `node` or `nodes` names, if any."""
     node = section.text("node")
-    listed = section.texts("nodes")
-    if node and listed is not None:
+    listed_nodes = section.texts("nodes")
+    if node and listed_nodes is not None:
         raise section.error("nodes", "give either `node` or `nodes`")
-    if listed is not None and (not listed or len(set(listed)) < len(listed)):
+    if listed_nodes is not None and (not listed_nodes or len(set(listed_nodes)) < len(listed_nodes)):
         raise section.error("nodes", "name at least one host, and each only once")
-    nodes = (node,) if node else listed or ()
+    nodes = (node,) if node else listed_nodes or ()
     for name in nodes:
         checked_name(name, section.value)
         if hosts and name not in hosts:
@@ -101,8 +104,8 @@ def _read_tls_files(section: FileSection) -> dict[str, tuple[str, ...]]:
     if certificate and key:
         return {"--tls-certificate": (certificate,), "--tls-key": (key,)}
     if certificate is not None or key is not None:
-        given = "tls_key" if certificate is None else "tls_certificate"
-        raise section.error(given, "TLS needs both `tls_certificate` and `tls_key`")
+        given_key = "tls_key" if certificate is None else "tls_certificate"
+        raise section.error(given_key, "TLS needs both `tls_certificate` and `tls_key`")
     return {}
 
 
@@ -121,12 +124,12 @@ def _check_interchangeable(section: FileSection, groups: list[ServiceSpec]) -> N
     """Refuse groups that would treat the same request differently, since the router may send it to any of them."""
     first, *others = groups
     for other in others:
-        both = f"{first.name} and {other.name}"
+        pair_names = f"{first.name} and {other.name}"
         if _model_names(first) != _model_names(other):
             remedy = "give them the same `served_model_name`, or list only one model's groups here"
-            raise section.error("groups", f"{both} serve different models: {remedy}")
+            raise section.error("groups", f"{pair_names} serve different models: {remedy}")
         if first.option("--api-key-file") != other.option("--api-key-file"):
-            raise section.error("groups", f"{both} take different API keys: give them the same `api_key_file`")
+            raise section.error("groups", f"{pair_names} take different API keys: give them the same `api_key_file`")
 
 
 def _model_names(group: ServiceSpec) -> tuple[str, ...]:

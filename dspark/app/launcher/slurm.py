@@ -1,6 +1,6 @@
 """The launch backend for Slurm: writes and submits the batch script, and maps the cluster's hosts to the job's nodes.
 
-The job runs `dspark launch`, which supervises the cluster. Through a step of `srun` on each node, that starts an
+The job runs `dspark launch`, which supervises the cluster. Through an `srun` step on each node, the launcher starts an
 *agent*: the process that runs the node's *roles*, such as ranks and draft workers.
 """
 
@@ -16,6 +16,7 @@ from dspark.errors import UserError
 
 
 def script(cluster: ClusterSpec) -> str:
+    """Return the sbatch script that runs `dspark launch` in an allocation with a node for each host."""
     gpus = max(map(cluster.gpus_on, cluster.hosts))
     options: dict[str, object] = {"job-name": f"dspark-{cluster.name}", "nodes": len(cluster.hosts)}
     options |= {"ntasks-per-node": 1, "signal": f"B:TERM@{cluster.deadlines.kill_s}"}
@@ -33,7 +34,7 @@ def script(cluster: ClusterSpec) -> str:
     lines += [f"# {text}" for text in advice(cluster)]
     lines += ["", "# The launcher checks every node, starts these roles through srun, and restarts what fails."]
     for number, host in enumerate(cluster.hosts):
-        roles = [role for replica in cluster.replicas for role, where in replica.roles.items() if where == host]
+        roles = [role for replica in cluster.replicas for role, role_host in replica.roles.items() if role_host == host]
         lines.append(f"#   node {number}: {', '.join(roles)}")
     python = os.path.expanduser(next(iter(cluster.hosts.values())).python)
     launch = [python, "-P", "-m", "dspark.cli", "launch", str(cluster.file), "--backend", "slurm", "--in-allocation"]
@@ -42,14 +43,14 @@ def script(cluster: ClusterSpec) -> str:
 
 def advice(cluster: ClusterSpec) -> list[str]:
     """Return a warning if the job takes many nodes to use a single GPU of each."""
-    alone = sum(len(replica.ranks) for replica in cluster.replicas if packing.is_open(replica.service))
-    if alone < 2 or packing.gpus_per_node(cluster.slurm):
+    lone_rank_count = sum(len(replica.ranks) for replica in cluster.replicas if packing.is_open(replica.service))
+    if lone_rank_count < 2 or packing.gpus_per_node(cluster.slurm):
         return []
-    return [f"{alone} ranks take a node each: give `slurm: {{gpus_per_node: N}}`, and N of them share one"]
+    return [f"{lone_rank_count} ranks take a node each: give `slurm: {{gpus_per_node: N}}`, and N of them share one"]
 
 
 def submit(cluster: ClusterSpec, folder: state.ClusterFolder) -> str:
-    """Submit the job, and return its id. The job is held, so that it cannot write its record before the caller has."""
+    """Submit the job, and return its id. The job is held, so that it cannot write its record before the caller does."""
     for text in advice(cluster):
         print(text, flush=True)
     output = f"--output={folder.path / 'slurm.out'}"
@@ -62,9 +63,11 @@ def is_queued(job: str) -> bool:
 
 
 class SlurmBackend(LaunchBackend):
+    """The launch backend that runs within a Slurm job, and starts each agent through `srun`."""
+
     async def allocate(self) -> None:
-        listed = os.environ.get("SLURM_JOB_NODELIST")
-        nodes = tools.run("scontrol", "show", "hostnames", listed).split() if listed else []
+        node_list = os.environ.get("SLURM_JOB_NODELIST")
+        nodes = tools.run("scontrol", "show", "hostnames", node_list).split() if node_list else []
         hosts = self.cluster.hosts
         if len(nodes) < len(hosts):
             raise UserError(f"--in-allocation: the job has {len(nodes)} nodes: ask Slurm for {len(hosts)}")
@@ -81,7 +84,7 @@ class SlurmBackend(LaunchBackend):
         self._spare_nodes.remove(node)
         self._nodes[host] = node
         with suppress(OSError):
-            self.hints[host] = [str(found[4][0]) for found in socket.getaddrinfo(node, None)]
+            self.hints[host] = [str(address_info[4][0]) for address_info in socket.getaddrinfo(node, None)]
 
     def release_host(self, host: str) -> None:
         self._spare_nodes.append(self._nodes.pop(host))

@@ -26,7 +26,7 @@ from dspark.process.access.api_keys import read_api_keys
 
 NO_SUCH_FILE = "no such file on this host: give the path of a file, never the secret itself"
 """The error for a missing key file. It omits the file's name, which may be the secret itself by mistake."""
-_FOR_ENGINES = {*(field.name for field in fields(ModelEngineOptions)), "cpu_moe", *ModelOptions.DRAFT_ONLY} - {
+_ENGINE_OPTION_NAMES = {*(field.name for field in fields(ModelEngineOptions)), "cpu_moe", *ModelOptions.DRAFT_ONLY} - {
     "threads"
 }
 
@@ -56,25 +56,31 @@ def check_options(service: ServiceSpec) -> None:
 
 def _engine_options(service: ServiceSpec) -> ModelEngineOptions:
     """Return the engine options that a service will have. Raise UserError for options that exclude each other."""
-    given: dict[str, Any] = {}
+    option_values: dict[str, Any] = {}
     for field in fields(ModelOptions):
-        if field.name in _FOR_ENGINES and (flag := f"--{field.name.replace('_', '-')}") in service.options:
+        if field.name in _ENGINE_OPTION_NAMES and (flag := f"--{field.name.replace('_', '-')}") in service.options:
             text = service.option(flag)
             if field.default is False:
-                given[field.name] = True
+                option_values[field.name] = True
             else:
-                given[field.name] = int(text or 0) if _is_integer(field.name) else text
+                option_values[field.name] = int(text or 0) if _is_integer(field.name) else text
     if service.is_spread:
-        if given.setdefault("engine", AUTO) not in (AUTO, LLAMA):
-            raise UserError(f"--engine {given['engine']}: only {LLAMA} spreads a model over machines: leave it out")
-        given["engine"] = LLAMA
-    machine = llama_options.apply_defaults(ModelOptions(**given), "device" in given, is_worker=service.kind == WORKER)
-    if machine.dtype == "auto":
-        machine = replace(machine, dtype="bf16" if service.on_gpu else "fp32" if machine.engine == "torch" else PACKED)
+        if option_values.setdefault("engine", AUTO) not in (AUTO, LLAMA):
+            raise UserError(
+                f"--engine {option_values['engine']}: only {LLAMA} spreads a model over machines: leave it out"
+            )
+        option_values["engine"] = LLAMA
+    model_options = llama_options.apply_defaults(
+        ModelOptions(**option_values), "device" in option_values, is_worker=service.kind == WORKER
+    )
+    if model_options.dtype == "auto":
+        model_options = replace(
+            model_options, dtype="bf16" if service.on_gpu else "fp32" if model_options.engine == "torch" else PACKED
+        )
     stages = service.pipeline_stages
     ranks = len(service.placements[0]) // stages
-    options = replace(process_setup.engine_options(machine), ranks=ranks, pipeline_stages=stages)
-    if given.keys() - {"device"} or stages > 1:
+    options = replace(process_setup.engine_options(model_options), ranks=ranks, pipeline_stages=stages)
+    if option_values.keys() - {"device"} or stages > 1:
         register.candidates(options, here=False)  # only if needed, because it loads numpy
     return options
 
@@ -97,7 +103,11 @@ def check_key_files(names: Mapping[str, str], directory: Path = Path()) -> None:
 
 
 def check_generation_config(choice: str, target: str | None, directory: Path, override: str | None) -> None:
-    """Raise UserError for unusable sampling defaults. `target` is None if the model is not on this machine."""
+    """Raise UserError for unusable sampling defaults.
+
+    `choice` is --generation-config, where a path is relative to `directory`, and `override` is
+    --override-generation-config. `target` is None if the model is not on this machine.
+    """
     from dspark.targets.generation_config import AUTO, NOTHING, generation_config
 
     if choice not in (AUTO, NOTHING):
@@ -112,7 +122,9 @@ def check_generation_config(choice: str, target: str | None, directory: Path, ov
 class ModelRequirements:
     """What a service requires of its models, as plain data that is sent to the hosts.
 
-    `context` is 0 for the model's default. `options` holds the fields of `ModelEngineOptions`.
+    `kind` is the kind of service. `context` is in tokens, and 0 for the model's default. `depth` is the number of draft
+    tokens in a round, and `method` the speculative method. `options` holds the fields of `ModelEngineOptions`.
+    `is_spread` says whether other machines hold layers of the model.
     """
 
     kind: str
@@ -128,8 +140,10 @@ class ModelRequirements:
         depth = service.speculative.get("num_speculative_tokens")
         method = service.method
         options = _engine_options(service)
-        given = asdict(replace(options, rpc=""))  # a check must not occupy an RPC server, which takes a single client
-        return cls(service.kind, options.ranks, service.max_context, depth, method, given, service.is_spread)
+        option_fields = asdict(
+            replace(options, rpc="")
+        )  # a check must not occupy an RPC server, which takes a single client
+        return cls(service.kind, options.ranks, service.max_context, depth, method, option_fields, service.is_spread)
 
     def engine_options(self) -> ModelEngineOptions:
         return ModelEngineOptions(**self.options)
@@ -162,19 +176,21 @@ class ModelRequirements:
         outline = open_outline(target, in_parts=self.kind == WORKER)
         method = self.method if self.method in METHODS else None
         for drafter in drafters:
-            wanted = SpeculativeConfig(model=drafter, method=method, num_speculative_tokens=self.depth)
-            if (found := resolve(wanted, target, outline.config)) is None:
+            speculative_config = SpeculativeConfig(model=drafter, method=method, num_speculative_tokens=self.depth)
+            if (resolved_drafter := resolve(speculative_config, target, outline.config)) is None:
                 continue
-            if not found.config.target_layer_ids:
-                found.config.compatibility(outline, tokenizer_hash(outline.tokenizer()))
-            if self.kind == WORKER and isinstance(found.config, ModelSpec):
-                found.config.engine(self.engine_options())
-            elif self.kind == WORKER and isinstance(found.config, mtp.MtpSpec) and self.ranks > 1:
+            if not resolved_drafter.config.target_layer_ids:
+                resolved_drafter.config.compatibility(outline, tokenizer_hash(outline.tokenizer()))
+            if self.kind == WORKER and isinstance(resolved_drafter.config, ModelSpec):
+                resolved_drafter.config.engine(self.engine_options())
+            elif self.kind == WORKER and isinstance(resolved_drafter.config, mtp.MtpSpec) and self.ranks > 1:
                 raise UserError(mtp.ONE_RANK)
-            elif isinstance(found.config, GraphSpec) and (self.kind != WORKER or self.ranks == 1):
-                found.config.check_runs_in_worker()
+            elif isinstance(resolved_drafter.config, GraphSpec) and (self.kind != WORKER or self.ranks == 1):
+                resolved_drafter.config.check_runs_in_worker()
             elif self.kind == WORKER:
-                check_ranks(kind_of(found.directory.as_posix()).sizes(found.directory), self.ranks)
+                check_ranks(
+                    kind_of(resolved_drafter.directory.as_posix()).sizes(resolved_drafter.directory), self.ranks
+                )
 
 
 def check_here(cluster: ClusterSpec, service: ServiceSpec) -> list[str]:
@@ -188,24 +204,24 @@ def check_here(cluster: ClusterSpec, service: ServiceSpec) -> list[str]:
     from dspark.targets.outline import open_outline
 
     host = service.placements[0][0]
-    demands = ModelRequirements.of(service)
+    requirements = ModelRequirements.of(service)
     name = cluster.drafted_target(service, host)
     target = _local_name(cluster, host, name)
-    files = _check_files(cluster, service, target)
+    unchecked_files = _check_files(cluster, service, target)
     if target is None:
-        return [name, *files]
-    demands.check_target(target)
-    names = cluster.drafters(service)
+        return [name, *unchecked_files]
+    requirements.check_target(target)
+    drafter_names = cluster.drafters(service)
     if cluster.chooses_drafter(service):
         outline = open_outline(target)
         is_at_hand = model_fingerprint(outline) in SHIPPED or has_mtp_head(target, outline)
         models = [] if is_at_hand else small_models(outline)
         if not models:
-            demands.check_drafters(target, [default_drafter(target, "a pool's `drafter`")])
-        names += [cached_name(model) or model.name for model in models[:1]]
-    found = {name: _local_name(cluster, host, name) for name in names}
-    demands.check_drafters(target, [where for where in found.values() if where])
-    return [*(name for name, where in found.items() if where is None), *files]
+            requirements.check_drafters(target, [default_drafter(target, "a pool's `drafter`")])
+        drafter_names += [cached_name(model) or model.name for model in models[:1]]
+    local_names = {name: _local_name(cluster, host, name) for name in drafter_names}
+    requirements.check_drafters(target, [local_name for local_name in local_names.values() if local_name])
+    return [*(name for name, local_name in local_names.items() if local_name is None), *unchecked_files]
 
 
 def _check_files(cluster: ClusterSpec, service: ServiceSpec, target: str | None) -> list[str]:

@@ -25,6 +25,7 @@ from dspark.app.launcher.supervisor import FAILED, ClusterSupervisor
 
 
 def backend_of(cluster: ClusterSpec) -> LaunchBackend:
+    """Return the launch backend that a cluster names. Kubernetes has none, since it needs no supervisor."""
     if cluster.backend == "ray":
         from dspark.app.launcher.ray_backend import RayBackend
 
@@ -62,7 +63,10 @@ def begin_record(cluster: ClusterSpec, folder: state.ClusterFolder, **fields: ob
 
 
 def launch(cluster: ClusterSpec, read_file: Callable[[Path], ClusterSpec], detach: bool, in_allocation: bool) -> int:
-    """Launch the cluster, and return the command's exit code."""
+    """Launch the cluster, and return the command's exit code.
+
+    `read_file` reads the cluster file again, for `apply` and `restart`. `in_allocation` uses the current Slurm job.
+    """
     folder = state.ClusterFolder(cluster.name)
     backend = backend_of(cluster)
     job = os.environ.get("SLURM_JOB_ID") if in_allocation else None
@@ -104,30 +108,31 @@ def _run(supervisor: ClusterSupervisor) -> int:
 def _supervise_here(supervisor: ClusterSupervisor, folder: state.ClusterFolder) -> int:
     # After Ctrl-Z, `dspark stop` continues this process in the background, where `stty tostop` would stop it again.
     signal.signal(signal.SIGTTOU, signal.SIG_IGN)
-    over = threading.Event()
+    has_ended = threading.Event()
 
     def show() -> None:
         with suppress(OSError):  # the terminal is gone
-            _whole_view(folder).follow(until=over.is_set)
+            _whole_view(folder).follow(until=has_ended.is_set)
 
     thread = threading.Thread(target=show, daemon=True)
     thread.start()
     try:
         return _run(supervisor)
     finally:
-        over.set()
+        has_ended.set()
         thread.join()
 
 
 def _whole_view(folder: state.ClusterFolder) -> LogView:
-    roles = {folder.log(role): f"[{role}] " for role in folder.record()["roles"]}
-    return LogView(roles | {folder.log(state.LAUNCHER): ""})
+    """Return a view of the logs of the launcher and of all roles."""
+    prefix_by_log = {folder.log(role): f"[{role}] " for role in folder.record()["roles"]}
+    return LogView(prefix_by_log | {folder.log(state.LAUNCHER): ""})
 
 
 def _leave_terminal(folder: state.ClusterFolder) -> None:
     os.setsid()
-    with open(os.devnull, "rb") as nothing, folder.log(state.LAUNCHER).open("ab") as log:
-        for file, stream in ((nothing, sys.stdin), (log, sys.stdout), (log, sys.stderr)):
+    with open(os.devnull, "rb") as null_input, folder.log(state.LAUNCHER).open("ab") as log:
+        for file, stream in ((null_input, sys.stdin), (log, sys.stdout), (log, sys.stderr)):
             os.dup2(file.fileno(), stream.fileno())
     folder.update(pid=os.getpid())
 

@@ -2,7 +2,7 @@
 
 The *record* is the JSON file in which `dspark launch` keeps the cluster's state for `dspark status`.
 
-These are files and no socket, so that a login node can look at a launcher that runs on a compute node.
+These are files instead of a socket, so that a login node can look at a launcher that runs on a compute node.
 """
 
 import fcntl
@@ -35,7 +35,7 @@ def write_whole(path: Path, text: str) -> None:
 
 
 def lock(path: Path) -> IO[bytes] | None:
-    """Lock a file, or return None if somebody else has.
+    """Lock a file, or return None if another process holds the lock.
 
     The lock is held until every process that has the file open has ended.
     """
@@ -71,26 +71,29 @@ class ClusterFolder:
     def claim(self) -> IO[bytes]:
         """Become the cluster's only launcher. Raises UserError."""
         try:
-            held = lock(self.lock_file)
+            locked_file = lock(self.lock_file)
         except OSError as error:
             raise UserError(f"{self.path}: {error.strerror}: set XDG_STATE_HOME to a folder of yours") from None
-        if held is None:
+        if locked_file is None:
             raise self.runs_already()
-        for stale in (*self.path.glob("*.request"), *self.path.glob("*.answer")):
-            stale.unlink()
-        return held
+        for stale_file in (*self.path.glob("*.request"), *self.path.glob("*.answer")):
+            stale_file.unlink()
+        return locked_file
 
     def runs_already(self) -> UserError:
+        """Return the error for launching a cluster that is already running."""
         remedy = f"`dspark stop {self.name}` ends it, `dspark apply` changes it, or give another `name`"
         return UserError(f"{self.name} runs already: {remedy}")
 
     def record(self) -> dict[str, Any]:
+        """Read the cluster's record, which is empty if it is missing or damaged."""
         try:
             return dict(json.loads((self.path / "run.json").read_text("utf-8")))
         except OSError, ValueError:
             return {}
 
     def update(self, **fields: object) -> None:
+        """Change some fields of the record. Raises UserError."""
         self.write(**(self.record() | fields))
 
     def write(self, **record: object) -> None:
@@ -104,10 +107,10 @@ class ClusterFolder:
             try:
                 write_whole(file, text + " " * RECORD_PADDING_BYTES)
             except OSError:
-                with file.open("r+b", buffering=0) as old:
+                with file.open("r+b", buffering=0) as existing_file:
                     if len(text) > (file_bytes := file.stat().st_size):
                         raise
-                    old.write(text.ljust(file_bytes).encode())
+                    existing_file.write(text.ljust(file_bytes).encode())
             os.utime(file)
         except OSError as error:
             with suppress(OSError):
@@ -133,13 +136,16 @@ class ClusterFolder:
         return UserError(f"{self.path}: {error.strerror}: make room there, or set XDG_STATE_HOME to another folder")
 
     def log(self, role: str, previous: bool = False) -> Path:
+        """Return the path of a role's log, or with `previous` the path of its rotated log."""
         return self.path / (f"{role}.log.1" if previous else f"{role}.log")
 
     def rotate(self, role: str) -> None:
+        """Make a role's log its previous log, replacing any older log."""
         if self.log(role).exists():
             self.log(role).replace(self.log(role, previous=True))
 
     def append(self, role: str, line: str) -> None:
+        """Append a line to a role's log, and rotate the log once it exceeds `LOG_BYTES`."""
         try:
             with self.log(role).open("a", encoding="utf-8", errors="replace") as file:
                 file.write(line + "\n")
@@ -163,6 +169,7 @@ class ClusterFolder:
         return request.with_suffix(".answer")
 
     def take_requests(self) -> list[tuple[str, str, Path]]:
+        """Remove the waiting requests, and return the verb, the argument and the answer's file of each."""
         requests = []
         for file in sorted(self.path.glob("*.request")):
             verb, _, argument = file.read_text("utf-8").partition(" ")

@@ -8,7 +8,7 @@ successor needs a router, free ports, and RAM for a second copy of the replica o
 has no successor, because it has planned for all of that GPU's VRAM.
 
 A replica keeps its port across restarts. So a successor starts on a spare port, and also listens on its predecessor's
-as soon as that is closed. The routers go on using the spare port, and any later restart has only the inherited port.
+port once that is closed. The routers go on using the spare port, and any later restart has only the inherited port.
 """
 
 from collections.abc import Sequence
@@ -49,7 +49,7 @@ def find_obstacle(cluster: ClusterSpec, replica: ReplicaSpec, predecessor: Repli
         "the file gives it a fixed port": any(replica.ports.values()),
         "only one process can use its `answers_folder`": "--answers-folder" in service.options,
     }
-    return next((text for text, holds in obstacles.items() if holds), "")
+    return next((text for text, applies in obstacles.items() if applies), "")
 
 
 async def measure_room(
@@ -58,7 +58,7 @@ async def measure_room(
     """Return whether `replica` can start now, beside its predecessor."""
     if obstacle := find_obstacle(preflight.layout.cluster, replica, predecessor):
         return SuccessorRoom(obstacle)
-    held_bytes = {}
+    predecessor_bytes = {}
     for host in dict.fromkeys(replica.ranks):
         weight_bytes = preflight.questions.count_weight_bytes(replica, host)
         try:
@@ -67,12 +67,12 @@ async def measure_room(
             return SuccessorRoom(f"the RAM of {host} cannot be measured ({error})")
         if not weight_bytes:
             return SuccessorRoom(f"its weights may be on a GPU of {host}")
-        held_bytes[host] = ram["resident_bytes"].get(predecessor.name, 0)
-        needed_bytes = RAM_FACTOR * max(weight_bytes, held_bytes[host]) + RAM_MARGIN_BYTES
+        predecessor_bytes[host] = ram["resident_bytes"].get(predecessor.name, 0)
+        needed_bytes = RAM_FACTOR * max(weight_bytes, predecessor_bytes[host]) + RAM_MARGIN_BYTES
         if needed_bytes > ram["free_bytes"]:
             sizes = f"{ram['free_bytes'] / resources.GIB:.1f} of the {needed_bytes / resources.GIB:.1f} GiB"
             return SuccessorRoom(f"{host} has only {sizes} of RAM that a second copy needs")
-    return SuccessorRoom(predecessor_ram_bytes=held_bytes[replica.ranks[0]])
+    return SuccessorRoom(predecessor_ram_bytes=predecessor_bytes[replica.ranks[0]])
 
 
 async def lay_out(

@@ -47,7 +47,7 @@ SEND_KEY_TIMEOUT_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class _RolloutRequest:
-    """A request for a rollout. The `argument` of a restart is a role, and that of the others is a cluster file."""
+    """A request for a rollout. Its `argument` is a role for a restart, and otherwise a cluster file."""
 
     verb: str
     argument: str
@@ -92,46 +92,46 @@ class ClusterSupervisor:
         self._intended_differences: list[str] = []
         self._state = "starting"
         self._why = ""
-        self._code = 0
+        self._exit_code = 0
         self._silent_hosts: dict[str, str] = {}
-        self._written: dict[str, object] = {}
+        self._written_record: dict[str, object] = {}
         self._initial_record = folder.record()
         self._roles: dict[str, list[str]] = self._initial_record["roles"]
 
     async def run(self) -> int:
         """Run the cluster, and return the exit code. The first signal starts the drain, and a second ends it."""
-        polling = asyncio.create_task(self._poll_requests())
-        comparing = asyncio.create_task(self._keep_comparing())
-        publishing = asyncio.create_task(prometheus_targets.keep_published(self._shared))
-        sending_keys = asyncio.create_task(self._keep_sending_keys())
+        poll_task = asyncio.create_task(self._poll_requests())
+        compare_task = asyncio.create_task(self._keep_comparing())
+        publish_task = asyncio.create_task(prometheus_targets.keep_published(self._shared))
+        send_keys_task = asyncio.create_task(self._keep_sending_keys())
         try:
             for phase in (self._work, self._stop):
                 self._phase = asyncio.create_task(phase())
-                self._take_signals()
+                self._install_signal_handlers()
                 try:
                     await self._phase
                 except UserError as error:
                     self._why = self._why or str(error)
-                    self._code = self._code or FAILED
+                    self._exit_code = self._exit_code or FAILED
                     self._say(str(error))
                 except asyncio.CancelledError:
                     pass
                 self._state = "stopping"
         finally:
             await asyncio.gather(*(link.close() for link in self._links.values()))
-            polling.cancel()
-            comparing.cancel()
-            publishing.cancel()
-            sending_keys.cancel()
+            poll_task.cancel()
+            compare_task.cancel()
+            publish_task.cancel()
+            send_keys_task.cancel()
         self._rollout = None
         self._silent_hosts = {}
         self._differences = []
-        self._state = "failed" if self._code else "stopped"
+        self._state = "failed" if self._exit_code else "stopped"
         self._say(f"{self._cluster.name} has {self._state}")
         self._write_record()
-        return self._code
+        return self._exit_code
 
-    def _take_signals(self) -> None:
+    def _install_signal_handlers(self) -> None:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # keep nohup in effect
                 asyncio.get_running_loop().add_signal_handler(number, self._cancel_phase, number)
@@ -144,14 +144,15 @@ class ClusterSupervisor:
         self._folder.append(state.LAUNCHER, f"{time.strftime('%Y-%m-%d %H:%M:%S')} {text}")
 
     async def _work(self) -> None:
+        """Run preflight, start all replicas, and then carry out rollouts until cancelled. Raises UserError."""
         await self._backend.allocate()
-        self._take_signals()  # Ray has replaced the signal handlers
+        self._install_signal_handlers()  # Ray has replaced the signal handlers
         self._say("checking the hosts (one that lacks a model of the hub downloads it now)")
         preflight = Preflight(self._cluster, self._links)
         await preflight.run(self._backend.hints)
         self._folder.append(state.LAUNCHER, preflight.text())
         if preflight.failed:
-            self._code = PREFLIGHT_FAILED
+            self._exit_code = PREFLIGHT_FAILED
             raise UserError("preflight failed, and nothing was started")
         await asyncio.gather(*(link.call("hand_over") for link in self._links.values()))
         runners = [add_runner(replica, preflight.layout, self._shared) for replica in self._cluster.replicas]
@@ -175,25 +176,26 @@ class ClusterSupervisor:
         return [runner for runner in runners if runner.replica.service.is_group] or runners
 
     async def _serve(self) -> None:
+        """Carry out the requested rollouts in turn. Raises UserError once nothing is left that serves."""
         self._state = "running"
         self._write_record()
         while any(runner.state != "failed" for runner in self._serving_runners()):
             if (request := self._rollout) is None:
                 await asyncio.sleep(state.POLL_S)
                 continue
-            trouble = ""
+            error_text = ""
             try:
                 await self._roll_out(request)
             except UserError as error:
-                trouble = str(error)
+                error_text = str(error)
             except Exception:  # even a bug in a rollout must not end the replicas that serve
-                trouble = traceback.format_exc()
+                error_text = traceback.format_exc()
             if request.verb != "plan":
-                self._rollout_error = trouble  # its command may be gone, so `status` shows this too
+                self._rollout_error = error_text  # its command may be gone, so `status` shows this too
             self._rollout = None
             self._write_record()
             with suppress(OSError):
-                state.write_whole(request.answer, trouble)
+                state.write_whole(request.answer, error_text)
         raise UserError("nothing is left that serves")
 
     async def _roll_out(self, request: _RolloutRequest) -> None:
@@ -208,14 +210,17 @@ class ClusterSupervisor:
             self._cluster = cluster
 
     async def _stop(self) -> None:
-        """Stop all replicas. Groups go first, because their last requests still need all the others."""
+        """Stop all replicas. Groups go first, because their last requests still need the other roles."""
         runners = self._shared.runners
         errors = []
         if any(runner.state == "running" for runner in runners):
             self._say(f"stopping: requests have {self._cluster.deadlines.stop_s} s to end")
-        for groups in (True, False):
-            chosen = [runner for runner in runners if runner.replica.service.is_group == groups]
-            stops = (membership.leave_service(self._shared, runner) if groups else runner.stop() for runner in chosen)
+        for is_group in (True, False):
+            stopping_runners = [runner for runner in runners if runner.replica.service.is_group == is_group]
+            stops = (
+                membership.leave_service(self._shared, runner) if is_group else runner.stop()
+                for runner in stopping_runners
+            )
             errors += [str(error) for error in await asyncio.gather(*stops, return_exceptions=True) if error]
         if errors:
             raise UserError("; ".join(errors))
@@ -227,12 +232,12 @@ class ClusterSupervisor:
             self._write_record()
             self._folder.renew()
             with suppress(OSError):
-                for verb, argument, answer in self._folder.take_requests():
+                for verb, argument, answer_file in self._folder.take_requests():
                     if verb in ROLLOUT_VERBS:
-                        self._accept(_RolloutRequest(verb, argument, answer))
+                        self._accept(_RolloutRequest(verb, argument, answer_file))
                     elif verb == ABORT:
                         self._abort_rollout()
-                        state.write_whole(answer, "")
+                        state.write_whole(answer_file, "")
                     elif self._state != "stopping":
                         self._phase.cancel()
 
@@ -318,10 +323,10 @@ class ClusterSupervisor:
             "endpoints": endpoints,
             "state": self._state,
             "why": self._why,
-            "code": self._code,
+            "code": self._exit_code,
             "replicas": replicas,
         }
-        if record != self._written:
+        if record != self._written_record:
             with suppress(UserError):
                 self._folder.write(**record)
-                self._written = record
+                self._written_record = record

@@ -81,30 +81,32 @@ def files(cluster: ClusterSpec) -> dict[str, str]:
     cluster = as_units(cluster)
     sites = {name: _site(cluster, host) for name, host in cluster.hosts.items()}
     layout = ClusterLayout(cluster, sites, fixed_ports(cluster.replicas))
-    found = {}
-    units = {host: list[str]() for host in cluster.hosts}
+    text_by_path = {}
+    units_by_host = {host: list[str]() for host in cluster.hosts}
     for replica in cluster.replicas:
         for rank, (role, host) in enumerate(replica.roles.items()):
             unit = f"dspark-{cluster.name}-{role}"
-            units[host].append(f"{unit}.service")
+            units_by_host[host].append(f"{unit}.service")
             lines = "\n".join(_lines(layout, replica, rank, sites[host], unit)).replace("%", "%%")
-            found[f"{host}/{UNITS}/{unit}.service"] = _SERVICE.format(
+            text_by_path[f"{host}/{UNITS}/{unit}.service"] = _SERVICE.format(
                 cluster=cluster, role=role, user=USER, directory=sites[host].directory.replace("%", "%%"), lines=lines
             )
         if replica.service.is_group:
-            pools = {layout.address(worker): worker.service for worker in cluster.workers_of(replica.service)}
-            workers = layout.workers_text(replica, pools)
-            found[replica.ranks[0] + layout.workers_file(replica)] = workers
-    for host, names in units.items():
-        found[f"{host}/{UNITS}/dspark-{cluster.name}.target"] = _TARGET.format(name=cluster.name, units=" ".join(names))
-        found[f"{host}/etc/sysusers.d/dspark.conf"] = _USERS
-    return found
+            pool_by_address = {layout.address(worker): worker.service for worker in cluster.workers_of(replica.service)}
+            workers_text = layout.workers_text(replica, pool_by_address)
+            text_by_path[replica.ranks[0] + layout.workers_file(replica)] = workers_text
+    for host, names in units_by_host.items():
+        text_by_path[f"{host}/{UNITS}/dspark-{cluster.name}.target"] = _TARGET.format(
+            name=cluster.name, units=" ".join(names)
+        )
+        text_by_path[f"{host}/etc/sysusers.d/dspark.conf"] = _USERS
+    return text_by_path
 
 
 def write_secrets(cluster: ClusterSpec, folder: Path) -> None:
     """Write the generated secrets for each host that needs them, beside the `files` in `folder`.
 
-    They keep their values, so that hosts agree while they get new units in turn. Raises OSError or UserError.
+    The secrets keep their values, so that hosts agree while they get new units in turn. Raises OSError or UserError.
     """
     cluster = as_units(cluster)
     for name, host in cluster.hosts.items():
@@ -132,11 +134,12 @@ def _site(cluster: ClusterSpec, host: HostSpec) -> HostSite:
     if host.address is None and len(cluster.hosts) > 1:
         raise UserError(f"--systemd: hosts.{host.name}: give its `address`, because no preflight will find it")
     directory = working_directory(host)
-    wanted = cluster.gpus_on(host.name)  # assume a GPU per rank: `gpus` counts the real GPUs when a unit starts
-    return HostSite(host.address or "127.0.0.1", f"/etc/dspark/{cluster.name}", directory, HOME, gpus=wanted)
+    gpu_count = cluster.gpus_on(host.name)  # assume a GPU per rank: `gpus` counts the real GPUs when a unit starts
+    return HostSite(host.address or "127.0.0.1", f"/etc/dspark/{cluster.name}", directory, HOME, gpus=gpu_count)
 
 
 def _lines(layout: ClusterLayout, replica: ReplicaSpec, rank: int, site: HostSite, unit: str) -> list[str]:
+    """Return the lines of a role's unit that give its credentials, its environment and its command."""
     options = dict(replica.service.options)
     lines = [f"RuntimeDirectory={unit}"]
     for flag in KEY_FILES:
@@ -147,8 +150,8 @@ def _lines(layout: ClusterLayout, replica: ReplicaSpec, rank: int, site: HostSit
         if rank == 0 or flag == "--secret-file":
             # systemd grants a credential by an ACL, which looks like group access, and dspark refuses group-readable
             # keys.
-            copy = f"install -m 600 /run/credentials/{unit}.service/{name} /run/{unit}/{name}"
-            lines += [f"LoadCredential={name}:{path}", f"ExecStartPre={copy}"]
+            copy_command = f"install -m 600 /run/credentials/{unit}.service/{name} /run/{unit}/{name}"
+            lines += [f"LoadCredential={name}:{path}", f"ExecStartPre={copy_command}"]
             options[flag] = (f"/run/{unit}/{name}",)
     if replica.service.kind != ROUTER:
         lines.append(_PREPARE_GPU)

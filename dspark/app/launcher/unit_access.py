@@ -33,10 +33,10 @@ def _needed_paths(cluster: ClusterSpec) -> Iterator[Path]:
     """Yield whatever may be a path that a unit opens as its user. systemd reads the other keys as root."""
     for replica in cluster.replicas:
         service = replica.service
-        names: list[str] = []
+        option_values: list[str] = []
         for flag, values in service.options.items():
             if flag != "--target" and (flag in FOLLOWED_FILES or flag not in KEY_FILES):
-                names += values
+                option_values += values
         for host in (cluster.hosts[name] for name in replica.ranks):
             directory = Path(systemd.working_directory(host))
             yield directory
@@ -48,7 +48,7 @@ def _needed_paths(cluster: ClusterSpec) -> Iterator[Path]:
                 yield from _list_model_paths(directory / cluster.target(service, host.name))
             for drafter in cluster.drafters(service):
                 yield from _list_model_paths(directory / drafter)
-            yield from (directory / name for name in names)
+            yield from (directory / name for name in option_values)
             yield from _list_paths_in_variables({**service.env, **host.env})
 
 
@@ -73,12 +73,12 @@ def _find_obstacle(path: Path) -> Path | None:
         with suppress(OSError, ValueError):
             route = Path(os.path.realpath(path)) if follows_links else path
             for step in [*reversed(route.parents), route]:
-                if not _is_open(step.stat()):
+                if not _is_accessible(step.stat()):
                     return step
     return None
 
 
-def _is_open(status: os.stat_result) -> bool:
+def _is_accessible(status: os.stat_result) -> bool:
     """Return whether the units' user may enter this folder or read this file."""
     permission = stat.S_IXOTH if stat.S_ISDIR(status.st_mode) else stat.S_IROTH
     with suppress(KeyError):  # the user exists only after the first installation of units
@@ -90,9 +90,9 @@ def _is_open(status: os.stat_result) -> bool:
     return bool(status.st_mode & permission)
 
 
-def _describe(cluster: ClusterSpec, obstacle: Path, needed: Path) -> str:
-    warning = f"the units run as the user {systemd.USER}, and need {needed}, but on this machine "
-    warning += "that" if obstacle == needed else str(obstacle)
+def _describe(cluster: ClusterSpec, obstacle: Path, needed_path: Path) -> str:
+    warning = f"the units run as the user {systemd.USER}, and need {needed_path}, but on this machine "
+    warning += "that" if obstacle == needed_path else str(obstacle)
     warning += " is closed to that user, so they would not start: move what they need to a place such as /opt/dspark"
     with suppress(KeyError):  # the owner may have no name
         owner = pwd.getpwuid(obstacle.stat().st_uid)

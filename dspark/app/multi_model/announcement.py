@@ -1,4 +1,4 @@
-"""Prints the models of a multi-model server (the *gateway*) at its start, with warnings for those it cannot serve.
+"""Prints the models of a multi-model server (the *gateway*) at its start, and warns of models it cannot serve.
 
 A *section* is one model's entry under `models:` in the --config file. A model is *refused* if it cannot be served, and
 its `summary.refusal` says why.
@@ -17,11 +17,11 @@ from dspark.errors import UserError
 
 
 def announce(discovery: ModelDiscovery, models: Sequence[OfferedModel]) -> None:
-    """List the models, and say why any is left out. Raises UserError for a section that stands for several."""
+    """List the models, with a reason for each that is left out. Raises UserError for an ambiguous section."""
     for section in discovery.sections:
         _check_section(section, [model for model in models if model.section is section])
-    offered = [model for model in models if not model.is_refused]
-    _warn_of_namesakes(offered)
+    servable_models = [model for model in models if not model.is_refused]
+    _warn_of_namesakes(servable_models)
     refusals = {
         model.name: refusal
         for model in models
@@ -34,8 +34,8 @@ def announce(discovery: ModelDiscovery, models: Sequence[OfferedModel]) -> None:
             f"warning: --models-dir has more than {MAX_NESTED_FOLDERS} nested folders, so those from "
             f"{discovery.folder.skipped_folder} on are not listed: give a folder that holds only models"
         )
-    if offered:
-        say("these models are loaded on request:", *sorted(set(map(_describe, offered))))
+    if servable_models:
+        say("these models are loaded on request:", *sorted(set(map(_describe, servable_models))))
     elif discovery.options.models_dir:
         say(f"warning: there is no model yet: put GGUFs or model folders into {discovery.options.models_dir}")
     else:
@@ -49,7 +49,7 @@ def _describe(model: OfferedModel) -> str:
 
 
 def _check_section(section: ModelSection, models: Sequence[OfferedModel]) -> None:
-    """Refuse an ambiguous section, and warn of one without a model, which may be on a disk that is not mounted."""
+    """Refuse an ambiguous section, and warn of a section without a model, whose disk may not be mounted."""
     name = section.target or section.name
     if len(models) > 1:
         targets = " or ".join(model.target for model in models)

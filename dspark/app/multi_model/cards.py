@@ -34,15 +34,18 @@ class FixedContexts:
 
     @classmethod
     def read(cls, context: typer.Context) -> FixedContexts:
-        """Read them from the running `dspark serve`, whose command line overrides the sections of its --config."""
+        """Read the values from the running `dspark serve`, whose command line overrides the --config sections."""
         source = context.get_parameter_source("max_context")
         is_on_command_line = source is not None and source.name == "COMMANDLINE"
         sections = {} if is_on_command_line else context.meta.get(binding.MODEL_SECTIONS, {})
-        written = {name: binding.file_defaults(context, one).get("max_context") for name, one in sections.items()}
+        context_texts = {
+            name: binding.file_defaults(context, section).get("max_context") for name, section in sections.items()
+        }
         parse = common.SERVED_CONTEXT_OPTION.parser
-        return cls(context.params["max_context"], {name: parse(text) for name, text in written.items() if text})
+        return cls(context.params["max_context"], {name: parse(text) for name, text in context_texts.items() if text})
 
     def find_tokens(self, model: OfferedModel) -> int:
+        """Return the --max-context that applies to a model, or 0."""
         section_name = model.section.name if model.section else ""
         return self.tokens_by_section.get(section_name, self.default_tokens)
 
@@ -103,17 +106,17 @@ class ModelCards:
         }
 
     def list_cards(self, models: Sequence[OfferedModel]) -> list[msgspec.Raw]:
-        """Return a card for each name of these models, with a model's aliases after its own."""
+        """Return a card for each name of these models, with a model's aliases after its main name."""
         cards = []
         for model in models:
             if model.name in self._pool.models:
                 cards += self._encode(model)
                 continue
-            known = self._unrequested_cards.get(model.name)
-            if known is None or known[0] is not model:
-                known = model, self._encode(model)
-                self._unrequested_cards[model.name] = known
-            cards += known[1]
+            cached_cards = self._unrequested_cards.get(model.name)
+            if cached_cards is None or cached_cards[0] is not model:
+                cached_cards = model, self._encode(model)
+                self._unrequested_cards[model.name] = cached_cards
+            cards += cached_cards[1]
         return cards
 
     def _encode(self, model: OfferedModel) -> list[msgspec.Raw]:
@@ -125,7 +128,7 @@ class ModelCards:
         last_load = self._last_loads.get(model.name)
         if last_load and (last_load.model.path, last_load.model.summary) == (model.path, model.summary):
             return last_load.card
-        # Without --max-context, other models are evicted until this length fits, and the real one may be longer.
+        # Without --max-context, other models are evicted until this length fits, so the real context may be longer.
         supported_tokens = model.summary.max_context_tokens or 0
         is_embedding_model = model.summary.is_embedding_model
         default_tokens = DEFAULT_EMBEDDING_CONTEXT_TOKENS if is_embedding_model else PREFERRED_CONTEXT_TOKENS

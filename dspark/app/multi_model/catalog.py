@@ -29,7 +29,7 @@ LIST_MAX_AGE_S = 5.0
 """The age up to which a listing is reused, since clients poll /v1/models."""
 DISK_TIMEOUT_S = 120.0
 """The longest wait for the disk, which may be a network share that has stopped answering."""
-_MAX_PAST_MEANINGS = 1024
+_MAX_REQUESTED_NAMES = 1024
 _DISK_THREADS = ThreadPoolExecutor(thread_name_prefix="dspark-catalog")
 """The threads that read the disk. A disk that hangs, or a flood of unknown names, must not block /metrics."""
 
@@ -44,10 +44,10 @@ class ModelCatalog:
         self._scanned_at_s = time.monotonic()
         self.scanned = discovery.scan()
         """The result of the scan at the start, with the models that cannot be served."""
-        self._listed = _order_for_listing(self.scanned)
+        self._listed_models = _order_for_listing(self.scanned)
         self._latest_versions: dict[str, OfferedModel] = {}
         """Each model as it was last found on disk, by its name, unless that name was ambiguous."""
-        self._past_meanings: dict[str, str] = {}
+        self._model_name_by_requested_name: dict[str, str] = {}
         """The name of the model that each requested name last stood for, the most recent request last."""
 
     async def list_models(self) -> list[OfferedModel]:
@@ -60,11 +60,13 @@ class ModelCatalog:
             if self._scanned_at_s <= oldest_s:
                 await self._rescan()
         pooled_models = self._pool.models
-        requested = {name: pooled.ready_server.model for name, pooled in pooled_models.items() if pooled.ready_server}
-        requested |= {name: self._listed[name] for name in pooled_models if name in self._listed}
-        used = [name for name in requested if pooled_models[name].load_count]
-        used.sort(key=lambda name: -pooled_models[name].last_used_s)
-        models = {name: requested[name] for name in used} | self._listed
+        requested_models = {
+            name: pooled.ready_server.model for name, pooled in pooled_models.items() if pooled.ready_server
+        }
+        requested_models |= {name: self._listed_models[name] for name in pooled_models if name in self._listed_models}
+        used_names = [name for name in requested_models if pooled_models[name].load_count]
+        used_names.sort(key=lambda name: -pooled_models[name].last_used_s)
+        models = {name: requested_models[name] for name in used_names} | self._listed_models
         # Many clients chat with the first model.
         return sorted(models.values(), key=lambda model: model.summary.is_embedding_model)
 
@@ -75,8 +77,8 @@ class ModelCatalog:
         except AmbiguousNameError as error:
             raise bad_request(str(error), "model", "model_ambiguous") from None
         servable = [model for model in matches if not model.is_refused]
-        is_new = len(servable) == 1 and servable[0].name not in self._listed
-        if is_new or (name in self._listed and len(servable) != 1):
+        is_new = len(servable) == 1 and servable[0].name not in self._listed_models
+        if is_new or (name in self._listed_models and len(servable) != 1):
             self._scanned_at_s = -math.inf  # the next listing must not contradict this answer
         # A section keeps its name even if its model is missing, so a namesake must not answer in its place.
         claimants = [model for model in matches if model.section or not model.is_refused]
@@ -88,11 +90,11 @@ class ModelCatalog:
             raise bad_request(f"{clip(name)!r} stands for several models; {remedy}", "model", "model_ambiguous")
         if servable:
             self._latest_versions[servable[0].name] = servable[0]
-            self._remember_meaning(name, servable[0])
+            self._remember_requested_name(name, servable[0])
             return servable[0]
-        if loaded := await self._find_removed(name, matches[0] if matches else None):
-            self._latest_versions[loaded.name] = loaded
-            return loaded
+        if loaded_model := await self._find_removed(name, matches[0] if matches else None):
+            self._latest_versions[loaded_model.name] = loaded_model
+            return loaded_model
         raise _explain_refusal(name, matches[0]) if matches else _explain_absence(name)
 
     async def look_up_for_request(self, name: str) -> OfferedModel:
@@ -113,23 +115,25 @@ class ModelCatalog:
     def _list_loaded(self) -> list[OfferedModel]:
         return [pooled.ready_server.model for pooled in self._pool.models.values() if pooled.ready_server]
 
-    def _remember_meaning(self, name: str, model: OfferedModel) -> None:
-        self._past_meanings.pop(name, None)
-        self._past_meanings[name] = model.name
-        if len(self._past_meanings) > _MAX_PAST_MEANINGS:
-            del self._past_meanings[next(iter(self._past_meanings))]
+    def _remember_requested_name(self, name: str, model: OfferedModel) -> None:
+        self._model_name_by_requested_name.pop(name, None)
+        self._model_name_by_requested_name[name] = model.name
+        if len(self._model_name_by_requested_name) > _MAX_REQUESTED_NAMES:
+            del self._model_name_by_requested_name[next(iter(self._model_name_by_requested_name))]
 
-    async def _find_removed(self, name: str, refused: OfferedModel | None) -> OfferedModel | None:
+    async def _find_removed(self, name: str, refused_model: OfferedModel | None) -> OfferedModel | None:
         """Return the loaded model that a name stood for while its files were in order, or None.
 
-        `refused` is what the name stands for on the disk now.
+        `refused_model` is what the name stands for on the disk now.
         """
-        full_name = refused.name if refused else name
-        if loaded := self.find_loaded(full_name):
-            return loaded
-        if refused and refused.is_named_by_server:
+        full_name = refused_model.name if refused_model else name
+        if loaded_model := self.find_loaded(full_name):
+            return loaded_model
+        if refused_model and refused_model.is_named_by_server:
             return None
-        candidates = [model for model in self._list_loaded() if model.name == self._past_meanings.get(name)]
+        candidates = [
+            model for model in self._list_loaded() if model.name == self._model_name_by_requested_name.get(name)
+        ]
         candidates = candidates or [model for model in self._list_loaded() if model.has_short_form(full_name)]
         if len(candidates) != 1:
             return None
@@ -142,7 +146,7 @@ class ModelCatalog:
 
     async def _rescan(self) -> None:
         started_s = time.monotonic()
-        self._listed = await _read_disk(lambda: _order_for_listing(self.discovery.scan()))
+        self._listed_models = await _read_disk(lambda: _order_for_listing(self.discovery.scan()))
         self._scanned_at_s = started_s
         # The next request for a loaded model whose files have changed then reloads it.
         for name in [name for name, pooled in self._pool.models.items() if pooled.ready_server]:

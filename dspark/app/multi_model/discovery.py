@@ -38,15 +38,15 @@ from dspark.process.installation import addons
 from dspark.startup.model_summary import ModelSummary, summarize
 
 MISSING = "its files are not on the server's machine: correct its section in --config, or run `dspark pull` there"
-_VANISHED = (
+_VANISHED_REFUSAL = (
     "its files are no longer in --models-dir under this name: put them back, take a name of /v1/models, "
     "or restart the server to give the names out afresh"
 )
-_SHADOWED = "a model of `dspark ls` has the same name: rename its folder in --models-dir"
+_SHADOWED_REFUSAL = "a model of `dspark ls` has the same name: rename its folder in --models-dir"
 
 
 class ModelDiscovery:
-    """The models on disk, also those that cannot be served. Its methods read the disk, and any thread may call them."""
+    """The models on disk, including refused models. Its methods read the disk, and any thread may call them."""
 
     def __init__(self, options: SeveralModels, sections: Sequence[ModelSection]) -> None:
         self.options = options
@@ -55,7 +55,7 @@ class ModelDiscovery:
         self._stores = StoreModels()
         self._summaries: ScanCache[ModelSummary] = ScanCache()
         """The summaries of the paths that sections name."""
-        self._pinned_meanings: dict[str, ResolvedName] = {}
+        self._pinned_targets: dict[str, ResolvedName] = {}
         """The model that each section meant when its files were first found, by the section's name."""
         self._listed_names: dict[str, str] = {}
         """The name under which each section's model is listed, by the section's name."""
@@ -64,18 +64,20 @@ class ModelDiscovery:
     def scan(self) -> list[OfferedModel]:
         """Return all models, without their stamps. Two of them may have the same name."""
         self._notice_installation()
-        found = list(self._stores.list_all()) if self.options.all_models else []
-        stored_names = {model.name for model in found}
+        found_models = list(self._stores.list_all()) if self.options.all_models else []
+        stored_names = {model.name for model in found_models}
         for model in self.folder.list_all() if self.folder else ():
             if model.name in stored_names and self._yields_to_stores(model):
-                found.append(replace(model, summary=ModelSummary(refusal=_SHADOWED)))
+                found_models.append(replace(model, summary=ModelSummary(refusal=_SHADOWED_REFUSAL)))
             elif model.name in stored_names and model.is_refused:
-                found = [*(other for other in found if other.name != model.name), model]
+                found_models = [*(other for other in found_models if other.name != model.name), model]
             else:
-                found.append(model)
-        configured = [model for section in self.sections for model in self._apply_section(section)]
-        reserved = {name for model in configured for name in model.names} | {one.name for one in self.sections}
-        return [*configured, *(model for model in found if model.name not in reserved)]
+                found_models.append(model)
+        section_models = [model for section in self.sections for model in self._apply_section(section)]
+        reserved_names = {name for model in section_models for name in model.names} | {
+            reserving_section.name for reserving_section in self.sections
+        }
+        return [*section_models, *(model for model in found_models if model.name not in reserved_names)]
 
     def find(self, name: str) -> list[OfferedModel]:
         """Return the models that a client's name stands for, which are several if the server's own names collide.
@@ -83,45 +85,49 @@ class ModelDiscovery:
         Raise AmbiguousNameError for a short name that fits several models.
         """
         self._notice_installation()
-        stamped = []
+        stamped_models = []
         for model in self._find_unstamped(name):
             with suppress(OSError):  # it has just been deleted, or this user may not read it
                 stamps = None if model.is_refused else loaded_model.stamp_path(model.path, model.target)
-                stamped.append(replace(model, stamps=stamps))
-        return stamped
+                stamped_models.append(replace(model, stamps=stamps))
+        return stamped_models
 
     def _find_unstamped(self, name: str) -> list[OfferedModel]:
         sections = self._match_sections(name)
         if any(name in (section.name, *section.aliases) for section in sections):
             return self._apply_sections(sections)
-        in_folder = self._find_in_folder(name)
-        if sections and not self._is_listed(name, in_folder):
+        folder_models = self._find_in_folder(name)
+        if sections and not self._is_listed(name, folder_models):
             return self._apply_sections(sections)
-        if in_folder:
-            return self._configure(self._add_stored_namesake(name, in_folder))
+        if folder_models:
+            return self._configure(self._add_stored_namesake(name, folder_models))
         if not self.options.all_models:
             return self._find_among_sections(name, self.sections)
-        with_target = [section for section in self.sections if section.target]
+        sections_with_target = [section for section in self.sections if section.target]
         try:
-            stored = self._find_in_stores(name)
+            store_models = self._find_in_stores(name)
         except AmbiguousNameError:
-            if own := self._find_among_sections(name, with_target):
-                return own
+            if section_models := self._find_among_sections(name, sections_with_target):
+                return section_models
             raise
-        if any(not model.is_refused or model.section for model in stored):
-            return stored
-        return self._find_among_sections(name, with_target) or stored
+        if any(not model.is_refused or model.section for model in store_models):
+            return store_models
+        return self._find_among_sections(name, sections_with_target) or store_models
 
-    def _is_listed(self, name: str, in_folder: list[OfferedModel]) -> bool:
+    def _is_listed(self, name: str, folder_models: list[OfferedModel]) -> bool:
         """Return whether the folder or a store has a model of exactly this name."""
-        return any(model and model.name == name for model in (*in_folder, self._find_stored(name)))
+        return any(model and model.name == name for model in (*folder_models, self._find_stored(name)))
 
     def _match_sections(self, name: str) -> list[ModelSection]:
         """Return the sections that have this name or alias, in another letter case if none has it exactly."""
-        if exact := [section for section in self.sections if name in (section.name, *section.aliases)]:
-            return exact
-        wanted = name.casefold()
-        return [one for one in self.sections if wanted in map(str.casefold, (one.name, *one.aliases))]
+        if exact_matches := [section for section in self.sections if name in (section.name, *section.aliases)]:
+            return exact_matches
+        folded_name = name.casefold()
+        return [
+            candidate
+            for candidate in self.sections
+            if folded_name in map(str.casefold, (candidate.name, *candidate.aliases))
+        ]
 
     def _find_among_sections(self, name: str, sections: Sequence[ModelSection]) -> list[OfferedModel]:
         """Return the sections' models that would accept this name if each were served alone."""
@@ -133,33 +139,34 @@ class ModelDiscovery:
         return self._apply_sections(list(filter(accepts, sections)))
 
     def _find_in_folder(self, name: str) -> list[OfferedModel]:
-        """Return the models of --models-dir that have this name, or a refused one if it has had one since the start.
+        """Return the models of --models-dir that have this name.
 
-        Another letter case counts only if none has had the name exactly.
+        If the name's model has vanished since the start, a refused model stands in its place. Another letter case
+        counts only if no model has had the name exactly.
         """
         if self.folder is None:
             return []
-        found = self.folder.find(name)
+        folder_models = self.folder.find(name)
         spellings = self.folder.list_past_spellings(name)
         if name in spellings:
-            found = [model for model in found if model.name == name]
+            folder_models = [model for model in folder_models if model.name == name]
             spellings = [name]
-        if found or not spellings:
-            return found
+        if folder_models or not spellings:
+            return folder_models
         path = self.folder.root / spellings[0]
-        return [OfferedModel(spellings[0], str(path), path, summary=ModelSummary(refusal=_VANISHED))]
+        return [OfferedModel(spellings[0], str(path), path, summary=ModelSummary(refusal=_VANISHED_REFUSAL))]
 
     def _find_in_stores(self, name: str) -> list[OfferedModel]:
-        """Return the model that `model_names` gives this name. It is a refused one if it has not been downloaded."""
+        """Return the model that `model_names` gives this name. It is refused if it has not been downloaded."""
         try:
             resolved = model_names.resolve_requested(name)
-            stored = self._stores.find(resolved)
+            store_model = self._stores.find(resolved)
         except AmbiguousNameError:
             raise
         except UserError, OSError:  # such as the address of a data set
             return []
-        if stored:
-            return self._configure([stored])
+        if store_model:
+            return self._configure([store_model])
         if sections := self._match_sections(resolved.name):
             return self._apply_sections(sections)
         if resolved.store is ModelStore.HUB and resolved.name != name:
@@ -173,15 +180,17 @@ class ModelDiscovery:
             return self._stores.find(model_names.resolve_requested(name)) if self.options.all_models else None
         return None
 
-    def _add_stored_namesake(self, name: str, in_folder: list[OfferedModel]) -> list[OfferedModel]:
+    def _add_stored_namesake(self, name: str, folder_models: list[OfferedModel]) -> list[OfferedModel]:
         """Return the folder's models for a name, together with a store's model that is listed under the same name."""
-        stored = self._find_stored(name)
-        if stored is None or stored.name not in (name, *(model.name for model in in_folder)):
-            return in_folder
-        namesakes = [model for model in in_folder if model.name == stored.name and not self._yields_to_stores(model)]
+        store_model = self._find_stored(name)
+        if store_model is None or store_model.name not in (name, *(model.name for model in folder_models)):
+            return folder_models
+        namesakes = [
+            model for model in folder_models if model.name == store_model.name and not self._yields_to_stores(model)
+        ]
         if namesakes and all(model.is_refused for model in namesakes):
             return namesakes  # the store's model would be the only one left to answer
-        return [stored, *namesakes]
+        return [store_model, *namesakes]
 
     def _yields_to_stores(self, model: OfferedModel) -> bool:
         """Return whether a folder's model gives up a name that a store has too, as a local copy of ORG/NAME does."""
@@ -190,8 +199,10 @@ class ModelDiscovery:
     def _configure(self, models: list[OfferedModel]) -> list[OfferedModel]:
         """Return the models of the sections that claim these models' names, or else the models themselves."""
         names = {model.name for model in models}
-        claiming = [section for section in self.sections if not names.isdisjoint(self._list_claimed_names(section))]
-        return self._apply_sections(claiming) or models
+        claiming_sections = [
+            section for section in self.sections if not names.isdisjoint(self._list_claimed_names(section))
+        ]
+        return self._apply_sections(claiming_sections) or models
 
     def _list_claimed_names(self, section: ModelSection) -> list[str]:
         if not section.target and section.name not in self._listed_names:
@@ -202,17 +213,19 @@ class ModelDiscovery:
         return [model for section in sections for model in self._apply_section(section)]
 
     def _apply_section(self, section: ModelSection) -> list[OfferedModel]:
-        """Return the models that a section describes. If there is none, return a refused one in its place."""
+        """Return the models that a section describes. If there is none, return a refused model instead."""
         name = section.target or section.name
-        missing = OfferedModel(section.name, name, Path(name), section=section, summary=ModelSummary(refusal=MISSING))
+        missing_model = OfferedModel(
+            section.name, name, Path(name), section=section, summary=ModelSummary(refusal=MISSING)
+        )
         try:
             models = self._find_section_target(section.name, name)
         except AmbiguousNameError as error:
-            return [replace(missing, summary=ModelSummary(refusal=str(error)))]
+            return [replace(missing_model, summary=ModelSummary(refusal=str(error)))]
         except UserError, OSError:
             models = []
         if not models:
-            return [replace(missing, name=self._listed_names.get(section.name, section.name))]
+            return [replace(missing_model, name=self._listed_names.get(section.name, section.name))]
         if section.pooling:
             models = [self._apply_pooling(model, section.pooling) for model in models]
         if section.target:
@@ -229,16 +242,16 @@ class ModelDiscovery:
 
     def _find_section_target(self, section_name: str, name: str) -> list[OfferedModel]:
         """Return the models that `name` means in a section. Unlike a request, a section may name a path."""
-        if section_name not in self._pinned_meanings and (in_folder := self._find_in_folder(name)):
-            return self._add_stored_namesake(name, in_folder)
-        resolved = self._pinned_meanings.get(section_name) or model_names.resolve(name)
-        if stored := self._stores.find(resolved):
-            model = stored if self.options.all_models else replace(stored, name=section_name)
+        if section_name not in self._pinned_targets and (folder_models := self._find_in_folder(name)):
+            return self._add_stored_namesake(name, folder_models)
+        resolved = self._pinned_targets.get(section_name) or model_names.resolve(name)
+        if store_model := self._stores.find(resolved):
+            model = store_model if self.options.all_models else replace(store_model, name=section_name)
         elif (path := resolved.find_path()) and os.path.exists(path):
             model = OfferedModel(section_name, resolved.name, path, summary=self._summarize(path))
         else:
             return []
-        self._pinned_meanings[section_name] = resolved
+        self._pinned_targets[section_name] = resolved
         return [model]
 
     def _summarize(self, path: Path) -> ModelSummary:

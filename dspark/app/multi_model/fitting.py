@@ -35,7 +35,10 @@ class MemoryFit(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrialPlanner:
-    """Plans as `model_setup.resolve` will, but silently. The fields are that function's arguments."""
+    """Plans as `model_setup.resolve` will, but silently. The fields are that function's arguments.
+
+    `workers` is the number of local workers, and `names_workers` says whether the user has named remote workers.
+    """
 
     options: ModelOptions
     speculative: str
@@ -50,19 +53,19 @@ class TrialPlanner:
         device_count = self.place.device_count(self.options.device)
         footprint = pair.engine.footprint()
         uses_vram = footprint.on_gpu or bool(pair.engine.gpus)
-        installed = memory.memory_for([footprint], self.options.device, device_count, total=True)
+        installed_memory = memory.memory_for([footprint], self.options.device, device_count, total=True)
         try:
-            admission.admit(pair.target, installed)
+            admission.admit(pair.target, installed_memory)
         except UserError:  # its message is about a download
             size = f"{footprint.weight_bytes / 1e9:,.1f} GB"
             raise UserError(f"its weights of {size} exceed this machine's memory: take a smaller file") from None
 
         try:
-            fitted, plan = self._fit(pair, free=None)
+            fitted_pair, plan = self._fit(pair, free=None)
         except UserError:
-            _, plan = self._fit(pair, free=installed)  # this raises again unless memory was the cause
+            _, plan = self._fit(pair, free=installed_memory)  # this raises again unless memory was the cause
             return MemoryFit(False, _peak_ram_bytes(plan), uses_vram)
-        loses_images = type(fitted.encoder) is not type(pair.encoder)
+        loses_images = type(fitted_pair.encoder) is not type(pair.encoder)
         # On a Mac the planner counts on Metal's whole working set, whatever other processes hold of it.
         exceeds_ram = plan.peak_usage.host_bytes > host_memory.free_bytes()
         is_sufficient = not (loses_images or exceeds_ram or is_compromise(plan, self.options))

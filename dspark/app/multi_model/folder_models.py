@@ -5,7 +5,7 @@ A *checkpoint* is a folder of safetensors. A *refused* model is listed with the 
 
 Invariants:
 
-- A model keeps its name when its neighbour's files vanish, and does not inherit the neighbour's.
+- A model keeps its name when its neighbour's files vanish, and does not inherit the neighbour's name.
 - A broken link, or a checkpoint without its weights, is a refused model. So its name never passes to a namesake.
 """
 
@@ -34,13 +34,13 @@ _MODULE_FOLDER = re.compile(r"\d_[A-Z][A-Za-z]+")
 _BROKEN_LINK = "it is a symbolic link to nothing: mount its disk, or delete the link"
 
 
-class _Contents(NamedTuple):
+class _FolderContents(NamedTuple):
     """What lies directly in one folder."""
 
     ggufs: list[tuple[str, Path]]
     """The complete GGUFs that are models, each with its name."""
     incomplete_ggufs: list[tuple[str, Path]]
-    """The same for the GGUFs that are broken links, and for the split ones that lack a part."""
+    """The GGUFs that are broken links, and the split GGUFs that lack a part, each with its name."""
     has_checkpoint: bool
     subfolders: dict[str, str]
     """The real path of each subfolder, by its name."""
@@ -48,17 +48,17 @@ class _Contents(NamedTuple):
     """The names of the other broken links, which may lead to folders on a disk that is not mounted."""
 
 
-class _Place(NamedTuple):
+class _WalkedFolder(NamedTuple):
     """A folder on a walk down from the root."""
 
     parts: tuple[str, ...]
     real_ancestors: tuple[str, ...]
     """The real paths of the folders on the way, including this one."""
 
-    def list_subfolders(self, contents: _Contents) -> list[_Place]:
+    def list_subfolders(self, contents: _FolderContents) -> list[_WalkedFolder]:
         """Return the places one level down, without the links that lead back up, and a checkpoint's modules."""
         return [
-            _Place((*self.parts, name), (*self.real_ancestors, real_path))
+            _WalkedFolder((*self.parts, name), (*self.real_ancestors, real_path))
             for name, real_path in contents.subfolders.items()
             if real_path not in self.real_ancestors and not (contents.has_checkpoint and _MODULE_FOLDER.fullmatch(name))
         ]
@@ -69,7 +69,7 @@ class FolderModels:
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self._contents: ScanCache[_Contents] = ScanCache()
+        self._contents: ScanCache[_FolderContents] = ScanCache()
         self._models: ScanCache[OfferedModel] = ScanCache()
         self._past_spellings: dict[str, set[str]] = {}
         """The names that models have had since the start, by their case-folded form."""
@@ -84,7 +84,7 @@ class FolderModels:
     def list_all(self) -> Iterator[OfferedModel]:
         """Yield all models, the shallowest first."""
         self.skipped_folder = None
-        pending = deque([_Place((), (os.path.realpath(self.root),))])
+        pending = deque([_WalkedFolder((), (os.path.realpath(self.root),))])
         nested_count = 0
         while pending:
             place = pending.popleft()
@@ -100,21 +100,27 @@ class FolderModels:
 
     def find(self, name: str) -> list[OfferedModel]:
         """Return the models that have this name in any letter case. Only the folders on the way are opened."""
-        wanted = name.casefold()
-        wanted_parts = wanted.split("/")
-        found = []
-        pending = [_Place((), (os.path.realpath(self.root),))]
+        folded_name = name.casefold()
+        name_parts = folded_name.split("/")
+        matches = []
+        pending = [_WalkedFolder((), (os.path.realpath(self.root),))]
         while pending:
             place = pending.pop()
             parts = place.parts
             contents = self._read(parts)
-            named = self._name_models(parts, contents)
-            found += [self._describe(own_name, path) for own_name, path in named if own_name.casefold() == wanted]
-            if len(parts) < len(wanted_parts):
-                next_part = wanted_parts[len(parts)]
+            named_paths = self._name_models(parts, contents)
+            matches += [
+                self._describe(model_name, path)
+                for model_name, path in named_paths
+                if model_name.casefold() == folded_name
+            ]
+            if len(parts) < len(name_parts):
+                next_part = name_parts[len(parts)]
                 subfolders = place.list_subfolders(contents)
-                pending += [one for one in subfolders if _as_text(one.parts[-1]).casefold() == next_part]
-        return found
+                pending += [
+                    subfolder for subfolder in subfolders if _as_text(subfolder.parts[-1]).casefold() == next_part
+                ]
+        return matches
 
     def list_past_spellings(self, name: str) -> list[str]:
         """Return the names, equal to this one but for letter case, under which a model has been listed or found."""
@@ -129,13 +135,13 @@ class FolderModels:
         """Clear the cache, so that each model is inspected again."""
         self._models.clear()
 
-    def _name_models(self, parts: tuple[str, ...], contents: _Contents) -> list[tuple[str, Path]]:
+    def _name_models(self, parts: tuple[str, ...], contents: _FolderContents) -> list[tuple[str, Path]]:
         """Return the name and the path of each model that lies directly in a folder."""
         ggufs = [*contents.ggufs, *contents.incomplete_ggufs]
         folder = self.root.joinpath(*parts)
-        lost = [(_as_text("/".join((*parts, name))), folder / name) for name in contents.lost_folders]
+        lost_models = [(_as_text("/".join((*parts, name))), folder / name) for name in contents.lost_folders]
         if not parts:
-            return [*ggufs, *lost]
+            return [*ggufs, *lost_models]
         folder_name = _as_text("/".join(parts))
         owner = self._choose_owner_of_name(folder, folder_name, contents)
         named_by_file = [
@@ -144,9 +150,9 @@ class FolderModels:
             if file != owner or file in self._ggufs_named_by_file
         ]
         self._ggufs_named_by_file.update(file for _, file in contents.ggufs if file != owner)
-        return [*([(folder_name, owner)] if owner else []), *named_by_file, *lost]
+        return [*([(folder_name, owner)] if owner else []), *named_by_file, *lost_models]
 
-    def _choose_owner_of_name(self, folder: Path, folder_name: str, contents: _Contents) -> Path | None:
+    def _choose_owner_of_name(self, folder: Path, folder_name: str, contents: _FolderContents) -> Path | None:
         """Return the checkpoint or the GGUF that a subfolder's name stands for, or None."""
         is_taken_by_gguf = folder in self._single_gguf_folders and bool(contents.ggufs)
         if contents.has_checkpoint and not is_taken_by_gguf and not self._inspect(folder_name, folder).is_refused:
@@ -158,7 +164,7 @@ class FolderModels:
         if len(ggufs) > 1:
             return None
         _, file = ggufs[0]
-        # To update a folder's only GGUF, the user may copy the new one before deleting the old one.
+        # To update a folder's only GGUF, the user may copy the new file before deleting the old file.
         if file in self._ggufs_named_by_file and folder not in self._single_gguf_folders:
             return None
         self._single_gguf_folders.add(folder)
@@ -176,12 +182,12 @@ class FolderModels:
 
         return self._models.get((name, path), read)
 
-    def _read(self, parts: tuple[str, ...]) -> _Contents:
+    def _read(self, parts: tuple[str, ...]) -> _FolderContents:
         return self._contents.get(parts, lambda: _read_folder(self.root.joinpath(*parts), holds_heads=_is_mtp(parts)))
 
 
 def _summarize(path: Path) -> ModelSummary:
-    """Describe a model, and refuse one that lacks weights in the words of `dspark serve`."""
+    """Describe a model. A model that lacks weights is refused in the words of `dspark serve`."""
     if _is_broken_link(path):
         return ModelSummary(refusal=_BROKEN_LINK)
     if os.path.isdir(path):
@@ -204,22 +210,24 @@ def _is_mtp(parts: tuple[str, ...]) -> bool:
     return len(parts) > 1 and gguf_names.in_head_folder(f"{parts[-1]}/head.gguf")
 
 
-def _read_folder(folder: Path, *, holds_heads: bool) -> tuple[_Contents, list[Path]]:
+def _read_folder(folder: Path, *, holds_heads: bool) -> tuple[_FolderContents, list[Path]]:
     """Return a folder's contents, and the paths that they depend on. A link's target can appear by itself."""
     try:
         with os.scandir(folder) as scanned:
-            entries = sorted((entry for entry in scanned if not entry.name.startswith(".")), key=lambda one: one.name)
+            entries = sorted(
+                (entry for entry in scanned if not entry.name.startswith(".")), key=lambda dir_entry: dir_entry.name
+            )
     except OSError:  # it has just been deleted, or this user may not read it
         entries = []
     file_names = {entry.name for entry in entries if os.path.isfile(entry)}
     broken_links = [entry.name for entry in entries if _is_broken_link(entry)]
     all_names = {*file_names, *broken_links}
     first_parts = [] if holds_heads else gguf_names.models(sorted({gguf_files(name)[0] for name in all_names}))
-    named = {name: (_as_text(gguf_names.short_name(name)), folder / name) for name in first_parts}
-    complete = {name for name in first_parts if file_names.issuperset(gguf_files(name))}
-    contents = _Contents(
-        ggufs=[named[name] for name in first_parts if name in complete],
-        incomplete_ggufs=[named[name] for name in first_parts if name not in complete],
+    name_and_path = {name: (_as_text(gguf_names.short_name(name)), folder / name) for name in first_parts}
+    complete_names = {name for name in first_parts if file_names.issuperset(gguf_files(name))}
+    contents = _FolderContents(
+        ggufs=[name_and_path[name] for name in first_parts if name in complete_names],
+        incomplete_ggufs=[name_and_path[name] for name in first_parts if name not in complete_names],
         has_checkpoint=any(map(_CHECKPOINT_FILE.fullmatch, all_names)),
         subfolders={entry.name: os.path.realpath(entry) for entry in entries if os.path.isdir(entry)},
         lost_folders=[name for name in broken_links if not _SINGLE_FILE.fullmatch(name)],

@@ -34,7 +34,7 @@ class ModelServerAddress(NamedTuple):
 async def _request(
     address: ModelServerAddress, path: str, extra_headers: Mapping[bytes, bytes], body: memoryview
 ) -> AsyncIterator[ForwardedExchange]:
-    """Send a POST of `body`, or a GET if that is empty. Raises OSError."""
+    """Send a POST of `body`, or a GET if `body` is empty. Raises OSError."""
     headers = {
         b"host": LOOPBACK.encode(),
         b"content-type": b"application/json",
@@ -61,10 +61,10 @@ async def forward(address: ModelServerAddress, scope: Scope, send: Send, body: m
     Once `body` has been sent, it is freed, and stops counting against the limit on buffered request bodies.
     An answer may take hours.
     """
-    record = access_record(scope)
+    access_fields = access_record(scope)
     headers = {
-        REQUEST_ID_HEADER.encode(): str(record["request_id"]).encode(),
-        KEY_HEADER: str(record.get("key", "")).encode(),
+        REQUEST_ID_HEADER.encode(): str(access_fields["request_id"]).encode(),
+        KEY_HEADER: str(access_fields.get("key", "")).encode(),
     }
     try:
         async with _request(address, scope["path"], headers, body or _NO_BODY) as exchange:

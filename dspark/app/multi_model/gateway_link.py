@@ -39,8 +39,8 @@ _NO_LIMIT = 2**20
 
 def without_access_rules(http: HttpOptions) -> HttpOptions:
     """Return the options without the keys and limits that the gateway enforces."""
-    unset: dict[str, Any] = dict.fromkeys(ACCESS_OPTIONS)
-    return replace(http, max_requests=_NO_LIMIT, **unset)
+    unset_options: dict[str, Any] = dict.fromkeys(ACCESS_OPTIONS)
+    return replace(http, max_requests=_NO_LIMIT, **unset_options)
 
 
 class GatewayLink:

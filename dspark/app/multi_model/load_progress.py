@@ -1,4 +1,4 @@
-"""Tells a model's load that hangs from one that is slow, so that a multi-model server can give up on it.
+"""Distinguishes a model's load that hangs from a slow load, so that a multi-model server can give up on a hang.
 
 A load makes progress when it reads, or when its memory grows. CPU time alone shows neither: a load from a network
 share needs almost none, and a loop that polls a driver needs some for ever.
@@ -31,6 +31,7 @@ class LoadResourceUsage(NamedTuple):
 
 
 def measure_usage(processes: Iterable[psutil.Process]) -> LoadResourceUsage:
+    """Return the summed usage of a load's processes. A process that has ended is skipped."""
     resident_bytes = 0
     read_bytes = 0
     cpu_s = 0.0
@@ -41,7 +42,7 @@ def measure_usage(processes: Iterable[psutil.Process]) -> LoadResourceUsage:
             cpu_s += times.user + times.system
             if hasattr(process, "io_counters"):  # macOS has none
                 counters = process.io_counters()
-                # On Linux, the first counts the reads of mapped files, and the second those from any file system.
+                # On Linux, `read_bytes` counts reads of mapped files, and `read_chars` reads from any file system.
                 read_bytes += counters.read_bytes + getattr(counters, "read_chars", 0)
     return LoadResourceUsage(resident_bytes, read_bytes, cpu_s)
 
@@ -52,14 +53,16 @@ class LoadProgress:
     def __init__(self, now_s: float) -> None:
         self.is_stalled = False
         self._peak_resident_bytes = 0
-        self._without_progress = StallTimer(now_s)
-        self._idle = StallTimer(now_s)
+        self._no_progress_timer = StallTimer(now_s)
+        self._idle_timer = StallTimer(now_s)
 
     def sample(self, now_s: float, usage: LoadResourceUsage, deadline_s: float) -> None:
         """Update `is_stalled`. `deadline_s` is the progress deadline, which the child reports only after its start."""
         self._peak_resident_bytes = max(self._peak_resident_bytes, usage.resident_bytes)
-        progress = (self._peak_resident_bytes + usage.read_bytes) // PROGRESS_BYTES
+        progress_steps = (self._peak_resident_bytes + usage.read_bytes) // PROGRESS_BYTES
         idle_deadline_s = IDLE_DEADLINE_SHARE * deadline_s
-        self._without_progress.sample(now_s, progress)
-        self._idle.sample(now_s, (progress, usage.cpu_s // (COMPUTING_CPU_SHARE * idle_deadline_s)))
-        self.is_stalled = self._idle.duration_s >= idle_deadline_s or self._without_progress.duration_s >= deadline_s
+        self._no_progress_timer.sample(now_s, progress_steps)
+        self._idle_timer.sample(now_s, (progress_steps, usage.cpu_s // (COMPUTING_CPU_SHARE * idle_deadline_s)))
+        self.is_stalled = (
+            self._idle_timer.duration_s >= idle_deadline_s or self._no_progress_timer.duration_s >= deadline_s
+        )

@@ -44,19 +44,19 @@ class ModelServerStartError(Exception):
     """A model server has ended or hung before it was ready. The text says why."""
 
 
-def server_arguments(given: Sequence[str], model: OfferedModel, answers_folder: Path | None) -> list[str]:
-    """Return the gateway's `given` arguments of `dspark serve`, completed for one model."""
+def server_arguments(gateway_arguments: Sequence[str], model: OfferedModel, answers_folder: Path | None) -> list[str]:
+    """Return the gateway's arguments of `dspark serve`, completed for one model."""
     overrides = [f"--target={model.target}", f"--parent-pid={os.getpid()}", f"--join-listen={JoiningOptions.OFF}"]
     overrides += [f"--served-model-name={name}" for name in dict.fromkeys(model.names)]
     overrides.append("--no-restart-group")  # the gateway starts a failed model again, when a request wants it
     if model.section and model.section.answers_folder:
         overrides.append(f"--answers-folder={model.section.answers_folder}")
-    elif answers_folder:  # two servers cannot share one
+    elif answers_folder:  # two servers cannot share a folder
         overrides.append(f"--answers-folder={answers_folder / quote(model.name, safe='')}")
-    if given[-1] == "--":
-        given = given[:-1]
+    if gateway_arguments[-1] == "--":
+        gateway_arguments = gateway_arguments[:-1]
     # The section's name comes first, because it must be known when --config is read.
-    return [f"--gateway-model={model.section.name if model.section else ''}", *given, *overrides]
+    return [f"--gateway-model={model.section.name if model.section else ''}", *gateway_arguments, *overrides]
 
 
 def measure_free_ram_bytes(servers: Collection[ModelServer]) -> int:
@@ -68,7 +68,10 @@ def measure_free_ram_bytes(servers: Collection[ModelServer]) -> int:
 
 
 class ModelServer:
-    """A `dspark serve` with these `arguments`, which inherits the settings `files`. Create it in the event loop."""
+    """A `dspark serve` with these `arguments`, which inherits the settings `files`. Create it in the event loop.
+
+    `deadline_s` is how long the child may take for each plan, and for its load.
+    """
 
     def __init__(
         self, model: OfferedModel, arguments: Sequence[str], files: Mapping[str, SettingsFile], deadline_s: float
@@ -125,14 +128,14 @@ class ModelServer:
         reply = await self._ask({"secret": self.address.secret})
         self.address = self.address._replace(port=reply["port"])
         self.card = json.loads(await forwarding.fetch(self.address, "/v1/models", self._deadline_s))["data"][0]
-        if self.model.summary.is_embedding_model:  # it has none of those routes
+        if self.model.summary.is_embedding_model:  # it has none of the `DESCRIBING_PATHS`
             return
         with suppress(OSError):  # the first request explains a failed server
             for path in DESCRIBING_PATHS:
                 self.descriptions[path] = await forwarding.fetch(self.address, path, _DESCRIBING_TIMEOUT_S)
 
     def stop(self) -> None:
-        """Have the process end its requests and exit. It is killed if it has not after `STOP_TIMEOUT_S`."""
+        """Have the process end its requests and exit. It is killed if it still runs after `STOP_TIMEOUT_S`."""
         self.child.drain(STOP_TIMEOUT_S)
         self.child.close_input()  # on Windows, this also ends its wait for a message, which no signal does
 
@@ -160,11 +163,11 @@ class ModelServer:
         assert self.child.process.stdin is not None
         with suppress(OSError, ValueError):  # the process has ended, which the reply shows
             os.write(self.child.process.stdin.fileno(), f"{json.dumps(message)}\n".encode())
-        watch = asyncio.create_task(self._watch_start())
+        watch_task = asyncio.create_task(self._watch_start())
         try:
             reply = await self._replies.get()
         finally:
-            watch.cancel()
+            watch_task.cancel()
             self.is_stalled = False
         if reply is None:
             raise ModelServerStartError(self.child.explain_end())
@@ -172,15 +175,15 @@ class ModelServer:
 
     async def _watch_start(self) -> None:
         """Keep `is_stalled` up to date while the process owes a reply, and kill it at the deadline."""
-        waiting = progress.StallTimer(time.monotonic())
-        loading = load_progress.LoadProgress(time.monotonic())
-        while waiting.duration_s < self._deadline_s:
+        wait_timer = progress.StallTimer(time.monotonic())
+        progress_tracker = load_progress.LoadProgress(time.monotonic())
+        while wait_timer.duration_s < self._deadline_s:
             await asyncio.sleep(progress.TICK_S)
-            waiting.sample(time.monotonic(), None)
+            wait_timer.sample(time.monotonic(), None)
             usage = load_progress.measure_usage(self._list_processes())
-            loading.sample(time.monotonic(), usage, self.child.progress_deadline_s)
+            progress_tracker.sample(time.monotonic(), usage, self.child.progress_deadline_s)
             was_stalled = self.is_stalled
-            self.is_stalled = loading.is_stalled
+            self.is_stalled = progress_tracker.is_stalled
             if self.is_stalled and not was_stalled:
                 self.on_stall()
         self.abandon(f"it did not load within {self._deadline_s:g} s: raise --load-deadline-s")

@@ -106,8 +106,10 @@ def read_sections(context: typer.Context, speculative: str) -> list[ModelSection
     sections = []
     for name, section in context.meta.get(binding.MODEL_SECTIONS, {}).items():
         values: dict[str, Any] = binding.file_defaults(context, section)
-        if shared := [option for option in _GATEWAY_OPTIONS if option in values]:
-            raise section.error(f"{_flag(shared[0])} holds for the whole server: move it to the top of the file")
+        if gateway_options := [option for option in _GATEWAY_OPTIONS if option in values]:
+            raise section.error(
+                f"{_flag(gateway_options[0])} holds for the whole server: move it to the top of the file"
+            )
         try:
             conflicts.check(values | {conflicts.IS_GATEWAY: True}, only=conflicts.SEVERAL_MODELS)
         except UserError as error:
@@ -124,11 +126,13 @@ def _check_command(context: typer.Context, speculative: str) -> None:
 
     if context.params["model"] is not None:
         raise UserError(f"with several models, each request names its own: leave out {context.params['model']!r}")
-    specific = [_flag(name) for name in _MODEL_OPTIONS if binding.is_given(context, name)]
+    model_flags = [_flag(name) for name in _MODEL_OPTIONS if binding.is_given(context, name)]
     if parse(speculative).model:
-        specific.append("`model` in --speculative-config")
-    if specific:
-        raise UserError(f"{specific[0]} belongs to one model: set it for that model under `models:` in a --config file")
+        model_flags.append("`model` in --speculative-config")
+    if model_flags:
+        raise UserError(
+            f"{model_flags[0]} belongs to one model: set it for that model under `models:` in a --config file"
+        )
     folder = context.params["models_dir"]
     try:
         if folder:

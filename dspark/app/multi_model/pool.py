@@ -3,13 +3,13 @@
 Each loaded model is a child process, its `ModelServer`. A task starts that child, which checks its files, *plans* its
 memory beside the other models, waits for a *place*, and loads. Until it has a place, it is a *newcomer*.
 A place is the model's share of the memory, and one of the --models-max. Language models and embedding models
-each have that many, so that neither kind evicts the other unless memory is short.
+each have --models-max places, so that neither kind evicts the other unless memory is short.
 
 Invariants:
 
 - Each plan sees the memory of all models that have a place, whether they are loaded or still loading.
 - Only the model with the oldest waiting request evicts. It does so after its checks, and while a request waits for it.
-- A model that needs no eviction overtakes that model, but only once, and never takes the place that it waits for.
+- A model that needs no eviction may overtake a waiting model, but only once, and never takes that model's place.
 - A model with running requests is never unloaded. If all are busy, one is *drained*: its new requests wait.
 - A model that has loaded admits all its waiting requests before it can be drained. So no request waits for ever.
 - A start that has stalled holds up no other model, and loses its place to a model that needs it.
@@ -90,7 +90,7 @@ class PooledModel:
     was_load_terminated: bool = False
     """Whether SIGTERM has ended its last load. Such a load is tried again once."""
     overtaken_by: set[str] = field(default_factory=set)
-    """The names of the models that have got a place during this one's wait for it."""
+    """The names of the models that have got a place while this model has waited for a place."""
     unload_request_count: int = 0
 
     @property
@@ -203,7 +203,7 @@ class ModelPool:
             self._admit_if_possible(model)
 
     def interrupt(self) -> None:
-        """End all requests with the error of a server that shuts down. The model servers tell their running ones."""
+        """End all requests with the error of a server that shuts down. The model servers end the running requests."""
         self._is_interrupted = True
         for model in self.models.values():
             self._cancel_start(model, _shutdown_error())
@@ -242,7 +242,7 @@ class ModelPool:
     async def _start_for_waiting(self, model: PooledModel) -> None:
         """Load a model whenever that is possible, until no request waits for it."""
         while model.waiting:
-            if model.server is None and self._clock() < model.retry_at_s:  # it has crashed during their wait
+            if model.server is None and self._clock() < model.retry_at_s:  # it has crashed while the requests waited
                 self._refuse_waiting(model, self._explain_failure(model))
             elif model.server is None and len(self._list_starting()) < MAX_STARTING_MODELS:
                 await self._load(model)
@@ -296,20 +296,22 @@ class ModelPool:
                 _raise_if_ended(server)
                 if newcomer.plan is None or newcomer.plan.places_version != self._places_version:
                     places_version = self._places_version
-                    has_memory = await server.fits_beside([one.server for one in self._list_placed() if one.server])
+                    has_memory = await server.fits_beside(
+                        [placed_model.server for placed_model in self._list_placed() if placed_model.server]
+                    )
                     newcomer.plan = _Plan(places_version, has_memory)
                     self._changed.set()
                     continue
-                older = self._list_older_newcomers(newcomer)
-                if self._may_take_place(newcomer, older):
-                    for overtaken in older:
+                older_newcomers = self._list_older_newcomers(newcomer)
+                if self._may_take_place(newcomer, older_newcomers):
+                    for overtaken in older_newcomers:
                         overtaken.overtaken_by.add(newcomer.offered.name)
                     newcomer.has_place = True
                     self._note_changed_places()
                     return True
                 if not newcomer.waiting:
                     return False
-                if not older and not self._awaits_vram(newcomer):
+                if not older_newcomers and not self._awaits_vram(newcomer):
                     self._evict_for(newcomer)
                 await self._wait_for_change()
         finally:
@@ -333,41 +335,41 @@ class ModelPool:
 
     def _awaits_vram(self, newcomer: PooledModel) -> bool:
         """Return whether its plan must be repeated after another load, since only VRAM that is in use is counted."""
-        on_gpu = [model for model in self._list_starting() if model.server and model.server.uses_vram]
-        return newcomer in on_gpu and any(model.has_place for model in on_gpu)
+        starting_on_gpu = [model for model in self._list_starting() if model.server and model.server.uses_vram]
+        return newcomer in starting_on_gpu and any(model.has_place for model in starting_on_gpu)
 
-    def _may_take_place(self, newcomer: PooledModel, older: list[PooledModel]) -> bool:
-        for model in older:
+    def _may_take_place(self, newcomer: PooledModel, older_newcomers: list[PooledModel]) -> bool:
+        for model in older_newcomers:
             is_planning = model.plan is None or model.plan.places_version != self._places_version
             if is_planning or newcomer.offered.name in model.overtaken_by:
                 return False
-        claimants = [*self._list_placed(), *older]
+        claimants = [*self._list_placed(), *older_newcomers]
         if not claimants:  # no eviction could give it more
             return True
         has_memory = newcomer.plan is not None and newcomer.plan.has_memory and not self._awaits_vram(newcomer)
         return has_memory and not _is_at_limit(claimants, newcomer, self._options.models_max)
 
     def _evict_for(self, newcomer: PooledModel) -> None:
-        """Take the next step to free a place: end a stalled load, unload an idle model, or drain a busy one."""
+        """Take the next step to free a place: end a stalled load, unload an idle model, or drain a busy model."""
         reason = f"{newcomer.offered.name} needs its place"
-        placed = self._list_placed()
-        if _is_at_limit(placed, newcomer, self._options.models_max):
-            # One of its own kind must go anyway, which may also free enough memory.
-            placed = _select_same_kind(placed, newcomer)
-        stalled = [model.server for model in placed if model.server and model.server.is_stalled]
-        loaded = [model for model in placed if model.state is PooledModelState.LOADED]
-        idle = [model for model in loaded if not model.running]
-        drained = None
-        if any(model.is_leaving for model in placed):
+        placed_models = self._list_placed()
+        if _is_at_limit(placed_models, newcomer, self._options.models_max):
+            # A model of the newcomer's kind must go anyway, which may also free enough memory.
+            placed_models = _select_same_kind(placed_models, newcomer)
+        stalled_servers = [model.server for model in placed_models if model.server and model.server.is_stalled]
+        loaded_models = [model for model in placed_models if model.state is PooledModelState.LOADED]
+        idle_models = [model for model in loaded_models if not model.running]
+        model_to_drain = None
+        if any(model.is_leaving for model in placed_models):
             pass  # its place may be enough
-        elif stalled:
-            stalled[0].abandon(f"its load has stopped making progress, and {reason}")
-        elif idle:
-            self._unload(min(idle, key=lambda model: model.last_used_s), reason)
-        elif loaded:
-            drained = min(loaded, key=lambda model: model.loaded_at_s)  # so that busy models take turns
+        elif stalled_servers:
+            stalled_servers[0].abandon(f"its load has stopped making progress, and {reason}")
+        elif idle_models:
+            self._unload(min(idle_models, key=lambda model: model.last_used_s), reason)
+        elif loaded_models:
+            model_to_drain = min(loaded_models, key=lambda model: model.loaded_at_s)  # so that busy models take turns
         self._evicting_for = newcomer
-        self._drain(drained)
+        self._drain(model_to_drain)
 
     def _note_changed_places(self) -> None:
         self._places_version += 1

@@ -48,10 +48,10 @@ _COMPUTING_PATHS = (
     *admission.RERANK_PATHS,
     admission.EMBEDDINGS_PATH,
 )
-"""The routes whose requests may take long. The others must not queue behind them for a socket."""
+"""The routes whose requests may take long. Other requests must not queue behind them for a socket."""
 _POST_PATHS = (*_COMPUTING_PATHS, "/v1/messages/count_tokens", "/tokenize", "/detokenize")
 _COLLAPSED_SCHEME = re.compile(r"^(https?|hf):/(?!/)")
-"""The start of a model's address in a path, which has lost a slash since surplus ones are ignored."""
+"""The start of a model's address in a path, which has lost a slash since repeated slashes are merged."""
 _AUTOLOAD_VALUES = {"true": True, "1": True, "false": False, "0": False}
 
 
@@ -62,7 +62,7 @@ def build_app(
     cards = ModelCards(pool, fixed_contexts)
     pool.on_loaded = cards.remember  # a load goes on when its clients have left
     gateway = _GatewayRoutes(catalog, pool, settings, cards, descriptors.ForwardingLimit(settings.max_requests))
-    documented = [
+    documented_routes = [
         *(Route(path, gateway.forward_post, methods=["POST"], name=path) for path in _POST_PATHS),
         *(Route(path, gateway.forward_get, name=path) for path in DESCRIBING_PATHS),
         Route(served_models.UNLOAD_PATH, gateway.unload, methods=["POST"]),
@@ -73,9 +73,9 @@ def build_app(
         Route("/metrics", gateway.render_metrics),
         Route("/version", gateway.version),
     ]
-    docs = ApiDocs(documented, settings)
+    docs = ApiDocs(documented_routes, settings)
     routes = [
-        *documented,
+        *documented_routes,
         Route("/openapi.json", docs.as_json),
         Route("/docs", docs.as_page),
         Route("/trace", gateway.forward_if_loaded),
@@ -126,9 +126,9 @@ class _GatewayRoutes:
         server = self.catalog.find_server(model)
         if server and (server.model == model or not may_load):
             return self._forward_without_use(request, server.address)
-        remembered = self.cards.recall_answer(model, request.scope["path"])
-        if remembered and not (autoload and may_load):
-            return Response(remembered, media_type=JSON_TYPE)
+        cached_answer = self.cards.recall_answer(model, request.scope["path"])
+        if cached_answer and not (autoload and may_load):
+            return Response(cached_answer, media_type=JSON_TYPE)
         if not may_load:
             raise self._explain_not_loaded(name)
         return self._load_and_forward(request, model, None)

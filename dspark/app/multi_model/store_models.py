@@ -1,6 +1,7 @@
 """Finds the downloaded models that `dspark serve --all-models` can offer, under their names in `dspark ls`.
 
-A *store* is the Hugging Face cache, or the model folder of Ollama or LM Studio. Models of the last two are *foreign*.
+A *store* is the Hugging Face cache, or the model folder of Ollama or LM Studio. Ollama's and LM Studio's models are
+*foreign*.
 """
 
 import os
@@ -25,12 +26,13 @@ class StoreModels:
         self._foreign_models: ScanCache[OfferedModel] = ScanCache()
 
     def list_all(self) -> Iterator[OfferedModel]:
+        """Yield the models of the Hugging Face cache, and then the foreign models."""
         for repository in hub_cache.list_repository_names():
             yield from self._list_repository(repository)
-        for owner, list_models in _LIST_MODELS_OF.items():
+        for store, list_models in _LIST_MODELS_OF.items():
             for name, files in list_models().items():
                 if all(map(os.path.isfile, files)):
-                    yield self._describe_foreign_model(name, files[0], owner)
+                    yield self._describe_foreign_model(name, files[0], store)
 
     def find(self, resolved: ResolvedName) -> OfferedModel | None:
         """Return the model that `list_all` has for a name, without opening any other repository."""
@@ -58,10 +60,10 @@ class StoreModels:
     def _list_repository(self, repository: str) -> list[OfferedModel]:
         return self._repositories.get(repository, lambda: _read_repository(repository))
 
-    def _describe_foreign_model(self, name: str, file: Path, owner: ModelStore) -> OfferedModel:
+    def _describe_foreign_model(self, name: str, file: Path, store: ModelStore) -> OfferedModel:
         def read() -> tuple[OfferedModel, list[Path]]:
-            summary = stored_models.inspect_foreign_model(name, file, owner).summary
-            manifests = [ollama.find_manifest_file(name)] if owner is ModelStore.OLLAMA else []
+            summary = stored_models.inspect_foreign_model(name, file, store).summary
+            manifests = [ollama.find_manifest_file(name)] if store is ModelStore.OLLAMA else []
             # Watch the hub's cache too, because a repository of the same name takes precedence once it is downloaded.
             hub_snapshots = hub_api.folder_of(name.partition(":")[0]) / "snapshots"
             return OfferedModel(name, name, file, summary=summary), [file, hub_snapshots, *filter(None, manifests)]
@@ -73,11 +75,13 @@ def _read_repository(repository: str) -> tuple[list[OfferedModel], set[Path]]:
     """Return a repository's models, and the paths that `ScanCache` must watch to notice a change in them."""
     folder = hub_api.folder_of(repository)
     models = []
-    watched = {folder}
+    watched_paths = {folder}
     for item in hub_items.list_repository(repository):
         # Other programs overwrite the files in `refs` in place, which does not change that folder's mtime.
-        watched |= {path for path, entry in item.entries.items() if is_folder(entry) or path.parent.name == "refs"}
-        if stored := stored_models.inspect_item(item):
-            models.append(OfferedModel(item.name, item.name, stored.path, summary=stored.summary))
-            watched.add(stored.path / "config.json" if stored.path.is_dir() else stored.path)
-    return models, watched
+        watched_paths |= {
+            path for path, entry in item.entries.items() if is_folder(entry) or path.parent.name == "refs"
+        }
+        if stored_model := stored_models.inspect_item(item):
+            models.append(OfferedModel(item.name, item.name, stored_model.path, summary=stored_model.summary))
+            watched_paths.add(stored_model.path / "config.json" if stored_model.path.is_dir() else stored_model.path)
+    return models, watched_paths

@@ -1,7 +1,7 @@
 """Accepts the option names that people know from vLLM, SGLang and llama.cpp, on the command line and in files.
 
 An option that means the same as one of dspark's is an alias of it. Options that can safely be ignored are in
-`ignored_options`. Any other is refused with a hint that says what dspark has instead.
+`ignored_options`. Any other option is refused with a hint that says what dspark has instead.
 """
 
 import difflib
@@ -111,13 +111,17 @@ _MIN_SIMILARITY = 0.75
 
 
 def canonical_flag(flag: str, offered: Collection[str]) -> str | None:
-    """Return the offered flag that `flag` is or stands for, or None. As in vLLM, `_` may replace `-`."""
+    """Return the offered flag that `flag` is or stands for, or None. As in vLLM, `_` may replace `-`.
+
+    `offered` has the flags of the running command.
+    """
     flag = flag if flag in offered else flag.replace("_", "-")
     return next((name for name in (flag, _CANONICAL_NAME.get(flag)) if name in offered), None)
 
 
 def other_names(flag: str, offered: Collection[str]) -> list[str]:
-    return [other for other in OTHER_NAMES.get(flag, ()) if other not in offered]
+    """Return the aliases of a flag, except aliases that the command itself uses for another option."""
+    return [alias for alias in OTHER_NAMES.get(flag, ()) if alias not in offered]
 
 
 def as_flag(key: str) -> str:
@@ -128,6 +132,7 @@ def as_flag(key: str) -> str:
 
 
 def as_key(flag: str) -> str:
+    """Return the key in a file for a flag: without its leading dashes, and with `_` for `-`."""
     return flag.lstrip("-").replace("-", "_")
 
 
@@ -158,12 +163,16 @@ def reason_to_ignore(flag: str, value: str) -> str | None:
 
 def similar(flag: str, offered: Collection[str]) -> str | None:
     """Return the offered flag of which `flag` is a typo or the beginning, or None."""
-    names = {
+    option_by_key = {
         as_key(name): option
         for option in offered
         for name in (option, *OTHER_NAMES.get(option, ()))
         if name[:2] == "--"
     }
-    completions = [name for name in names if name.startswith(f"{as_key(flag)}_")]
-    found = completions if len(completions) == 1 else difflib.get_close_matches(as_key(flag), names, 1, _MIN_SIMILARITY)
-    return names[found[0]] if found else None
+    completions = [name for name in option_by_key if name.startswith(f"{as_key(flag)}_")]
+    close_keys = (
+        completions
+        if len(completions) == 1
+        else difflib.get_close_matches(as_key(flag), option_by_key, 1, _MIN_SIMILARITY)
+    )
+    return option_by_key[close_keys[0]] if close_keys else None

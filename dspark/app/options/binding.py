@@ -43,20 +43,22 @@ def command(
     `defaults` gives some fields another default in this command, and `without` names fields that it does not offer.
     """
     defaults = defaults or {}
-    written = inspect.signature(run, eval_str=True).parameters.values()
-    bundles = {item.name: item.annotation for item in written if _is_bundle(item.annotation)}
-    declared = [parameter for item in written for parameter in _unbundle(item)]
-    groups = {item.name: item.annotation for item in declared if dataclasses.is_dataclass(item.annotation)}
+    run_parameters = inspect.signature(run, eval_str=True).parameters.values()
+    bundles = {item.name: item.annotation for item in run_parameters if _is_bundle(item.annotation)}
+    unbundled_parameters = [parameter for item in run_parameters for parameter in _unbundle(item)]
+    groups = {item.name: item.annotation for item in unbundled_parameters if dataclasses.is_dataclass(item.annotation)}
     _check_field_names([*defaults, *without], groups.values())
-    members = {name: list(_parameters(group, defaults, without)) for name, group in groups.items()}
-    parameters = [_keyword(item.name, item.annotation, item.default) for item in declared if item.name not in groups]
+    parameters_by_group = {name: list(_parameters(group, defaults, without)) for name, group in groups.items()}
+    parameters = [
+        _keyword(item.name, item.annotation, item.default) for item in unbundled_parameters if item.name not in groups
+    ]
     parameters.append(_keyword("config", _Config, None))
-    for group_parameters in members.values():
+    for group_parameters in parameters_by_group.values():
         parameters += group_parameters
 
     @functools.wraps(run)
     def with_settings(config: Path | None, **values: Any) -> None:
-        settings = {name: _gather(group, members[name], values) for name, group in groups.items()}
+        settings = {name: _gather(group, parameters_by_group[name], values) for name, group in groups.items()}
         values |= settings
         for name, bundle in bundles.items():
             values[name] = bundle(**{field.name: values.pop(field.name) for field in dataclasses.fields(bundle)})
@@ -107,31 +109,37 @@ def file_defaults(context: typer.Context, section: ConfigValue, *, without: Coll
     A key is any name of an option, with `-` or `_`. The keys in `without` are skipped. Raises UserError that names the
     line and the field.
     """
-    options = {flag: one for flag, one in command_line.options_of(context.command).items() if not one.is_eager}
+    options = {
+        flag: candidate
+        for flag, candidate in command_line.options_of(context.command).items()
+        if not candidate.is_eager
+    }
     values: dict[str, object] = {}
-    lines: dict[str, int] = {}
+    line_by_option: dict[str, int] = {}
     for key, value in section.fields("target: MODEL").items():
-        spelled = aliases.as_flag(key)
-        if key in without or command_line.ignore_harmless_key(context, spelled, value):
+        spelled_flag = aliases.as_flag(key)
+        if key in without or command_line.ignore_harmless_key(context, spelled_flag, value):
             continue
-        if (flag := aliases.canonical_flag(spelled, options)) is None:
-            keys = ", ".join(dict.fromkeys(one.opts[0][2:] for one in options.values() if not one.hidden))
-            remedy = command_line.hint(context, spelled) or f"use {keys}"
+        if (flag := aliases.canonical_flag(spelled_flag, options)) is None:
+            keys = ", ".join(
+                dict.fromkeys(candidate.opts[0][2:] for candidate in options.values() if not candidate.hidden)
+            )
+            remedy = command_line.hint(context, spelled_flag) or f"use {keys}"
             raise value.error(f"`dspark {context.info_name}` has no such option: {remedy.replace('mean --', 'mean ')}")
         option = options[flag]
         name = str(option.name)
-        if name in lines:
-            raise value.error(f"line {lines[name]} sets the same option: keep one of them")
-        lines[name] = value.line
+        if name in line_by_option:
+            raise value.error(f"line {line_by_option[name]} sets the same option: keep one of them")
+        line_by_option[name] = value.line
         if value.is_empty:
             # Not the default: an empty `api-key-file:` would leave the endpoint open without a word.
             raise value.error("it has no value: give one, or delete the line")
-        written = [item.text() for item in value.items()] if option.multiple else value.text()
+        written_text = [item.text() for item in value.items()] if option.multiple else value.text()
         try:
-            parsed = option.process_value(context, written)
+            parsed = option.process_value(context, written_text)
         except typer.BadParameter as error:
             raise value.error(error.message) from None
-        values[name] = parsed != (flag in option.secondary_opts) if isinstance(parsed, bool) else written
+        values[name] = parsed != (flag in option.secondary_opts) if isinstance(parsed, bool) else written_text
     return values
 
 
@@ -193,16 +201,16 @@ def _parameters(group: Any, defaults: Mapping[str, object], without: Collection[
     hints = _read_hints(group)
     for field in dataclasses.fields(group):
         if field.name not in without:
-            kind, shared = get_args(hints[field.name])
-            option = copy.copy(shared)
-            option.rich_help_panel = shared.rich_help_panel or group.TITLE
+            value_type, shared_option = get_args(hints[field.name])
+            option = copy.copy(shared_option)
+            option.rich_help_panel = shared_option.rich_help_panel or group.TITLE
             default = defaults.get(field.name, field.default)
             if field.default is AUTO:
-                (number_type,) = set(get_args(kind)) - {Auto}
-                kind = number_type | None
+                (number_type,) = set(get_args(value_type)) - {Auto}
+                value_type = number_type | None
             if default is AUTO:
                 default = field.metadata.get(PARSED_AUTO)
-            yield _keyword(field.name, Annotated[kind, option], default)
+            yield _keyword(field.name, Annotated[value_type, option], default)
 
 
 def _gather(group: Any, members: list[inspect.Parameter], values: dict[str, Any]) -> Any:
@@ -215,9 +223,9 @@ def _gather(group: Any, members: list[inspect.Parameter], values: dict[str, Any]
 
 
 def _flags(parameter: inspect.Parameter) -> tuple[str, str]:
-    """Return an option's flag, and the one that turns it off."""
+    """Return an option's flag, and the flag that turns it off."""
     name = parameter.name.replace("_", "-")
     # Inside Annotated, typer keeps an option's first name in `default`.
-    named = get_args(parameter.annotation)[1].default
-    flag, _, opposite = (named if isinstance(named, str) else f"--{name}/--no-{name}").partition("/")
+    declared_name = get_args(parameter.annotation)[1].default
+    flag, _, opposite = (declared_name if isinstance(declared_name, str) else f"--{name}/--no-{name}").partition("/")
     return flag, opposite

@@ -24,6 +24,7 @@ class Kubectl:
         return cls(["kubectl", "--context", context, "--namespace", settings.namespace])
 
     def option(self, flag: str) -> str:
+        """Return the value of a flag in the command line's prefix."""
         return self.words[self.words.index(flag) + 1]
 
     @property
@@ -32,6 +33,7 @@ class Kubectl:
         return f"the namespace {self.option('--namespace')} of {self.option('--context')}"
 
     def run(self, *words: str, stdin: str = "") -> str:
+        """Run kubectl with these arguments, and return its output."""
         return tools.run(*self.words, *words, f"--request-timeout={REQUEST_TIMEOUT_S}s", stdin=stdin)
 
     def stream(self, *words: str) -> None:
@@ -43,9 +45,9 @@ class Kubectl:
 
         `kubectl auth can-i` would give a refusal and a failure the same exit code.
         """
-        target = {"namespace": self.option("--namespace"), "group": group, "resource": resource}
+        attributes = {"namespace": self.option("--namespace"), "group": group, "resource": resource}
         review = {"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview"}
-        reviews = [review | {"spec": {"resourceAttributes": target | {"verb": verb}}} for verb in verbs]
+        reviews = [review | {"spec": {"resourceAttributes": attributes | {"verb": verb}}} for verb in verbs]
         return all(answer["status"]["allowed"] for answer in self.create(reviews))
 
     def create(self, manifests: Collection[Object], *options: str) -> list[Object]:
@@ -69,9 +71,9 @@ class Kubectl:
         return _by_name(self.run("apply", "--filename=-", "--output=json", *options, stdin=text))
 
     def patch(self, name: str, fields: Object, expected: Object) -> None:
-        """Replace some fields of an object atomically, or fail if others lack their `expected` values.
+        """Replace some fields of an object atomically, or fail if the fields in `expected` have other values.
 
-        The keys of both are JSON pointers.
+        The keys of `fields` and `expected` are JSON pointers.
         """
         operations = [{"op": "test", "path": pointer, "value": value} for pointer, value in expected.items()]
         operations += [{"op": "add", "path": pointer, "value": value} for pointer, value in fields.items()]

@@ -1,7 +1,7 @@
 """Locks a cluster with a Kubernetes Lease, so that two commands never change it at once, wherever they run.
 
-The holder renews the Lease every few seconds. Another command watches it: a renewal shows that the holder is alive, and
-a whole duration without renewal that it has died. No two clocks are compared, so they need not agree.
+The holder renews the Lease every few seconds. Another command watches it: a renewal shows that the holder is alive.
+A whole duration without renewal shows that it has died. No two clocks are compared, so they need not agree.
 
 A command that has lost its Lease changes nothing more.
 """
@@ -24,7 +24,7 @@ DURATION_S = 30
 RENEWAL_S = 5.0
 WATCH_S = 1.0
 VERBS = ("get", "create", "patch", "delete")
-_HOLDER = "/spec/holderIdentity"
+_HOLDER_POINTER = "/spec/holderIdentity"
 
 
 class ClusterLease:
@@ -66,12 +66,12 @@ class ClusterLease:
         if not self._is_held:
             return
         try:
-            self._kubectl.patch(self._name, {"/spec/renewTime": _now()}, expected={_HOLDER: self._identity})
+            self._kubectl.patch(self._name, {"/spec/renewTime": _now()}, expected={_HOLDER_POINTER: self._identity})
         except UserError:
-            current = self._fetch()
-            if current and _holder_of(current) == self._identity:
+            current_lease = self._fetch()
+            if current_lease and _holder_of(current_lease) == self._identity:
                 raise
-            successor = f" to {_holder_of(current)}" if current else ""
+            successor = f" to {_holder_of(current_lease)}" if current_lease else ""
             problem = f"this command has lost its lock on {self._cluster_name}{successor}, and changes nothing more"
             raise UserError(f"{problem}: see `dspark status`") from None
 
@@ -87,38 +87,41 @@ class ClusterLease:
         except UserError as error:
             if "AlreadyExists" not in str(error):
                 raise
-        abandoned = self._await_release_or_expiry()
+        expired_lease = self._await_release_or_expiry()
         try:
-            if abandoned is None:
+            if expired_lease is None:
                 self._create()
             else:
-                version = {"/metadata/resourceVersion": abandoned["metadata"]["resourceVersion"]}
+                version = {"/metadata/resourceVersion": expired_lease["metadata"]["resourceVersion"]}
                 self._kubectl.patch(self._name, {"/spec": self._new_spec()}, expected=version)
-                print(f"taking over from {_holder_of(abandoned)}, which has stopped renewing its lock", flush=True)
+                print(f"taking over from {_holder_of(expired_lease)}, which has stopped renewing its lock", flush=True)
         except UserError:
-            if faster := self._fetch():
-                raise self._in_use(faster) from None
+            if competing_lease := self._fetch():
+                raise self._in_use_error(competing_lease) from None
             raise
 
     def _await_release_or_expiry(self) -> Object | None:
         """Return the Lease once it has expired, or None once it is gone. Raises UserError if its holder is alive."""
-        first = self._fetch()
-        if first is None:
+        initial_lease = self._fetch()
+        if initial_lease is None:
             return None
-        if not self._labels.items() <= first["metadata"].get("labels", {}).items():
+        if not self._labels.items() <= initial_lease["metadata"].get("labels", {}).items():
             raise UserError(f"{self._name} exists, and dspark has not made it: give the cluster another `name`")
-        duration_s = first["spec"].get("leaseDurationSeconds", DURATION_S)
-        print(f"{_holder_of(first)} has locked {self._cluster_name}: watching it for up to {duration_s} s", flush=True)
-        expires_at = monotonic() + duration_s
-        while current := self._fetch():
-            if current["spec"] != first["spec"]:
-                raise self._in_use(current)
-            if monotonic() > expires_at:
+        duration_s = initial_lease["spec"].get("leaseDurationSeconds", DURATION_S)
+        print(
+            f"{_holder_of(initial_lease)} has locked {self._cluster_name}: watching it for up to {duration_s} s",
+            flush=True,
+        )
+        expires_at_s = monotonic() + duration_s
+        while current_lease := self._fetch():
+            if current_lease["spec"] != initial_lease["spec"]:
+                raise self._in_use_error(current_lease)
+            if monotonic() > expires_at_s:
                 break
             sleep(WATCH_S)
-        return current
+        return current_lease
 
-    def _in_use(self, lease: Object) -> UserError:
+    def _in_use_error(self, lease: Object) -> UserError:
         since = lease["spec"].get("acquireTime", "").partition(".")[0].replace("T", " ")
         problem = f"{_holder_of(lease)} has been changing {self._cluster_name} since {since} UTC"
         return UserError(f"{problem}: wait for it, or end it with Ctrl-C")

@@ -61,13 +61,13 @@ WORKERS = "/run/dspark/workers"
 MODELS = "/models"
 ROUTER_FOLDER = "/run/dspark/router"
 ROUTER_REQUESTS = {"cpu": "100m", "memory": "384Mi"}
-"""The router's default requests. Without any, it would be among the first pods that a node under pressure evicts."""
+"""The router's default requests. A pod without requests is among the first that a node under pressure evicts."""
 DRAIN_MARKER = "/dev/shm/dspark-vllm-drains"
 """The file that tells a pod's preStop hook that its vLLM finishes requests after SIGTERM."""
 ENDPOINT_DELAY_S = 10
 """How long a deleted pod goes on accepting requests, until every node has removed it from its Service."""
 DNS_DELAY_S = 35
-"""The same delay behind the router. Its list of pods may be 30 s old, because CoreDNS caches its answers.
+"""The same delay for a pod behind the router, whose list of pods may be 30 s old because of CoreDNS's cache.
 
 In a rollout, this also lets the router find the previous replica's new pod before the next replica closes its port.
 """
@@ -102,33 +102,39 @@ def in_pods(cluster: ClusterSpec) -> ClusterSpec:
 
 def advice(cluster: ClusterSpec) -> list[str]:
     """Return warnings about replicas that may be inconsistent, and about a host's ranks that get separate pods."""
-    separated = [
+    separation_warnings = [
         f"{service.name}: ranks of one host get several pods, and sum over the network: "
         "give every host the same number of ranks, one after the other"
         for service in in_pods(cluster).services.values()
         if any(len(replica.roles) > len(set(replica.ranks)) for replica in service.replicas)
     ]
-    return [*separated, *consistency.describe_inconsistent_groups(cluster), *alignment.warn_without_launcher(cluster)]
+    return [
+        *separation_warnings,
+        *consistency.describe_inconsistent_groups(cluster),
+        *alignment.warn_without_launcher(cluster),
+    ]
 
 
 def _runs(service: ServiceSpec) -> list[int]:
+    """Return the length of each run of consecutive ranks on the same host."""
     return [len(list(run)) for ranks in service.placements for _, run in groupby(ranks)]
 
 
 def objects(cluster: ClusterSpec) -> list[Object]:
     """Return all objects of a cluster. Raises UserError."""
     cluster = in_pods(cluster)
-    found = []
+    manifests = []
     for service in cluster.services.values():
         builder = _RouterObjectBuilder if service.kind == ROUTER else _RoleObjectBuilder
-        found += builder(cluster, service).objects()
-    for name, count in Counter(map(name_of, found)).items():
+        manifests += builder(cluster, service).objects()
+    for name, count in Counter(map(name_of, manifests)).items():
         if count > 1:
             raise UserError(f"{cluster.file}: two groups or pools would both make {name}: rename one of them")
-    return found
+    return manifests
 
 
 def needs_generated_secret(cluster: ClusterSpec) -> bool:
+    """Return whether any pod needs the Secret of the generated keys."""
     return cluster.router is not None or bool(generated_keys.list_names(cluster.services.values()))
 
 
@@ -161,6 +167,7 @@ def service_of(manifest: Object) -> str:
 
 
 def text(cluster: ClusterSpec) -> str:
+    """Return the cluster's manifests as YAML, for `dspark launch --dry-run`."""
     heading = ""
     if needs_generated_secret(cluster):
         heading = f"# Unless you use `dspark launch`, first run:\n# {describe_secret_creation(cluster)}\n"
@@ -178,8 +185,8 @@ class _ObjectBuilder:
         self._name = f"{cluster.name}-{service.name}"
         self._labels = {MANAGED_BY: "dspark", INSTANCE: cluster.name, COMPONENT: service.name}
         self._is_ipv6 = ":" in (cluster.network or "")
-        first = service.replicas[0]
-        self._ports = fixed_ports([first])[first.name]
+        first_replica = service.replicas[0]
+        self._ports = fixed_ports([first_replica])[first_replica.name]
 
     def _object(self, version: str, kind: str, name: str, **body: object) -> Object:
         metadata = {"name": name, "namespace": self._settings.namespace, "labels": self._labels}
@@ -195,7 +202,10 @@ class _ObjectBuilder:
         return self._object("policy/v1", "PodDisruptionBudget", self._name, spec=spec)
 
     def _mount_keys(self, pod: Object, paths: list[str]) -> list[Object]:
-        """Give a pod the Secrets' volumes with these results of `_path_in_secret`, and return the mounts."""
+        """Mount the Secrets that hold these key files into a pod, and return the mounts.
+
+        `paths` are results of `_path_in_secret`.
+        """
         secrets = {
             SECRET: ("secret", self._settings.secret or self._cluster.name),
             GENERATED_SECRET: ("generated", generated_secret_name(self._cluster)),
@@ -252,10 +262,10 @@ class _RouterObjectBuilder(_ObjectBuilder):
 
     def _list_key_paths(self) -> list[str]:
         paths = {path for flag in KEY_FILES if (path := self._service.option(flag))}
-        mounted = sorted(set(map(_path_in_secret, paths)))
-        if len(mounted) < len(paths):
+        mounted_paths = sorted(set(map(_path_in_secret, paths)))
+        if len(mounted_paths) < len(paths):
             raise UserError("router: give its TLS files and API keys different file names, as keys of one Secret")
-        return mounted
+        return mounted_paths
 
     def _container(self) -> Object:
         groups = [_RoleObjectBuilder(self._cluster, self._cluster.services[name]) for name in self._service.routes_to]
@@ -283,8 +293,8 @@ class _RouterObjectBuilder(_ObjectBuilder):
 
     def _default_requests(self) -> dict[str, str]:
         """Return the requests for resources that the file does not limit. Kubernetes requests a limit by itself."""
-        limited = _standard_resources(self._cluster.pods[ROUTER]).get("limits", {})
-        return {name: amount for name, amount in ROUTER_REQUESTS.items() if name not in limited}
+        limits = _standard_resources(self._cluster.pods[ROUTER]).get("limits", {})
+        return {name: amount for name, amount in ROUTER_REQUESTS.items() if name not in limits}
 
 
 class _RoleObjectBuilder(_ObjectBuilder):
@@ -295,47 +305,51 @@ class _RoleObjectBuilder(_ObjectBuilder):
         paths = {flag: path for flag in KEY_FILES if (path := service.option(flag))}
         self._keys = {flag: _path_in_secret(path) for flag, path in paths.items()}
         """The path of each key file in its mounted Secret."""
-        mounted = {
+        mounted_options = {
             flag: (path if flag in FOLLOWED_FILES else f"{KEYS}/{posixpath.basename(path)}",)
             for flag, path in self._keys.items()
         }
-        self._service = replace(service, options={**service.options, **mounted})
-        self._first = self._service.replicas[0]
-        self._size = len(self._first.roles)
+        self._service = replace(service, options={**service.options, **mounted_options})
+        self._first_replica = self._service.replicas[0]
+        self._pods_per_replica = len(self._first_replica.roles)
         self._is_routed = cluster.router is not None and service.name in cluster.router.routes_to
-        self._in_sets = self._size > 1 and self._settings.kind == "StatefulSet"
+        self._has_stateful_set_per_replica = self._pods_per_replica > 1 and self._settings.kind == "StatefulSet"
         if len(f"{self._name}-{len(service.placements)}") > LONGEST_NAME or not self._name[0].isalpha():
             raise UserError(f"name: Kubernetes cannot use {self._name}: begin with a letter, and keep it short")
 
     def objects(self) -> list[Object]:
-        count = len(self._service.placements)
+        replica_count = len(self._service.placements)
         # Ranks must find each other before any of them is ready.
-        peers = {"clusterIP": "None", "publishNotReadyAddresses": True, "selector": self._labels}
-        found = [self._object("v1", "Service", self._name, spec=peers)]
-        leaders = {}
-        if self._size == 1:
-            found.append(self._stateful_set(self._name, count, self._first))
-        elif self._in_sets:
-            found += [
-                self._stateful_set(f"{self._name}-{replica.index}", self._size, replica)
+        peer_service_spec = {"clusterIP": "None", "publishNotReadyAddresses": True, "selector": self._labels}
+        built_objects = [self._object("v1", "Service", self._name, spec=peer_service_spec)]
+        leader_labels = {}
+        if self._pods_per_replica == 1:
+            built_objects.append(self._stateful_set(self._name, replica_count, self._first_replica))
+        elif self._has_stateful_set_per_replica:
+            built_objects += [
+                self._stateful_set(f"{self._name}-{replica.index}", self._pods_per_replica, replica)
                 for replica in self._service.replicas
             ]
-            leaders = {POD_INDEX: "0"}
+            leader_labels = {POD_INDEX: "0"}
         else:
-            found = [self._leader_worker_set(count)]  # it makes that Service itself
-            leaders = {WORKER_INDEX: "0"}
-        found.append(self._disruption_budget())
+            built_objects = [self._leader_worker_set(replica_count)]  # it makes that Service itself
+            leader_labels = {WORKER_INDEX: "0"}
+        built_objects.append(self._disruption_budget())
         if self._service.kind == WORKER:
-            return found
+            return built_objects
         if self._is_routed:
-            found.append(self._http_service(f"{self._name}-ready", self._labels | leaders, clusterIP="None"))
+            built_objects.append(
+                self._http_service(f"{self._name}-ready", self._labels | leader_labels, clusterIP="None")
+            )
         workers = self._cluster.workers_of(self._service)
-        configured = self._cluster.expected_drafters(self._service)[:1]
-        lines = [_RoleObjectBuilder(self._cluster, worker.service).line(worker, configured) for worker in workers]
+        configured_drafters = self._cluster.expected_drafters(self._service)[:1]
+        lines = [
+            _RoleObjectBuilder(self._cluster, worker.service).line(worker, configured_drafters) for worker in workers
+        ]
         return [
             self._object("v1", "ConfigMap", self._name, data={"workers": "".join(lines)}),
-            *found,
-            self._http_service(f"{self._name}-api", self._labels | leaders),
+            *built_objects,
+            self._http_service(f"{self._name}-api", self._labels | leader_labels),
         ]
 
     def discovery_url(self) -> str:
@@ -344,17 +358,18 @@ class _RoleObjectBuilder(_ObjectBuilder):
         return control.as_dspark_url(url) if self._service.kind == SPARK else url
 
     def line(self, worker: ReplicaSpec, configured: list[str | None]) -> str:
+        """Return a worker's line in a group's workers file. `configured` has the drafter that the group starts with."""
         pod = f"{self._name}-{worker.index}"
-        if self._in_sets:
+        if self._has_stateful_set_per_replica:
             pod += "-0"
         address = f"{self._service.transport}://{pod}.{self._name}:{self._ports['port']}"
         return worker_line(address, self._service, _SITE, configured)
 
-    def _stateful_set(self, name: str, pods: int, replica: ReplicaSpec) -> Object:
+    def _stateful_set(self, name: str, pod_count: int, replica: ReplicaSpec) -> Object:
         labels = self._labels | {"app.kubernetes.io/name": name}
         spec = {
             "serviceName": self._name,
-            "replicas": pods,
+            "replicas": pod_count,
             "podManagementPolicy": "Parallel",  # rank 0 becomes ready only with the others
             "updateStrategy": ROLLING_UPDATE,
             "selector": {"matchLabels": labels},
@@ -362,19 +377,22 @@ class _RoleObjectBuilder(_ObjectBuilder):
         }
         return self._object("apps/v1", "StatefulSet", name, spec=spec)
 
-    def _leader_worker_set(self, count: int) -> Object:
-        leader = f"{_REFERENCE_DOLLAR}(LWS_LEADER_ADDRESS)"
+    def _leader_worker_set(self, replica_count: int) -> Object:
+        leader_address = f"{_REFERENCE_DOLLAR}(LWS_LEADER_ADDRESS)"
         template = {
-            "size": self._size,
+            "size": self._pods_per_replica,
             "restartPolicy": "RecreateGroupOnPodRestart",
-            "leaderTemplate": self._pod(self._labels, self._first, leader, probed=True),
-            "workerTemplate": self._pod(self._labels, self._first, leader, probed=False),
+            "leaderTemplate": self._pod(self._labels, self._first_replica, leader_address, probed=True),
+            "workerTemplate": self._pod(self._labels, self._first_replica, leader_address, probed=False),
         }
-        spec = {"replicas": count, "startupPolicy": "LeaderCreated", "leaderWorkerTemplate": template}
+        spec = {"replicas": replica_count, "startupPolicy": "LeaderCreated", "leaderWorkerTemplate": template}
         return self._object("leaderworkerset.x-k8s.io/v1", "LeaderWorkerSet", self._name, spec=spec)
 
     def _pod(self, labels: dict[str, str], replica: ReplicaSpec, master: str, probed: bool) -> Object:
-        """Return the pod template of `replica`, and of any further replicas in its workload."""
+        """Return the pod template of `replica`, and of any further replicas in its workload.
+
+        `master` is the address of rank 0. With `probed`, the container gets health probes.
+        """
         volumes = self._volumes()
         overrides = self._cluster.pods[self._service.name]
         container = self._container(replica, master) | (self._probes() if probed else {})
@@ -393,19 +411,19 @@ class _RoleObjectBuilder(_ObjectBuilder):
             paths = sorted(set(self._keys.values()))
             mounts = [*self._mount_keys(spec, paths), {"name": "keys", "mountPath": KEYS}]
             spec["initContainers"] = [self._key_copier(paths, overrides) | {"volumeMounts": mounts}]
-        if rights := self._security_context(overrides.get("securityContext") or {}):
-            spec["securityContext"] = rights
+        if security_context := self._security_context(overrides.get("securityContext") or {}):
+            spec["securityContext"] = security_context
         _override(spec, overrides)
         return {"metadata": {"labels": labels}, "spec": spec}
 
     def _key_copier(self, paths: list[str], overrides: Mapping[str, Any]) -> Object:
         """Return the init container that copies the keys. A namespace's policies and quotas apply to it too."""
-        copy = ["install", "-m", "600", *paths, KEYS]
+        copy_command = ["install", "-m", "600", *paths, KEYS]
         return {
             "name": "keys",
             # The role's image gives the role's user, who alone may read the copies.
             "image": overrides.get("image", self._settings.image),
-            "command": list(map(_escaped, copy)),
+            "command": list(map(_escaped, copy_command)),
             # It ends before the role starts, so the pod needs no more for it.
             "resources": _standard_resources(overrides),
             "securityContext": _restrictions(),
@@ -426,14 +444,14 @@ class _RoleObjectBuilder(_ObjectBuilder):
         script = f"sleep {self._stop_delay_s}; [ -e {DRAIN_MARKER} ] || sleep {self._cluster.deadlines.stop_s}"
         return ["sh", "-c", script]
 
-    def _security_context(self, given: Object) -> Object:
-        """Return what dspark adds to the pod's securityContext. `given` is the cluster file's."""
-        rights: Object = {}
+    def _security_context(self, file_context: Object) -> Object:
+        """Return what dspark adds to the pod's securityContext. `file_context` is the cluster file's."""
+        added_fields: Object = {}
         if self._settings.models_claim:  # a new volume is root's, and hides the image's directory
-            rights |= {"fsGroup": GROUP, "fsGroupChangePolicy": "OnRootMismatch"}
-        if self._settings.rdma and not ("runAsUser" in given or given.get("runAsNonRoot")):
-            rights["runAsUser"] = 0  # any other user loses IPC_LOCK at exec; root keeps no other capability
-        return rights
+            added_fields |= {"fsGroup": GROUP, "fsGroupChangePolicy": "OnRootMismatch"}
+        if self._settings.rdma and not ("runAsUser" in file_context or file_context.get("runAsNonRoot")):
+            added_fields["runAsUser"] = 0  # any other user loses IPC_LOCK at exec; root keeps no other capability
+        return added_fields
 
     def _volumes(self) -> dict[str, Object]:
         volumes = {"/dev/shm": {"name": "shm", "emptyDir": {"medium": "Memory"}}}
@@ -461,39 +479,45 @@ class _RoleObjectBuilder(_ObjectBuilder):
     def _container(self, replica: ReplicaSpec, master: str) -> Object:
         service = self._service
         settings = self._settings
-        anywhere, bracketed = ("::", "[::]") if self._is_ipv6 else ("0.0.0.0",) * 2
-        instead = {
+        wildcard_address, wildcard_host = ("::", "[::]") if self._is_ipv6 else ("0.0.0.0",) * 2
+        flag_overrides = {
             "--node-rank": f"{_REFERENCE_DOLLAR}(DSPARK_RANK)",
             "--master-addr": master,
-            "--host": anywhere,
-            "--http-host": anywhere,
-            "--listen": f"{service.transport}://{bracketed}:{self._ports['port']}",
+            "--host": wildcard_address,
+            "--http-host": wildcard_address,
+            "--listen": f"{service.transport}://{wildcard_host}:{self._ports['port']}",
             "--workers-file": f"{WORKERS}/workers",
         }
         layout = ClusterLayout(self._cluster, dict.fromkeys(replica.ranks, _SITE), {replica.name: self._ports})
-        command = layout.command(replica, 0, instead)
+        command = layout.command(replica, 0, flag_overrides)
         words = ["python3", *command.words[1:]]
-        in_leader_worker_set = self._size > 1 and not self._in_sets
+        in_leader_worker_set = self._pods_per_replica > 1 and not self._has_stateful_set_per_replica
         rank_label = WORKER_INDEX if in_leader_worker_set else POD_INDEX
-        fields = {"POD_IP": "status.podIP", "DSPARK_RANK": f"metadata.labels['{rank_label}']"}
-        if service.option("--answers-folder") and not self._in_sets:
-            fields["DSPARK_REPLICA"] = f"metadata.labels['{GROUP_INDEX if in_leader_worker_set else POD_INDEX}']"
+        pod_field_paths = {"POD_IP": "status.podIP", "DSPARK_RANK": f"metadata.labels['{rank_label}']"}
+        if service.option("--answers-folder") and not self._has_stateful_set_per_replica:
+            pod_field_paths["DSPARK_REPLICA"] = (
+                f"metadata.labels['{GROUP_INDEX if in_leader_worker_set else POD_INDEX}']"
+            )
             words = _with_answers_folder_per_replica(words, replica)
         variables = self._advise().as_variables() | comparison_variables(self._cluster, service) | command.env
         if service.kind == VLLM:
             drain = {DRAIN_VARIABLE: str(self._cluster.deadlines.stop_s), DRAIN_MARKER_VARIABLE: DRAIN_MARKER}
             variables = drain | variables
-        env = [{"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}} for name, path in fields.items()]
+        env = [{"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}} for name, path in pod_field_paths.items()]
         env += self._router_variables()
-        limits = {"nvidia.com/gpu": len(self._first.ranks) // self._size} if service.on_gpu else {}
-        names = {"port": "drafts" if service.kind == WORKER else "http", "http_port": "http", "master_port": "ranks"}
+        limits = {"nvidia.com/gpu": len(self._first_replica.ranks) // self._pods_per_replica} if service.on_gpu else {}
+        port_names = {
+            "port": "drafts" if service.kind == WORKER else "http",
+            "http_port": "http",
+            "master_port": "ranks",
+        }
         return {
             "name": "dspark",
             "image": settings.image,
             "command": list(map(_escaped, words)),
             "workingDir": MODELS,
             "env": [*env, *({"name": name, "value": _escaped(value)} for name, value in variables.items())],
-            "ports": [{"name": names[key], "containerPort": port} for key, port in self._ports.items()],
+            "ports": [{"name": port_names[key], "containerPort": port} for key, port in self._ports.items()],
             "resources": {"limits": limits | ({settings.rdma: 1} if settings.rdma else {})},
             "securityContext": _restrictions(locks_memory=bool(settings.rdma)),
             "terminationMessagePolicy": "FallbackToLogsOnError",
@@ -501,19 +525,19 @@ class _RoleObjectBuilder(_ObjectBuilder):
 
     def _probes(self) -> Object:
         deadlines = self._cluster.deadlines
-        ready = "/health" if self._service.kind == VLLM else "/ready"
+        ready_route = "/health" if self._service.kind == VLLM else "/ready"
         return {
-            "startupProbe": self._probe(ready, deadlines.load_s),
-            "readinessProbe": self._probe(ready, 4),
+            "startupProbe": self._probe(ready_route, deadlines.load_s),
+            "readinessProbe": self._probe(ready_route, 4),
             "livenessProbe": self._probe("/health", deadlines.health_s),
         }
 
     def _probe(self, route: str, within_s: int) -> Object:
-        how: Object = {"httpGet": {"path": route, "port": "http"}}
-        if self._in_sets:  # all ranks share a template, and only rank 0 has a port
+        handler: Object = {"httpGet": {"path": route, "port": "http"}}
+        if self._has_stateful_set_per_replica:  # all ranks share a template, and only rank 0 has a port
             url = f"http://localhost:{self._ports.get('http_port', self._ports['port'])}{route}"
-            how = {"exec": {"command": ["sh", "-c", f'[ "$DSPARK_RANK" != 0 ] || curl -fs --noproxy "*" {url}']}}
-        return how | _probe_timing(within_s)
+            handler = {"exec": {"command": ["sh", "-c", f'[ "$DSPARK_RANK" != 0 ] || curl -fs --noproxy "*" {url}']}}
+        return handler | _probe_timing(within_s)
 
 
 def _path_in_secret(path: str) -> str:
@@ -531,15 +555,15 @@ def _escaped(text: str) -> str:
     return text.replace("$", "$$").replace(_REFERENCE_DOLLAR, "$")
 
 
-def _with_answers_folder_per_replica(words: list[str], first: ReplicaSpec) -> list[str]:
+def _with_answers_folder_per_replica(words: list[str], first_replica: ReplicaSpec) -> list[str]:
     """Rewrite the first replica's command so that each replica gets a separate answers folder."""
     position = words.index("--answers-folder") + 1
     folder = words[position]
-    if first.name == first.service.name:
+    if first_replica.name == first_replica.service.name:
         # A group's only replica has no number in its folder's name, but an autoscaler may add further replicas.
         return ["sh", "-c", _ANSWERS_FOLDER_SCRIPT, folder, *words]
-    numbered = folder.removesuffix("0") + f"{_REFERENCE_DOLLAR}(DSPARK_REPLICA)"
-    return [*words[:position], numbered, *words[position + 1 :]]
+    numbered_folder = folder.removesuffix("0") + f"{_REFERENCE_DOLLAR}(DSPARK_REPLICA)"
+    return [*words[:position], numbered_folder, *words[position + 1 :]]
 
 
 def _standard_resources(overrides: Mapping[str, Any]) -> Object:
@@ -567,11 +591,14 @@ def _probe_timing(within_s: int) -> Object:
 def _override(pod_spec: Object, overrides: Mapping[str, Any]) -> None:
     """Merge the `pod` key of the cluster file into a pod and its container."""
     for key, value in overrides.items():
-        where = pod_spec["containers"][0] if key in ("image", "resources", "volumeMounts", "envFrom") else pod_spec
-        where[key] = _merged(where.get(key), value)
+        destination = (
+            pod_spec["containers"][0] if key in ("image", "resources", "volumeMounts", "envFrom") else pod_spec
+        )
+        destination[key] = _merged(destination.get(key), value)
 
 
-def _merged(ours: Any, theirs: Any) -> Any:
-    if isinstance(ours, dict) and isinstance(theirs, dict):
-        return ours | {key: _merged(ours.get(key), value) for key, value in theirs.items()}
-    return ours + theirs if isinstance(ours, list) and isinstance(theirs, list) else theirs
+def _merged(base: Any, override: Any) -> Any:
+    """Merge `override` into `base`: mappings by key, lists by appending, and anything else by replacing."""
+    if isinstance(base, dict) and isinstance(override, dict):
+        return base | {key: _merged(base.get(key), value) for key, value in override.items()}
+    return base + override if isinstance(base, list) and isinstance(override, list) else override

@@ -32,7 +32,7 @@ _UNLISTABLE = re.compile(r'(?:have a resource type|cannot list resource) "(\w+)"
 def is_owned(existing: Object, cluster_name: str) -> bool:
     """Return whether dspark has made an object for this cluster.
 
-    Labels alone do not show that, since `kubectl expose` copies them, and so does the controller of LeaderWorkerSets.
+    Labels alone do not prove ownership: `kubectl expose` copies them, and so does the LeaderWorkerSet controller.
     """
     metadata = existing["metadata"]
     labels = metadata.get("labels", {})
@@ -56,7 +56,7 @@ def foreign_error(name: str, cluster_name: str) -> UserError:
 
 
 def read_note(live: Mapping[str, Object], key: str) -> str | None:
-    """Return OBJECTS_NOTE or FILE_NOTE. A cluster that an earlier release has launched has neither."""
+    """Return the annotation `key`, OBJECTS_NOTE or FILE_NOTE. A cluster from an earlier release has neither."""
     notes = (existing["metadata"].get("annotations", {}).get(key) for existing in live.values())
     return next(filter(None, notes), None)
 
@@ -83,14 +83,16 @@ class ClusterObjects:
     def find(self) -> dict[str, Object]:
         """Return the cluster's objects by name, except for kinds that the account may not list."""
         while True:
-            kinds = {f"{kind.lower()}s": kind for kind in self._listable_kinds}
+            kind_by_plural = {f"{kind.lower()}s": kind for kind in self._listable_kinds}
             try:
-                return self._owned_among(self.kubectl.get(",".join(kinds), selector(self.cluster_name)))
+                return self._owned_among(self.kubectl.get(",".join(kind_by_plural), selector(self.cluster_name)))
             except UserError as error:
-                unlistable = {kinds[plural] for plural in _UNLISTABLE.findall(str(error)) if plural in kinds}
-                if not unlistable or unlistable.intersection(_ESSENTIAL_KINDS):
+                unlistable_kinds = {
+                    kind_by_plural[plural] for plural in _UNLISTABLE.findall(str(error)) if plural in kind_by_plural
+                }
+                if not unlistable_kinds or unlistable_kinds.intersection(_ESSENTIAL_KINDS):
                     raise
-                self._listable_kinds = [kind for kind in self._listable_kinds if kind not in unlistable]
+                self._listable_kinds = [kind for kind in self._listable_kinds if kind not in unlistable_kinds]
 
     def can_find(self, name: str) -> bool:
         """Return whether the last `find` has listed objects of this name's kind."""
@@ -98,12 +100,12 @@ class ClusterObjects:
 
     def fetch(self, name: str) -> Object:
         """Return an object. Raises UserError if it is gone, or is no longer the cluster's."""
-        found = self.kubectl.get(name).get(name)
-        if found is None:
+        live_object = self.kubectl.get(name).get(name)
+        if live_object is None:
             raise UserError(f"{name} has been deleted: `dspark apply` creates it again")
-        if not is_owned(found, self.cluster_name):
+        if not is_owned(live_object, self.cluster_name):
             raise foreign_error(name, self.cluster_name)
-        return found
+        return live_object
 
     def pods(self) -> list[Object]:
         return list(self.kubectl.get("pods", selector(self.cluster_name)).values())
@@ -136,7 +138,7 @@ class ClusterObjects:
         self.kubectl.patch(name, fields, expected={"/metadata/uid": self.fetch(name)["metadata"]["uid"]})
 
     def write_notes(self, names: Collection[str], file: str) -> None:
-        """Note which objects the cluster should have, so that any operator's `status` can tell if one is missing."""
+        """Note which objects the cluster should have, so that any operator's `status` can report a missing object."""
         self._confirm_lock()
         if services := self._fetch_owned([name for name in names if name.startswith("Service/")]):
             notes = [f"{OBJECTS_NOTE}={' '.join(names)}", f"{FILE_NOTE}={file}"]
@@ -145,14 +147,14 @@ class ClusterObjects:
     def delete(self, names: Collection[str]) -> None:
         """Delete the named objects that belong to the cluster, and wait until their pods have drained."""
         self._confirm_lock()
-        if not (owned := self._fetch_owned(names)):
+        if not (owned_objects := self._fetch_owned(names)):
             return
-        grace_s = max((workload.grace_s for workload in workloads.among(owned.values())), default=0)
+        grace_s = max((workload.grace_s for workload in workloads.among(owned_objects.values())), default=0)
         # Twice, because a LeaderWorkerSet's other ranks may be deleted only after their leader.
         timeout_s = 2 * grace_s + DELETION_MARGIN_S
         options = ["--ignore-not-found", "--cascade=foreground", f"--timeout={timeout_s}s"]
         try:
-            self.kubectl.stream("delete", *options, *owned)
+            self.kubectl.stream("delete", *options, *owned_objects)
         except UserError as error:
             if "timed out" not in str(error):
                 raise
@@ -182,5 +184,5 @@ class ClusterObjects:
     def _fetch_owned(self, names: Collection[str]) -> dict[str, Object]:
         return self._owned_among(self.kubectl.get(*names)) if names else {}
 
-    def _owned_among(self, found: Mapping[str, Object]) -> dict[str, Object]:
-        return {name: existing for name, existing in found.items() if is_owned(existing, self.cluster_name)}
+    def _owned_among(self, live_objects: Mapping[str, Object]) -> dict[str, Object]:
+        return {name: existing for name, existing in live_objects.items() if is_owned(existing, self.cluster_name)}

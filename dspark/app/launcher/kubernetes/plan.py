@@ -26,7 +26,10 @@ _LEADER_WORKER_SET_NAME = "leaderworkerset.sigs.k8s.io/name"
 
 @dataclass(frozen=True, slots=True)
 class ObjectChange:
-    """The change of an object from `before`, which is None for a new object, to `manifest`."""
+    """The change of an object from `before`, which is None for a new object, to `manifest`.
+
+    `descriptions` has the lines that the user is shown, and is empty if nothing changes.
+    """
 
     manifest: Object
     before: Object | None
@@ -78,36 +81,43 @@ def make(objects: ClusterObjects, cluster: ClusterSpec, live: dict[str, Object])
     they mount exists.
     """
     kubectl = objects.kubectl
-    wanted = _wanted_manifests(kubectl, cluster)
-    namesakes = _fetch_namesakes(kubectl, cluster, wanted)
+    wanted_manifests = _wanted_manifests(kubectl, cluster)
+    namesakes = _fetch_namesakes(kubectl, cluster, wanted_manifests)
     live = live | {name: existing for name, existing in namesakes.items() if is_owned(existing, cluster.name)}
     _refuse_conflicts(cluster, namesakes, live)
     # Skip objects that are deleted with their LeaderWorkerSet. A dry run would reject their replacements as updates.
     _check(
-        kubectl, cluster, {name: manifest for name, manifest in wanted.items() if name in live or name not in namesakes}
+        kubectl,
+        cluster,
+        {name: manifest for name, manifest in wanted_manifests.items() if name in live or name not in namesakes},
     )
-    autoscaled = _find_autoscaled(kubectl) if live else set()
-    for running in workloads.among(live[name] for name in wanted if name in live):
-        workload = Workload(wanted[running.name]).with_stamp(running.stamp)
-        if running.name in autoscaled:
-            print(f"{running.name} has an autoscaler, so the file's `replicas` does not apply", flush=True)
-            workload = workload.with_spec(replicas=running.spec["replicas"])
-        wanted[running.name] = workload.body
+    autoscaled_names = _find_autoscaled(kubectl) if live else set()
+    for live_workload in workloads.among(live[name] for name in wanted_manifests if name in live):
+        workload = Workload(wanted_manifests[live_workload.name]).with_stamp(live_workload.stamp)
+        if live_workload.name in autoscaled_names:
+            print(f"{live_workload.name} has an autoscaler, so the file's `replicas` does not apply", flush=True)
+            workload = workload.with_spec(replicas=live_workload.spec["replicas"])
+        wanted_manifests[live_workload.name] = workload.body
     # A Secret is never among the manifests, and no rollout removes a Secret.
-    removed = [name for name, existing in live.items() if name not in wanted and existing["kind"] != "Secret"]
-    plan = RolloutPlan(list(wanted.values()), removed, list(dict.fromkeys(_obstacles(wanted, live))))
+    removed_names = [
+        name for name, existing in live.items() if name not in wanted_manifests and existing["kind"] != "Secret"
+    ]
+    plan = RolloutPlan(
+        list(wanted_manifests.values()), removed_names, list(dict.fromkeys(_obstacles(wanted_manifests, live)))
+    )
     if not live or plan.obstacles:
         return plan
 
-    plan.warnings = offers.describe_change(routed_offers(live), routed_offers(wanted))
-    results = kubectl.apply(plan.manifests, "--dry-run=server")
+    plan.warnings = offers.describe_change(routed_offers(live), routed_offers(wanted_manifests))
+    dry_run_results = kubectl.apply(plan.manifests, "--dry-run=server")
     pods = objects.pods()
     steps = [
-        _step(manifest, live.get(name), results[name], pods, name in autoscaled) for name, manifest in wanted.items()
+        _step(manifest, live.get(name), dry_run_results[name], pods, name in autoscaled_names)
+        for name, manifest in wanted_manifests.items()
     ]
     for service in cluster.services:
-        if ordered := _order_steps([step for step in steps if service_of(step.manifest) == service], pods):
-            plan.steps_by_service.append(ordered)
+        if ordered_steps := _order_steps([step for step in steps if service_of(step.manifest) == service], pods):
+            plan.steps_by_service.append(ordered_steps)
 
     def rollout_order(service_steps: list[ObjectChange]) -> tuple[bool, ...]:
         # Groups need their pools, and the router needs its groups. Capacity is added before any is taken away.
@@ -124,31 +134,35 @@ def routed_offers(objects: dict[str, Object]) -> list[offers.RouterOffer]:
     It is read from the pods' commands, because the file that was applied last may be another operator's.
     """
     services = [item for item in objects.values() if item["kind"] == "Service"]
-    routed = {service_of(service) for service in services if name_of(service).endswith(f"-{service_of(service)}-ready")}
-    found = []
+    routed_services = {
+        service_of(service) for service in services if name_of(service).endswith(f"-{service_of(service)}-ready")
+    }
+    replica_offers = []
     for workload in workloads.among(objects.values()):
-        if service_of(workload.body) in routed:
+        if service_of(workload.body) in routed_services:
             words = [word.replace("$$", "$") for word in workload.container["command"]]
-            found += [offers.RouterOffer.from_command(words)] * workload.replica_count
-    return found
+            replica_offers += [offers.RouterOffer.from_command(words)] * workload.replica_count
+    return replica_offers
 
 
 def _wanted_manifests(kubectl: Kubectl, cluster: ClusterSpec) -> dict[str, Object]:
     """Return the manifests by name, without the disruption budgets that the user has already or may not create."""
-    wanted = {name_of(manifest): manifest for manifest in manifests.objects(cluster)}
+    manifest_by_name = {name_of(manifest): manifest for manifest in manifests.objects(cluster)}
     if not kubectl.is_allowed(("create", "list"), "policy", "poddisruptionbudgets"):
         print("you may not list and create PodDisruptionBudgets, so dspark makes none", flush=True)
-        return {name: manifest for name, manifest in wanted.items() if manifest["kind"] != "PodDisruptionBudget"}
+        return {
+            name: manifest for name, manifest in manifest_by_name.items() if manifest["kind"] != "PodDisruptionBudget"
+        }
     budgets = kubectl.get("poddisruptionbudgets").values()
     for budget in (budget for budget in budgets if not is_owned(budget, cluster.name)):
-        for workload in workloads.among(wanted.values()):
+        for workload in workloads.among(manifest_by_name.values()):
             service = service_of(workload.body)
             name = f"PodDisruptionBudget/{cluster.name}-{service}"
             # Kubernetes refuses to evict a pod that has two budgets.
-            if name in wanted and (name == name_of(budget) or _covers(budget, workload)):
+            if name in manifest_by_name and (name == name_of(budget) or _covers(budget, workload)):
                 print(f"keeping your {name_of(budget)}, so dspark makes none for {service}", flush=True)
-                del wanted[name]
-    return wanted
+                del manifest_by_name[name]
+    return manifest_by_name
 
 
 def _covers(budget: Object, workload: Workload) -> bool:
@@ -159,10 +173,10 @@ def _covers(budget: Object, workload: Workload) -> bool:
     return bool(selector.get("matchLabels", {}).items() <= workload.leader_template["metadata"]["labels"].items())
 
 
-def _fetch_namesakes(kubectl: Kubectl, cluster: ClusterSpec, wanted: dict[str, Object]) -> dict[str, Object]:
-    """Return the existing objects that applying `wanted` would change, whoever has made them."""
-    names = list(wanted)
-    for workload in workloads.among(wanted.values()):
+def _fetch_namesakes(kubectl: Kubectl, cluster: ClusterSpec, wanted_manifests: dict[str, Object]) -> dict[str, Object]:
+    """Return the existing objects that applying `wanted_manifests` would change, whoever has made them."""
+    names = list(wanted_manifests)
+    for workload in workloads.among(wanted_manifests.values()):
         if workload.kind == "LeaderWorkerSet":  # its controller would take these over
             name = workload.body["metadata"]["name"]
             names += [f"Service/{name}", f"StatefulSet/{name}"]
@@ -179,22 +193,25 @@ def _fetch_namesakes(kubectl: Kubectl, cluster: ClusterSpec, wanted: dict[str, O
 def _refuse_conflicts(cluster: ClusterSpec, namesakes: dict[str, Object], live: dict[str, Object]) -> None:
     """Refuse to take over somebody else's object, or to update an object that is being deleted."""
     for name in sorted(namesakes.keys() - live.keys()):
-        maker = namesakes[name]["metadata"].get("labels", {}).get(_LEADER_WORKER_SET_NAME)
-        if f"LeaderWorkerSet/{maker}" not in live:
+        owner_name = namesakes[name]["metadata"].get("labels", {}).get(_LEADER_WORKER_SET_NAME)
+        if f"LeaderWorkerSet/{owner_name}" not in live:
             raise foreign_error(name, cluster.name)
     for name in sorted(namesakes.keys() & live.keys()):
         if workloads.is_terminating(live[name]):
             raise UserError(f"{name} is being deleted: try again when its pods have drained")
 
 
-def _check(kubectl: Kubectl, cluster: ClusterSpec, wanted: dict[str, Object]) -> None:
+def _check(kubectl: Kubectl, cluster: ClusterSpec, wanted_manifests: dict[str, Object]) -> None:
+    """Print any warnings. Raise UserError if the API server refuses a manifest, or a mounted object is missing."""
     settings = cluster.kubernetes
     for line in manifests.advice(cluster):
         print(line, flush=True)
-    kubectl.apply(wanted.values(), "--dry-run=server")
-    _check_pod_security(kubectl, workloads.among(wanted.values()))
+    kubectl.apply(wanted_manifests.values(), "--dry-run=server")
+    _check_pod_security(kubectl, workloads.among(wanted_manifests.values()))
     volumes = [
-        volume for each in workloads.among(wanted.values()) for volume in each.leader_template["spec"]["volumes"]
+        volume
+        for workload in workloads.among(wanted_manifests.values())
+        for volume in workload.leader_template["spec"]["volumes"]
     ]
     if any(volume["name"] == "secret" for volume in volumes):
         kubectl.run("get", "secret", settings.secret or cluster.name, "--output=name")
@@ -202,9 +219,9 @@ def _check(kubectl: Kubectl, cluster: ClusterSpec, wanted: dict[str, Object]) ->
         kubectl.run("get", "persistentvolumeclaim", settings.models_claim, "--output=name")
 
 
-def _check_pod_security(kubectl: Kubectl, wanted: list[Workload]) -> None:
+def _check_pod_security(kubectl: Kubectl, wanted_workloads: list[Workload]) -> None:
     """Refuse pods that the namespace's Pod Security level forbids. The API server would accept their workloads."""
-    specs = {service_of(workload.body): workload.leader_template["spec"] for workload in wanted}
+    specs = {service_of(workload.body): workload.leader_template["spec"] for workload in wanted_workloads}
     pods = [
         {"apiVersion": "v1", "kind": "Pod", "metadata": {"generateName": f"{service}-"}, "spec": spec}
         for service, spec in specs.items()
@@ -227,23 +244,26 @@ def _find_autoscaled(kubectl: Kubectl) -> set[str]:
     return {f"{target['kind']}/{target['name']}" for target in targets}
 
 
-def _obstacles(wanted: dict[str, Object], live: dict[str, Object]) -> Iterator[str]:
+def _obstacles(wanted_manifests: dict[str, Object], live: dict[str, Object]) -> Iterator[str]:
+    """Yield a phrase for each change that cannot be made replica by replica."""
     layouts = {
         service_of(workload.body): (workload.kind, workload.is_one_replica)
-        for workload in workloads.among(wanted.values())
+        for workload in workloads.among(wanted_manifests.values())
     }
-    for running in workloads.among(live.values()):
-        service = service_of(running.body)
+    for live_workload in workloads.among(live.values()):
+        service = service_of(live_workload.body)
         # The old and the new pods would have the same names, or need different selectors in one Service.
-        if service in layouts and layouts[service] != (running.kind, running.is_one_replica):
+        if service in layouts and layouts[service] != (live_workload.kind, live_workload.is_one_replica):
             yield f"{service} changes its `kind`, or between one pod and several for each replica"
-    for name in wanted.keys() & live.keys():
+    for name in wanted_manifests.keys() & live.keys():
         if name.startswith("Service/") and name.endswith("-ready"):
             ports = {
-                port["port"] for service in (wanted[name], live[name]) for port in service["spec"].get("ports", ())
+                port["port"]
+                for service in (wanted_manifests[name], live[name])
+                for port in service["spec"].get("ports", ())
             }
             if len(ports) > 1:  # DNS tells the router only addresses
-                yield f"{service_of(wanted[name])} changes its `port` behind the router"
+                yield f"{service_of(wanted_manifests[name])} changes its `port` behind the router"
 
 
 def _step(
@@ -275,20 +295,22 @@ def _step(
 
 def _order_steps(steps: list[ObjectChange], pods: list[Object]) -> list[ObjectChange]:
     """Return a service's necessary steps, ordered so that no replica stops while another is not ready."""
-    supporting = [step for step in steps if step.descriptions and not step.is_workload]
-    of_workloads = [step for step in steps if step.is_workload]
-    added = [step for step in of_workloads if step.before is None]
-    changed = [step for step in of_workloads if step.before and step.descriptions]
+    supporting_steps = [step for step in steps if step.descriptions and not step.is_workload]
+    workload_steps = [step for step in steps if step.is_workload]
+    added = [step for step in workload_steps if step.before is None]
+    changed = [step for step in workload_steps if step.before and step.descriptions]
     if not changed:
-        return [*supporting, *added]
-    unready = [step for step in of_workloads if step.before and not Workload(step.before).is_ready(pods)]
-    return [*supporting, *added, *unready, *(step for step in changed if step not in unready)]
+        return [*supporting_steps, *added]
+    unready = [step for step in workload_steps if step.before and not Workload(step.before).is_ready(pods)]
+    return [*supporting_steps, *added, *unready, *(step for step in changed if step not in unready)]
 
 
 def _differences(old: Workload, new: Workload) -> str:
-    before = _settings(old)
-    after = _settings(new)
-    return ", ".join(key for key in before | after if before.get(key) != after.get(key)) or "pod"
+    old_settings = _settings(old)
+    new_settings = _settings(new)
+    return (
+        ", ".join(key for key in old_settings | new_settings if old_settings.get(key) != new_settings.get(key)) or "pod"
+    )
 
 
 def _settings(workload: Workload) -> Object:

@@ -24,7 +24,7 @@ from dspark.errors import UserError
 class LocalRecord:
     """The record of the cluster that `kubectl` reaches.
 
-    A user has one folder per cluster name. If that belongs to a cluster of the same name elsewhere, it is left alone.
+    A user has one folder per cluster name. If that folder belongs to a namesake, it is left alone.
     """
 
     def __init__(self, folder: state.ClusterFolder, kubectl: Kubectl) -> None:
@@ -63,6 +63,7 @@ class LocalRecord:
         return note.split() if note else list(self.read().get("objects", ()))
 
     def write(self, cluster: ClusterSpec, plan: RolloutPlan) -> None:
+        """Record the cluster and the objects of `plan`, if this command holds the folder's lock."""
         if self._is_claimed:
             in_pods = manifests.in_pods(cluster)
             starting.begin_record(in_pods, self._folder, kubectl=self._kubectl.words, objects=plan.names)
@@ -72,6 +73,7 @@ class LocalRecord:
             self._folder.update(state="stopped")
 
     def refuse_during_change(self) -> None:
+        """Raise UserError if another command on this machine is changing the cluster."""
         if state.is_locked(self._folder.lock_file) and not self.has_namesake():
             raise UserError(f"another command is changing {self._folder.name}: wait for it, or end it with Ctrl-C")
 

@@ -9,8 +9,8 @@ LeaderWorkerSets and Deployments keep the right order themselves, and are only w
 A rollout stops in these cases, and the rollback begins with the failed replica:
 
 - A new pod restarts three times, or its LeaderWorkerSet recreates it that often.
-- It cannot pull its image, or lacks a Secret of its `envFrom`.
-- Kubernetes refuses to create it for 30 s.
+- A new pod cannot pull its image, or lacks a Secret of its `envFrom`.
+- Kubernetes refuses to create a pod for 30 s.
 - No replica has become ready for `load_s` plus the grace period.
 """
 
@@ -53,69 +53,73 @@ class KubernetesRollout:
 
     def restart(self, name: str) -> None:
         """Replace every replica of a workload. Raises UserError."""
-        before = self._fetch(name)
+        old_workload = self._fetch(name)
         try:
-            self._set_template(before.with_stamp(_new_stamp()))
+            self._set_template(old_workload.with_stamp(_new_stamp()))
             self._converge(name)
         except NotReadyError as error:
-            raise self._roll_back(before, error, restores_count=False) from None
-        self._restore_strategy(before)
+            raise self._roll_back(old_workload, error, restores_count=False) from None
+        self._restore_strategy(old_workload)
 
     def _apply_service(self, steps: list[ObjectChange]) -> None:
         # The applied steps that can still be undone: Services and the like, until a new pod depends on them.
-        revocable: list[ObjectChange] = []
+        revocable_steps: list[ObjectChange] = []
         for step in steps:
             if not step.is_workload:
                 self._objects.apply([step.manifest])
-                revocable.append(step)
+                revocable_steps.append(step)
                 continue
             try:
                 self._apply_workload(step)
             except NotReadyError as error:
-                for earlier in revocable:
-                    self._undo(earlier)
+                for earlier_step in revocable_steps:
+                    self._undo(earlier_step)
                 if step.before:
                     raise self._roll_back(Workload(step.before), error, not step.is_autoscaled) from None
                 self._undo(step)
                 raise UserError(f"{step.name} was removed again, because {error}") from None
-            revocable.clear()
+            revocable_steps.clear()
 
     def _apply_workload(self, step: ObjectChange) -> None:
-        wanted = Workload(step.manifest)
+        wanted_workload = Workload(step.manifest)
         if step.before is None:
-            self._objects.apply([wanted.body])
+            self._objects.apply([wanted_workload.body])
             self._converge(step.name)
             return
         current_count = self._fetch(step.name).replica_count
         # A Deployment chooses its surplus pods itself, and keeps enough of them ready.
-        shrinks = wanted.replica_count < current_count and not step.is_autoscaled and wanted.kind != "Deployment"
-        interim = wanted.with_stamp(_new_stamp()) if step.replaces_pods else wanted
-        if shrinks or (step.is_autoscaled and not wanted.is_one_replica):
-            interim = interim.with_spec(replicas=current_count)
-        if wanted.kind == "StatefulSet":
-            interim = interim.with_spec(updateStrategy=_ON_DELETE)
-        self._objects.apply([interim.body])
+        shrinks = (
+            wanted_workload.replica_count < current_count
+            and not step.is_autoscaled
+            and wanted_workload.kind != "Deployment"
+        )
+        interim_workload = wanted_workload.with_stamp(_new_stamp()) if step.replaces_pods else wanted_workload
+        if shrinks or (step.is_autoscaled and not wanted_workload.is_one_replica):
+            interim_workload = interim_workload.with_spec(replicas=current_count)
+        if wanted_workload.kind == "StatefulSet":
+            interim_workload = interim_workload.with_spec(updateStrategy=_ON_DELETE)
+        self._objects.apply([interim_workload.body])
         if shrinks:  # the surplus replicas serve while the others are replaced
-            self._converge(step.name, kept_count=wanted.replica_count)
-            self._objects.patch(step.name, {"/spec/replicas": wanted.replica_count})
+            self._converge(step.name, kept_count=wanted_workload.replica_count)
+            self._objects.patch(step.name, {"/spec/replicas": wanted_workload.replica_count})
         self._converge(step.name)
-        self._restore_strategy(wanted)
+        self._restore_strategy(wanted_workload)
 
-    def _roll_back(self, before: Workload, cause: NotReadyError, restores_count: bool) -> UserError:
+    def _roll_back(self, old_workload: Workload, cause: NotReadyError, restores_count: bool) -> UserError:
         """Give a workload its old settings back, and return the error that reports the outcome."""
-        print(f"rolling back {before.name}", flush=True)
-        self._set_template(before, restores_count)
-        if before.kind == "LeaderWorkerSet":  # its controller would wait for the failed replica
-            for replica in before.replicas(self._objects.pods()):
+        print(f"rolling back {old_workload.name}", flush=True)
+        self._set_template(old_workload, restores_count)
+        if old_workload.kind == "LeaderWorkerSet":  # its controller would wait for the failed replica
+            for replica in old_workload.replicas(self._objects.pods()):
                 if not replica.is_ready:
                     self._delete_outdated_pods(replica)
         try:
-            self._converge(before.name)
+            self._converge(old_workload.name)
         except NotReadyError as error:
             # The strategy stays OnDelete, or Kubernetes would go on to stop the replicas that still serve.
-            return UserError(f"{cause}\n{before.name} has its old settings again, but {error}")
-        self._restore_strategy(before)
-        return UserError(f"{before.name} runs with its old settings again, because {cause}")
+            return UserError(f"{cause}\n{old_workload.name} has its old settings again, but {error}")
+        self._restore_strategy(old_workload)
+        return UserError(f"{old_workload.name} runs with its old settings again, because {cause}")
 
     def _set_template(self, workload: Workload, with_count: bool = False) -> None:
         fields = _restorable_annotations(workload.body)
@@ -151,18 +155,20 @@ class KubernetesRollout:
             pods = self._objects.pods()
             all_replicas = workload.replicas(pods)
             count = workload.replica_count if kept_count is None else kept_count
-            kept = [replica for replica in all_replicas if replica.index < count]
-            awaited = all_replicas if kept_count is None else kept
-            if len(awaited) == count and all(replica.is_ready and not replica.outdated_pods for replica in awaited):
+            kept_replicas = [replica for replica in all_replicas if replica.index < count]
+            awaited_replicas = all_replicas if kept_count is None else kept_replicas
+            if len(awaited_replicas) == count and all(
+                replica.is_ready and not replica.outdated_pods for replica in awaited_replicas
+            ):
                 return
             progress.check_refusals(find_refusals(self._objects.kubectl, [workload], pods), pods)
             if workload.kind != "StatefulSet":
                 progress.check(workload, all_replicas)
             else:
-                progress.check(workload, awaited)
+                progress.check(workload, awaited_replicas)
                 # Until its controller has seen the new template, it would recreate a pod from the old template.
                 if workload.body["status"].get("observedGeneration") == workload.body["metadata"]["generation"]:
-                    for replica in next_to_replace(kept, count):
+                    for replica in next_to_replace(kept_replicas, count):
                         self._delete_outdated_pods(replica)
             sleep(POLL_S)
 
@@ -173,7 +179,10 @@ class KubernetesRollout:
 
 
 def next_to_replace(replicas: list[PodReplica], count: int) -> list[PodReplica]:
-    """Return the outdated replicas that may stop now: the last if all `count` are ready, or else all unready."""
+    """Return the outdated replicas that may stop now, given that the workload should have `count`.
+
+    If all replicas are ready, only the last outdated replica may stop. Otherwise every unready outdated replica may.
+    """
     outdated = [replica for replica in replicas if replica.outdated_pods]
     if sum(replica.is_ready for replica in replicas) == count:
         return outdated[-1:]
@@ -184,21 +193,21 @@ class RolloutProgress:
     """Decides when the rollout of a workload has failed."""
 
     def __init__(self) -> None:
-        self._finished: set[str] = set()
-        self._advanced_at = monotonic()
+        self._ready_replica_names: set[str] = set()
+        self._advanced_at_s = monotonic()
         self._grace_s = 0
         self._excused_restarts: dict[str, int] = {}
         self._uids_by_pod_name: defaultdict[str, set[str]] = defaultdict(set)
         self._failures: dict[str, str] = {}  # by replica, because the output vanishes with the pod
-        self._refused_since: float | None = None
+        self._refused_since_s: float | None = None
 
     def check_refusals(self, refusals: Sequence[str], pods: list[Object]) -> None:
         """Raise NotReadyError if Kubernetes keeps refusing to create a pod."""
         if not refusals or any(map(workloads.is_terminating, pods)):  # a draining pod still counts against a quota
-            self._refused_since = None
-        elif self._refused_since is None:
-            self._refused_since = monotonic()
-        elif monotonic() - self._refused_since > REFUSAL_S:
+            self._refused_since_s = None
+        elif self._refused_since_s is None:
+            self._refused_since_s = monotonic()
+        elif monotonic() - self._refused_since_s > REFUSAL_S:
             raise NotReadyError(refusals[0])
 
     def check(self, workload: Workload, replicas: list[PodReplica]) -> None:
@@ -209,13 +218,13 @@ class RolloutProgress:
             if not replica.is_ready:
                 self._check_new_pods(replica)
                 self._check_recreations(replica)
-            elif replica.name not in self._finished:
-                self._finished.add(replica.name)
-                self._advanced_at = monotonic()
+            elif replica.name not in self._ready_replica_names:
+                self._ready_replica_names.add(replica.name)
+                self._advanced_at_s = monotonic()
         pods = [pod for replica in replicas for pod in replica.pods]
         self._grace_s = max([self._grace_s, *(pod["spec"]["terminationGracePeriodSeconds"] for pod in pods)])
         timeout_s = self._grace_s + workload.load_s
-        if monotonic() - self._advanced_at > timeout_s:
+        if monotonic() - self._advanced_at_s > timeout_s:
             unready = (_describe(pod) for pod in pods if not workloads.is_ready(pod))
             reason = next(unready, f"see `kubectl describe {workload.name}`")
             failures = [
@@ -227,22 +236,22 @@ class RolloutProgress:
     def _check_new_pods(self, replica: PodReplica) -> None:
         for pod in replica.pods:
             restarts = workloads.restart_count(pod)
-            excused = self._excused_restarts.setdefault(pod["metadata"]["uid"], restarts)
+            excused_restarts = self._excused_restarts.setdefault(pod["metadata"]["uid"], restarts)
             pod_state, _ = workloads.pod_state(pod)
-            if pod_state in _FAILED_STATES or restarts - excused >= MAX_RESTARTS:
+            if pod_state in _FAILED_STATES or restarts - excused_restarts >= MAX_RESTARTS:
                 raise NotReadyError(f"a pod does not start: {_describe(pod)}")
 
     def _check_recreations(self, replica: PodReplica) -> None:
         """Count new pods as restarts. A LeaderWorkerSet replaces all pods of a replica as soon as any restarts."""
-        stamped = list(filter(workloads.has_stamp, replica.pods))
-        if not stamped:  # the remaining ranks may belong to the old replica
+        stamped_pods = list(filter(workloads.has_stamp, replica.pods))
+        if not stamped_pods:  # the remaining ranks may belong to the old replica
             return
-        restarted = [pod for pod in replica.pods if workloads.restart_count(pod)]
-        failure = workloads.last_failure(restarted or replica.pods)
+        restarted_pods = [pod for pod in replica.pods if workloads.restart_count(pod)]
+        failure = workloads.last_failure(restarted_pods or replica.pods)
         # Ranks that were only stopped along with the crashed rank must not hide the cause.
-        if failure and (restarted or replica.name not in self._failures):
+        if failure and (restarted_pods or replica.name not in self._failures):
             self._failures[replica.name] = failure
-        for pod in stamped:
+        for pod in stamped_pods:
             uids = self._uids_by_pod_name[pod["metadata"]["name"]]
             uids.add(pod["metadata"]["uid"])
             if len(uids) > MAX_RESTARTS:
@@ -254,9 +263,9 @@ def _describe(pod: Object) -> str:
     return ": ".join(filter(None, [pod["metadata"]["name"], *workloads.pod_state(pod)]))
 
 
-def _restorable_annotations(before: Object) -> Object:
+def _restorable_annotations(old_object: Object) -> Object:
     """Return the patch that restores an object's annotations. `kubectl apply` notes there which fields it has set."""
-    return {"/metadata/annotations": before["metadata"].get("annotations", {})}
+    return {"/metadata/annotations": old_object["metadata"].get("annotations", {})}
 
 
 def _new_stamp() -> str:

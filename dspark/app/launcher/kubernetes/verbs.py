@@ -37,20 +37,20 @@ def check(cluster: ClusterSpec) -> None:
 def launch(cluster: ClusterSpec, detach: bool) -> int:
     """Apply the manifests, and wait for the pods unless detached.
 
-    If the cluster runs already, whoever has launched it, this is a rollout, unless the change allows none.
+    If the cluster runs already, whoever has launched it, it is changed by a rollout where the change allows that.
     """
     folder = state.ClusterFolder(cluster.name)
-    launched = KubernetesControl(folder, Kubectl.for_settings(cluster.kubernetes))
-    if launched.record.has_namesake() and folder.record().get("backend") == "kubernetes":
+    cluster_control = KubernetesControl(folder, Kubectl.for_settings(cluster.kubernetes))
+    if cluster_control.record.has_namesake() and folder.record().get("backend") == "kubernetes":
         with suppress(UserError):
             KubernetesControl(folder).status()  # this corrects the record if another operator has stopped that cluster
-    if launched.record.has_namesake():
+    if cluster_control.record.has_namesake():
         raise folder.runs_already()
-    plan = launched.launch(cluster)
+    plan = cluster_control.launch(cluster)
     if detach:
         return 0
     print(f"waiting for the pods; Ctrl-C ends only the wait, `dspark stop {cluster.name}` removes them", flush=True)
-    status = _await_ready(launched, cluster.deadlines.load_s)
+    status = _await_ready(cluster_control, cluster.deadlines.load_s)
     addresses = [status["endpoint"]] if cluster.router else []
     routed = cluster.router.routes_to if cluster.router else ()
     unrouted = [name_of(manifest) for manifest in plan.manifests if service_of(manifest) not in routed]
@@ -61,24 +61,24 @@ def launch(cluster: ClusterSpec, detach: bool) -> int:
 def control_for_file(file: Path) -> KubernetesControl | None:
     """Return the control of the cluster that a file places in Kubernetes, wherever it was launched from.
 
-    Return None for any other file, and if what runs from this file has another name or backend than it gives now.
+    Return None for any other file, or if the file's running cluster has another name or backend than it now gives.
     """
     location = kubernetes_location.read(file)
     if location is None:
         return None
     with suppress(control.NoClusterError):
-        from_file = control.find(str(file))
-        is_same_cluster = from_file.name == location.name and from_file.record()["backend"] == "kubernetes"
-        if not is_same_cluster and ClusterControl(from_file).is_alive():
+        file_folder = control.find(str(file))
+        is_same_cluster = file_folder.name == location.name and file_folder.record()["backend"] == "kubernetes"
+        if not is_same_cluster and ClusterControl(file_folder).is_alive():
             return None
     folder = state.ClusterFolder(location.name)
     record = folder.record()
-    recorded = Kubectl(record["kubectl"]) if "kubectl" in record and ClusterControl(folder).is_alive() else None
-    if recorded and location.is_reached_by(recorded):
-        return KubernetesControl(folder, recorded, file)
+    recorded_kubectl = Kubectl(record["kubectl"]) if "kubectl" in record and ClusterControl(folder).is_alive() else None
+    if recorded_kubectl and location.is_reached_by(recorded_kubectl):
+        return KubernetesControl(folder, recorded_kubectl, file)
     kubectl = Kubectl.for_settings(location.settings)
-    if recorded and is_same_file(file, record["file"]) and not ClusterObjects(kubectl, location.name).find():
-        kubectl = recorded  # the file's namespace or context has been edited since the launch
+    if recorded_kubectl and is_same_file(file, record["file"]) and not ClusterObjects(kubectl, location.name).find():
+        kubectl = recorded_kubectl  # the file's namespace or context has been edited since the launch
     return KubernetesControl(folder, kubectl, file)
 
 
@@ -134,18 +134,20 @@ class KubernetesControl(ClusterControl):
         return any(service_of(workload.body) == name for workload in workloads.among(self._objects.find().values()))
 
     def logs(self, role: str | None, follow: bool, last: int | None, previous: bool) -> None:
-        which = selector(self.folder.name)
+        pod_selection = selector(self.folder.name)
         if role and any(pod["metadata"]["name"] == role for pod in self._objects.pods()):
-            which = role
+            pod_selection = role
         elif role:
             _find_workloads(self._objects, role)  # refuses an unknown name
-            which += f",{manifests.COMPONENT}={role}"
+            pod_selection += f",{manifests.COMPONENT}={role}"
         options = [f"--tail={-1 if last is None else last}"]
         if follow:
             options.append("--follow")
         if previous:
             options.append("--previous")
-        self._kubectl.stream("logs", which, "--container=dspark", "--prefix", "--max-log-requests=1024", *options)
+        self._kubectl.stream(
+            "logs", pod_selection, "--container=dspark", "--prefix", "--max-log-requests=1024", *options
+        )
 
     def stop(self) -> None:
         if self._objects.find():
@@ -239,9 +241,9 @@ def _provide_generated_keys(objects: ClusterObjects, cluster: ClusterSpec) -> No
             raise
         remedy = f"pods wait until somebody has run: {manifests.describe_secret_creation(cluster)}"
         print(f"warning: you may not create {name_of(secret)}: unless it exists, {remedy}", flush=True)
-    read_secret = shlex.join([*objects.kubectl.words, "get", name_of(secret)])
-    read_key = f"{read_secret} -o jsonpath='{{.data.{generated_keys.API_KEY}}}' | base64 -d"
-    for line in generated_keys.describe_access(cluster, read_key):
+    read_secret_command = shlex.join([*objects.kubectl.words, "get", name_of(secret)])
+    read_key_command = f"{read_secret_command} -o jsonpath='{{.data.{generated_keys.API_KEY}}}' | base64 -d"
+    for line in generated_keys.describe_access(cluster, read_key_command):
         print(line, flush=True)
 
 
@@ -251,25 +253,25 @@ def _print_plan(plan: RolloutPlan) -> None:
         print(f"warning: {warning}", flush=True)
 
 
-def _await_ready(launched: KubernetesControl, timeout_s: int) -> dict[str, Any]:
+def _await_ready(cluster_control: KubernetesControl, timeout_s: int) -> dict[str, Any]:
     """Print why pods fail until all are ready, and return the status. Ends the command if they never are."""
-    until = time.monotonic() + timeout_s
+    deadline_s = time.monotonic() + timeout_s
     progress = RolloutProgress()
-    printed: set[str] = set()
-    while not (status := launched.status())["healthy"]:
+    printed_problems: set[str] = set()
+    while not (status := cluster_control.status())["healthy"]:
         if status["state"] == "stopped":
-            raise SystemExit(f"dspark: {launched.folder.name} has been stopped meanwhile")
+            raise SystemExit(f"dspark: {cluster_control.folder.name} has been stopped meanwhile")
         failures = [f"{name}: {pod['why']}" for name, pod in status["replicas"].items() if pod["why"]]
         for problem in (*status["refusals"], *failures):
-            if problem not in printed:
+            if problem not in printed_problems:
                 print(problem, flush=True)
-                printed.add(problem)
+                printed_problems.add(problem)
         try:
             progress.check_refusals(status["refusals"], pods=[])
         except NotReadyError as error:
-            remedy = f"Kubernetes keeps trying until `dspark stop {launched.folder.name}`"
+            remedy = f"Kubernetes keeps trying until `dspark stop {cluster_control.folder.name}`"
             raise SystemExit(f"dspark: {error}\n{remedy}") from None
-        if time.monotonic() > until:
+        if time.monotonic() > deadline_s:
             raise SystemExit(f"dspark: not ready after {timeout_s} s: {status['why']}: see `dspark status`")
         time.sleep(POLL_S)
     return status
@@ -277,10 +279,10 @@ def _await_ready(launched: KubernetesControl, timeout_s: int) -> dict[str, Any]:
 
 def _find_workloads(objects: ClusterObjects, service: str) -> list[workloads.Workload]:
     """Return the workloads of a group, a pool or the router. Raises UserError."""
-    running = workloads.among(objects.find().values())
-    if not running:
+    live_workloads = workloads.among(objects.find().values())
+    if not live_workloads:
         raise UserError(f"{objects.cluster_name} does not run: see `dspark status`")
-    services = dict.fromkeys(service_of(workload.body) for workload in running)
+    services = dict.fromkeys(service_of(workload.body) for workload in live_workloads)
     if service not in services:
         raise UserError(f"no group or pool is named {service}: use {', '.join(services)}")
-    return [workload for workload in running if service_of(workload.body) == service]
+    return [workload for workload in live_workloads if service_of(workload.body) == service]

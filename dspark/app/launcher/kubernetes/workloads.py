@@ -52,12 +52,14 @@ class Workload:
 
     @property
     def leader_template(self) -> Object:
-        given = self.spec[self.template_key]
-        template: Object = given["leaderTemplate"] if self.kind == "LeaderWorkerSet" else given
+        """The template of each replica's first pod."""
+        template_field = self.spec[self.template_key]
+        template: Object = template_field["leaderTemplate"] if self.kind == "LeaderWorkerSet" else template_field
         return template
 
     @property
     def container(self) -> Object:
+        """The container that runs dspark in `leader_template`."""
         containers: list[Object] = self.leader_template["spec"]["containers"]
         return next(container for container in containers if container["name"] == "dspark")
 
@@ -93,6 +95,7 @@ class Workload:
         return Workload(self.body | {"spec": self.spec | fields})
 
     def with_stamp(self, stamp: str | None) -> Workload:
+        """Return a copy whose pod template has this stamp. None leaves the template as it is."""
         stamped = Workload(copy.deepcopy(self.body))
         if stamp:
             stamped.leader_template["metadata"].setdefault("annotations", {})[STAMP] = stamp
@@ -100,17 +103,18 @@ class Workload:
 
     def replicas(self, cluster_pods: Iterable[Object]) -> list[PodReplica]:
         """Return its replicas that have any pod, ordered by their index."""
-        grouped = defaultdict(list)
+        pods_by_replica = defaultdict(list)
         for pod in filter(self._owns, cluster_pods):
-            grouped[self._locate(pod)].append(pod)
+            pods_by_replica[self._locate(pod)].append(pod)
         replicas = []
-        for (index, name), pods in sorted(grouped.items()):
-            outdated = [pod for pod in pods if has_stamp(pod) and _stamp_of(pod) != self.stamp]
+        for (index, name), pods in sorted(pods_by_replica.items()):
+            outdated_pods = [pod for pod in pods if has_stamp(pod) and _stamp_of(pod) != self.stamp]
             are_ready = len(pods) == self.pods_per_replica and all(map(is_ready, pods))
-            replicas.append(PodReplica(name, index, pods, outdated, are_ready))
+            replicas.append(PodReplica(name, index, pods, outdated_pods, are_ready))
         return replicas
 
     def is_ready(self, cluster_pods: Iterable[Object]) -> bool:
+        """Return whether it has as many ready replicas as it should."""
         return sum(replica.is_ready for replica in self.replicas(cluster_pods)) >= self.replica_count
 
     def lacks_pods(self, cluster_pods: Iterable[Object]) -> bool:
@@ -177,15 +181,17 @@ def pod_state(pod: Object) -> tuple[str, str]:
 
 
 def last_failure(pods: Iterable[Object]) -> str:
-    """Return the last output of the container that has failed first, or "" if none has. The others only followed it."""
+    """Return the last output of the container that failed first, or "" if none has. Later failures are its effects."""
     containers = [container for pod in pods for container in _container_statuses(pod)]
     # Prefer a container that has restarted, because a container that has only ended may have been deleted.
     for key in ("lastState", "state"):
-        ends = [container.get(key, {}).get("terminated") for container in containers]
-        if failures := [end for end in ends if end and end.get("exitCode") != 0]:
-            first = min(failures, key=lambda end: end.get("finishedAt") or "")
-            summary = f"{first.get('reason', 'Error')}, exit code {first.get('exitCode')}"
-            return str(first.get("message") or summary).strip()
+        terminations = [container.get(key, {}).get("terminated") for container in containers]
+        if failures := [
+            termination for termination in terminations if termination and termination.get("exitCode") != 0
+        ]:
+            first_failure = min(failures, key=lambda termination: termination.get("finishedAt") or "")
+            summary = f"{first_failure.get('reason', 'Error')}, exit code {first_failure.get('exitCode')}"
+            return str(first_failure.get("message") or summary).strip()
     return ""
 
 
