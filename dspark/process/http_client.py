@@ -14,7 +14,7 @@ END_OF_STREAM = b"[DONE]"
 
 @cache
 def load_opener() -> OpenerDirector:
-    """Return the opener. The first call reads the system's certificates, which is too slow for an import."""
+    """Return a urllib opener without proxies. It is built lazily, as reading the system's certificates is slow."""
     return build_opener(ProxyHandler({}))
 
 
@@ -32,13 +32,13 @@ def request(
     Raises OSError or HTTPException if no response comes.
     """
     if body is None:
-        prepared = Request(url)
+        http_request = Request(url)
     else:
-        prepared = Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
+        http_request = Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
     for name, value in (headers or {}).items():
-        prepared.add_unredirected_header(name, value)  # an API key must not follow a redirect to another host
+        http_request.add_unredirected_header(name, value)  # an API key must not follow a redirect to another host
     try:
-        return cast(HTTPResponse, load_opener().open(prepared, timeout=timeout_s))
+        return cast(HTTPResponse, load_opener().open(http_request, timeout=timeout_s))
     except HTTPError as refusal:
         return cast(HTTPResponse, refusal)  # it wraps the response, and has its methods
     except URLError as error:

@@ -33,13 +33,13 @@ def new_gguf(
     """Open a GGUF to which the caller adds tensors and keys, and write it when the block ends.
 
     `sizes` holds the keys that begin with the architecture's name, without that prefix. If the caller uses `announce`,
-    only the header is written.
+    only the header is written. `split` holds the writer's options for a model of several files.
     """
     with closing(gguf.GGUFWriter(path, architecture, **split)) as writer:  # type: ignore[arg-type]
         for key, value in (sizes or {}).items():
-            kind = gguf.GGUFValueType.UINT32 if type(value) is int else gguf.GGUFValueType.get_type(value)
-            item_kind = gguf.GGUFValueType.UINT64 if key in _UINT64_ARRAYS else None
-            writer.add_key_value(f"{architecture}.{key}", value, kind, item_kind)
+            value_type = gguf.GGUFValueType.UINT32 if type(value) is int else gguf.GGUFValueType.get_type(value)
+            item_type = gguf.GGUFValueType.UINT64 if key in _UINT64_ARRAYS else None
+            writer.add_key_value(f"{architecture}.{key}", value, value_type, item_type)
         if vocabulary is not None:
             _add_vocabulary(writer, vocabulary)
         yield writer
@@ -51,23 +51,32 @@ def new_gguf(
             writer.write_tensors_to_file()
 
 
-def stored_bytes(kind: Format, shape: tuple[int, ...]) -> int:
-    weights, size = block_sizes(kind)
-    return int(math.prod(shape) // weights * size)
+def stored_bytes(tensor_format: Format, shape: tuple[int, ...]) -> int:
+    """Return the bytes that a tensor of this format and shape takes in a GGUF."""
+    block_weights, block_bytes = block_sizes(tensor_format)
+    return int(math.prod(shape) // block_weights * block_bytes)
 
 
-def announce(writer: gguf.GGUFWriter, name: str, kind: Format, shape: tuple[int, ...]) -> None:
+def announce(writer: gguf.GGUFWriter, name: str, tensor_format: Format, shape: tuple[int, ...]) -> None:
     """Declare a tensor that is too large to hold in memory. The caller appends its bytes to the file."""
-    writer.add_tensor_info(name, shape, np.dtype(np.float32), stored_bytes(kind, shape), kind)
+    writer.add_tensor_info(name, shape, np.dtype(np.float32), stored_bytes(tensor_format, shape), tensor_format)
 
 
 def byte_vocabulary(
-    more: Mapping[TokenType, Sequence[str]], merges: Sequence[str], pre: str, bos: int | None, eos: int, chat: str = ""
+    extra_tokens: Mapping[TokenType, Sequence[str]],
+    merges: Sequence[str],
+    pre: str,
+    bos: int | None,
+    eos: int,
+    chat: str = "",
 ) -> GgufTokenizer:
-    """Return a byte-level BPE vocabulary: the 256 bytes, and then the tokens in `more`, by type."""
-    groups = [(TokenType.NORMAL, sorted(ByteLevel.alphabet())), *more.items()]
+    """Return a byte-level BPE vocabulary: the 256 bytes, and then the tokens in `extra_tokens`, by type.
+
+    `pre` names the pre-tokenizer, `bos` and `eos` are token ids, and `chat` is the chat template.
+    """
+    groups = [(TokenType.NORMAL, sorted(ByteLevel.alphabet())), *extra_tokens.items()]
     tokens = [text for _, texts in groups for text in texts]
-    types = [kind for kind, texts in groups for _ in texts]
+    types = [token_type for token_type, texts in groups for _ in texts]
     return GgufTokenizer(tokens, list(merges), list(types), pre, chat, bos, eos)
 
 

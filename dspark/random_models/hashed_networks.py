@@ -96,7 +96,7 @@ _FLOAT_MATRICES = ("mlp.router", "conv1d", "in_proj_a", "in_proj_b", "mixer.inje
 
 def make_config(family: str, width: int) -> DecoderConfig:
     """Return a config of two layers, in which all large matrices have `width` inputs, a multiple of 64."""
-    widths = ("hidden_size", "intermediate_size", "moe_intermediate_size", "shared_expert_intermediate_size")
+    width_keys = ("hidden_size", "intermediate_size", "moe_intermediate_size", "shared_expert_intermediate_size")
     fields: dict[str, Any] = {
         "architectures": [f"{family}ForCausalLM"],
         "vocab_size": VOCAB_SIZE,
@@ -106,7 +106,7 @@ def make_config(family: str, width: int) -> DecoderConfig:
         "num_attention_heads": width // 64,
         "num_key_value_heads": 1,
         "linear_num_value_heads": width // 64,
-        **dict.fromkeys((*widths, "hc_lowrank", "hidden_size_per_layer_input"), width),
+        **dict.fromkeys((*width_keys, "hc_lowrank", "hidden_size_per_layer_input"), width),
     }
     fields |= FAMILY_FIELDS[family]
     if family == "MuseGlimmer":  # it exists only inside a multimodal model
@@ -115,12 +115,12 @@ def make_config(family: str, width: int) -> DecoderConfig:
     return replace(from_hf(fields), ring_spare_tokens=72)
 
 
-def make_tensors(config: DecoderConfig, kind: int) -> dict[str, StoredTensor]:
-    """Return all tensors of a network, with the large matrices in the GGUF format `kind`."""
+def make_tensors(config: DecoderConfig, matrix_format: int) -> dict[str, StoredTensor]:
+    """Return all tensors of a network, with the large matrices in the GGUF format `matrix_format`."""
     tensors = {}
     for name, shape in target_shapes(config).items():
         is_large = len(shape) == 2 and not name.removesuffix(".weight").endswith(_FLOAT_MATRICES)
-        tensors[name] = _make_tensor(name, shape, kind if is_large else Kind.F32)
+        tensors[name] = _make_tensor(name, shape, matrix_format if is_large else Kind.F32)
     return tensors
 
 
@@ -133,20 +133,20 @@ def make_ngram_table(config: DecoderConfig) -> NgramTable | None:
     return NgramTable(ngrams, constants, [_make_tensor("n-grams", (61, ngrams.head_dim), Kind.F32)])
 
 
-def _make_tensor(name: str, shape: tuple[int, ...], kind: int) -> StoredTensor:
-    if kind in _SCALE_BYTES:
-        data = _make_blocks(name, math.prod(shape), kind)
+def _make_tensor(name: str, shape: tuple[int, ...], tensor_format: int) -> StoredTensor:
+    if tensor_format in _SCALE_BYTES:
+        data = _make_blocks(name, math.prod(shape), tensor_format)
     else:
-        data = _encode_floats(_make_floats(name, math.prod(shape)), kind)
-    return StoredTensor(int(kind), data.view(np.uint8).reshape(*shape[:-1], -1), shape)
+        data = _encode_floats(_make_floats(name, math.prod(shape)), tensor_format)
+    return StoredTensor(int(tensor_format), data.view(np.uint8).reshape(*shape[:-1], -1), shape)
 
 
-def _make_blocks(name: str, weight_count: int, kind: int) -> np.ndarray:
-    block_weights, block_bytes = block_sizes(kind)
+def _make_blocks(name: str, weight_count: int, tensor_format: int) -> np.ndarray:
+    block_weights, block_bytes = block_sizes(tensor_format)
     blocks = _hash_bytes(name, weight_count // block_weights * block_bytes).reshape(-1, block_bytes).copy()
-    offsets, exponent = _SCALE_BYTES[kind]
+    offsets, exponent = _SCALE_BYTES[tensor_format]
     # Random signs keep the weights' mean near zero. FP4's scales have none.
-    random_bits = 0x01 if kind in (Kind.MXFP4, Kind.NVFP4) else 0x81
+    random_bits = 0x01 if tensor_format in (Kind.MXFP4, Kind.NVFP4) else 0x81
     blocks[:, offsets] = blocks[:, offsets] & random_bits | exponent
     return blocks
 
@@ -162,10 +162,10 @@ def _make_floats(name: str, count: int) -> np.ndarray:
     return noise / 8
 
 
-def _encode_floats(values: np.ndarray, kind: int) -> np.ndarray:
-    if kind == Kind.BF16:
+def _encode_floats(values: np.ndarray, tensor_format: int) -> np.ndarray:
+    if tensor_format == Kind.BF16:
         return (values.view(np.uint32) >> 16).astype(np.uint16)
-    return values.astype(np.float16 if kind == Kind.F16 else np.float32)
+    return values.astype(np.float16 if tensor_format == Kind.F16 else np.float32)
 
 
 def _hash_bytes(name: str, count: int) -> np.ndarray:

@@ -38,45 +38,49 @@ class PublishedModelSizes:
 
     @property
     def layers(self) -> int:
+        """The number of decoder layers, without the MTP head."""
         return int(self.metadata["block_count"] - self.metadata.get("nextn_predict_layers", 0))
 
     def shapes(self) -> Shapes:
+        """Return the shapes of all of the model's tensors."""
         hidden = self.metadata["embedding_length"]
-        found: Shapes = {"token_embd.weight": (self.vocab, hidden)}
+        tensor_shapes: Shapes = {"token_embd.weight": (self.vocab, hidden)}
         if "hyper_connection.count" in self.metadata:
-            found |= _last_mixer(self.metadata, "output_hc")
+            tensor_shapes |= _last_mixer(self.metadata, "output_hc")
         else:
-            found["output_norm.weight"] = (hidden,)
+            tensor_shapes["output_norm.weight"] = (hidden,)
         if not self.tied:
-            found["output.weight"] = (self.vocab, hidden)
+            tensor_shapes["output.weight"] = (self.vocab, hidden)
         if self.architecture == "gemma4":
-            found["rope_freqs.weight"] = (self.metadata["attention.key_length"] // 2,)
+            tensor_shapes["rope_freqs.weight"] = (self.metadata["attention.key_length"] // 2,)
         for number in range(self.metadata["block_count"]):
-            found |= {f"blk.{number}.{name}": shape for name, shape in self.layer(self.metadata, number).items()}
+            tensor_shapes |= {
+                f"blk.{number}.{name}": shape for name, shape in self.layer(self.metadata, number).items()
+            }
         if "ple.layers" in self.metadata:
             table_rows = sum(self.metadata["ple.head_vocab_sizes"])
-            found[NGRAM_TABLE] = (table_rows, self.metadata["embedding_length_per_layer_input"])
-        return found
+            tensor_shapes[NGRAM_TABLE] = (table_rows, self.metadata["embedding_length_per_layer_input"])
+        return tensor_shapes
 
 
 def _attention(sizes: Metadata) -> Shapes:
     hidden = sizes["embedding_length"]
-    head = sizes["attention.key_length"]
-    queries = head * sizes["attention.head_count"]
-    keys = head * sizes["attention.head_count_kv"]
+    head_dim = sizes["attention.key_length"]
+    query_width = head_dim * sizes["attention.head_count"]
+    key_width = head_dim * sizes["attention.head_count_kv"]
     return {
-        "attn_q.weight": (queries, hidden),
-        "attn_k.weight": (keys, hidden),
-        "attn_v.weight": (keys, hidden),
-        "attn_q_norm.weight": (head,),
-        "attn_k_norm.weight": (head,),
-        "attn_output.weight": (hidden, queries),
+        "attn_q.weight": (query_width, hidden),
+        "attn_k.weight": (key_width, hidden),
+        "attn_v.weight": (key_width, hidden),
+        "attn_q_norm.weight": (head_dim,),
+        "attn_k_norm.weight": (head_dim,),
+        "attn_output.weight": (hidden, query_width),
     }
 
 
-def _mlp(sizes: Metadata, width: str = "feed_forward_length", suffix: str = "", *experts: int) -> Shapes:
-    up = (*experts, sizes[width], sizes["embedding_length"])
-    down = (*experts, sizes["embedding_length"], sizes[width])
+def _mlp(sizes: Metadata, width_key: str = "feed_forward_length", suffix: str = "", *experts: int) -> Shapes:
+    up = (*experts, sizes[width_key], sizes["embedding_length"])
+    down = (*experts, sizes["embedding_length"], sizes[width_key])
     return {f"ffn_gate{suffix}.weight": up, f"ffn_up{suffix}.weight": up, f"ffn_down{suffix}.weight": down}
 
 
@@ -101,14 +105,14 @@ def _muse_glimmer_layer(sizes: Metadata, _number: int) -> Shapes:
 
 def _gemma4_layer(sizes: Metadata, number: int) -> Shapes:
     """Return a layer's tensors. A full-attention layer has larger heads, and uses its keys as values."""
-    slides = sizes["attention.sliding_window_pattern"][number]
-    heads = {
+    is_sliding = sizes["attention.sliding_window_pattern"][number]
+    head_sizes = {
         "attention.head_count_kv": sizes["attention.head_count_kv"][number],
-        "attention.key_length": sizes["attention.key_length_swa" if slides else "attention.key_length"],
+        "attention.key_length": sizes["attention.key_length_swa" if is_sliding else "attention.key_length"],
     }
     shapes = _norms(sizes, "attn_norm", "post_attention_norm", "ffn_norm", "post_ffw_norm")
-    shapes |= _attention({**sizes, **heads}) | _mlp(sizes) | {"layer_output_scale.weight": (1,)}
-    if not slides:
+    shapes |= _attention({**sizes, **head_sizes}) | _mlp(sizes) | {"layer_output_scale.weight": (1,)}
+    if not is_sliding:
         del shapes["attn_v.weight"]
     if "expert_count" in sizes:
         shapes |= _experts(sizes) | _norms(sizes, "pre_ffw_norm_2", "post_ffw_norm_1", "post_ffw_norm_2")
@@ -129,14 +133,14 @@ def _qwen3_5_layer(sizes: Metadata, number: int) -> Shapes:
     The delta rule's inputs are separate, as in published files, because ik_llama.cpp cannot read fused ones.
     """
     hidden = sizes["embedding_length"]
-    is_head = number == sizes["block_count"] - 1
+    is_mtp_head = number == sizes["block_count"] - 1
     shapes = _norms(sizes, "attn_norm", "post_attention_norm")
     if "expert_count" in sizes:
         shapes |= _experts(sizes) | _mlp(sizes, "expert_shared_feed_forward_length", "_shexp")
         shapes |= _norms(sizes, "ffn_gate_inp_shexp")
     else:
         shapes |= _mlp(sizes)
-    if is_head:
+    if is_mtp_head:
         shapes |= _norms(sizes, "nextn.enorm", "nextn.hnorm", "nextn.shared_head_norm")
         shapes["nextn.eh_proj.weight"] = (hidden, 2 * hidden)
     elif (number + 1) % sizes["full_attention_interval"]:
@@ -147,40 +151,40 @@ def _qwen3_5_layer(sizes: Metadata, number: int) -> Shapes:
 
 def _delta_net(sizes: Metadata) -> Shapes:
     hidden = sizes["embedding_length"]
-    values = sizes["ssm.inner_size"]
+    value_width = sizes["ssm.inner_size"]
     heads = sizes["ssm.time_step_rank"]
-    channels = 2 * sizes["ssm.group_count"] * sizes["ssm.state_size"] + values
+    channels = 2 * sizes["ssm.group_count"] * sizes["ssm.state_size"] + value_width
     return {
         "attn_qkv.weight": (channels, hidden),
-        "attn_gate.weight": (values, hidden),
+        "attn_gate.weight": (value_width, hidden),
         "ssm_beta.weight": (heads, hidden),
         "ssm_alpha.weight": (heads, hidden),
         "ssm_conv1d.weight": (channels, sizes["ssm.conv_kernel"]),
         "ssm_a": (heads,),
         "ssm_dt.bias": (heads,),
-        "ssm_norm.weight": (values // heads,),
-        "ssm_out.weight": (hidden, values),
+        "ssm_norm.weight": (value_width // heads,),
+        "ssm_out.weight": (hidden, value_width),
     }
 
 
 def _qwen4_layer(sizes: Metadata, number: int) -> Shapes:
     """Return a layer's tensors. Matrices with the same input are joined, as llama.cpp's converter writes them."""
     hidden = sizes["embedding_length"]
-    all_streams = sizes["hyper_connection.count"] * hidden
-    is_head = number == sizes["block_count"] - 1
+    streams_width = sizes["hyper_connection.count"] * hidden
+    is_mtp_head = number == sizes["block_count"] - 1
     shapes = _mixer(sizes, "hc_attn") | _mixer(sizes, "hc_ffn")
     shapes |= _experts(sizes) | _mlp(sizes, "expert_shared_feed_forward_length", "_shexp")
     shapes |= _norms(sizes, "ffn_gate_inp_shexp")
-    if is_head:
+    if is_mtp_head:
         shapes |= _norms(sizes, "nextn.enorm") | _last_mixer(sizes, "nextn.hc_head")
-        shapes["nextn.hnorm.weight"] = (all_streams,)
+        shapes["nextn.hnorm.weight"] = (streams_width,)
         shapes["nextn.eh_proj.weight"] = (hidden, 2 * hidden)
     if number in sizes["ple.layers"]:
-        shapes |= {f"ple_norm_{part}.weight": (all_streams,) for part in ("key", "query", "conv")}
-        shapes["ple_key.weight"] = (all_streams, hidden)
+        shapes |= {f"ple_norm_{part}.weight": (streams_width,) for part in ("key", "query", "conv")}
+        shapes["ple_key.weight"] = (streams_width, hidden)
         shapes["ple_value.weight"] = (hidden, hidden)
-        shapes["ple_conv1d.weight"] = (all_streams, sizes["ple.conv_kernel"])
-    if is_head or (number + 1) % sizes["full_attention_interval"] == 0:
+        shapes["ple_conv1d.weight"] = (streams_width, sizes["ple.conv_kernel"])
+    if is_mtp_head or (number + 1) % sizes["full_attention_interval"] == 0:
         shapes |= _attention(sizes) | _indexer(sizes)
         return shapes | {"attn_q.weight": (2 * shapes["attn_q.weight"][0], hidden)}
     shapes |= _delta_net(sizes)
@@ -191,30 +195,30 @@ def _qwen4_layer(sizes: Metadata, number: int) -> Shapes:
 
 def _last_mixer(sizes: Metadata, name: str) -> Shapes:
     """Return the tensors of a mixer that only reads the residual streams."""
-    all_streams = sizes["hyper_connection.count"] * sizes["embedding_length"]
+    streams_width = sizes["hyper_connection.count"] * sizes["embedding_length"]
     rank = sizes["hyper_connection.low_rank"]
     return {
-        f"{name}_norm.weight": (all_streams,),
-        f"{name}_down.weight": (rank, all_streams),
-        f"{name}_up.weight": (all_streams, rank),
+        f"{name}_norm.weight": (streams_width,),
+        f"{name}_down.weight": (rank, streams_width),
+        f"{name}_up.weight": (streams_width, rank),
     }
 
 
 def _mixer(sizes: Metadata, name: str) -> Shapes:
     """Return the tensors of a sublayer's mixer, which also has a write gate for each stream."""
     shapes = _last_mixer(sizes, name)
-    rank, all_streams = shapes.pop(f"{name}_down.weight")
-    return shapes | {f"{name}_down_inject.weight": (rank + sizes["hyper_connection.count"], all_streams)}
+    rank, streams_width = shapes.pop(f"{name}_down.weight")
+    return shapes | {f"{name}_down_inject.weight": (rank + sizes["hyper_connection.count"], streams_width)}
 
 
 def _indexer(sizes: Metadata) -> Shapes:
     hidden = sizes["embedding_length"]
-    head = sizes["attention.indexer.key_length"]
+    head_dim = sizes["attention.indexer.key_length"]
     return {
-        "indexer.q_proj.weight": (sizes["attention.indexer.head_count"] * head, hidden),
-        "indexer.k_proj.weight": (head, hidden),
-        "indexer.q_norm.weight": (head,),
-        "indexer.k_norm.weight": (head,),
+        "indexer.q_proj.weight": (sizes["attention.indexer.head_count"] * head_dim, hidden),
+        "indexer.k_proj.weight": (head_dim, hidden),
+        "indexer.q_norm.weight": (head_dim,),
+        "indexer.k_norm.weight": (head_dim,),
     }
 
 
@@ -340,24 +344,24 @@ _MUSE_GLIMMER_30B = {
 
 
 def _gemma4(
-    layers: int, hidden: int, width: int, heads: int, kv_heads: tuple[int, int], **experts: int
+    layers: int, hidden: int, mlp_width: int, heads: int, kv_heads: tuple[int, int], **experts: int
 ) -> PublishedModelSizes:
-    """Describe a Gemma 4. `kv_heads` is for the full-attention layers, which are every sixth, and for the others."""
-    slides = [number % 6 < 5 for number in range(layers)]
+    """Describe a Gemma 4. `kv_heads` is a pair: for every sixth layer (full attention), and for the sliding layers."""
+    sliding_pattern = [number % 6 < 5 for number in range(layers)]
     sizes = {
         "block_count": layers,
         "context_length": 262_144,
         "embedding_length": hidden,
         "embedding_length_per_layer_input": 0,
-        "feed_forward_length": width,
+        "feed_forward_length": mlp_width,
         "attention.head_count": heads,
-        "attention.head_count_kv": [kv_heads[one] for one in slides],
+        "attention.head_count_kv": [kv_heads[is_sliding] for is_sliding in sliding_pattern],
         "attention.key_length": 512,
         "attention.value_length": 512,
         "attention.key_length_swa": 256,
         "attention.value_length_swa": 256,
         "attention.sliding_window": 1024,
-        "attention.sliding_window_pattern": slides,
+        "attention.sliding_window_pattern": sliding_pattern,
         "attention.layer_norm_rms_epsilon": 1e-6,
         "rope.freq_base": 1e6,
         "rope.freq_base_swa": 1e4,

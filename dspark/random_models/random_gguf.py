@@ -41,15 +41,15 @@ from dspark.random_models.published_sizes import MODELS, NGRAM_TABLE, Metadata, 
 from dspark.random_models.random_blocks import RandomBlocks
 
 MIXES = {"Q4_K_M": gguf.LlamaFileType.MOSTLY_Q4_K_M, "Q8_0": gguf.LlamaFileType.MOSTLY_Q8_0}
-_INTO_THE_STREAM = (".attn_output", ".ssm_out", ".ffn_down", ".ple_value")
+_RESIDUAL_WRITER_NAMES = (".attn_output", ".ssm_out", ".ffn_down", ".ple_value")
 """The matrices whose outputs are added to the residual stream."""
-_IN_FLOATS = ("ffn_gate_inp", "ssm_conv1d", ".bias")
+_FP32_NAME_PARTS = ("ffn_gate_inp", "ssm_conv1d", ".bias")
 """The tensors that stay in fp32, besides all vectors."""
-_IN_16_BITS = {"indexer.q_proj": Format.BF16, "indexer.k_proj": Format.BF16, "ple_conv1d": Format.F16}
+_16_BIT_FORMATS = {"indexer.q_proj": Format.BF16, "indexer.k_proj": Format.BF16, "ple_conv1d": Format.F16}
 """The matrices that keep the checkpoint's 16 bits, or whose rows are too short for any block."""
-_IN_SMALL_BLOCKS = {Format.Q4_K: Format.Q5_0, Format.Q6_K: Format.Q8_0}
+_SMALL_BLOCK_FALLBACKS = {Format.Q4_K: Format.Q5_0, Format.Q6_K: Format.Q8_0}
 """The fallback formats for matrices whose row length is not a multiple of 256."""
-_BEFORE_THE_HEAD = ("output_norm.weight", "shared_head_norm.weight")
+_FINAL_NORM_NAMES = ("output_norm.weight", "shared_head_norm.weight")
 """The final norms, whose outputs the LM head reads."""
 _RARE_TOKEN_SCALE = 0.25
 """The factor on the embedding and LM head rows of special and non-ASCII tokens. It keeps them out of greedy answers,
@@ -70,14 +70,16 @@ def named(name: str, layers: int | None, ngram_rows: int | None = None) -> Publi
     min_layers = model.metadata.get("full_attention_interval", 6 if model.architecture == "gemma4" else 1)
     if layers is not None and layers < min_layers:
         raise UserError(f"--layers {layers}: {name} needs {min_layers} to have each kind: give that many or more")
-    blocks = model.metadata["block_count"] - model.layers + (layers or model.layers)
-    by_layer = {
+    block_count = model.metadata["block_count"] - model.layers + (layers or model.layers)
+    per_layer_metadata = {
         key: value[: layers or model.layers] + value[model.layers :]  # an MTP head keeps its entry
         for key, value in model.metadata.items()
-        if _is_by_layer(key, value)
+        if _is_per_layer_list(key, value)
     }
-    table = _smaller_table(name, model, ngram_rows) if ngram_rows else {}
-    return replace(model, metadata={**model.metadata, **by_layer, **table, "block_count": blocks})
+    ngram_metadata = _smaller_table(name, model, ngram_rows) if ngram_rows else {}
+    return replace(
+        model, metadata={**model.metadata, **per_layer_metadata, **ngram_metadata, "block_count": block_count}
+    )
 
 
 def _smaller_table(name: str, model: PublishedModelSizes, ngram_rows: int) -> Metadata:
@@ -88,33 +90,43 @@ def _smaller_table(name: str, model: PublishedModelSizes, ngram_rows: int) -> Me
     return ngram_heads(ngram_rows)
 
 
-def _is_by_layer(key: str, value: object) -> bool:
+def _is_per_layer_list(key: str, value: object) -> bool:
     return key.startswith("attention.") and isinstance(value, list)
 
 
 def formats(model: PublishedModelSizes, mix: str) -> dict[str, Format]:
-    """Return the format that `llama-quantize` chooses for each tensor. Raises UserError."""
+    """Return the format that `llama-quantize` chooses for each tensor in `mix`, a key of `MIXES`. Raises UserError."""
     if mix not in MIXES:
         raise UserError(f"--mix {mix}: use {' or '.join(MIXES)}")
     shapes = model.shapes()
-    matrices = [name for name, shape in shapes.items() if len(shape) > 1 and not _has(name, _IN_FLOATS)]
-    found = dict.fromkeys(shapes, Format.F32) | dict.fromkeys(matrices, Format.Q8_0 if mix == "Q8_0" else Format.Q4_K)
+    matrices = [name for name, shape in shapes.items() if len(shape) > 1 and not _contains_any(name, _FP32_NAME_PARTS)]
+    tensor_formats = dict.fromkeys(shapes, Format.F32) | dict.fromkeys(
+        matrices, Format.Q8_0 if mix == "Q8_0" else Format.Q4_K
+    )
     if mix == "Q4_K_M":
-        found["token_embd.weight" if model.tied else "output.weight"] = Format.Q6_K
-        for kind in (("attn_v", "attn_qkv"), (".ffn_down",), ("hc_ffn_down",)):
-            found |= dict.fromkeys(_finer([name for name in matrices if _has(name, kind)]), Format.Q6_K)
-    found |= {name: _IN_SMALL_BLOCKS.get(kind, kind) for name, kind in found.items() if shapes[name][-1] % 256}
-    found |= {name: kind for part, kind in _IN_16_BITS.items() for name in matrices if part in name}
+        tensor_formats["token_embd.weight" if model.tied else "output.weight"] = Format.Q6_K
+        for name_parts in (("attn_v", "attn_qkv"), (".ffn_down",), ("hc_ffn_down",)):
+            tensor_formats |= dict.fromkeys(
+                _select_q6_k_tensors([name for name in matrices if _contains_any(name, name_parts)]), Format.Q6_K
+            )
+    tensor_formats |= {
+        name: _SMALL_BLOCK_FALLBACKS.get(tensor_format, tensor_format)
+        for name, tensor_format in tensor_formats.items()
+        if shapes[name][-1] % 256
+    }
+    tensor_formats |= {
+        name: tensor_format for part, tensor_format in _16_BIT_FORMATS.items() for name in matrices if part in name
+    }
     if model.architecture == "gpt-oss":  # as it was trained
-        found |= dict.fromkeys((name for name in matrices if "_exps" in name), Format.MXFP4)
-    return found
+        tensor_formats |= dict.fromkeys((name for name in matrices if "_exps" in name), Format.MXFP4)
+    return tensor_formats
 
 
-def _has(name: str, parts: tuple[str, ...]) -> bool:
+def _contains_any(name: str, parts: tuple[str, ...]) -> bool:
     return any(part in name for part in parts)
 
 
-def _finer(names: list[str]) -> list[str]:
+def _select_q6_k_tensors(names: list[str]) -> list[str]:
     """Return the tensors that get Q6_K: the first and last eighth of the layers, and every third between them."""
     first = len(names) // 8
     last = 7 * len(names) // 8
@@ -135,33 +147,38 @@ def write(
     A `hollow` model is a sparse file, with holes in place of the matrices. `vocabulary` has the first tokens. By
     default they are the embedded target's, which give realistic token counts.
     """
-    kinds = formats(model, mix)
+    tensor_formats = formats(model, mix)
     shapes = model.shapes()
-    sizes = {name: stored_bytes(kinds[name], shape) for name, shape in shapes.items()}
+    tensor_bytes = {name: stored_bytes(tensor_formats[name], shape) for name, shape in shapes.items()}
     if file.suffix != ".gguf" or file.exists():
         raise UserError(f"--output {file}: name a .gguf file that does not exist yet")
-    total = sum(sizes.values())
-    part = file.with_name(f"{file.name}.{os.getpid()}.part")
+    total_bytes = sum(tensor_bytes.values())
+    partial_file = file.with_name(f"{file.name}.{os.getpid()}.part")
     try:
-        if (free := shutil.disk_usage(file.parent).free) < total and not hollow:
-            raise UserError(f"the model takes {total / 1e9:.1f} GB, and {file.parent} has {free / 1e9:.1f} free")
+        if (free_bytes := shutil.disk_usage(file.parent).free) < total_bytes and not hollow:
+            raise UserError(
+                f"the model takes {total_bytes / 1e9:.1f} GB, and {file.parent} has {free_bytes / 1e9:.1f} free"
+            )
         tokenizer = padded_tokenizer(model, vocabulary or GgufFile(embedded_gguf()).tokenizer())
         blocks = RandomBlocks()
-        done = 0
-        with exit_on_signals(), shared_files.replacing(file, part, fsync=True):
-            _write_header(part, model, mix, tokenizer)
-            with part.open("r+b") as out:
+        written_bytes = 0
+        with exit_on_signals(), shared_files.replacing(file, partial_file, fsync=True):
+            _write_header(partial_file, model, mix, tokenizer)
+            with partial_file.open("r+b") as out:
                 out.seek(0, os.SEEK_END)
                 for name, shape in shapes.items():
                     out.write(bytes(-out.tell() % gguf.GGUF_DEFAULT_ALIGNMENT))
                     if hollow and len(shape) > 1:
-                        out.truncate(out.seek(sizes[name], os.SEEK_CUR))
+                        out.truncate(out.seek(tensor_bytes[name], os.SEEK_CUR))
                         continue
-                    for piece in random_tensor(blocks, name, kinds[name], shape, model, tokenizer):
+                    for piece in random_tensor(blocks, name, tensor_formats[name], shape, model, tokenizer):
                         out.write(piece.data)
-                    done += sizes[name]
-                    if done // _REPORT_EVERY_BYTES > (done - sizes[name]) // _REPORT_EVERY_BYTES:
-                        log(f"{done / 1e9:.1f} of {total / 1e9:.1f} GB")
+                    written_bytes += tensor_bytes[name]
+                    if (
+                        written_bytes // _REPORT_EVERY_BYTES
+                        > (written_bytes - tensor_bytes[name]) // _REPORT_EVERY_BYTES
+                    ):
+                        log(f"{written_bytes / 1e9:.1f} of {total_bytes / 1e9:.1f} GB")
     except OSError as error:
         raise UserError(f"--output {file}: {error.strerror}: name a file in a directory that can be written") from None
 
@@ -169,36 +186,36 @@ def write(
 def random_tensor(
     blocks: RandomBlocks,
     name: str,
-    kind: Format,
+    tensor_format: Format,
     shape: tuple[int, ...],
     model: PublishedModelSizes,
     tokenizer: GgufTokenizer,
 ) -> Iterator[NDArray[np.generic]]:
     """Return a tensor's random data, in pieces.
 
-    A matrix preserves the magnitude of its input. Those that write to the residual stream are scaled down, so that all
-    layers together add only as much as the embedding.
+    A matrix preserves the magnitude of its input. A matrix that writes to the residual stream is scaled down, so that
+    all layers together add only as much as the embedding.
     """
     if len(shape) == 1:
         return iter([_vector(name, shape[0], model).astype(np.float32)])
-    size = 1.0 if name in ("token_embd.weight", NGRAM_TABLE) else 1 / math.sqrt(shape[-1])
-    if _has(name, _INTO_THE_STREAM):
-        size /= math.sqrt(2 * model.layers)
-    if name == NGRAM_TABLE:  # an array with a size for each of its rows would take most of a gigabyte
-        return blocks.matrix(kind, np.broadcast_to(np.float32(size), shape[0]), shape[-1])
-    sizes = np.full(math.prod(shape[:-1]), size, np.float32)
+    scale = 1.0 if name in ("token_embd.weight", NGRAM_TABLE) else 1 / math.sqrt(shape[-1])
+    if _contains_any(name, _RESIDUAL_WRITER_NAMES):
+        scale /= math.sqrt(2 * model.layers)
+    if name == NGRAM_TABLE:  # an array with a scale for each of its rows would take most of a gigabyte
+        return blocks.matrix(tensor_format, np.broadcast_to(np.float32(scale), shape[0]), shape[-1])
+    row_scales = np.full(math.prod(shape[:-1]), scale, np.float32)
     if name in ("token_embd.weight", "output.weight"):
         texts = zip(tokenizer.tokens, tokenizer.token_types, strict=True)
-        sizes[[role != gguf.TokenType.NORMAL or not text.lstrip("\u0120").isascii() for text, role in texts]] *= (
-            _RARE_TOKEN_SCALE
-        )
-    return blocks.matrix(kind, sizes, shape[-1])
+        row_scales[
+            [token_type != gguf.TokenType.NORMAL or not text.lstrip("\u0120").isascii() for text, token_type in texts]
+        ] *= _RARE_TOKEN_SCALE
+    return blocks.matrix(tensor_format, row_scales, shape[-1])
 
 
 def _vector(name: str, size: int, model: PublishedModelSizes) -> NDArray[np.float64]:
     if name.endswith("ssm_a"):  # states that forget within a token, and others that last for a thousand
         return -np.geomspace(1e-3, 1, size)
-    if model.tied and name.endswith(_BEFORE_THE_HEAD):  # without the signs, each token would predict itself
+    if model.tied and name.endswith(_FINAL_NORM_NAMES):  # without the signs, each token would predict itself
         return np.asarray(np.random.default_rng(0).choice([-1.0, 1.0], size) / math.sqrt(size))
     return np.ones(size)
 
@@ -207,8 +224,8 @@ def padded_tokenizer(model: PublishedModelSizes, base: GgufTokenizer) -> GgufTok
     """Return the tokenizer `base`, padded with made-up words to the size of the model's vocabulary."""
     if model.thinks:
         markers = list(tiny_hybrid.MARKERS)
-        roles = base.token_types + [gguf.TokenType.USER_DEFINED] * len(markers)
-        base = replace(base, tokens=base.tokens + markers, token_types=roles, chat_template=tiny_hybrid.TEMPLATE)
+        token_types = base.token_types + [gguf.TokenType.USER_DEFINED] * len(markers)
+        base = replace(base, tokens=base.tokens + markers, token_types=token_types, chat_template=tiny_hybrid.TEMPLATE)
     words = [f"\u0120w{token}" for token in range(len(base.tokens), model.vocab)]
     return replace(
         base, tokens=base.tokens + words, token_types=base.token_types + [gguf.TokenType.NORMAL] * len(words)
@@ -216,11 +233,11 @@ def padded_tokenizer(model: PublishedModelSizes, base: GgufTokenizer) -> GgufTok
 
 
 def _write_header(path: Path, model: PublishedModelSizes, mix: str, tokenizer: GgufTokenizer) -> None:
-    kinds = formats(model, mix)
+    tensor_formats = formats(model, mix)
     with new_gguf(path, model.architecture, model.metadata, tokenizer) as writer:
         writer.add_name("random weights")
         writer.add_file_type(MIXES[mix])
         writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
         writer.add_add_bos_token(False)
         for name, shape in model.shapes().items():
-            announce(writer, name, kinds[name], shape)
+            announce(writer, name, tensor_formats[name], shape)

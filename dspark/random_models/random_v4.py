@@ -68,8 +68,8 @@ _TEXT_V41 = {
 
 def v41(**changes: Any) -> dict[str, Any]:
     """Return the config.json of V4.1-Flash, with `changes` to its `text_config`."""
-    coding = {"quant_method": "fp8", "weight_block_size": [32, 32], "scale_fmt": "ue8m0", "expert_dtype": "fp4"}
-    return {"model_type": "deepseek_v41", "quantization_config": coding, "text_config": _TEXT_V41 | changes}
+    quantization = {"quant_method": "fp8", "weight_block_size": [32, 32], "scale_fmt": "ue8m0", "expert_dtype": "fp4"}
+    return {"model_type": "deepseek_v41", "quantization_config": quantization, "text_config": _TEXT_V41 | changes}
 
 
 FLASH_V41 = v41()
@@ -83,32 +83,34 @@ _RMS_OF_CODES = {"FP8": 100.0, "FP4": 2.9}
 
 def write(directory: Path, fields: Mapping[str, Any], log: Callable[[str], None]) -> None:
     """Write five shards, as published, into a new or empty directory. Raises UserError, and then leaves no file."""
-    table = tensors.table(config.from_json(fields, STAGES))
+    expected_tensors = tensors.table(config.from_json(fields, STAGES))
     prefixes = [tensors.EMBEDDING, tensors.HEAD, *(f"mtp.{stage}." for stage in range(STAGES))]
-    needed = sum(size_in_file(name, entry) for name, entry in table.items())
+    needed_bytes = sum(size_in_file(name, entry) for name, entry in expected_tensors.items())
     random = np.random.default_rng(0)
     shards = [f"model-{number:05}-of-{len(prefixes):05}.safetensors" for number in range(1, len(prefixes) + 1)]
     if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
         raise UserError(f"{directory} holds no checkpoint, and is not empty: name a new or empty directory")
-    places: dict[str, str] = {}
+    weight_map: dict[str, str] = {}
     try:
         directory.mkdir(parents=True, exist_ok=True)
-        if (free := shutil.disk_usage(directory).free) < needed:
-            raise UserError(f"the checkpoint takes {needed / 1e9:.1f} GB, and {directory} has {free / 1e9:.1f} free")
+        if (free_bytes := shutil.disk_usage(directory).free) < needed_bytes:
+            raise UserError(
+                f"the checkpoint takes {needed_bytes / 1e9:.1f} GB, and {directory} has {free_bytes / 1e9:.1f} free"
+            )
         for file, prefix in zip(shards, prefixes, strict=True):
-            log(f"writing {directory / file} ({needed / 1e9:.2f} GB in all)")
+            log(f"writing {directory / file} ({needed_bytes / 1e9:.2f} GB in all)")
             shard: dict[str, RawTensor] = {}
-            for name in (name for name in table if name.startswith(prefix)):
-                shard |= _random_tensors(name, table[name], random)
+            for name in (name for name in expected_tensors if name.startswith(prefix)):
+                shard |= _random_tensors(name, expected_tensors[name], random)
             safetensors_file.write(directory / file, shard)
-            places |= dict.fromkeys(shard, file)
-        (directory / INDEX).write_text(json.dumps({"weight_map": places}))
+            weight_map |= dict.fromkeys(shard, file)
+        (directory / INDEX).write_text(json.dumps({"weight_map": weight_map}))
         (directory / "tiktoken.model").write_text("IQ== 0\n")  # the drafter only hashes the vocabulary
         (directory / "config.json").write_text(json.dumps(fields, indent=1))
     except BaseException as error:
-        for written in directory.iterdir() if directory.is_dir() else ():
-            if written.name in (*shards, INDEX, "tiktoken.model", "config.json"):
-                written.unlink()
+        for path in directory.iterdir() if directory.is_dir() else ():
+            if path.name in (*shards, INDEX, "tiktoken.model", "config.json"):
+                path.unlink()
         if isinstance(error, OSError):
             raise UserError(f"cannot write the checkpoint to {directory}: {error}") from None
         raise
@@ -123,34 +125,36 @@ def size_in_file(name: str, entry: tensors.ExpectedV4Tensor) -> int:
 def _random_tensors(name: str, entry: tensors.ExpectedV4Tensor, random: np.random.Generator) -> dict[str, RawTensor]:
     """Return a random tensor with any scales. A matrix preserves its input's magnitude, and a norm is near 1."""
     (dtype, shape), *scales = tensors.in_file(name, entry).values()
-    size = 1 / math.sqrt(entry.shape[1]) if len(entry.shape) == 2 else 0.01
-    pool = _codes(entry.format) if scales else _floats(entry.format, size, 1.0 if "norm" in name else 0.0)
+    magnitude = 1 / math.sqrt(entry.shape[1]) if len(entry.shape) == 2 else 0.01
+    pool = _code_pool(entry.format) if scales else _float_pool(entry.format, magnitude, 1.0 if "norm" in name else 0.0)
     start = random.integers(_POOL_LENGTH)
     count = math.prod(shape)
     data = pool[start : start + count]
     if len(data) < count:
         data = np.resize(pool[start : start + _POOL_LENGTH], count)
-    found = {name: RawTensor(dtype, shape, data.view(np.uint8).reshape(shape[0], -1))}
-    for kind, tiles in scales:
-        power = 127 + round(math.log2(size / _RMS_OF_CODES[entry.format]))
-        found[tensors.scale_of(name)] = RawTensor(kind, tiles, random.integers(power - 1, power + 1, tiles, np.uint8))
-    return found
+    raw_tensors = {name: RawTensor(dtype, shape, data.view(np.uint8).reshape(shape[0], -1))}
+    for scale_dtype, scale_shape in scales:
+        biased_exponent = 127 + round(math.log2(magnitude / _RMS_OF_CODES[entry.format]))
+        raw_tensors[tensors.scale_of(name)] = RawTensor(
+            scale_dtype, scale_shape, random.integers(biased_exponent - 1, biased_exponent + 1, scale_shape, np.uint8)
+        )
+    return raw_tensors
 
 
 @cache
-def _codes(kind: str) -> np.ndarray:
+def _code_pool(code_format: str) -> np.ndarray:
     """Return a pool of random codes, repeated three times so that an expert's matrix is a view and takes no memory."""
     codes = np.random.default_rng(1).integers(0, 256, _POOL_LENGTH, np.uint8)
-    if kind == "FP8":
+    if code_format == "FP8":
         codes[codes & 127 == 127] = 0  # NaN
     return np.tile(codes, 3)
 
 
 @cache
-def _floats(kind: str, size: float, mean: float) -> np.ndarray:
+def _float_pool(float_format: str, standard_deviation: float, mean: float) -> np.ndarray:
     """Return a pool of random floats, repeated twice so that a slice can wrap around."""
-    values = np.random.default_rng(2).standard_normal(_POOL_LENGTH, np.float32) * size + mean
-    return np.tile(values if kind == "F32" else bf16_bits(values), 2)
+    values = np.random.default_rng(2).standard_normal(_POOL_LENGTH, np.float32) * standard_deviation + mean
+    return np.tile(values if float_format == "F32" else bf16_bits(values), 2)
 
 
 def bf16_bits(values: np.ndarray) -> np.ndarray:

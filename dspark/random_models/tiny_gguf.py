@@ -51,9 +51,10 @@ def write_gguf(
     """Write a model, and return the name of its file or first part.
 
     `noise` is added to the weights of `seed`, which makes a draft model. `pre` names the pre-tokenizer: only llama.cpp
-    knows `falcon`, while dspark also knows `gpt-2`. `change` may edit the writer and the tensors.
+    knows `falcon`, while dspark also knows `gpt-2`. `change` may edit the writer and the tensors. `parts` is the
+    number of files to split the model into.
     """
-    shapes, numbers = _LAYOUTS[architecture]()
+    shapes, metadata = _LAYOUTS[architecture]()
     weight_random = np.random.default_rng(seed)
     noise_random = np.random.default_rng([seed, 1])
     tensors: dict[str, Any] = {}
@@ -66,7 +67,7 @@ def write_gguf(
         else:
             values *= (3 if name == "output.weight" else 1) / shape[-1] ** 0.5
         tensors[name] = values.astype(np.float32)
-    sizes = {"context_length": 4096, "embedding_length": HIDDEN, "block_count": LAYERS, **numbers}
+    sizes = {"context_length": 4096, "embedding_length": HIDDEN, "block_count": LAYERS, **metadata}
     sizes["attention.layer_norm_rms_epsilon"] = 1e-5
     tensors_per_part = -(-len(tensors) // parts) if parts > 1 else 0
     with new_gguf(path, architecture, sizes, make_vocabulary(pre), split_max_tensors=tensors_per_part) as writer:
@@ -80,16 +81,20 @@ def write_gguf(
 def make_vocabulary(pre: str) -> GgufTokenizer:
     """Return the `VOCAB` tokens and the chat template, with the pre-tokenizer of this name."""
     merged = [merge.replace(" ", "") for merge in MERGES]
-    start = 256 + len(MERGES)
-    more = {TokenType.NORMAL: merged, TokenType.CONTROL: list(CONTROL), TokenType.USER_DEFINED: list(USER_DEFINED)}
-    return byte_vocabulary(more, MERGES, pre, start, start + 1, TEMPLATE)
+    first_control_id = 256 + len(MERGES)
+    extra_tokens = {
+        TokenType.NORMAL: merged,
+        TokenType.CONTROL: list(CONTROL),
+        TokenType.USER_DEFINED: list(USER_DEFINED),
+    }
+    return byte_vocabulary(extra_tokens, MERGES, pre, first_control_id, first_control_id + 1, TEMPLATE)
 
 
-_HEAD = HIDDEN // HEADS
+_HEAD_DIM = HIDDEN // HEADS
 _ATTENTION: Shapes = {
     "attn_q.weight": (HIDDEN, HIDDEN),
-    "attn_k.weight": (KV_HEADS * _HEAD, HIDDEN),
-    "attn_v.weight": (KV_HEADS * _HEAD, HIDDEN),
+    "attn_k.weight": (KV_HEADS * _HEAD_DIM, HIDDEN),
+    "attn_v.weight": (KV_HEADS * _HEAD_DIM, HIDDEN),
     "attn_output.weight": (HIDDEN, HIDDEN),
 }
 _MLP: Shapes = {
@@ -109,48 +114,53 @@ def _model(layers: Sequence[Shapes], norm: str = "output_norm", head: bool = Tru
 
 def _gemma2() -> tuple[Shapes, dict[str, Any]]:
     norms: Shapes = dict.fromkeys(("post_attention_norm.weight", "post_ffw_norm.weight"), (HIDDEN,))
-    numbers = {"attention.head_count": HEADS, "attention.head_count_kv": KV_HEADS, "attention.sliding_window": WINDOW}
-    return _model([_ATTENTION | _MLP | norms] * LAYERS, head=False), numbers | {"feed_forward_length": WIDTH}
+    metadata = {"attention.head_count": HEADS, "attention.head_count_kv": KV_HEADS, "attention.sliding_window": WINDOW}
+    return _model([_ATTENTION | _MLP | norms] * LAYERS, head=False), metadata | {"feed_forward_length": WIDTH}
 
 
 def _olmo2() -> tuple[Shapes, dict[str, Any]]:
     """Describe an OLMo 2, which has a sliding window like Gemma, but no activation that llama.cpp looks up in fp16."""
-    shapes, numbers = _gemma2()
+    shapes, metadata = _gemma2()
     for index in range(LAYERS):
         shapes[f"blk.{index}.attn_q_norm.weight"] = shapes.pop(f"blk.{index}.attn_norm.weight")
-        shapes[f"blk.{index}.attn_k_norm.weight"] = (KV_HEADS * _HEAD,)
+        shapes[f"blk.{index}.attn_k_norm.weight"] = (KV_HEADS * _HEAD_DIM,)
         del shapes[f"blk.{index}.ffn_norm.weight"]
-    return shapes | {"output.weight": (VOCAB, HIDDEN)}, numbers
+    return shapes | {"output.weight": (VOCAB, HIDDEN)}, metadata
 
 
 def _lfm2() -> tuple[Shapes, dict[str, Any]]:
-    attention = _ATTENTION | _MLP | dict.fromkeys(("attn_q_norm.weight", "attn_k_norm.weight"), (_HEAD,))
+    attention = _ATTENTION | _MLP | dict.fromkeys(("attn_q_norm.weight", "attn_k_norm.weight"), (_HEAD_DIM,))
     convolution = _MLP | {
         "shortconv.conv.weight": (HIDDEN, 3),
         "shortconv.in_proj.weight": (3 * HIDDEN, HIDDEN),
         "shortconv.out_proj.weight": (HIDDEN, HIDDEN),
     }
-    numbers = {"attention.head_count": HEADS, "attention.head_count_kv": [0, KV_HEADS] * 2, "shortconv.l_cache": 3}
-    return _model([convolution, attention] * 2, "token_embd_norm"), numbers | {"feed_forward_length": WIDTH}
+    metadata = {"attention.head_count": HEADS, "attention.head_count_kv": [0, KV_HEADS] * 2, "shortconv.l_cache": 3}
+    return _model([convolution, attention] * 2, "token_embd_norm"), metadata | {"feed_forward_length": WIDTH}
 
 
 def _mamba() -> tuple[Shapes, dict[str, Any]]:
-    inner = 2 * HIDDEN
-    state = 16
+    inner_size = 2 * HIDDEN
+    state_size = 16
     rank = 8
     layer: Shapes = {
-        "ssm_in.weight": (2 * inner, HIDDEN),
-        "ssm_conv1d.weight": (inner, 4),
-        "ssm_conv1d.bias": (inner,),
-        "ssm_x.weight": (rank + 2 * state, inner),
-        "ssm_dt.weight": (inner, rank),
-        "ssm_dt.bias": (inner,),
-        "ssm_a": (inner, state),
-        "ssm_d": (inner,),
-        "ssm_out.weight": (HIDDEN, inner),
+        "ssm_in.weight": (2 * inner_size, HIDDEN),
+        "ssm_conv1d.weight": (inner_size, 4),
+        "ssm_conv1d.bias": (inner_size,),
+        "ssm_x.weight": (rank + 2 * state_size, inner_size),
+        "ssm_dt.weight": (inner_size, rank),
+        "ssm_dt.bias": (inner_size,),
+        "ssm_a": (inner_size, state_size),
+        "ssm_d": (inner_size,),
+        "ssm_out.weight": (HIDDEN, inner_size),
     }
-    numbers = {"ssm.conv_kernel": 4, "ssm.inner_size": inner, "ssm.state_size": state, "ssm.time_step_rank": rank}
-    return _model([layer] * LAYERS), numbers | {"feed_forward_length": 0, "attention.head_count": 0}
+    metadata = {
+        "ssm.conv_kernel": 4,
+        "ssm.inner_size": inner_size,
+        "ssm.state_size": state_size,
+        "ssm.time_step_rank": rank,
+    }
+    return _model([layer] * LAYERS), metadata | {"feed_forward_length": 0, "attention.head_count": 0}
 
 
 _LAYOUTS = {"gemma2": _gemma2, "olmo2": _olmo2, "lfm2": _lfm2, "mamba": _mamba}

@@ -93,25 +93,37 @@ def text_config(*, experts: bool = False, **changes: Any) -> dict[str, Any]:
         "eos_token_id": 256,
         **changes,
     }
-    every = config["full_attention_interval"]
+    full_attention_interval = config["full_attention_interval"]
     layers = range(config["num_hidden_layers"])
-    return {"layer_types": ["linear_attention" if (n + 1) % every else "full_attention" for n in layers], **config}
+    return {
+        "layer_types": ["linear_attention" if (n + 1) % full_attention_interval else "full_attention" for n in layers],
+        **config,
+    }
 
 
 def tensors(config: Mapping[str, Any], *, mtp: bool = True, seed: int = 0) -> dict[str, np.ndarray]:
-    """Return fp32 weights, named as inside the multimodal wrapper. The target's do not depend on `mtp`."""
-    d = config["hidden_size"]
-    text = "model.language_model"
-    shapes: Shapes = {f"{text}.embed_tokens.weight": (config["vocab_size"], d), f"{text}.norm.weight": (d,)}
+    """Return fp32 weights, named as inside the multimodal wrapper. The target's weights do not depend on `mtp`."""
+    hidden_size = config["hidden_size"]
+    prefix = "model.language_model"
+    shapes: Shapes = {
+        f"{prefix}.embed_tokens.weight": (config["vocab_size"], hidden_size),
+        f"{prefix}.norm.weight": (hidden_size,),
+    }
     if not config["tie_word_embeddings"]:
-        shapes["lm_head.weight"] = (config["vocab_size"], d)
-    for number, kind in enumerate(config["layer_types"]):
-        layer = _layer(config, _delta_net(config) if kind == "linear_attention" else _attention(config), fused=True)
-        shapes |= {f"{text}.layers.{number}.{name}": shape for name, shape in layer.items()}
+        shapes["lm_head.weight"] = (config["vocab_size"], hidden_size)
+    for number, layer_type in enumerate(config["layer_types"]):
+        layer = _layer(
+            config, _delta_net(config) if layer_type == "linear_attention" else _attention(config), fused=True
+        )
+        shapes |= {f"{prefix}.layers.{number}.{name}": shape for name, shape in layer.items()}
     if mtp:
         layer = _layer(config, _attention(config), fused=False)
-        shapes |= {f"mtp.layers.0.{name}": shape for name, shape in layer.items()} | {"mtp.fc.weight": (d, 2 * d)}
-        shapes |= {f"mtp.{name}.weight": (d,) for name in ("norm", "pre_fc_norm_embedding", "pre_fc_norm_hidden")}
+        shapes |= {f"mtp.layers.0.{name}": shape for name, shape in layer.items()} | {
+            "mtp.fc.weight": (hidden_size, 2 * hidden_size)
+        }
+        shapes |= {
+            f"mtp.{name}.weight": (hidden_size,) for name in ("norm", "pre_fc_norm_embedding", "pre_fc_norm_hidden")
+        }
     random = np.random.default_rng(seed)
     return {name: _values(name, shape, random).astype(np.float32) for name, shape in shapes.items()}
 
@@ -120,78 +132,89 @@ def _values(name: str, shape: tuple[int, ...], random: np.random.Generator) -> n
     if name.endswith("A_log"):
         return random.permutation(np.linspace(-5, 0, shape[0]))
     # Logits have a spread of about three: a few likely tokens, none certain.
-    sizes = {"embed_tokens": 0.5, "lm_head": 0.4, "conv1d": 0.5, "dt_bias": 0.5, "norm": 0.1}
-    size = next((size for part, size in sizes.items() if part in name), 0.08)
+    scales = {"embed_tokens": 0.5, "lm_head": 0.4, "conv1d": 0.5, "dt_bias": 0.5, "norm": 0.1}
+    scale = next((scale for part, scale in scales.items() if part in name), 0.08)
     mean = 1.0 if name.endswith("linear_attn.norm.weight") else 0.0
-    return size * random.standard_normal(shape) + mean
+    return scale * random.standard_normal(shape) + mean
 
 
 def _attention(config: Mapping[str, Any]) -> Shapes:
-    d = config["hidden_size"]
-    size = config["head_dim"]
-    queries = size * config["num_attention_heads"]
-    keys = size * config["num_key_value_heads"]
-    shapes: Shapes = {"q_proj": (2 * queries, d), "k_proj": (keys, d), "v_proj": (keys, d), "o_proj": (d, queries)}
-    shapes |= {"q_norm": (size,), "k_norm": (size,)}
+    hidden_size = config["hidden_size"]
+    head_dim = config["head_dim"]
+    query_width = head_dim * config["num_attention_heads"]
+    key_width = head_dim * config["num_key_value_heads"]
+    shapes: Shapes = {
+        "q_proj": (2 * query_width, hidden_size),
+        "k_proj": (key_width, hidden_size),
+        "v_proj": (key_width, hidden_size),
+        "o_proj": (hidden_size, query_width),
+    }
+    shapes |= {"q_norm": (head_dim,), "k_norm": (head_dim,)}
     return {f"self_attn.{name}.weight": shape for name, shape in shapes.items()}
 
 
 def _delta_net(config: Mapping[str, Any]) -> Shapes:
-    d = config["hidden_size"]
+    hidden_size = config["hidden_size"]
     heads = config["linear_num_value_heads"]
-    size = config["linear_value_head_dim"]
-    channels = 2 * config["linear_num_key_heads"] * config["linear_key_head_dim"] + heads * size
+    head_dim = config["linear_value_head_dim"]
+    channels = 2 * config["linear_num_key_heads"] * config["linear_key_head_dim"] + heads * head_dim
     shapes: Shapes = {
-        "in_proj_qkv.weight": (channels, d),
-        "in_proj_z.weight": (heads * size, d),
-        "in_proj_b.weight": (heads, d),
-        "in_proj_a.weight": (heads, d),
+        "in_proj_qkv.weight": (channels, hidden_size),
+        "in_proj_z.weight": (heads * head_dim, hidden_size),
+        "in_proj_b.weight": (heads, hidden_size),
+        "in_proj_a.weight": (heads, hidden_size),
         "conv1d.weight": (channels, 1, config["linear_conv_kernel_dim"]),
         "A_log": (heads,),
         "dt_bias": (heads,),
-        "norm.weight": (size,),
-        "out_proj.weight": (d, heads * size),
+        "norm.weight": (head_dim,),
+        "out_proj.weight": (hidden_size, heads * head_dim),
     }
     return {f"linear_attn.{name}": shape for name, shape in shapes.items()}
 
 
 def _layer(config: Mapping[str, Any], mixer: Shapes, *, fused: bool) -> Shapes:
-    """Return a layer's tensors. The target's layers have their experts `fused` into two, but the MTP head has not."""
-    d = config["hidden_size"]
+    """Return a layer's shapes. `fused` stacks all experts in two tensors, as the target does but not the MTP head."""
+    hidden_size = config["hidden_size"]
 
     def mlp(name: str, width: int) -> Shapes:
-        matrices = {"gate": (width, d), "up": (width, d), "down": (d, width)}
+        matrices = {"gate": (width, hidden_size), "up": (width, hidden_size), "down": (hidden_size, width)}
         return {f"{name}.{part}_proj.weight": shape for part, shape in matrices.items()}
 
-    shapes = mixer | {"input_layernorm.weight": (d,), "post_attention_layernorm.weight": (d,)}
+    shapes = mixer | {"input_layernorm.weight": (hidden_size,), "post_attention_layernorm.weight": (hidden_size,)}
     if "num_experts" not in config:
         return shapes | mlp("mlp", config["intermediate_size"])
-    count = config["num_experts"]
+    expert_count = config["num_experts"]
     width = config["moe_intermediate_size"]
     shapes |= mlp("mlp.shared_expert", config["shared_expert_intermediate_size"])
-    shapes |= {"mlp.gate.weight": (count, d), "mlp.shared_expert_gate.weight": (1, d)}
+    shapes |= {"mlp.gate.weight": (expert_count, hidden_size), "mlp.shared_expert_gate.weight": (1, hidden_size)}
     if fused:
-        return shapes | {"mlp.experts.gate_up_proj": (count, 2 * width, d), "mlp.experts.down_proj": (count, d, width)}
-    return shapes | {name: shape for n in range(count) for name, shape in mlp(f"mlp.experts.{n}", width).items()}
+        return shapes | {
+            "mlp.experts.gate_up_proj": (expert_count, 2 * width, hidden_size),
+            "mlp.experts.down_proj": (expert_count, hidden_size, width),
+        }
+    return shapes | {name: shape for n in range(expert_count) for name, shape in mlp(f"mlp.experts.{n}", width).items()}
 
 
 def write(
     directory: Path, *, experts: bool = False, mtp: bool = True, wrapped: bool = True, seed: int = 0, **changes: Any
 ) -> Path:
-    """Write a target directory with weights in bf16. `changes` overrides fields of `text_config`."""
+    """Write a target directory with weights in bf16. `changes` overrides fields of `text_config`.
+
+    `experts` makes it a MoE model, `mtp` adds an MTP head, and `wrapped` puts it inside the multimodal wrapper.
+    """
     config = text_config(experts=experts, **changes)
     name = "Qwen3_5Moe" if experts else "Qwen3_5"
     weights = tensors(config, mtp=mtp, seed=seed)
     if wrapped:
         weights["model.visual.pos_embed.weight"] = np.ones((4, 16), np.float32)
-        raw = {"architectures": [f"{name}ForConditionalGeneration"], "text_config": config, "vision_config": {}}
-        raw |= {"model_type": config["model_type"].removesuffix("_text")}
-        raw |= {"tie_word_embeddings": config["tie_word_embeddings"]}
+        config_json = {"architectures": [f"{name}ForConditionalGeneration"], "text_config": config, "vision_config": {}}
+        config_json |= {"model_type": config["model_type"].removesuffix("_text")}
+        config_json |= {"tie_word_embeddings": config["tie_word_embeddings"]}
     else:
         weights = {name.replace(".language_model", ""): values for name, values in weights.items()}
-        raw = {"architectures": [f"{name}ForCausalLM"], **config}
+        config_json = {"architectures": [f"{name}ForCausalLM"], **config}
     directory.mkdir(parents=True, exist_ok=True)
-    (directory / "config.json").write_text(json.dumps(raw))
+    (directory / "config.json").write_text(json.dumps(config_json))
     safetensors_file.write(directory / SINGLE, {name: _in_bf16(values) for name, values in weights.items()})
     _write_tokenizer(directory, config["vocab_size"])
     return directory

@@ -68,37 +68,37 @@ def hf_config(architecture: str = "LlamaForCausalLM", **changes: object) -> dict
 
 def target_weights(config: DecoderConfig, seed: int = 0, scale: float = 0.08) -> dict[str, Tensor]:
     """Return random weights under Hugging Face names. The norms' weights are near 1."""
-    g = torch.Generator().manual_seed(seed)
+    generator = torch.Generator().manual_seed(seed)
 
     def matrix(rows: int, columns: int) -> Tensor:
-        return torch.randn(rows, columns, generator=g) * scale
+        return torch.randn(rows, columns, generator=generator) * scale
 
     c = config
     weights = {
-        "model.embed_tokens.weight": torch.randn(c.vocab_size, c.hidden_size, generator=g) * 0.5,
-        "model.norm.weight": 1 + 0.1 * torch.randn(c.hidden_size, generator=g),
+        "model.embed_tokens.weight": torch.randn(c.vocab_size, c.hidden_size, generator=generator) * 0.5,
+        "model.norm.weight": 1 + 0.1 * torch.randn(c.hidden_size, generator=generator),
     }
     for i in range(c.layers):
-        p = f"model.layers.{i}."
+        prefix = f"model.layers.{i}."
         weights |= {
-            p + "input_layernorm.weight": 1 + 0.1 * torch.randn(c.hidden_size, generator=g),
-            p + "post_attention_layernorm.weight": 1 + 0.1 * torch.randn(c.hidden_size, generator=g),
-            p + "self_attn.q_proj.weight": matrix(c.heads * c.head_dim, c.hidden_size),
-            p + "self_attn.k_proj.weight": matrix(c.kv_heads * c.head_dim, c.hidden_size),
-            p + "self_attn.v_proj.weight": matrix(c.kv_heads * c.head_dim, c.hidden_size),
-            p + "self_attn.o_proj.weight": matrix(c.hidden_size, c.heads * c.head_dim),
-            p + "mlp.gate_proj.weight": matrix(c.intermediate_size, c.hidden_size),
-            p + "mlp.up_proj.weight": matrix(c.intermediate_size, c.hidden_size),
-            p + "mlp.down_proj.weight": matrix(c.hidden_size, c.intermediate_size),
+            prefix + "input_layernorm.weight": 1 + 0.1 * torch.randn(c.hidden_size, generator=generator),
+            prefix + "post_attention_layernorm.weight": 1 + 0.1 * torch.randn(c.hidden_size, generator=generator),
+            prefix + "self_attn.q_proj.weight": matrix(c.heads * c.head_dim, c.hidden_size),
+            prefix + "self_attn.k_proj.weight": matrix(c.kv_heads * c.head_dim, c.hidden_size),
+            prefix + "self_attn.v_proj.weight": matrix(c.kv_heads * c.head_dim, c.hidden_size),
+            prefix + "self_attn.o_proj.weight": matrix(c.hidden_size, c.heads * c.head_dim),
+            prefix + "mlp.gate_proj.weight": matrix(c.intermediate_size, c.hidden_size),
+            prefix + "mlp.up_proj.weight": matrix(c.intermediate_size, c.hidden_size),
+            prefix + "mlp.down_proj.weight": matrix(c.hidden_size, c.intermediate_size),
         }
         if c.qk_norm:
             weights |= {
-                p + "self_attn.q_norm.weight": 1 + 0.1 * torch.randn(c.head_dim, generator=g),
-                p + "self_attn.k_norm.weight": 1 + 0.1 * torch.randn(c.head_dim, generator=g),
+                prefix + "self_attn.q_norm.weight": 1 + 0.1 * torch.randn(c.head_dim, generator=generator),
+                prefix + "self_attn.k_norm.weight": 1 + 0.1 * torch.randn(c.head_dim, generator=generator),
             }
     if not c.tied_embeddings:
         # Logits with a spread of about three: a few likely tokens, none certain.
-        weights["lm_head.weight"] = torch.randn(c.vocab_size, c.hidden_size, generator=g) * 0.4
+        weights["lm_head.weight"] = torch.randn(c.vocab_size, c.hidden_size, generator=generator) * 0.4
     return weights
 
 
@@ -116,10 +116,10 @@ def byte_tokenizer(vocab_size: int) -> Tokenizer:
 
 def write_target(directory: Path, seed: int = 0, scale: float = 0.08, **changes: object) -> Path:
     """Write a target's directory, with its config, weights and tokenizer."""
-    raw = hf_config(**changes)  # type: ignore[arg-type]
-    config = from_hf(raw)
+    config_json = hf_config(**changes)  # type: ignore[arg-type]
+    config = from_hf(config_json)
     directory.mkdir(parents=True, exist_ok=True)
-    (directory / "config.json").write_text(json.dumps(raw))
+    (directory / "config.json").write_text(json.dumps(config_json))
     save_file(target_weights(config, seed, scale), str(directory / "model.safetensors"), metadata={"format": "pt"})
     byte_tokenizer(config.vocab_size).save(str(directory / "tokenizer.json"))
     (directory / "tokenizer_config.json").write_text(
@@ -149,14 +149,14 @@ def write_stranger(directory: Path, target: Path, seed: int = 1) -> Path:
     weights = load_file(directory / "model.safetensors")
     letters = sorted(pre_tokenizers.ByteLevel.alphabet())
     embedding = weights["model.embed_tokens.weight"]
-    head = weights["lm_head.weight"]
-    firsts = range(LETTERS[0], LETTERS[0] + len(head) - len(letters) - len(SPECIALS))
-    pairs = [(first, int((head[:_PRINTABLE] @ embedding[first]).argmax())) for first in firsts]
+    lm_head = weights["lm_head.weight"]
+    first_byte_ids = range(LETTERS[0], LETTERS[0] + len(lm_head) - len(letters) - len(SPECIALS))
+    pairs = [(first, int((lm_head[:_PRINTABLE] @ embedding[first]).argmax())) for first in first_byte_ids]
     # A merged token has the LM head row of its first byte, and the embedding of its last byte.
-    spelled = [*((byte, byte) for byte in reversed(range(len(letters)))), *pairs]
-    spelled += [(special, special) for special in range(len(letters), len(letters) + len(SPECIALS))]
-    weights["lm_head.weight"] = head[[first for first, _ in spelled]]
-    weights["model.embed_tokens.weight"] = embedding[[last for _, last in spelled]]
+    first_and_last_ids = [*((byte, byte) for byte in reversed(range(len(letters)))), *pairs]
+    first_and_last_ids += [(special, special) for special in range(len(letters), len(letters) + len(SPECIALS))]
+    weights["lm_head.weight"] = lm_head[[first for first, _ in first_and_last_ids]]
+    weights["model.embed_tokens.weight"] = embedding[[last for _, last in first_and_last_ids]]
     save_file(weights, str(directory / "model.safetensors"), metadata={"format": "pt"})
     tokenizer = pair_tokenizer(letters[::-1], [(letters[first], letters[last]) for first, last in pairs])
     tokenizer.add_special_tokens(list(SPECIALS))
@@ -203,16 +203,16 @@ def drafter_config(target: DecoderConfig, **changes: object) -> DrafterConfig:
 
 def draft_ids(config: DrafterConfig) -> Tensor:
     """Return the target's ids of the draft vocabulary, which are all but every third."""
-    kept = [t for t in range(config.vocab_size) if t % 3 != 2]
-    return torch.tensor(kept[: config.draft_vocab_size])
+    kept_ids = [t for t in range(config.vocab_size) if t % 3 != 2]
+    return torch.tensor(kept_ids[: config.draft_vocab_size])
 
 
 def drafter_weights(config: DrafterConfig, seed: int = 1) -> dict[str, Tensor]:
     """Return random weights for a DSpark drafter, without the embedding that it shares with the target."""
-    g = torch.Generator().manual_seed(seed)
+    generator = torch.Generator().manual_seed(seed)
     weights = {}
     for name, shape in drafter_shapes(config).items():
-        noise = torch.randn(shape, generator=g)
+        noise = torch.randn(shape, generator=generator)
         weights[name] = 1 + 0.1 * noise if name.endswith("norm.weight") else 0.2 * noise
     return weights
 
@@ -242,12 +242,17 @@ def write_dflash2(directory: Path, target: Path, seed: int = 1) -> Path:
     """
     source = open_target(str(target))
     sizes = source.config
-    block = {"block_size": 5, "mask_token_id": sizes.vocab_size - 1, "target_layer_ids": [-1, sizes.layers - 1]}
-    block |= {"conv_kernel_size": 2, "conv_group_size": 16, "selector_rank": sizes.hidden_size, "selector_top_k": 128}
-    block |= {"use_swa": True, "swa_window_size": 16, "final_logit_softcapping": 30}
-    raw = json.loads((target / "config.json").read_text("utf-8"))
-    raw |= {"architectures": [DFLASH2], "num_hidden_layers": 2, "dflash_config": block}
-    weights = drafter_weights(from_json(raw), seed)
+    dflash_config = {"block_size": 5, "mask_token_id": sizes.vocab_size - 1, "target_layer_ids": [-1, sizes.layers - 1]}
+    dflash_config |= {
+        "conv_kernel_size": 2,
+        "conv_group_size": 16,
+        "selector_rank": sizes.hidden_size,
+        "selector_top_k": 128,
+    }
+    dflash_config |= {"use_swa": True, "swa_window_size": 16, "final_logit_softcapping": 30}
+    config_json = json.loads((target / "config.json").read_text("utf-8"))
+    config_json |= {"architectures": [DFLASH2], "num_hidden_layers": 2, "dflash_config": dflash_config}
+    weights = drafter_weights(from_json(config_json), seed)
     for name in weights:
         if name.endswith(("o_proj.weight", "down_proj.weight", "lm_head.weight", "kernel_projection.weight")):
             weights[name] = weights[name] * 0.05
@@ -256,7 +261,7 @@ def write_dflash2(directory: Path, target: Path, seed: int = 1) -> Path:
     weights["candidate_selector.predecessor_codebook"] = _hidden_states_of_lone_tokens(source)
     weights["candidate_selector.successor_codebook"] = dict(read_weights(source))["lm_head.weight"]
     directory.mkdir(parents=True, exist_ok=True)
-    (directory / "config.json").write_text(json.dumps(raw))
+    (directory / "config.json").write_text(json.dumps(config_json))
     save_file(weights, str(directory / "model.safetensors"), metadata={"format": "pt"})
     return directory
 
@@ -265,5 +270,5 @@ def _hidden_states_of_lone_tokens(source: TargetSource) -> Tensor:
     """Return the LM head's input [vocabulary, d] for each text of one token."""
     vocab_size = source.config.vocab_size
     model = load_target(source, device="cpu", dtype=torch.float32)
-    lone = [Segment(token, 0, [token]) for token in range(vocab_size)]
-    return model.forward(model.new_cache(vocab_size, 1), lone).hidden
+    segments = [Segment(token, 0, [token]) for token in range(vocab_size)]
+    return model.forward(model.new_cache(vocab_size, 1), segments).hidden

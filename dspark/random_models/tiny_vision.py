@@ -42,8 +42,8 @@ def write_packable_idefics_target(path: Path) -> Path:
     line_breaks, *markers = _IDEFICS_MARKERS
     controls = [*tiny_pair.SPECIALS, *markers]
     controls += [f"<|extra{number}|>" for number in range(config.vocab_size - 256 - len(controls) - 1)]
-    more = {TokenType.CONTROL: controls, TokenType.NORMAL: [line_breaks]}
-    vocabulary = byte_vocabulary(more, ["Ċ Ċ"], "gpt-2", 256, 257, tiny_pair.CHAT_TEMPLATE)
+    extra_tokens = {TokenType.CONTROL: controls, TokenType.NORMAL: [line_breaks]}
+    vocabulary = byte_vocabulary(extra_tokens, ["Ċ Ċ"], "gpt-2", 256, 257, tiny_pair.CHAT_TEMPLATE)
     sizes = {
         "context_length": config.max_context,
         "embedding_length": config.hidden_size,
@@ -68,25 +68,29 @@ def write_mmproj(
     path: Path, projector: str = "idefics3", *, width: int = 64, seed: int = 0, title: str | None = None
 ) -> Path:
     """Write the encoder of SmolVLM (`idefics3`) or of Qwen3.5 (`qwen3vl_merger`), for a target of this width."""
-    matrices: Shapes = {"attn_out": (HIDDEN, HIDDEN), "ffn_up": (2 * HIDDEN, HIDDEN), "ffn_down": (HIDDEN, 2 * HIDDEN)}
-    matrices |= {"ln1": (HIDDEN,), "ln2": (HIDDEN,)}
-    patches = (HIDDEN, 3, PATCH, PATCH)
+    block_shapes: Shapes = {
+        "attn_out": (HIDDEN, HIDDEN),
+        "ffn_up": (2 * HIDDEN, HIDDEN),
+        "ffn_down": (HIDDEN, 2 * HIDDEN),
+    }
+    block_shapes |= {"ln1": (HIDDEN,), "ln2": (HIDDEN,)}
+    patch_embedding_shape = (HIDDEN, 3, PATCH, PATCH)
     shapes: Shapes = {"v.position_embd.weight": ((TILE_PIXELS // PATCH) ** 2, HIDDEN)}
-    layers: Shapes = {"v.patch_embd": patches, "v.post_ln": (HIDDEN,)}
-    keys: dict[str, Any]
+    biased_shapes: Shapes = {"v.patch_embd": patch_embedding_shape, "v.post_ln": (HIDDEN,)}
+    metadata: dict[str, Any]
     if projector == "idefics3":
-        matrices |= {f"attn_{part}": (HIDDEN, HIDDEN) for part in "qkv"}
+        block_shapes |= {f"attn_{part}": (HIDDEN, HIDDEN) for part in "qkv"}
         shapes["mm.model.fc.weight"] = (width, 4 * HIDDEN)
-        keys = {"vision.projector.scale_factor": 2, "vision.preproc_image_size": 2 * TILE_PIXELS}
+        metadata = {"vision.projector.scale_factor": 2, "vision.preproc_image_size": 2 * TILE_PIXELS}
     else:
-        matrices["attn_qkv"] = (3 * HIDDEN, HIDDEN)
-        shapes["v.patch_embd.weight.1"] = patches
-        layers |= {"mm.0": (4 * HIDDEN, 4 * HIDDEN), "mm.2": (width, 4 * HIDDEN)}
-        keys = {"vision.spatial_merge_size": 2}
-    layers |= {f"v.blk.0.{name}": shape for name, shape in matrices.items()}
-    for name, shape in layers.items():
+        block_shapes["attn_qkv"] = (3 * HIDDEN, HIDDEN)
+        shapes["v.patch_embd.weight.1"] = patch_embedding_shape
+        biased_shapes |= {"mm.0": (4 * HIDDEN, 4 * HIDDEN), "mm.2": (width, 4 * HIDDEN)}
+        metadata = {"vision.spatial_merge_size": 2}
+    biased_shapes |= {f"v.blk.0.{name}": shape for name, shape in block_shapes.items()}
+    for name, shape in biased_shapes.items():
         shapes |= {f"{name}.weight": shape, f"{name}.bias": shape[:1]}
-    keys |= {
+    metadata |= {
         "has_vision_encoder": True,
         "projector_type": projector,
         "use_gelu": True,
@@ -103,7 +107,7 @@ def write_mmproj(
     }
     generator = np.random.default_rng(seed)
     path.parent.mkdir(parents=True, exist_ok=True)
-    with new_gguf(path, "clip", keys) as writer:
+    with new_gguf(path, "clip", metadata) as writer:
         if title:
             writer.add_name(title)
         for name, shape in shapes.items():

@@ -69,7 +69,7 @@ def allocate(weights: Float64s, mass: int = MASS) -> Int64s:
 
 
 def allocate_rows(weights: Float64s, mass: int = MASS) -> Int64s:
-    """``allocate`` of every row of weights[rows, n]: counts int64[rows, n]. Raises as it does, for the first row."""
+    """``allocate`` of every row of weights[rows, n]: counts int64[rows, n]. Raises RowError for a faulty row."""
     counts = kernels.allocate(weights, mass)
     return _allocate_rows(weights, mass) if counts is None else counts
 
@@ -85,9 +85,11 @@ def _allocate_rows(weights: Float64s, mass: int) -> Int64s:
     remainders = scaled - floors
     counts = floors.astype(np.int64)
     leftovers = mass - counts.sum(axis=1)
-    bad = (leftovers < 0) | (leftovers > np.count_nonzero(remainders, axis=1))
-    if bad.any():
-        raise RowError(RowFault.LEFTOVER, f"{leftovers[bad.argmax()]} of {mass} tickets left over; normalise in FP64")
+    is_bad_leftover = (leftovers < 0) | (leftovers > np.count_nonzero(remainders, axis=1))
+    if is_bad_leftover.any():
+        raise RowError(
+            RowFault.LEFTOVER, f"{leftovers[is_bad_leftover.argmax()]} of {mass} tickets left over; normalise in FP64"
+        )
     _distribute_leftovers(counts, remainders, leftovers)
     return counts
 
@@ -111,10 +113,10 @@ def _distribute_leftovers(counts: Int64s, remainders: Float64s, leftovers: Int64
         return
     for row_counts, row_remainders, leftover in zip(counts, remainders, leftovers.tolist(), strict=True):
         if leftover:
-            row_counts[_largest(row_remainders, leftover)] += 1
+            row_counts[_largest_remainder_indices(row_remainders, leftover)] += 1
 
 
-def _largest(remainders: Float64s, how_many: int) -> NDArray[np.intp]:
+def _largest_remainder_indices(remainders: Float64s, how_many: int) -> NDArray[np.intp]:
     """Indices of the ``how_many`` >= 1 largest values, ties to the lowest index."""
     cut = remainders.size - how_many
     threshold = np.partition(remainders, cut)[cut]
@@ -125,27 +127,27 @@ def _largest(remainders: Float64s, how_many: int) -> NDArray[np.intp]:
 
 def top_indices(values: NDArray[np.floating], how_many: int) -> NDArray[np.intp]:
     """Ascending indices of the ``how_many`` largest values, ties to the lowest index, ``-inf`` left out."""
-    places, found = top_indices_rows(values[np.newaxis], how_many)
-    return places[0, : found[0]].astype(np.intp, copy=False)
+    indices, index_counts = top_indices_rows(values[np.newaxis], how_many)
+    return indices[0, : index_counts[0]].astype(np.intp, copy=False)
 
 
 def top_indices_rows(values: NDArray[np.floating], how_many: int) -> tuple[Int64s, Int64s]:
     """``top_indices`` of every row of values[rows, n].
 
     Returns:
-        places int64[rows, min(how_many, n)], and how many of each row's places are set: fewer only where
-        ``-inf`` leaves fewer.
+        The indices, as int64[rows, min(how_many, n)], and the number of valid indices in each row. A row is
+        short only if too few of its values are above ``-inf``.
     """
-    chosen = kernels.top(values, how_many)
-    if chosen is not None:
-        return chosen
-    places = np.zeros((values.shape[0], min(how_many, values.shape[1])), dtype=np.int64)
-    found = np.zeros(values.shape[0], dtype=np.int64)
+    native_result = kernels.top(values, how_many)
+    if native_result is not None:
+        return native_result
+    padded_indices = np.zeros((values.shape[0], min(how_many, values.shape[1])), dtype=np.int64)
+    index_counts = np.zeros(values.shape[0], dtype=np.int64)
     for row, row_values in enumerate(values):
         indices = _top_indices(row_values, how_many)
-        places[row, : indices.size] = indices
-        found[row] = indices.size
-    return places, found
+        padded_indices[row, : indices.size] = indices
+        index_counts[row] = indices.size
+    return padded_indices, index_counts
 
 
 def _top_indices(values: NDArray[np.floating], how_many: int) -> NDArray[np.intp]:
@@ -155,9 +157,9 @@ def _top_indices(values: NDArray[np.floating], how_many: int) -> NDArray[np.intp
     threshold = np.partition(values, cut)[cut]
     if threshold == -np.inf:
         return np.flatnonzero(values > threshold)
-    chosen = np.flatnonzero(values >= threshold)
-    surplus = chosen.size - how_many
+    indices = np.flatnonzero(values >= threshold)
+    surplus = indices.size - how_many
     if surplus:
-        last_ties = np.flatnonzero(values[chosen] == threshold)[-surplus:]
-        chosen = np.delete(chosen, last_ties)
-    return chosen
+        last_ties = np.flatnonzero(values[indices] == threshold)[-surplus:]
+        indices = np.delete(indices, last_ties)
+    return indices

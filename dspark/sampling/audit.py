@@ -25,9 +25,9 @@ from dspark.native import kernels
 from dspark.sampling.dyadic import MASS, Float32s, Int32s, PaddedRows, ProposalRow, draw
 from dspark.sampling.philox import Domain, Keys, upper24
 
-# 2**64 over the golden ratio: multiples spread evenly, so no fixed rhythm of wrong draws avoids the audited ones.
+# 2**64 over the golden ratio: multiples spread evenly, so no fixed rhythm of wrong draws escapes the audit.
 _GOLDEN_STEP = 0x9E3779B97F4A7C15
-_CIRCLE = 1 << 64
+_PHASE_MODULUS = 1 << 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,18 +67,18 @@ class AuditPlan:
     def __init__(self, rate: float, phase: int = 0) -> None:
         if not 0 <= rate <= 1:
             raise ValueError(f"audit rate {rate} must be in [0, 1]: 1 audits every drafted token, 0 none")
-        self._threshold = round(rate * _CIRCLE)
-        self._place = phase % _CIRCLE
+        self._threshold = round(rate * _PHASE_MODULUS)
+        self._phase = phase % _PHASE_MODULUS
 
     def wants_next(self) -> bool:
         """Return whether to audit the next row. Call this once for each row that is received, in order."""
-        chosen = self._place < self._threshold
-        self._place = (self._place + _GOLDEN_STEP) % _CIRCLE
-        return chosen
+        is_audited = self._phase < self._threshold
+        self._phase = (self._phase + _GOLDEN_STEP) % _PHASE_MODULUS
+        return is_audited
 
     def wants_of(self, rows: int) -> int:
         """Advance by ``rows`` rows that are known to pass, and return how many of them count as audited."""
-        return rows if self._threshold == _CIRCLE else sum([self.wants_next() for _ in range(rows)])
+        return rows if self._threshold == _PHASE_MODULUS else sum([self.wants_next() for _ in range(rows)])
 
 
 def audit_draw(row: ProposalRow, token: int, position: int, keys: Keys) -> DrawAudit:
@@ -102,21 +102,21 @@ def audit_rows(
 
     Row i belongs to position ``anchor_position + 1 + i``. The anchor is the last committed token.
     """
-    passed = 0
+    passed_count = 0
     # Advance the plan for all rows first, so that its state does not depend on where a failure is found.
-    wanted = [plan.wants_next() for _ in tokens]
-    if type(rows) is PaddedRows and any(wanted) and max(rows.entries) > 1 and len(rows) == len(tokens):
+    is_audited = [plan.wants_next() for _ in tokens]
+    if type(rows) is PaddedRows and any(is_audited) and max(rows.entries) > 1 and len(rows) == len(tokens):
         chain = (0, len(tokens), keys.inputs(Domain.PROPOSAL, anchor_position + 1))
         if kernels.chains_repeat(np.array(tokens, np.int32), rows.ids, rows.counts, [chain]):
-            return AuditReport(sum(wanted))
+            return AuditReport(sum(is_audited))
     for index, (row, token) in enumerate(zip(rows, tokens, strict=True)):
-        if not wanted[index]:
+        if not is_audited[index]:
             continue
         finding = audit_draw(row, token, anchor_position + 1 + index, keys)
         if not finding.passed:
-            return AuditReport(passed, finding)
-        passed += 1
-    return AuditReport(passed)
+            return AuditReport(passed_count, finding)
+        passed_count += 1
+    return AuditReport(passed_count)
 
 
 def all_sound(
@@ -131,6 +131,9 @@ def all_sound(
 
     False proves nothing, and ``validate_reply`` and ``audit_rows`` then decide. Each of ``chains`` describes one
     request's drafts: its first row, its number of rows, and the ``Keys.inputs`` of the first row.
+
+    ``tokens`` are the drafts, and ``entries`` is the length of each draft's row. ``ids`` and ``q`` hold the rows' token
+    ids and probabilities. ``vocab`` is the size of the vocabulary.
     """
-    read = kernels.sparse_reply(tokens, entries, ids, q, vocab)
-    return read is not None and kernels.chains_repeat(tokens, *read, chains)
+    validated_rows = kernels.sparse_reply(tokens, entries, ids, q, vocab)
+    return validated_rows is not None and kernels.chains_repeat(tokens, *validated_rows, chains)

@@ -64,21 +64,21 @@ class VerificationBranch:
     grid: TicketGrid
 
     def extended(self, token: int) -> int:
-        """The weight of the prefix with a drafted token after it. Raises RowError ``zero_at_token``."""
+        """Return the weight of the prefix with a drafted token after it. Raises RowError ``zero_at_token``."""
         count = self.row.count(token)
         if count == 0:
             raise RowError(RowFault.ZERO_AT_TOKEN, f"token {token} has no count in its row")
-        return self._weight_with(int(self.tickets[token]), count)
+        return self._extended_weight(int(self.tickets[token]), count)
 
     def keeps(self, u64: int) -> bool:
         """Return whether the random number ``u64`` keeps this prefix, given that no longer prefix was kept."""
-        n = self.grid.total
-        total = self.grid.total**2
-        coin = self.grid.coin
-        if u64 * n >= self.weight * coin:
+        ticket_total = self.grid.total
+        squared_total = self.grid.total**2
+        draw_range = self.grid.coin
+        if u64 * ticket_total >= self.weight * draw_range:
             return False  # the probability is at most w / N: no need for the sum
-        stays = self.weight * n - self._going_on
-        return u64 * (total - self._going_on) < stays * coin
+        residual_mass = self.weight * ticket_total - self._going_on
+        return u64 * (squared_total - self._going_on) < residual_mass * draw_range
 
     def correction(self, u64: int) -> int:
         """Draw the token after this prefix from the masses w a - K c w', with the random number ``u64``.
@@ -97,21 +97,23 @@ class VerificationBranch:
     def _ticket_sum(self) -> int:
         return kernels.total(self.tickets)
 
-    def _token_at(self, chosen: int) -> int:
+    def _token_at(self, mass_offset: int) -> int:
         if (shares := self._native_shares) is not None:
-            token = kernels.block_token(self.tickets, self.row.ids, self.weight, shares, chosen)
+            token = kernels.block_token(self.tickets, self.row.ids, self.weight, shares, mass_offset)
             if token is not None:
                 return token
         # Outside the support, a mass is w a. So a cumulative mass is w times the cumulative tickets, minus the shares
         # of the supported ids below.
         run_starts = self.row.ids[self.row.ids < self.tickets.size - 1] + 1
         cumulative = np.add.reduceat(self.tickets, np.concatenate(([0], run_starts))).cumsum()
-        given = [0, *accumulate(self._shares)]
+        cumulative_shares = [0, *accumulate(self._shares)]
         entries = range(len(self.row))
-        passed = bisect_right(entries, chosen, key=lambda i: self.weight * int(cumulative[i]) - given[i + 1])
-        return first_above(self.tickets, (chosen + given[passed]) // self.weight)
+        entries_below = bisect_right(
+            entries, mass_offset, key=lambda i: self.weight * int(cumulative[i]) - cumulative_shares[i + 1]
+        )
+        return first_above(self.tickets, (mass_offset + cumulative_shares[entries_below]) // self.weight)
 
-    def _weight_with(self, ticket: int, count: int) -> int:
+    def _extended_weight(self, ticket: int, count: int) -> int:
         return min(self.grid.total, self.weight * ticket // (self.grid.scale * count))
 
     @cached_property
@@ -119,7 +121,7 @@ class VerificationBranch:
         """The term K c w' of each token in the support: the mass that is kept by extending the prefix with it."""
         scale = self.grid.scale
         pairs = zip(self.tickets[self.row.ids].tolist(), self.row.counts.tolist(), strict=True)
-        return [scale * count * self._weight_with(ticket, count) for ticket, count in pairs]
+        return [scale * count * self._extended_weight(ticket, count) for ticket, count in pairs]
 
     @cached_property
     def _going_on(self) -> int:
@@ -163,11 +165,11 @@ def verify_block(
             break  # nothing longer can be kept, so the rows after it need not be made
     else:
         if _keeps_whole_proposal(weight, anchor_position + depth, keys, grid, depth):
-            coin = keys.draw64(Domain.BONUS, anchor_position + 1 + depth)
-            return RoundVerdict(depth, pick(tickets_at(depth), coin, grid), LastTokenKind.BONUS)
-    kept = _longest_kept_prefix(branches, anchor_position, keys)
-    coin = keys.draw64(Domain.CORRECTION, anchor_position + 1 + kept)
-    return RoundVerdict(kept, branches[kept].correction(coin), LastTokenKind.CORRECTION)
+            u64 = keys.draw64(Domain.BONUS, anchor_position + 1 + depth)
+            return RoundVerdict(depth, pick(tickets_at(depth), u64, grid), LastTokenKind.BONUS)
+    kept_length = _longest_kept_prefix(branches, anchor_position, keys)
+    u64 = keys.draw64(Domain.CORRECTION, anchor_position + 1 + kept_length)
+    return RoundVerdict(kept_length, branches[kept_length].correction(u64), LastTokenKind.CORRECTION)
 
 
 def _keeps_whole_proposal(weight: int, last_position: int, keys: Draws, grid: TicketGrid, depth: int) -> bool:
@@ -177,7 +179,7 @@ def _keeps_whole_proposal(weight: int, last_position: int, keys: Draws, grid: Ti
 
 def _longest_kept_prefix(branches: Sequence[VerificationBranch], anchor_position: int, keys: Draws) -> int:
     """Return the length of the longest proper prefix that is kept. Prefix i uses draft i's random number."""
-    for kept in range(len(branches) - 1, 0, -1):
-        if branches[kept].keeps(keys.draw64(Domain.ACCEPTANCE, anchor_position + kept)):
-            return kept
+    for prefix_length in range(len(branches) - 1, 0, -1):
+        if branches[prefix_length].keeps(keys.draw64(Domain.ACCEPTANCE, anchor_position + prefix_length)):
+            return prefix_length
     return 0

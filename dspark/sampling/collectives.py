@@ -63,22 +63,22 @@ def split_sums(group: SamplingRankGroup, parts: Sequence[Float64s], all_bounds: 
     """
     messages = []
     for part, bounds in zip(parts, all_bounds, strict=True):
-        local = range(bounds[group.rank], bounds[group.rank + 1])
+        local_range = range(bounds[group.rank], bounds[group.rank + 1])
         sums = [
-            part[start - local.start : stop - local.start].sum() if start in local else 0.0
+            part[start - local_range.start : stop - local_range.start].sum() if start in local_range else 0.0
             for start, stop in _pieces(0, bounds[-1], bounds)
         ]
         messages.append(np.array(sums, np.float64))
     # Each piece has one owner and is zero elsewhere, so the sum over the ranks selects and does not round.
     return [
-        _add(0, bounds[-1], bounds, iter(gathered.sum(axis=0).tolist()))
+        _combine_piece_sums(0, bounds[-1], bounds, iter(gathered.sum(axis=0).tolist()))
         for gathered, bounds in zip(gather_each(group, messages), all_bounds, strict=True)
     ]
 
 
 def _pieces(start: int, stop: int, bounds: Sequence[int]) -> Iterator[tuple[int, int]]:
     """Ranges of the summation tree that no bound cuts, left to right; a leaf that is cut falls into single values."""
-    if not _cut(start, stop, bounds):
+    if not _crosses_bound(start, stop, bounds):
         yield start, stop
     elif stop - start <= _LEAF:
         yield from ((place, place + 1) for place in range(start, stop))
@@ -88,18 +88,18 @@ def _pieces(start: int, stop: int, bounds: Sequence[int]) -> Iterator[tuple[int,
         yield from _pieces(middle, stop, bounds)
 
 
-def _add(start: int, stop: int, bounds: Sequence[int], pieces: Iterator[float]) -> float:
+def _combine_piece_sums(start: int, stop: int, bounds: Sequence[int], pieces: Iterator[float]) -> float:
     """Put the sums of ``_pieces`` together again."""
-    if not _cut(start, stop, bounds):
+    if not _crosses_bound(start, stop, bounds):
         return next(pieces)
     if stop - start <= _LEAF:
         return float(np.fromiter(pieces, dtype=np.float64, count=stop - start).sum())
     middle = _middle(start, stop)
-    left = _add(start, middle, bounds, pieces)
-    return left + _add(middle, stop, bounds, pieces)
+    left = _combine_piece_sums(start, middle, bounds, pieces)
+    return left + _combine_piece_sums(middle, stop, bounds, pieces)
 
 
-def _cut(start: int, stop: int, bounds: Sequence[int]) -> bool:
+def _crosses_bound(start: int, stop: int, bounds: Sequence[int]) -> bool:
     return any(start < bound < stop for bound in bounds)
 
 

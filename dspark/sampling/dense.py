@@ -37,27 +37,27 @@ def dense_row(logits: Float32s, ids: Int32s | None, temperature: float, vocab: i
     Raises:
         RowError: ``not_finite``, ``zero_mass``, ``temperature``, or ``id_range`` for a draft id beyond the vocabulary.
     """
-    last = logits.size - 1 if ids is None else int(ids[-1])
-    if last >= vocab:
-        raise RowError(RowFault.ID_RANGE, f"draft id {last} for a vocabulary of {vocab}")
+    last_id = logits.size - 1 if ids is None else int(ids[-1])
+    if last_id >= vocab:
+        raise RowError(RowFault.ID_RANGE, f"draft id {last_id} for a vocabulary of {vocab}")
     check_draft(logits, temperature)
     if temperature == 0:
-        peak = int(logits.argmax())
-        return greedy_row(peak if ids is None else int(ids[peak]))
+        peak_index = int(logits.argmax())
+        return greedy_row(peak_index if ids is None else int(ids[peak_index]))
     survivors = None if logits.min() > -np.inf else np.flatnonzero(logits > -np.inf).astype(np.int32)
     weights = softmax64(logits if survivors is None else logits[survivors], temperature)
-    places, counts = _nonzero(allocate(weights))
-    chosen = places if survivors is None else survivors[places]
-    return ProposalRow(chosen if ids is None else ids[chosen], counts)
+    nonzero_indices, counts = _nonzero(allocate(weights))
+    draft_ids = nonzero_indices if survivors is None else survivors[nonzero_indices]
+    return ProposalRow(draft_ids if ids is None else ids[draft_ids], counts)
 
 
 def _nonzero(counts: Int64s) -> tuple[Int32s, Int64s]:
     """Return the int32 indices and int64 values of the nonzero counts. This may overwrite `counts`."""
-    kept = kernels.drop_zeros(counts)
-    if kept is not None:
-        return kept
-    places = np.flatnonzero(counts)
-    return places.astype(np.int32), counts[places]
+    native_result = kernels.drop_zeros(counts)
+    if native_result is not None:
+        return native_result
+    indices = np.flatnonzero(counts)
+    return indices.astype(np.int32), counts[indices]
 
 
 def pack_dense_rows(rows: Sequence[ProposalRow], vocab: int, q_out: Float32s) -> None:
@@ -71,8 +71,10 @@ def pack_dense_rows(rows: Sequence[ProposalRow], vocab: int, q_out: Float32s) ->
         RowError: ``shape`` when array and rows disagree, ``id_range`` when a row names a token of the padding.
     """
     if q_out.dtype != np.float32 or q_out.ndim != 2 or len(q_out) != len(rows) or q_out.shape[1] < vocab:
-        found = f"{q_out.dtype}{list(q_out.shape)}"
-        raise RowError(RowFault.SHAPE, f"q is {found}, wanted float32 [depth, width] = [{len(rows)}, {vocab} or more]")
+        actual_type = f"{q_out.dtype}{list(q_out.shape)}"
+        raise RowError(
+            RowFault.SHAPE, f"q is {actual_type}, wanted float32 [depth, width] = [{len(rows)}, {vocab} or more]"
+        )
     for row, row_q in zip(rows, q_out, strict=True):
         if row.ids[-1] >= vocab:
             raise RowError(RowFault.ID_RANGE, f"a row names token {row.ids[-1]}, the vocabulary is {vocab}")
@@ -101,10 +103,10 @@ def validate_dense_reply(tokens: Int32s, q: Float32s, vocab: int, depth: int) ->
     check_array("q", q, np.float32, (depth, q.shape[1]))
     rows: list[ProposalRow] = []
     for row_q, token in zip(q, tokens.tolist(), strict=True):
-        read = kernels.dense_row(row_q, vocab, token)
-        if read is None:
+        ids_and_counts = kernels.dense_row(row_q, vocab, token)
+        if ids_and_counts is None:
             return _read_rows(tokens, q, vocab)
-        rows.append(ProposalRow(*read))
+        rows.append(ProposalRow(*ids_and_counts))
     return rows
 
 
@@ -115,8 +117,8 @@ def _read_rows(tokens: Int32s, q: Float32s, vocab: int) -> list[ProposalRow]:
     refuse_where(counts.sum(axis=1) != MASS, RowFault.WRONG_SUM, "q")
     # Compare instead of indexing, because a token of -1 would index the last column.
     is_drafted_column: NDArray[np.bool] = columns == tokens[:, np.newaxis]
-    drafted = (is_drafted_column & (counts > 0)).any(axis=1)
-    refuse_where(~drafted, RowFault.ZERO_AT_TOKEN, "tokens")
+    draft_has_count = (is_drafted_column & (counts > 0)).any(axis=1)
+    refuse_where(~draft_has_count, RowFault.ZERO_AT_TOKEN, "tokens")
     return [_row(row_counts) for row_counts in counts]
 
 

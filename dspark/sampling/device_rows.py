@@ -29,7 +29,7 @@ def define_rows(logits: Tensor) -> Tensor:
 
 
 def best_places(logits: Tensor, count: int) -> Tensor:
-    """Places [rows, count] of the largest of float32[rows, n], the largest first, ties to the lowest place."""
+    """Return the places [rows, count] of each row's largest logits, the largest first, ties to the lowest place."""
     bits = (logits + 0.0).view(torch.int32)  # the sum turns -0.0 into the 0.0 that it equals
     # Flip the magnitude bits of negative floats, so that the integers sort as the floats do.
     ranks = bits ^ ((bits >> 31) & 0x7FFFFFFF)
@@ -39,7 +39,9 @@ def best_places(logits: Tensor, count: int) -> Tensor:
 
 
 def rows(logits: Tensor, temperatures: Tensor, entries: Tensor, width: int) -> tuple[Tensor, Tensor]:
-    """Return places and counts, both int64[rows, width]. A row's places ascend, and zero counts pad it.
+    """Compute each row's top-k draft distribution, as places and counts, both int64[rows, width].
+
+    A row's places ascend, and zero counts pad it.
 
     Args:
         logits: float32[rows, n], before the temperature; ``-inf`` masks a token.
@@ -49,23 +51,23 @@ def rows(logits: Tensor, temperatures: Tensor, entries: Tensor, width: int) -> t
     length = logits.shape[1]
     places = best_places(logits, width)
     values = logits.gather(1, places)
-    kept = (torch.arange(width, device=logits.device) < entries[:, None]) & (values > -torch.inf)
+    is_kept = (torch.arange(width, device=logits.device) < entries[:, None]) & (values > -torch.inf)
     shifted = (values.double() - values[:, :1].double()) / temperatures[:, None]
-    order = torch.where(kept, places, places + length).argsort(dim=1)
-    weights = _exponentials(torch.where(kept, shifted, -torch.inf).gather(1, order))
-    scaled = weights / _ordered_sum(weights, kept.sum(1)) * MASS
+    place_order = torch.where(is_kept, places, places + length).argsort(dim=1)
+    weights = _exponentials(torch.where(is_kept, shifted, -torch.inf).gather(1, place_order))
+    scaled = weights / _ordered_sum(weights, is_kept.sum(1)) * MASS
     # Round down, and add 1 to the largest remainders until the counts sum to MASS.
     floors = scaled.floor()
     counts = floors.long()
     by_remainder = (floors - scaled).argsort(dim=1, stable=True)
-    raised = torch.arange(width, device=logits.device) < MASS - counts.sum(1, keepdim=True)
-    return places.gather(1, order), counts.scatter_add_(1, by_remainder, raised.long())
+    is_rounded_up = torch.arange(width, device=logits.device) < MASS - counts.sum(1, keepdim=True)
+    return places.gather(1, place_order), counts.scatter_add_(1, by_remainder, is_rounded_up.long())
 
 
 def draw(places: Tensor, counts: Tensor, words: Tensor) -> Tensor:
     """Sample each row: return the first place whose cumulative count exceeds its 24-bit random word."""
-    passed = (counts.cumsum(1) <= words[:, None]).sum(1, keepdim=True)
-    return places.gather(1, passed.clamp_(max=places.shape[1] - 1))[:, 0]
+    entry_indices = (counts.cumsum(1) <= words[:, None]).sum(1, keepdim=True)
+    return places.gather(1, entry_indices.clamp_(max=places.shape[1] - 1))[:, 0]
 
 
 def _exponentials(values: Tensor) -> Tensor:
@@ -77,16 +79,16 @@ def _exponentials(values: Tensor) -> Tensor:
 def _ordered_sum(weights: Tensor, lengths: Tensor) -> Tensor:
     """``numpy.sum`` [rows, 1] of the first `lengths` weights of each row.
 
-    The lengths are data, so all rows go through the tree of the longest. What a row's own tree lacks adds zeros.
+    The lengths are data, so all rows go through the summation tree of the longest row. A shorter row adds zeros.
     """
     starts = torch.zeros_like(lengths)[:, None]
     lengths = lengths[:, None]
-    longest = weights.shape[1]
-    while longest > _LEAF:
-        left = torch.where(lengths > _LEAF, lengths // (2 * _LANES) * _LANES, lengths)
-        starts = torch.stack([starts, starts + left], dim=2).flatten(1)
-        lengths = torch.stack([left, lengths - left], dim=2).flatten(1)
-        longest = longest // 2 + _LANES
+    max_length = weights.shape[1]
+    while max_length > _LEAF:
+        left_lengths = torch.where(lengths > _LEAF, lengths // (2 * _LANES) * _LANES, lengths)
+        starts = torch.stack([starts, starts + left_lengths], dim=2).flatten(1)
+        lengths = torch.stack([left_lengths, lengths - left_lengths], dim=2).flatten(1)
+        max_length = max_length // 2 + _LANES
     padded = F.pad(weights, (0, 1))
 
     def taken(first: Tensor, count: Tensor, max_count: int) -> Tensor:
@@ -94,16 +96,16 @@ def _ordered_sum(weights: Tensor, lengths: Tensor) -> Tensor:
         places = torch.where(steps < count[..., None], first[..., None] + steps, weights.shape[1])
         return padded.gather(1, places.flatten(1)).view_as(places)
 
-    rest = lengths % _LANES
+    leftover_lengths = lengths % _LANES
     groups = min(_LEAF, weights.shape[1] + _LANES - 1) // _LANES
-    in_lanes = lengths - rest
-    total, *later = taken(starts, in_lanes, groups * _LANES).view(*starts.shape, groups, _LANES).unbind(2)
-    total = _halving_sum(sum(later, total))[..., 0]
-    return _halving_sum(sum(taken(starts + in_lanes, rest, _LANES - 1).unbind(2), total))
+    lane_lengths = lengths - leftover_lengths
+    total, *later_groups = taken(starts, lane_lengths, groups * _LANES).view(*starts.shape, groups, _LANES).unbind(2)
+    total = _halving_sum(sum(later_groups, total))[..., 0]
+    return _halving_sum(sum(taken(starts + lane_lengths, leftover_lengths, _LANES - 1).unbind(2), total))
 
 
 def _halving_sum(values: Tensor) -> Tensor:
-    """Neighbours along the last axis, a power of two long, are added until one value is left."""
+    """Add neighbours along the last axis, whose length is a power of two, until one value is left."""
     while values.shape[-1] > 1:
         values = values[..., ::2] + values[..., 1::2]
     return values

@@ -23,7 +23,7 @@ from dspark.native import portable_math
 from dspark.sampling.row import Float64s, Int64s
 
 type Breakers = Mapping[int, frozenset[tuple[int, ...]]]
-"""Sequence breakers in tokens. A token in which one begins maps to the *tails* that complete it, which may be empty."""
+"""Sequence breakers in tokens. A breaker's first token maps to the *tails* that complete it, which may be empty."""
 
 MAX_TAIL_TOKENS = 20
 _MAX_PENALTY = 1e30
@@ -89,9 +89,9 @@ class DryState:
         if not ages.size:
             return np.empty(0, np.int64), np.empty(0)
         ids, id_indices = np.unique(self.recent[ages], return_inverse=True)
-        longest = np.zeros(ids.size, np.int64)
-        np.maximum.at(longest, id_indices, lengths[ages])
-        exponents = (longest - penalty.allowed_length).tolist()
+        longest_matches = np.zeros(ids.size, np.int64)
+        np.maximum.at(longest_matches, id_indices, lengths[ages])
+        exponents = (longest_matches - penalty.allowed_length).tolist()
         amounts = np.array([penalty.multiplier * portable_math.power(penalty.base, exponent) for exponent in exponents])
         is_penalised = [() not in penalty.breakers.get(token, ()) for token in ids.tolist()]
         return ids[is_penalised], amounts[is_penalised].clip(-_MAX_PENALTY, _MAX_PENALTY)
@@ -113,16 +113,16 @@ def _measure_matches(recent: list[int]) -> Int64s:
     size = len(recent)
     lengths = [0] * (size + 1)
     # The match that reaches furthest back so far. Within it, earlier results tell how much must match.
-    known_start = 0
-    known_end = 0
+    match_start = 0
+    match_end = 0
     for start in range(1, size):
         if recent[start] != recent[0]:
             continue
-        length = max(0, min(lengths[start - known_start], known_end - start))
+        length = max(0, min(lengths[start - match_start], match_end - start))
         while start + length < size and recent[start + length] == recent[length]:
             length += 1
         lengths[start] = length
-        if start + length > known_end:
-            known_start = start
-            known_end = start + length
+        if start + length > match_end:
+            match_start = start
+            match_end = start + length
     return np.array(lengths[1:], np.int64)

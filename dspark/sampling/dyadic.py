@@ -1,8 +1,8 @@
 """Builds, samples, packs and validates draft distributions whose probabilities are multiples of 2**-24.
 
 Rejection sampling is exact only if the server holds the very distribution q that a draft token was drawn from. So the
-drafter's process, the *worker*, rounds q to integer *counts* that sum to `MASS` (2**24), draws from those, and sends
-those. A *row* is q at one position. It lists at most `support` tokens, a limit that both sides have agreed on. A
+drafter's process, the *worker*, rounds q to integer *counts* that sum to `MASS` (2**24), draws from the counts, and
+sends them. A *row* is q at one position. It lists at most `support` tokens, a limit that both sides have agreed on. A
 worker's *reply* has a row for each of its `depth` drafts. The protocol calls this format ``dyadic24-standard-v1``.
 
 Invariants:
@@ -83,12 +83,12 @@ _SIGN_BIT = 0x80000000
 _EXPONENT_BITS = 0x7F800000
 _SMALLEST_NORMAL_BITS = 0x00800000
 _ONE_BITS = 0x3F800000
-_ONE_COUNT = np.array(1 / MASS, np.float32)
-_ONE = pack("<I", _ONE_BITS)
+_PROBABILITY_PER_COUNT = np.array(1 / MASS, np.float32)
+_PACKED_FP32_ONE = pack("<I", _ONE_BITS)
 
 
 def sparse_row(logits: Float32s, ids: Int32s | None, temperature: float, support: int) -> ProposalRow:
-    """The row of the ``support`` most likely draft tokens at the draft temperature.
+    """Return the row of the ``support`` most likely draft tokens at the draft temperature.
 
     Args:
         logits: float32[V_draft], the drafter's final logits, before the temperature; ``-inf`` masks a token.
@@ -99,20 +99,20 @@ def sparse_row(logits: Float32s, ids: Int32s | None, temperature: float, support
     Raises:
         RowError: ``not_finite``, ``zero_mass``, ``temperature`` or ``support``.
     """
-    if made := kernels.sparse_row(logits, temperature, support, ids):
-        return ProposalRow(*made)
+    if ids_and_counts := kernels.sparse_row(logits, temperature, support, ids):
+        return ProposalRow(*ids_and_counts)
     check_draft(logits, temperature)
     _check_support(support)
     if temperature == 0:
-        peak = int(logits.argmax())
-        return greedy_row(peak if ids is None else int(ids[peak]))
-    chosen = top_indices(logits, support)
-    counts = allocate(softmax64(logits[chosen], temperature))
-    kept = counts > 0
-    if not kept.all():
-        chosen = chosen[kept]
-        counts = counts[kept]
-    return ProposalRow(chosen.astype(np.int32) if ids is None else ids[chosen], counts)
+        peak_index = int(logits.argmax())
+        return greedy_row(peak_index if ids is None else int(ids[peak_index]))
+    top_places = top_indices(logits, support)
+    counts = allocate(softmax64(logits[top_places], temperature))
+    has_count = counts > 0
+    if not has_count.all():
+        top_places = top_places[has_count]
+        counts = counts[has_count]
+    return ProposalRow(top_places.astype(np.int32) if ids is None else ids[top_places], counts)
 
 
 def sparse_rows(
@@ -133,14 +133,16 @@ def sparse_rows(
     _check_support(support)
     for row_logits, temperature in zip(logits, row_temperatures.tolist(), strict=True):
         check_draft(row_logits, temperature)
-    places, found = top_indices_rows(logits, support)
+    places, place_counts = top_indices_rows(logits, support)
     # Summation order depends on the length: a row with masked tokens inside its support is made alone.
-    together = (found == places.shape[1]) & (row_temperatures > 0)
-    chosen = np.flatnonzero(together)
-    made = iter(_rows_at(logits, ids, row_temperatures[chosen], chosen, places[chosen]))
+    is_batched = (place_counts == places.shape[1]) & (row_temperatures > 0)
+    batched_indices = np.flatnonzero(is_batched)
+    batched_rows = iter(
+        _rows_at(logits, ids, row_temperatures[batched_indices], batched_indices, places[batched_indices])
+    )
     return [
-        next(made) if batched else sparse_row(logits[index], ids, float(row_temperatures[index]), support)
-        for index, batched in enumerate(together.tolist())
+        next(batched_rows) if batched else sparse_row(logits[index], ids, float(row_temperatures[index]), support)
+        for index, batched in enumerate(is_batched.tolist())
     ]
 
 
@@ -153,8 +155,10 @@ def _rows_at(
     tokens = places.astype(np.int32) if ids is None else ids[places]
     if counts.all():
         return [ProposalRow(row_tokens, row_counts) for row_tokens, row_counts in zip(tokens, counts, strict=True)]
-    kept = counts > 0
-    return [ProposalRow(tokens[index][kept[index]], counts[index][kept[index]]) for index in range(len(chosen))]
+    has_count = counts > 0
+    return [
+        ProposalRow(tokens[index][has_count[index]], counts[index][has_count[index]]) for index in range(len(chosen))
+    ]
 
 
 def check_draft(logits: Float32s, temperature: float) -> None:
@@ -178,7 +182,7 @@ def _check_support(support: int) -> None:
 
 
 def greedy_row(token: int) -> ProposalRow:
-    """The row of a deterministic drafter: one entry that holds the whole mass."""
+    """Return the row of a deterministic drafter: one entry that holds the whole mass."""
     return ProposalRow(np.array([token], dtype=np.int32), np.array([MASS], dtype=np.int64))
 
 
@@ -199,9 +203,9 @@ class CertainRows(Sequence[ProposalRow]):
         return CertainRows(self.tokens[index]) if isinstance(index, slice) else greedy_row(self.tokens[index])
 
     def on_wire(self) -> tuple[list[int], bytes, bytes]:
-        """Entries, ids and q at a support of 1: the only valid reply with these tokens."""
+        """Return the entry counts, packed ids and packed q of the only valid reply with these tokens at support 1."""
         depth = len(self.tokens)
-        return [1] * depth, pack(f"<{depth}i", *self.tokens), _ONE * depth
+        return [1] * depth, pack(f"<{depth}i", *self.tokens), _PACKED_FP32_ONE * depth
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -253,14 +257,14 @@ def pack_rows(rows: Sequence[ProposalRow], support: int, ids_out: Int32s, q_out:
     Raises:
         RowError: ``shape`` when arrays and rows disagree, ``entries`` when a row exceeds the support.
     """
-    wanted = (len(rows), support)
-    if ids_out.shape != wanted or q_out.shape != wanted or entries_out.shape != wanted[:1]:
-        raise RowError(RowFault.SHAPE, f"wire arrays must be [depth, support] = {list(wanted)}")
-    if type(rows) is PaddedRows and rows.ids.shape == wanted:
+    expected_shape = (len(rows), support)
+    if ids_out.shape != expected_shape or q_out.shape != expected_shape or entries_out.shape != expected_shape[:1]:
+        raise RowError(RowFault.SHAPE, f"wire arrays must be [depth, support] = {list(expected_shape)}")
+    if type(rows) is PaddedRows and rows.ids.shape == expected_shape:
         ids_out[...] = rows.ids
         q_out[...] = rows.counts
         entries_out[:] = rows.entries
-        q_out *= _ONE_COUNT
+        q_out *= _PROBABILITY_PER_COUNT
         return
     ids_out.fill(0)
     q_out.fill(0)
@@ -271,7 +275,7 @@ def pack_rows(rows: Sequence[ProposalRow], support: int, ids_out: Int32s, q_out:
         ids_out[index, :entries] = row.ids
         q_out[index, :entries] = row.counts
         entries_out[index] = entries
-    q_out *= _ONE_COUNT
+    q_out *= _PROBABILITY_PER_COUNT
 
 
 def validate_reply(
@@ -291,24 +295,24 @@ def validate_reply(
             miss: a fallback that depends on drafted content is biased, so the caller stops using the worker.
     """
     _check_arrays(tokens, entries, ids, q, depth, support)
-    read = kernels.sparse_reply(tokens, entries, ids, q, vocab)
-    ids, counts = _read_reply(tokens, entries, ids, q, vocab) if read is None else read
+    native_result = kernels.sparse_reply(tokens, entries, ids, q, vocab)
+    ids, counts = _read_reply(tokens, entries, ids, q, vocab) if native_result is None else native_result
     return PaddedRows(ids, counts, entries.tolist())
 
 
 def _read_reply(tokens: Int32s, entries: Int32s, ids: Int32s, q: Float32s, vocab: int) -> tuple[Int32s, Int64s]:
-    """Copies of ids and counts [depth, support] of a reply without fault."""
+    """Validate a reply in numpy, and return copies of its ids and counts [depth, support]. Raises RowError."""
     support = ids.shape[1]
     refuse_where((entries < 1) | (entries > support), RowFault.ENTRIES, "entries")
-    used = np.arange(support) < entries[:, None]
+    is_entry = np.arange(support) < entries[:, None]
     counts = wire_counts(q)
-    refuse_where(~used & ((counts | ids) != 0), RowFault.PADDING, "padding")
-    refuse_where(used & (counts == 0), RowFault.ZERO_COUNT, "q")
+    refuse_where(~is_entry & ((counts | ids) != 0), RowFault.PADDING, "padding")
+    refuse_where(is_entry & (counts == 0), RowFault.ZERO_COUNT, "q")
     refuse_where(counts.sum(axis=1) != MASS, RowFault.WRONG_SUM, "q")
     refuse_where((ids < 0) | (ids >= vocab), RowFault.ID_RANGE, "ids")
-    refuse_where(used[:, 1:] & (ids[:, 1:] <= ids[:, :-1]), RowFault.ID_ORDER, "ids")
-    drafted = (used & (ids == tokens[:, None])).any(axis=1)
-    refuse_where(~drafted, RowFault.ZERO_AT_TOKEN, "tokens")
+    refuse_where(is_entry[:, 1:] & (ids[:, 1:] <= ids[:, :-1]), RowFault.ID_ORDER, "ids")
+    draft_has_count = (is_entry & (ids == tokens[:, None])).any(axis=1)
+    refuse_where(~draft_has_count, RowFault.ZERO_AT_TOKEN, "tokens")
     return ids.copy(), counts
 
 
@@ -326,8 +330,8 @@ def check_array(name: str, array: NDArray[Any], dtype: type, shape: tuple[int, .
         RowError: ``shape``.
     """
     if array.dtype != dtype or array.shape != shape:
-        found = f"{name} is {array.dtype}{list(array.shape)}"
-        raise RowError(RowFault.SHAPE, f"{found}, wanted {np.dtype(dtype)}{list(shape)}")
+        actual_type = f"{name} is {array.dtype}{list(array.shape)}"
+        raise RowError(RowFault.SHAPE, f"{actual_type}, wanted {np.dtype(dtype)}{list(shape)}")
 
 
 def wire_counts(q: Float32s) -> Int64s:

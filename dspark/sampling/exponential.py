@@ -32,14 +32,14 @@ _LOG2_E = float.fromhex("0x1.71547652b82fep+0")
 _LN2_HIGH = float.fromhex("0x1.62e42feep-1")
 _LN2_LOW = float.fromhex("0x1.a39ef35793c76p-33")
 # Added to a number below 2**51 it rounds to an integer, which is in the lowest bits of the sum.
-_TO_INTEGER = 1.5 * 2.0**52
+_ROUNDING_OFFSET = 1.5 * 2.0**52
 EXPONENT_SHIFT = 52  # the lowest bit of an FP64's exponent
 
 # Numbers that numpy works on at once: some twenty temporary arrays of them stay in the second-level cache.
-_BLOCK = 4096
+_CHUNK_LENGTH = 4096
 
-# Two terms of the Taylor series after 1 + rest, from the power that is named.
-_PAIRS = [(1.0 / factorial(power), 1.0 / factorial(power + 1)) for power in (2, 4, 6, 8, 10, 12)]
+# The Taylor coefficients of the powers 2 to 13, in pairs of an even power and the next odd power.
+_TAYLOR_PAIRS = [(1.0 / factorial(power), 1.0 / factorial(power + 1)) for power in (2, 4, 6, 8, 10, 12)]
 
 
 def exponentiate(values: Float64s) -> None:
@@ -47,8 +47,8 @@ def exponentiate(values: Float64s) -> None:
     if kernels.exponentiate(values):
         return
     flat = values.ravel()
-    for start in range(0, flat.size, _BLOCK):
-        flat[start : start + _BLOCK] = _exponentials(flat[start : start + _BLOCK])
+    for start in range(0, flat.size, _CHUNK_LENGTH):
+        flat[start : start + _CHUNK_LENGTH] = _exponentials(flat[start : start + _CHUNK_LENGTH])
     values[...] = flat.reshape(values.shape)
 
 
@@ -59,17 +59,17 @@ def _exponentials(values: Float64s) -> Float64s:
     return exponentials
 
 
-def reduced(kept: Any) -> tuple[Any, Any]:
-    """Split x into whole * ln 2 + rest. ``kept`` is x, an FP64 array of numpy or torch in [``LOWEST``, 0].
+def reduced(x: Any) -> tuple[Any, Any]:
+    """Split x into whole * ln 2 + rest. ``x`` is an FP64 array of numpy or torch in [``LOWEST``, 0].
 
     Returns:
         exp(rest), and a number whose lowest bits are ``whole``, which is yet to be added to the exponent.
     """
-    shifted = kept * _LOG2_E + _TO_INTEGER
-    whole = shifted - _TO_INTEGER
-    rest = (kept - whole * _LN2_HIGH) - whole * _LN2_LOW
+    shifted = x * _LOG2_E + _ROUNDING_OFFSET
+    whole = shifted - _ROUNDING_OFFSET
+    rest = (x - whole * _LN2_HIGH) - whole * _LN2_LOW
     square = rest * rest
     fourth = square * square
-    from_2, from_4, from_6, from_8, from_10, from_12 = (even + rest * odd for even, odd in _PAIRS)
+    from_2, from_4, from_6, from_8, from_10, from_12 = (even + rest * odd for even, odd in _TAYLOR_PAIRS)
     upper = (from_6 + square * from_8) + fourth * (from_10 + square * from_12)
     return 1.0 + (rest + square * ((from_2 + square * from_4) + fourth * upper)), shifted

@@ -44,7 +44,7 @@ class GrammarState(Protocol):
     """Where a request stands in its grammar."""
 
     def allowed(self) -> Mask:
-        """bool[V], not to be written to: True for each token id that may come next.
+        """Return a read-only mask over the vocabulary: True for each token id that may come next.
 
         A grammar that is complete allows the ids that end the text. All False means that the text cannot go on;
         the request is then refused, never continued without its grammar. Raises GrammarError at a parser's limits.
@@ -125,7 +125,7 @@ class TokenAutomaton:
         return mask
 
     def after(self, token: int) -> TokenAutomaton:
-        following = self.moves[self.state].get(token)
-        if following is None:
+        next_state = self.moves[self.state].get(token)
+        if next_state is None:
             raise GrammarError(f"token {token} is not allowed in state {self.state}")
-        return replace(self, state=following)
+        return replace(self, state=next_state)

@@ -35,7 +35,7 @@ _MAX_LIMIT_FACTOR = 32
 _RAW_STRINGS_TIME_FACTOR = 3
 """The factor on the time for notations without escapes, whose string keywords are each compiled up to three times."""
 _STACK_BYTES = 1 << 20
-_WALKED_TOKENS = 8
+_TRIAL_TOKEN_COUNT = 8
 """The number of tokens that the child generates with a new grammar, to see whether the parser's limits hold."""
 _LIMITS = LLParserLimits(verbose_errors=False)
 _WIDE_LIMITS = LLParserLimits(
@@ -85,11 +85,15 @@ def allowed_memory_bytes(schemas: Sequence[Schema]) -> int:
 
 
 def new_matcher(tokenizer: LLTokenizer, definition: str, has_schemas: bool) -> LLMatcher:
+    """Build llguidance's matcher for a translated grammar. A grammar that `has_schemas` gets wider parser limits."""
     return LLMatcher(tokenizer, definition, log_level=0, limits=_WIDE_LIMITS if has_schemas else _LIMITS)
 
 
 def translated(kind: GrammarFormat, source: str, schemas: Sequence[Schema]) -> tuple[str, SchemaGaps]:
-    """Return the definition for `new_matcher`, and the schemas' keywords that it leaves out. Raises ValueError."""
+    """Translate a grammar and its schemas into the definition for `new_matcher`. Raises ValueError.
+
+    The second result lists the schemas' keywords that the definition does not enforce.
+    """
     rules, gaps = schema_rules(schemas)
     return grammar_from(kind, f"{source}\n{rules}" if schemas else source), gaps
 
@@ -144,22 +148,22 @@ class GrammarTrial:
         return definition, SchemaGaps.from_fields(gaps)
 
 
-def _walk(build_matcher: Callable[[], LLMatcher]) -> None:
+def _try_generating(build_matcher: Callable[[], LLMatcher]) -> None:
     """Sample the start of two texts: one from the lowest allowed token ids, and one from the highest.
 
     Raises ValueError if both fail, since one such text may be an exception. Reaching a parser's limit takes tenths of a
     second, which the engine would otherwise spend on each request with this grammar.
     """
-    for lowest in (True, False):
+    for takes_lowest_id in (True, False):
         matcher = build_matcher()
         matcher.compute_bitmask()
         if "u16::MAX" in matcher.get_error():
             raise ValueError("it has more than 65,000 rules and words, which the parser cannot number: make it smaller")
         if matcher.is_error():
             raise ValueError(matcher.get_error())
-        for _ in range(_WALKED_TOKENS):
-            allowed = int.from_bytes(matcher.compute_bitmask(), "little")
-            token = (allowed & -allowed if lowest else allowed).bit_length() - 1
+        for _ in range(_TRIAL_TOKEN_COUNT):
+            allowed_bits = int.from_bytes(matcher.compute_bitmask(), "little")
+            token = (allowed_bits & -allowed_bits if takes_lowest_id else allowed_bits).bit_length() - 1
             if matcher.is_stopped() or not matcher.consume_token(token):
                 break
         if not matcher.is_error():
@@ -181,7 +185,7 @@ class _Compiler:
         system.limit_cpu_time(cpu_s)
         try:
             definition, gaps = translated(kind, source, [Schema.from_fields(fields) for fields in schemas])
-            _walk(partial(new_matcher, self._tokenizer, definition, bool(schemas)))
+            _try_generating(partial(new_matcher, self._tokenizer, definition, bool(schemas)))
         except OverflowError as error:
             raise ValueError(str(error)) from None
         except MemoryError:

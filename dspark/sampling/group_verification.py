@@ -164,7 +164,7 @@ class _TargetRows:
         self.in_spans: set[int] = set()
         """The rows whose tickets are known only as the sums of spans."""
         self._logits = logits
-        self._known: dict[int, list[tuple[Int64s, Int64s]]] = {}
+        self._tickets_by_row: dict[int, list[tuple[Int64s, Int64s]]] = {}
         """The ids and tickets of each row. A later entry overrides an earlier one, and other ids have no tickets."""
 
     def apply_edits(self, positions: list[_Position]) -> list[_Position]:
@@ -175,30 +175,32 @@ class _TargetRows:
         """
         states = {position.row: position.state for position in positions if position.state is not None}
         ids = {row: np.unique(state.edited_ids()) for row, state in states.items()}
-        originals = self._ask([ReadLogits(row, pack_ids(ids[row])) for row in states if ids[row].size])
-        failed = set(states)
+        original_logits = self._ask([ReadLogits(row, pack_ids(ids[row])) for row in states if ids[row].size])
+        failed_rows = set(states)
         edits = []
         for row, state in states.items():
             logits = np.zeros(self._logits.vocab, np.float32)
-            logits[ids[row]] = originals.get(row, 0)
+            logits[ids[row]] = original_logits.get(row, 0)
             with suppress(GrammarError):
                 edited = state.edit(logits)
                 values = edited[ids[row]]
                 if (values < np.inf).all():
                     edits.append(EditLogits(row, pack_ids(ids[row]), values.tobytes(), pack_mask(edited == -np.inf)))
-                    failed.remove(row)
+                    failed_rows.remove(row)
         self._ask(edits)
-        return [position for position in positions if position.row not in failed]
+        return [position for position in positions if position.row not in failed_rows]
 
     def read_candidates(self, positions: list[_Position]) -> None:
-        """Find the tickets of truncated rows, in a second exchange for those that are too flat for the first."""
+        """Find the tickets of truncated rows, in a second exchange for rows that are too flat for the first."""
         policies = {position.row: position.policy for position in positions}
         for count in (FIRST_CANDIDATES, MAX_CANDIDATES):
-            queries = [_query_candidates(row, policies[row], count) for row in policies if row not in self._known]
+            queries = [
+                _query_candidates(row, policies[row], count) for row in policies if row not in self._tickets_by_row
+            ]
             for row, candidates in self._ask(queries).items():
                 tickets = _weigh_candidates(candidates, policies[row])
                 if tickets is not None:
-                    self._known[row] = [(candidates.ids, tickets)]
+                    self._tickets_by_row[row] = [(candidates.ids, tickets)]
 
     def read_spans(self, positions: list[_Position]) -> None:
         """Find the sums of the spans of rows without truncation."""
@@ -209,7 +211,7 @@ class _TargetRows:
         ]
         for row, spans in self._ask(queries).items():
             if spans is not None:
-                self._known[row] = [spans]
+                self._tickets_by_row[row] = [spans]
                 self.in_spans.add(row)
 
     def refine(self, queries: Sequence[ReadSpan]) -> None:
@@ -217,19 +219,19 @@ class _TargetRows:
         answers = self._ask(queries)
         for query in queries:
             tickets = answers[query.row]
-            self._known[query.row].append((query.start + np.arange(tickets.size), tickets))
+            self._tickets_by_row[query.row].append((query.start + np.arange(tickets.size), tickets))
 
     def run_rule(self, round_: ShardedRound) -> RoundVerdict | None:
         """Run a round's rule on what is known, and fetch the other rows that it reaches."""
 
         def tickets_at(index: int) -> Int64s:
             row = round_.first_row + index
-            if row not in self._known:
-                whole = target_row(self._logits.fetch_row(row), round_.policy, round_.states.at(index))
-                ids = np.flatnonzero(whole)
-                self._known[row] = [(ids, whole[ids])]
+            if row not in self._tickets_by_row:
+                row_tickets = target_row(self._logits.fetch_row(row), round_.policy, round_.states.at(index))
+                ids = np.flatnonzero(row_tickets)
+                self._tickets_by_row[row] = [(ids, row_tickets[ids])]
             tickets = np.zeros(self._logits.vocab, np.int64)
-            for ids, values in self._known[row]:
+            for ids, values in self._tickets_by_row[row]:
                 tickets[ids] = values
             return tickets
 
@@ -245,7 +247,7 @@ class _TargetRows:
 
 
 def _max_survivors(policy: SamplingPolicy) -> int | None:
-    """Return a number of candidates for each rank that suffices for any row, if there is a small one."""
+    """Return a number of candidates for each rank that suffices for any row, or None if no small number does."""
     if policy.temperature == 0:
         return 1
     return policy.top_k if 0 < policy.top_k <= MAX_CANDIDATES else None
@@ -261,7 +263,7 @@ def _query_candidates(row: int, policy: SamplingPolicy, count: int) -> FindCandi
 
 
 def _weigh_candidates(candidates: CandidateLogits, policy: SamplingPolicy) -> Int64s | None:
-    """Return the candidates' tickets, or None unless they are certainly those of the whole row."""
+    """Return the candidates' tickets, or None unless they are certainly the whole row's tickets."""
     if not candidates.ids.size:
         return None
     peak = float(candidates.logits.max())
@@ -277,10 +279,16 @@ def _weigh_candidates(candidates: CandidateLogits, policy: SamplingPolicy) -> In
     # The whole row adds its weights in another order. So the nucleus must be the same on both sides of the margin.
     scaled = scale_logits(candidates.logits, peak, policy.temperature)
     ranked = np.argsort(-scaled, kind="stable")
-    reached = weigh_logits(candidates.logits[ranked], peak, policy.temperature).cumsum()
-    wanted = policy.top_p * candidates.mass
-    earliest, last = reached.searchsorted([wanted * (1 - _ROUNDING), wanted * (1 + _ROUNDING)])
-    if earliest != last or last == ranked.size or scaled[ranked[last]] <= scaled_ceiling:
+    cumulative_mass = weigh_logits(candidates.logits[ranked], peak, policy.temperature).cumsum()
+    nucleus_mass = policy.top_p * candidates.mass
+    earliest_cutoff, latest_cutoff = cumulative_mass.searchsorted(
+        [nucleus_mass * (1 - _ROUNDING), nucleus_mass * (1 + _ROUNDING)]
+    )
+    if (
+        earliest_cutoff != latest_cutoff
+        or latest_cutoff == ranked.size
+        or scaled[ranked[latest_cutoff]] <= scaled_ceiling
+    ):
         return None
-    scaled[ranked[last + 1 :]] = -np.inf
+    scaled[ranked[latest_cutoff + 1 :]] = -np.inf
     return target_tickets(scaled)

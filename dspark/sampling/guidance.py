@@ -32,14 +32,14 @@ from dspark.sampling.schemas.source import Schema
 
 LONGEST_SOURCE = 1024 * 1024
 _CACHED_GRAMMARS = 32
-_LONGEST_MESSAGE = 400
+_MAX_MESSAGE_CHARS = 400
 _MIN_BUILD_AHEAD_S = 0.005
 _MAX_BUILD_AHEAD_S = 1.0
 """The range of build times for which a grammar's next matcher is built in advance.
 
 Below it, no client would notice the wait. Above it, a matcher that is never used would waste too much time.
 """
-_BUILDING_AHEAD = ThreadPoolExecutor(1, "dspark-matchers")
+_MATCHER_BUILDER = ThreadPoolExecutor(1, "dspark-matchers")
 _ROLLS_BACK = tuple(map(int, metadata.version("llguidance").split(".")[:2])) >= (1, 9)
 """Whether rollback is safe. In 1.7, which vLLM requires, it can give a wrong mask, so the text is consumed again."""
 
@@ -68,7 +68,7 @@ class GrammarCompiler:
         self._idle_trials: list[GrammarTrial] = []
         """The child processes that are not in use. A thread takes one for the time of a compilation."""
         self._results: dict[GrammarSpec, GrammarDefinition | str] = {}
-        """Each grammar's definition, or why it was refused. The least recently used one comes first."""
+        """Each grammar's definition, or why it was refused. The least recently used grammar comes first."""
         self._lock = threading.Lock()
 
     def cached(self, spec: GrammarSpec) -> GrammarDefinition | None:
@@ -81,27 +81,30 @@ class GrammarCompiler:
         return result
 
     def compile(self, spec: GrammarSpec, while_waiting: Callable[[], None] = lambda: None) -> CompiledGrammar:
-        """The state before the first token, for one request. Raises GrammarError with what is wrong in the source.
+        """Compile a grammar, and return one request's state before its first token. Raises GrammarError.
 
         `while_waiting` is called during a long compilation, and can end it by raising an error.
         """
-        max_size = LONGEST_SOURCE * limit_factor(spec.schemas)
-        if (size := len(spec.source) + sum(len(schema.source) for schema in spec.schemas)) > max_size:
-            raise GrammarError(f"it has {size} characters: at most {max_size} are compiled")
+        max_chars = LONGEST_SOURCE * limit_factor(spec.schemas)
+        if (source_chars := len(spec.source) + sum(len(schema.source) for schema in spec.schemas)) > max_chars:
+            raise GrammarError(f"it has {source_chars} characters: at most {max_chars} are compiled")
         if (definition := self.cached(spec)) is not None:
             return definition.start_request()
         try:
-            first = self._compile(spec, while_waiting)
+            initial_state = self._compile(spec, while_waiting)
         except GrammarError as error:
-            self._keep(spec, str(error))
+            self._cache_result(spec, str(error))
             raise
-        self._keep(spec, first.definition)
-        return first
+        self._cache_result(spec, initial_state.definition)
+        return initial_state
 
-    def _keep(self, spec: GrammarSpec, result: GrammarDefinition | str) -> None:
+    def _cache_result(self, spec: GrammarSpec, result: GrammarDefinition | str) -> None:
         with self._lock:
             self._results[spec] = result
-            while len(self._results) > 1 and sum(limit_factor(one.schemas) for one in self._results) > _CACHED_GRAMMARS:
+            while (
+                len(self._results) > 1
+                and sum(limit_factor(cached_spec.schemas) for cached_spec in self._results) > _CACHED_GRAMMARS
+            ):
                 del self._results[next(iter(self._results))]
 
     def _compile(self, spec: GrammarSpec, while_waiting: Callable[[], None]) -> _InitialState:
@@ -113,7 +116,7 @@ class GrammarCompiler:
         except RecursionError:
             raise GrammarError("it is nested too deeply") from None
         except ValueError as error:
-            raise GrammarError(_short(str(error))) from None
+            raise GrammarError(_shorten_message(str(error))) from None
         finally:
             with self._lock:
                 self._idle_trials.append(trial)
@@ -140,28 +143,28 @@ def source_of(spec: GrammarSpec) -> tuple[GrammarFormat, str, tuple[Schema, ...]
     return spec.kind, source, spec.schemas
 
 
-def _short(message: str) -> str:
+def _shorten_message(message: str) -> str:
     """llguidance's message in one line. It may quote the whole source, and gives the reason before or after that."""
     message = message.replace("<non-verbose/>", "").replace("NoExtensionBias", "no text matches it")
     line = " ".join(message.split())
-    half = _LONGEST_MESSAGE // 2
-    return line if len(line) <= _LONGEST_MESSAGE else f"{line[:half]} ... {line[-half:]}"
+    half = _MAX_MESSAGE_CHARS // 2
+    return line if len(line) <= _MAX_MESSAGE_CHARS else f"{line[:half]} ... {line[-half:]}"
 
 
 class _TargetVocabulary(GuidanceVocabulary):
     """A vocabulary that tokenizes the text which a grammar forces just as the target's tokenizer would."""
 
     def __init__(self, tokenizer: GrammarTokenizer, vocab: int) -> None:
-        ends = tokenizer.eos_ids
-        super().__init__([b"" if i in ends else tokenizer.decode_bytes((i,)) for i in range(vocab)], ends[0])
+        eos_ids = tokenizer.eos_ids
+        super().__init__([b"" if i in eos_ids else tokenizer.decode_bytes((i,)) for i in range(vocab)], eos_ids[0])
         self._tokenizer = tokenizer
-        self._line_break = len(tokenizer.encode("\n"))
+        self._line_break_token_count = len(tokenizer.encode("\n"))
 
     def __call__(self, text: bytes) -> list[int]:
         """Ids of exactly these bytes, which a grammar forces in the middle of a text."""
         # SentencePiece puts a space before a text, and none after a line break.
-        for before, skipped in (("", 0), ("\n", self._line_break)):
-            ids = self._tokenizer.encode(before + text.decode())[skipped:]
+        for prefix, prefix_token_count in (("", 0), ("\n", self._line_break_token_count)):
+            ids = self._tokenizer.encode(prefix + text.decode())[prefix_token_count:]
             if b"".join(self.pieces[i] for i in ids if i < len(self.pieces)) == text:
                 return ids
         # The text spells a control token, or the tokenizer normalises it.
@@ -179,7 +182,7 @@ class _NextMatcher:
         """Return a matcher that no other caller gets, and begin to build the next."""
         with self._lock:
             future = self._future
-            self._future = _BUILDING_AHEAD.submit(build)
+            self._future = _MATCHER_BUILDER.submit(build)
         return build() if future is None or future.cancel() else future.result()
 
 
@@ -204,6 +207,7 @@ class GrammarDefinition:
     _next_matcher: _NextMatcher = field(default_factory=_NextMatcher, init=False)
 
     def build_matcher(self) -> LLMatcher:
+        """Build a matcher that shares no lexer with any other matcher."""
         return new_matcher(self.tokenizer, self.text, self.has_schemas)
 
     def start_request(self) -> CompiledGrammar:
@@ -217,7 +221,7 @@ def _compute_mask(matcher: LLMatcher, tokenizer: LLTokenizer, end_mask: Mask) ->
     """Return the tokens that the matcher allows next. Raises GrammarError."""
     bits = np.frombuffer(matcher.compute_bitmask(), np.uint8)
     if matcher.is_error():
-        raise GrammarError(_short(matcher.get_error()))
+        raise GrammarError(_shorten_message(matcher.get_error()))
     mask = np.unpackbits(bits, count=end_mask.size, bitorder="little").view(np.bool_)
     if mask[tokenizer.eos_token]:  # llguidance knows only one of the tokens that end a text
         mask |= end_mask
@@ -266,10 +270,10 @@ class _Cursor:
         self.first = first
         self._start_from(first.matcher)
 
-    def _start_from(self, unused: LLMatcher) -> None:
-        self._unused = unused
-        self._matcher = unused.deep_copy()
-        self._at = _NO_TOKENS
+    def _start_from(self, fresh_matcher: LLMatcher) -> None:
+        self._fresh_matcher = fresh_matcher
+        self._matcher = fresh_matcher.deep_copy()
+        self._consumed_path = _NO_TOKENS
 
     def mask_at(self, path: _Path) -> Mask:
         """Return the mask after `path`. Raises GrammarError only if a new matcher fails there too.
@@ -286,29 +290,29 @@ class _Cursor:
             raise GrammarError(f"the grammar cannot go on after {path.length} tokens; simplify it: {error}") from None
 
     def _move_to(self, path: _Path) -> Mask:
-        back, tokens = _path_difference(self._at, path)
-        if back and not (_ROLLS_BACK and self._matcher.rollback(back)):
-            self._start_from(self._unused)
+        rollback_count, tokens = _path_difference(self._consumed_path, path)
+        if rollback_count and not (_ROLLS_BACK and self._matcher.rollback(rollback_count)):
+            self._start_from(self._fresh_matcher)
             _, tokens = _path_difference(_NO_TOKENS, path)
         for token in tokens:  # one by one, since each call holds the GIL
             self._matcher.consume_token(token)
-        self._at = path
+        self._consumed_path = path
         definition = self.first.definition
         return _compute_mask(self._matcher, definition.tokenizer, definition.end_mask)
 
 
 def _path_difference(start: _Path, end: _Path) -> tuple[int, list[int]]:
     """Return how many tokens to roll back, and which to add, to get from `start` to `end`."""
-    back = 0
+    rollback_count = 0
     tokens = []
     while start is not end:
         if start.length > end.length:
             start = start.before or _NO_TOKENS
-            back += 1
+            rollback_count += 1
         else:
             tokens.append(end.token)
             end = end.before or _NO_TOKENS
-    return back, tokens[::-1]
+    return rollback_count, tokens[::-1]
 
 
 class _State:

@@ -60,7 +60,7 @@ class LogitEdits:
         repetition_penalty: > 0; divides a positive logit of each id of prompt or generated text, multiplies others.
         min_tokens: ``ending_ids`` are banned until so many tokens were generated.
         ending_ids: ids that would end the text (EOS, stop ids). They matter only with ``min_tokens``.
-        bad_words: token sequences; the last id of one is banned where the generated text ends with the others.
+        bad_words: token sequences; a sequence's last id is banned where the generated text ends with its other ids.
         allowed_token_ids: all other ids are banned; None allows all.
         grammar: its state before the first generated token.
         repetition_window: the repetition penalty looks only at so many of the last tokens; None looks at all.
@@ -114,7 +114,7 @@ class LogitEdits:
 class TokenCounts:
     """How often ids were generated: ``ids`` int64[n], each once; ``generated`` int64[n] >= 0.
 
-    0 is an id of the prompt that was not generated yet: only the repetition penalty looks at those.
+    A count of 0 marks an id of the prompt that was not generated yet. Only the repetition penalty looks at such ids.
     """
 
     ids: Int64s
@@ -136,7 +136,7 @@ class _PreparedEdits:
         bias_ids, bias: int64[n] and float64[n].
         forbidden: bool[V], True outside ``allowed_token_ids``; None when all are allowed.
         bad_endings: the last ids of ``bad_words``, by the tokens that come before them.
-        lengths: how many tokens those are, ascending, each length once.
+        lengths: the distinct lengths of the keys of ``bad_endings``, ascending.
     """
 
     edits: LogitEdits
@@ -157,8 +157,9 @@ class EditState:
     """What the edits of one row depend on; made only in this module.
 
     Fields:
+        plan: the request's edits, with their precomputed arrays.
         generated: number of tokens generated so far.
-        counts: of those tokens, and the prompt's ids; empty when nothing is penalised.
+        counts: how often each id was generated, including the prompt's ids; empty when nothing is penalised.
         recent: the last tokens, as many as ``bad_words`` can look at.
         grammar: the grammar's state; None without one.
         window: the tokens in ``repetition_window``, the newest first; None without such a limit.
@@ -201,13 +202,14 @@ class EditState:
         return np.concatenate(ids)
 
     def bans(self, token: int) -> bool:
+        """Return whether any rule, including the grammar, forbids `token` at this position."""
         forbidden = self.plan.forbidden
         grammar = self.grammar
-        outside = grammar is not None and not grammar.allowed()[token]
-        return outside or (forbidden is not None and bool(forbidden[token])) or token in self._banned()
+        is_outside_grammar = grammar is not None and not grammar.allowed()[token]
+        return is_outside_grammar or (forbidden is not None and bool(forbidden[token])) or token in self._banned()
 
     def forced(self, max_tokens: int) -> list[int]:
-        """Return the next tokens for as long as the grammar allows exactly one, and nothing bans it."""
+        """Return the next tokens for as long as the grammar allows exactly one token, and nothing bans it."""
         tokens: list[int] = []
         state = self
         with suppress(GrammarError):  # it comes again when that row is edited
@@ -265,19 +267,19 @@ class EditState:
         if self.token_ban is not None:
             yield from self.token_ban.banned()
         edits = self.plan.edits
-        known = len(self.recent)
+        recent_count = len(self.recent)
         if self.generated < edits.min_tokens:
             yield from edits.ending_ids
         for length in self.plan.lengths:
-            if length <= known:
-                yield from self.plan.bad_endings.get(self.recent[known - length :], ())
+            if length <= recent_count:
+                yield from self.plan.bad_endings.get(self.recent[recent_count - length :], ())
 
     def _outside_grammar(self) -> Mask | None:
         return None if self.grammar is None else ~self.grammar.allowed()
 
 
 def first_state(edits: LogitEdits, prompt: Sequence[int], vocab: int) -> EditState | None:
-    """The state before the first generated token; None when nothing is asked for.
+    """Return the state before the first generated token, or None if `edits` changes nothing.
 
     Args:
         prompt: the prompt's token ids; the repetition penalty and DRY look at them.
@@ -292,8 +294,8 @@ def first_state(edits: LogitEdits, prompt: Sequence[int], vocab: int) -> EditSta
     has_repetition_penalty = edits.repetition_penalty != 1
     newest_first = np.array(prompt if has_repetition_penalty else (), dtype=np.int64)[::-1][: edits.repetition_window]
     window = newest_first if has_repetition_penalty and edits.repetition_window is not None else None
-    seen = np.unique(newest_first)
-    counts = TokenCounts(seen, np.zeros_like(seen))
+    prompt_ids = np.unique(newest_first)
+    counts = TokenCounts(prompt_ids, np.zeros_like(prompt_ids))
     dry = None if edits.dry is None else edits.dry.first_state(prompt)
     return EditState(_plan(edits, vocab), 0, counts, (), edits.grammar, window, dry, edits.token_ban)
 
@@ -307,15 +309,15 @@ def with_token_ban(state: EditState | None, ban: TokenBan, generated: int) -> Ed
 
 def _plan(edits: LogitEdits, vocab: int) -> _PreparedEdits:
     bad_endings: dict[tuple[int, ...], list[int]] = {}
-    for *before, last in edits.bad_words:
-        bad_endings.setdefault(tuple(before), []).append(last)
+    for *prefix, last_id in edits.bad_words:
+        bad_endings.setdefault(tuple(prefix), []).append(last_id)
     return _PreparedEdits(
         edits,
         np.array(list(edits.logit_bias), dtype=np.int64),
         np.array(list(edits.logit_bias.values()), dtype=np.float64),
-        _forbidden(edits.allowed_token_ids, vocab),
+        _forbidden_mask(edits.allowed_token_ids, vocab),
         bad_endings,
-        tuple(sorted({len(before) for before in bad_endings})),
+        tuple(sorted({len(prefix) for prefix in bad_endings})),
     )
 
 
@@ -333,7 +335,7 @@ def _check_ids(edits: LogitEdits, vocab: int) -> None:
         raise PolicyError(f"grammar is for {edits.grammar.allowed().size} token ids, the target has {vocab}")
 
 
-def _forbidden(allowed: tuple[int, ...] | None, vocab: int) -> Mask | None:
+def _forbidden_mask(allowed: tuple[int, ...] | None, vocab: int) -> Mask | None:
     if allowed is None:
         return None
     forbidden = np.ones(vocab, dtype=np.bool_)
@@ -356,6 +358,6 @@ class BlockStates:
     def at(self, row: int) -> EditState | None:
         """The state of target row ``row`` in [0, depth]; None without edits."""
         while len(self._states) <= row:
-            last = self._states[-1]
-            self._states.append(None if last is None else last.after(self._drafts[len(self._states) - 1]))
+            last_state = self._states[-1]
+            self._states.append(None if last_state is None else last_state.after(self._drafts[len(self._states) - 1]))
         return self._states[row]

@@ -34,7 +34,7 @@ class TokenLogprob(NamedTuple):
 
 
 class LogprobReader:
-    """Reads rows of `vocab` logits, in scratch memory of its own. Not thread-safe."""
+    """Computes logprobs from rows of `vocab` logits, in a reused scratch array. Not thread-safe."""
 
     def __init__(self, vocab: int) -> None:
         self._weights = np.empty(vocab, np.float64)
@@ -48,20 +48,20 @@ class LogprobReader:
         # The last bits of NumPy's `exp` depend on the processor, and `best_of` ranks answers by these values.
         weights = np.subtract(logits, peak, out=self._weights, dtype=np.float64)
         exponentiate(weights)
-        total = peak + portable_math.log(float(weights.sum()))
+        log_normaliser = peak + portable_math.log(float(weights.sum()))
         rank = 1 if logit == peak else 1 + int(np.count_nonzero(logits > logit))
         if named:
-            shown = sorted(set(named), key=lambda i: (-logits.item(i), i))
+            reported_ids = sorted(set(named), key=lambda i: (-logits.item(i), i))
         else:
-            shown = _likeliest(logits, top) if top else []
-        best = tuple((i, max(LOWEST, logits.item(i) - total)) for i in shown)
-        return TokenLogprob(token, max(LOWEST, logit - total), rank, best)
+            reported_ids = _likeliest(logits, top) if top else []
+        top_logprobs = tuple((i, max(LOWEST, logits.item(i) - log_normaliser)) for i in reported_ids)
+        return TokenLogprob(token, max(LOWEST, logit - log_normaliser), rank, top_logprobs)
 
 
 def _likeliest(logits: Float32s, count: int) -> list[int]:
     """Return the ids of the `count` largest logits, best first.
 
-    The `count`-th largest of the groups' maxima is a bound that few logits reach, and only those are sorted.
+    The `count`-th largest of the groups' maxima is a bound that few logits reach, and only these logits are sorted.
     """
     bound = -math.inf
     if count <= _GROUPS <= logits.size:

@@ -28,7 +28,7 @@ from dspark.native import kernels
 RNG_ABI = "philox4x32-10/dspark1"
 """The protocol's name for this generator and its key layout."""
 
-_WORD = 0xFFFFFFFF
+_WORD_MASK = 0xFFFFFFFF
 _MULTIPLIER_0 = 0xD2511F53
 _MULTIPLIER_1 = 0xCD9E8D57
 _WEYL_0 = 0x9E3779B9
@@ -61,11 +61,11 @@ def block(c0: int, c1: int, c2: int, c3: int, k0: int, k1: int) -> tuple[int, in
         low_product = _MULTIPLIER_0 * c0
         high_product = _MULTIPLIER_1 * c2
         c0 = (high_product >> 32) ^ c1 ^ k0
-        c1 = high_product & _WORD
+        c1 = high_product & _WORD_MASK
         c2 = (low_product >> 32) ^ c3 ^ k1
-        c3 = low_product & _WORD
-        k0 = (k0 + _WEYL_0) & _WORD
-        k1 = (k1 + _WEYL_1) & _WORD
+        c3 = low_product & _WORD_MASK
+        k0 = (k0 + _WEYL_0) & _WORD_MASK
+        k1 = (k1 + _WEYL_1) & _WORD_MASK
     return c0, c1, c2, c3
 
 
@@ -74,7 +74,7 @@ def upper24(words: tuple[int, int, int, int]) -> int:
     return words[0] >> 8
 
 
-def _require(name: str, value: int, low: int, high: int) -> None:
+def _check_key_field(name: str, value: int, low: int, high: int) -> None:
     # A numpy integer would wrap inside the 32 x 32 bit products.
     if not isinstance(value, int):
         raise KeyRangeError(f"{name} is a {type(value).__name__}; pass int({name})")
@@ -105,10 +105,10 @@ class Keys:
     choice: int = 0
 
     def __post_init__(self) -> None:
-        _require("seed", self.seed, -(1 << 63), (1 << 63) - 1)
-        _require("generation", self.generation, 0, (1 << 24) - 1)
-        _require("round", self.round, 0, (1 << 32) - 1)
-        _require("choice", self.choice, 0, (1 << 8) - 1)
+        _check_key_field("seed", self.seed, -(1 << 63), (1 << 63) - 1)
+        _check_key_field("generation", self.generation, 0, (1 << 24) - 1)
+        _check_key_field("round", self.round, 0, (1 << 32) - 1)
+        _check_key_field("choice", self.choice, 0, (1 << 8) - 1)
 
     @classmethod
     def for_position_noise(cls, seed: int, choice: int = 0) -> Keys:
@@ -124,17 +124,17 @@ class Keys:
         return block(*self.inputs(domain, position, draw))
 
     def inputs(self, domain: Domain, position: int, draw: int = 0) -> tuple[int, int, int, int, int, int]:
-        """Counter and key words of one use."""
-        _require("domain", domain, 1, 255)
-        _require("position", position, 0, (1 << 32) - 1)
-        _require("draw", draw, 0, (1 << 24) - 1)
+        """Return the four counter words and two key words. ``draw`` tells apart several numbers of the same use."""
+        _check_key_field("domain", domain, 1, 255)
+        _check_key_field("position", position, 0, (1 << 32) - 1)
+        _check_key_field("draw", draw, 0, (1 << 24) - 1)
         return (
             (domain << 24) | draw,
             position,
             self.round,
             (self.generation << 8) | self.choice,
-            self.seed & _WORD,
-            (self.seed >> 32) & _WORD,
+            self.seed & _WORD_MASK,
+            (self.seed >> 32) & _WORD_MASK,
         )
 
     def draw24(self, domain: Domain, position: int, draw: int = 0) -> int:

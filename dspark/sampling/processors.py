@@ -8,8 +8,8 @@ XTC ("exclude top choices") is llama.cpp's sampler that removes the likeliest to
 Invariants:
 
 - Order: logit_bias -> penalties -> bans (min_tokens, bad words, allowed ids, grammar) -> top_n_sigma -> temperature
-  -> min_p -> top_k -> top_p. The first three are ``dspark.sampling.logit_edits``; each of the others sees what the ones
-  before it left, and top_p sees it renormalised.
+  -> min_p -> top_k -> top_p. The first three are ``dspark.sampling.logit_edits``; each later step sees the tokens that
+  the earlier steps left, and top_p sees them renormalised.
 - XTC comes after top_p, and moves the temperature to the very end, where llama.cpp has it. XTC tosses no coin here. The
   row is the mixture of the coin's two outcomes, which is the same distribution and can verify drafts like any other.
 - Ties are kept in ascending id order; at least one token always survives.
@@ -97,6 +97,7 @@ class SamplingPolicy:
 
     @property
     def uses_xtc(self) -> bool:
+        """Whether XTC is switched on."""
         return self.xtc_probability > 0
 
     @property
@@ -118,8 +119,8 @@ def process(logits: Float32s, policy: SamplingPolicy, state: EditState | None = 
     logits = _edited(logits, state)
     peak = _checked_peak(logits)
     if policy.temperature == 0:
-        return _keep(np.zeros(logits.size), np.flatnonzero(logits == peak)[:1])
-    logits = _within_sigmas(logits, policy.top_n_sigma)
+        return _mask_all_but(np.zeros(logits.size), np.flatnonzero(logits == peak)[:1])
+    logits = _apply_top_n_sigma(logits, policy.top_n_sigma)
     if policy.uses_xtc:
         weights = _xtc_mixture(logits, policy)
         with np.errstate(divide="ignore"):
@@ -127,22 +128,22 @@ def process(logits: Float32s, policy: SamplingPolicy, state: EditState | None = 
         return logarithms
     scaled = scale_logits(logits, peak, policy.temperature)
     survivors = _survivors(logits, scaled, policy)
-    return scaled if survivors is None else _keep(scaled, survivors)
+    return scaled if survivors is None else _mask_all_but(scaled, survivors)
 
 
 def target_row(logits: Float32s, policy: SamplingPolicy, state: EditState | None = None) -> Int64s:
     """Tickets int64[V] of one position: the p of acceptance, residual, bonus and target-only sampling.
 
-    Equal, ticket for ticket, to ``target_tickets(process(logits, policy, state))``; rows that min_p, top_k and top_p
-    leave alone are made in C where it is there, and of the others only the survivors are weighed. With XTC the two
-    differ by the rounding of a logarithm, which is avoided here because its last bit depends on the machine.
+    Equal, ticket for ticket, to ``target_tickets(process(logits, policy, state))``. A row without truncation is
+    computed by the C kernel if that is available. In a truncated row, only the survivors are weighed. With XTC the two
+    results differ by the rounding of a logarithm, which is avoided here because its last bit depends on the machine.
 
     Raises:
         LogitsError: NaN, +inf, or no finite logit.
     """
     if policy.temperature == 0:
         return one_hot_tickets(logits.size, greedy_token(logits, state))
-    logits = _within_sigmas(_edited(logits, state), policy.top_n_sigma)
+    logits = _apply_top_n_sigma(_edited(logits, state), policy.top_n_sigma)
     if policy.uses_xtc:
         return tickets_from_weights(_xtc_mixture(logits, policy))
     tickets = None if policy.truncates else kernels.target_row(logits, policy.temperature)
@@ -164,9 +165,9 @@ def target_row(logits: Float32s, policy: SamplingPolicy, state: EditState | None
 def greedy_token(logits: Float32s, state: EditState | None = None) -> int:
     """The lowest-id maximum of the edited logits: the token of temperature 0. Raises LogitsError."""
     if state is not None and state.only_bans:
-        best = int(logits.argmax())  # a NaN counts as the maximum
-        if math.isfinite(logits.item(best)) and not state.bans(best):
-            return best
+        argmax_id = int(logits.argmax())  # a NaN counts as the maximum
+        if math.isfinite(logits.item(argmax_id)) and not state.bans(argmax_id):
+            return argmax_id
     logits = _edited(logits, state)
     _checked_peak(logits)
     return int(logits.argmax())
@@ -176,9 +177,11 @@ def peak_fills_nucleus(logits: Float32s, peak: np.floating, policy: SamplingPoli
     """Whether the best token surely reaches top_p alone, as it mostly does at a low temperature."""
     if policy.top_p >= 1 or policy.temperature > _MAX_SHORTCUT_TEMPERATURE:
         return False
-    near = logits[logits >= peak - np.float32(_NEGLIGIBLE_NATS * policy.temperature)]
-    mass = np.exp(scale_logits(near, peak, policy.temperature)).sum() + logits.size * math.exp(1 - _NEGLIGIBLE_NATS)
-    return bool(mass * policy.top_p < 1 - _ROUNDING)
+    top_logits = logits[logits >= peak - np.float32(_NEGLIGIBLE_NATS * policy.temperature)]
+    max_mass = np.exp(scale_logits(top_logits, peak, policy.temperature)).sum() + logits.size * math.exp(
+        1 - _NEGLIGIBLE_NATS
+    )
+    return bool(max_mass * policy.top_p < 1 - _ROUNDING)
 
 
 def scale_logits(logits: Float32s | Float64s, peak: float | np.floating, temperature: float) -> Float64s:
@@ -213,7 +216,7 @@ def _checked_peak(logits: Float32s) -> np.floating:
     return peak
 
 
-def _within_sigmas(logits: Float32s, top_n_sigma: float) -> Float32s:
+def _apply_top_n_sigma(logits: Float32s, top_n_sigma: float) -> Float32s:
     """Return the logits after top_n_sigma. Banned tokens do not count in the standard deviation."""
     if top_n_sigma == 0:
         return logits
@@ -248,22 +251,22 @@ def _survivors(logits: Float32s, scaled: Float64s, policy: SamplingPolicy) -> In
     if policy.min_p > 0:
         survivors = np.flatnonzero(scaled >= portable_math.log(float(policy.min_p)))
     if 0 < policy.top_k < logits.size:
-        survivors = _narrowed(survivors, top_indices(_among(survivors, logits), policy.top_k))
+        survivors = _select_survivors(survivors, top_indices(_survivor_values(survivors, logits), policy.top_k))
     if policy.top_p < 1:
-        survivors = _narrowed(survivors, _nucleus(_among(survivors, scaled), policy.top_p))
+        survivors = _select_survivors(survivors, _nucleus(_survivor_values(survivors, scaled), policy.top_p))
     return survivors
 
 
-def _among(survivors: Indices | None, values: Values) -> Values:
+def _survivor_values(survivors: Indices | None, values: Values) -> Values:
     return values if survivors is None else values[survivors]
 
 
-def _narrowed(survivors: Indices | None, chosen: Indices) -> Indices:
+def _select_survivors(survivors: Indices | None, chosen: Indices) -> Indices:
     """Ids of the survivors that were chosen by their place among the survivors."""
     return chosen if survivors is None else survivors[chosen]
 
 
-def _keep(logits: Float64s, survivors: Indices) -> Float64s:
+def _mask_all_but(logits: Float64s, survivors: Indices) -> Float64s:
     kept = np.full(logits.size, -np.inf)
     kept[survivors] = logits[survivors]
     return kept
@@ -282,18 +285,20 @@ def _nucleus(logits: Values, top_p: float) -> Indices:
     """
     weights = np.array(logits, dtype=np.float64)
     exponentiate(weights)
-    wanted = top_p * weights.sum()
-    heavy = heavy_tokens(weights, top_p, logits.size)
-    logits = logits.take(heavy)
-    weights = weights[heavy]
+    missing_mass = top_p * weights.sum()
+    heavy_indices = heavy_tokens(weights, top_p, logits.size)
+    logits = logits.take(heavy_indices)
+    weights = weights[heavy_indices]
     depths = logits * -_BUCKETS_PER_NAT
     buckets = np.minimum(depths, _LAST_BUCKET, out=depths).astype(np.intp)
-    reached = np.bincount(buckets, weights=weights).cumsum()
-    edge = min(int(reached.searchsorted(wanted)), reached.size - 1)
-    if edge:
-        wanted -= reached[edge - 1]
-    inside = np.flatnonzero(buckets == edge)
-    ranked = inside[np.argsort(-logits[inside], kind="stable")]
-    needed = int(weights[ranked].cumsum().searchsorted(wanted)) + 1
-    kept: Int64s = heavy.take(np.concatenate((np.flatnonzero(buckets < edge), ranked[:needed])))
-    return kept
+    cumulative_mass = np.bincount(buckets, weights=weights).cumsum()
+    cutoff_bucket = min(int(cumulative_mass.searchsorted(missing_mass)), cumulative_mass.size - 1)
+    if cutoff_bucket:
+        missing_mass -= cumulative_mass[cutoff_bucket - 1]
+    cutoff_indices = np.flatnonzero(buckets == cutoff_bucket)
+    ranked = cutoff_indices[np.argsort(-logits[cutoff_indices], kind="stable")]
+    needed_count = int(weights[ranked].cumsum().searchsorted(missing_mass)) + 1
+    nucleus_indices: Int64s = heavy_indices.take(
+        np.concatenate((np.flatnonzero(buckets < cutoff_bucket), ranked[:needed_count]))
+    )
+    return nucleus_indices

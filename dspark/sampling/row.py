@@ -1,4 +1,4 @@
-"""Defines `ProposalRow`, the draft distribution q at one position, and the reasons for which one is refused.
+"""Defines `ProposalRow`, the draft distribution q at one position, and the reasons for which a row is refused.
 
 Its probabilities are integer *counts* that sum to `MASS`. The drafter draws from these counts, sends them to the
 server, and the server verifies with them, so both use exactly the same q. A row may list the top k tokens (see
@@ -82,14 +82,14 @@ class ProposalRow:
 
     def count(self, token: int) -> int:
         """Return the count of a target token id, or 0 if the row does not list it."""
-        place = bisect_left(self.ids.data, token)  # `searchsorted` would first widen all ids
-        if place < self.ids.size and self.ids.item(place) == token:
-            return self.counts.item(place)
+        index = bisect_left(self.ids.data, token)  # `searchsorted` would first widen all ids
+        if index < self.ids.size and self.ids.item(index) == token:
+            return self.counts.item(index)
         return 0
 
 
 def refuse_where(bad: Mask, fault: RowFault, field: str) -> None:
-    """Raise for the first place, in row order, at which ``bad`` is true."""
+    """Raise RowError for the first index, in row order, at which ``bad`` is true. ``field`` names the array."""
     if bad.any():
         first = np.argwhere(bad)[0].tolist()
         raise RowError(fault, f"{field}{first}")

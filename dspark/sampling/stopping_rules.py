@@ -79,8 +79,8 @@ class StoppingRule(Protocol):
 class StepCurve:
     """The duration of an engine step as a function of its number of rows, interpolated from measurements.
 
-    The curve never falls: measurements that do are noise, and are averaged. It is linear between the points, constant
-    below the first, and proportional to the rows beyond the last.
+    The curve never falls: falling measurements are noise, and are averaged. It is linear between the points, constant
+    below the first point, and proportional to the rows beyond the last point.
 
     Raises:
         ValueError: no point, a row count below 1, or a time that is not positive.
@@ -95,24 +95,26 @@ class StepCurve:
 
     def seconds(self, rows: int) -> Number:
         """Time of one step of ``rows`` rows."""
-        place = bisect_left(self._rows, rows)
-        if place == len(self._rows):
+        index = bisect_left(self._rows, rows)
+        if index == len(self._rows):
             return self._seconds[-1] * rows / self._rows[-1]
-        if place == 0 or self._rows[place] == rows:
-            return self._seconds[place]
-        left = self._rows[place - 1]
-        right = self._rows[place]
-        below = self._seconds[place - 1]
-        above = self._seconds[place]
-        return below + (above - below) * (rows - left) / (right - left)
+        if index == 0 or self._rows[index] == rows:
+            return self._seconds[index]
+        lower_rows = self._rows[index - 1]
+        upper_rows = self._rows[index]
+        lower_seconds = self._seconds[index - 1]
+        upper_seconds = self._seconds[index]
+        return lower_seconds + (upper_seconds - lower_seconds) * (rows - lower_rows) / (upper_rows - lower_rows)
 
     def plus(self, each_step: Number, each_row: Number) -> StepCurve:
-        """This curve with more seconds, none of them negative, for each step and for each of its rows."""
-        longer = StepCurve.__new__(StepCurve)
-        longer._seconds = [s + each_step + each_row * rows for rows, s in zip(self._rows, self._seconds, strict=True)]
-        longer._rows = self._rows
-        longer._speeds = {}
-        return longer
+        """Return a slower curve, which adds `each_step` seconds per step and `each_row` per row. Both are >= 0."""
+        slower_curve = StepCurve.__new__(StepCurve)
+        slower_curve._seconds = [
+            s + each_step + each_row * rows for rows, s in zip(self._rows, self._seconds, strict=True)
+        ]
+        slower_curve._rows = self._rows
+        slower_curve._speeds = {}
+        return slower_curve
 
     def steps_per_second(self, rows: int) -> Number:
         """Return the reciprocal of ``seconds``. The DSpark paper calls it SPS."""
@@ -155,26 +157,26 @@ class EarlyStop:
     def admits(self, visible: StoppingRuleInput) -> bool:
         tokens = visible.load.requests + visible.expected
         rows = visible.load.rows + visible.admitted
-        now = tokens * self.curve.steps_per_second(rows)
-        then = (tokens + visible.survival) * self.curve.steps_per_second(rows + 1)
-        return then > now
+        speed_without_draft = tokens * self.curve.steps_per_second(rows)
+        speed_with_draft = (tokens + visible.survival) * self.curve.steps_per_second(rows + 1)
+        return speed_with_draft > speed_without_draft
 
     def depth(self, confidences: Iterable[Number], load: StepLoad) -> int:
-        """Return what ``admit`` would for a single request, without its sorting, since this delays the target."""
-        speed = self.curve.steps_per_second
+        """Return a single request's depth as ``admit`` would, but without sorting, since the target is waiting."""
+        steps_per_second = self.curve.steps_per_second
         depth = 0
         survival: Number = 1
         tokens: Number = load.requests
-        now = tokens * speed(load.rows)
+        speed_without_draft = tokens * steps_per_second(load.rows)
         for confidence in confidences:
             if not 0 <= confidence <= 1:
                 raise ValueError(f"confidence {confidence} of position {depth + 1} is not in [0, 1]")
             survival *= confidence
             tokens += survival
-            then = tokens * speed(load.rows + depth + 1)
-            if not then > now:
+            speed_with_draft = tokens * steps_per_second(load.rows + depth + 1)
+            if not speed_with_draft > speed_without_draft:
                 break
-            now = then
+            speed_without_draft = speed_with_draft
             depth += 1
         return depth
 
@@ -185,33 +187,37 @@ def admit(
     load: StepLoad,
     histories: Sequence[tuple[PastRound, ...]] = (),
 ) -> list[int]:
-    """Depth of every request under a stopping rule: candidates by survival, each with what is visible to it.
+    """Return the depth of every request, by offering the drafts to a stopping rule in order of descending survival.
 
-    A request's next candidate comes up when the one before it has been admitted; a refused one ends its request.
+    A request's next draft is offered once its previous draft has been admitted. A refusal ends the request's round.
 
     Args:
         confidences: per request, c_1 .. c_k of its drafted positions, in [0, 1]; c_i computed from x_<i and nothing
-            later. Those after a refused candidate are not read.
+            later. Confidences after a refused draft are not read.
         histories: earlier rounds per request; none when empty.
 
     Raises:
         ValueError: a confidence outside [0, 1].
     """
     depths = [0] * len(confidences)
-    admitted = 0
-    expected: Number = 0
+    admitted_count = 0
+    expected_accepted: Number = 0
     frontier = [_candidate(confidences, request, 0, 1) for request in range(len(confidences)) if confidences[request]]
     heapq.heapify(frontier)
     while frontier:
-        negative, position, request = heapq.heappop(frontier)
-        survival = -negative
-        seen = tuple(confidences[request][:position])
-        past = histories[request] if histories else ()
-        if not rule.admits(StoppingRuleInput(request, position, seen, survival, past, load, admitted, expected)):
+        negated_survival, position, request = heapq.heappop(frontier)
+        survival = -negated_survival
+        visible_confidences = tuple(confidences[request][:position])
+        history = histories[request] if histories else ()
+        if not rule.admits(
+            StoppingRuleInput(
+                request, position, visible_confidences, survival, history, load, admitted_count, expected_accepted
+            )
+        ):
             continue
         depths[request] = position
-        admitted += 1
-        expected = expected + survival
+        admitted_count += 1
+        expected_accepted = expected_accepted + survival
         if position < len(confidences[request]):
             heapq.heappush(frontier, _candidate(confidences, request, position, survival))
     return depths
@@ -244,26 +250,28 @@ def best_budget(
     draft_seconds: Number = 0,
     each_position: Number = 0,
 ) -> int:
-    """Number of drafts, over all requests, with the highest expected tokens per second; the smallest of equals.
+    """Return the number of drafts, over all requests, with the most expected tokens per second. Ties go to fewer.
 
-    This searches everywhere, so it may only see what was fixed before the round: statistics of past rounds. It is then
-    the budget of ``FixedBudget``.
+    This tries every budget, so it may only see what was fixed before the round: statistics of past rounds. The result
+    is the budget for ``FixedBudget``.
 
     Args:
         survivals: per request, estimated a_1 >= a_2 >= .. of as many drafts as it could take.
         draft_seconds: what asking for drafts costs a step, however many.
-        each_position: what each further position of the deepest chain adds to that.
+        each_position: the seconds that each further position of the deepest proposal adds to ``draft_seconds``.
     """
-    ranked = sorted((-share, position) for request in survivals for position, share in enumerate(request, start=1))
+    ranked = sorted(
+        (-survival, position) for request in survivals for position, survival in enumerate(request, start=1)
+    )
     tokens: Number = load.requests
-    best = 0
-    deepest = 0
-    fastest = tokens / curve.seconds(load.rows)
-    for budget, (negative, position) in enumerate(ranked, start=1):
-        tokens = tokens - negative
-        deepest = max(deepest, position)
-        speed = tokens / (curve.seconds(load.rows + budget) + draft_seconds + each_position * (deepest - 1))
-        if speed > fastest:
-            best = budget
-            fastest = speed
-    return best
+    fastest_budget = 0
+    max_position = 0
+    max_speed = tokens / curve.seconds(load.rows)
+    for budget, (negated_survival, position) in enumerate(ranked, start=1):
+        tokens = tokens - negated_survival
+        max_position = max(max_position, position)
+        speed = tokens / (curve.seconds(load.rows + budget) + draft_seconds + each_position * (max_position - 1))
+        if speed > max_speed:
+            fastest_budget = budget
+            max_speed = speed
+    return fastest_budget

@@ -36,7 +36,7 @@ MAX_CANDIDATES = 2048
 SPAN_TOKENS = 512
 """The maximum length of a span. Shorter spans mean more sums per row, and longer spans a larger final exchange."""
 _RELATIVE_SLACK_BITS = 36  # rounding may leave 2**-36 of a row's tickets over, as in ``tickets``
-_CANDIDATE = np.dtype([("id", "<i4"), ("logit", "<f4")])
+_CANDIDATE_DTYPE = np.dtype([("id", "<i4"), ("logit", "<f4")])
 
 
 class ShardError(ValueError):
@@ -105,7 +105,7 @@ class FindCandidates(_Query):
 
     count: Annotated[int, Meta(ge=1, le=MAX_CANDIDATES)]
     mass_temperature: Annotated[float, Meta(gt=0)] | None
-    """The temperature at which the row's mass is wanted, if it is."""
+    """The temperature at which to compute `CandidateLogits.mass`, or None to skip that."""
 
 
 class SumSpans(_Query):
@@ -135,7 +135,7 @@ class CandidateLogits(NamedTuple):
     ceiling: float
     """A value that no other logit of the row exceeds."""
     mass: float
-    """The whole row's sum of exp((logit - maximum) / temperature), added in any order. It is 0 unless it was wanted."""
+    """The whole row's sum of exp((logit - maximum) / temperature), added in any order. It is 0 unless requested."""
 
 
 class VocabularySpans(NamedTuple):
@@ -146,11 +146,12 @@ class VocabularySpans(NamedTuple):
 
 
 def pack_ids(ids: Int64s) -> bytes:
+    """Encode token ids for a query, as little-endian uint32."""
     return ids.astype("<u4").tobytes()
 
 
 def pack_mask(mask: Mask) -> bytes:
-    """Compress a mask over the vocabulary. Most ban either very few tokens or nearly all."""
+    """Compress a mask over the vocabulary. Most masks ban either very few tokens or nearly all."""
     return zlib.compress(np.packbits(mask).tobytes(), level=1) if mask.any() else b""
 
 
@@ -230,9 +231,9 @@ class LogitShard:
 
     def _locate(self, row: int, ids: Int64s) -> tuple[Mask, Int64s]:
         """Return which of the ids this rank holds, and their indices in its part of the row."""
-        local = self._local_ids(row)
-        is_local = (ids >= local.start) & (ids < local.stop)
-        return is_local, ids[is_local] - local.start
+        local_ids = self._local_ids(row)
+        is_local = (ids >= local_ids.start) & (ids < local_ids.stop)
+        return is_local, ids[is_local] - local_ids.start
 
     def _take_from_owners(self, row: int, ids: Int64s, gathered: np.ndarray) -> np.ndarray:
         """Return, for each id, the entry of ``gathered`` [ranks, ids] that the id's owner has sent."""
@@ -262,8 +263,8 @@ class LogitShard:
             logits = self._logits(query.row).copy()
             logits[indices] = values[is_local]
             if query.bans:
-                local = self._local_ids(query.row)
-                np.putmask(logits, _unpack_mask(query.bans, vocab)[local.start : local.stop], -np.inf)
+                local_ids = self._local_ids(query.row)
+                np.putmask(logits, _unpack_mask(query.bans, vocab)[local_ids.start : local_ids.stop], -np.inf)
             self._edited[query.row] = logits
         return [None] * len(queries)
 
@@ -275,7 +276,7 @@ class LogitShard:
         """Return this rank's candidates, padded with -inf, followed by its mass relative to its local maximum."""
         logits = self._logits(query.row)
         indices = top_indices(logits, query.count) if logits.size else np.empty(0, np.intp)
-        entries = np.zeros(query.count, _CANDIDATE)
+        entries = np.zeros(query.count, _CANDIDATE_DTYPE)
         entries["logit"] = -np.inf
         entries["logit"][: indices.size] = logits[indices]
         entries["id"][: indices.size] = indices + self._local_ids(query.row).start
@@ -286,7 +287,7 @@ class LogitShard:
 
     def _merge_candidates(self, query: FindCandidates, lists: Int64s) -> CandidateLogits:
         shards = self._shards[query.row]
-        entries = lists[:, :-1].view(_CANDIDATE)
+        entries = lists[:, :-1].view(_CANDIDATE_DTYPE)
         masses = lists[:, -1].view(np.float64)
         logits = entries["logit"]
         is_listed = logits > -np.inf
@@ -313,14 +314,14 @@ class LogitShard:
             weigh_logits(logits, peak, query.temperature)
             for query, logits, peak in zip(queries, finite_logits, peaks.max(axis=1), strict=True)
         ]
-        bounds = [list(accumulate(map(int, of_ranks), initial=0)) for of_ranks in counts]
+        bounds = [list(accumulate(map(int, counts_by_rank), initial=0)) for counts_by_rank in counts]
         normalisers = split_sums(self._group, all_weights, bounds)
 
         starts = {}
         messages = []
-        for query, weights, normaliser, of_ranks in zip(queries, all_weights, normalisers, counts, strict=True):
-            if of_ranks.any():
-                _require(1 <= normaliser <= of_ranks.sum(), "an impossible sum of weights")
+        for query, weights, normaliser, counts_by_rank in zip(queries, all_weights, normalisers, counts, strict=True):
+            if counts_by_rank.any():
+                _require(1 <= normaliser <= counts_by_rank.sum(), "an impossible sum of weights")
                 starts[query.row] = self._cut_spans(query)
                 messages.append(self._make_tickets(query.row, starts[query.row], weights, normaliser))
         for row, gathered in zip(starts, gather_each(self._group, messages), strict=True):
@@ -329,8 +330,8 @@ class LogitShard:
 
     def _cut_spans(self, query: SumSpans) -> Int64s:
         shards = self._shards[query.row]
-        singles = _unpack_ids(query.single_ids, shards.vocab)
-        cuts = np.concatenate((np.arange(0, shards.vocab, SPAN_TOKENS), shards.bounds, singles, singles + 1))
+        single_ids = _unpack_ids(query.single_ids, shards.vocab)
+        cuts = np.concatenate((np.arange(0, shards.vocab, SPAN_TOKENS), shards.bounds, single_ids, single_ids + 1))
         return np.unique(cuts)[:-1]  # the last cut is the end of the vocabulary
 
     def _make_tickets(self, row: int, starts: Int64s, weights: Float64s, normaliser: float) -> Int64s:
@@ -342,13 +343,13 @@ class LogitShard:
         logits = self._logits(row)
         weights /= normaliser
         if weights.size < logits.size:
-            spread = np.zeros(logits.size)
-            spread[logits > -np.inf] = weights
-            weights = spread
+            padded_weights = np.zeros(logits.size)
+            padded_weights[logits > -np.inf] = weights
+            weights = padded_weights
         message = np.zeros(starts.size + 1, np.int64)
         message[-1] = self._shards[row].vocab
-        if weights.size and weights[heaviest := weights.argmax()] == 1 / normaliser:
-            message[-1] = self._local_ids(row).start + heaviest
+        if weights.size and weights[heaviest_index := weights.argmax()] == 1 / normaliser:
+            message[-1] = self._local_ids(row).start + heaviest_index
         weights *= float(self._total)
         self._tickets[row] = weights.astype(np.int64)
         is_local, indices = self._locate(row, starts)
@@ -359,15 +360,15 @@ class LogitShard:
         """Join the ranks' sums, and give the signed leftover to the first of the largest weights."""
         vocab = self._shards[row].vocab
         sums = self._take_from_owners(row, starts, gathered)
-        heaviest = int(gathered[:, -1].min())
+        heaviest_id = int(gathered[:, -1].min())
         leftover = self._total - sum(sums.tolist())
         max_leftover = vocab + (self._total >> _RELATIVE_SLACK_BITS)
-        _require(0 <= heaviest < vocab and abs(leftover) <= max_leftover, "tickets that do not add up")
-        sums[starts.searchsorted(heaviest, side="right") - 1] += leftover
+        _require(0 <= heaviest_id < vocab and abs(leftover) <= max_leftover, "tickets that do not add up")
+        sums[starts.searchsorted(heaviest_id, side="right") - 1] += leftover
         _require(sums.min() >= 0, "negative tickets")
-        local = self._local_ids(row)
-        if heaviest in local:
-            self._tickets[row][heaviest - local.start] += leftover
+        local_ids = self._local_ids(row)
+        if heaviest_id in local_ids:
+            self._tickets[row][heaviest_id - local_ids.start] += leftover
         return VocabularySpans(starts, sums)
 
     def _read_spans(self, queries: Sequence[ReadSpan]) -> list[Int64s]:
@@ -375,9 +376,9 @@ class LogitShard:
         messages = np.zeros((len(queries), SPAN_TOKENS), np.int64)
         for query, message in zip(queries, messages, strict=True):
             _require(query.row in self._spans and query.start in self._spans[query.row].starts, "an unknown span")
-            local = self._local_ids(query.row)
-            if query.start in local:
-                tickets = self._tickets[query.row][query.start - local.start :][:SPAN_TOKENS]
+            local_ids = self._local_ids(query.row)
+            if query.start in local_ids:
+                tickets = self._tickets[query.row][query.start - local_ids.start :][:SPAN_TOKENS]
                 message[: tickets.size] = tickets
         answers = []
         for query, gathered in zip(queries, self._group.all_gather(messages).swapaxes(0, 1), strict=True):

@@ -29,7 +29,7 @@ TOTAL = 1 << 60
 
 # FP64 normalisation is off by about 2**-52 of the total; 2**-36 leaves room for summation order.
 _RELATIVE_SLACK_BITS = 36
-_SHORT = 512  # up to this length, a cumulative sum in numpy is used instead of the C kernel
+_MAX_NUMPY_LENGTH = 512  # up to this length, a cumulative sum in numpy is used instead of the C kernel
 
 
 class TicketError(ValueError):
@@ -37,7 +37,7 @@ class TicketError(ValueError):
 
 
 class ResidualIdentityError(RuntimeError):
-    """The mass of p above q differs from that of q above p, so one of their totals is wrong. This is fatal."""
+    """The mass of p above q differs from the mass of q above p, so one of their totals is wrong. This is fatal."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +125,7 @@ def accepts(u64: int, count: int, ticket: int, grid: TicketGrid = STANDARD) -> b
 
 
 def residual(tickets: Int64s, row: ProposalRow, grid: TicketGrid = STANDARD) -> Int64s:
-    """max(a_v - K c_v, 0) for every token of the vocabulary, int64[V].
+    """Return the residual masses: max(a_v - K c_v, 0) for every token of the vocabulary, int64[V].
 
     Raises:
         ResidualIdentityError: the masses of p above q and of q above p differ.
@@ -133,10 +133,10 @@ def residual(tickets: Int64s, row: ProposalRow, grid: TicketGrid = STANDARD) -> 
     masses = tickets.copy()
     surplus = tickets[row.ids] - row.counts * grid.scale
     masses[row.ids] = np.maximum(surplus, 0)
-    above = int(masses.sum())
-    below = -int(np.minimum(surplus, 0).sum())
-    if above != below:
-        raise ResidualIdentityError(f"p exceeds q by {above} tickets but q exceeds p by {below}")
+    p_excess = int(masses.sum())
+    q_excess = -int(np.minimum(surplus, 0).sum())
+    if p_excess != q_excess:
+        raise ResidualIdentityError(f"p exceeds q by {p_excess} tickets but q exceeds p by {q_excess}")
     return masses
 
 
@@ -155,6 +155,6 @@ def pick(masses: Int64s, u64: int, grid: TicketGrid = STANDARD) -> int:
 
 
 def first_above(masses: Int64s, bound: int) -> int:
-    """The first id whose cumulative mass is above ``bound``. One early-ending scan beats a cumulative sum of all."""
-    place = kernels.draw(masses, bound) if masses.size > _SHORT else None
-    return int(masses.cumsum().searchsorted(bound, side="right")) if place is None else place
+    """Return the first id whose cumulative mass is above ``bound``. A long row is scanned in C, which stops early."""
+    native_index = kernels.draw(masses, bound) if masses.size > _MAX_NUMPY_LENGTH else None
+    return int(masses.cumsum().searchsorted(bound, side="right")) if native_index is None else native_index

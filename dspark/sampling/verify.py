@@ -1,7 +1,7 @@
 """One verification round of one request: accept, correct or take the bonus.
 
 A *worker*, the process that runs the drafter, sends `depth` draft tokens and the distribution q that it drew each from.
-Given those and the target's distributions p, this module decides what is committed. The committed tokens follow the
+Given q and the target's distributions p, this module decides what is committed. The committed tokens follow the
 target's distribution exactly. A *row* is a distribution at one position, and the *anchor* is the last committed token.
 Rows of p hold *tickets* and rows of q hold *counts*, which are probabilities as integers.
 
@@ -72,7 +72,7 @@ def verify_ratio(
     keys: Draws,
     grid: TicketGrid = STANDARD,
 ) -> RoundVerdict:
-    """The ``ratio`` mode: accept with min(1, p/q), else draw from the residual max(p - q, 0).
+    """Verify drafts in the ``ratio`` mode: accept with min(1, p/q), else draw from the residual max(p - q, 0).
 
     Args:
         tickets_at: gives target row i, int64[V]; asked in order and only as far as needed.
@@ -90,7 +90,7 @@ def verify_ratio(
     for index, (row, token) in enumerate(zip(rows, tokens, strict=True)):
         position = anchor_position + 1 + index
         tickets = tickets_at(index)
-        if not _survives(tickets, row, token, keys.draw64(Domain.ACCEPTANCE, position), grid):
+        if not _is_accepted(tickets, row, token, keys.draw64(Domain.ACCEPTANCE, position), grid):
             coin = keys.draw64(Domain.CORRECTION, position)
             return RoundVerdict(index, pick(residual(tickets, row, grid), coin, grid), LastTokenKind.CORRECTION)
     depth = len(rows)
@@ -98,7 +98,7 @@ def verify_ratio(
     return RoundVerdict(depth, pick(tickets_at(depth), coin, grid), LastTokenKind.BONUS)
 
 
-def _survives(tickets: Int64s, row: ProposalRow, token: int, u64: int, grid: TicketGrid) -> bool:
+def _is_accepted(tickets: Int64s, row: ProposalRow, token: int, u64: int, grid: TicketGrid) -> bool:
     count = row.count(token)
     if count == 0:
         raise RowError(RowFault.ZERO_AT_TOKEN, f"token {token} has no count in its row")
@@ -106,7 +106,7 @@ def _survives(tickets: Int64s, row: ProposalRow, token: int, u64: int, grid: Tic
 
 
 def verify_greedy(target_argmax: Sequence[int], tokens: Sequence[int]) -> RoundVerdict:
-    """The ``greedy`` mode: accept while the draft equals the target's maximum; no random number is used.
+    """Verify drafts in the ``greedy`` mode: accept while the draft equals the target's maximum. Nothing is random.
 
     Args:
         target_argmax: lowest-id maximum of target rows 0..depth, so one more than ``tokens``.
@@ -127,7 +127,7 @@ def verify_match(
     noise: Draws,
     grid: TicketGrid = STANDARD,
 ) -> RoundVerdict:
-    """The ``match`` mode: sample the target at every position, accept while the draft is that very sample.
+    """Verify drafts in the ``match`` mode: sample the target at every position, and accept while the draft equals it.
 
     Every committed token is ``F(p(. | committed prefix), U_position)`` with one fixed F (``sample_target_only``). So
     the text of a request is a function of its seed and of the bits of p: with ``Keys.for_position_noise`` it is the
@@ -139,7 +139,7 @@ def verify_match(
     Position-only numbers are safe here and only here. A position's number is asked once in a request, because sampling
     stops at the first difference and every sample taken is committed; nothing is drawn again under a condition. In
     the ``ratio`` mode a rejected round leaves drafts behind that were never committed; their positions are drafted
-    again, and with the same numbers anything that had looked at the old drafts would know the new ones.
+    again, and with the same numbers anything that had looked at the old drafts would know the new drafts.
 
     Args:
         tickets_at: gives target row i, int64[V]; asked in order and only as far as needed.
@@ -157,8 +157,8 @@ def verify_match(
 
 
 def sample_target_only(tickets: Int64s, position: int, keys: Draws, grid: TicketGrid = STANDARD) -> int:
-    """The token at ``position`` when nothing was drafted or the whole proposal was discarded.
+    """Sample the token at ``position`` when nothing was drafted or the whole proposal was discarded.
 
-    ``keys`` are those of the round, or the position noise of a request in the ``match`` mode.
+    ``keys`` are the round's keys, or the position noise of a request in the ``match`` mode.
     """
     return pick(tickets, keys.draw64(Domain.TARGET_ONLY, position), grid)

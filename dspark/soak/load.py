@@ -43,7 +43,7 @@ SILENCE_S = 120.0
 """The timeout of an HTTP request."""
 RETRY_S = 1.0
 _RESIDENT_METRIC = "process_resident_memory_bytes"
-_FAILURES = (OSError, HTTPException, ValueError, LookupError)
+_REQUEST_ERRORS = (OSError, HTTPException, ValueError, LookupError)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,8 +59,8 @@ class SoakOptions:
     report: Path
 
 
-def _fetch(url: str, path: str, key: str | None, body: object = None) -> str:
-    headers = {"Authorization": f"Bearer {key}"} if key else {}
+def _fetch(url: str, path: str, api_key: str | None, body: object = None) -> str:
+    headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
     route_url = http_client.to_base_url(url) + path
     try:
         with http_client.request(route_url, body, headers=headers, timeout_s=SILENCE_S) as response:
@@ -77,11 +77,11 @@ def _read_memory_kib(metrics: MetricsReading) -> int:
 
 
 class Soak:
-    """The clients and the sampler. Raises one of `_FAILURES` when the endpoint does not answer."""
+    """The clients and the sampler. Raises one of `_REQUEST_ERRORS` when the endpoint does not answer."""
 
-    def __init__(self, plan: SoakOptions) -> None:
-        self._plan = plan
-        self._model = json.loads(_fetch(plan.url, "/v1/models", plan.api_key))["data"][0]["id"]
+    def __init__(self, options: SoakOptions) -> None:
+        self._plan = options
+        self._model = json.loads(_fetch(options.url, "/v1/models", options.api_key))["data"][0]["id"]
         self._started = time.monotonic()
         self._lock = threading.Lock()
         self._requests = 0
@@ -94,7 +94,7 @@ class Soak:
             return dict(self._failures)
 
     def ask(self, number: int) -> None:
-        """One streamed chat; the cycles alternate between greedy and sampled."""
+        """Send the streamed chat request of this running number. Cycles of prompts alternate greedy and sampled."""
         cycle, index = divmod(number, len(PROMPTS))
         body = {
             "model": self._model,
@@ -104,26 +104,26 @@ class Soak:
             "stream": True,
         }
         stream = _fetch(self._plan.url, "/v1/chat/completions", self._plan.api_key, body)
-        *chunks, last = http_client.read_event_data(stream.encode().splitlines())
-        if last != http_client.END_OF_STREAM or "error" in json.loads(chunks[-1]):
+        *chunks, last_event = http_client.read_event_data(stream.encode().splitlines())
+        if last_event != http_client.END_OF_STREAM or "error" in json.loads(chunks[-1]):
             raise ValueError("a stream was cut off, or ended with an error")
         with self._lock:
             self._requests += 1
 
     def sample(self) -> SoakSample:
         """Read every process's metrics."""
-        plan = self._plan
-        server_metrics = MetricsReading.parse(_fetch(plan.url, "/metrics", plan.api_key))
-        read = {plan.url: server_metrics} | {
-            url: MetricsReading.parse(_fetch(url, "/metrics", None)) for url in plan.worker_urls
+        options = self._plan
+        server_metrics = MetricsReading.parse(_fetch(options.url, "/metrics", options.api_key))
+        metrics_by_url = {options.url: server_metrics} | {
+            url: MetricsReading.parse(_fetch(url, "/metrics", None)) for url in options.worker_urls
         }
         return SoakSample(
             at_s=round(time.monotonic() - self._started, 1),
             requests=self._requests,
             **DraftTotals.of(server_metrics)._asdict(),
-            rss_kib={url: int(one.total(_RESIDENT_METRIC)) // 1024 for url, one in read.items()},
-            memory_kib={url: _read_memory_kib(one) for url, one in read.items()},
-            started={url: one.total("process_start_time_seconds") for url, one in read.items()},
+            rss_kib={url: int(metrics.total(_RESIDENT_METRIC)) // 1024 for url, metrics in metrics_by_url.items()},
+            memory_kib={url: _read_memory_kib(metrics) for url, metrics in metrics_by_url.items()},
+            started={url: metrics.total("process_start_time_seconds") for url, metrics in metrics_by_url.items()},
             alarms=[
                 name.split('"')[1]
                 for name, value in server_metrics.series.items()
@@ -133,57 +133,63 @@ class Soak:
 
     def samples(self) -> Iterator[SoakSample]:
         """Run the load, and sample until the time is over."""
-        over = threading.Event()
+        stop_event = threading.Event()
         for client in range(self._plan.concurrency):
-            threading.Thread(target=self._keep_asking, args=(client, over), daemon=True).start()
-        until = time.monotonic() + self._plan.seconds
+            threading.Thread(target=self._keep_asking, args=(client, stop_event), daemon=True).start()
+        deadline_s = time.monotonic() + self._plan.seconds
         try:
-            while time.monotonic() < until:
+            while time.monotonic() < deadline_s:
                 time.sleep(min(SAMPLE_MAX_S, self._plan.seconds / SAMPLES))
                 try:
                     yield self.sample()
-                except _FAILURES as error:
-                    self._failed(error)
+                except _REQUEST_ERRORS as error:
+                    self._record_failure(error)
         finally:
-            over.set()
+            stop_event.set()
 
-    def _keep_asking(self, first: int, over: threading.Event) -> None:
-        for number in itertools.takewhile(lambda _: not over.is_set(), itertools.count(first)):
+    def _keep_asking(self, first_number: int, stop_event: threading.Event) -> None:
+        for number in itertools.takewhile(lambda _: not stop_event.is_set(), itertools.count(first_number)):
             try:
                 self.ask(number)
-            except _FAILURES as error:
-                self._failed(error)
-                over.wait(RETRY_S)
+            except _REQUEST_ERRORS as error:
+                self._record_failure(error)
+                stop_event.wait(RETRY_S)
 
-    def _failed(self, error: Exception) -> None:
+    def _record_failure(self, error: Exception) -> None:
         with self._lock:
             self._failures[str(error)] += 1
 
 
-def run(plan: SoakOptions, say: Callable[[str], None]) -> dict[str, Any]:
-    """The result, which is also in the report directory. Raises UserError when the soak cannot begin."""
-    if not (plan.report / "samples.ndjson").exists():
-        refuse_to_overwrite("--report", plan.report, ["result.json"])
+def run(options: SoakOptions, say: Callable[[str], None]) -> dict[str, Any]:
+    """Run the soak test, and return its result, which is also written to the report directory.
+
+    `say` prints a progress line. Raises UserError when the soak cannot begin.
+    """
+    if not (options.report / "samples.ndjson").exists():
+        refuse_to_overwrite("--report", options.report, ["result.json"])
     try:
-        soak = Soak(plan)
+        soak = Soak(options)
         soak.ask(0)
         samples = [soak.sample()]
-    except _FAILURES as error:
+    except _REQUEST_ERRORS as error:
         raise UserError(f"{error}: check --url, --worker-url, --api-key-file and --max-tokens") from None
     try:
-        plan.report.mkdir(parents=True, exist_ok=True)
-        file = (plan.report / "samples.ndjson").open("w", encoding="utf-8")
+        options.report.mkdir(parents=True, exist_ok=True)
+        file = (options.report / "samples.ndjson").open("w", encoding="utf-8")
     except OSError as error:
-        raise UserError(f"--report {plan.report}: {error.strerror}: give a directory that you may write to") from None
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+        raise UserError(
+            f"--report {options.report}: {error.strerror}: give a directory that you may write to"
+        ) from None
+    previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
     with file, suppress(KeyboardInterrupt):
         for sample in soak.samples():
             samples.append(sample)
             print(json.dumps(asdict(sample)), file=file, flush=True)
             sizes = " + ".join(f"{kib / 1024:.0f}" for kib in sample.memory_kib.values())
-            failed = sum(soak.failures.values())
-            say(f"{min(1, sample.at_s / plan.seconds):4.0%}: {sample.requests} requests, {failed} failed, {sizes} MiB")
-    signal.signal(signal.SIGTERM, before)
-    result = evaluate(samples, soak.failures) | {"report": str(plan.report)}
-    (plan.report / "result.json").write_text(json.dumps(result, indent=1) + "\n", "utf-8")
+            failure_count = sum(soak.failures.values())
+            done_share = min(1, sample.at_s / options.seconds)
+            say(f"{done_share:4.0%}: {sample.requests} requests, {failure_count} failed, {sizes} MiB")
+    signal.signal(signal.SIGTERM, previous_handler)
+    result = evaluate(samples, soak.failures) | {"report": str(options.report)}
+    (options.report / "result.json").write_text(json.dumps(result, indent=1) + "\n", "utf-8")
     return result

@@ -40,10 +40,10 @@ class MemoryTable:
 
     samples: dict[tuple[str, int], list[tuple[float, int]]] = field(default_factory=dict)
 
-    def add(self, name: str, pid: int, at: float, kib: int) -> None:
+    def add(self, name: str, pid: int, at_s: float, kib: int) -> None:
         """Take a sample; 0 KiB is a process that is gone."""
         if kib:
-            self.samples.setdefault((name, pid), []).append((at, kib))
+            self.samples.setdefault((name, pid), []).append((at_s, kib))
 
     def rows(self) -> list[MemoryRow]:
         """One row for each process."""
@@ -51,15 +51,15 @@ class MemoryTable:
 
 
 def _row(name: str, pid: int, samples: list[tuple[float, int]]) -> MemoryRow:
-    start = samples[0][0]
-    end = samples[-1][0]
-    warm_up = max(WARM_UP_S, (end - start) / 3)
-    warm = [(at, kib / 1024) for at, kib in samples if at - start >= warm_up]
+    start_s = samples[0][0]
+    end_s = samples[-1][0]
+    warm_up_s = max(WARM_UP_S, (end_s - start_s) / 3)
+    warm_samples = [(at_s, kib / 1024) for at_s, kib in samples if at_s - start_s >= warm_up_s]
     slope = growth = None
-    if warm and end - warm[0][0] >= SHORTEST_S:
-        per_second = statistics.linear_regression(*zip(*warm, strict=True)).slope
-        slope = per_second * 60
-        growth = per_second * (end - warm[0][0])
-    mean = statistics.fmean(kib for _, kib in samples) / 1024
-    bound = max(BOUND_MIB, BOUND_SHARE * mean)
-    return MemoryRow(name, pid, end - start, samples[0][1] / 1024, samples[-1][1] / 1024, slope, growth, bound)
+    if warm_samples and end_s - warm_samples[0][0] >= SHORTEST_S:
+        mib_per_s = statistics.linear_regression(*zip(*warm_samples, strict=True)).slope
+        slope = mib_per_s * 60
+        growth = mib_per_s * (end_s - warm_samples[0][0])
+    mean_mib = statistics.fmean(kib for _, kib in samples) / 1024
+    bound_mib = max(BOUND_MIB, BOUND_SHARE * mean_mib)
+    return MemoryRow(name, pid, end_s - start_s, samples[0][1] / 1024, samples[-1][1] / 1024, slope, growth, bound_mib)

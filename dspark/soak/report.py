@@ -21,7 +21,7 @@ _BARS = "▁▂▃▄▅▆▇█"
 class SoakSample:
     """The totals at one time.
 
-    A proposal is one request's drafts in one step, and `accepted` counts those whose first draft was accepted.
+    A proposal is one request's drafts in one step, and `accepted` counts proposals whose first draft was accepted.
     The sizes and the start times are keyed by each process's URL.
     Only `memory_kib` is judged, because the resident size can hide a leak.
     """
@@ -41,15 +41,23 @@ class SoakSample:
 
 
 def evaluate(samples: Sequence[SoakSample], failures: Mapping[str, int]) -> dict[str, Any]:
-    """The result object; each of its `lines` has at most `POINTS` values, evenly spread over the run."""
+    """Judge a run, and return the result object. `failures` counts the failed requests by their error message.
+
+    Each time series in the result's `lines` has at most `POINTS` values, evenly spread over the run.
+    """
     alarms = sorted({name for sample in samples for name in sample.alarms})
     problems = [f"{count} times: {error}" for error, count in failures.items()]
     problems += [f"alarm {name} was raised" for name in alarms if name not in HARMLESS_ALARMS]
     problems += _memory_problems(samples)
     problems += fading([sample.drafts for sample in samples], "run longer, or serve with --fixed-depth")
-    marks = [samples[index] for index in sorted({step * (len(samples) - 1) // POINTS for step in range(POINTS + 1)})]
-    lines = {"acceptance": [acceptance(start.drafts, end.drafts) for start, end in pairwise(marks)]}
-    lines |= {f"MiB of {url}": [mark.memory_kib[url] / 1024 for mark in marks[1:]] for url in samples[0].memory_kib}
+    plotted_samples = [
+        samples[index] for index in sorted({step * (len(samples) - 1) // POINTS for step in range(POINTS + 1)})
+    ]
+    lines = {"acceptance": [acceptance(start.drafts, end.drafts) for start, end in pairwise(plotted_samples)]}
+    lines |= {
+        f"MiB of {url}": [plotted_sample.memory_kib[url] / 1024 for plotted_sample in plotted_samples[1:]]
+        for url in samples[0].memory_kib
+    }
     return {
         "ok": not problems,
         "hours": round(samples[-1].at_s / 3600, 3),
@@ -78,12 +86,12 @@ def _memory_problems(samples: Sequence[SoakSample]) -> Iterator[str]:
 
 
 def as_text(result: Mapping[str, Any]) -> str:
-    """A bar line for each series, drawn from zero so that flat looks flat."""
+    """Format a result of `evaluate`. Each series is a sparkline, drawn from zero so that flat looks flat."""
     text = [f"{result['hours']} hours, {result['requests']:,} requests, {result['failed']} failed"]
     for name, values in result["lines"].items():
-        known = [value for value in values if value is not None] or [0.0]
-        scale = (len(_BARS) - 1) / (max(known) or 1)
+        measured_values = [value for value in values if value is not None] or [0.0]
+        scale = (len(_BARS) - 1) / (max(measured_values) or 1)
         bars = "".join(" " if value is None else _BARS[round(value * scale)] for value in values)
-        text.append(f"{known[0]:9.2f} {bars} {known[-1]:<9.2f} {name}")
+        text.append(f"{measured_values[0]:9.2f} {bars} {measured_values[-1]:<9.2f} {name}")
     text += [f"PROBLEM {problem}" for problem in result["problems"]]
     return "\n".join([*text, "all right" if result["ok"] else "NOT all right"])

@@ -91,7 +91,7 @@ class CapacityInputs:
 
     @property
     def draft_times(self) -> tuple[float, float]:
-        """The milliseconds of a worker's round at this depth: for its first request, and for each further one.
+        """The milliseconds of a worker's round at this depth: for its first request, and for each further request.
 
         A draft model runs one forward pass per draft token, and every pass covers the whole batch. So both times grow
         with the depth by the same factor.
@@ -131,7 +131,7 @@ def acceptance_for(tokens: float, depth: int) -> float:
 
 
 def steady_round(setup: CapacityInputs) -> RoundTimes:
-    """Return the round of the steady state.
+    """Return the times of a round in the steady state.
 
     More frequent rounds load the workers more, which makes each round longer. The steady state is the fixed point, at
     which a round lasts exactly as long as the period between two rounds.
@@ -145,7 +145,7 @@ def _round_at(setup: CapacityInputs, period_ms: float) -> RoundTimes:
     """Return the round that one group sees if every group starts a round every `period_ms`."""
     period_ms = max(period_ms, 1e-9)
 
-    # 1. Count the requests on one worker: those of this group, and those of the other groups.
+    # 1. Count the requests on one worker: from this group, and from the other groups.
     active_workers = min(setup.reachable_workers, setup.drafted_sessions)
     sessions_per_group = setup.drafted_sessions / setup.groups
     asked_workers = min(active_workers, max(1.0, sessions_per_group), MAX_WORKERS_PER_GROUP)
@@ -195,7 +195,7 @@ def tok_s(setup: CapacityInputs) -> float:
 
 def plan(setup: CapacityInputs) -> dict[str, float | None]:
     """Return the estimates that `dspark plan --json` prints."""
-    steady = steady_round(setup)
+    round_times = steady_round(setup)
     speculative_tok_s = tok_s(setup)
     target_only_tok_s = 1000 * setup.sessions / setup.pass_ms(0)
     tok_s_by_depth = {0: target_only_tok_s}
@@ -208,14 +208,14 @@ def plan(setup: CapacityInputs) -> dict[str, float | None]:
         "target_only_tok_s": target_only_tok_s,
         "speedup": speculative_tok_s / target_only_tok_s,
         "tokens_per_step": setup.tokens_per_round / setup.sessions,
-        "round_ms": steady.total_ms,
-        "verify_ms": steady.verify_ms,
-        "link_ms": steady.link_ms,
-        "queue_ms": steady.queue_ms,
-        "draft_ms": steady.draft_ms,
-        "bytes_s_up": 1000 * setup.request_bytes * setup.drafted_sessions / steady.total_ms,
-        "bytes_s_down": 1000 * setup.reply_bytes * setup.drafted_sessions / steady.total_ms,
-        "worker_load": steady.worker_load,
+        "round_ms": round_times.total_ms,
+        "verify_ms": round_times.verify_ms,
+        "link_ms": round_times.link_ms,
+        "queue_ms": round_times.queue_ms,
+        "draft_ms": round_times.draft_ms,
+        "bytes_s_up": 1000 * setup.request_bytes * setup.drafted_sessions / round_times.total_ms,
+        "bytes_s_down": 1000 * setup.reply_bytes * setup.drafted_sessions / round_times.total_ms,
+        "worker_load": round_times.worker_load,
         "sessions_without_slot": setup.sessions - setup.drafted_sessions,
         "workers_needed": _workers_needed(setup),
         "best_depth": best_depth,

@@ -19,9 +19,9 @@ MIN_CONTEXT_TOKENS = 8192
 """The shortest context with which a model is suggested."""
 RECOMMENDED_RAM_FRACTION = 0.75
 """The share of the free RAM that the recommended model may need. Its drafter and other programs need the rest."""
-_BEST_PLAN = MemoryRequest(allows_host_experts=True)
+_LONGEST_CONTEXT_REQUEST = MemoryRequest(allows_host_experts=True)
 """Asks for the longest context that fits, and lets MoE experts stay in RAM."""
-_SMALLEST_PLAN = MemoryRequest(slots=1, max_context=MIN_CONTEXT_TOKENS)
+_SHORTEST_CONTEXT_REQUEST = MemoryRequest(slots=1, max_context=MIN_CONTEXT_TOKENS)
 """Asks only whether one request with the shortest suggested context fits."""
 
 
@@ -38,9 +38,9 @@ def find_fitting(
     models: Iterable[CatalogModel],
     free_ram_bytes: int,
     gpus: Sequence[EngineDevice],
-    request: MemoryRequest = _BEST_PLAN,
+    request: MemoryRequest = _LONGEST_CONTEXT_REQUEST,
 ) -> Iterator[Suggestion]:
-    """Yield the models that fit, the largest first."""
+    """Yield the models that fit this RAM and these GPUs, the largest first. `request` goes to the memory planner."""
     for model in sorted(models, key=lambda model: -model.download_bytes):
         footprint = _estimate_footprint(model, gpus)
         plan = make_plan(footprint, MemoryAmount(free_ram_bytes), request)
@@ -53,7 +53,7 @@ def recommend(free_ram_bytes: int, gpus: Sequence[EngineDevice] = ()) -> Catalog
     hardware = ("any", "GPU") if gpus else ("any",)
     candidates = [model for model in catalog.read() if model.recommended_on in hardware]
     # A server's start waits for this. Without a GPU no layers need placing, and the smallest plan is 10 times quicker.
-    request = _BEST_PLAN if gpus else _SMALLEST_PLAN
+    request = _LONGEST_CONTEXT_REQUEST if gpus else _SHORTEST_CONTEXT_REQUEST
     for suggestion in find_fitting(candidates, int(free_ram_bytes * RECOMMENDED_RAM_FRACTION), gpus, request):
         if suggestion.model.recommended_on in ("any", suggestion.runs_on):
             return suggestion.model

@@ -10,7 +10,7 @@ The first of these that is available is used:
 2. the target's MTP head;
 3. another drafter in or beside the target's GGUF: DSpark or DFlash, or one that only llama.cpp can run;
 4. the DSpark drafter that ships with dspark for this target;
-5. a small draft model: a sibling from the target's family, or else the universal one (see `siblings`);
+5. a small draft model: a sibling from the target's family, or else the universal draft model (see `siblings`);
 6. prompt lookup, which needs no model.
 
 Invariant: a verifier and a worker that are started separately choose the same drafter, or their handshake would fail.
@@ -101,7 +101,7 @@ def _say_nothing(line: str) -> None:
 
 
 def choose(
-    wanted: SpeculativeConfig,
+    requested: SpeculativeConfig,
     target_name: str,
     say: Callable[[str], None],
     *,
@@ -113,7 +113,7 @@ def choose(
     """Choose a verifier's drafter, and tell the user through `say`.
 
     Args:
-        wanted: the user's config. It is returned as it is if it names a model or a method, or turns speculation off.
+        requested: the user's config. It is returned unchanged if it names a model or method, or turns speculation off.
         worker_origin: who starts the workers, if anybody.
         outline: the target, if the caller has already opened it.
         target_engine: the target's engine, if a companion file may draft for it. That is llama.cpp with the drafter
@@ -126,10 +126,10 @@ def choose(
     Raises:
         NoDrafterError: the user has started workers, but the target has no default drafter that they could be running.
     """
-    if wanted.method == mtp.METHOD and wanted.enabled and not wanted.model:
-        return wanted, _read_requested_mtp_head(target_name, outline or open_outline(target_name), say)
-    if wanted.method or wanted.model or not wanted.enabled:
-        return wanted, None
+    if requested.method == mtp.METHOD and requested.enabled and not requested.model:
+        return requested, _read_requested_mtp_head(target_name, outline or open_outline(target_name), say)
+    if requested.method or requested.model or not requested.enabled:
+        return requested, None
     try:
         model, spec = _find_default_drafter(
             target_name,
@@ -140,14 +140,14 @@ def choose(
             target_engine=target_engine,
             terms=terms,
         )
-        return wanted.model_copy(update={"model": model}), spec
+        return requested.model_copy(update={"model": model}), spec
     except DraftModelUnavailableError as error:
         say(f"warning: drafts come from prompt lookup instead, because {error}")
     except NoDrafterError as error:
         if worker_origin is WorkerOrigin.USER:
             raise
         say(f"{_DRAFTS_COME_FROM} prompt lookup, because {error}")
-    return wanted.model_copy(update={"method": SUFFIX}), None
+    return requested.model_copy(update={"method": SUFFIX}), None
 
 
 def describe_published_drafter(target_name: str) -> str | None:
@@ -180,10 +180,10 @@ def default_drafter(
     return name
 
 
-def needs_worker(wanted: SpeculativeConfig, target_name: str, target: TargetOutline) -> bool:
+def needs_worker(requested: SpeculativeConfig, target_name: str, target: TargetOutline) -> bool:
     """Return whether `choose` would pick a drafter that runs in a worker, even for a verifier without workers."""
-    if wanted.method or wanted.model or not wanted.enabled:
-        return wanted.enabled and not wanted.is_prompt_lookup
+    if requested.method or requested.model or not requested.enabled:
+        return requested.enabled and not requested.is_prompt_lookup
     if deepseek_v4.inside(target_name, None, target):
         return True
     return sibling_of(target) is not None or model_fingerprint(target) in SHIPPED or has_mtp_head(target_name, target)
@@ -279,7 +279,7 @@ def _find_mtp_head(
     *,
     chosen_separately: bool,
 ) -> mtp.MtpSpec | None:
-    """Return the target's MTP head, or None if it has no usable one."""
+    """Return the target's MTP head, or None if it has no usable head."""
     if finding.may_bundle(mtp.METHOD, target):  # only llama.cpp knows its layout
         return None
     try:
@@ -321,13 +321,15 @@ def _list_gguf_drafters(
         if finding.is_inside(method, target):
             yield method, target.path, partial(on_llama_cpp.read_bundled, method, target_name, target, revision)
             continue
-        for rank, found in enumerate(finding.list_companions(method, target)):
-            if found.path in listed_paths:  # its name fits two methods, and once it is refused it must not come again
+        for rank, companion in enumerate(finding.list_companions(method, target)):
+            if (
+                companion.path in listed_paths
+            ):  # its name fits two methods, and once it is refused it must not come again
                 continue
-            listed_paths.add(found.path)
-            # A worker takes `METHOD:MODEL` for the best ranked file, so any other goes by its path.
-            where = found.path.as_posix() if rank else on_llama_cpp.name_bundled(method, target_name, revision)
-            yield method, found.path, partial(on_llama_cpp.read_companion, where, method, found, target)
+            listed_paths.add(companion.path)
+            # A worker takes `METHOD:MODEL` for the best ranked file, so any other file is named by its path.
+            location = companion.path.as_posix() if rank else on_llama_cpp.name_bundled(method, target_name, revision)
+            yield method, companion.path, partial(on_llama_cpp.read_companion, location, method, companion, target)
 
 
 def _find_gguf_drafter(
@@ -338,18 +340,18 @@ def _find_gguf_drafter(
     target_engine: ModelEngine | None,
     terms: CompanionTerms,
 ) -> GraphSpec | None:
-    """Return the first usable drafter that comes with the target's GGUF, or None. Warn of those before it."""
+    """Return the first usable drafter that comes with the target's GGUF, or None. Warn of each skipped drafter."""
     if not isinstance(target, SourceOutline):
         return None
     drafters = _list_gguf_drafters(target_name, target, revision, target_engine)
     if terms.refused_file is not None:  # skip to just after that file: the user has been warned up to there
         next((path for _, path, _ in drafters if path == terms.refused_file), None)
-    for method, _, read in drafters:
+    for method, _, read_spec in drafters:
         try:
-            spec = read()
+            spec = read_spec()
             if terms.has_guests and target_engine is not None and target_engine.name != LLAMA:
                 _check_guests_can_run(spec, target)
-            return _place(spec, target_engine, terms)
+            return _place_drafter(spec, target_engine, terms)
         except NoHeadError:
             continue
         except ModelConfigError as error:
@@ -370,7 +372,7 @@ def _check_guests_can_run(spec: GraphSpec, target: TargetOutline) -> None:
         raise ModelConfigError(f"a paired machine would need llama.cpp for it: {remedy}")
 
 
-def _place(spec: GraphSpec, target_engine: ModelEngine | None, terms: CompanionTerms) -> GraphSpec:
+def _place_drafter(spec: GraphSpec, target_engine: ModelEngine | None, terms: CompanionTerms) -> GraphSpec:
     """Return the spec of a chosen drafter for the place where it will run. Raises ModelConfigError if it cannot."""
     if target_engine is None:
         return spec
@@ -385,10 +387,10 @@ def _place(spec: GraphSpec, target_engine: ModelEngine | None, terms: CompanionT
 
 def _list_draft_models(target: TargetOutline, option: str, *, only_sibling: bool) -> list[SiblingDraftModel]:
     """Return the draft models to try, the best first. Raise NoDrafterError if there is none."""
-    worthwhile = small_models(target)
-    candidates = [model for model in worthwhile if not only_sibling or model == sibling_of(target)]
+    worthwhile_models = small_models(target)
+    candidates = [model for model in worthwhile_models if not only_sibling or model == sibling_of(target)]
     if not candidates:
-        reason = "a draft model needs a --worker" if worthwhile else _TARGET_TOO_SMALL
+        reason = "a draft model needs a --worker" if worthwhile_models else _TARGET_TOO_SMALL
         raise NoDrafterError(f"no drafter ships for this target, and {reason}: name one with {option}; {TRAINING_HINT}")
     return candidates
 
@@ -397,8 +399,8 @@ def _read_draft_model(
     model: SiblingDraftModel, target: TargetOutline, reporter: _Reporter, retry_hub: bool
 ) -> tuple[str, DrafterSpec]:
     """Read a draft model and check its tokenizer. Return its name and spec, or raise DraftModelUnavailableError."""
-    name, download = _locate_draft_model(model, retry_hub=retry_hub)
-    reporter.announce(f"the draft model {name} ({download})")
+    name, download_note = _locate_draft_model(model, retry_hub=retry_hub)
+    reporter.announce(f"the draft model {name} ({download_note})")
     try:
         spec = draft_model.read(name, target.config)
         spec.has_tokens_of(target, token_table.of_target(target).digest)

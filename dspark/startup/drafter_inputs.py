@@ -25,7 +25,7 @@ from dspark.targets.outline import TargetOutline, architecture_of
 
 _FLASH_NEXT_ARCHITECTURE = "qwen4exp"
 _FLASH_NEXT_SIZES = (48, 2560)
-"""The layers and hidden size of Qwen3.8-Flash-Next, whose GGUF has the same architecture as those of Qwen4."""
+"""The layers and hidden size of Qwen3.8-Flash-Next, whose GGUF has the same architecture as Qwen4's GGUFs."""
 _TAP_DESCRIPTIONS = {
     "mixed": "the next layer's mix of the residual streams",
     "mean": "the mean of the residual streams",
@@ -35,8 +35,8 @@ _TAP_DESCRIPTIONS = {
 def guess_tap_streams(spec: DrafterSpec, target: TargetOutline) -> TapStreams:
     """Return the kind of taps that a drafter was probably trained on. No field of its files says so.
 
-    The published DFlash drafter of Flash-Next learnt from the mean. Those of Qwen4 learnt from the mix, as does every
-    drafter of `dspark train`, which is never a DFlash drafter.
+    The published DFlash drafter of Flash-Next learnt from the mean. Qwen4's drafters learnt from the mix, as does
+    every drafter of `dspark train`, which is never a DFlash drafter.
     """
     return "mean" if _is_dflash(spec) and _is_flash_next(target) else "mixed"
 
@@ -46,16 +46,16 @@ def choose_tap_streams(
 ) -> TapStreams | None:
     """Return the kind of taps to send, or None if there is nothing to choose. Raises ModelConfigError."""
     reads_layers = any(layer != FINAL_NORM for layer in spec.target_layer_ids)
-    offered = engine.description.tap_streams if reads_layers else ()
-    if requested and requested not in offered:
+    offered_kinds = engine.description.tap_streams if reads_layers else ()
+    if requested and requested not in offered_kinds:
         reason = "it applies only to a drafter that reads the layers of a model with several residual streams"
-        if offered:
-            reason = f"the engine {engine.name} gives only {_TAP_DESCRIPTIONS[offered[0]]}"
+        if offered_kinds:
+            reason = f"the engine {engine.name} gives only {_TAP_DESCRIPTIONS[offered_kinds[0]]}"
         raise ModelConfigError(f'tap_streams: {reason}: leave "{requested}" out', option="--speculative-config")
-    if not offered:
+    if not offered_kinds:
         return None
-    wanted = requested or guess_tap_streams(spec, target)
-    return wanted if wanted in offered else offered[0]
+    preferred_kind = requested or guess_tap_streams(spec, target)
+    return preferred_kind if preferred_kind in offered_kinds else offered_kinds[0]
 
 
 def describe_inputs(
@@ -75,11 +75,14 @@ def describe_inputs(
                 yield "if it was trained unscaled, as with SpecForge, set input_embedding_scale 1 in its config.json"
 
 
-def _describe_taps(spec: DrafterSpec, target: TargetOutline, engine: ModelEngine, given: TapStreams) -> Iterator[str]:
-    line = f"the drafter's taps are {_TAP_DESCRIPTIONS[given]}"
-    if others := [kind for kind in engine.description.tap_streams if kind != given]:
-        yield f'{line}: "tap_streams": "{others[0]}" in --speculative-config gives it {_TAP_DESCRIPTIONS[others[0]]}'
-    elif given == guess_tap_streams(spec, target):
+def _describe_taps(
+    spec: DrafterSpec, target: TargetOutline, engine: ModelEngine, tap_kind: TapStreams
+) -> Iterator[str]:
+    line = f"the drafter's taps are {_TAP_DESCRIPTIONS[tap_kind]}"
+    if other_kinds := [kind for kind in engine.description.tap_streams if kind != tap_kind]:
+        other_kind = other_kinds[0]
+        yield f'{line}: "tap_streams": "{other_kind}" in --speculative-config gives it {_TAP_DESCRIPTIONS[other_kind]}'
+    elif tap_kind == guess_tap_streams(spec, target):
         yield line
     else:
         yield (

@@ -157,7 +157,7 @@ def place(
 
 
 def _keeps_essentials(plan: MemoryPlan, text_plan: MemoryPlan) -> bool:
-    """Return whether a plan with the encoder differs from that without only by smaller caches."""
+    """Return whether a plan with the encoder differs from the text-only plan only by smaller caches."""
     return (
         plan.fits
         and plan.shape.max_context >= min(text_plan.shape.max_context, ESSENTIAL_CONTEXT_TOKENS)
@@ -190,7 +190,7 @@ def download(choice: EncoderChoice, options: ModelEngineOptions, say: Callable[[
 
 
 def open_encoder(choice: EncoderChoice, engine: ModelEngine, say: Callable[[str], None]) -> ImageEncoder:
-    """Return the encoder for a downloaded target. A named one is tried at once, and raises ModelConfigError."""
+    """Return the encoder for a downloaded target. An encoder of --mmproj is loaded now, or raises ModelConfigError."""
     if isinstance(choice, NoImageEncoder):
         return choice
     settings = _make_settings(choice, engine)

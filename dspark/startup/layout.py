@@ -100,26 +100,28 @@ class MemoryLayout:
 
     @property
     def models(self) -> list[Footprint]:
+        """The footprints of all models on this machine: the local workers, and last the target."""
         workers = self.drafter.workers
         if self.drafter.is_in_target_file and self.target.offload and self.target.offload.layers == 0:
             workers = [worker.with_gpu_layers(0) for worker in workers]
         return [*workers, self.target]
 
     def with_context(self, tokens: int) -> MemoryLayout:
+        """Return the layout with this context length, and a KV pool of the same size."""
         return replace(self, shape=CacheShape(self.shape.slots, tokens, tokens))
 
     def usage(self, device: MemoryKind) -> MemoryUsage:
         """Return what all models take of the device. Taps count as KV cache on the host."""
-        padded = self.shape._replace(slots=self.shape.slots + self.request.padding_slots)
+        padded_shape = self.shape._replace(slots=self.shape.slots + self.request.padding_slots)
         if device is MemoryKind.GPU:
             reserved = MemoryUsage(weight_bytes=self.reserved.gpu_bytes, kv_bytes=0)
-            return sum_usage([reserved, *(gpu_usage(model, padded) for model in self.models)])
+            return sum_usage([reserved, *(gpu_usage(model, padded_shape) for model in self.models)])
         reserved = MemoryUsage(weight_bytes=self.reserved.host_bytes, kv_bytes=0)
-        tap_context_tokens = min(padded.max_context, self.drafter.max_tap_tokens or padded.max_context)
-        tap_tokens = cached_tokens(self.target, padded._replace(max_context=tap_context_tokens))
+        tap_context_tokens = min(padded_shape.max_context, self.drafter.max_tap_tokens or padded_shape.max_context)
+        tap_tokens = cached_tokens(self.target, padded_shape._replace(max_context=tap_context_tokens))
         taps = MemoryUsage(weight_bytes=0, kv_bytes=tap_tokens * self.drafter.tap_bytes_per_token)
         models = [replace(model, on_gpu=False) for model in self.models] if self.free.is_unified else self.models
-        return sum_usage([reserved, taps, *(host_usage(model, padded) for model in models)])
+        return sum_usage([reserved, taps, *(host_usage(model, padded_shape) for model in models)])
 
     def kv_budget(self, device: MemoryKind, weight_bytes: float) -> KvBudget:
         """Return how much of the device the KV caches may take beside its weights and the prefix cache."""
@@ -160,6 +162,7 @@ class MemoryLayout:
         return usage.kv_bytes <= (budget.hard_bytes if may_use_hard_limit else budget.soft_bytes)
 
     def fits(self) -> bool:
+        """Return whether both the host and the GPUs hold their parts."""
         # With a sliding window only the rotary tables grow with the context. They may take 1 % of the memory.
         free_bytes = self.free.gpu_bytes if self.target.on_gpu else self.free.host_bytes
         if self.shape.max_context * self.target.table_bytes > free_bytes / 100:
@@ -168,12 +171,12 @@ class MemoryLayout:
 
     def can_grow_to(self, larger: CacheShape, tolerance: float) -> bool:
         """Return whether the larger shape fits. Growth by a share up to `tolerance` may exceed the soft limit."""
-        grown = replace(self, shape=larger)
+        grown_layout = replace(self, shape=larger)
         for device in MemoryKind:
-            current = self.usage(device)
-            budget = self.kv_budget(device, current.weight_bytes)
-            tolerated_bytes = min(budget.hard_bytes, (1 + tolerance) * current.kv_bytes)
-            if grown.usage(device).kv_bytes > max(current.kv_bytes, budget.soft_bytes, tolerated_bytes):
+            current_usage = self.usage(device)
+            budget = self.kv_budget(device, current_usage.weight_bytes)
+            tolerated_bytes = min(budget.hard_bytes, (1 + tolerance) * current_usage.kv_bytes)
+            if grown_layout.usage(device).kv_bytes > max(current_usage.kv_bytes, budget.soft_bytes, tolerated_bytes):
                 return False
         return True
 

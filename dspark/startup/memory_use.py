@@ -71,12 +71,12 @@ def gpu_usage(model: Footprint, shape: CacheShape) -> MemoryUsage:
 
 def host_usage(model: Footprint, shape: CacheShape) -> MemoryUsage:
     """Return what the model takes of the host's RAM, which includes its layers on a GPU with unified memory."""
-    on_gpus = _gpu_part(model)
+    gpu_part = _gpu_part(model)
     dedicated_share = model.offload.dedicated_fraction if model.offload else 1
-    on_host = OffloadedPart(
-        model.weight_bytes - on_gpus.weight_bytes * dedicated_share, 1 - on_gpus.kv_fraction * dedicated_share
+    host_part = OffloadedPart(
+        model.weight_bytes - gpu_part.weight_bytes * dedicated_share, 1 - gpu_part.kv_fraction * dedicated_share
     )
-    usage = _usage(model, on_host, shape, device_count=1)
+    usage = _usage(model, host_part, shape, device_count=1)
     saved_state_bytes = shape.slots * model.states_per_slot * model.saved_state_bytes
     weight_bytes = usage.weight_bytes - pageable_host_bytes(model) + _moe_cache_bytes(model) * (1 - dedicated_share)
     return MemoryUsage(weight_bytes, usage.kv_bytes + saved_state_bytes)
@@ -115,7 +115,7 @@ def gpu_overhead_bytes(model: Footprint) -> float:
 def usable_vram_bytes(offload: Offload) -> float:
     """Return the VRAM that can hold weights and KV cache, after one margin on each GPU.
 
-    Under --tensor-split the GPUs fill in fixed proportions, so the one that is full first limits the total.
+    Under --tensor-split the GPUs fill in fixed proportions, so the GPU that is full first limits the total.
     """
     free_bytes = [max(gpu.free - MARGIN_BYTES, 0) for gpu in offload.gpus]
     shares = offload.split[: len(free_bytes)]

@@ -62,8 +62,8 @@ def summarize(path: Path, pooling: str | None = None) -> ModelSummary:
 def _summarize_checkpoint(folder: Path, pooling: str | None) -> ModelSummary:
     if wrong_names.has_only_an_adapter(folder):
         return ModelSummary(refusal=f"it has {wrong_names.ONLY_AN_ADAPTER}")
-    if adapter := wrong_names.describe_adapter_beside_weights(folder):
-        return ModelSummary(refusal=f"it has {adapter}")
+    if adapter_description := wrong_names.describe_adapter_beside_weights(folder):
+        return ModelSummary(refusal=f"it has {adapter_description}")
     if not (folder / "config.json").is_file():
         return ModelSummary(refusal="it has neither a config.json nor exactly one GGUF of a language model")
     if pooling or embedding_checkpoints.is_embedding_checkpoint(folder):

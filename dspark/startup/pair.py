@@ -103,6 +103,7 @@ class ModelPair:
         return replace(self, speculative=speculative, drafter=None)
 
     def tokenizer(self) -> ChatTokenizer:
+        """Return the target's tokenizer, with the engine's end-of-text ids and any Modelfile's system prompt."""
         tokenizer = self.outline.tokenizer().ending_at(self.engine.description.eos_ids)
         return tokenizer.with_system_prompt(self.target.located.modelfile.system_prompt)
 
@@ -117,7 +118,10 @@ class ModelPair:
         return digests
 
     def lookup_settings(self, beside_drafter: bool) -> PromptLookupSettings | None:
-        """Return the settings of prompt lookup, limited to the depth that the engine can roll back."""
+        """Return the settings of prompt lookup, limited to the depth that the engine can roll back.
+
+        `beside_drafter` says whether prompt lookup may take over rounds from a drafter in a worker.
+        """
         settings = prompt_lookup_settings(self.speculative, beside_drafter)
         if settings is None:
             return None
@@ -151,7 +155,7 @@ def find_pair(
     # A remote worker chooses without the target's engine, and both sides must arrive at the same drafter.
     may_share_process = engine.name == LLAMA and local_workers == 1 and not has_user_workers
     may_take_companion = may_share_process or (engine.name == PACKED and local_workers > 0)
-    chosen, spec = drafter_choice.choose(
+    chosen_config, spec = drafter_choice.choose(
         requested,
         name,
         say,
@@ -160,7 +164,7 @@ def find_pair(
         target_engine=engine if may_take_companion else None,
         terms=terms,
     )
-    is_named = chosen == requested
+    is_named = chosen_config == requested
     # `is_head` marks an MTP head. `in_passes` marks a drafter that needs a forward pass for each draft token.
     companion = spec if isinstance(spec, GraphSpec) and not spec.graph.is_head else None
     has_block_companion = companion is not None and not companion.in_passes
@@ -168,26 +172,26 @@ def find_pair(
     may_advise = not (is_named or has_user_workers or has_block_companion or terms.refused_file)
     if may_advise and (advice := drafter_choice.describe_published_drafter(name)):
         say(advice)
-    if chosen.model and spec is None and not is_named and not has_user_workers:
+    if chosen_config.model and spec is None and not is_named and not has_user_workers:
         try:
-            spec = kind_of(chosen.model).read(chosen.model, engine.description)
+            spec = kind_of(chosen_config.model).read(chosen_config.model, engine.description)
         except ModelConfigError as error:  # such as a shipped drafter, for a fine-tune with further tokens
-            return ModelPair(target, chosen, None).with_prompt_lookup(str(error), say)
-    within_depth = _limit_depth(chosen, companion, say) if companion else chosen
+            return ModelPair(target, chosen_config, None).with_prompt_lookup(str(error), say)
+    depth_limited_config = _limit_depth(chosen_config, companion, say) if companion else chosen_config
     try:
-        drafter = read_drafter(within_depth, name, engine.description, outline=target.outline, spec=spec)
+        drafter = read_drafter(depth_limited_config, name, engine.description, outline=target.outline, spec=spec)
     except NoDrafterError as error:
         if has_user_workers:
             raise
         say(f"warning: the target runs alone, because {error}")
-        return ModelPair(target, chosen, None)
+        return ModelPair(target, chosen_config, None)
     if drafter is None:
-        return ModelPair(target, chosen, None)
+        return ModelPair(target, chosen_config, None)
 
     drafter = replace(drafter, depth=min(drafter.depth, max_depth))
     pair = ModelPair(
         target,
-        chosen,
+        chosen_config,
         drafter,
         is_named=is_named,
         local_workers=local_workers,
@@ -197,13 +201,15 @@ def find_pair(
     return _adapt_to_target(pair, say, has_user_workers=has_user_workers)
 
 
-def _limit_depth(chosen: SpeculativeConfig, companion: GraphSpec, say: Callable[[str], None]) -> SpeculativeConfig:
+def _limit_depth(
+    chosen_config: SpeculativeConfig, companion: GraphSpec, say: Callable[[str], None]
+) -> SpeculativeConfig:
     """Return the config with its depth capped at the companion's maximum, which the user could not know."""
-    depth = chosen.num_speculative_tokens
+    depth = chosen_config.num_speculative_tokens
     if depth is None or depth <= companion.max_depth:
-        return chosen
+        return chosen_config
     say(f"this drafter proposes at most {companion.max_depth} drafts in a round, and not {depth}")
-    return chosen.model_copy(update={"num_speculative_tokens": companion.max_depth})
+    return chosen_config.model_copy(update={"num_speculative_tokens": companion.max_depth})
 
 
 def _adapt_to_target(pair: ModelPair, say: Callable[[str], None], *, has_user_workers: bool) -> ModelPair:
@@ -211,13 +217,17 @@ def _adapt_to_target(pair: ModelPair, say: Callable[[str], None], *, has_user_wo
     drafter = pair.drafter
     assert drafter is not None
     engine = pair.engine
-    missing = _missing_taps(drafter.config, engine)
-    if not missing:
-        placed = _place_drafter(drafter.config, engine, pair.local_workers, say)
-        tap_streams = choose_tap_streams(placed, pair.outline, engine, pair.speculative.tap_streams)
-        return replace(pair, drafter=replace(drafter, config=placed, tap_streams=tap_streams))
-    needed = "the hidden state after the final norm" if FINAL_NORM in missing else f"layers {missing}"
-    reason = f"the drafter {drafter.directory} reads {needed}, of which the engine {engine.name} gives no taps"
+    missing_layers = _missing_taps(drafter.config, engine)
+    if not missing_layers:
+        placed_spec = _place_drafter(drafter.config, engine, pair.local_workers, say)
+        tap_streams = choose_tap_streams(placed_spec, pair.outline, engine, pair.speculative.tap_streams)
+        return replace(pair, drafter=replace(drafter, config=placed_spec, tap_streams=tap_streams))
+    missing_description = (
+        "the hidden state after the final norm" if FINAL_NORM in missing_layers else f"layers {missing_layers}"
+    )
+    reason = (
+        f"the drafter {drafter.directory} reads {missing_description}, of which the engine {engine.name} gives no taps"
+    )
     if has_user_workers or pair.is_named:
         raise ModelConfigError(f'{reason}: name a draft model instead, or use {{"method": "{SUFFIX}"}}')
     return pair.with_prompt_lookup(reason, say)
@@ -226,12 +236,12 @@ def _adapt_to_target(pair: ModelPair, say: Callable[[str], None], *, has_user_wo
 def _missing_taps(spec: DrafterSpec, engine: ModelEngine) -> list[int]:
     """Return the layers whose hidden states the drafter reads and the engine does not provide."""
     description = engine.description
-    missing = [layer for layer in spec.target_layer_ids if layer not in description.tap_layers]
+    missing_layers = [layer for layer in spec.target_layer_ids if layer not in description.tap_layers]
     # Where the final hidden state is wider than a layer's, the engine provides it only at that width.
     has_other_width = description.head_width > description.hidden_size and spec.tap_width != description.head_width
     if FINAL_NORM in spec.target_layer_ids and has_other_width:
-        missing.append(FINAL_NORM)
-    return missing
+        missing_layers.append(FINAL_NORM)
+    return missing_layers
 
 
 def _place_drafter(
@@ -259,5 +269,5 @@ def _place_drafter(
 
 def _max_depth(engine: ModelEngine) -> int:
     """Return the most drafts that a round may have. All may be rejected, so the engine must be able to undo all."""
-    rollback = engine.description.rollback
-    return DEPTH_MAX if rollback is None else rollback
+    max_rollback_tokens = engine.description.rollback
+    return DEPTH_MAX if max_rollback_tokens is None else max_rollback_tokens

@@ -19,7 +19,7 @@ that all slots share. `layout` defines *RAM tier*, *saved state*, *side request*
 A dropped drafter is replaced by the same drafter on other machines if there are any, or else by prompt lookup. Whether
 other machines hold some of the target's layers is decided earlier, in `spread`.
 
-Whatever fits a machine also fits a larger one, so more memory never gives a plan with a lower ranking.
+Whatever fits a machine also fits a larger machine, so more memory never gives a plan with a lower ranking.
 
 In RAM and on torch, the margin is at most half of what the weights leave, and the prefix cache never uses it. To grow
 beyond 32K tokens, the KV cache may take all the remaining memory with llama.cpp on a GPU, half with the packed engine
@@ -163,6 +163,7 @@ class MemoryPlan:
 
     @property
     def keeps_chat_cached(self) -> bool:
+        """Whether the prefix cache is large enough to keep a chat across a side request."""
         return self.prefix_cache_gib >= self.needed_prefix_cache_gib
 
     def __str__(self) -> str:
@@ -195,25 +196,25 @@ def make_plan(
     the model again, so it is called only when needed. `reserved` is set aside for an image encoder.
     """
     _check_request(target, free, request)
-    longest = _longest_context(target.max_context, request)
-    lengths = list_context_lengths(longest.tokens) if request.max_context is AUTO else [longest.tokens]
+    ideal_context = _longest_context(target.max_context, request)
+    lengths = list_context_lengths(ideal_context.tokens) if request.max_context is AUTO else [ideal_context.tokens]
     ranked_lengths = [tokens for tokens in lengths if tokens <= PREFERRED_CONTEXT_TOKENS] or lengths
     smallest_shape = CacheShape(given_or(request.slots, 1), lengths[0], lengths[0])
-    requested = MemoryLayout(target, drafter, smallest_shape, free, request, reserved)
+    requested_layout = MemoryLayout(target, drafter, smallest_shape, free, request, reserved)
 
     # Step 1: rank all combinations.
-    candidates = _fitting_combinations(requested, ranked_lengths)
+    candidates = _fitting_combinations(requested_layout, ranked_lengths)
 
     # Step 2: rank them with an 8-bit KV cache too.
-    misses_goal = not any(_meets_main_goals(layout, requested, ranked_lengths[-1]) for layout in candidates)
+    misses_goal = not any(_meets_main_goals(layout, requested_layout, ranked_lengths[-1]) for layout in candidates)
     may_quantise = request.allows_int8_kv_cache and ranked_lengths[-1] <= PREFERRED_CONTEXT_TOKENS
     int8_target = find_int8_target() if misses_goal and may_quantise else None
     if int8_target is not None:
-        quantised = replace(requested, target=int8_target, has_int8_kv_cache=True)
-        candidates += _fitting_combinations(quantised, ranked_lengths)
+        quantised_layout = replace(requested_layout, target=int8_target, has_int8_kv_cache=True)
+        candidates += _fitting_combinations(quantised_layout, ranked_lengths)
 
     # Step 3: if nothing fits, take the smallest configuration.
-    layout = max(candidates, key=_rank) if candidates else _last_resort(requested)
+    layout = max(candidates, key=_rank) if candidates else _smallest_layout(requested_layout)
 
     # Step 4: spend the remaining memory.
     layout = _add_draft_layers(layout, drafter)
@@ -230,7 +231,9 @@ def make_plan(
     is_drafter_dropped = bool(drafter.workers) and not workers
     return MemoryPlan(
         shape=layout.shape,
-        context=longest if tokens == longest.tokens else ContextChoice(tokens, target.max_context, ContextLimit.MEMORY),
+        context=ideal_context
+        if tokens == ideal_context.tokens
+        else ContextChoice(tokens, target.max_context, ContextLimit.MEMORY),
         prefix_cache_gib=prefix_cache_gib,
         needed_prefix_cache_gib=layout.chat_cache_gib(),
         peak_usage=MemoryAmount(layout.usage(MemoryKind.HOST).total_bytes, layout.usage(MemoryKind.GPU).total_bytes),
@@ -267,7 +270,9 @@ def _rank(layout: MemoryLayout) -> PlanRanking:
     cache_gib = layout.reserved_cache_gib if layout.request.prefix_cache_gib is AUTO else math.inf
     return PlanRanking(
         essential_context_tokens=min(layout.shape.max_context, ESSENTIAL_CONTEXT_TOKENS),
-        saved_states=_largest(range(ESSENTIAL_SAVED_STATES + 1), lambda count: layout.states_gib(count) <= cache_gib),
+        saved_states=_largest_fitting(
+            range(ESSENTIAL_SAVED_STATES + 1), lambda count: layout.states_gib(count) <= cache_gib
+        ),
         gpu_layers=offload.gpu_layers if offload else 0,
         has_second_slot=layout.shape.slots > 1,
         survives_side_request=layout.chat_cache_gib() <= cache_gib,
@@ -290,7 +295,7 @@ def _meets_main_goals(layout: MemoryLayout, requested: MemoryLayout, preferred_t
 
 
 def _fitting_combinations(requested: MemoryLayout, lengths: Sequence[int]) -> list[MemoryLayout]:
-    """Return the combinations that fit, except those whose short context rules them out (step 1)."""
+    """Return the combinations that fit (step 1). Contexts too short to rank best are not tried."""
     request = requested.request
     slot_counts = [1, 2] if request.slots is AUTO else [request.slots]
     drafters = list(_drafter_choices(requested.drafter))
@@ -349,21 +354,21 @@ def _placements(model: Footprint, request: MemoryRequest) -> list[Footprint]:
     if not request.allows_host_layers:
         return [model.with_gpu_layers(offload.total_layers)]
     layer_counts = range(offload.total_layers + 1)
-    # Several GPUs share the layers by their number, so the last would get all those with experts. And on an RPC
-    # server, each layer whose experts are here would add a round trip to every pass.
+    # Several GPUs share the layers by their number, so the last GPU would get all layers with experts. And on an
+    # RPC server, each layer whose experts are here would add a round trip to every pass.
     has_one_local_gpu = len(offload.gpus) == 1 and offload.gpus[0].backend != RPC
     if not (request.allows_host_experts and has_one_local_gpu):
         return [model.with_gpu_layers(layers) for layers in layer_counts]
 
     moe_layers = len(offload.expert_bytes)
-    placed = [replace(offload, layers=layers, cpu_moe_layers=moe_layers) for layers in layer_counts]
+    offloads = [replace(offload, layers=layers, cpu_moe_layers=moe_layers) for layers in layer_counts]
     if not (model.pageable_bytes and offload.gpus[0].shares_memory):  # else experts would only shrink the page cache
-        placed += [replace(placed[-1], cpu_moe_layers=layers) for layers in reversed(range(moe_layers))]
-    return [replace(model, offload=one) for one in placed]
+        offloads += [replace(offloads[-1], cpu_moe_layers=layers) for layers in reversed(range(moe_layers))]
+    return [replace(model, offload=placed_offload) for placed_offload in offloads]
 
 
 def _fill_gpus(layout: MemoryLayout, placements: Sequence[Footprint]) -> MemoryLayout:
-    target = _largest(placements, lambda placed: replace(layout, target=placed).fits_on(MemoryKind.GPU))
+    target = _largest_fitting(placements, lambda placement: replace(layout, target=placement).fits_on(MemoryKind.GPU))
     return replace(layout, target=target)
 
 
@@ -374,11 +379,11 @@ def _reserve_prefix_cache(layout: MemoryLayout) -> MemoryLayout:
     sizes_gib = [layout.states_gib(count) for count in range(ESSENTIAL_SAVED_STATES + 1)]
     if layout.request.kv_cache_tokens is AUTO and layout.chat_cache_gib() <= MAX_PREFIX_CACHE_GIB:
         sizes_gib.append(layout.chat_cache_gib())
-    reserving = [replace(layout, reserved_cache_gib=gib) for gib in sizes_gib]
-    return _largest(reserving, lambda one: one.fits_on(MemoryKind.HOST))
+    layouts = [replace(layout, reserved_cache_gib=gib) for gib in sizes_gib]
+    return _largest_fitting(layouts, lambda candidate: candidate.fits_on(MemoryKind.HOST))
 
 
-def _last_resort(requested: MemoryLayout) -> MemoryLayout:
+def _smallest_layout(requested: MemoryLayout) -> MemoryLayout:
     """Return the smallest configuration, for a machine on which nothing fits (step 3).
 
     It may still work, since the system can evict memory-mapped weights, and some KV caches take memory only as they
@@ -410,16 +415,16 @@ def list_context_lengths(max_tokens: int) -> list[int]:
     return [*(tokens for tokens in round_lengths if MIN_CONTEXT_TOKENS <= tokens < max_tokens), max_tokens]
 
 
-def _add_draft_layers(layout: MemoryLayout, requested: DrafterCost) -> MemoryLayout:
+def _add_draft_layers(layout: MemoryLayout, requested_drafter: DrafterCost) -> MemoryLayout:
     """Give the remaining VRAM to a drafter that did not fit there whole (step 4)."""
     if not layout.drafter.workers:
         return layout
-    placed = _describe_layers(requested.workers[0], layout.drafter.workers[0])
-    if placed is None or not placed.is_planned:
+    draft_layers = _describe_layers(requested_drafter.workers[0], layout.drafter.workers[0])
+    if draft_layers is None or not draft_layers.is_planned:
         return layout
-    layer_counts = range(placed.offloaded, placed.total + 1)
-    layouts = [replace(layout, drafter=_with_draft_layers(requested, layers)) for layers in layer_counts]
-    return _largest(layouts, lambda one: one.fits_on(MemoryKind.GPU))
+    layer_counts = range(draft_layers.offloaded, draft_layers.total + 1)
+    layouts = [replace(layout, drafter=_with_draft_layers(requested_drafter, layers)) for layers in layer_counts]
+    return _largest_fitting(layouts, lambda candidate: candidate.fits_on(MemoryKind.GPU))
 
 
 def _lengthen_context(layout: MemoryLayout, lengths: Sequence[int]) -> MemoryLayout:
@@ -427,7 +432,9 @@ def _lengthen_context(layout: MemoryLayout, lengths: Sequence[int]) -> MemoryLay
     current_tokens = layout.shape.max_context
     if current_tokens < PREFERRED_CONTEXT_TOKENS:
         return layout
-    return _largest([layout.with_context(tokens) for tokens in lengths if tokens >= current_tokens], MemoryLayout.fits)
+    return _largest_fitting(
+        [layout.with_context(tokens) for tokens in lengths if tokens >= current_tokens], MemoryLayout.fits
+    )
 
 
 def _add_slots(layout: MemoryLayout) -> MemoryLayout:
@@ -435,7 +442,9 @@ def _add_slots(layout: MemoryLayout) -> MemoryLayout:
     if layout.request.slots is not AUTO:
         return layout
     shapes = [layout.shape._replace(slots=slots) for slots in range(layout.shape.slots, VERIFIER_SLOTS + 1)]
-    return replace(layout, shape=_largest(shapes, lambda larger: layout.can_grow_to(larger, SLOT_GROWTH_TOLERANCE)))
+    return replace(
+        layout, shape=_largest_fitting(shapes, lambda larger: layout.can_grow_to(larger, SLOT_GROWTH_TOLERANCE))
+    )
 
 
 def _enlarge_pool(layout: MemoryLayout) -> MemoryLayout:
@@ -450,15 +459,15 @@ def _enlarge_pool(layout: MemoryLayout) -> MemoryLayout:
     sizes = [*range(shape.max_context, max_tokens, step_tokens), max_tokens]
     shapes = [shape._replace(kv_cache_tokens=tokens) for tokens in sizes]
     tolerance = 0 if requested_tokens is AUTO else math.inf  # a requested size may use the hard limit
-    return replace(layout, shape=_largest(shapes, lambda larger: layout.can_grow_to(larger, tolerance)))
+    return replace(layout, shape=_largest_fitting(shapes, lambda larger: layout.can_grow_to(larger, tolerance)))
 
 
 def _default_prefix_cache_gib(layout: MemoryLayout) -> float:
     """Return the default size of the prefix cache's RAM tier (step 5).
 
     It gets a quarter of the remaining RAM, or none if the user has bounded the KV cache. A recurrent model has few
-    cache hits without saved states, so those get what they need in either case, up to half of the remaining RAM. It
-    keeps what was reserved for it, and never uses the safety margin.
+    cache hits without saved states, so the states get what they need in either case, up to half of the remaining RAM.
+    The RAM tier keeps what was reserved for it, and never uses the safety margin.
     """
     usage = layout.usage(MemoryKind.HOST)
     left_bytes = max(layout.idle_host_bytes() - usage.total_bytes, 0)
@@ -484,7 +493,7 @@ def _describe_layers(requested: Footprint, placed: Footprint) -> GpuLayers | Non
     )
 
 
-def _largest[Option](options: Sequence[Option], fits: Callable[[Option], bool]) -> Option:
+def _largest_fitting[Option](options: Sequence[Option], fits: Callable[[Option], bool]) -> Option:
     """Return the last of the ascending options that fits, or the first if none does."""
     fitting_count = bisect_left(options, True, key=lambda option: not fits(option))
     return options[max(fitting_count - 1, 0)]

@@ -126,7 +126,7 @@ With a third of the parameters, as with SmolLM2-135M for SmolLM2-360M, chat gets
 """
 
 UNIVERSAL_DRAFT_MODEL = SIBLINGS[0]
-"""The draft model for targets with any tokenizer. On the target's machine, larger ones cost more than they gain."""
+"""The draft model for targets with any tokenizer. On the target's machine, larger models cost more than they gain."""
 
 MIN_LAYER_PARAMETERS = 1.2e9
 """The parameters that a target's layers need for the universal draft model to speed it up: a model of about 1.7B."""
@@ -142,7 +142,7 @@ def small_models(target: TargetOutline) -> list[SiblingDraftModel]:
 
 
 def estimate_layer_parameters(target: TargetOutline) -> int:
-    """Return the usual estimate for a transformer: 4 d^2 parameters in each attention, and 8 d^2 in each MLP."""
+    """Estimate the parameters of the target's layers: 4 d^2 in each attention and 8 d^2 in each MLP, for width d."""
     return 12 * target.config.hidden_size**2 * target.config.layers
 
 

@@ -125,9 +125,9 @@ class SpeculativeConfig(BaseModel):
         if self.method is not None and self.method not in _ALL_METHODS:
             raise ValueError(f"method: {self.method!r} is unknown: {_suggest_method(self.method)}")
         for prefix, method in _METHOD_BY_FIELD_PREFIX.items():
-            given = [field for field, value in self if field.startswith(prefix) and value is not None]
-            if given and self.method != method:
-                raise ValueError(f'{given[0]}: it belongs to "method": "{method}"')
+            given_fields = [field for field, value in self if field.startswith(prefix) and value is not None]
+            if given_fields and self.method != method:
+                raise ValueError(f'{given_fields[0]}: it belongs to "method": "{method}"')
         for name in ("model", "draft_temperature", "draft_support", "draft_reach", "tap_streams"):
             if self.is_prompt_lookup and getattr(self, name) is not None:
                 raise ValueError(f"{name}: the method {self.method} is prompt lookup, which has none: leave it out")
@@ -170,6 +170,7 @@ class ResolvedDrafter:
 
     @property
     def directory(self) -> Path:
+        """The drafter's location, which may also be a file."""
         return self.config.location
 
     @property
@@ -333,7 +334,7 @@ def _implied_drafter(method: str | None, target_name: str, outline: TargetOutlin
     """Return the location of the drafter that a config without a `model` means.
 
     With the method `mtp`, that is the target's MTP head. Otherwise it is the DSpark drafter inside the target's
-    checkpoint, or the one that ships for it. Only `drafter_choice` looks further.
+    checkpoint, or the drafter that ships for the target. Only `drafter_choice` looks further.
     """
     if method == mtp.METHOD:
         return mtp.name_of(target_name, revision)

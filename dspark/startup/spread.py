@@ -103,21 +103,27 @@ def _divide_for_shape(model: Footprint, offload: Offload, host_bytes: float, sha
 
     layer_counts: list[int] = []
     for device in reversed(offload.gpus):
-        placed = sum(layer_counts)
-        bytes_by_count = [total - bytes_of_last_layers[placed] for total in bytes_of_last_layers[placed:]]
+        placed_layers = sum(layer_counts)
+        bytes_by_count = [
+            total_bytes - bytes_of_last_layers[placed_layers] for total_bytes in bytes_of_last_layers[placed_layers:]
+        ]
         device_bytes = max(device.free - MARGIN_BYTES - score_bytes, 0)
-        count = _most_layers(bytes_by_count, min(device_bytes, host_bytes) if device.shares_memory else device_bytes)
+        layer_count = _most_layers(
+            bytes_by_count, min(device_bytes, host_bytes) if device.shares_memory else device_bytes
+        )
         if device.kind == RAM and device_bytes:
             proportional_bytes = bytes_by_count[-1] * device_bytes / (lent_ram_bytes + max(host_bytes, 0))
-            count = min(count, _most_layers(bytes_by_count, proportional_bytes) + 1)
+            layer_count = min(layer_count, _most_layers(bytes_by_count, proportional_bytes) + 1)
             lent_ram_bytes -= device_bytes
         if device.shares_memory:
-            host_bytes -= bytes_by_count[count]
-        layer_counts.insert(0, count)
+            host_bytes -= bytes_by_count[layer_count]
+        layer_counts.insert(0, layer_count)
 
     remaining_bytes = bytes_of_last_layers[-1] - bytes_of_last_layers[sum(layer_counts)]
     return layer_counts if remaining_bytes <= host_bytes else None
 
 
 def _most_layers(bytes_by_count: Sequence[float], budget_bytes: float) -> int:
-    return max((count for count, needed in enumerate(bytes_by_count) if needed <= budget_bytes), default=0)
+    return max(
+        (count for count, required_bytes in enumerate(bytes_by_count) if required_bytes <= budget_bytes), default=0
+    )

@@ -80,11 +80,12 @@ class CacheSpace(NamedTuple):
     """Its fraction of each offloaded prefix."""
 
     def count_bytes(self, kv_cache_tokens: float, offload_bytes: float, slots: int) -> float:
+        """Return the bytes that a KV pool, a RAM tier and slots of these sizes take on this machine."""
         return kv_cache_tokens * self.position_bytes + offload_bytes * self.offload_share + slots * self.slot_bytes
 
 
 def round_context(tokens: float, longest_tokens: int) -> int:
-    """Return the longest of the memory plan's coarse contexts that has at most `tokens`, or 0 if none has."""
+    """Return the longest of the memory plan's coarse contexts that has at most `tokens`, or 0 if all are longer."""
     return max((length for length in list_context_lengths(longest_tokens) if length <= tokens), default=0)
 
 
@@ -94,13 +95,13 @@ def divide_for_caches(
     """Divide the layers so that the context fits, or `wanted_tokens` if that is more, and then the preferred cache."""
     most_tokens = count_most_tokens(costs, capacities, sizes.smallest, max(sizes.saturating_tokens, wanted_tokens))
     max_context = min(most_tokens, max(sizes.choose_context(most_tokens), wanted_tokens))
-    needed = sizes.smallest._replace(kv_cache_tokens=max(max_context, sizes.smallest.kv_cache_tokens))
+    needed_shape = sizes.smallest._replace(kv_cache_tokens=max(max_context, sizes.smallest.kv_cache_tokens))
     shape = sizes.preferred
-    while shape.kv_cache_tokens >= needed.kv_cache_tokens:
+    while shape.kv_cache_tokens >= needed_shape.kv_cache_tokens:
         if can_hold(costs, capacities, shape):
             return divide_layers(costs, capacities, shape)
         shape = shape._replace(kv_cache_tokens=shape.kv_cache_tokens // 2)
-    return divide_layers(costs, capacities, needed)
+    return divide_layers(costs, capacities, needed_shape)
 
 
 def list_stage_spaces(
@@ -111,19 +112,19 @@ def list_stage_spaces(
     all_slot_bytes = max(1, sum(layer.slot_bytes for layer in costs.layers))
     spaces = []
     for capacity, layers in zip(capacities, all_layers, strict=True):
-        held = [costs.layers[index] for index in layers]
+        stage_parts = [costs.layers[index] for index in layers]
         # An offloaded prefix has KV entries and recurrent states in any proportion.
         offload_share = max(
-            sum(layer.position_bytes for layer in held) / all_position_bytes,
-            sum(layer.slot_bytes for layer in held) / all_slot_bytes,
+            sum(layer.position_bytes for layer in stage_parts) / all_position_bytes,
+            sum(layer.slot_bytes for layer in stage_parts) / all_slot_bytes,
         )
         if layers.stop == len(costs.layers):
-            held.append(costs.ends)  # all that lies outside the layers, such as the LM head
+            stage_parts.append(costs.ends)  # all that lies outside the layers, such as the LM head
         space = CacheSpace(
-            spare_bytes=capacity.free_bytes - sum(part.weight_bytes for part in held),
+            spare_bytes=capacity.free_bytes - sum(part.weight_bytes for part in stage_parts),
             margin_bytes=capacity.margin_bytes,
-            position_bytes=sum(part.position_bytes for part in held),
-            slot_bytes=sum(part.slot_bytes for part in held),
+            position_bytes=sum(part.position_bytes for part in stage_parts),
+            slot_bytes=sum(part.slot_bytes for part in stage_parts),
             offload_share=offload_share,
         )
         spaces.append(space)
@@ -131,7 +132,10 @@ def list_stage_spaces(
 
 
 def count_held_tokens(spaces: Sequence[CacheSpace], slots: int, *, borrows_margin: bool = False) -> float:
-    """Return the size of the largest KV pool that all machines hold, without a RAM tier."""
+    """Return the size of the largest KV pool that all machines hold, without a RAM tier.
+
+    With `borrows_margin`, the pool may also take most of each machine's safety margin.
+    """
     held_tokens = math.inf
     for space in spaces:
         left_bytes = space.spare_bytes - slots * space.slot_bytes
@@ -166,18 +170,18 @@ def limit_caches(spaces: Sequence[CacheSpace], sizes: CacheSizes, max_context: i
 
 def _grow(spaces: Sequence[CacheSpace], limits: CacheLimits, goal: CacheLimits, memory_share: float) -> CacheLimits:
     """Move all sizes the same part of the way towards `goal`, with a share of the memory that `limits` leave."""
-    more_tokens = max(0, goal.kv_cache_tokens - limits.kv_cache_tokens)
-    more_bytes = max(0, goal.offload_bytes - limits.offload_bytes)
-    more_slots = max(0, goal.slots - limits.slots)
+    extra_tokens = max(0, goal.kv_cache_tokens - limits.kv_cache_tokens)
+    extra_offload_bytes = max(0, goal.offload_bytes - limits.offload_bytes)
+    extra_slots = max(0, goal.slots - limits.slots)
     fraction = 1.0
     for space in spaces:
         taken_bytes = space.count_bytes(limits.kv_cache_tokens + _TRANSIENT_TOKENS, limits.offload_bytes, limits.slots)
-        if wanted_bytes := space.count_bytes(more_tokens, more_bytes, more_slots):
+        if wanted_bytes := space.count_bytes(extra_tokens, extra_offload_bytes, extra_slots):
             fraction = min(fraction, memory_share * max(0, space.spare_bytes - taken_bytes) / wanted_bytes)
     if any(space.slot_bytes for space in spaces):  # otherwise a slot takes no memory
-        more_slots = int(fraction * more_slots)
+        extra_slots = int(fraction * extra_slots)
     return limits._replace(
-        kv_cache_tokens=limits.kv_cache_tokens + int(fraction * more_tokens),
-        offload_bytes=limits.offload_bytes + int(fraction * more_bytes),
-        slots=limits.slots + more_slots,
+        kv_cache_tokens=limits.kv_cache_tokens + int(fraction * extra_tokens),
+        offload_bytes=limits.offload_bytes + int(fraction * extra_offload_bytes),
+        slots=limits.slots + extra_slots,
     )

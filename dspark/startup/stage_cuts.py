@@ -66,32 +66,34 @@ def divide_layers(costs: ModelCosts, capacities: Sequence[StageCapacity], shape:
             needed_bytes += count_layer_bytes(costs.ends, shape)
         file_bytes = file_bytes_before[layers.stop] - file_bytes_before[layers.start]
         capacity = capacities[stage]
-        ratio = max(1.0, needed_bytes / max(1.0, capacity.free_bytes), file_bytes / max(1.0, capacity.disk_bytes))
-        return _Load(ratio, products / speeds[stage])
+        memory_ratio = max(
+            1.0, needed_bytes / max(1.0, capacity.free_bytes), file_bytes / max(1.0, capacity.disk_bytes)
+        )
+        return _Load(memory_ratio, products / speeds[stage])
 
     @cache
     def divide_from(stage: int, first_layer: int) -> tuple[list[_Load], list[int]]:
-        """Return the best division of the remaining layers: its loads in descending order, and the stages' ends."""
+        """Return the best division of the remaining layers: its loads in descending order, and each stage's stop."""
         if stage == last_stage:
             return [measure_load(stage, range(first_layer, layer_count))], [layer_count]
-        best: tuple[list[_Load], list[int]] | None = None
-        for end in range(first_layer + 1, layer_count - (last_stage - stage) + 1):
-            load = measure_load(stage, range(first_layer, end))
-            if best is not None and load > best[0][0]:
+        best_division: tuple[list[_Load], list[int]] | None = None
+        for stop in range(first_layer + 1, layer_count - (last_stage - stage) + 1):
+            load = measure_load(stage, range(first_layer, stop))
+            if best_division is not None and load > best_division[0][0]:
                 break  # each further layer only adds to it
-            later_loads, later_ends = divide_from(stage + 1, end)
-            choice = (sorted([load, *later_loads], reverse=True), [end, *later_ends])
-            best = choice if best is None else min(best, choice)
-        assert best is not None
-        return best
+            later_loads, later_stops = divide_from(stage + 1, stop)
+            division = (sorted([load, *later_loads], reverse=True), [stop, *later_stops])
+            best_division = division if best_division is None else min(best_division, division)
+        assert best_division is not None
+        return best_division
 
-    loads, ends = divide_from(0, 0)
-    layers = [range(start, end) for start, end in zip([0, *ends], ends, strict=False)]
+    loads, stage_stops = divide_from(0, 0)
+    layers = [range(start, stop) for start, stop in zip([0, *stage_stops], stage_stops, strict=False)]
     return StageDivision(layers, fits=loads[0].memory_ratio == 1)
 
 
 def can_hold(costs: ModelCosts, capacities: Sequence[StageCapacity], shape: CacheShape) -> bool:
-    """Return whether any division fits. That is much quicker than finding the best one."""
+    """Return whether any division fits. That is much quicker than finding the best division."""
     layer_count = len(costs.layers)
     bytes_before = list(accumulate((count_layer_bytes(layer, shape) for layer in costs.layers), initial=0.0))
     file_bytes_before = list(accumulate((layer.file_bytes for layer in costs.layers), initial=0))
@@ -101,8 +103,8 @@ def can_hold(costs: ModelCosts, capacities: Sequence[StageCapacity], shape: Cach
         for start in starts:
             memory_stop = bisect_right(bytes_before, bytes_before[start] + capacity.free_bytes)
             disk_stop = bisect_right(file_bytes_before, file_bytes_before[start] + capacity.disk_bytes)
-            first_new = max([start, *next_starts[-1:]]) + 1
-            next_starts += range(first_new, min(memory_stop, disk_stop, layer_count))
+            first_new_start = max([start, *next_starts[-1:]]) + 1
+            next_starts += range(first_new_start, min(memory_stop, disk_stop, layer_count))
         starts = next_starts
     if not starts:
         return False

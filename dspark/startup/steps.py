@@ -52,7 +52,7 @@ Say = Callable[[str], None]
 """A function that shows one line to the user."""
 
 _BF16_BYTES = 2
-_UNCACHED_CHAT = "a long chat will be recomputed after a side request, such as one for its title"
+_UNCACHED_CHAT_WARNING = "a long chat will be recomputed after a side request, such as one for its title"
 
 
 def describe(located: LocatedTarget, options: ModelEngineOptions) -> DescribedTarget:
@@ -125,8 +125,8 @@ def fit(
         return describe_with_int8_kv_cache(pair.target)
 
     def int8_footprint() -> Footprint | None:
-        described = int8_target()
-        return described.engine.footprint() if described else None
+        described_target = int8_target()
+        return described_target.engine.footprint() if described_target else None
 
     plan_with = partial(make_plan, target, free, request, drafter_cost, int8_footprint)
     encoder, plan = encoder_choice.place(pair.encoder, target, plan_with, say)
@@ -143,9 +143,9 @@ def fit(
         )
     pair = replace(pair, encoder=encoder)
     if plan.has_int8_kv_cache:
-        quantised = int8_target()
-        assert quantised is not None
-        pair = replace(pair, target=quantised)
+        quantised_target = int8_target()
+        assert quantised_target is not None
+        pair = replace(pair, target=quantised_target)
     if plan.drafter_fallback is DrafterFallback.REMOTE_ONLY:
         say("only other machines will draft, because a drafter here would take memory from the target")
         pair = replace(pair, drafts_locally=False)
@@ -170,21 +170,21 @@ def plan_last_stage(
 ) -> MemoryPlan:
     """Plan this machine as the smallest last pipeline stage, which has one layer, the LM head and the drafter.
 
-    Its sizes are the most that the pair can get from other machines, however much memory those have.
+    Its sizes are the most that the pair can get from other machines, however much memory they have.
     """
     from dspark.models.engines.packed.engine import PackedEngine
 
     engine = pair.engine
     assert isinstance(engine, PackedEngine)
-    whole = engine.footprint()
+    whole_footprint = engine.footprint()
     costs = engine.list_costs()
-    last = costs.layers[-1]
-    stage = replace(
-        whole,
-        weight_bytes=costs.ends.weight_bytes + last.weight_bytes,
-        position_bytes=last.position_bytes,
-        slot_bytes=last.slot_bytes,
-        saved_state_bytes=whole.saved_state_bytes // len(costs.layers),
+    last_layer = costs.layers[-1]
+    stage_footprint = replace(
+        whole_footprint,
+        weight_bytes=costs.ends.weight_bytes + last_layer.weight_bytes,
+        position_bytes=last_layer.position_bytes,
+        slot_bytes=last_layer.slot_bytes,
+        saved_state_bytes=whole_footprint.saved_state_bytes // len(costs.layers),
     )
     request = replace(_adapt_request(request, engine.description), allows_int8_kv_cache=False)
     if request.prefix_cache_gib is not AUTO:  # that size is for all layers, and the first plan has it already
@@ -193,9 +193,9 @@ def plan_last_stage(
     if pair.drafter is not None and pair.drafts_locally and worker_count:
         workers = [pair.drafter.config.footprint(worker_options)] * worker_count
     caches_prefixes = request.enable_prefix_caching and engine.description.copies_prefixes
-    drafter_cost = _drafter_cost(pair, stage, workers, 1, caches_prefixes, has_remote_workers=False)
-    free = memory.memory_for([stage, *workers], engine.options.device)
-    return make_plan(stage, free, request, replace(drafter_cost, is_optional=False))
+    drafter_cost = _drafter_cost(pair, stage_footprint, workers, 1, caches_prefixes, has_remote_workers=False)
+    free = memory.memory_for([stage_footprint, *workers], engine.options.device)
+    return make_plan(stage_footprint, free, request, replace(drafter_cost, is_optional=False))
 
 
 def _has_unmeasured_nodes(engine: ModelEngine, device_count: int) -> bool:
@@ -222,8 +222,8 @@ def _choose_after_companion(pair: ModelPair, reason: str, say: Say) -> ModelPair
     say(describe_unused_companion(method, reason))
     requested = pair.speculative.model_copy(update={"model": None})
     terms = replace(pair.terms, refused_file=pair.companion_file)
-    following = choose(pair.target, requested, say, local_workers=pair.local_workers, terms=terms)
-    return replace(following, encoder=pair.encoder)
+    next_pair = choose(pair.target, requested, say, local_workers=pair.local_workers, terms=terms)
+    return replace(next_pair, encoder=pair.encoder)
 
 
 def _adapt_request(request: MemoryRequest, description: ModelDescription) -> MemoryRequest:
@@ -243,7 +243,7 @@ def _list_warnings(pair: ModelPair, plan: MemoryPlan, request: MemoryRequest, fr
     if not plan.fits:
         yield _explain_lack_of_memory(pair, free)
     elif caches_prefixes and plan.shape.slots == 1 and not description.saves_prefixes:
-        yield f"{_UNCACHED_CHAT}, because this model's prefixes are cached only in slots: give --slots 2"
+        yield f"{_UNCACHED_CHAT_WARNING}, because this model's prefixes are cached only in slots: give --slots 2"
     elif caches_prefixes and not plan.keeps_chat_cached:
         yield _explain_uncached_chat(plan, request)
     if _has_experts_before_layers(plan, pair.engine.footprint()):
@@ -273,7 +273,7 @@ def _explain_uncached_chat(plan: MemoryPlan, request: MemoryRequest) -> str:
     if request.slots == 1:
         remedy += "; --slots 2 needs less"
     return (
-        f"{_UNCACHED_CHAT}, because the prefix cache has {plan.prefix_cache_gib:g} of the "
+        f"{_UNCACHED_CHAT_WARNING}, because the prefix cache has {plan.prefix_cache_gib:g} of the "
         f"{plan.needed_prefix_cache_gib:g} GiB that would keep it: {remedy}"
     )
 
@@ -283,9 +283,9 @@ def _has_experts_before_layers(plan: MemoryPlan, target: Footprint) -> bool:
     layers = plan.gpu_layers
     if layers is None or target.offload is None or not layers.is_planned:
         return False
-    placed = replace(target.offload, layers=layers.offloaded, cpu_moe_layers=layers.cpu_moe_layers)
-    is_local = all(gpu.backend != RPC for gpu in placed.gpus)
-    return is_local and layers.offloaded < layers.total and placed.gpu_expert_bytes > 0
+    planned_offload = replace(target.offload, layers=layers.offloaded, cpu_moe_layers=layers.cpu_moe_layers)
+    is_local = all(gpu.backend != RPC for gpu in planned_offload.gpus)
+    return is_local and layers.offloaded < layers.total and planned_offload.gpu_expert_bytes > 0
 
 
 def _drafter_cost(
@@ -331,7 +331,7 @@ def _drafter_cost(
 
 
 def describe_with_int8_kv_cache(target: DescribedTarget) -> DescribedTarget | None:
-    """Describe the target again with an 8-bit KV cache. Return None if it cannot have one."""
+    """Describe the target again with an 8-bit KV cache. Return None if it does not support such a cache."""
     engine = target.engine
     # Ranks and pipeline stages on other nodes have their own command lines, and would not learn of the change.
     if engine.options.process_count > 1 or not engine.dtype.startswith(PACKED):
@@ -372,9 +372,9 @@ def download_target(target: DescribedTarget) -> DescribedTarget:
 def download(pair: ModelPair, say: Say, gpu_layers: GpuLayers | None = None) -> ModelPair:
     """Download all files, and return the pair ready to load with the plan's `gpu_layers`. Raises ModelConfigError."""
     while True:
-        chosen = pair
-        pair = download_files(chosen, say)
-        if not has_new_drafter(pair, chosen):
+        chosen_pair = pair
+        pair = download_files(chosen_pair, say)
+        if not has_new_drafter(pair, chosen_pair):
             return prepare_to_load(pair, say, gpu_layers)
 
 
@@ -384,7 +384,7 @@ def download_files(pair: ModelPair, say: Say) -> ModelPair:
     If that file fails, the result has the next choice, which is neither planned nor downloaded: see `has_new_drafter`.
     """
     pair = replace(pair, encoder=encoder_choice.download(pair.encoder, pair.engine.options, say))
-    chosen = pair
+    chosen_pair = pair
     spec = pair.drafter.config if pair.drafter else None
     is_pending_companion = isinstance(spec, GraphSpec) and spec.is_pending_companion
     # The target follows a drafter of another repository, because the hub is not asked again once it is complete.
@@ -394,12 +394,12 @@ def download_files(pair: ModelPair, say: Say) -> ModelPair:
         except ModelConfigError as error:
             pair = _replace_failed_drafter(pair, error, say)
     pair = replace(pair, target=download_target(pair.target))
-    if pair.drafter is None or has_new_drafter(pair, chosen):
+    if pair.drafter is None or has_new_drafter(pair, chosen_pair):
         return pair
     try:
         if is_pending_companion:
             pair.drafter.config.download()
-        if is_pending_companion or pair.target is not chosen.target:
+        if is_pending_companion or pair.target is not chosen_pair.target:
             pair = _read_drafter_again(pair)
         if pair.companion_method and pair.drafter and isinstance(pair.drafter.config, GraphSpec):
             pair.drafter.config.check_weights()
@@ -458,10 +458,10 @@ def _read_drafter_again(pair: ModelPair) -> ModelPair:
     speculative = pair.speculative
     if pair.companion_method:  # it may have fewer drafts than the user asked for
         speculative = speculative.model_copy(update={"num_speculative_tokens": pair.drafter.depth})
-    found = find_pair(
+    reread_pair = find_pair(
         pair.target, speculative, lambda line: None, worker_origin=WorkerOrigin.USER, local_workers=pair.local_workers
     )
-    return replace(pair, drafter=found.drafter)
+    return replace(pair, drafter=reread_pair.drafter)
 
 
 def _replace_failed_drafter(pair: ModelPair, error: ModelConfigError, say: Say) -> ModelPair:

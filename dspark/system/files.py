@@ -52,7 +52,7 @@ def expose_open_file(descriptor: int, path: Path, current_path: Path | None) -> 
     """Let this process and its children read an open file at `path`, for as long as it stays open. Raises OSError.
 
     This keeps a model readable after its file was deleted or replaced. `current_path` is the file's present path, or
-    None if it has none. On Windows it always has one. The file is copied only if the system has no other way.
+    None if it was deleted. On Windows it always has a path. The file is copied only if the system has no other way.
     """
     if sys.platform == "linux":
         with suppress(OSError):
@@ -119,7 +119,7 @@ class PrivateFolder:
             return
         with suppress(FileNotFoundError):
             is_in_place = os.path.samestat(self._path.stat(), os.fstat(self.descriptor))
-            # A deleted folder is empty. If ours still has files, somebody swapped it, so do not follow the path.
+            # A deleted folder is empty. If the open folder has files, somebody swapped it: do not follow the path.
             if is_in_place or self.names():
                 return
         with closing(PrivateFolder(self._path)) as recreated:
@@ -134,6 +134,7 @@ class PrivateFolder:
         return open_private(self.at(name), flags, self.descriptor)
 
     def names(self) -> list[str]:
+        """Return the names of the folder's entries."""
         return os.listdir(self._path_prefix or self.descriptor)
 
     def changed_ns(self) -> int:

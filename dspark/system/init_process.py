@@ -44,7 +44,7 @@ def fork_if_first_process() -> None:
 def is_duplicate_signal(number: int) -> bool:
     """Return whether a signal only repeats the first SIGTERM. A handler that counts signals calls this for each.
 
-    systemd and `pkill` signal every process, so the child of process 1 gets its own SIGTERM and a forwarded one.
+    systemd and `pkill` signal every process, so the child of process 1 gets SIGTERM twice: directly, and forwarded.
     """
     global _first_sigterm_at_s
     if number != signal.SIGTERM or not _is_child_of_init():
@@ -84,12 +84,12 @@ if sys.platform == "linux":
 
     def _act_as_init(child_pid: int, awaited_signals: set[signal.Signals]) -> NoReturn:
         while True:
-            received = signal.sigwaitinfo(awaited_signals)
-            is_from_keyboard = received.si_signo in _KEYBOARD_SIGNALS and received.si_code == SI_KERNEL
-            if received.si_signo == signal.SIGCHLD:
+            signal_info = signal.sigwaitinfo(awaited_signals)
+            is_from_keyboard = signal_info.si_signo in _KEYBOARD_SIGNALS and signal_info.si_code == SI_KERNEL
+            if signal_info.si_signo == signal.SIGCHLD:
                 _reap(child_pid)
             elif not is_from_keyboard:  # the terminal has sent that to the child too
-                os.kill(child_pid, received.si_signo)
+                os.kill(child_pid, signal_info.si_signo)
 
     def _reap(child_pid: int) -> None:
         """Collect every process that has ended. If the program is among them, exit with its status as a shell would."""

@@ -36,6 +36,7 @@ def sparse_memory(size: int) -> Memory:
 
 
 def address_of(memory: Memory) -> int:
+    """Return the virtual address of a mapping's first byte."""
     return ctypes.addressof(ctypes.c_char.from_buffer(memory))
 
 

@@ -124,10 +124,10 @@ def find_interpreter(pid: int) -> int:
         with suppress(psutil.Error):
             launcher = psutil.Process(pid)
             arguments = launcher.cmdline()[1:]
-            for started in launcher.children():
+            for child in launcher.children():
                 with suppress(psutil.Error):
-                    if started.cmdline()[1:] == arguments:
-                        return int(started.pid)
+                    if child.cmdline()[1:] == arguments:
+                        return int(child.pid)
     return pid
 
 
@@ -154,7 +154,7 @@ def lower_thread_priority() -> None:
 
 
 def is_parent_alive(pid: int) -> bool:
-    """Return whether the process `pid`, which started this one, is still running."""
+    """Return whether the process `pid`, which started this process, is still running."""
     if sys.platform == "win32":  # there, `getppid` does not change when the parent exits
         return bool(win32.kernel32.WaitForSingleObject(_open_process(pid), 0) == WAIT_TIMEOUT)
     else:
@@ -162,9 +162,9 @@ def is_parent_alive(pid: int) -> bool:
 
 
 def open_pipe_for_child() -> tuple[int, int]:
-    """Return both ends of a new pipe. The write end is none of the descriptors 0 to 2, even if those are closed.
+    """Return both ends of a new pipe. The write end is never descriptor 0, 1 or 2, even if these are closed.
 
-    A child's standard stream would replace it there.
+    In the child, a standard stream would replace such a descriptor.
     """
     read_end, write_end = os.pipe()
     with ExitStack() as standard_descriptors:
@@ -239,7 +239,7 @@ def identify_process(pid: int) -> str | None:
 
 
 def termination_signals() -> list[signal.Signals]:
-    """Return the signals that `kill` and a closing terminal send, except those that are ignored, as under `nohup`."""
+    """Return the signals that `kill` and a closing terminal send, except ignored signals, as under `nohup`."""
     if sys.platform == "win32":
         numbers = (signal.SIGTERM, signal.SIGBREAK)
     else:

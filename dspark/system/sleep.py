@@ -37,7 +37,7 @@ def prevent_idle_sleep(reason: str) -> Iterator[None]:
 
 
 def _list_inhibitors(reason: str) -> list[list[str]]:
-    """Return the programs that may apply. On Linux a desktop has a timer of its own, beside that of logind."""
+    """Return the programs that may apply. On Linux a desktop has a timer of its own, beside logind's."""
     if sys.platform == "darwin":
         return [["caffeinate", "-i"]]
     else:
@@ -51,7 +51,7 @@ def _list_inhibitors(reason: str) -> list[list[str]]:
 def _run_until_closed(command: list[str], stack: ExitStack) -> None:
     read_end, write_end = os.pipe()
     stack.callback(os.close, write_end)
-    # kde-inhibit replaces its command's standard input, but passes other descriptors on. systemd-inhibit closes those.
+    # kde-inhibit replaces its command's standard input, but passes other descriptors on. systemd-inhibit closes them.
     arguments = [*command, "cat", f"/dev/fd/{read_end}"] if command[0] == "kde-inhibit" else [*command, "cat"]
     try:
         child = Subprocess(arguments, stdin=read_end, stdout=DEVNULL, stderr=DEVNULL, pass_fds=[read_end])

@@ -26,7 +26,7 @@ EMBEDDED_SAMPLING: Final[Mapping[str, Any]] = {"temperature": 0.2, "top_p": 0.9,
 A model of this size wanders off at temperature 1, and may then never end.
 """
 
-_SAMPLING = "general.sampling."
+_GGUF_SAMPLING_PREFIX = "general.sampling."
 _GGUF_KEYS = {
     "temp": "temperature",
     "top_p": "top_p",
@@ -35,7 +35,7 @@ _GGUF_KEYS = {
     "penalty_repeat": "repetition_penalty",
     "penalty_last_n": "repeat_last_n",
 }
-"""The request field for each GGUF sampling key that has one. The other keys keep their whole names."""
+"""The request field for each GGUF sampling key. A key that is not listed keeps its whole GGUF name."""
 _OLLAMA_KEYS = {"repeat_penalty": "repetition_penalty", "num_predict": "max_new_tokens", "stop": "stop_strings"}
 """The parameters of Ollama that have another name in a generation config."""
 _OLLAMA_RUNNER_KEYS = re.compile(r"num_(ctx|batch|gpu|thread|keep|gqa)|main_gpu|use_m(map|lock)|draft_num_predict")
@@ -55,7 +55,7 @@ def generation_config(choice: str, target: str, gguf: GgufContainer | None = Non
         return EMBEDDED_SAMPLING
     path = hub.locate(target).download() if choice == AUTO else Path(choice).expanduser()
     if choice == AUTO and is_gguf(path):
-        return _of_gguf(gguf or GgufContainer(path)) | read_ollama_parameters(target)
+        return _read_gguf_defaults(gguf or GgufContainer(path)) | read_ollama_parameters(target)
     if (file := path / FILE).is_file():
         return read_json(file)
     if choice == AUTO:
@@ -76,10 +76,16 @@ def read_ollama_parameters(target: str) -> dict[str, Any]:
     return config
 
 
-def _of_gguf(file: GgufContainer) -> dict[str, Any]:
+def _read_gguf_defaults(file: GgufContainer) -> dict[str, Any]:
     """Return a GGUF's sampling defaults.
 
     Its floats have 32 bits, and the shortest decimal of each is what the publisher wrote in the JSON file.
     """
-    found = {_GGUF_KEYS.get(key, _SAMPLING + key): value for key, value in file.under(_SAMPLING).items()}
-    return {name: float(str(np.float32(one))) if isinstance(one, float) else one for name, one in found.items()}
+    defaults = {
+        _GGUF_KEYS.get(key, _GGUF_SAMPLING_PREFIX + key): value
+        for key, value in file.under(_GGUF_SAMPLING_PREFIX).items()
+    }
+    return {
+        name: float(str(np.float32(default))) if isinstance(default, float) else default
+        for name, default in defaults.items()
+    }

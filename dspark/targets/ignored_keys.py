@@ -2,7 +2,7 @@
 
 The server reports them, since its output may then differ from what the publisher intended.
 
-An unknown key counts as ignored. A key with a neutral value does not, nor one that cannot change the output.
+An unknown key counts as ignored. A key with a neutral value does not, nor a key that cannot change the output.
 """
 
 import re
@@ -11,22 +11,22 @@ from typing import Any
 
 from dspark.models.files.gguf_container import GgufContainer
 
-_CHANGES_NO_TEXT = re.compile(
+_HARMLESS_KEYS = re.compile(
     r"_.*|transformers_version|(bos|pad)_token_id|use_cache|cache_.*|.*compile.*|attn_implementation|output_.*"
     r"|return_.*|renormalize_logits|trust_remote_code|.*assistant.*|target_lookbehind"
     # These only tune a sampler that another key switches on.
     r"|(general\.sampling\.)?(xtc_threshold|mirostat_tau|mirostat_eta)"
 )
-_NEUTRAL = {
+_NEUTRAL_VALUES = {
     **dict.fromkeys(("num_beams", "num_beam_groups", "num_return_sequences", "typical_p", "guidance_scale"), 1),
     **dict.fromkeys(("length_penalty", "encoder_repetition_penalty", "tfs_z"), 1),
     "max_length": 20,  # transformers writes its own default into the file
     "seed": -1,
 }
 """The values that ask for nothing, besides null, false, zero and an empty list."""
-_OF_THE_MODEL = ("eos_token_id", "suppress_tokens")
+_MODEL_LEVEL_KEYS = ("eos_token_id", "suppress_tokens")
 """The keys that are no request defaults. They are read from the target's own files, whatever the options say."""
-_TOKENIZER = re.compile(
+_SUPPORTED_TOKENIZER_KEYS = re.compile(
     r"tokenizer\.chat_templates?|tokenizer\.ggml\.(model|pre|tokens|token_type|scores|merges|suppress_tokens"
     r"|normalizer\.nfc"
     r"|add_(bos|eos)_token|eos_token_ids|(bos|eos|eot|eom|unknown|padding|seperator|mask|cls)_token_id"
@@ -44,8 +44,8 @@ def of_sampling(config: Mapping[str, Any], obeyed: Container[str], target_config
     return [
         key
         for key, value in config.items()
-        if value and value != _NEUTRAL.get(key) and key not in obeyed and not _CHANGES_NO_TEXT.fullmatch(key)
-        if key not in _OF_THE_MODEL or value != target_config.get(key)
+        if value and value != _NEUTRAL_VALUES.get(key) and key not in obeyed and not _HARMLESS_KEYS.fullmatch(key)
+        if key not in _MODEL_LEVEL_KEYS or value != target_config.get(key)
     ]
 
 
@@ -62,7 +62,7 @@ def of_tokenizer(file: GgufContainer, *, by_llama_cpp: bool, has_fim_tokens: boo
             return not has_fim_tokens
         if key == "tokenizer.ggml.add_bos_token":
             return model == "gemma4" and not file.required(key)
-        if _TOKENIZER.fullmatch(key) or (by_llama_cpp and key.startswith("tokenizer.ggml.")):
+        if _SUPPORTED_TOKENIZER_KEYS.fullmatch(key) or (by_llama_cpp and key.startswith("tokenizer.ggml.")):
             return False
         return bool(file.required(key)) and (key, model) != ("tokenizer.ggml.add_space_prefix", "llama")
 

@@ -36,13 +36,15 @@ from dspark.targets.source import EMBEDDED, GgufSource, locate
 
 _EMBEDDING = "model.embed_tokens.weight"
 _HEAD = "lm_head.weight"
-_TENSORS = {
+_NAME_PATTERNS = {
     _EMBEDDING: "embed_tokens|tok_embeddings|wte|word_embeddings|embed_in|embeddings?|embed",
     _HEAD: "lm_head|embed_out|output_layer|output|head",
     "model.norm.weight": "norm",
 }
 """The names that other families give each tensor, keyed by Llama's name."""
-_TEXT_MODEL = r"((model|language_model|text_model|llm|thinker|transformer|decoder|gpt_neox|backbone|embedding)\.)*"
+_TEXT_MODEL_PREFIX = (
+    r"((model|language_model|text_model|llm|thinker|transformer|decoder|gpt_neox|backbone|embedding)\.)*"
+)
 _TEXT_CONFIGS = ("thinker_config", "text_config", "llm_config", "language_config")
 _SIZES = (
     ("hidden_size", "n_embd", "d_model", "dim"),
@@ -64,9 +66,13 @@ class TargetOutline(Protocol):
         """Return the tokenizer, or its file's digest if it cannot be read."""
         ...
 
-    def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]: ...
+    def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
+        """Yield the tensors in their stored formats, under Llama's names. `only` limits them to these names."""
+        ...
 
-    def identity(self) -> str: ...
+    def identity(self) -> str:
+        """Return the digest by which a server and a worker check that they have the same target."""
+        ...
 
 
 class SourceOutline:
@@ -94,6 +100,7 @@ class SourceOutline:
 
     @property
     def gguf(self) -> GgufFile | None:
+        """The target's GGUF, or None for a Hugging Face directory."""
         return self._source.file if isinstance(self._source, GgufSource) else None
 
     def fetch(self, prefixes: tuple[str, ...]) -> None:
@@ -107,7 +114,7 @@ class SourceOutline:
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         if self.gguf is not None:
-            self.fetch(_in_gguf(only))
+            self.fetch(_gguf_prefixes(only))
             return self.gguf.outside_layers(only)
         return DirectoryOutline(self.name, ModelFiles(kept_files.locate(self._source.path))).stored(only)
 
@@ -126,15 +133,17 @@ class DirectoryOutline:
     @cached_property
     def config(self) -> TargetSizes:
         file = self.files.first_of(CONFIGS)
-        raw = stated = read_json(file)
-        gemma = "gemma" in f"{raw.get('architectures')} {raw.get('model_type')}".lower()
+        text_config = config_json = read_json(file)
+        is_gemma = "gemma" in f"{text_config.get('architectures')} {text_config.get('model_type')}".lower()
         for part in _TEXT_CONFIGS:
-            if isinstance(raw.get(part), dict):
-                raw = {key: raw[key] for key in raw.keys() & {"tie_word_embeddings"}} | raw[part]
-        raw = {**families.defaults_of(stated), **raw}
+            if isinstance(text_config.get(part), dict):
+                text_config = {
+                    key: text_config[key] for key in text_config.keys() & {"tie_word_embeddings"}
+                } | text_config[part]
+        text_config = {**families.defaults_of(config_json), **text_config}
         with add_path_to_errors(file):
-            hidden, vocab, layers = (_size(raw, names, file) for names in _SIZES)
-            return TargetSizes(hidden, vocab, layers, bool(raw.get("tie_word_embeddings")), gemma)
+            hidden, vocab, layers = (_read_size(text_config, names, file) for names in _SIZES)
+            return TargetSizes(hidden, vocab, layers, bool(text_config.get("tie_word_embeddings")), is_gemma)
 
     def tokenizer(self) -> ChatTokenizer | bytes:
         return self._tokenizer
@@ -148,7 +157,7 @@ class DirectoryOutline:
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         """Yield the embedding, the LM head and the final norm, under Llama's names."""
-        for name, stored_name, located in self._locate(only or _TENSORS):
+        for name, stored_name, located in self._locate(only or _NAME_PATTERNS):
             # A drafter may pass on only a matrix's values, so an FP8 matrix must come with its scale applied.
             yield name, quantized_tensors.read_all(located, with_factors=False)[stored_name]
 
@@ -161,18 +170,18 @@ class DirectoryOutline:
         return lm_head.differs_from_embedding(located[_HEAD], located.get(_EMBEDDING, {}))
 
     def _locate(self, names: Collection[str]) -> Iterator[tuple[str, str, quantized_tensors.Located]]:
-        """Fetch those of these tensors that the model has, each with its scales.
+        """Fetch each tensor in `names` that the model has, with its scales.
 
-        Yield each one's name, its name in the files, and the tensors that it is stored in.
+        Yield the tensor's name, its name in the files, and the tensors that it is stored in.
         """
-        places = self.files.tensors()
-        for name in sorted(_TENSORS.keys() & names):
-            if (stored_name := _stored_as(name, places)) is None:
+        files_by_tensor = self.files.tensors()
+        for name in sorted(_NAME_PATTERNS.keys() & names):
+            if (stored_name := _stored_as(name, files_by_tensor)) is None:
                 continue
-            parts = quantized_tensors.tensors_of(stored_name, places)
+            parts = quantized_tensors.tensors_of(stored_name, files_by_tensor)
             if self.files.parts:
                 self.files.holding(parts)
-            files = {part: self.files.path(places[part]) for part in parts}
+            files = {part: self.files.path(files_by_tensor[part]) for part in parts}
             contents = {file: safetensors_file.raw(file) for file in set(files.values())}
             for part, file in files.items():
                 if part not in contents[file]:
@@ -189,17 +198,17 @@ class DirectoryOutline:
         """
         if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
             raise ModelConfigError(f"{directory} exists already: name a new or empty directory")
-        descriptions = [self.files.first_of(CONFIGS), self.files.first_of(VOCABULARIES)]
-        stated = read_json(descriptions[0])
-        may_draft = has_drafter(stated) or families.has_mtp(families.architecture_of(stated))
-        drafter = self.files.drafter_weights() if may_draft else []
-        record = identity_record(self.files, self.digest_whole_files, has_drafter=bool(drafter))
+        metadata_files = [self.files.first_of(CONFIGS), self.files.first_of(VOCABULARIES)]
+        config_json = read_json(metadata_files[0])
+        may_draft = has_drafter(config_json) or families.has_mtp(families.architecture_of(config_json))
+        drafter_files = self.files.drafter_weights() if may_draft else []
+        record = identity_record(self.files, self.digest_whole_files, has_drafter=bool(drafter_files))
         tensors: dict[str, RawTensor] = {}
-        for path in self.files.fetch(drafter):
+        for path in self.files.fetch(drafter_files):
             tensors |= {
                 name: raw for name, raw in safetensors_file.raw(path).items() if name.startswith(DRAFTER_PREFIX)
             }
-        for name, _, located in self._locate(_TENSORS.keys() - ({_HEAD} if is_tied(self) else set())):
+        for name, _, located in self._locate(_NAME_PATTERNS.keys() - ({_HEAD} if is_tied(self) else set())):
             quantized_tensors.read_all(located)  # refuses here what a worker could not read
             tensors |= {
                 name.removesuffix("weight") + part.rpartition(".")[2]: raw for part, (_, raw) in located.items()
@@ -207,7 +216,7 @@ class DirectoryOutline:
         directory.mkdir(parents=True, exist_ok=True)
         (directory / IDENTITY).write_bytes(record)
         safetensors_file.write(directory / SINGLE, tensors)
-        for file in descriptions:
+        for file in metadata_files:
             shutil.copyfile(file, directory / file.name)
 
 
@@ -237,20 +246,20 @@ def architecture_of(target: TargetOutline) -> str:
     return name.lower().replace("_", "")
 
 
-def _size(raw: Mapping[str, Any], names: tuple[str, ...], file: Path) -> int:
+def _read_size(config_fields: Mapping[str, Any], names: tuple[str, ...], file: Path) -> int:
     for name in names:
-        if name in raw:
-            return integer(raw, name)
+        if name in config_fields:
+            return integer(config_fields, name)
     raise ModelConfigError(f"{file} does not state the text model's {names[0]}: add the field")
 
 
 def tensor_filter(target: TargetOutline, names: Collection[str]) -> Callable[[str], bool]:
     """Return a test of whether a tensor of the target's files is needed for one of these `stored` names."""
     if isinstance(target, SourceOutline) and target.gguf is not None:
-        return lambda tensor: tensor.startswith(_in_gguf(names))
-    places = ModelFiles(path_of(target)).tensors()
-    stored_names = filter(None, (_stored_as(name, places) for name in names))
-    return {part for name in stored_names for part in quantized_tensors.tensors_of(name, places)}.__contains__
+        return lambda tensor: tensor.startswith(_gguf_prefixes(names))
+    files_by_tensor = ModelFiles(path_of(target)).tensors()
+    stored_names = filter(None, (_stored_as(name, files_by_tensor) for name in names))
+    return {part for name in stored_names for part in quantized_tensors.tensors_of(name, files_by_tensor)}.__contains__
 
 
 def path_of(target: TargetOutline) -> Path:
@@ -258,29 +267,29 @@ def path_of(target: TargetOutline) -> Path:
     return target.files.directory if isinstance(target, DirectoryOutline) else cast(SourceOutline, target).path
 
 
-def _in_gguf(only: Collection[str] | None) -> tuple[str, ...]:
+def _gguf_prefixes(only: Collection[str] | None) -> tuple[str, ...]:
     """Return the GGUF name prefixes of these tensors. They are prefixes because a matrix may have a scale beside it."""
     return tuple(
         gguf_name.removesuffix("weight") for gguf_name, name in OUTSIDE_LAYERS.items() if only is None or name in only
     )
 
 
-def _stored_as(name: str, places: Mapping[str, str]) -> str | None:
-    """Return the name that a tensor has in the files, or None. For a quantised one, that is `MODULE.weight`.
+def _stored_as(name: str, files_by_tensor: Mapping[str, str]) -> str | None:
+    """Return the name that a tensor has in the files, or None. For a quantised tensor, that is `MODULE.weight`.
 
     Many families tie their embeddings without saying so. A head in AWQ or GPTQ has tensors of other names.
     """
-    found = _find(name, places)
-    if found is None and name == _HEAD and not any("lm_head" in other for other in places):
-        return _find(_EMBEDDING, places)
-    return found
+    stored_name = _find_stored_name(name, files_by_tensor)
+    if stored_name is None and name == _HEAD and not any("lm_head" in other for other in files_by_tensor):
+        return _find_stored_name(_EMBEDDING, files_by_tensor)
+    return stored_name
 
 
-def _find(name: str, places: Mapping[str, str]) -> str | None:
-    pattern = re.compile(rf"{_TEXT_MODEL}({_TENSORS[name]})\.weight")
-    if quantized_tensors.tensors_of(name, places):
+def _find_stored_name(name: str, files_by_tensor: Mapping[str, str]) -> str | None:
+    pattern = re.compile(rf"{_TEXT_MODEL_PREFIX}({_NAME_PATTERNS[name]})\.weight")
+    if quantized_tensors.tensors_of(name, files_by_tensor):
         return name
-    return min(filter(pattern.fullmatch, map(quantized_tensors.weight_name, places)), default=None)
+    return min(filter(pattern.fullmatch, map(quantized_tensors.weight_name, files_by_tensor)), default=None)
 
 
 def open_outline(
@@ -297,7 +306,7 @@ def open_outline(
     """
     where = canonical_name(kept_files.locate_name(where))
     files = None if where == EMBEDDED else find_files(where, revision)
-    if in_parts and not digest_whole_files and (partial := _in_parts(where, files)) is not None:
+    if in_parts and not digest_whole_files and (partial := _open_partial_outline(where, files)) is not None:
         return partial
     if files is None:
         located = locate(where, digest_whole_files)
@@ -310,12 +319,12 @@ def open_outline(
     return DirectoryOutline(files.repository or files.directory.resolve().name.lower(), files, digest_whole_files)
 
 
-def _in_parts(where: str, files: ModelFiles | None) -> TargetOutline | None:
+def _open_partial_outline(where: str, files: ModelFiles | None) -> TargetOutline | None:
     if files is None:
-        if (found := partial_model.of_gguf(where)) is None:
+        if (parts_and_path := partial_model.of_gguf(where)) is None:
             return None
-        source = GgufSource(where, found[1])
-        return SourceOutline(source, source.file.sizes(), found[0])
+        source = GgufSource(where, parts_and_path[1])
+        return SourceOutline(source, source.file.sizes(), parts_and_path[0])
     # DeepSeek-V4's drafter downloads whole shards itself.
     if not files.repository or has_drafter(read_json(files.first_of(CONFIGS))):
         return None

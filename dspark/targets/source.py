@@ -76,19 +76,20 @@ class DirectorySource:
     @cached_property
     def config(self) -> DecoderConfig:
         with add_path_to_errors(self.path):
-            config = replace(families.from_hf(self._stated), eos_ids=self._eos_ids())
-            families.check_modelopt_file(self._folder, self._stated)
-            if self._wrapped:
-                # A wrapper and its text model each say whether they are tied, and published ones contradict each other.
-                return replace(config, tied_embeddings=not quantized_tensors.tensors_of(HEAD, self._raw()))
+            config = replace(families.from_hf(self._config_json), eos_ids=self._eos_ids())
+            families.check_modelopt_file(self._folder, self._config_json)
+            if self._is_wrapped:
+                # A wrapper and its text model each say whether they are tied, and in published models the two disagree.
+                return replace(config, tied_embeddings=not quantized_tensors.tensors_of(HEAD, self._located_tensors()))
             return replace(config, tied_embeddings=config.tied_embeddings and not self._has_own_head())
 
     def _has_own_head(self) -> bool:
         if not visible_files(self._folder, "*.safetensors"):  # a config alone is enough for the sizes
             return False
-        raw = self._raw()
+        located_tensors = self._located_tensors()
         head, embedding = (
-            {part: raw[part] for part in quantized_tensors.tensors_of(name, raw)} for name in (HEAD, _EMBEDDING)
+            {part: located_tensors[part] for part in quantized_tensors.tensors_of(name, located_tensors)}
+            for name in (HEAD, _EMBEDDING)
         )
         return lm_head.differs_from_embedding(head, embedding)
 
@@ -104,9 +105,9 @@ class DirectorySource:
         """Return the end-of-sequence ids. Chat models often name their end of turn only in generation_config.json."""
         files = (self._folder / name for name in ("config.json", "generation_config.json"))
         with add_path_to_errors(self.path):
-            stated = [read_json(file) for file in files if file.is_file()]
-            stated += [raw["text_config"] for raw in stated if isinstance(raw.get("text_config"), dict)]
-            return reduce(merged_ids, (raw.get("eos_token_id") for raw in stated), ())
+            configs = [read_json(file) for file in files if file.is_file()]
+            configs += [config["text_config"] for config in configs if isinstance(config.get("text_config"), dict)]
+            return reduce(merged_ids, (config.get("eos_token_id") for config in configs), ())
 
     def suppressed_ids(self) -> tuple[int, ...]:
         file = self._folder / "generation_config.json"
@@ -116,44 +117,44 @@ class DirectorySource:
         return tuple(ids)
 
     @cached_property
-    def _stated(self) -> Fields:
+    def _config_json(self) -> Fields:
         return read_json(self._folder / "config.json")
 
     @cached_property
     def _family(self) -> ModelFamily:
-        return families.of_directory(self._stated)
+        return families.of_directory(self._config_json)
 
     @property
-    def _wrapped(self) -> bool:
-        return families.is_wrapper(self._stated)
+    def _is_wrapped(self) -> bool:
+        return families.is_wrapper(self._config_json)
 
-    def _raw(self) -> quantized_tensors.Located:
+    def _located_tensors(self) -> quantized_tensors.Located:
         return kept_files.read(self.path, self._map_tensors)
 
     def _map_tensors(self, folder: Path) -> quantized_tensors.Located:
-        """Map the text model's tensors. One that was taken out of its wrapper may have the names that it had there."""
-        found = {}
-        wrapped = self._wrapped
+        """Map the text model's tensors. A model that was taken out of its wrapper may keep the wrapper's names."""
+        located_tensors = {}
+        is_wrapped = self._is_wrapped
         for file in weight_files(folder):
             for name, tensor in safetensors_file.raw(file).items():
-                text_name = tensor_names.unwrapped(name) or (None if wrapped else name)
+                text_name = tensor_names.unwrapped(name) or (None if is_wrapped else name)
                 if text_name and not text_name.startswith((DRAFTER_PREFIX, f"model.{DRAFTER_PREFIX}", TOWER_PREFIX)):
-                    found[text_name] = file, tensor
-        return found
+                    located_tensors[text_name] = file, tensor
+        return located_tensors
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
-        return checkpoint_tensors.converted(self._family, self.config, self._raw(), only)
+        return checkpoint_tensors.converted(self._family, self.config, self._located_tensors(), only)
 
     def ngram_table(self) -> NgramTable | None:
         ngrams = self.config.ngrams
         with add_path_to_errors(self.path):
-            return ngram_table.in_checkpoint(ngrams, self._raw()) if ngrams else None
+            return ngram_table.in_checkpoint(ngrams, self._located_tensors()) if ngrams else None
 
     def find_hole(self) -> str:
         has_plain_norms = not self._family.norm_offset
 
         def search() -> str:
-            tensors = {name: tensor for name, (_, tensor) in self._raw().items()}
+            tensors = {name: tensor for name, (_, tensor) in self._located_tensors().items()}
             return holes.find_in_checkpoint(tensors, has_plain_norms=has_plain_norms)
 
         files = kept_files.read(self.path, weight_files)
@@ -173,6 +174,7 @@ class DirectorySource:
 
     @property
     def lacks_tower(self) -> bool:
+        """Whether some listed weight files are not on disk, as when the vision tower's shards stayed on the hub."""
         return len(weight_files(self._folder)) < len(listed_weights(self._folder))
 
 
@@ -218,11 +220,13 @@ class LocatedTarget:
         if os.path.isfile(path) and is_gguf(path):
             file_name = named_path.name if os.path.isfile(named_path) else path.name
             local_name = GGUF_PART.sub("", file_name).lower().removesuffix(".gguf")
-            return _in_a_known_layout(GgufSource(hub_name or local_name, path, digest_whole_files))
+            return _check_gguf_layout(GgufSource(hub_name or local_name, path, digest_whole_files))
         if not os.path.isfile(path / "config.json") or wrong_names.has_only_an_adapter(path):
             raise ModelConfigError(wrong_names.explain(self.name), option="--target", value=repr(self.name))
-        listed = self.files.listed
-        if adapter := wrong_names.describe_adapter_beside_weights(self.files.path, listed.files if listed else None):
+        hub_listing = self.files.listed
+        if adapter := wrong_names.describe_adapter_beside_weights(
+            self.files.path, hub_listing.files if hub_listing else None
+        ):
             raise ModelConfigError(f"it has {adapter}", option="--target", value=repr(self.name))
         return DirectorySource(hub_name or path.resolve().name.lower(), path, digest_whole_files)
 
@@ -234,7 +238,7 @@ def _find_path(name: str) -> Path | None:
     return None
 
 
-def _in_a_known_layout(source: GgufSource) -> GgufSource:
+def _check_gguf_layout(source: GgufSource) -> GgufSource:
     """Refuse a GGUF in Ollama's layout or from a faulty converter, before any engine is asked or compiled.
 
     An unreadable file passes, because the engines explain what is wrong with it.

@@ -1,7 +1,7 @@
 """A tokenizer's vocabulary in a form that loads much faster than the tokenizer, for comparing a drafter's with it.
 
-Building a tokenizer takes seconds for a large vocabulary, mostly for its merges. Comparing two vocabularies needs none
-of those. So the bytes of all tokens are cached on disk, under the digest of the files that they come from.
+Building a tokenizer takes seconds for a large vocabulary, mostly for its merges. Comparing two vocabularies needs no
+merges. So the bytes of all tokens are cached on disk, under the digest of the files that they come from.
 """
 
 from collections.abc import Callable
@@ -34,7 +34,9 @@ _TOKENIZER_FILES = (
     "additional_chat_templates/*",
 )
 """The patterns of all files in a model's directory that its tokenizer depends on."""
-_PROBE = "Unbelievably, 1234567 Straßenbahnen zigzagged!\n\n    if self.qux_id:\n\t\treturn '长城很长。' # मानसून 🎉"
+_PROBE_TEXT = (
+    "Unbelievably, 1234567 Straßenbahnen zigzagged!\n\n    if self.qux_id:\n\t\treturn '长城很长。' # मानसून 🎉"
+)
 
 
 class TokenTable(msgspec.Struct, dict=True):
@@ -51,6 +53,7 @@ class TokenTable(msgspec.Struct, dict=True):
 
     @classmethod
     def from_tokenizer(cls, tokenizer: ChatTokenizer | bytes) -> TokenTable:
+        """Build the table. An unreadable tokenizer is given as its file's digest, and gets a table without tokens."""
         if isinstance(tokenizer, bytes):
             return cls(tokenizer, tokenizer, pieces=[], special_texts={}, eos_ids=(), word_splitter_json=None)
         table = cls(
@@ -61,7 +64,7 @@ class TokenTable(msgspec.Struct, dict=True):
             tokenizer.eos_ids,
             tokenizer.word_splitter_json(),
         )
-        if table.word_splitter_json and table.encode(_PROBE) != tokenizer.encode(_PROBE):
+        if table.word_splitter_json and table.encode(_PROBE_TEXT) != tokenizer.encode(_PROBE_TEXT):
             table.word_splitter_json = None
         return table
 

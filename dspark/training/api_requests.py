@@ -58,7 +58,7 @@ _API_ROUTE = re.compile(r"^/|/v\d+/")
 _VERSIONED_ROUTE = re.compile(r"(^| )/v\d+/")
 _TOKEN_ID_FIELDS = ("logit_bias", "stop_token_ids", "allowed_token_ids")
 _OTHER_API_FIELDS = ("encoding_format", "dimensions", "input_type", "voice", "speed")
-"""The fields of embedding and speech requests, which have an `input` as those of the Responses API do."""
+"""The fields of embedding and speech requests, which have an `input` as Responses API requests do."""
 _OTHER_API_MODEL = re.compile(r"embed(?!ded)|moderation|\btts\b", re.IGNORECASE)
 _ANTHROPIC_FIELDS = ("system", "stop_sequences", "output_config", "output_format")
 _ANTHROPIC_BLOCKS = ("tool_use", "tool_result")
@@ -75,6 +75,7 @@ class ApiRequest:
 
     @staticmethod
     def of_messages(messages: Sequence[Mapping[str, str]], line: int = 0) -> ApiRequest:
+        """Return a Chat Completions request with only these messages. `line` is its line in the user's file."""
         return ApiRequest(CHAT, _encode({"messages": messages}), line)
 
     def body(self) -> dict[str, Any]:
@@ -88,8 +89,8 @@ class ApiRequest:
 
     def question_digest(self) -> bytes:
         """Return a digest of what is asked, however its answer is sampled and however long it may be."""
-        asked = {name: value for name, value in self.body().items() if name not in _SAMPLING_FIELDS}
-        return hashlib.sha256(json.dumps([self.path, asked], sort_keys=True).encode()).digest()
+        question_fields = {name: value for name, value in self.body().items() if name not in _SAMPLING_FIELDS}
+        return hashlib.sha256(json.dumps([self.path, question_fields], sort_keys=True).encode()).digest()
 
     def options_digest(self) -> bytes:
         """Return a digest of the tools, the format and the other options that can constrain the answer."""
@@ -117,9 +118,9 @@ def find_request(record: Any, line: int) -> ApiRequest | None:
     """Return the request that a record holds, or None if it looks like a data set's. Raises ValueError."""
     if not isinstance(record, dict):
         return None
-    wrapper = next((name for name in _WRAPPER_FIELDS if isinstance(record.get(name), dict)), None)
-    if wrapper and not any(record.get(name) for name in (*CONVERSATION_FIELDS, "input")):
-        body = record[wrapper]
+    wrapper_field = next((name for name in _WRAPPER_FIELDS if isinstance(record.get(name), dict)), None)
+    if wrapper_field and not any(record.get(name) for name in (*CONVERSATION_FIELDS, "input")):
+        body = record[wrapper_field]
     elif _is_request(record):
         body = record
     else:
@@ -128,17 +129,19 @@ def find_request(record: Any, line: int) -> ApiRequest | None:
         return None
     stated_path = _stated_path(record, body)
     path = stated_path or _guess_path(body)
-    kept = {name: value for name, value in body.items() if name in _KNOWN_FIELDS[path] and name not in _DROPPED_FIELDS}
+    kept_fields = {
+        name: value for name, value in body.items() if name in _KNOWN_FIELDS[path] and name not in _DROPPED_FIELDS
+    }
     history_field = "input" if path == RESPONSES else "messages"
-    if isinstance(history := kept.get(history_field), list):
+    if isinstance(history := kept_fields.get(history_field), list):
         asks_to_continue = path != RESPONSES and body.get("continue_final_message")
         is_prefill = asks_to_continue or (stated_path == MESSAGES and not _ends_with_call(history))
-        kept[history_field] = history if is_prefill else _without_logged_answer(history)
+        kept_fields[history_field] = history if is_prefill else _without_logged_answer(history)
         if path == CHAT and body.get("system"):
-            kept["messages"] = [{"role": "system", "content": body["system"]}, *kept["messages"]]
+            kept_fields["messages"] = [{"role": "system", "content": body["system"]}, *kept_fields["messages"]]
     if path == MESSAGES:
-        kept.setdefault("max_tokens", _UNLIMITED_TOKENS)
-    return ApiRequest(path, _encode(kept), line)
+        kept_fields.setdefault("max_tokens", _UNLIMITED_TOKENS)
+    return ApiRequest(path, _encode(kept_fields), line)
 
 
 def _encode(body: Mapping[str, Any]) -> bytes:
@@ -157,7 +160,7 @@ def _is_request(record: Mapping[str, Any]) -> bool:
 
 
 def _stated_path(record: Mapping[str, Any], body: Mapping[str, Any]) -> str | None:
-    """Return the route that the log names, if it names one. Raises ValueError if that is no chat API's."""
+    """Return the route that the log names, or None. Raises ValueError if the route belongs to no chat API."""
     urls = [record[name] for name in _ROUTE_FIELDS if isinstance(record.get(name), str)]
     routes = [route for url in urls if (route := url.partition("?")[0].rstrip("/"))]
     for path in _KNOWN_FIELDS:

@@ -40,6 +40,7 @@ class ConversationPrompt:
     is_cut: bool = field(default=False, compare=False)
 
     def opening(self) -> Messages:
+        """Return the messages before the first answer: any system prompt, and the user's first turn."""
         return [*([message("system", self.system)] if self.system else []), message("user", self.turns[0])]
 
 
@@ -48,6 +49,7 @@ def message(role: str, content: str) -> dict[str, str]:
 
 
 def plain_line_ends(text: str) -> str:
+    """Convert CRLF and CR line ends to LF."""
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
@@ -66,7 +68,7 @@ def _conversation(record: Any) -> tuple[str, list[Any]]:
         if name == "instruction":
             messages = f"{_text(messages)}\n\n{_text(record.get('input'))}"
         elif name == "turns" and isinstance(messages, list):
-            messages = [one for turn in messages for one in _as_messages(turn)]
+            messages = [turn_message for turn in messages for turn_message in _as_messages(turn)]
     if isinstance(messages, str):
         messages = [message("user", messages)]
     if not isinstance(messages, list):
@@ -83,15 +85,14 @@ def read_conversation(record: Any, line: int) -> ConversationPrompt:
     """Extract the system prompt and the user's turns from one record. Raises ValueError."""
     system, messages = _conversation(record)
     turns: list[str] = []
-    answered = True
+    is_answered = True
     for item in messages:
         role = _role(item)
         if role == "tool":
-            return ConversationPrompt(
-                system, tuple(turns), line, is_cut=True
-            )  # the rest follows a call that the target never made
+            # The rest follows a call that the target never made.
+            return ConversationPrompt(system, tuple(turns), line, is_cut=True)
         if role == "assistant":
-            answered = True
+            is_answered = True
             continue
         if "content" not in item and "value" not in item:
             raise ValueError(f'a message of the {role} has no "content" or "value"')
@@ -99,8 +100,8 @@ def read_conversation(record: Any, line: int) -> ConversationPrompt:
         if role == "system":
             system = f"{system}\n\n{content}".strip()
         elif content:
-            turns.append(content if answered else f"{turns.pop()}\n\n{content}")
-            answered = False
+            turns.append(content if is_answered else f"{turns.pop()}\n\n{content}")
+            is_answered = False
     return ConversationPrompt(system, tuple(turns), line)
 
 
@@ -114,7 +115,7 @@ def _role(item: Any) -> str:
 
 
 def _text(content: Any) -> str:
-    """Return a message's content as plain text. If it has parts, join those that are text."""
+    """Return a message's content as plain text. If it has parts, join the text parts."""
     if isinstance(content, list):
         parts = (part.get("text") if isinstance(part, dict) else part for part in content)
         content = "\n".join(part for part in parts if isinstance(part, str))

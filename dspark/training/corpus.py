@@ -41,7 +41,7 @@ from dspark_spark.requests.errors import ApiError, ContextOverflowError
 
 _PLACEHOLDER = "\u2603mark\u2603"
 _MAX_UNANSWERED_SCRIPTS = 1000
-"""The number of consecutive scripts without an answer, beyond those of a prompt file, after which writing gives up."""
+"""The number of consecutive scripts without an answer, plus a file's prompt count, after which writing gives up."""
 _MAX_FAILED_ATTEMPTS = 3
 """The number of consecutive failures after which a prompt is not repeated. A sampled answer may fail by chance."""
 _MIN_ANSWER_ROOM = 192
@@ -74,18 +74,18 @@ class CorpusSettings:
     template_kwargs: str = "{}"
     generation_config: dict[str, object] = field(default_factory=dict)
     needed_prompt: int | None = None
-    """The length that no prompt of a file exceeds. The KV cache needs no room for longer ones."""
+    """The length that no prompt of a file exceeds. The KV cache needs no room for longer prompts."""
 
     def longest_prompt(self, target: DecoderConfig) -> int:
-        """Return the maximum length of a prompt. Raises UserError if the target's context is too short for one."""
+        """Return the maximum length of a prompt. Raises UserError if the target's context is too short."""
         answer_room = min(self.max_answer, _MIN_ANSWER_ROOM)
-        available = target.max_context - answer_room
-        if available < self.max_instruction + 32:
+        available_tokens = target.max_context - answer_room
+        if available_tokens < self.max_instruction + 32:
             raise UserError(
                 f"a prompt and an answer of {answer_room} tokens do not fit the target's context of "
                 f"{target.max_context}: use a target with a longer one"
             )
-        return min(self.max_prompt, available, self.needed_prompt or available)
+        return min(self.max_prompt, available_tokens, self.needed_prompt or available_tokens)
 
     def longest_text(self, target: DecoderConfig) -> int:
         """Return the maximum length of a prompt with its answer."""
@@ -102,7 +102,7 @@ class CorpusSettings:
 
 @dataclass
 class CorpusProgress:
-    """What has been written so far; `answer_tokens` are the ones that train, and a sequence is one answer.
+    """What has been written so far; only `answer_tokens` are trained on, and a sequence is one answer.
 
     `begun` counts scripts, and `under_way` lists the unfinished scripts. `too_long`, `excluded` and `refused` count
     skipped prompts. `cut` counts the answers that hit `max_answer`, and `held_out` the answers kept for evaluation.
@@ -124,7 +124,7 @@ class CorpusProgress:
     def has_reached(self, answer_tokens: int) -> bool:
         """Return whether the corpus holds `answer_tokens`, and an answer to train on.
 
-        Held-out answers come first, and long ones can have all the tokens. At least one answer is always held out.
+        Held-out answers come first, and long answers can have all the tokens. At least one answer is always held out.
         """
         return self.answer_tokens >= answer_tokens and self.sequences > max(1, self.held_out)
 
@@ -180,20 +180,20 @@ class _Sequence:
 
 
 def template_parts(tokenizer: ChatTokenizer) -> tuple[list[int], list[int]]:
-    """Token ids in front of the user's text, and between it and the assistant's answer.
+    """Return the chat template's token ids in front of the user's text, and between it and the assistant's answer.
 
     Raises UserError when there are none: the target could neither begin nor end an instruction.
     """
     text = tokenizer.apply_chat_template([{"role": "user", "content": _PLACEHOLDER}], add_generation_prompt=True)
-    before, mark, after = text.partition(_PLACEHOLDER)
-    prefix = tokenizer.encode(before)
-    turn = tokenizer.encode(after)
-    if not (mark and prefix and turn):
+    text_before, mark, text_after = text.partition(_PLACEHOLDER)
+    prefix = tokenizer.encode(text_before)
+    turn_end = tokenizer.encode(text_after)
+    if not (mark and prefix and turn_end):
         raise UserError(
             "the chat template must put something before and after the user's text: the target cannot write "
             "conversations with this one, use an instruction-tuned model"
         )
-    return prefix, turn
+    return prefix, turn_end
 
 
 class CorpusWriter:
@@ -225,18 +225,18 @@ class CorpusWriter:
         self._instruction_ends = set(tokenizer.eos_ids)
         if scripts.distinct is None:  # only model-written scripts have instructions
             self._instruction_ends.add(template_parts(tokenizer)[1][0])
-        self._longest = settings.longest_prompt(model.config)
+        self._max_prompt_tokens = settings.longest_prompt(model.config)
         sizes = (settings.rows, settings.longest_text(model.config), settings.tap_layers)
         self._target = PackedWriting(model, *sizes) if isinstance(model, PackedTarget) else TorchWriting(model, *sizes)
         self.progress = read_progress(directory)
-        self._interrupted = list(self.progress.under_way)
+        self._interrupted_scripts = list(self.progress.under_way)
         self._sequences: dict[int, _Sequence] = {}
-        self._finished: list[AnsweredConversation] = []
+        self._unsaved_answers: list[AnsweredConversation] = []
         self._unanswered_scripts = 0
-        """The number of scripts that have ended since the last one with an answer."""
+        """The number of scripts that have ended since the last script with an answer."""
         self._failed_attempts: Counter[int] = Counter()
         """The consecutive failures of each prompt, by the number of its first script."""
-        self._named_lines: set[int] = set()
+        self._warned_lines: set[int] = set()
         self._last_refusal: str | None = None
         self._report: Callable[[CorpusProgress], None] = _report_nothing
 
@@ -249,7 +249,10 @@ class CorpusWriter:
             started = time.process_time()
             self._step()
             self.progress.cpu_seconds += time.process_time() - started
-            if len(self._finished) >= self._settings.sequences_per_shard or time.monotonic() - saved_at > SAVE_EVERY_S:
+            if (
+                len(self._unsaved_answers) >= self._settings.sequences_per_shard
+                or time.monotonic() - saved_at > SAVE_EVERY_S
+            ):
                 self.save()
                 saved_at = time.monotonic()
             report(self.progress)
@@ -258,10 +261,10 @@ class CorpusWriter:
 
     def save(self) -> None:
         """Put the finished conversations on disk. A shard counts once `corpus.json` does."""
-        if not self._finished:
+        if not self._unsaved_answers:
             return
-        write_shard(shard_path(self._directory, self.progress.shards), self._finished, self._hidden_size)
-        self._finished = []
+        write_shard(shard_path(self._directory, self.progress.shards), self._unsaved_answers, self._hidden_size)
+        self._unsaved_answers = []
         self.progress.shards += 1
         state = {"progress": asdict(self.progress), "settings": asdict(self._settings), "prompts": self._scripts.digest}
         replace_text(self._directory / "corpus.json", json.dumps(state, indent=1))
@@ -279,15 +282,15 @@ class CorpusWriter:
                 row.output.edit_logits(logits[slot])
             except GrammarError as error:
                 failures[slot] = error
-        best = likeliest(torch.softmax(logits, dim=-1))
-        of_instructions = self._settings.instruction_temperature
+        top_tokens = likeliest(torch.softmax(logits, dim=-1))
+        instruction_temperature = self._settings.instruction_temperature
         temperatures = [
-            of_instructions if isinstance(row.output, _Instruction) else row.job.temperature for row in rows
+            instruction_temperature if isinstance(row.output, _Instruction) else row.job.temperature for row in rows
         ]
-        sampled = _sample(logits, best.ids[:, 0], temperatures, [row.job.random.random() for row in rows])
-        for slot, (row, token) in enumerate(zip(rows, sampled, strict=True)):
+        sampled_tokens = _sample(logits, top_tokens.ids[:, 0], temperatures, [row.job.random.random() for row in rows])
+        for slot, (row, token) in enumerate(zip(rows, sampled_tokens, strict=True)):
             row.taps.append(taps[slot].clone())  # a view would keep the taps of all slots alive
-            row.best.append(TargetTopTokens(best.ids[slot], best.probabilities[slot]))
+            row.best.append(TargetTopTokens(top_tokens.ids[slot], top_tokens.probabilities[slot]))
             try:
                 row.tokens.append(token if slot in failures else row.output.commit(token))
             except GrammarError as error:
@@ -303,10 +306,10 @@ class CorpusWriter:
     def _end_request(self, slot: int, row: _Sequence) -> None:
         job = row.job
         if isinstance(row.output, ServedAnswer):
-            best = TargetTopTokens(*(torch.stack(part) for part in zip(*row.best, strict=True)))
+            top_tokens = TargetTopTokens(*(torch.stack(part) for part in zip(*row.best, strict=True)))
             held_out = self._scripts.is_held_out(job.number)
-            taps = torch.stack([one for one in row.taps if one is not None])
-            job.answers.append(AnsweredConversation(row.tokens, taps, best, job.temperature, held_out, row.gap))
+            taps = torch.stack([tap for tap in row.taps if tap is not None])
+            job.answers.append(AnsweredConversation(row.tokens, taps, top_tokens, job.temperature, held_out, row.gap))
             if row.output.is_cut:
                 job.cut_count += 1
         if not self._next_request(slot, job, row.output.text()):
@@ -323,8 +326,8 @@ class CorpusWriter:
         """Put the next script into the slot. Raises UserError if scripts no longer add answers to the corpus."""
         temperatures, weights = zip(*self._settings.answer_temperatures, strict=True)
         while self._unanswered_scripts < _MAX_UNANSWERED_SCRIPTS + (self._scripts.distinct or 0):
-            if self._interrupted:
-                number = self._interrupted.pop(0)
+            if self._interrupted_scripts:
+                number = self._interrupted_scripts.pop(0)
             else:
                 number = self.progress.begun
                 self.progress.begun += 1
@@ -339,8 +342,8 @@ class CorpusWriter:
                 return
         example = f" (the last one: {self._last_refusal})" if self._last_refusal else ""
         raise UserError(
-            f"no prompt is left to answer: each is held out, a benchmark's, longer than {self._longest} tokens, or "
-            f"has failed{example}: give more --prompts, or a larger --max-prompt"
+            f"no prompt is left to answer: each is held out, a benchmark's, longer than {self._max_prompt_tokens} "
+            f"tokens, or has failed{example}: give more --prompts, or a larger --max-prompt"
         )
 
     def _next_request(self, slot: int, job: _Job, reply: str | None) -> bool:
@@ -364,7 +367,7 @@ class CorpusWriter:
             del self._failed_attempts[self._first_use(job.number)]
         else:
             self._unanswered_scripts += 1
-        self._finished += job.answers
+        self._unsaved_answers += job.answers
         self.progress.under_way.remove(job.number)
         self.progress.tokens += sum(len(answer.taps) for answer in job.answers)
         self.progress.answer_tokens += sum(len(answer.best.ids) for answer in job.answers)
@@ -377,22 +380,22 @@ class CorpusWriter:
         is_counted = not self._is_repeat(job.number)
         try:
             if isinstance(request, ScriptRequest) and request.finish_instruction:
-                reserved = self._settings.max_instruction
+                reserved_tokens = self._settings.max_instruction
                 output: ServedAnswer | _Instruction = _Instruction(
-                    request, self._tokenizer, self._instruction_ends, reserved
+                    request, self._tokenizer, self._instruction_ends, reserved_tokens
                 )
             else:
-                reserved = 0
-                asked = request if isinstance(request, ApiRequest) else ApiRequest.of_messages(request.messages)
-                job.line = asked.line
-                output = self._chats.begin_answer(asked, self._settings.max_answer)
+                reserved_tokens = 0
+                api_request = request if isinstance(request, ApiRequest) else ApiRequest.of_messages(request.messages)
+                job.line = api_request.line
+                output = self._chats.begin_answer(api_request, self._settings.max_answer)
         except ContextOverflowError:
             is_too_long = True
         except (ApiError, ChatTemplateError, GrammarError, PolicyError) as error:
             self._count_refusal(job, error)
             return None
         else:
-            is_too_long = len(output.prompt) + reserved > self._longest
+            is_too_long = len(output.prompt) + reserved_tokens > self._max_prompt_tokens
         if is_too_long:
             if is_counted:
                 self.progress.too_long += 1
@@ -407,38 +410,40 @@ class CorpusWriter:
         self._last_refusal = str(error)
         if not self._is_repeat(job.number):
             self.progress.refused += 1
-        if job.line and job.line not in self._named_lines and len(self._named_lines) < MAX_NAMED_LINES:
-            self._named_lines.add(job.line)
+        if job.line and job.line not in self._warned_lines and len(self._warned_lines) < MAX_NAMED_LINES:
+            self._warned_lines.add(job.line)
             self._warn(f"line {job.line}: {error}")
 
     def _prefill(self, slot: int, prompt: list[int], gap: range) -> list[Tensor | None]:
-        """Prefill all but the prompt's last token, and return their taps, with None for those in `gap`."""
+        """Prefill all but the prompt's last token, and return their taps, with None for positions in `gap`."""
         taps = self._reuse_prefix(slot, prompt, gap)
         while chunk := prompt[len(taps) : min(len(taps) + PREFILL_CHUNK_TOKENS, len(prompt) - 1)]:
             start = len(taps)
-            read = self._target.read(Segment(slot, start, chunk))
+            chunk_taps = self._target.read(Segment(slot, start, chunk))
             # A view would keep the taps of the gap alive.
-            taps += [None if position in gap else row.clone() for position, row in enumerate(read, start)]
+            taps += [None if position in gap else tap.clone() for position, tap in enumerate(chunk_taps, start)]
             self._report(self.progress)  # long prompts take minutes, in which the user may want to stop
         return taps
 
     def _reuse_prefix(self, slot: int, prompt: list[int], gap: range) -> list[Tensor | None]:
         """Give the slot the longest prefix of the prompt that any slot has computed, and return its taps."""
-        shared = {source: _shared_taps(sequence, prompt, gap) for source, sequence in self._sequences.items()}
+        taps_by_slot = {source: _shared_taps(sequence, prompt, gap) for source, sequence in self._sequences.items()}
         # Among equals, the slot's own prefix comes first, because it needs no copy.
-        for source in sorted(shared, key=lambda source: (-len(shared[source]), source != slot)):
-            if shared[source] and self._target.reuse_prefix(source, slot, len(shared[source])):
-                return shared[source]
+        for source in sorted(taps_by_slot, key=lambda source: (-len(taps_by_slot[source]), source != slot)):
+            if taps_by_slot[source] and self._target.reuse_prefix(source, slot, len(taps_by_slot[source])):
+                return taps_by_slot[source]
         return []
 
 
 def _shared_taps(sequence: _Sequence, prompt: list[int], gap: range) -> list[Tensor | None]:
-    """Return the taps of the prefix that the prompt shares with a sequence, as far as that has the needed ones."""
+    """Return the taps of the prefix that the prompt shares with a sequence, up to the first missing tap."""
     taps: list[Tensor | None] = []
-    for position, (new, old, row) in enumerate(zip(prompt[:-1], sequence.tokens, sequence.taps, strict=False)):
-        if new != old or (row is None and position not in gap):
+    for position, (prompt_token, sequence_token, tap) in enumerate(
+        zip(prompt[:-1], sequence.tokens, sequence.taps, strict=False)
+    ):
+        if prompt_token != sequence_token or (tap is None and position not in gap):
             break
-        taps.append(None if position in gap else row)
+        taps.append(None if position in gap else tap)
     return taps
 
 
@@ -485,6 +490,7 @@ def check_prompts(directory: Path, scripts: Scripts) -> None:
 
 
 def check_resumable(directory: Path, taps: tuple[int, ...], scripts: Scripts) -> None:
+    """Raise UserError if the corpus in `directory` was begun with other tapped layers or other prompts."""
     stored = stored_taps(directory)
     if stored is not None and stored != taps:
         raise UserError(
@@ -494,12 +500,12 @@ def check_resumable(directory: Path, taps: tuple[int, ...], scripts: Scripts) ->
     check_prompts(directory, scripts)
 
 
-def _sample(logits: Tensor, greedy: Tensor, temperatures: Sequence[float], points: Sequence[float]) -> list[int]:
-    """One token per row of logits [rows, vocab]: `greedy` at temperature 0, else the inverse CDF at its point."""
+def _sample(logits: Tensor, greedy: Tensor, temperatures: Sequence[float], uniforms: Sequence[float]) -> list[int]:
+    """Sample each row of logits [rows, vocab]: `greedy` at temperature 0, else the inverse CDF at its `uniforms`."""
     tokens = greedy.to(torch.int64, copy=True)
     if rows := [row for row, temperature in enumerate(temperatures) if temperature > 0]:
-        row_temperatures, point = logits.new_tensor([temperatures, points])[:, rows, None]
+        row_temperatures, row_uniforms = logits.new_tensor([temperatures, uniforms])[:, rows, None]
         cumulative = torch.softmax(logits[rows] / row_temperatures, dim=-1).cumsum_(dim=-1)
-        drawn = torch.searchsorted(cumulative, point * cumulative[:, -1:], right=True)
+        drawn = torch.searchsorted(cumulative, row_uniforms * cumulative[:, -1:], right=True)
         tokens[rows] = drawn[:, 0].clamp(max=logits.shape[1] - 1).cpu()
     return tokens.tolist()

@@ -3,8 +3,8 @@
 The prompts come from the user's file or are model-written. Either source is a `Scripts`, which yields the requests of
 each conversation. The *window* is the number of context tokens that the drafter attends to.
 
-A limit that the user leaves out suits the model and the prompts. A resumed run keeps the one that it began with, so
-that a release with other defaults continues the same corpus.
+A limit that the user leaves out suits the model and the prompts. A resumed run keeps the limit that it began with,
+so that a release with other defaults continues the same corpus.
 """
 
 import json
@@ -29,7 +29,7 @@ from dspark_spark.requests.defaults import read_defaults
 MODEL_WRITTEN_PROMPT_TOKENS = 1024
 FILE_PROMPT_TOKENS = 32_768
 MODEL_WRITTEN_ANSWER_TOKENS = 192
-"""Many short answers on different subjects teach more than a few long ones."""
+"""Many short answers on different subjects teach more than a few long answers."""
 FILE_ANSWER_TOKENS = 1024
 REASONING_ANSWER_TOKENS = 4096
 NEW_WINDOW_TOKENS = 1024
@@ -46,60 +46,63 @@ def plan_corpus(
     drafter: DrafterConfig,
     report_progress: Callable[[int, int], None],
 ) -> tuple[CorpusSettings, Scripts]:
-    """Return the corpus's settings and scripts. `report_progress` gets the read and all prompts. Raises UserError."""
+    """Return the corpus's settings and scripts. Raises UserError.
+
+    `report_progress` is called with the number of prompts read so far, and their total number.
+    """
     tokenizer = source.tokenizer()
     directory = options.output / "corpus"
-    stored = stored_settings(directory)
-    template_kwargs = _choose_template_kwargs(options, stored)
-    models_defaults = _choose_models_defaults(options, stored)
+    stored_fields = stored_settings(directory)
+    template_kwargs = _choose_template_kwargs(options, stored_fields)
+    models_defaults = _choose_models_defaults(options, stored_fields)
     chats = ServedChats(tokenizer, source.config, template_kwargs, models_defaults)
-    default_prompt = MODEL_WRITTEN_PROMPT_TOKENS if options.prompts is None else FILE_PROMPT_TOKENS
+    default_prompt_tokens = MODEL_WRITTEN_PROMPT_TOKENS if options.prompts is None else FILE_PROMPT_TOKENS
     settings = CorpusSettings(
         tap_layers=drafter.target_layer_ids,
         rows=options.rows,
-        max_prompt=options.max_prompt or stored.get("max_prompt", default_prompt),
-        max_answer=options.max_answer or stored.get("max_answer", _default_answer_tokens(options, chats)),
+        max_prompt=options.max_prompt or stored_fields.get("max_prompt", default_prompt_tokens),
+        max_answer=options.max_answer or stored_fields.get("max_answer", _default_answer_tokens(options, chats)),
         seed=options.seed,
         answer_temperatures=((0.0, options.greedy_share), (1.0, 1 - options.greedy_share)),
-        window_tokens=stored.get("window_tokens") if stored else _window_tokens(options, drafter),
+        window_tokens=stored_fields.get("window_tokens") if stored_fields else _window_tokens(options, drafter),
         template_kwargs=template_kwargs,
         generation_config=models_defaults,
     )
-    # A run of an earlier release has no window, and needs one if the user has raised its limits.
+    # A run of an earlier release has no window, and needs a window if the user has raised its limits.
     if settings.window_tokens is None and settings.longest_text(source.config) > MAX_WINDOW_TOKENS:
         settings = replace(settings, window_tokens=MAX_WINDOW_TOKENS)
-    longest = settings.longest_prompt(source.config)
+    max_prompt_tokens = settings.longest_prompt(source.config)
     if options.prompts is None:
         return settings, ModelWritten(nouns(tokenizer.decode([token]) for token in range(source.config.vocab_size)))
     digest = stored_digest(directory)
     if digest and not digest.startswith(prompt_file.DIGEST_PREFIX):
-        file = prompt_file.read_as_in_0_8(options.prompts, tokenizer, longest, options.seed)
+        file = prompt_file.read_as_in_0_8(options.prompts, tokenizer, max_prompt_tokens, options.seed)
     else:
-        file = prompt_file.read_prompt_file(options.prompts, chats, longest, options.seed, report_progress)
+        file = prompt_file.read_prompt_file(options.prompts, chats, max_prompt_tokens, options.seed, report_progress)
     needed_tokens = max(MODEL_WRITTEN_PROMPT_TOKENS, file.longest_prompt(settings.max_answer))
     return replace(settings, needed_prompt=needed_tokens), file
 
 
-def _choose_template_kwargs(options: TrainOptions, stored: Mapping[str, Any]) -> str:
+def _choose_template_kwargs(options: TrainOptions, stored_fields: Mapping[str, Any]) -> str:
     """Return the template's switches, which a resumed run keeps. Raises UserError if the user asks for others."""
-    given = options.default_chat_template_kwargs
-    if not stored:
-        return given
-    began_with = str(stored.get("template_kwargs", "{}"))
-    if json.loads(given) not in ({}, json.loads(began_with)):
+    requested_kwargs = options.default_chat_template_kwargs
+    if not stored_fields:
+        return requested_kwargs
+    original_kwargs = str(stored_fields.get("template_kwargs", "{}"))
+    if json.loads(requested_kwargs) not in ({}, json.loads(original_kwargs)):
         raise UserError(
-            f"{options.output} was begun with --default-chat-template-kwargs {began_with}: leave the option out, "
+            f"{options.output} was begun with --default-chat-template-kwargs {original_kwargs}: leave the option out, "
             f"or use another --output with --initial {options.output / 'checkpoint'}"
         )
-    return began_with
+    return original_kwargs
 
 
-def _choose_models_defaults(options: TrainOptions, stored: Mapping[str, Any]) -> dict[str, object]:
+def _choose_models_defaults(options: TrainOptions, stored_fields: Mapping[str, Any]) -> dict[str, object]:
     """Return the target's default penalties and length limit, which a resumed run keeps. `--max-answer` wins."""
-    config = stored.get("generation_config", {}) if stored else generation_config(AUTO, options.target)
+    config = stored_fields.get("generation_config", {}) if stored_fields else generation_config(AUTO, options.target)
     defaults: dict[str, object] = {}
     for name in _PENALTY_NAMES if options.max_answer else (*_PENALTY_NAMES, *_LIMIT_NAMES):
-        with suppress(KeyError, UserError):  # no server runs with an invalid one either
+        with suppress(KeyError, UserError):  # no server runs with an invalid default either
             read_defaults({name: config[name]}, name)
             defaults[name] = config[name]
     return defaults
@@ -112,7 +115,7 @@ def _default_answer_tokens(options: TrainOptions, chats: ServedChats) -> int:
 
 
 def _window_tokens(options: TrainOptions, drafter: DrafterConfig) -> int:
-    """Return the window to train in. A drafter that exists keeps its own."""
+    """Return the window to train in. An existing drafter keeps its window, up to `MAX_WINDOW_TOKENS`."""
     if options.initial is None and options.initial_target is None:
         return NEW_WINDOW_TOKENS
     return min(drafter.reach or MAX_WINDOW_TOKENS, MAX_WINDOW_TOKENS)

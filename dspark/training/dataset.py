@@ -56,27 +56,34 @@ class Corpus:
 
     def __init__(self, directory: Path, tap_layers: Sequence[int], head: Callable[[], Tensor]) -> None:
         self.progress = read_progress(directory)
-        stored = stored_taps(directory)
-        if stored is None:
+        stored_layers = stored_taps(directory)
+        if stored_layers is None:
             raise UserError(f"{directory} holds no finished shard-*.safetensors: write a corpus first")
-        missing = [t for t in tap_layers if t not in stored]
+        missing = [layer for layer in tap_layers if layer not in stored_layers]
         if missing:
-            raise UserError(f"tap layers {missing} are not in this corpus, which holds {list(stored)}")
+            raise UserError(f"tap layers {missing} are not in this corpus, which holds {list(stored_layers)}")
         files = [shard_path(directory, number) for number in range(self.progress.shards)]
         head = cache(head)
-        if lost := [file for file in files if not file.is_file()]:
-            raise UserError(f"{lost[0]} is missing: put it back, or use another --output")
+        if missing_files := [file for file in files if not file.is_file()]:
+            raise UserError(f"{missing_files[0]} is missing: put it back, or use another --output")
         self.window_tokens: int | None = stored_settings(directory).get("window_tokens")
         window = SlidingDraftWindow.with_opening(self.window_tokens) if self.window_tokens else None
-        sequences = [s for file in files for s in read_shard(file, stored, tap_layers, head, window)]
-        held = [i % UNMARKED_HOLD_EVERY == 0 if s.held_out is None else s.held_out for i, s in enumerate(sequences)]
-        held[0] |= not any(held)  # a corpus so small that no held-out conversation is finished yet
-        self.held_out = [s for s, out in zip(sequences, held, strict=True) if out]
-        asked = {_prompt(s) for s in self.held_out}
+        sequences = [
+            sequence for file in files for sequence in read_shard(file, stored_layers, tap_layers, head, window)
+        ]
+        held_out_flags = [
+            i % UNMARKED_HOLD_EVERY == 0 if sequence.held_out is None else sequence.held_out
+            for i, sequence in enumerate(sequences)
+        ]
+        held_out_flags[0] |= not any(held_out_flags)  # a corpus so small that no held-out conversation is finished yet
+        self.held_out = [
+            sequence for sequence, is_held_out in zip(sequences, held_out_flags, strict=True) if is_held_out
+        ]
+        held_out_prompts = {_prompt_digest(sequence) for sequence in self.held_out}
         self.training = [
-            s
-            for s, out in zip(sequences, held, strict=True)
-            if not out and (s.held_out is None or _prompt(s) not in asked)
+            sequence
+            for sequence, is_held_out in zip(sequences, held_out_flags, strict=True)
+            if not is_held_out and (sequence.held_out is None or _prompt_digest(sequence) not in held_out_prompts)
         ]
         if not self.training:
             raise UserError(f"{directory} holds {len(sequences)} sequence(s), none to train on: write a larger corpus")
@@ -91,10 +98,13 @@ class Corpus:
         return min(usual, self.window_tokens or usual)
 
     def draft_vocabulary(self, size: int, always: Sequence[int]) -> Tensor:
-        """The `size` most frequent answer tokens: sorted ids, `always` included; at most the target's vocabulary."""
-        ranked = self._answer_counts(max([size, *(i + 1 for i in always)]))
-        ranked[torch.tensor(list(always), dtype=torch.int64)] = ranked.sum() + 1
-        return ranked.topk(size).indices.sort().values
+        """Choose the draft vocabulary: the sorted ids of the `size` most frequent answer tokens.
+
+        The ids in `always` are included however rare they are. `size` must not exceed the target's vocabulary.
+        """
+        token_counts = self._answer_counts(max([size, *(i + 1 for i in always)]))
+        token_counts[torch.tensor(list(always), dtype=torch.int64)] = token_counts.sum() + 1
+        return token_counts.topk(size).indices.sort().values
 
     def coverage(self, draft_ids: Tensor) -> float:
         """Share of the answer tokens that the draft vocabulary holds."""
@@ -102,49 +112,49 @@ class Corpus:
         return float(counts[draft_ids].sum() / counts.sum())
 
     def answer_temperatures(self) -> list[tuple[float, float]]:
-        """(temperature, share of the training conversations), ascending."""
-        counts = Counter(round(s.temperature, 3) for s in self.training)
-        return [(t, n / len(self.training)) for t, n in sorted(counts.items())]
+        """Return each temperature with its share of the training conversations, in ascending order."""
+        counts = Counter(round(sequence.temperature, 3) for sequence in self.training)
+        return [(temperature, count / len(self.training)) for temperature, count in sorted(counts.items())]
 
     def _answer_counts(self, at_least: int) -> Tensor:
-        answers = torch.cat([s.tokens[s.answer_start :] for s in self.training]).long()
+        answers = torch.cat([sequence.tokens[sequence.answer_start :] for sequence in self.training]).long()
         return torch.bincount(answers, minlength=at_least)
 
     def expected_counts(self, vocab_size: int) -> Tensor:
         """Return each token's summed probability in the training answers, which is far less noisy than its count."""
         counts = torch.zeros(vocab_size)
-        for s in self.training:
-            ids, probabilities = s.best()
+        for sequence in self.training:
+            ids, probabilities = sequence.best()
             counts.index_add_(0, ids.flatten(), probabilities.flatten().float())
         return counts
 
 
-def _prompt(s: ShardSequence) -> bytes:
-    return hashlib.sha256(s.tokens[: s.answer_start].numpy().tobytes()).digest()
+def _prompt_digest(sequence: ShardSequence) -> bytes:
+    return hashlib.sha256(sequence.tokens[: sequence.answer_start].numpy().tobytes()).digest()
 
 
-def _choose_window(s: ShardSequence, generator: torch.Generator) -> tuple[range, int]:
+def _choose_window(sequence: ShardSequence, generator: torch.Generator) -> tuple[range, int]:
     """Return the anchors that share a draft context window, and the number of positions which that window drops.
 
-    The window slides during a long answer, just as when served. Each is chosen as often as it has anchors.
+    The window slides during a long answer, just as when served. A window's chance grows with its anchor count.
     """
     # An anchor is a committed token whose successor is an answer token; the turn's last token is the first.
-    anchors = range(s.answer_start - 1, s.positions)
-    window = s.window
-    if window is None or s.positions <= window.size:
+    anchors = range(sequence.answer_start - 1, sequence.positions)
+    window = sequence.window
+    if window is None or sequence.positions <= window.size:
         return anchors, 0
     dropped = window.start(anchors[int(torch.randint(len(anchors), (), generator=generator))])
-    first = dropped + window.kept + 1 if dropped else 0
-    return range(max(anchors.start, first), min(anchors.stop, dropped + window.size + 1)), dropped
+    first_anchor = dropped + window.kept + 1 if dropped else 0
+    return range(max(anchors.start, first_anchor), min(anchors.stop, dropped + window.size + 1)), dropped
 
 
-def _window_taps(s: ShardSequence, anchors: range, dropped: int, device: torch.device | str) -> Tensor:
+def _window_taps(sequence: ShardSequence, anchors: range, dropped: int, device: torch.device | str) -> Tensor:
     """Return the taps that the drafter reads before the last of `anchors`: the text's opening, and its end."""
-    if s.window is None or s.positions <= s.window.size:
-        return s.taps(device)
-    opening = s.window.opening
-    after_opening = torch.arange(opening + dropped, anchors[-1]) - len(s.gap)
-    return s.taps(device, torch.cat([torch.arange(opening), after_opening]))
+    if sequence.window is None or sequence.positions <= sequence.window.size:
+        return sequence.taps(device)
+    opening = sequence.window.opening
+    after_opening = torch.arange(opening + dropped, anchors[-1]) - len(sequence.gap)
+    return sequence.taps(device, torch.cat([torch.arange(opening), after_opening]))
 
 
 def make_batch(
@@ -154,11 +164,12 @@ def make_batch(
     generator: torch.Generator,
     device: torch.device | str = "cpu",
 ) -> TrainingBatch:
-    """Sample `anchors` anchor positions per sequence among the answer's rows (with the row just before it).
+    """Build a batch of up to `anchors` random blocks per sequence, each of `block` drafts.
 
+    An anchor is a token of the answer, or the token just before the answer.
     The taps, which are nearly all of a batch, go to `device`. The rest stays on the host.
     """
-    picked = []
+    window_anchors = []
     valid = []
     tokens = []
     ids = []
@@ -166,30 +177,36 @@ def make_batch(
     taps = []
     dropped_counts = []
     steps = torch.arange(block)
-    for s in sequences:
-        n = s.positions
-        first = s.answer_start - 1
-        candidates, dropped = _choose_window(s, generator)
-        at = candidates.start + torch.randperm(len(candidates), generator=generator)[:anchors].sort().values
-        usable = torch.arange(anchors) < len(at)
-        at = torch.cat([at, at.new_full((anchors - len(at),), candidates.start)])
-        rows = at[:, None] + steps
-        valid.append((rows < n) & usable[:, None])
-        rows = rows.clamp(max=n - 1)
-        picked.append(at - dropped)
+    for sequence in sequences:
+        position_count = sequence.positions
+        first_anchor = sequence.answer_start - 1
+        candidates, dropped = _choose_window(sequence, generator)
+        anchor_positions = (
+            candidates.start + torch.randperm(len(candidates), generator=generator)[:anchors].sort().values
+        )
+        is_real_anchor = torch.arange(anchors) < len(anchor_positions)
+        anchor_positions = torch.cat(
+            [anchor_positions, anchor_positions.new_full((anchors - len(anchor_positions),), candidates.start)]
+        )
+        draft_positions = anchor_positions[:, None] + steps
+        valid.append((draft_positions < position_count) & is_real_anchor[:, None])
+        draft_positions = draft_positions.clamp(max=position_count - 1)
+        window_anchors.append(anchor_positions - dropped)
         dropped_counts.append(dropped)
-        taps.append(_window_taps(s, candidates, dropped, device))
-        tokens.append(torch.cat([s.tokens[at][:, None], s.tokens[rows + 1]], dim=1).long())
-        best = s.best()
-        ids.append(best.ids[rows - first].long())
-        probabilities.append(best.probabilities[rows - first].float())
+        taps.append(_window_taps(sequence, candidates, dropped, device))
+        tokens.append(
+            torch.cat([sequence.tokens[anchor_positions][:, None], sequence.tokens[draft_positions + 1]], dim=1).long()
+        )
+        top_tokens = sequence.best()
+        ids.append(top_tokens.ids[draft_positions - first_anchor].long())
+        probabilities.append(top_tokens.probabilities[draft_positions - first_anchor].float())
     return TrainingBatch(
         taps=torch.nn.utils.rnn.pad_sequence(taps, batch_first=True),
-        anchors=torch.stack(picked),
+        anchors=torch.stack(window_anchors),
         valid=torch.stack(valid),
         block_tokens=torch.stack(tokens),
         teacher_ids=torch.stack(ids),
         teacher_probabilities=torch.stack(probabilities),
-        greedy=torch.tensor([s.temperature == 0 for s in sequences]),
+        greedy=torch.tensor([sequence.temperature == 0 for sequence in sequences]),
         dropped=torch.tensor(dropped_counts),
     )

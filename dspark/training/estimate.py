@@ -52,6 +52,8 @@ CUDA_PROCESS_BYTES = 2e9
 
 @dataclass(frozen=True, slots=True)
 class TrainingEstimate:
+    """The predicted time of a run's two phases, its peak RAM, its further disk space, and its peak VRAM."""
+
     writing_s: float
     training_s: float
     memory_bytes: float
@@ -67,6 +69,7 @@ class TrainingEstimate:
 
 
 def duration(seconds: float) -> str:
+    """Format a duration in minutes, or from two hours on in hours."""
     return f"{math.ceil(seconds / 60)} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
 
 
@@ -114,7 +117,7 @@ def _loaded_bytes(target: DecoderConfig, positions: int) -> int:
 class RemainingTrainingWork:
     """The work that a run has left: `tokens` to write in batches of `rows`, and `blocks` to train on.
 
-    `length` is that of the longest conversation. With `in_turns`, the target stays loaded while the drafter trains.
+    `length` is the longest conversation's tokens. With `in_turns`, the target stays loaded while the drafter trains.
     `old` is the previous target of a transferred drafter, which reads the corpus once. `window` is the drafter's
     context window. The prompts of a file have `prompt_tokens` on average, of which `shared_tokens` are computed once.
     """
@@ -161,110 +164,145 @@ class RemainingTrainingWork:
 
     def gpu_memory(self, *, surely: bool = False) -> int:
         """Return the peak VRAM in bytes for the longest conversations, or with `surely` without any activations."""
-        d = self.drafter
-        writing = self.gpu_writing_memory(surely=surely)
-        # A trained weight has a gradient, two moments and an average.
-        frozen = (d.vocab_size + d.draft_vocab_size) * d.hidden_size
-        # All are FP32.
-        training = 4 * (5 * self._trained_parameters() + frozen)
+        drafter = self.drafter
+        writing_bytes = self.gpu_writing_memory(surely=surely)
+        frozen_parameters = (drafter.vocab_size + drafter.draft_vocab_size) * drafter.hidden_size
+        # A trained weight has a gradient, two moments and an average. All are FP32.
+        training_bytes = 4 * (5 * self._trained_parameters() + frozen_parameters)
         if not surely:
-            training += self._step_bytes()
-        fitting = 0
+            training_bytes += self._step_bytes()
+        fitting_bytes = 0
         if self.old is not None:
-            sums = 4 * d.tap_width * (d.tap_width + 2 * d.hidden_size + 2 * self.length)
-            fitting = _loaded_bytes(self.old, self.length)
+            sum_bytes = 4 * drafter.tap_width * (drafter.tap_width + 2 * drafter.hidden_size + 2 * self.length)
+            fitting_bytes = _loaded_bytes(self.old, self.length)
             if not surely:
-                fitting += sums + self._prompt_bytes(self.old, self.length)
-        return max(writing + training, writing + fitting) if self.in_turns else max(writing, training, fitting)
+                fitting_bytes += sum_bytes + self._prompt_bytes(self.old, self.length)
+        return (
+            max(writing_bytes + training_bytes, writing_bytes + fitting_bytes)
+            if self.in_turns
+            else max(writing_bytes, training_bytes, fitting_bytes)
+        )
 
     def gpu_writing_memory(self, *, surely: bool = False) -> int:
+        """Return the writing phase's peak VRAM in bytes, or with `surely` only its weights and caches."""
         prefill_bytes = self._prompt_bytes(self.target, min(self.length, PREFILL_CHUNK_TOKENS))
-        activations = 0 if surely else max(prefill_bytes, 18 * self.rows * self.target.vocab_size)
-        tables = 0 if surely else 8 * self.target.head_dim * self.length  # of the rotation
-        states = self.rows * _state_bytes(self.target)
-        return _loaded_bytes(self.target, self.rows * self.length) + states + activations + tables if self.tokens else 0
+        activation_bytes = 0 if surely else max(prefill_bytes, 18 * self.rows * self.target.vocab_size)
+        rope_bytes = 0 if surely else 8 * self.target.head_dim * self.length  # RoPE's sines and cosines
+        state_bytes = self.rows * _state_bytes(self.target)
+        return (
+            _loaded_bytes(self.target, self.rows * self.length) + state_bytes + activation_bytes + rope_bytes
+            if self.tokens
+            else 0
+        )
 
     def _trained_parameters(self) -> int:
         return _count({name: shape for name, shape in drafter_shapes(self.drafter).items() if name != HEAD})
 
-    def _prompt_bytes(self, t: DecoderConfig, chunk_tokens: int) -> int:
+    def _prompt_bytes(self, model: DecoderConfig, chunk_tokens: int) -> int:
         """Return the activation memory of a prefill's last chunk: MLP, residual stream, taps and mask."""
-        row = 10 * active_mlp_width(t) + 16 * t.hidden_size + 4 * self.drafter.tap_width
-        return chunk_tokens * (row + self.length * (4 + 2 * t.heads // t.kv_heads))
+        bytes_per_token = 10 * active_mlp_width(model) + 16 * model.hidden_size + 4 * self.drafter.tap_width
+        return chunk_tokens * (bytes_per_token + self.length * (4 + 2 * model.heads // model.kv_heads))
 
     def _step_bytes(self) -> int:
-        """What a step keeps for its backward pass, and the largest temporaries."""
-        d = self.drafter
-        queries = d.heads * d.head_dim
-        keys = d.kv_heads * d.head_dim
-        scores = 4 * d.heads * (self._context_tokens + d.block_size)
-        layer = 14 * d.intermediate_size + 28 * d.hidden_size + 24 * queries + 24 * keys + scores
-        row = d.layers * layer + 5 * scores // 2 + 16 * d.draft_vocab_size + 40 * BEST
-        context = 10 * d.tap_width + 16 * d.hidden_size + d.layers * (4 * d.hidden_size + 28 * keys)
+        """Return the bytes that a training step keeps for its backward pass, plus its largest temporaries."""
+        drafter = self.drafter
+        query_width = drafter.heads * drafter.head_dim
+        key_width = drafter.kv_heads * drafter.head_dim
+        score_bytes = 4 * drafter.heads * (self._context_tokens + drafter.block_size)
+        layer_bytes = (
+            14 * drafter.intermediate_size + 28 * drafter.hidden_size + 24 * query_width + 24 * key_width + score_bytes
+        )
+        draft_bytes = drafter.layers * layer_bytes + 5 * score_bytes // 2 + 16 * drafter.draft_vocab_size + 40 * BEST
+        context_token_bytes = (
+            10 * drafter.tap_width
+            + 16 * drafter.hidden_size
+            + drafter.layers * (4 * drafter.hidden_size + 28 * key_width)
+        )
         context_rows = STEP_SEQUENCES * self._context_tokens
-        return STEP_BLOCKS * d.block_size * row + context_rows * context + 2 * _count(drafter_shapes(d))
+        return (
+            STEP_BLOCKS * drafter.block_size * draft_bytes
+            + context_rows * context_token_bytes
+            + 2 * _count(drafter_shapes(drafter))
+        )
 
     def _arithmetic_s(self, speed: MatmulSpeed, context_rows: int) -> tuple[float, float]:
         """Return the compute time of writing and of training.
 
         `context_rows` is the number of context tokens in a step. With 0, their cost is counted with the blocks.
         """
-        d = self.drafter
+        drafter = self.drafter
         rate = speed.operations_per_s * SHARE_OF_PEAK
         # The Markov head's embedding is a lookup, and the output heads compute only the tokens that `shortlist`
         # samples.
-        listed = replace(d, draft_vocab_size=min(d.draft_vocab_size, shortlist.SIZE))
-        of_blocks = _count(drafter_shapes(listed)) - d.vocab_size * d.markov_rank
-        of_context = d.hidden_size * (d.tap_width + 2 * d.layers * d.kv_heads * d.head_dim)
-        of_blocks -= d.hidden_size * d.tap_width if context_rows else 0
-        mean_rows = sum(TrainSettings(steps=40).rows(step, d.block_size) for step in range(40)) / 40
-        training = 6 * self.blocks * (mean_rows * of_blocks + context_rows * of_context / STEP_BLOCKS)
-        return self.tokens * self._computed_per_answer_token * 2 * _count(
-            target_shapes(self.target)
-        ) / rate, training / rate
+        shortlisted_drafter = replace(drafter, draft_vocab_size=min(drafter.draft_vocab_size, shortlist.SIZE))
+        block_parameters = _count(drafter_shapes(shortlisted_drafter)) - drafter.vocab_size * drafter.markov_rank
+        context_parameters = drafter.hidden_size * (
+            drafter.tap_width + 2 * drafter.layers * drafter.kv_heads * drafter.head_dim
+        )
+        block_parameters -= drafter.hidden_size * drafter.tap_width if context_rows else 0
+        mean_rows = sum(TrainSettings(steps=40).rows(step, drafter.block_size) for step in range(40)) / 40
+        training_operations = (
+            6 * self.blocks * (mean_rows * block_parameters + context_rows * context_parameters / STEP_BLOCKS)
+        )
+        writing_operations = self.tokens * self._computed_per_answer_token * 2 * _count(target_shapes(self.target))
+        return writing_operations / rate, training_operations / rate
 
     def _disk_bytes(self) -> float:
-        kept = self._stored_per_answer_token * self.drafter.tap_width * (1 + 2 / SCALE_EVERY) + 6 * BEST
-        return self.tokens * kept + (34 * _count(drafter_shapes(self.drafter)) if self.blocks else 0)
+        bytes_per_token = self._stored_per_answer_token * self.drafter.tap_width * (1 + 2 / SCALE_EVERY) + 6 * BEST
+        return self.tokens * bytes_per_token + (34 * _count(drafter_shapes(self.drafter)) if self.blocks else 0)
 
     def on_cpu(self, speed: MatmulSpeed, target_bytes: int) -> TrainingEstimate:
         """Estimate a run on a CPU, where the loaded target takes `target_bytes`."""
-        t = self.target
-        d = self.drafter
-        conversation = max(CONVERSATION_TOKENS, self.prompt_tokens + ANSWER_TOKENS)
-        tapped = min(conversation, self._context_tokens + ANSWER_TOKENS)
-        row_bytes = 4 * conversation * t.position_numbers + 2 * tapped * d.tap_width + _state_bytes(t)
-        writing = target_bytes + self.rows * row_bytes if self.tokens else 0
+        target = self.target
+        drafter = self.drafter
+        conversation_tokens = max(CONVERSATION_TOKENS, self.prompt_tokens + ANSWER_TOKENS)
+        tapped_tokens = min(conversation_tokens, self._context_tokens + ANSWER_TOKENS)
+        row_bytes = (
+            4 * conversation_tokens * target.position_numbers
+            + 2 * tapped_tokens * drafter.tap_width
+            + _state_bytes(target)
+        )
+        writing_bytes = target_bytes + self.rows * row_bytes if self.tokens else 0
         # A row keeps tensors as wide as the head, and as each MLP.
-        step = STEP_BLOCKS * d.block_size * (6 * d.draft_vocab_size + 10 * d.layers * d.intermediate_size)
-        training = 4 * (5 * _count(drafter_shapes(d)) + t.vocab_size * t.hidden_size + step)
-        memory = writing + training if self.in_turns else max(writing, training)
-        return TrainingEstimate(*self._arithmetic_s(speed, 0), PROCESS_BYTES + memory, self._disk_bytes())
+        step_numbers = (
+            STEP_BLOCKS
+            * drafter.block_size
+            * (6 * drafter.draft_vocab_size + 10 * drafter.layers * drafter.intermediate_size)
+        )
+        training_bytes = 4 * (
+            5 * _count(drafter_shapes(drafter)) + target.vocab_size * target.hidden_size + step_numbers
+        )
+        peak_bytes = writing_bytes + training_bytes if self.in_turns else max(writing_bytes, training_bytes)
+        return TrainingEstimate(*self._arithmetic_s(speed, 0), PROCESS_BYTES + peak_bytes, self._disk_bytes())
 
     def on_gpu(self, speed: MatmulSpeed) -> TrainingEstimate:
-        t = self.target
-        d = self.drafter
+        """Estimate a run on a GPU of this speed."""
+        target = self.target
+        drafter = self.drafter
         context_rows = STEP_SEQUENCES * CONVERSATION_TOKENS
         writing_s, training_s = self._arithmetic_s(speed, context_rows)
         # With few rows a pass waits for the weights or for the host, whichever is slower, and not for arithmetic.
         passes = self.tokens * (COMPUTED_PER_ANSWER_TOKEN / self.rows + 1 / TOKENS_PER_PROMPT)
-        pass_s = max(_loaded_bytes(t, self.rows * CONVERSATION_TOKENS) / speed.bytes_per_s, t.layers * LAYER_S)
+        pass_s = max(
+            _loaded_bytes(target, self.rows * CONVERSATION_TOKENS) / speed.bytes_per_s, target.layers * LAYER_S
+        )
         traffic_s = (
             STEP_TRAFFIC * self._trained_parameters() / speed.bytes_per_s
-            + context_rows * d.tap_width / HOST_BYTES_PER_S
+            + context_rows * drafter.tap_width / HOST_BYTES_PER_S
         )
-        shards_s = (
-            self.tokens * self._stored_per_answer_token * 10 * d.tap_width / HOST_BYTES_PER_S
-        )  # the host rounds the taps to 8 bits
+        # The host rounds the taps to 8 bits.
+        shards_s = self.tokens * self._stored_per_answer_token * 10 * drafter.tap_width / HOST_BYTES_PER_S
         # The first weights are made on the host, and the state and the taps of a shard pass through it to the disk.
-        shard = 4 * (self.rows + CorpusSettings(()).sequences_per_shard) * CONVERSATION_TOKENS * d.tap_width
-        on_host = max(
-            8 * self._trained_parameters() + 12 * d.vocab_size * d.hidden_size, 16 * self._trained_parameters(), shard
+        shard_bytes = 4 * (self.rows + CorpusSettings(()).sequences_per_shard) * CONVERSATION_TOKENS * drafter.tap_width
+        host_bytes = max(
+            8 * self._trained_parameters() + 12 * drafter.vocab_size * drafter.hidden_size,
+            16 * self._trained_parameters(),
+            shard_bytes,
         )
         return TrainingEstimate(
             writing_s=max(passes * pass_s, writing_s) + shards_s,
             training_s=training_s + self.blocks / STEP_BLOCKS * traffic_s,
-            memory_bytes=PROCESS_BYTES + CUDA_PROCESS_BYTES + on_host,
+            memory_bytes=PROCESS_BYTES + CUDA_PROCESS_BYTES + host_bytes,
             disk_bytes=self._disk_bytes(),
             gpu_bytes=self.gpu_memory(),
         )

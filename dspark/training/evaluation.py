@@ -43,11 +43,11 @@ def evaluate(
     bins = torch.zeros(3, 10)
     for start in range(0, min(len(held_out), MAX_SEQUENCES), AT_ONCE):
         batch = make_batch(held_out[start : start + AT_ONCE], ANCHORS, block, generator, device)
-        logits, confidence, teaching = drafted(batch)
-        acceptance = block_losses(logits, confidence, teaching).acceptance.cpu()
-        hits = (logits.argmax(dim=-1) == teaching.labels).float().cpu()
-        valid = teaching.valid.cpu()
-        greedy = teaching.greedy.cpu()
+        logits, confidence, teacher_labels = drafted(batch)
+        acceptance = block_losses(logits, confidence, teacher_labels).acceptance.cpu()
+        hits = (logits.argmax(dim=-1) == teacher_labels.labels).float().cpu()
+        valid = teacher_labels.valid.cpu()
+        greedy = teacher_labels.greedy.cpu()
         tallies["t1"] += _reached_and_accepted(acceptance[~greedy], valid[~greedy])
         tallies["t0"] += _reached_and_accepted(hits[greedy], valid[greedy])
         if confidence is not None:
@@ -56,14 +56,14 @@ def evaluate(
             bins.index_add_(1, (confidences * 10).long().clamp(max=9), figures)
     result: dict[str, Any] = {"calibration": (bins[1:] / bins[0].clamp(min=1)).tolist(), "counts": bins[0].tolist()}
     for mode, (reached, accepted) in tallies.items():
-        conditional = accepted / reached.clamp(min=1e-9)
-        result[f"accept_{mode}"] = [round(float(x), 4) for x in conditional]
-        result[f"tokens_per_step_{mode}"] = round(1 + float(conditional.cumprod(0).sum()), 4)
+        conditional_acceptance = accepted / reached.clamp(min=1e-9)
+        result[f"accept_{mode}"] = [round(float(x), 4) for x in conditional_acceptance]
+        result[f"tokens_per_step_{mode}"] = round(1 + float(conditional_acceptance.cumprod(0).sum()), 4)
     return result
 
 
 def _reached_and_accepted(probability: Tensor, valid: Tensor) -> Tensor:
     """Return [2, drafts]: how many blocks are expected to reach each draft, and in how many it is accepted."""
-    kept = probability * valid
-    survival = torch.cat([torch.ones(len(kept), 1), kept.cumprod(1)[:, :-1]], dim=1) * valid
-    return torch.stack([survival.sum(0), (survival * kept).sum(0)])
+    valid_probability = probability * valid
+    survival = torch.cat([torch.ones(len(valid_probability), 1), valid_probability.cumprod(1)[:, :-1]], dim=1) * valid
+    return torch.stack([survival.sum(0), (survival * valid_probability).sum(0)])

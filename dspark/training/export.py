@@ -39,31 +39,33 @@ def write_checkpoint(
 ) -> int:
     """Write the checkpoint; returns the bytes of its weights and phrases. `weights` may hold more than is written.
 
+    `draft_ids` are the target's ids of the draft vocabulary, and `card` is the model card's Markdown.
+    `own_embedding` writes the embedding too, for a drafter that does not share the target's.
     With `compact`, matrices are stored as Q8_0, in which a CPU runs them anyway, and the embedding as Q4_0.
     """
     check_drafter(config, weights, embedding=own_embedding)
     directory.mkdir(parents=True, exist_ok=True)
     names = [*drafter_shapes(config), *([EMBED] if own_embedding else [])]
-    tensors = dict(_entry(name, weights[name].detach().cpu().contiguous(), compact) for name in names)
+    tensors = dict(_to_stored_tensor(name, weights[name].detach().cpu().contiguous(), compact) for name in names)
     if config.draft_vocab_size != config.vocab_size:
         tensors["d2t"] = draft_ids - torch.arange(len(draft_ids))
     file = directory / "model.safetensors"
     replace_text(directory / "config.json", json.dumps(config.to_json(), indent=2) + "\n")
-    with replacing(file) as beside:  # a run rewrites its checkpoint while others may load it
-        save_file(tensors, str(beside), metadata={"format": "pt"})
-        shutil.copymode(directory / "config.json", beside)  # the library lets only the owner read it
-    packed = b"" if phrases is None else phrases.packed()
-    if packed:
-        with replacing(directory / PHRASES) as beside:
-            beside.write_bytes(packed)
+    with replacing(file) as temporary_file:  # a run rewrites its checkpoint while others may load it
+        save_file(tensors, str(temporary_file), metadata={"format": "pt"})
+        shutil.copymode(directory / "config.json", temporary_file)  # the library lets only the owner read it
+    phrase_bytes = b"" if phrases is None else phrases.packed()
+    if phrase_bytes:
+        with replacing(directory / PHRASES) as temporary_file:
+            temporary_file.write_bytes(phrase_bytes)
     else:
         (directory / PHRASES).unlink(missing_ok=True)  # it was fitted to earlier weights
     replace_text(directory / "README.md", card)
-    return file.stat().st_size + len(packed)
+    return file.stat().st_size + len(phrase_bytes)
 
 
-def _entry(name: str, weight: Tensor, compact: bool) -> tuple[str, Tensor]:
+def _to_stored_tensor(name: str, weight: Tensor, compact: bool) -> tuple[str, Tensor]:
     if not compact or weight.ndim != 2 or len(weight) == 1 or weight.shape[1] % BLOCK:
         return name, weight.to(torch.bfloat16)
-    kind = Kind.Q4_0 if name == EMBED else Kind.Q8_0
-    return f"{name}:{kind.name}", torch.from_numpy(rows_in(from_floats(weight.float().numpy()), kind))
+    tensor_format = Kind.Q4_0 if name == EMBED else Kind.Q8_0
+    return f"{name}:{tensor_format.name}", torch.from_numpy(rows_in(from_floats(weight.float().numpy()), tensor_format))

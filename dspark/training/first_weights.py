@@ -1,7 +1,7 @@
 """Chooses the architecture and the initial weights of a new DSpark drafter.
 
 A drafter has dense layers with one kind of attention. If the target's are such layers, the drafter starts with copies
-of the last ones. For any other target, such as a MoE or a hybrid, it starts with random layers.
+of its last layers. For any other target, such as a MoE or a hybrid, it starts with random layers.
 
 The matrix `fc` projects the target's tapped hidden states, side by side, to the drafter's input. It starts as the
 identity on the deepest tapped layer. The embedding and the LM head are the target's. Those two stay frozen, so a
@@ -80,41 +80,43 @@ def for_target(config: DrafterConfig, source: TargetSource, draft_ids: Tensor, s
     """Return a new drafter's weights. Of the target, this reads only the tensors that the drafter starts from."""
     target = source.config
     copies_layers = can_copy_layers(target)
-    needed = {EMBED_TENSOR, HEAD, _FINAL_NORM, _FINAL_NORM_OF_STREAMS} & target_shapes(target).keys()
+    needed_names = {EMBED_TENSOR, HEAD, _FINAL_NORM, _FINAL_NORM_OF_STREAMS} & target_shapes(target).keys()
     if copies_layers:
-        copied = tuple(f"model.layers.{layer}." for layer in range(target.layers - config.layers, target.layers))
-        needed |= {name for name in target_shapes(target) if name.startswith(copied)}
-    tensors = dict(read_weights(source, frozenset(needed)))
+        copied_prefixes = tuple(
+            f"model.layers.{layer}." for layer in range(target.layers - config.layers, target.layers)
+        )
+        needed_names |= {name for name in target_shapes(target) if name.startswith(copied_prefixes)}
+    tensors = dict(read_weights(source, frozenset(needed_names)))
     weights = (with_copied_layers if copies_layers else with_random_layers)(config, tensors, draft_ids, seed)
     weights["norm.weight"] *= target.logit_scale  # a drafter's head has no such factor
     return weights
 
 
 def with_copied_layers(
-    config: DrafterConfig, target: Mapping[str, Tensor], draft_ids: Tensor, seed: int
+    config: DrafterConfig, target_tensors: Mapping[str, Tensor], draft_ids: Tensor, seed: int
 ) -> dict[str, Tensor]:
-    """Return the weights of a drafter whose layers are copies of the target's last ones."""
-    weights = _with_blank_layers(config, target, draft_ids, torch.Generator().manual_seed(seed))
+    """Return the weights of a drafter whose layers are copies of the target's last layers."""
+    weights = _with_blank_layers(config, target_tensors, draft_ids, torch.Generator().manual_seed(seed))
     first_layer = config.num_target_layers - config.layers
     for name in weights:
         if name.startswith("layers."):
             _, layer, part = name.split(".", 2)
-            origin = f"model.layers.{first_layer + int(layer)}.{part}"
-            if origin in target or not _is_qk_norm(name):
-                weights[name] = target[origin].clone()
-    weights["hidden_norm.weight"] = target[f"model.layers.{first_layer}.input_layernorm.weight"].clone()
+            source_name = f"model.layers.{first_layer + int(layer)}.{part}"
+            if source_name in target_tensors or not _is_qk_norm(name):
+                weights[name] = target_tensors[source_name].clone()
+    weights["hidden_norm.weight"] = target_tensors[f"model.layers.{first_layer}.input_layernorm.weight"].clone()
     return weights
 
 
 def with_random_layers(
-    config: DrafterConfig, target: Mapping[str, Tensor], draft_ids: Tensor, seed: int
+    config: DrafterConfig, target_tensors: Mapping[str, Tensor], draft_ids: Tensor, seed: int
 ) -> dict[str, Tensor]:
     """Return the weights of a drafter whose layers are random.
 
     No matrix starts at zero, because its steps are relative to its size (see `whitening`).
     """
     generator = torch.Generator().manual_seed(seed)
-    weights = _with_blank_layers(config, target, draft_ids, generator)
+    weights = _with_blank_layers(config, target_tensors, draft_ids, generator)
     embedding_rms = float(weights[EMBED][draft_ids].float().square().mean().sqrt())
     for name, weight in weights.items():
         if name.startswith("layers.") and weight.ndim == 2:
@@ -124,7 +126,7 @@ def with_random_layers(
 
 
 def _with_blank_layers(
-    config: DrafterConfig, target: Mapping[str, Tensor], draft_ids: Tensor, generator: torch.Generator
+    config: DrafterConfig, target_tensors: Mapping[str, Tensor], draft_ids: Tensor, generator: torch.Generator
 ) -> dict[str, Tensor]:
     """Return all weights, with zeros for the layers' matrices. A saved optimiser relies on their order."""
     weights: dict[str, Tensor] = {}
@@ -133,13 +135,13 @@ def _with_blank_layers(
             weights[name] = torch.full(shape, QK_NORM if _is_qk_norm(name) else 1.0)
         else:
             weights[name] = torch.zeros(shape)
-    if _FINAL_NORM in target:
-        weights["norm.weight"] = target[_FINAL_NORM].clone()
+    if _FINAL_NORM in target_tensors:
+        weights["norm.weight"] = target_tensors[_FINAL_NORM].clone()
     else:
-        weights["norm.weight"] = target[_FINAL_NORM_OF_STREAMS].view(-1, config.hidden_size).mean(dim=0)
+        weights["norm.weight"] = target_tensors[_FINAL_NORM_OF_STREAMS].view(-1, config.hidden_size).mean(dim=0)
     weights["fc.weight"][:, -config.hidden_size :] = torch.eye(config.hidden_size)
-    embedding = target[EMBED_TENSOR]
-    weights[HEAD] = target.get(HEAD, embedding)[draft_ids].clone()
+    embedding = target_tensors[EMBED_TENSOR]
+    weights[HEAD] = target_tensors.get(HEAD, embedding)[draft_ids].clone()
     for name in ("markov_head.markov_w1.weight", "markov_head.markov_w2.weight"):
         weights[name] = torch.randn(weights[name].shape, generator=generator) * 0.02
     weights[EMBED] = embedding.clone()

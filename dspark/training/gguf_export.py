@@ -106,17 +106,17 @@ def _add_vocabulary(writer: gguf.GGUFWriter, config: DrafterConfig, target: Targ
     tokenizer = target.tokenizer()
     pieces = [] if isinstance(tokenizer, bytes) else tokenizer.pieces
     characters = bytes_to_unicode()
-    types: dict[str, TokenType] = {}
+    types_by_text: dict[str, TokenType] = {}
     for token in range(config.vocab_size):
         text = "".join(characters[byte] for byte in pieces[token]) if token < len(pieces) else ""
-        if text and text not in types:
-            types[text] = TokenType.NORMAL
+        if text and text not in types_by_text:
+            types_by_text[text] = TokenType.NORMAL
         else:
-            types[f"[token {token}]"] = TokenType.UNUSED  # no byte-level text has a space
+            types_by_text[f"[token {token}]"] = TokenType.UNUSED  # no byte-level text has a space
     writer.add_tokenizer_model("gpt2")
     writer.add_tokenizer_pre("default")
-    writer.add_token_list(list(types))
-    writer.add_token_types([int(kind) for kind in types.values()])
+    writer.add_token_list(list(types_by_text))
+    writer.add_token_types([int(token_type) for token_type in types_by_text.values()])
     writer.add_token_merges(["a b"])  # llama.cpp insists on the key, and the library writes no empty list
     writer.add_mask_token_id(config.mask_token_id)
 

@@ -2,7 +2,7 @@
 
 `PROMPT_SETS` names the sets:
 
-- `self`: prompts that the target wrote itself, like those that the drafter was trained on. They are every complete
+- `self`: prompts that the target wrote itself, like the drafter's training prompts. They are every complete
   prompt of the held-out part of its training corpus, in order.
 - `people`: model-written imitations of chat questions, despite the name. They are another distribution, and harder.
 - `code` and `edit`: see `code_prompts`.

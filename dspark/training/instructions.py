@@ -1,4 +1,4 @@
-"""Generates the default prompts for drafter training: model-written conversations like those that people have.
+"""Generates the default prompts for drafter training: model-written conversations that imitate real chats.
 
 A *script* is a generator that yields one conversation's requests to the target, and is sent each answer. `seeds.toml`
 has templates for the user's messages, called *forms*, and words to fill their fields with. A form that ends in `...` is
@@ -30,7 +30,7 @@ _CODE = re.compile(r"```.*?(?:```|\Z)", re.DOTALL)
 
 
 class ModelWritten:
-    """The default `Scripts`. `topics` adds subjects to those of `SEEDS`."""
+    """The default `Scripts`. `topics` extends the subjects in `SEEDS`."""
 
     digest = ""
     distinct: int | None = None
@@ -43,31 +43,34 @@ class ModelWritten:
         return is_held_out(number)
 
     def script(self, number: int, random: Random) -> Script:
+        """Yield the requests of one conversation, whose kind and wording `random` chooses."""
         kind = random.choices(list(KINDS), list(KINDS.values()))[0]
-        start = [message("system", random.choice(SEEDS["system"]))] if random.random() < SYSTEM else []
-        messages = yield from self._turn(start, kind, random)
-        written = messages[-1]["content"]
+        system_messages = [message("system", random.choice(SEEDS["system"]))] if random.random() < SYSTEM else []
+        messages = yield from self._turn(system_messages, kind, random)
+        first_answer = messages[-1]["content"]
         if kind == "given_text":
-            messages = yield from self._turn(start, "on_text", random, written)
-        elif kind == "given_code" and (code := _CODE.search(written)):
-            messages = yield from self._turn(start, "on_code", random, code[0].removesuffix("```").rstrip() + "\n```")
+            messages = yield from self._turn(system_messages, "on_text", random, first_answer)
+        elif kind == "given_code" and (code := _CODE.search(first_answer)):
+            messages = yield from self._turn(
+                system_messages, "on_code", random, code[0].removesuffix("```").rstrip() + "\n```"
+            )
         while random.random() < FOLLOW_UP:
             messages = yield from self._turn(messages, "code_follow_up" if "code" in kind else "follow_up", random)
 
     def _turn(
-        self, before: Messages, kind: str, random: Random, text: str = ""
+        self, history: Messages, kind: str, random: Random, text: str = ""
     ) -> Generator[ScriptRequest, str, Messages]:
         form = random.choice(SEEDS[kind])
         instruction = filled(form.removesuffix(OPEN), random, text, self._seeds)
         if form.endswith(OPEN):
-            instruction += yield ScriptRequest([*before, message("user", instruction)], finish_instruction=True)
-        asked = [*before, message("user", instruction.strip())]
-        answer = yield ScriptRequest(asked)
-        return [*asked, message("assistant", answer)]
+            instruction += yield ScriptRequest([*history, message("user", instruction)], finish_instruction=True)
+        request_messages = [*history, message("user", instruction.strip())]
+        answer = yield ScriptRequest(request_messages)
+        return [*request_messages, message("assistant", answer)]
 
 
 def filled(form: str, random: Random, text: str = "", seeds: Mapping[str, list[str]] = SEEDS) -> str:
-    """A form of `SEEDS` with every field replaced."""
+    """Fill a form's fields with random `seeds`. `{text}` becomes `text`, and `{typos}` a mistyped copy of it."""
 
     def value(field: re.Match[str]) -> str:
         if field[1] == "text":
@@ -81,7 +84,7 @@ def filled(form: str, random: Random, text: str = "", seeds: Mapping[str, list[s
 
 def _with_typos(text: str, random: Random) -> str:
     def mistyped(word: re.Match[str]) -> str:
-        at = random.randrange(1, len(word[0]))
-        return word[0][:at] + word[0][at + 1 :] if random.random() < 0.1 else word[0]
+        dropped_index = random.randrange(1, len(word[0]))
+        return word[0][:dropped_index] + word[0][dropped_index + 1 :] if random.random() < 0.1 else word[0]
 
     return re.sub(r"[A-Za-z]{4,}", mistyped, text)

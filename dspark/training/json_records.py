@@ -1,7 +1,7 @@
 """Finds the records of a JSON or JSON Lines text, each with its line.
 
-A text that is valid throughout may be laid out in any way. In any other, each line stands alone, so that a broken line
-costs only itself.
+A text that is valid throughout may be laid out in any way. In any other text, each line stands alone, so that a broken
+line costs only itself.
 """
 
 import json
@@ -49,12 +49,14 @@ def read_valid_records(text: str) -> Iterator[tuple[int, Any]]:
 
 
 def describe_error(error: json.JSONDecodeError) -> str:
+    """Return the reason for a decoding error, worded for the user."""
     if error.doc.startswith(BAD_BYTE, error.pos):
         return "it has a byte that is no text in UTF-8"
     return f"no valid JSON: {error.msg}"
 
 
 def is_message(value: Any) -> bool:
+    """Return whether a value is a chat message in OpenAI's or ShareGPT's format."""
     return isinstance(value, dict) and ("role" in value or "from" in value)
 
 
@@ -67,42 +69,44 @@ def _is_valid(text: str) -> bool:
     return True
 
 
-def _with_lines(text: str, found: Iterator[tuple[int, Any]]) -> Iterator[tuple[int, Any]]:
-    """Replace the ascending positions in `found` by their lines."""
+def _with_lines(text: str, located_records: Iterator[tuple[int, Any]]) -> Iterator[tuple[int, Any]]:
+    """Replace the ascending positions in `located_records` by their lines."""
     line = 1
-    counted = 0
-    for start, value in found:
-        line += text.count("\n", counted, start)
-        counted = start
+    counted_until = 0
+    for start, value in located_records:
+        line += text.count("\n", counted_until, start)
+        counted_until = start
         yield line, value
 
 
 def _find_records(text: str) -> Iterator[tuple[int, Any]]:
-    at = _skip(text, 0)
-    while at < len(text):
-        if text[at] == "[" and not is_message(_value(text, _skip(text, at + 1), or_end=True)[0]):
-            at = yield from _find_items(text, at)
+    position = _skip_space(text, 0)
+    while position < len(text):
+        if text[position] == "[" and not is_message(
+            _decode_value(text, _skip_space(text, position + 1), or_end=True)[0]
+        ):
+            position = yield from _find_items(text, position)
         else:
-            record, after = _value(text, at)
-            yield at, record
-            at = after
+            record, next_position = _decode_value(text, position)
+            yield position, record
+            position = next_position
 
 
 def _find_items(text: str, start: int) -> Generator[tuple[int, Any], None, int]:
     """Yield the items of the list at `start` with their positions, which `json` does not tell. Return what follows."""
-    at = _skip(text, start + 1)
-    while not text.startswith("]", at):
-        record, after = _value(text, at)
-        yield at, record
-        if not text.startswith((",", "]"), after):
-            raise json.JSONDecodeError("Expecting ',' or ']'", text, after)
-        at = _skip(text, after + 1 if text[after] == "," else after)
-    return _skip(text, at + 1)
+    position = _skip_space(text, start + 1)
+    while not text.startswith("]", position):
+        record, next_position = _decode_value(text, position)
+        yield position, record
+        if not text.startswith((",", "]"), next_position):
+            raise json.JSONDecodeError("Expecting ',' or ']'", text, next_position)
+        position = _skip_space(text, next_position + 1 if text[next_position] == "," else next_position)
+    return _skip_space(text, position + 1)
 
 
-def _skip(text: str, at: int) -> int:
-    space = _SPACE.match(text, at)
-    return space.end() if space else at
+def _skip_space(text: str, position: int) -> int:
+    space = _SPACE.match(text, position)
+    return space.end() if space else position
 
 
 def _parse_integer(digits: str) -> int | float:
@@ -115,12 +119,12 @@ def _parse_integer(digits: str) -> int | float:
 _DECODER = json.JSONDecoder(parse_int=_parse_integer)
 
 
-def _value(text: str, at: int, *, or_end: bool = False) -> tuple[Any, int]:
-    """Return the value at `at`, and where the next thing starts."""
-    if or_end and text.startswith("]", at):
-        return None, at
+def _decode_value(text: str, position: int, *, or_end: bool = False) -> tuple[Any, int]:
+    """Return the value at `position`, and where the next thing starts."""
+    if or_end and text.startswith("]", position):
+        return None, position
     try:
-        value, end = _DECODER.raw_decode(text, at)
+        value, end = _DECODER.raw_decode(text, position)
     except RecursionError:
-        raise json.JSONDecodeError("Nested too deeply", text, at) from None
-    return value, _skip(text, end)
+        raise json.JSONDecodeError("Nested too deeply", text, position) from None
+    return value, _skip_space(text, end)

@@ -8,14 +8,14 @@ drafter's. The drafter's *confidence* is its own estimate of the acceptance. CE 
     loss       = c * CE(label) + (1 - c) * LK + BCE(confidence, acceptance)
 
 The LK loss (arXiv 2602.23881) follows KL while the drafter is poor and acceptance has hardly a gradient, and acceptance
-itself later. c is 0 on sampled answers. On greedy ones the label is the target's argmax, and whether the draft's argmax
-equals it is all that counts.
+itself later. c is 0 on sampled answers. On greedy answers the label is the target's argmax, and whether the draft's
+argmax equals it is all that counts.
 
 A row is weighted by the probability that verification reaches it (as in D-PACE, arXiv 2605.18810). What follows a
 rejected draft is never verified, and is also the hardest to learn.
 
 p is known for the target's likeliest tokens only, and counts as 0 elsewhere and outside the draft vocabulary. So
-acceptance is a lower bound, and KL is that of the known part.
+acceptance is a lower bound, and KL covers only the known part of p.
 """
 
 from dataclasses import dataclass
@@ -58,8 +58,8 @@ class BlockLosses:
 
 def position_weights(valid: Tensor, accepted: Tensor) -> Tensor:
     """Return loss weights [N, B] that sum to one, given each `valid` draft's probability of being `accepted`."""
-    passed = MIN_PASSED + (1 - MIN_PASSED) * accepted[:, :-1]
-    weights = valid * F.pad(passed.cumprod(dim=1), (1, 0), value=1.0)
+    pass_factors = MIN_PASSED + (1 - MIN_PASSED) * accepted[:, :-1]
+    weights = valid * F.pad(pass_factors.cumprod(dim=1), (1, 0), value=1.0)
     return weights / weights.sum().clamp(min=1e-9)
 
 
@@ -68,23 +68,23 @@ def block_losses(logits: Tensor, confidence: Tensor | None, teaching: TeacherLab
 
     `kl` is a factor on the share l of the module's formula.
     """
-    t = teaching
-    # One gather for both: each costs a gradient as large as the logits.
-    wanted = torch.cat([t.ids, t.labels[..., None]], dim=-1).clamp(min=0)
-    gathered = torch.log_softmax(logits, dim=-1).gather(-1, wanted)
+    # One gather for the top tokens and the labels: each gather costs a gradient as large as the logits.
+    gather_ids = torch.cat([teaching.ids, teaching.labels[..., None]], dim=-1).clamp(min=0)
+    gathered = torch.log_softmax(logits, dim=-1).gather(-1, gather_ids)
     log_q = gathered[..., :-1]
-    label_mask = t.labels >= 0
-    vocabulary_mask = t.ids >= 0
+    label_mask = teaching.labels >= 0
+    vocabulary_mask = teaching.ids >= 0
     cross_entropy = -gathered[..., -1] * label_mask
-    p = t.probabilities * vocabulary_mask
-    known = p.sum(dim=-1, keepdim=True).clamp(min=1e-9)
-    divergence = (torch.xlogy(p, p / known) - p * log_q).sum(dim=-1)
+    p = teaching.probabilities * vocabulary_mask
+    known_mass = p.sum(dim=-1, keepdim=True).clamp(min=1e-9)
+    divergence = (torch.xlogy(p, p / known_mass) - p * log_q).sum(dim=-1)
     overlap = torch.minimum(p, log_q.exp()).sum(dim=-1)
     acceptance = overlap.detach().clamp(max=1)
-    share = kl * torch.exp(-LK_DECAY * (acceptance * t.valid).sum(dim=0) / t.valid.sum(dim=0).clamp(min=1))
-    rows = share * divergence + (1 - share) * (1 - overlap)
-    rows = rows + CE_WEIGHT_GREEDY * t.greedy[:, None] * (cross_entropy - rows)
+    valid = teaching.valid
+    kl_share = kl * torch.exp(-LK_DECAY * (acceptance * valid).sum(dim=0) / valid.sum(dim=0).clamp(min=1))
+    row_losses = kl_share * divergence + (1 - kl_share) * (1 - overlap)
+    row_losses = row_losses + CE_WEIGHT_GREEDY * teaching.greedy[:, None] * (cross_entropy - row_losses)
     if confidence is not None:
-        rows = rows + F.binary_cross_entropy_with_logits(confidence, acceptance, reduction="none")
-    accepted = torch.where(t.greedy[:, None], logits.argmax(dim=-1) == t.labels, acceptance)
-    return BlockLosses((position_weights(t.valid, accepted) * rows).sum(), acceptance)
+        row_losses = row_losses + F.binary_cross_entropy_with_logits(confidence, acceptance, reduction="none")
+    accepted = torch.where(teaching.greedy[:, None], logits.argmax(dim=-1) == teaching.labels, acceptance)
+    return BlockLosses((position_weights(valid, accepted) * row_losses).sum(), acceptance)

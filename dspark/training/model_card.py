@@ -21,7 +21,7 @@ from dspark.training.scripts import Scripts
 from dspark.training.trainer import Trainer
 
 CURVE_POINTS = 8
-_LINE = 110
+_MAX_LINE_CHARS = 110
 _MODES = (("T = 0", "t0"), ("T = 1", "t1"))
 
 
@@ -33,7 +33,10 @@ def model_card(
     fitted: FittedPhrases | None = None,
     kept: Phrases | None = None,
 ) -> str:
-    """Return the model card in Markdown. `kept` are the phrases that the run has kept of its initial drafter."""
+    """Return the model card in Markdown.
+
+    `fitted` are the phrases that this run has fitted. `kept` are phrases that it has kept from its initial drafter.
+    """
     target = source.name
     config = trainer.config
     log = trainer.state.log
@@ -44,11 +47,11 @@ def model_card(
         f"{config.block_size} tokens a round from the hidden states\nof the target's layers "
         f"{', '.join(map(str, config.target_layer_ids))} (counted from 0), and can propose "
         f"{len(trainer.draft_ids):,} different tokens.",
-        *(_held_out(log[-1]) if log else ()),
-        *(_phrases(fitted) if fitted else ()),
-        *(_kept_phrases(kept) if kept and not fitted else ()),
+        *(_acceptance_section(log[-1]) if log else ()),
+        *(_fitted_phrases_section(fitted) if fitted else ()),
+        *(_kept_phrases_section(kept) if kept and not fitted else ()),
         "## Training",
-        _table(("", ""), _facts(options, source.config, trainer, scripts)),
+        _table(("", ""), _training_facts(options, source.config, trainer, scripts)),
         *(curve(log) if len(log) > 1 else ()),
         "This command made it. Paths outside the working directory are cut to their last name.",
         command(options),
@@ -59,13 +62,13 @@ def model_card(
 def origin(options: TrainOptions, target: DecoderConfig) -> str:
     """Describe where the initial weights came from."""
     if options.initial_target is not None:
-        return f"the drafter of the target {_public(options.initial_target)}, fitted to the new taps"
+        return f"the drafter of the target {_without_private_path(options.initial_target)}, fitted to the new taps"
     if options.initial is not None:
         return "an earlier checkpoint of this drafter"
     return "the target's last layers" if can_copy_layers(target) else "random layers, and the target's LM head"
 
 
-def _held_out(entry: Mapping[str, Any]) -> list[str]:
+def _acceptance_section(entry: Mapping[str, Any]) -> list[str]:
     positions = [f"draft {number}" for number in range(1, len(entry["accept_t0"]) + 1)]
     rows = [
         (name, *(f"{rate:.1%}" for rate in entry[f"accept_{mode}"]), f"{entry[f'tokens_per_step_{mode}']:.2f}")
@@ -82,7 +85,7 @@ def _held_out(entry: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def _phrases(fitted: FittedPhrases) -> list[str]:
+def _fitted_phrases_section(fitted: FittedPhrases) -> list[str]:
     return [
         "## Phrases",
         f"`{PHRASES}` holds {int((fitted.phrases.corpus != BREAK).sum()):,} tokens of the target's answers, which "
@@ -91,7 +94,7 @@ def _phrases(fitted: FittedPhrases) -> list[str]:
     ]
 
 
-def _kept_phrases(kept: Phrases) -> list[str]:
+def _kept_phrases_section(kept: Phrases) -> list[str]:
     return [
         "## Phrases",
         f"`{PHRASES}` comes from the drafter that this one started from. It holds "
@@ -100,7 +103,9 @@ def _kept_phrases(kept: Phrases) -> list[str]:
     ]
 
 
-def _facts(options: TrainOptions, target: DecoderConfig, trainer: Trainer, scripts: Scripts) -> list[tuple[str, str]]:
+def _training_facts(
+    options: TrainOptions, target: DecoderConfig, trainer: Trainer, scripts: Scripts
+) -> list[tuple[str, str]]:
     progress = trainer.corpus.progress
     state = trainer.state
     blocks = state.step * trainer.settings.sequences * trainer.settings.anchors
@@ -108,7 +113,10 @@ def _facts(options: TrainOptions, target: DecoderConfig, trainer: Trainer, scrip
     return [
         ("data", f"{progress.answer_tokens:,} answer tokens in {progress.sequences:,} answers, written by the target"),
         ("prompts", scripts.origin),
-        ("answer temperatures", ", ".join(f"{t:g} ({w:.0%})" for t, w in trainer.corpus.answer_temperatures())),
+        (
+            "answer temperatures",
+            ", ".join(f"{temperature:g} ({share:.0%})" for temperature, share in trainer.corpus.answer_temperatures()),
+        ),
         ("training", f"{state.step:,} steps, {blocks:,} blocks"),
         ("compute", hours if options.device == "cpu" else f"{hours}, on the host of a GPU"),
         ("learning rate", f"{options.learning_rate:g}, with a warm-up and a linear decay; the weights are averaged"),
@@ -119,7 +127,7 @@ def _facts(options: TrainOptions, target: DecoderConfig, trainer: Trainer, scrip
 
 def curve(log: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return a table of evenly spaced evaluations, with the first and the last. Version 0.1.0 logged no core-hours."""
-    chosen = sorted({round(point * (len(log) - 1) / (CURVE_POINTS - 1)) for point in range(CURVE_POINTS)})
+    chosen_indices = sorted({round(point * (len(log) - 1) / (CURVE_POINTS - 1)) for point in range(CURVE_POINTS)})
     rows = [
         (
             f"{entry['core_hours']:.2f}" if "core_hours" in entry else "",
@@ -127,7 +135,7 @@ def curve(log: Sequence[Mapping[str, Any]]) -> list[str]:
             *(f"{entry[f'accept_{mode}'][0]:.1%}" for _, mode in _MODES),
             *(f"{entry[f'tokens_per_step_{mode}']:.2f}" for _, mode in _MODES),
         )
-        for entry in (log[index] for index in chosen)
+        for entry in (log[index] for index in chosen_indices)
     ]
     figures = [f"{figure}, {name}" for figure in ("first draft", "tokens per step") for name, _ in _MODES]
     return [
@@ -157,14 +165,14 @@ def command(options: TrainOptions) -> str:
             flag = "--no-phrases"
         if value is None or value is False or value in ("", "{}"):
             continue
-        words = flag if value is True else f"{flag} {shlex.quote(_public(value))}"
-        if len(lines[-1]) + len(words) > _LINE:
+        words = flag if value is True else f"{flag} {shlex.quote(_without_private_path(value))}"
+        if len(lines[-1]) + len(words) > _MAX_LINE_CHARS:
             lines.append(" " * 7)
         lines[-1] += f" {words}"
     return " \\\n".join(lines)
 
 
-def _public(value: object) -> str:
+def _without_private_path(value: object) -> str:
     """Cut a path outside the working directory to its last part, since it could publish a user's name."""
     text = str(value)
     path = PureWindowsPath(text)  # it takes both kinds of slash, and drive letters
@@ -172,5 +180,5 @@ def _public(value: object) -> str:
     return path.name if is_outside else text
 
 
-def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    return "\n".join(f"| {' | '.join(row)} |" for row in (head, ["---"] * len(head), *rows))
+def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))

@@ -34,7 +34,7 @@ MAX_ANSWERS = 400
 ANCHORS = 96
 """The number of positions in each answer from which a block of drafts is made."""
 PAST_A_MISS = 0.25
-"""The probability that a position counts although the network missed the previous one, which phrases may fix."""
+"""The probability that a position counts although the network missed the previous draft, as phrases may fix it."""
 MIN_ROWS = 1000
 """The minimum number of positions that each mode needs for a fit."""
 VALIDATE_EVERY = 5
@@ -70,6 +70,7 @@ class FittedPhrases:
 
     @property
     def gains(self) -> bool:
+        """Whether the phrases raise the acceptance rate, summed over both modes."""
         return sum(self.after) > sum(self.before)
 
     def __str__(self) -> str:
@@ -98,18 +99,18 @@ class _Rows(NamedTuple):
 
 
 def corpus_text(answers: Sequence[ShardSequence], max_tokens: int = served.MAX_TOKENS) -> NDArray[np.int32]:
-    """The answers' tokens without their repeats, `max_tokens` at most. Prompts are not in it."""
+    """Return the phrases' text: up to `max_tokens` answer tokens, with a `BREAK` in place of prompts and repeats."""
     text = array("i")
     for answer in answers:
         tokens = answer.tokens.tolist()
-        seen = set()
+        seen_ngrams = set()
         for position, token in enumerate(tokens):
-            run = tuple(tokens[max(0, position - REPEAT) : position + 1])
-            if position >= answer.answer_start and run not in seen:
+            ngram = tuple(tokens[max(0, position - REPEAT) : position + 1])
+            if position >= answer.answer_start and ngram not in seen_ngrams:
                 text.append(token)
             elif text and text[-1] != BREAK:
                 text.append(BREAK)
-            seen.add(run)
+            seen_ngrams.add(ngram)
         if len(text) >= max_tokens:
             break
     return np.array(text[:max_tokens], np.int32)
@@ -122,28 +123,34 @@ def fit(
     draft_ids: Tensor,
     config: BlockSizes,
 ) -> FittedPhrases | None:
-    """Fit the perceptron for `text`, or return None if too few answers are held out."""
+    """Fit the perceptron for `text`, or return None if too few answers are held out.
+
+    `drafted` runs the drafter on a batch, and returns its logits, its confidence logits and the labels.
+    `draft_ids` are the target's ids of the draft vocabulary.
+    """
     generator = torch.Generator().manual_seed(1)
-    first = torch.randn(FEATURES, HIDDEN, generator=generator) / FEATURES**0.5
-    weights = [first, torch.zeros(OUTPUTS, HIDDEN), torch.zeros(2)]
+    input_weight = torch.randn(FEATURES, HIDDEN, generator=generator) / FEATURES**0.5
+    weights = [input_weight, torch.zeros(OUTPUTS, HIDDEN), torch.zeros(2)]
     index = PhraseIndex(_phrases(text, weights), draft_ids.numpy(), config.vocab_size)
     parts = _all_rows(index, held_out[:MAX_ANSWERS], drafted, draft_ids, config.block_size, generator)
     rows = _Rows(*map(torch.cat, zip(*parts, strict=True)))
     fitting = []
     validation = []
     for mode in (rows.greedy, ~rows.greedy):
-        numbers = (mode if mode.any() else ~mode).nonzero()[:, 0]  # answers of one mode only serve the other too
-        validation_mask = torch.unique(rows.answer[numbers], return_inverse=True)[1] % VALIDATE_EVERY == 0
-        fitting.append(numbers[~validation_mask])
-        validation.append(rows.at(numbers[validation_mask]))
+        row_indices = (mode if mode.any() else ~mode).nonzero()[:, 0]  # answers of one mode only serve the other too
+        validation_mask = torch.unique(rows.answer[row_indices], return_inverse=True)[1] % VALIDATE_EVERY == 0
+        fitting.append(row_indices[~validation_mask])
+        validation.append(rows.at(row_indices[validation_mask]))
     if min(map(len, fitting)) < MIN_ROWS:
         return None
     weights = _trained(rows, fitting, weights, generator)
-    before = [_mean_accepted(part, _repetition_biases(part, mode), mode) for mode, part in enumerate(validation)]
-    after = [
+    baseline_acceptance = [
+        _mean_accepted(part, _repetition_biases(part, mode), mode) for mode, part in enumerate(validation)
+    ]
+    phrase_acceptance = [
         _mean_accepted(part, _perceptron(part, *weights[:2])[..., mode], mode) for mode, part in enumerate(validation)
     ]
-    return FittedPhrases(_phrases(text, weights), before, after)
+    return FittedPhrases(_phrases(text, weights), baseline_acceptance, phrase_acceptance)
 
 
 def _phrases(text: NDArray[np.int32], weights: Sequence[Tensor]) -> Phrases:
@@ -161,48 +168,68 @@ def _all_rows(
     for number, answer in enumerate(answers):
         batch = make_batch([answer], min(ANCHORS, answer.positions - answer.answer_start + 1), block, generator)
         with torch.no_grad():
-            logits, heads, teaching = drafted(batch)
+            logits, confidence_logits, teacher_labels = drafted(batch)
         logits = logits.float().cpu()
-        heads = torch.zeros(logits.shape[:2]) if heads is None else heads.cpu()
-        passed = logits.argmax(-1) == teaching.labels.cpu()
-        passed |= torch.rand(passed.shape, generator=generator) < PAST_A_MISS
-        counts = batch.valid[0] & F.pad(passed.cummin(1).values[:, :-1], (1, 0), value=True)
+        confidence_logits = torch.zeros(logits.shape[:2]) if confidence_logits is None else confidence_logits.cpu()
+        is_passed = logits.argmax(-1) == teacher_labels.labels.cpu()
+        is_passed |= torch.rand(is_passed.shape, generator=generator) < PAST_A_MISS
+        is_counted = batch.valid[0] & F.pad(is_passed.cummin(1).values[:, :-1], (1, 0), value=True)
         text = array("q", answer.tokens.tolist())
         anchors = (batch.anchors[0] + batch.dropped[0]).tolist()
         chains = batch.block_tokens[0].tolist()
-        found = [
-            index.candidates(logits[a, row].numpy(), text, anchors[a], chains[a][: row + 1], float(heads[a, row]))
-            for a, row in counts.nonzero().tolist()
+        row_candidates = [
+            index.candidates(
+                logits[anchor_index, row].numpy(),
+                text,
+                anchors[anchor_index],
+                chains[anchor_index][: row + 1],
+                float(confidence_logits[anchor_index, row]),
+            )
+            for anchor_index, row in is_counted.nonzero().tolist()
         ]
-        teacher = batch.teacher_ids[0][counts], batch.teacher_probabilities[0][counts]
-        origin = torch.full((len(found),), answer.temperature == 0), torch.full((len(found),), number)
-        yield _Rows(*_columns(found, logits[counts], *teacher, draft_ids), *origin)
+        teacher = batch.teacher_ids[0][is_counted], batch.teacher_probabilities[0][is_counted]
+        origin = torch.full((len(row_candidates),), answer.temperature == 0), torch.full((len(row_candidates),), number)
+        yield _Rows(*_columns(row_candidates, logits[is_counted], *teacher, draft_ids), *origin)
 
 
 def _columns(
-    found: Sequence[served.PhraseCandidates], logits: Tensor, best: Tensor, probabilities: Tensor, draft_ids: Tensor
+    row_candidates: Sequence[served.PhraseCandidates],
+    logits: Tensor,
+    top_ids: Tensor,
+    probabilities: Tensor,
+    draft_ids: Tensor,
 ) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor]:
-    """Return the first five fields of `_Rows`. `best` holds the target's likeliest tokens, in descending order."""
-    tokens = np.full((len(found), MAX_CANDIDATES), -1)
-    features = np.zeros((len(found), MAX_CANDIDATES, FEATURES), np.float16)
-    for row, candidates in enumerate(found):
+    """Return the first five fields of `_Rows`. `top_ids` holds the target's likeliest tokens, in descending order."""
+    tokens = np.full((len(row_candidates), MAX_CANDIDATES), -1)
+    features = np.zeros((len(row_candidates), MAX_CANDIDATES, FEATURES), np.float16)
+    for row, candidates in enumerate(row_candidates):
         tokens[row, : len(candidates.tokens)], features[row, : len(candidates.tokens)] = candidates[:2]
     candidate_ids = torch.from_numpy(tokens)
-    others = best[:, :OTHERS]
-    is_other = torch.isin(others, draft_ids) & (others[:, :, None] != candidate_ids[:, None]).all(-1)
-    columns = torch.cat([candidate_ids, others.where(is_other, -1)], dim=1)
-    places = torch.searchsorted(draft_ids, columns).clamp(max=len(draft_ids) - 1)
-    is_drafted = draft_ids[places] == columns
-    relative = logits - logits.amax(1, keepdim=True)
-    shown = relative.gather(1, places).where(is_drafted, served.UNLISTED_LOGIT).where(columns >= 0, -torch.inf)
-    relative.scatter_add_(1, places, torch.zeros(places.shape).masked_fill(is_drafted, -torch.inf))
-    rest = torch.stack([(GREEDY_SHARPNESS * relative).logsumexp(1), relative.logsumexp(1)], dim=1)
-    match_mask = columns[:, :, None] == best[:, None]
-    return torch.from_numpy(features), shown, (match_mask * probabilities[:, None]).sum(-1), match_mask[..., 0], rest
+    other_ids = top_ids[:, :OTHERS]
+    is_other = torch.isin(other_ids, draft_ids) & (other_ids[:, :, None] != candidate_ids[:, None]).all(-1)
+    columns = torch.cat([candidate_ids, other_ids.where(is_other, -1)], dim=1)
+    draft_indices = torch.searchsorted(draft_ids, columns).clamp(max=len(draft_ids) - 1)
+    is_drafted = draft_ids[draft_indices] == columns
+    relative_logits = logits - logits.amax(1, keepdim=True)
+    column_logits = (
+        relative_logits.gather(1, draft_indices)
+        .where(is_drafted, served.UNLISTED_LOGIT)
+        .where(columns >= 0, -torch.inf)
+    )
+    relative_logits.scatter_add_(1, draft_indices, torch.zeros(draft_indices.shape).masked_fill(is_drafted, -torch.inf))
+    rest = torch.stack([(GREEDY_SHARPNESS * relative_logits).logsumexp(1), relative_logits.logsumexp(1)], dim=1)
+    match_mask = columns[:, :, None] == top_ids[:, None]
+    return (
+        torch.from_numpy(features),
+        column_logits,
+        (match_mask * probabilities[:, None]).sum(-1),
+        match_mask[..., 0],
+        rest,
+    )
 
 
-def _perceptron(rows: _Rows, first: Tensor, second: Tensor) -> Tensor:
-    return (rows.features.float() @ first).relu() @ second.T
+def _perceptron(rows: _Rows, input_weight: Tensor, output_weight: Tensor) -> Tensor:
+    return (rows.features.float() @ input_weight).relu() @ output_weight.T
 
 
 def _corrected(rows: _Rows, changes: Tensor) -> Tensor:
@@ -210,17 +237,19 @@ def _corrected(rows: _Rows, changes: Tensor) -> Tensor:
 
 
 def _repetition_biases(rows: _Rows, mode: int) -> Tensor:
-    """What `BlockDrafter` does without phrases, as changes of the candidates' logits."""
+    """Return the repetition bias that `BlockDrafter` applies without phrases, as changes of the candidates' logits."""
     features = rows.features.float()
     bias = (served.GREEDY_REPETITION_BIAS, served.SAMPLED_REPETITION_BIAS)[mode]
-    longest = max(bias)
-    matched = (features[..., _MATCH].expm1().round() * features[..., _IS_REPEATED]).long().clamp(max=longest)
-    biases = torch.tensor([bias.get(length, 0.0) for length in range(longest + 1)])[matched]
-    return biases.where(features[..., _IS_UNLISTED] == 0, torch.where(matched == longest, 100.0, -100.0))
+    max_match_length = max(bias)
+    match_lengths = (
+        (features[..., _MATCH].expm1().round() * features[..., _IS_REPEATED]).long().clamp(max=max_match_length)
+    )
+    biases = torch.tensor([bias.get(length, 0.0) for length in range(max_match_length + 1)])[match_lengths]
+    return biases.where(features[..., _IS_UNLISTED] == 0, torch.where(match_lengths == max_match_length, 100.0, -100.0))
 
 
 def _leads(logits: Tensor) -> tuple[Tensor, Tensor]:
-    """The winner among the candidates of each row, and its lead."""
+    """Return the index of each row's best candidate, and its logit's lead over the second best."""
     values, places = logits[:, :MAX_CANDIDATES].topk(2)
     return places[:, 0], (values[:, 0] - values[:, 1]).clamp(max=-served.MIN_RELATIVE_LOGIT)
 
@@ -233,12 +262,12 @@ def _overlap(rows: _Rows, logits: Tensor) -> Tensor:
 def _accepted(rows: _Rows, logits: Tensor, mode: int) -> Tensor:
     """Return each draft's probability of acceptance, if a worker drafts from these corrected logits."""
     winners, leads = _leads(logits)
-    each = torch.arange(len(logits))
+    row_indices = torch.arange(len(logits))
     if mode == 0:
-        return rows.label_mask[each, logits.argmax(1)].float()
+        return rows.label_mask[row_indices, logits.argmax(1)].float()
     is_unlisted = F.pad(rows.features[..., _IS_UNLISTED] > 0, (0, logits.shape[1] - MAX_CANDIDATES))
-    is_forced = is_unlisted[each, winners] & (leads > served.MARGINS[mode])
-    return rows.probabilities[each, winners].where(
+    is_forced = is_unlisted[row_indices, winners] & (leads > served.MARGINS[mode])
+    return rows.probabilities[row_indices, winners].where(
         is_forced, _overlap(rows, logits.masked_fill(is_unlisted, -torch.inf))
     )
 
@@ -247,29 +276,29 @@ def _mean_accepted(rows: _Rows, changes: Tensor, mode: int) -> float:
     return float(_accepted(rows, _corrected(rows, changes), mode).mean())
 
 
-def _loss(rows: _Rows, mode: int, first: Tensor, second: Tensor, leads: Tensor) -> Tensor:
-    outputs = _perceptron(rows, first, second)
+def _loss(rows: _Rows, mode: int, input_weight: Tensor, output_weight: Tensor, lead_weights: Tensor) -> Tensor:
+    outputs = _perceptron(rows, input_weight, output_weight)
     logits = _corrected(rows, outputs[..., mode])
     if mode == 0:
         drafts = torch.cat([GREEDY_SHARPNESS * logits, rows.rest[:, :1]], dim=1).softmax(1)[:, :-1]
-        missed = -((drafts * rows.label_mask).sum(1) + 1e-6).pow(GREEDY_POWER) / GREEDY_POWER
+        draft_losses = -((drafts * rows.label_mask).sum(1) + 1e-6).pow(GREEDY_POWER) / GREEDY_POWER
     else:
-        missed = -_overlap(rows, logits)
+        draft_losses = -_overlap(rows, logits)
     winners, lead = _leads(logits.detach())
-    confidence_logits = outputs[torch.arange(len(logits)), winners, 2 + mode] + leads[mode] * lead.log1p()
+    confidence_logits = outputs[torch.arange(len(logits)), winners, 2 + mode] + lead_weights[mode] * lead.log1p()
     accepted = _accepted(rows, logits.detach(), mode).clamp(max=1)
-    return missed.mean() + 0.2 * F.binary_cross_entropy_with_logits(confidence_logits, accepted)
+    return draft_losses.mean() + 0.2 * F.binary_cross_entropy_with_logits(confidence_logits, accepted)
 
 
 def _trained(rows: _Rows, modes: Sequence[Tensor], weights: list[Tensor], generator: torch.Generator) -> list[Tensor]:
-    """Train the perceptron. `modes` holds the indices of the greedy rows and those of the sampled rows."""
+    """Train the perceptron. `modes` holds the indices of the greedy rows and the indices of the sampled rows."""
     weights = [weight.clone().requires_grad_() for weight in weights]
     optimiser = torch.optim.AdamW(weights, LEARNING_RATE, weight_decay=0.05)
     for step in range(STEPS):
         optimiser.param_groups[0]["lr"] = LEARNING_RATE * (1 - step / STEPS)
         optimiser.zero_grad()
-        for mode, numbers in enumerate(modes):
-            picked = numbers[torch.randint(len(numbers), (STEP_ROWS,), generator=generator)]
-            _loss(rows.at(picked), mode, *weights).backward()  # type: ignore[no-untyped-call]
+        for mode, row_indices in enumerate(modes):
+            batch_indices = row_indices[torch.randint(len(row_indices), (STEP_ROWS,), generator=generator)]
+            _loss(rows.at(batch_indices), mode, *weights).backward()  # type: ignore[no-untyped-call]
         optimiser.step()
     return [weight.detach() for weight in weights]

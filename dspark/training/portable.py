@@ -36,6 +36,7 @@ _CONFIDENCE = "confidence_head.proj.weight"
 
 
 def is_gguf(output: Path) -> bool:
+    """Return whether the output's name asks for a GGUF, and not for a directory."""
     return output.suffix.lower() == ".gguf"
 
 
@@ -80,46 +81,48 @@ def _write_gguf(stored: StoredDrafter, weights: dict[str, Tensor], source: Targe
         markov_rank=padded(stored.config.markov_rank),
         confidence_with_markov=True,
     )
-    widened = _widened_weights(weights, stored.config, config)
+    widened_weights = _widened_weights(weights, stored.config, config)
     # llama.cpp would read a borrowed matrix without undoing its Hadamard rotation, and draft noise.
     tensors = stored.with_embedding(source)
-    borrowed = [name for name in stored.borrowed(source) if tensors[name].rotation is None]
-    own = {name: weight.float().numpy() for name, weight in widened.items() if name not in borrowed}
-    gguf_export.write(output, config, own, stored.draft_ids, source)
+    borrowed_names = [name for name in stored.borrowed(source) if tensors[name].rotation is None]
+    weights_to_write = {
+        name: weight.float().numpy() for name, weight in widened_weights.items() if name not in borrowed_names
+    }
+    gguf_export.write(output, config, weights_to_write, stored.draft_ids, source)
     return output.stat().st_size
 
 
 def _write_directory(stored: StoredDrafter, weights: dict[str, Tensor], source: TargetOutline, output: Path) -> int:
-    original = stored.config
+    original_config = stored.config
     ids = torch.from_numpy(stored.draft_ids)
-    is_reduced = original.draft_vocab_size < original.vocab_size
+    is_reduced = original_config.draft_vocab_size < original_config.vocab_size
     config = replace(
-        _widened_config(original, source),
-        draft_vocab_size=original.vocab_size,
-        markov_rank=padded(original.markov_rank + 1) if is_reduced else original.markov_rank,
+        _widened_config(original_config, source),
+        draft_vocab_size=original_config.vocab_size,
+        markov_rank=padded(original_config.markov_rank + 1) if is_reduced else original_config.markov_rank,
     )
     for name in (HEAD, _MARKOV_OUT):
         rows = weights[name]
-        weights[name] = rows.new_zeros(original.vocab_size, rows.shape[1]).index_copy_(0, ids, rows)
-    weights = _widened_weights(weights, original, config)
+        weights[name] = rows.new_zeros(original_config.vocab_size, rows.shape[1]).index_copy_(0, ids, rows)
+    weights = _widened_weights(weights, original_config, config)
     if is_reduced:
         weights[_MARKOV_IN][:, -1] = 1
-        weights[_MARKOV_OUT][:, -1] = torch.full((original.vocab_size,), NEVER).index_fill(0, ids, 0)
+        weights[_MARKOV_OUT][:, -1] = torch.full((original_config.vocab_size,), NEVER).index_fill(0, ids, 0)
     card = (
         f"# DSpark drafter for {source.name}\n\nWritten by `dspark export` for vLLM and DeepSpec.\n\n"
         "llama.cpp's converter would drop its LM head. For llama.cpp, export the checkpoint to a name that ends in "
         "`.gguf`.\n"
     )
-    return write_checkpoint(output, config, weights, torch.arange(original.vocab_size), card, own_embedding=True)
+    return write_checkpoint(output, config, weights, torch.arange(original_config.vocab_size), card, own_embedding=True)
 
 
 def _widened_config(config: DrafterConfig, source: TargetOutline) -> DrafterConfig:
-    share = config.hidden_size / config.tap_size
+    width_ratio = config.hidden_size / config.tap_size
     return replace(
         config,
         hidden_size=config.tap_size,
         target_hidden_size=None,
-        rms_eps=config.rms_eps * share,
+        rms_eps=config.rms_eps * width_ratio,
         num_target_layers=source.config.layers,
     )
 
@@ -128,16 +131,16 @@ def _widened_weights(weights: Mapping[str, Tensor], old: DrafterConfig, new: Dra
     """Pad the weights of the config `old` with zeros, to the shapes of `new`."""
     weights = dict(weights)
     if old.confidence_head:
-        of_hidden, of_markov = weights[_CONFIDENCE].tensor_split([old.hidden_size], dim=1)
-        weights[_CONFIDENCE] = torch.cat([_grown(of_hidden, (1, new.hidden_size)), of_markov], dim=1)
+        hidden_columns, markov_columns = weights[_CONFIDENCE].tensor_split([old.hidden_size], dim=1)
+        weights[_CONFIDENCE] = torch.cat([_zero_padded(hidden_columns, (1, new.hidden_size)), markov_columns], dim=1)
     shapes = drafter_shapes(new) | {EMBED: (new.vocab_size, new.hidden_size)}
-    widened = {name: _grown(weights[name], shape) for name, shape in shapes.items()}
+    widened = {name: _zero_padded(weights[name], shape) for name, shape in shapes.items()}
     for name in widened:
         if name.endswith("norm.weight") and "self_attn" not in name:
             widened[name] = widened[name].float() * math.sqrt(old.hidden_size / new.hidden_size)
     return widened
 
 
-def _grown(tensor: Tensor, shape: tuple[int, ...]) -> Tensor:
-    missing = [wanted - has for wanted, has in zip(shape, tensor.shape, strict=True)]
-    return F.pad(tensor, [side for count in reversed(missing) for side in (0, count)])
+def _zero_padded(tensor: Tensor, shape: tuple[int, ...]) -> Tensor:
+    padding_sizes = [new_size - old_size for new_size, old_size in zip(shape, tensor.shape, strict=True)]
+    return F.pad(tensor, [side for count in reversed(padding_sizes) for side in (0, count)])

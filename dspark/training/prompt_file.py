@@ -1,7 +1,7 @@
 """Turns the file of `dspark train --prompts` into the requests that the target answers to make the training corpus.
 
 An *entry* is a logged API request or a data set's conversation. Each becomes a *script*: a generator that yields the
-conversation's requests and is sent each answer. When the entries run out, they repeat, except those held out for
+conversation's requests and is sent each answer. When the entries run out, they repeat, except entries held out for
 evaluation. A digest of the entries lets a resumed run notice that the file has changed.
 """
 
@@ -65,8 +65,9 @@ class PromptFile:
         return number in self._held_out
 
     def script(self, number: int, random: Random) -> Script:
-        again, index = divmod(number, len(self._entries))
-        if again and self.is_held_out(index):
+        """Yield the requests of the entry at `number`, counted cyclically. A held-out entry is used only once."""
+        cycle, index = divmod(number, len(self._entries))
+        if cycle and self.is_held_out(index):
             return
         entry = self._entries[index]
         if isinstance(entry, ApiRequest):
@@ -74,17 +75,17 @@ class PromptFile:
             return
         messages = entry.opening()[:-1]
         for turn in entry.turns:
-            asked = [*messages, message("user", turn)]
-            messages = [*asked, message("assistant", (yield ScriptRequest(asked)))]
+            request_messages = [*messages, message("user", turn)]
+            messages = [*request_messages, message("assistant", (yield ScriptRequest(request_messages)))]
 
     def longest_prompt(self, max_answer: int) -> int:
         """Return a bound on the tokens of any prompt, also at a conversation's last turn."""
-        longest = 0
+        max_tokens = 0
         for entry, first_tokens in zip(self._entries, self._prompt_tokens, strict=True):
             later_turns = entry.turns[1:] if isinstance(entry, ConversationPrompt) else ()
             later_tokens = sum(len(turn.encode()) + max_answer + _TURN_MARKUP_TOKENS for turn in later_turns)
-            longest = max(longest, first_tokens + later_tokens)
-        return longest + _TURN_MARKUP_TOKENS  # a template may write today's date, whose length changes
+            max_tokens = max(max_tokens, first_tokens + later_tokens)
+        return max_tokens + _TURN_MARKUP_TOKENS  # a template may write today's date, whose length changes
 
 
 def read_prompt_file(

@@ -12,55 +12,65 @@ from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.process.output import plots, tables
 from dspark.training.whole_files import replace_text
 
-_OPENING = """<p>Held-out figures under teacher forcing: acceptance at T = 1 is the mean overlap with the target's
+_INTRO_HTML = """<p>Held-out figures under teacher forcing: acceptance at T = 1 is the mean overlap with the target's
 likeliest tokens, given that all earlier positions were accepted; at T = 0 the share of drafts that equal the target's
 greedy token.</p>"""
 _MODES = {"T = 1": "t1", "T = 0": "t0"}
-_SPENT = ("step", "core_hours", "answer_tokens", "held_out")
+_COST_COLUMNS = ("step", "core_hours", "answer_tokens", "held_out")
 
 
 def write_curve(path: Path, log: Sequence[dict[str, Any]]) -> None:
-    """A line for each evaluation. Entries of version 0.1.0 know only their step."""
+    """Write the training curve as CSV, with a line for each evaluation. Entries of 0.1.0 know only their step."""
     text = io.StringIO()
     table = csv.writer(text, lineterminator="\n")
-    table.writerow([*_SPENT, "first_accepted_t0", "first_accepted_t1", "tokens_per_step_t0", "tokens_per_step_t1"])
-    for e in log:
-        figures = (e["accept_t0"][0], e["accept_t1"][0], e["tokens_per_step_t0"], e["tokens_per_step_t1"])
-        table.writerow([*map(e.get, _SPENT), *figures])
+    table.writerow(
+        [*_COST_COLUMNS, "first_accepted_t0", "first_accepted_t1", "tokens_per_step_t0", "tokens_per_step_t1"]
+    )
+    for entry in log:
+        figures = (
+            entry["accept_t0"][0],
+            entry["accept_t1"][0],
+            entry["tokens_per_step_t0"],
+            entry["tokens_per_step_t1"],
+        )
+        table.writerow([*map(entry.get, _COST_COLUMNS), *figures])
     replace_text(path, text.getvalue())
 
 
 def write_report(path: Path, log: Sequence[dict[str, Any]], config: DrafterConfig) -> Path:
-    """Write the page. `log` entries are those of `Trainer`; needs matplotlib (the `train` extra)."""
+    """Write the HTML report from a `Trainer`'s log, and return its path. Raises UserError without matplotlib."""
     plots.require("the training report")
-    last = log[-1]
-    per_step = {name: f"tokens_per_step_{mode}" for name, mode in _MODES.items()}
+    last_entry = log[-1]
+    tokens_per_step_keys = {name: f"tokens_per_step_{mode}" for name, mode in _MODES.items()}
     figures = {
-        "Loss": _lines([e for e in log if "loss" in e], {"training loss": "loss"}, "loss"),
-        "Tokens per step, held out": _lines(log, per_step, "tokens per step"),
-        "Acceptance per position, held out": _positions(last),
-        "Confidence against acceptance, held out": _calibration(last),
+        "Loss": _lines([entry for entry in log if "loss" in entry], {"training loss": "loss"}, "loss"),
+        "Tokens per step, held out": _lines(log, tokens_per_step_keys, "tokens per step"),
+        "Acceptance per position, held out": _plot_acceptance_by_position(last_entry),
+        "Confidence against acceptance, held out": _plot_calibration(last_entry),
     }
     sections = [(title, plots.inline(axes.figure, title)) for title, axes in figures.items()]
     sections.append(("Configuration", f"<pre>{html.escape(json.dumps(config.to_json(), indent=1))}</pre>"))
-    rows = [[name, *(f"{v:.3f}" for v in (*last[f"accept_{t}"], last[per_step[name]]))] for name, t in _MODES.items()]
-    table = tables.as_html([["position", *range(1, len(last["accept_t1"]) + 1), "tokens per step"], *rows])
-    replace_text(path, tables.html_page("DSpark drafter: training report", _OPENING + table, sections))
+    rows = [
+        [name, *(f"{value:.3f}" for value in (*last_entry[f"accept_{t}"], last_entry[tokens_per_step_keys[name]]))]
+        for name, t in _MODES.items()
+    ]
+    table = tables.as_html([["position", *range(1, len(last_entry["accept_t1"]) + 1), "tokens per step"], *rows])
+    replace_text(path, tables.html_page("DSpark drafter: training report", _INTRO_HTML + table, sections))
     return path
 
 
 def _lines(log: Sequence[dict[str, Any]], series: dict[str, str], label: str) -> Any:
     axes = plots.new_figure(8, 3.2).subplots()
-    spent = "core_hours" if all("core_hours" in e for e in log) else "step"
+    x_key = "core_hours" if all("core_hours" in entry for entry in log) else "step"
     for name, key in series.items():
-        axes.plot([e[spent] for e in log], [e[key] for e in log], marker=".", label=name)
-    axes.set(xlabel="step" if spent == "step" else "core-hours of writing and training", ylabel=label)
+        axes.plot([entry[x_key] for entry in log], [entry[key] for entry in log], marker=".", label=name)
+    axes.set(xlabel="step" if x_key == "step" else "core-hours of writing and training", ylabel=label)
     axes.grid(alpha=0.3)
     axes.legend()
     return axes
 
 
-def _positions(entry: dict[str, Any]) -> Any:
+def _plot_acceptance_by_position(entry: dict[str, Any]) -> Any:
     axes = plots.new_figure(8, 3.2).subplots()
     for offset, (name, mode) in enumerate(_MODES.items()):
         values = entry[f"accept_{mode}"]
@@ -70,11 +80,11 @@ def _positions(entry: dict[str, Any]) -> Any:
     return axes
 
 
-def _calibration(entry: dict[str, Any]) -> Any:
+def _plot_calibration(entry: dict[str, Any]) -> Any:
     confidence, acceptance = entry["calibration"]
-    used = [i for i, n in enumerate(entry["counts"]) if n > 0]
+    nonempty_bins = [i for i, count in enumerate(entry["counts"]) if count > 0]
     axes = plots.new_figure(4.5, 4).subplots()
     axes.plot([0, 1], [0, 1], color=plots.GREY, linewidth=1)
-    axes.plot([confidence[i] for i in used], [acceptance[i] for i in used], marker="o")
+    axes.plot([confidence[i] for i in nonempty_bins], [acceptance[i] for i in nonempty_bins], marker="o")
     axes.set(xlabel="mean confidence of the bin", ylabel="mean acceptance of the bin", xlim=(0, 1), ylim=(0, 1))
     return axes

@@ -51,14 +51,16 @@ class RequestFileFindings:
     warnings: list[str] = field(default_factory=list)
 
     def add(self, reason: str, line: int, problem: object) -> None:
+        """Count a record under `reason`, and note its line with the specific `problem`."""
         self.counts[reason] += 1
         self.problems.append((line, str(problem)))
 
     def describe_counts(self) -> str:
+        """Return the counts as clauses to append to a sentence, such as "; 3 repeated"."""
         return "".join(f"; {count:,} {reason}" for reason, count in self.counts.items())
 
     def describe_problems(self) -> list[str]:
-        """Return a line for each of the first problems, one that counts the rest, and the warnings."""
+        """Return a line for each of the first problems, a line that counts the rest, and the warnings."""
         ordered = sorted(self.problems)
         lines = [f"line {line}: {problem}" for line, problem in ordered[:MAX_NAMED_LINES]]
         if rest := ordered[MAX_NAMED_LINES:]:
@@ -68,7 +70,7 @@ class RequestFileFindings:
 
 @dataclass(frozen=True, slots=True)
 class RequestFile:
-    """The distinct entries of a file. They are in a random order, and `request_split.py` has divided them."""
+    """The distinct entries of a file. They are in a random order, split into `held_out` and `others` for training."""
 
     held_out: list[Entry]
     others: list[Entry]
@@ -86,10 +88,12 @@ class _Reading:
 
 
 def first_request(entry: Entry) -> ApiRequest:
+    """Return the logged request itself, or the request for a conversation's first turn."""
     return entry if isinstance(entry, ApiRequest) else ApiRequest.of_messages(entry.opening(), entry.line)
 
 
 def question_of(entry: Entry) -> QuestionDigests:
+    """Return the digests of what an entry asks, by which the held-out split groups it."""
     if isinstance(entry, ConversationPrompt):
         return QuestionDigests.of_texts(entry.system, entry.turns)
     _, conversation = entry.parse()
@@ -97,7 +101,7 @@ def question_of(entry: Entry) -> QuestionDigests:
 
 
 def distinct_first_requests(entries: Iterable[Entry]) -> list[ApiRequest]:
-    """Return the entries' first requests, and only one of those with the same text, whatever their options."""
+    """Return the entries' first requests. Of requests with the same text, keep the first, whatever their options."""
     requests: dict[QuestionDigests, ApiRequest] = {}
     for entry in entries:
         messages = entry.opening() if isinstance(entry, ConversationPrompt) else entry.parse()[1].messages
@@ -192,14 +196,14 @@ def _read_entries(records: Iterable[tuple[int, Any]]) -> _Reading:
     record_count = 0
     for line, record in records:
         record_count += 1
-        if (found := _read_entry(record, line, findings)) is None:
+        if (entry_and_question := _read_entry(record, line, findings)) is None:
             continue
-        entry, _ = found
+        entry, _ = entry_and_question
         key = (first_request(entry).question_digest(), entry.turns[1:] if isinstance(entry, ConversationPrompt) else ())
         if key in entries:
             findings.counts[REPEATED] += 1
         else:
-            entries[key] = found
+            entries[key] = entry_and_question
     # The order of the digests is random, and the same in every run.
     return _Reading([entries[key] for key in sorted(entries)], record_count, findings)
 

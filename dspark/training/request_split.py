@@ -6,7 +6,7 @@ A request is known by its text alone, so its API, its options and the spelling o
 the same first turn form a conversation. Where too many share it, as the tasks of an agent may, their next turn divides
 them, and so on. Of one long conversation, this leaves the last turns.
 
-Invariant: no other request repeats or continues a held-out one, unless no other choice is left.
+Invariant: no other request repeats or continues a held-out request, unless no other choice is left.
 """
 
 import hashlib
@@ -37,6 +37,7 @@ class QuestionDigests:
 
     @staticmethod
     def of_texts(system: str, turns: Iterable[str]) -> QuestionDigests:
+        """Digest a system prompt and the user's turns."""
         digests: list[bytes] = []
         for turn in turns:
             digests.append(_digest(turn, digests[-1] if digests else b""))
@@ -45,16 +46,16 @@ class QuestionDigests:
     @staticmethod
     def of_messages(messages: Sequence[Mapping[str, Any]]) -> QuestionDigests:
         """Read the messages of a parsed request. A turn is all that stands between two answers."""
-        system = "".join(one["content"] for one in messages if one["role"] == "system")
-        dialogue = (one for one in messages if one["role"] != "system")
-        runs = groupby(dialogue, lambda one: one["role"] == "assistant")
-        turns = ["".join(one["content"] for one in run) for is_answer, run in runs if not is_answer]
+        system = "".join(message["content"] for message in messages if message["role"] == "system")
+        dialogue = (message for message in messages if message["role"] != "system")
+        runs = groupby(dialogue, lambda message: message["role"] == "assistant")
+        turns = ["".join(message["content"] for message in run) for is_answer, run in runs if not is_answer]
         return QuestionDigests.of_texts(system, turns)
 
 
 @dataclass(frozen=True, slots=True)
 class _Group:
-    """Requests that are held out together or not at all. With `is_part`, others have the same first turn."""
+    """Requests that are held out together or not at all. With `is_part`, other requests have the same first turn."""
 
     digest: bytes
     indices: list[int]
@@ -69,19 +70,19 @@ def choose_held_out(questions: Sequence[QuestionDigests]) -> tuple[set[int], str
     max_count = min(MAX_HELD_OUT, max(wanted_count, int(len(questions) * _MAX_HELD_OUT_SHARE)))
     # The order of the digests is random, and the same in every run.
     groups = sorted(_find_groups(questions, max_count), key=lambda group: group.digest)
-    chosen: list[_Group] = []
-    count = 0
+    chosen_groups: list[_Group] = []
+    chosen_count = 0
     for group in groups:
-        if count < wanted_count and count + len(group.indices) <= max_count:
-            chosen.append(group)
-            count += len(group.indices)
-    if not chosen:
+        if chosen_count < wanted_count and chosen_count + len(group.indices) <= max_count:
+            chosen_groups.append(group)
+            chosen_count += len(group.indices)
+    if not chosen_groups:
         smallest = min(groups, key=lambda group: len(group.indices))
         if len(smallest.indices) > min(MAX_HELD_OUT, len(questions) - 1):
             warning = "the held-out requests have the same text as others, so figures on them are too good"
             return set(smallest.indices[:wanted_count]), warning
-        chosen = [smallest]
-    return {index for group in chosen for index in group.indices}, _describe_parts(chosen, questions)
+        chosen_groups = [smallest]
+    return {index for group in chosen_groups for index in group.indices}, _describe_parts(chosen_groups, questions)
 
 
 def _find_groups(questions: Sequence[QuestionDigests], max_count: int) -> Iterator[_Group]:
@@ -119,7 +120,7 @@ def _describe_parts(chosen: Sequence[_Group], questions: Sequence[QuestionDigest
     return f"{part_count} of the held-out requests share their first turns with others, which are too many to hold out"
 
 
-def _digest(text: str, earlier: bytes) -> bytes:
+def _digest(text: str, previous_digest: bytes) -> bytes:
     # The APIs join the parts of a message with different white space.
     words = "".join(text.split()).encode(errors="replace")
-    return hashlib.sha256(earlier + words).digest()[:_DIGEST_BYTES]
+    return hashlib.sha256(previous_digest + words).digest()[:_DIGEST_BYTES]

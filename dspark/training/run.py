@@ -3,7 +3,7 @@
 A run has one or more *rounds* of two phases. In *writing*, the target answers prompts, which extends the *corpus*. The
 corpus also stores *taps*, the hidden states of the target's layers that the drafter reads. In *training*, the drafter
 learns from *blocks*, each of which is the drafts after one position. At the end it may get *phrases*, an n-gram index
-of the answers that corrects its logits. A *shipped* drafter is one that comes with dspark.
+of the answers that corrects its logits. A *shipped* drafter comes with dspark.
 
 The run directory holds `corpus/`, `training/` (optimiser state), `checkpoint/`, `curve.csv` and `report.html`.
 """
@@ -82,7 +82,7 @@ SHIPPED_NAME = Path("shipped")
 
 
 def train(options: TrainOptions) -> None:
-    """Do what is not done yet. SIGINT and SIGTERM save first; a kill loses about a minute."""
+    """Start or resume a training run. SIGINT and SIGTERM save first; a kill loses about a minute."""
     run = _Run(options)
     try:
         with _stop_signals(run.stop_signals):
@@ -98,7 +98,7 @@ def train(options: TrainOptions) -> None:
 
 @contextmanager
 def _stop_signals(received: list[int]) -> Iterator[None]:
-    """The first signal is only noted, since nothing can be saved in the middle of a step. A second one interrupts."""
+    """Note a first signal in `received`, since nothing can be saved in mid-step. A second signal interrupts."""
 
     def note(number: int, frame: object) -> None:
         received.append(number)
@@ -106,11 +106,11 @@ def _stop_signals(received: list[int]) -> Iterator[None]:
             raise KeyboardInterrupt
 
     numbers = (signal.SIGINT, signal.SIGTERM) if threading.current_thread() is threading.main_thread() else ()
-    before = {number: signal.signal(number, note) for number in numbers}
+    previous_handlers = {number: signal.signal(number, note) for number in numbers}
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
 
 
@@ -165,10 +165,10 @@ class _Run:
 
         settings, scripts = plan_corpus(options, self._source, self._config, report)
         for line in scripts.report if isinstance(scripts, PromptFile) else ():
-            self._say_of_prompts(line)
+            self._say_about_prompt_file(line)
         return settings, scripts
 
-    def _say_of_prompts(self, line: str) -> None:
+    def _say_about_prompt_file(self, line: str) -> None:
         self.say(f"{self._options.prompts}: {line}")
 
     def go_on(self) -> None:
@@ -177,24 +177,24 @@ class _Run:
         run_folder.mark(options.output)
         trainer = None
         steps = max(1, options.blocks // STEP_BLOCKS)
-        for done in range(1, options.rounds + 1):
-            self._write(options.tokens * done // options.rounds)
-            if done == options.rounds:
+        for round_number in range(1, options.rounds + 1):
+            self._write(options.tokens * round_number // options.rounds)
+            if round_number == options.rounds:
                 self._writer = None  # and with it the target's memory
                 gc.collect()  # the traceback of a refused request may still refer to it
             corpus = self._corpus(trainer)
             trainer = trainer or self._trainer(corpus, steps)
             trainer.corpus = corpus
-            self._train(trainer, steps * done // options.rounds)
+            self._train(trainer, steps * round_number // options.rounds)
         assert trainer is not None
-        size = self._publish(trainer)
+        size_bytes = self._publish(trainer)
         checkpoint = options.output / "checkpoint"
         if (fitted := self._phrases(trainer)) is not None:
-            size = self._publish(trainer, fitted)
+            size_bytes = self._publish(trainer, fitted)
         try:
             self._export(checkpoint)
         finally:  # the checkpoint is finished even if its export fails
-            self._say_how_to_use(trainer, checkpoint, size)
+            self._say_how_to_use(trainer, checkpoint, size_bytes)
 
     def _export(self, checkpoint: Path) -> None:
         if (output := self._options.export) is not None:
@@ -221,15 +221,15 @@ class _Run:
     def _write(self, tokens: int) -> None:
         options = self._options
         directory = self._options.output / "corpus"
-        before = read_progress(directory)
-        if before.has_reached(tokens):
+        initial_progress = read_progress(directory)
+        if initial_progress.has_reached(tokens):
             return
         if self._writer is None:
             model = _writing_model(self._source, options, self._writing.longest_text(self._source.config))
             excluded = NearCopies(options.excluded)
             tokenizer = self._source.tokenizer()
             self._writer = CorpusWriter(
-                model, tokenizer, self._writing, directory, self._scripts, excluded, self._say_of_prompts
+                model, tokenizer, self._writing, directory, self._scripts, excluded, self._say_about_prompt_file
             )
         writer = self._writer
         ticker = _Ticker()
@@ -237,7 +237,9 @@ class _Run:
         def report(progress: CorpusProgress) -> None:
             self._stop_if_asked(writer.save)
             if ticker.due():
-                self.say(corpus_line(progress, before, replace(options, rows=self._writing.rows), ticker.elapsed))
+                self.say(
+                    corpus_line(progress, initial_progress, replace(options, rows=self._writing.rows), ticker.elapsed)
+                )
 
         writer.run(tokens, report)
 
@@ -275,9 +277,9 @@ class _Run:
             self.say(_held_out_line(trainer.log_figures({}), trainer))
         return trainer
 
-    def _train(self, trainer: Trainer, until: int) -> None:
+    def _train(self, trainer: Trainer, last_step: int) -> None:
         ticker = _Ticker()
-        first = trainer.state.step
+        first_step = trainer.state.step
         steps = trainer.settings.steps
 
         def report(entry: dict[str, Any]) -> None:
@@ -288,17 +290,17 @@ class _Run:
                     with suppress(UserError):  # without matplotlib the run goes on, and its end says so
                         write_report(self._options.output / "report.html", trainer.state.log, trainer.config)
             elif ticker.due():
-                rate = (entry["step"] - first) * STEP_BLOCKS / ticker.elapsed
+                rate = (entry["step"] - first_step) * STEP_BLOCKS / ticker.elapsed
                 self.say(
                     f"step {entry['step']}/{steps}: loss {entry['loss']:.3f}, accept@1 {entry['train_accept_1']:.3f}, "
                     f"{rate:.0f} blocks/s, {duration((steps - entry['step']) * STEP_BLOCKS / rate)} of training left"
                 )
             self._stop_if_asked(trainer.save)
 
-        trainer.run(report, until)
+        trainer.run(report, last_step)
 
     def _phrases(self, trainer: Trainer) -> FittedPhrases | None:
-        """Fit phrases with this run's answers, or tell the user why the checkpoint gets none of those."""
+        """Fit phrases with this run's answers, or tell the user why the checkpoint gets no new phrases."""
         options = self._options
         corpus = trainer.corpus
 
@@ -394,18 +396,32 @@ def _inherited_taps(
 
 
 def _remaining_job(
-    options: TrainOptions, source: TargetSource, config: DrafterConfig, writing: CorpusSettings, scripts: Scripts
+    options: TrainOptions,
+    source: TargetSource,
+    config: DrafterConfig,
+    corpus_settings: CorpusSettings,
+    scripts: Scripts,
 ) -> RemainingTrainingWork:
     """Return the work that the run has left."""
-    state = options.output / "training"
-    steps = read_state(state)["step"] if (state / STATE_FILE).is_file() else 0
+    state_directory = options.output / "training"
+    finished_steps = read_state(state_directory)["step"] if (state_directory / STATE_FILE).is_file() else 0
     tokens = max(0, options.tokens - read_progress(options.output / "corpus").answer_tokens)
-    blocks = max(0, options.blocks // STEP_BLOCKS - steps) * STEP_BLOCKS
+    blocks = max(0, options.blocks // STEP_BLOCKS - finished_steps) * STEP_BLOCKS
     in_turns = options.rounds > 1
-    length = writing.longest_text(source.config)
-    old = open_target(options.initial_target).config if options.initial_target and not steps else None
+    length = corpus_settings.longest_text(source.config)
+    old_target_config = (
+        open_target(options.initial_target).config if options.initial_target and not finished_steps else None
+    )
     job = RemainingTrainingWork(
-        source.config, config, tokens, blocks, options.rows, length, in_turns, old, writing.window_tokens
+        source.config,
+        config,
+        tokens,
+        blocks,
+        options.rows,
+        length,
+        in_turns,
+        old_target_config,
+        corpus_settings.window_tokens,
     )
     if isinstance(scripts, PromptFile):
         return replace(job, prompt_tokens=scripts.mean_tokens, shared_tokens=scripts.shared_tokens)
@@ -423,17 +439,19 @@ def _say_estimate(
         on_torch = obstacle(source.config) is not None
         target_bytes = sum(4 * math.prod(t.shape) if on_torch else t.data.size for _, t in source.stored())
         job = replace(job, rows=job.rows_that_fit(free_memory("cpu"), target_bytes, 4 if on_torch else 2))
-        left = job.on_cpu(measured_speed(job.target, "cpu"), target_bytes)
-        say(str(left))
+        estimate = job.on_cpu(measured_speed(job.target, "cpu"), target_bytes)
+        say(str(estimate))
     else:
         job = replace(job, rows=job.rows_that_fit(free_memory(options.device)))
-        left = _say_gpu_estimate(job, options.device, say)
+        estimate = _say_gpu_estimate(job, options.device, say)
     if job.rows < options.rows:
         say(f"--rows {job.rows}: the memory holds no more conversations of up to {job.length:,} tokens at once")
     output = options.output.absolute()
-    free = shutil.disk_usage(next(folder for folder in (output, *output.parents) if folder.exists())).free
-    if free < left.disk_bytes:
-        raise UserError(f"--output {options.output}: {free / 1e9:.1f} GB are free: use another disk or fewer --tokens")
+    free_bytes = shutil.disk_usage(next(folder for folder in (output, *output.parents) if folder.exists())).free
+    if free_bytes < estimate.disk_bytes:
+        raise UserError(
+            f"--output {options.output}: {free_bytes / 1e9:.1f} GB are free: use another disk or fewer --tokens"
+        )
     return job.rows
 
 
@@ -442,21 +460,24 @@ def _say_gpu_estimate(job: RemainingTrainingWork, device: str, say: Callable[[st
 
     Otherwise it warns, because the estimate assumes the longest texts, and cached VRAM may count as used.
     """
-    free = free_memory(device)
-    total = free_memory(device, total=True)
-    if (min_bytes := job.gpu_memory(surely=True)) > total:
+    free_bytes = free_memory(device)
+    total_bytes = free_memory(device, total=True)
+    if (min_bytes := job.gpu_memory(surely=True)) > total_bytes:
         raise UserError(
-            f"--device {device} has {total / 1e9:.1f} GB, and the run needs over {min_bytes / 1e9:.1f}: {REMEDY}"
+            f"--device {device} has {total_bytes / 1e9:.1f} GB, and the run needs over {min_bytes / 1e9:.1f}: {REMEDY}"
         )
-    left = job.on_gpu(measured_speed(job.target, device))
-    say(str(left))
-    if left.gpu_bytes > free:
-        say(f"warning: {free / 1e9:.1f} GB of {device} are free; if that is too little, {REMEDY}")
-    return left
+    estimate = job.on_gpu(measured_speed(job.target, device))
+    say(str(estimate))
+    if estimate.gpu_bytes > free_bytes:
+        say(f"warning: {free_bytes / 1e9:.1f} GB of {device} are free; if that is too little, {REMEDY}")
+    return estimate
 
 
 def parse_taps(text: str, layers: int) -> tuple[int, ...]:
-    """Zero-based layer ids, sorted. The default spreads five taps from layer 2 to the last but one of `layers`."""
+    """Parse --taps into sorted, zero-based layer ids, for a target with `layers` layers. Raises UserError.
+
+    An empty text gives five taps, spread from layer 2 to the last layer but one.
+    """
     if layers < 2:
         raise UserError("the target has one layer: nothing can be tapped before its last one")
     if text:
@@ -488,7 +509,10 @@ def _writing_model(source: TargetSource, options: TrainOptions, max_positions: i
 
 
 def corpus_line(now: CorpusProgress, before: CorpusProgress, options: TrainOptions, seconds: float) -> str:
-    """Progress of the corpus. Only finished conversations count, so there is no rate before a batch of them is."""
+    """Return the writing phase's progress line. `before` is the progress from `seconds` ago, when the phase began.
+
+    Only finished conversations count, so there is no rate until a whole batch has finished.
+    """
     line = f"corpus: {now.answer_tokens:,} of {options.tokens:,} answer tokens"
     if now.sequences - before.sequences < options.rows:
         return f"{line}, {options.rows} conversations under way"
@@ -512,12 +536,12 @@ def _advise_on_start(options: TrainOptions, source: TargetSource) -> str | None:
 
 
 def _initial_checkpoint(options: TrainOptions, source: TargetSource) -> DrafterCheckpoint | None:
-    """The checkpoint that a training goes on from. Raises UserError when it was made for another target."""
+    """Return the checkpoint that training starts from, or None. Raises UserError if it is for another target."""
     directory = options.initial
-    its_target = source
+    original_target = source
     if options.initial_target is not None:
-        its_target = open_target(options.initial_target)
-        transfer.check_tokenizers(its_target, source)
+        original_target = open_target(options.initial_target)
+        transfer.check_tokenizers(original_target, source)
     elif directory is None:
         return None
     if directory is None or (directory == SHIPPED_NAME and not directory.exists()):
@@ -525,7 +549,7 @@ def _initial_checkpoint(options: TrainOptions, source: TargetSource) -> DrafterC
     checkpoint = DrafterCheckpoint(hub.locate_drafter(directory, from_json).download())
     checkpoint.config.check_trainable("--initial")
     try:
-        checkpoint.config.check_target(its_target.config)
+        checkpoint.config.check_target(original_target.config)
     except ModelConfigError as error:
         raise UserError(f"--initial {directory}: {error}, or name its own with --initial-target") from None
     return checkpoint
@@ -538,32 +562,32 @@ def _starting_point(
     corpus: Corpus,
     initial: DrafterCheckpoint | None,
 ) -> tuple[dict[str, Tensor], Tensor]:
-    """The first step's weights, and the draft vocabulary, which a run keeps as its corpus grows."""
+    """Return the first step's weights, and the draft vocabulary, which a run keeps as its corpus grows."""
     draft_ids = stored_draft_ids(options.output / "training")
-    ends = source.tokenizer().eos_ids
+    eos_ids = source.tokenizer().eos_ids
     if draft_ids is not None and len(draft_ids) != config.draft_vocab_size:
         draft_ids = None  # the trainer says what differs
     if initial is None:
         if draft_ids is None:
-            draft_ids = corpus.draft_vocabulary(config.draft_vocab_size, always=ends)
+            draft_ids = corpus.draft_vocabulary(config.draft_vocab_size, always=eos_ids)
         return first_weights.for_target(config, source, draft_ids, options.seed), draft_ids
-    its_target = source if options.initial_target is None else open_target(options.initial_target)
-    stored = StoredDrafter(initial.directory).with_embedding(its_target)
+    original_target = source if options.initial_target is None else open_target(options.initial_target)
+    stored = StoredDrafter(initial.directory).with_embedding(original_target)
     check_drafter(initial.config, stored, embedding=True)
     # A published checkpoint may have further tensors, such as its trainer's copy of the target's LM head.
-    used = {EMBED, *drafter_shapes(initial.config)}
-    weights = {name: as_tensor(tensor) for name, tensor in stored.items() if name in used}
+    used_names = {EMBED, *drafter_shapes(initial.config)}
+    weights = {name: as_tensor(tensor) for name, tensor in stored.items() if name in used_names}
     if options.initial_target is not None:
-        resumed = (options.output / "training" / STATE_FILE).is_file()
+        is_resumed = (options.output / "training" / STATE_FILE).is_file()
         weights["fc.weight"] = (
             torch.zeros(config.hidden_size, config.tap_width)
-            if resumed
-            else transfer.fitted_fc(initial, its_target, corpus.training, options.device)
+            if is_resumed
+            else transfer.fitted_fc(initial, original_target, corpus.training, options.device)
         )
     if not options.renew_vocab:
         return weights, initial.draft_ids
     if draft_ids is None:
-        draft_ids = vocabulary.renewed_ids(initial.draft_ids, corpus.expected_counts(config.vocab_size), ends)
+        draft_ids = vocabulary.renewed_ids(initial.draft_ids, corpus.expected_counts(config.vocab_size), eos_ids)
     return vocabulary.renewed_weights(weights, initial.draft_ids, draft_ids), draft_ids
 
 

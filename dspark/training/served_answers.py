@@ -68,10 +68,10 @@ class ServedAnswer:
         logits.copy_(logits.new_tensor(edited))
 
     def commit(self, token: int) -> int:
-        """Take the sampled token, and return the one that stands in the answer. Raises GrammarError."""
-        if self._forcer is not None and (forced := self._forcer.substitute(token)) != token:
+        """Take the sampled token, and return it or the token that is forced in its place. Raises GrammarError."""
+        if self._forcer is not None and (forced_token := self._forcer.substitute(token)) != token:
             self._forcer, self._edits = after_replacement(self._forcer, self._edits, token, self._text.token_count)
-            token = forced
+            token = forced_token
         if self._edits is not None:
             edits = self._edits.after(token)
             if isinstance(edits.grammar, SubstitutedToken):
@@ -80,10 +80,10 @@ class ServedAnswer:
             self._edits = edits
         if self._forcer is not None:
             self._forcer = self._forcer.after(token)
-        pushed = self._text.push([token])
-        self._pieces.append(pushed.text)
-        self.is_finished = pushed.finish_reason is not None
-        self.is_cut = pushed.finish_reason == FINISH_LENGTH and self._has_shorter_limit
+        text_update = self._text.push([token])
+        self._pieces.append(text_update.text)
+        self.is_finished = text_update.finish_reason is not None
+        self.is_cut = text_update.finish_reason == FINISH_LENGTH and self._has_shorter_limit
         return token
 
     def text(self) -> str:
@@ -133,20 +133,20 @@ class ServedChats:
     def encode_prompt(self, request: ApiRequest) -> tuple[int, ...]:
         """Return the request's prompt, without compiling its grammar. Raises ApiError."""
         fields, conversation = request.parse()
-        context = self._target.max_context
-        params = sampling_params(fields, self.tokenizer, self._defaults, context)
+        max_context = self._target.max_context
+        params = sampling_params(fields, self.tokenizer, self._defaults, max_context)
         prompt = self._jobs.render(fields, conversation, params, constraint_of(fields))
-        return truncate_prompt(prompt, fields, params, context).ids
+        return truncate_prompt(prompt, fields, params, max_context).ids
 
     def begin_answer(self, request: ApiRequest, max_tokens: int) -> ServedAnswer:
         """Return the request's answer before its first token. Raises ApiError and GrammarError."""
         fields, conversation = request.parse()
-        context = self._target.max_context
-        params = sampling_params(fields, self.tokenizer, self._defaults, context)
+        max_context = self._target.max_context
+        params = sampling_params(fields, self.tokenizer, self._defaults, max_context)
         job = asyncio.run(self._jobs.build(fields, conversation, params, constraint_of(fields)))
         # The corpus has its own temperatures, which a request's acceptance mode might not allow.
         fields = fields.model_copy(update={"dspark_lane": None})
-        generation = engine_requests(fields, job.prompts, job.params, context, name="corpus", scope="")[0]
-        last = conversation.messages[-1]
-        question = last["content"] if last["role"] == "user" else ""
+        generation = engine_requests(fields, job.prompts, job.params, max_context, name="corpus", scope="")[0]
+        last_message = conversation.messages[-1]
+        question = last_message["content"] if last_message["role"] == "user" else ""
         return ServedAnswer(generation, question, job.output_spec, self.tokenizer, self._target.vocab_size, max_tokens)

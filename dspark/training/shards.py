@@ -83,6 +83,7 @@ class ShardSequence:
 
 
 def likeliest(probabilities: Tensor) -> TargetTopTokens:
+    """Return the `BEST` likeliest tokens of each distribution, on the host and in the shards' dtypes."""
     values, ids = probabilities.topk(min(BEST, probabilities.shape[-1]))
     return TargetTopTokens(ids.int().cpu(), values.half().cpu())
 
@@ -92,18 +93,19 @@ def shard_path(directory: Path, number: int) -> Path:
 
 
 def write_shard(path: Path, answers: Sequence[AnsweredConversation], hidden_size: int) -> None:
-    known: dict[tuple[int, int | bytes], int] = {}
+    """Write conversations as one shard, atomically. `hidden_size` is the width of one tapped layer."""
+    rows_by_parent_and_key: dict[tuple[int, int | bytes], int] = {}
     rows = []
     codes = []
     scales = []
     for answer in answers:
         row = -1
-        before = len(known)
+        previous_row_count = len(rows_by_parent_and_key)
         for key in _position_keys(answer):
-            row = known.setdefault((row, key), len(known))
+            row = rows_by_parent_and_key.setdefault((row, key), len(rows_by_parent_and_key))
             rows.append(row)
-        new = answer.taps[len(answer.taps) - (len(known) - before) :]
-        groups = torch.unflatten(new.float(), 1, (-1, math.gcd(hidden_size, SCALE_EVERY)))
+        new_taps = answer.taps[len(answer.taps) - (len(rows_by_parent_and_key) - previous_row_count) :]
+        groups = torch.unflatten(new_taps.float(), 1, (-1, math.gcd(hidden_size, SCALE_EVERY)))
         scales.append((groups.abs().amax(-1, keepdim=True) / 127).bfloat16().clamp(min=1e-30))
         codes.append((groups / scales[-1]).round_().clamp_(-127, 127).to(torch.int8))
     # Each row holds the positions, the answer's start, the temperature in thousandths, and the held-out flag.
@@ -121,34 +123,35 @@ def write_shard(path: Path, answers: Sequence[AnsweredConversation], hidden_size
         "meta": torch.tensor(meta, dtype=torch.int32),
         "gaps": torch.tensor([(answer.gap.start, answer.gap.stop) for answer in answers], dtype=torch.int32),
     }
-    with replacing(path) as beside:
-        save_file(tensors, str(beside))
+    with replacing(path) as temporary_file:
+        save_file(tensors, str(temporary_file))
 
 
 def _position_keys(answer: AnsweredConversation) -> Sequence[int | bytes]:
-    """Return what tells each stored position from others that follow the same one. That is usually its token."""
-    fed = answer.tokens[:-1]
+    """Return what tells each stored position from others with the same predecessor. That is usually its token."""
+    input_tokens = answer.tokens[:-1]
     gap = answer.gap
     if not gap:
-        return fed
+        return input_tokens
     # The taps after a gap depend on all of its tokens.
-    after_gap = hashlib.sha256(array("i", fed[gap.start : gap.stop + 1]).tobytes()).digest()
-    return [*fed[: gap.start], after_gap, *fed[gap.stop + 1 :]]
+    after_gap = hashlib.sha256(array("i", input_tokens[gap.start : gap.stop + 1]).tobytes()).digest()
+    return [*input_tokens[: gap.start], after_gap, *input_tokens[gap.stop + 1 :]]
 
 
 def read_shard(
     path: Path,
-    stored: Sequence[int],
-    wanted: Sequence[int],
+    stored_layers: Sequence[int],
+    wanted_layers: Sequence[int],
     head: Callable[[], Tensor],
     window: SlidingDraftWindow | None = None,
 ) -> Iterator[ShardSequence]:
-    """Yield a shard's conversations with the taps of the `wanted` layers.
+    """Yield a shard's conversations with the taps of `wanted_layers`.
 
+    `stored_layers` lists the layers that the shard holds, and `window` is the drafter's context window.
     The file is memory-mapped. `head` loads the target's LM head, which only shards of version 0.1.0 need.
     """
-    with safe_open(str(path), framework="pt") as opened:
-        tensors = {name: opened.get_tensor(name) for name in opened.keys()}  # noqa: SIM118 (no dict)
+    with safe_open(str(path), framework="pt") as file:
+        tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 (no dict)
 
     def taps(places: slice, device: torch.device | str = "cpu", chosen: Tensor | slice = slice(None)) -> Tensor:
         """Read taps in fp32. They are dequantised on the device, so only a quarter of the bytes are transferred."""
@@ -158,34 +161,35 @@ def read_shard(
             rows = tensors["tap_rows"][places][chosen]
             codes, scales = (tensors[name].index_select(0, rows).to(device) for name in ("tap_codes", "tap_scales"))
             values = codes.float().mul_(scales.float()).flatten(1)
-        if tuple(wanted) == tuple(stored):
+        if tuple(wanted_layers) == tuple(stored_layers):
             return values
-        by_layer = values.view(len(values), len(stored), -1)
-        return by_layer[:, [stored.index(layer) for layer in wanted]].flatten(1)
+        by_layer = values.view(len(values), len(stored_layers), -1)
+        return by_layer[:, [stored_layers.index(layer) for layer in wanted_layers]].flatten(1)
 
-    def computed(places: slice) -> TargetTopTokens:
+    def compute_top_tokens(places: slice) -> TargetTopTokens:
         logits = F.linear(tensors["hidden"][places].float(), head())
         return likeliest(logits.sub_(tensors["lse"][places, None]).exp_())
 
-    def kept(places: slice) -> TargetTopTokens:
+    def read_top_tokens(places: slice) -> TargetTopTokens:
         return TargetTopTokens(tensors["best_ids"][places], tensors["best_probabilities"][places])
 
-    row = label = answered = 0
-    for number, (n, answer_start, temperature, *held_out) in enumerate(tensors["meta"].tolist()):
+    tap_offset = token_offset = answer_offset = 0
+    for number, (position_count, answer_start, temperature, *held_out) in enumerate(tensors["meta"].tolist()):
         gap = range(*tensors["gaps"][number].tolist()) if "gaps" in tensors else range(0)
-        count = n + 1 - answer_start
+        answer_length = position_count + 1 - answer_start
+        answer_rows = slice(tap_offset + position_count - answer_length, tap_offset + position_count)
         yield ShardSequence(
-            tokens=tensors["tokens"][label : label + n + 1],
+            tokens=tensors["tokens"][token_offset : token_offset + position_count + 1],
             answer_start=answer_start,
             temperature=temperature / 1000,
             held_out=bool(held_out[0]) if held_out else None,
-            taps=partial(taps, slice(row, row + n - len(gap))),
-            best=cache(partial(computed, slice(row + n - count, row + n)))
+            taps=partial(taps, slice(tap_offset, tap_offset + position_count - len(gap))),
+            best=cache(partial(compute_top_tokens, answer_rows))
             if "hidden" in tensors
-            else partial(kept, slice(answered, answered + count)),
+            else partial(read_top_tokens, slice(answer_offset, answer_offset + answer_length)),
             gap=gap,
             window=window,
         )
-        row = row + n - len(gap)
-        label = label + n + 1
-        answered = answered + count
+        tap_offset = tap_offset + position_count - len(gap)
+        token_offset = token_offset + position_count + 1
+        answer_offset = answer_offset + answer_length

@@ -74,8 +74,11 @@ class TrainSettings:
     save_every: int = 100
 
     def rate(self, step: int) -> float:
-        warm = min(LONGEST_WARMUP, max(1, round(self.warmup * self.steps)))
-        return self.learning_rate * min(1, (step + 1) / warm, (self.steps - step) / max(1, self.decay * self.steps))
+        """Return the learning rate of a step: a linear warm-up, a constant part, and a linear decay."""
+        warmup_steps = min(LONGEST_WARMUP, max(1, round(self.warmup * self.steps)))
+        return self.learning_rate * min(
+            1, (step + 1) / warmup_steps, (self.steps - step) / max(1, self.decay * self.steps)
+        )
 
     def kl(self, step: int) -> float:
         """Return the weight of the KL loss, which fades out near the end.
@@ -89,8 +92,8 @@ class TrainSettings:
 
         Rows attend to each other, so every fourth step has them all: the drafter must be fit to serve at any time.
         """
-        whole = step % 4 == 3 or step >= (1 - self.decay / 2) * self.steps
-        return block if whole else min(block, max(3, (block + 1) // 2))
+        trains_whole_block = step % 4 == 3 or step >= (1 - self.decay / 2) * self.steps
+        return block if trains_whole_block else min(block, max(3, (block + 1) // 2))
 
 
 @dataclass
@@ -113,7 +116,7 @@ def _product(weight: Tensor) -> Callable[[Tensor], Tensor]:
 class Trainer:
     """One training run in `directory`, resumed if that holds a state.
 
-    Between calls of `run`, `corpus` may be replaced by the same one after it has grown.
+    Between calls of `run`, `corpus` may be replaced by the same corpus after it has grown.
     """
 
     def __init__(
@@ -133,28 +136,41 @@ class Trainer:
         self.corpus = corpus
         self.draft_ids = draft_ids
         self.state = TrainState()
-        self.weights = {n: t.to(device, torch.float32).requires_grad_(n not in FROZEN) for n, t in weights.items()}
-        self.average = {n: t if n in FROZEN else t.detach().clone() for n, t in self.weights.items()}
-        self._trained = {n: t for n, t in self.weights.items() if n not in FROZEN}
+        self.weights = {
+            name: tensor.to(device, torch.float32).requires_grad_(name not in FROZEN)
+            for name, tensor in weights.items()
+        }
+        self.average = {
+            name: tensor if name in FROZEN else tensor.detach().clone() for name, tensor in self.weights.items()
+        }
+        self._trainable_weights = {name: tensor for name, tensor in self.weights.items() if name not in FROZEN}
         to_draft = torch.full((config.vocab_size,), -1).index_put_((draft_ids,), torch.arange(len(draft_ids)))
-        self._to_draft = to_draft.to(device)
-        self._matrices = {n: t for n, t in self._trained.items() if n == "fc.weight" or n.endswith("_proj.weight")}
+        self._target_to_draft_id = to_draft.to(device)
+        self._matrices = {
+            name: tensor
+            for name, tensor in self._trainable_weights.items()
+            if name == "fc.weight" or name.endswith("_proj.weight")
+        }
         self._whitenings: dict[str, whitening.Whitening] = {}
         self._generator = torch.Generator().manual_seed(settings.seed)
         self._order: list[int] = []
         self._passes = torch.zeros(0, dtype=torch.int64)
         # For the matrices Adam only keeps its moments: `_update` moves them.
-        groups = [[t for n, t in self._trained.items() if n not in self._matrices], list(self._matrices.values())]
+        groups = [
+            [tensor for name, tensor in self._trainable_weights.items() if name not in self._matrices],
+            list(self._matrices.values()),
+        ]
         self._optimiser = torch.optim.AdamW(
             [{"params": group} for group in groups], lr=0.0, weight_decay=0.0, betas=BETAS, fused=True
         )
-        self.network, self._averaged = (
-            DrafterNetwork(config, held, linear=_product, max_positions=4096) for held in (self.weights, self.average)
+        self.network, self._averaged_network = (
+            DrafterNetwork(config, network_weights, linear=_product, max_positions=4096)
+            for network_weights in (self.weights, self.average)
         )
         self._resume()
 
     def run(self, report: Callable[[dict[str, Any]], None], until: int | None = None) -> None:
-        """Train to the step `until`, or to the last one."""
+        """Train to the step `until`, or to the last step. `report` gets each step's log entry."""
         until = self.settings.steps if until is None else until
         saved_at = time.monotonic()
         saving_s = 0.0
@@ -177,13 +193,13 @@ class Trainer:
 
     def log_figures(self, entry: dict[str, Any]) -> dict[str, Any]:
         """Add a point to the curve: the held-out figures, and what has been spent on them."""
-        spent = {
+        cost = {
             "step": self.state.step,
             "answer_tokens": self.corpus.progress.answer_tokens,
             "held_out": len(self.corpus.held_out),
             "core_hours": round((self.corpus.progress.cpu_seconds + self.state.cpu_seconds) / 3600, 6),
         }
-        self.state.log.append(entry | spent | self.evaluate())
+        self.state.log.append(entry | cost | self.evaluate())
         return self.state.log[-1]
 
     def _next_sequences(self) -> list[ShardSequence]:
@@ -191,14 +207,14 @@ class Trainer:
         self._order = [i for i in self._order if i < len(training)]  # a newly held-out prompt removes its other answers
         while len(self._order) < self.settings.sequences:
             self._order += self._next_pass()
-        picked = self._order[: self.settings.sequences]
+        batch_indices = self._order[: self.settings.sequences]
         self._order = self._order[self.settings.sequences :]
-        return [training[i] for i in picked]
+        return [training[i] for i in batch_indices]
 
     def _next_pass(self) -> list[int]:
-        """The sequences that have had the fewest passes, and half as many of the others, shuffled.
+        """Return the indices of the sequences with the fewest passes, and of half as many others, shuffled.
 
-        Uniform sampling would have a growing corpus's first sequences learnt by heart, and its last ones hardly seen.
+        Uniform sampling would have a growing corpus's first sequences learnt by heart, and its newest hardly seen.
         """
         self._passes = F.pad(self._passes, (0, len(self.corpus.training) - len(self._passes)))
         due_mask = self._passes == self._passes.min()
@@ -206,8 +222,8 @@ class Trainer:
         due = due_mask.nonzero()[:, 0]
         others = (~due_mask).nonzero()[:, 0]
         replayed = others[torch.randperm(len(others), generator=self._generator)[: len(due) // 2]]
-        chosen = torch.cat([due, replayed])
-        return chosen[torch.randperm(len(chosen), generator=self._generator)].tolist()
+        pass_indices = torch.cat([due, replayed])
+        return pass_indices[torch.randperm(len(pass_indices), generator=self._generator)].tolist()
 
     def _step(self) -> dict[str, Any]:
         rate = self.settings.rate(self.state.step)
@@ -216,21 +232,21 @@ class Trainer:
         if not self._whitenings or self.state.step % WHITEN_EVERY == 0:
             self._measure_inputs()
         batch = make_batch(self._next_sequences(), self.settings.anchors, rows, self._generator, self.device)
-        logits, confidence, teaching = self._shortlisted(batch)
-        losses = block_losses(logits, confidence, teaching, self.settings.kl(self.state.step))
+        logits, confidence, teacher_labels = self._shortlisted(batch)
+        losses = block_losses(logits, confidence, teacher_labels, self.settings.kl(self.state.step))
         losses.loss.backward()  # type: ignore[no-untyped-call]
-        norm = torch.nn.utils.clip_grad_norm_(self._trained.values(), self.settings.clip)
+        gradient_norm = torch.nn.utils.clip_grad_norm_(self._trainable_weights.values(), self.settings.clip)
         self.state.step += 1
         self._update(rate)
-        share = 1 / min(LONGEST_AVERAGE, 1 + self.state.step / 10)
-        for name, weight in self._trained.items():
-            self.average[name].lerp_(weight.detach(), share)
+        averaging_rate = 1 / min(LONGEST_AVERAGE, 1 + self.state.step / 10)
+        for name, weight in self._trainable_weights.items():
+            self.average[name].lerp_(weight.detach(), averaging_rate)
         return {
             "step": self.state.step,
             "loss": float(losses.loss.detach()),
-            "train_accept_1": float(losses.acceptance[teaching.valid[:, 0], 0].mean()),
+            "train_accept_1": float(losses.acceptance[teacher_labels.valid[:, 0], 0].mean()),
             "learning_rate": rate,
-            "gradient_norm": float(norm),
+            "gradient_norm": float(gradient_norm),
         }
 
     @torch.no_grad()
@@ -240,92 +256,101 @@ class Trainer:
             self._whitenings[name].whiten(weight.grad)
         self._optimiser.param_groups[0]["lr"] = rate
         self._optimiser.step()
-        first, second = (1 - beta**self.state.step for beta in BETAS)
+        mean_correction, variance_correction = (1 - beta**self.state.step for beta in BETAS)
         for name, weight in self._matrices.items():
             moments = self._optimiser.state[weight]
             step = moments["exp_avg_sq"].sqrt().add_(1e-15).reciprocal_().mul_(moments["exp_avg"])
-            self._whitenings[name].move(weight, step, rate * second**0.5 / first)
+            self._whitenings[name].move(weight, step, rate * variance_correction**0.5 / mean_correction)
 
     @torch.no_grad()
     def _measure_inputs(self) -> None:
-        seen: dict[int, list[Tensor]] = {id(weight): [] for weight in self._matrices.values()}
+        inputs_by_weight_id: dict[int, list[Tensor]] = {id(weight): [] for weight in self._matrices.values()}
         generator = torch.Generator().manual_seed(self.state.step)
         training = self.corpus.training
 
         def watched(weight: Tensor) -> Callable[[Tensor], Tensor]:
             def product(x: Tensor) -> Tensor:
                 rows = x.flatten(0, -2)
-                seen[id(weight)].append(rows[:: -(-len(rows) // WHITEN_ROWS)].to("cpu", copy=True))
+                inputs_by_weight_id[id(weight)].append(rows[:: -(-len(rows) // WHITEN_ROWS)].to("cpu", copy=True))
                 return _product(weight)(x)
 
             return product
 
         network = DrafterNetwork(self.config, self.weights, linear=watched, max_positions=4096)
         rows = self.settings.rows(0, self.config.block_size)
-        for picked in torch.randint(len(training), (WHITEN_BATCHES, self.settings.sequences), generator=generator):
-            sequences = [training[i] for i in picked.tolist()]
+        for batch_indices in torch.randint(
+            len(training), (WHITEN_BATCHES, self.settings.sequences), generator=generator
+        ):
+            sequences = [training[i] for i in batch_indices.tolist()]
             self._blocks(network, make_batch(sequences, self.settings.anchors, rows, generator, self.device))
-        self._whitenings = {n: whitening.measured(t, torch.cat(seen.pop(id(t)))) for n, t in self._matrices.items()}
+        self._whitenings = {
+            name: whitening.measured(matrix, torch.cat(inputs_by_weight_id.pop(id(matrix))))
+            for name, matrix in self._matrices.items()
+        }
 
     def drafted(self, network: DrafterNetwork, batch: TrainingBatch) -> tuple[Tensor, Tensor | None, TeacherLabels]:
         """Return the logits [blocks, rows, draft vocabulary], the confidence logits [blocks, rows], and the labels."""
-        hidden, previous, teaching = self._blocks(network, batch)
-        logits = network.base_logits(hidden) + network.markov_bias(previous)
-        return logits, network.confidence_logits(hidden, previous), teaching
+        hidden, previous_tokens, teacher_labels = self._blocks(network, batch)
+        logits = network.base_logits(hidden) + network.markov_bias(previous_tokens)
+        return logits, network.confidence_logits(hidden, previous_tokens), teacher_labels
 
     def _shortlisted(self, batch: TrainingBatch) -> tuple[Tensor, Tensor | None, TeacherLabels]:
-        """Return what `drafted` does, but only for a sample of the vocabulary, which is cheaper (see `shortlist`)."""
+        """Return the same as `drafted`, but only for a sample of the vocabulary, which is cheaper (see `shortlist`)."""
         network = self.network
-        vocabulary = len(self.draft_ids)
-        if vocabulary <= shortlist.SIZE:
+        draft_vocab_size = len(self.draft_ids)
+        if draft_vocab_size <= shortlist.SIZE:
             return self.drafted(network, batch)
-        hidden, previous, teaching = self._blocks(network, batch)
-        ids, offsets, teaching = shortlist.shortlist(teaching, vocabulary, self._generator, shortlist.SIZE)
-        bias = _product(self.weights["markov_head.markov_w2.weight"][ids])(network.markov_w1[previous])
+        hidden, previous_tokens, teacher_labels = self._blocks(network, batch)
+        ids, offsets, teacher_labels = shortlist.shortlist(
+            teacher_labels, draft_vocab_size, self._generator, shortlist.SIZE
+        )
+        bias = _product(self.weights["markov_head.markov_w2.weight"][ids])(network.markov_w1[previous_tokens])
         logits = _product(self.weights[HEAD][ids])(hidden) + bias + offsets
-        return logits, network.confidence_logits(hidden, previous), teaching
+        return logits, network.confidence_logits(hidden, previous_tokens), teacher_labels
 
     def _blocks(self, network: DrafterNetwork, batch: TrainingBatch) -> tuple[Tensor, Tensor, TeacherLabels]:
         """Return the hidden states [blocks, rows, hidden size], the token before each draft, and the labels."""
-        c = self.config
+        config = self.config
         device = self.device
         # No block sees the padding, or what lies after a sequence's last anchor.
-        seen = (torch.arange(batch.taps.shape[1]) < batch.anchors.amax(dim=1, keepdim=True)).nonzero().to(device)
+        visible_context = (
+            (torch.arange(batch.taps.shape[1]) < batch.anchors.amax(dim=1, keepdim=True)).nonzero().to(device)
+        )
         batch = batch.to(device)
-        sequence, place = seen.unbind(dim=1)
-        context = network.context_rows(batch.taps[sequence, place])
-        empty = context.new_zeros(len(batch.taps), int(place.max()) + 1, c.kv_heads, c.head_dim)
+        sequence, position = visible_context.unbind(dim=1)
+        context = network.context_rows(batch.taps[sequence, position])
+        empty = context.new_zeros(len(batch.taps), int(position.max()) + 1, config.kv_heads, config.head_dim)
         kv = [
-            (empty.index_put((sequence, place), k), empty.index_put((sequence, place), v))
-            for k, v in (network.context_kv(i, context, place) for i in range(c.layers))
+            (empty.index_put((sequence, position), k), empty.index_put((sequence, position), v))
+            for k, v in (network.context_kv(i, context, position) for i in range(config.layers))
         ]
-        positions = batch.anchors[:, :, None] + torch.arange(c.first_row + batch.valid.shape[-1], device=device)
-        ids = torch.full_like(positions, c.mask_token_id)
+        positions = batch.anchors[:, :, None] + torch.arange(config.first_row + batch.valid.shape[-1], device=device)
+        ids = torch.full_like(positions, config.mask_token_id)
         ids[:, :, 0] = batch.block_tokens[:, :, 0]
-        attention = PackedBlockAttention(kv, batch.anchors, c.windows, c.causal)
-        hidden = network.backbone(ids, positions, attention)[:, :, c.first_row :].flatten(0, 1)
+        attention = PackedBlockAttention(kv, batch.anchors, config.windows, config.causal)
+        hidden = network.backbone(ids, positions, attention)[:, :, config.first_row :].flatten(0, 1)
         tokens = batch.block_tokens.flatten(0, 1)
-        teaching = TeacherLabels(
-            ids=self._to_draft[batch.teacher_ids.flatten(0, 1)],
+        teacher_labels = TeacherLabels(
+            ids=self._target_to_draft_id[batch.teacher_ids.flatten(0, 1)],
             probabilities=batch.teacher_probabilities.flatten(0, 1),
-            labels=self._to_draft[tokens[:, 1:]],
+            labels=self._target_to_draft_id[tokens[:, 1:]],
             valid=batch.valid.flatten(0, 1),
             greedy=batch.greedy.repeat_interleave(batch.valid.shape[1]),
         )
-        return hidden, tokens[:, :-1], teaching
+        return hidden, tokens[:, :-1], teacher_labels
 
     def evaluate(self) -> dict[str, Any]:
         """Held-out figures of the averaged weights (see `evaluation`)."""
         return evaluate(self.corpus.held_out, self.config.block_size, self.drafted_by_average, self.device)
 
     def drafted_by_average(self, batch: TrainingBatch) -> tuple[Tensor, Tensor | None, TeacherLabels]:
-        """`drafted` by the weights that are exported."""
-        return self.drafted(self._averaged, batch)
+        """Run `drafted` with the averaged weights, which are the exported weights."""
+        return self.drafted(self._averaged_network, batch)
 
     def save(self) -> None:
-        """Weights, optimiser and log in one file, written beside its place and renamed: a kill leaves the old one."""
+        """Save the weights, the optimiser and the log in one file, atomically: a kill leaves the previous file."""
         tensors: dict[str, Tensor] = {}
-        for i, (name, weight) in enumerate(self._trained.items()):
+        for i, (name, weight) in enumerate(self._trainable_weights.items()):
             tensors |= {name: weight.detach(), f"average.{name}": self.average[name]}
             tensors |= {f"optimiser.{i}.{k}": v for k, v in self._optimiser.state.get(weight, {}).items()}
         for name, measures in self._whitenings.items():
@@ -336,8 +361,8 @@ class Trainer:
         tensors["draft_ids"] = self.draft_ids
         metadata = {"settings": json.dumps(asdict(self.settings)), "state": json.dumps(asdict(self.state))}
         self.directory.mkdir(parents=True, exist_ok=True)
-        with replacing(self.directory / STATE_FILE) as beside:
-            save_file({name: tensor.cpu() for name, tensor in tensors.items()}, str(beside), metadata=metadata)
+        with replacing(self.directory / STATE_FILE) as temporary_file:
+            save_file({name: tensor.cpu() for name, tensor in tensors.items()}, str(temporary_file), metadata=metadata)
 
     def _resume(self) -> None:
         file = self.directory / STATE_FILE
@@ -349,7 +374,7 @@ class Trainer:
         self._generator.set_state(tensors["generator"])
         self._order = tensors["order"].tolist()
         self._passes = tensors.get("passes", self._passes).clone()
-        for i, (name, weight) in enumerate(self._trained.items()):
+        for i, (name, weight) in enumerate(self._trainable_weights.items()):
             weight.data.copy_(tensors[name])
             self.average[name].copy_(tensors.get(f"average.{name}", tensors[name]))
             if self.state.step:
@@ -360,7 +385,10 @@ class Trainer:
                 self._whitenings[name] = whitening.Whitening(*(part.to(self.device, copy=True) for part in parts))
 
     def _check_resumable(self, tensors: Mapping[str, Tensor]) -> None:
-        """Rows of the Markov head mean draft ids: under another vocabulary they would be silently wrong."""
+        """Raise UserError if the saved state has other shapes or another draft vocabulary.
+
+        Rows of the Markov head mean draft ids: under another vocabulary they would be silently wrong.
+        """
         changed = [
             name
             for name, weight in self.weights.items()

@@ -30,14 +30,17 @@ RIDGE = 0.01
 
 def check_tokenizers(old: TargetSource, new: TargetSource) -> None:
     """Raise UserError unless token ids mean the same to both targets."""
-    one = old.tokenizer()
-    other = new.tokenizer()
-    ids = list(range(min(one.vocab_size, other.vocab_size)))
-    if old.config.vocab_size != new.config.vocab_size or one.decode_bytes(ids) != other.decode_bytes(ids):
+    old_tokenizer = old.tokenizer()
+    new_tokenizer = new.tokenizer()
+    ids = list(range(min(old_tokenizer.vocab_size, new_tokenizer.vocab_size)))
+    if old.config.vocab_size != new.config.vocab_size or old_tokenizer.decode_bytes(ids) != new_tokenizer.decode_bytes(
+        ids
+    ):
         raise UserError(f"--initial-target {old.name} has another tokenizer than {new.name}: train without --initial")
 
 
 def moved_config(config: DrafterConfig, target: DecoderConfig, taps: tuple[int, ...]) -> DrafterConfig:
+    """Return the drafter's config for reading the layers `taps` of a new target."""
     width = None if target.hidden_size == config.hidden_size else target.hidden_size
     return replace(config, target_hidden_size=width, target_layer_ids=taps, num_target_layers=target.layers)
 
@@ -45,7 +48,10 @@ def moved_config(config: DrafterConfig, target: DecoderConfig, taps: tuple[int, 
 def fitted_fc(
     initial: DrafterCheckpoint, old: TargetSource, conversations: Sequence[ShardSequence], device: str = "cpu"
 ) -> Tensor:
-    """`fc` for the taps of `conversations`, with the magnitude of the old one: learning rates then mean the same."""
+    """Fit a new `fc` for the drafter `initial`, whose target was `old`, to the new target's taps in `conversations`.
+
+    The result has the magnitude of the old `fc`, so that learning rates mean the same.
+    """
     old_fc = initial.tensors["fc.weight"].float()
     fc = _least_squares(
         _pairs(initial, old, conversations, device), conversations[0].taps().shape[1], len(old_fc), device
@@ -57,26 +63,33 @@ def _pairs(
     initial: DrafterCheckpoint, old: TargetSource, conversations: Sequence[ShardSequence], device: str
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield new taps and old context rows, as unit vectors: a norm follows `fc`, and a text's first taps are huge."""
-    longest = max(conversation.positions for conversation in conversations)
-    target, _ = load_for_serving(old, device=device, dtype=PACKED if device == "cpu" else "bf16", max_positions=longest)
-    cache = target.new_cache(1, longest)
+    max_positions = max(conversation.positions for conversation in conversations)
+    target, _ = load_for_serving(
+        old, device=device, dtype=PACKED if device == "cpu" else "bf16", max_positions=max_positions
+    )
+    cache = target.new_cache(1, max_positions)
     fc = initial.tensors["fc.weight"].to(device).float()
     for conversation in conversations:
-        text = Segment(0, 0, conversation.tokens[:-1].tolist())
-        read = target.forward(cache, [text], tap_layers=initial.config.target_layer_ids, logit_rows=[0])
-        taps = torch.as_tensor(read.taps).view(torch.bfloat16).to(device)[conversation.tapped_positions()].float()
+        segment = Segment(0, 0, conversation.tokens[:-1].tolist())
+        forward_result = target.forward(cache, [segment], tap_layers=initial.config.target_layer_ids, logit_rows=[0])
+        taps = (
+            torch.as_tensor(forward_result.taps)
+            .view(torch.bfloat16)
+            .to(device)[conversation.tapped_positions()]
+            .float()
+        )
         yield F.normalize(conversation.taps(device)), F.normalize(F.linear(taps, fc))
 
 
-def _least_squares(pairs: Iterable[tuple[Tensor, Tensor]], inputs: int, outputs: int, device: str) -> Tensor:
-    gram = torch.zeros(inputs, inputs, device=device)
-    cross = torch.zeros(inputs, outputs, device=device)
-    rows = 0
+def _least_squares(pairs: Iterable[tuple[Tensor, Tensor]], input_width: int, output_width: int, device: str) -> Tensor:
+    gram = torch.zeros(input_width, input_width, device=device)
+    cross = torch.zeros(input_width, output_width, device=device)
+    row_count = 0
     for x, y in pairs:
         gram.addmm_(x.T, x)
         cross.addmm_(x.T, y)
-        rows += len(x)
-        if rows >= ROWS_PER_FEATURE * inputs:
+        row_count += len(x)
+        if row_count >= ROWS_PER_FEATURE * input_width:
             break
     gram, cross = gram.cpu(), cross.cpu()  # most GPUs are slow in fp64
     gram.diagonal().add_(RIDGE * gram.diagonal().median())

@@ -37,7 +37,7 @@ class _Obstacle:
 class UsablePrompts:
     """The `held_out` entries of a file and its `others`, as far as they have answers.
 
-    `prompt_tokens` is the length of each one's first prompt. `shared_tokens` is the sum of the prefixes that they share
+    `prompt_tokens` is the length of each entry's first prompt. `shared_tokens` sums the prefixes that prompts share
     with other prompts. `holds_out_requests` says that `dspark bench spec --requests` can measure some held-out entry.
     """
 
@@ -53,24 +53,26 @@ class UsablePrompts:
         self._prompt_hashes: set[int] = set()
         self._accepted_options: set[bytes] = set()
 
-        held_entries = [self._without_foreign_ids(entry) for entry in file.held_out]
+        held_out_entries = [self._without_foreign_ids(entry) for entry in file.held_out]
         other_entries = [self._without_foreign_ids(entry) for entry in file.others]
-        entries = [*held_entries, *other_entries]
+        entries = [*held_out_entries, *other_entries]
         obstacles: dict[Entry, _Obstacle] = {}
         for done_count, entry in enumerate(entries):
             report_progress(done_count, len(entries))
             if obstacle := self._admit(entry):
                 obstacles[entry] = obstacle
-        self.holds_out_requests = any(entry not in obstacles for entry in held_entries)
+        self.holds_out_requests = any(entry not in obstacles for entry in held_out_entries)
 
         conversations = self._admit_conversations(obstacles)
-        self._note_left_out({entry: one for entry, one in obstacles.items() if entry not in conversations})
+        self._note_left_out(
+            {entry: entry_obstacle for entry, entry_obstacle in obstacles.items() if entry not in conversations}
+        )
 
         def list_usable(candidates: list[Entry]) -> list[Entry]:
-            kept = (entry for entry in candidates if entry not in obstacles or entry in conversations)
-            return [conversations.get(entry, entry) for entry in kept]
+            usable_entries = (entry for entry in candidates if entry not in obstacles or entry in conversations)
+            return [conversations.get(entry, entry) for entry in usable_entries]
 
-        self.held_out = list_usable(held_entries)
+        self.held_out = list_usable(held_out_entries)
         self.others = list_usable(other_entries)
         if len(self.prompt_tokens) >= 2 and not (self.held_out and self.others):
             self._divide_anew()
@@ -82,7 +84,7 @@ class UsablePrompts:
 
     def _without_foreign_ids(self, entry: Entry) -> Entry:
         """Drop a request's token ids if the target refuses it with them. A log may come from another model."""
-        if not isinstance(entry, ApiRequest) or (plain := entry.without_token_ids()) == entry:
+        if not isinstance(entry, ApiRequest) or (stripped_request := entry.without_token_ids()) == entry:
             return entry
         try:
             self._chats.encode_prompt(entry)
@@ -90,17 +92,17 @@ class UsablePrompts:
             return entry
         except ApiError as error:
             self._findings.add("read without their token ids", entry.line, error)
-            return plain
+            return stripped_request
         return entry
 
     def _admit(self, entry: Entry) -> _Obstacle | None:
-        """Count an entry among the usable ones, or return why it is none."""
+        """Record an entry as usable, or return why it is not."""
         request = first_request(entry)
         try:
             prompt = self._chats.encode_prompt(request)
             if len(prompt) > self._max_prompt:
                 return _Obstacle(None, f"it is longer than {self._max_prompt} tokens")
-            # Compiling a grammar is expensive, and most requests of a log have the same one.
+            # Compiling a grammar is expensive, and most requests of a log have the same grammar.
             if (options := request.options_digest()) not in self._accepted_options:
                 self._chats.begin_answer(request, max_tokens=1)
                 self._accepted_options.add(options)
@@ -109,7 +111,9 @@ class UsablePrompts:
         except (ApiError, GrammarError, PolicyError) as error:
             return _Obstacle("refused for this target", str(error))
         self.prompt_tokens[entry] = len(prompt)
-        self.shared_tokens += max((_common_prefix_length(prompt, one) for one in self._recent_prompts), default=0)
+        self.shared_tokens += max(
+            (_common_prefix_length(prompt, recent_prompt) for recent_prompt in self._recent_prompts), default=0
+        )
         self._recent_prompts.append(prompt)
         self._prompt_hashes.add(hash((prompt, entry.turns[1:] if isinstance(entry, ConversationPrompt) else ())))
         return None
@@ -146,7 +150,7 @@ class UsablePrompts:
             self._findings.counts[reason] = len(long_lines)
 
     def _divide_anew(self) -> None:
-        """Choose the held-out entries among the usable ones, which the file's own choice has all put on one side."""
+        """Split the usable entries again, because the file's split has held out all of them, or none."""
         entries = [*self.held_out, *self.others]
         held_indices, _ = choose_held_out([question_of(entry) for entry in entries])
         self.held_out = [entry for index, entry in enumerate(entries) if index in held_indices]
@@ -179,6 +183,6 @@ def _find_continuations(usable: Iterable[Entry], requests: list[ApiRequest]) -> 
     return continuations
 
 
-def _common_prefix_length(one: tuple[int, ...], other: tuple[int, ...]) -> int:
-    differences = (index for index, (a, b) in enumerate(zip(one, other, strict=False)) if a != b)
-    return next(differences, min(len(one), len(other)))
+def _common_prefix_length(first: tuple[int, ...], second: tuple[int, ...]) -> int:
+    differences = (index for index, (a, b) in enumerate(zip(first, second, strict=False)) if a != b)
+    return next(differences, min(len(first), len(second)))

@@ -2,8 +2,8 @@
 
 Adam moves all weights equally far. But single features of a residual stream are a hundred times as large as most, and
 the features move together. A rate that those directions can bear is too low for all others, and the drafter would need
-more text to learn them. So Adam sees the gradient for whitened inputs, and its step is turned back into one of the
-weights. Nothing of this is left in a checkpoint.
+more text to learn them. So Adam sees the gradient for whitened inputs, and its step is converted back into a step
+of the weights. Nothing of this is left in a checkpoint.
 """
 
 from typing import NamedTuple
@@ -15,8 +15,8 @@ DIRECTIONS = 128
 """The most principal directions of the inputs that are damped."""
 PACE = 10.0
 """The size of a step, as a multiple of the learning rate times the typical size of the matrix's weights."""
-_SMALLEST_FEATURE = 0.3
-_LARGEST_ROW = 2.0
+_MIN_FEATURE_RMS_RATIO = 0.3
+_MAX_ROW_NORM_RATIO = 2.0
 """The floor on a feature's RMS and the cap on an input's norm, as multiples of the median.
 
 A sample may miss a rare feature, and the hidden states of a text's first tokens are huge.
@@ -26,9 +26,9 @@ A sample may miss a rare feature, and the hidden states of a text's first tokens
 class Whitening(NamedTuple):
     """The whitening of one matrix's inputs.
 
-    `sizes` [inputs] is the RMS of each feature. `directions` [inputs, r] are the dominant ones, orthonormal, and
-    `removed` [r] is the share of each that is taken out. `paces` [inputs] is how far a column moves for a unit of
-    Adam's step.
+    `sizes` [inputs] is the RMS of each feature. `directions` [inputs, r] are the inputs' orthonormal principal
+    directions, and `removed` [r] is the share of each direction that is taken out. `paces` [inputs] is how far a
+    column moves for a unit of Adam's step.
     """
 
     sizes: Tensor
@@ -37,6 +37,7 @@ class Whitening(NamedTuple):
     paces: Tensor
 
     def whiten(self, gradient: Tensor) -> None:
+        """Turn the matrix's gradient, in place, into its gradient for whitened inputs."""
         self._damp(gradient.div_(self.sizes))
 
     def move(self, weight: Tensor, step: Tensor, rate: float) -> None:
@@ -49,18 +50,18 @@ class Whitening(NamedTuple):
 
 def measured(weight: Tensor, inputs: Tensor) -> Whitening:
     """Estimate the whitening from `inputs`, a sample on the host of the rows that `weight` multiplies."""
-    lengths = inputs.norm(dim=1, keepdim=True).clamp(min=1e-20)
-    inputs = inputs * (_LARGEST_ROW * lengths.median() / lengths).clamp(max=1)
+    row_norms = inputs.norm(dim=1, keepdim=True).clamp(min=1e-20)
+    inputs = inputs * (_MAX_ROW_NORM_RATIO * row_norms.median() / row_norms).clamp(max=1)
     sizes = inputs.square().mean(dim=0).sqrt()
-    sizes = sizes.clamp(min=max(1e-9, _SMALLEST_FEATURE * float(sizes.median())))
-    count = max(1, min(DIRECTIONS, min(inputs.shape) // 4))
+    sizes = sizes.clamp(min=max(1e-9, _MIN_FEATURE_RMS_RATIO * float(sizes.median())))
+    direction_count = max(1, min(DIRECTIONS, min(inputs.shape) // 4))
     with torch.random.fork_rng(devices=()):
         torch.default_generator.manual_seed(0)
-        _, strengths, directions = torch.svd_lowrank(inputs / sizes, q=count + count // 2)
+        _, singular_values, directions = torch.svd_lowrank(inputs / sizes, q=direction_count + direction_count // 2)
     # The strong directions become as weak as the last of them, but a sample of few distinct rows must not mute them.
-    level = max(float(strengths[count - 1]), 0.5 * len(inputs) ** 0.5)
-    removed = 1 - level / strengths[:count].clamp(min=level)
+    damped_strength = max(float(singular_values[direction_count - 1]), 0.5 * len(inputs) ** 0.5)
+    removed = 1 - damped_strength / singular_values[:direction_count].clamp(min=damped_strength)
     sizes, directions, removed = (
-        part.contiguous().to(weight.device) for part in (sizes, directions[:, :count], removed)
+        part.contiguous().to(weight.device) for part in (sizes, directions[:, :direction_count], removed)
     )
     return Whitening(sizes, directions, removed, PACE * (weight * sizes).square().mean().sqrt() / sizes)

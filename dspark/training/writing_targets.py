@@ -23,7 +23,7 @@ class TapsAndLogits(NamedTuple):
     logits: Tensor
 
 
-def _steps(tokens: Sequence[int], positions: Sequence[int]) -> list[Segment]:
+def _decode_segments(tokens: Sequence[int], positions: Sequence[int]) -> list[Segment]:
     pairs = enumerate(zip(positions, tokens, strict=True))
     return [Segment(slot, position, (token,), rollback_floor=position + 1) for slot, (position, token) in pairs]
 
@@ -53,7 +53,7 @@ class PackedWriting:
 
     def step(self, tokens: Sequence[int], positions: Sequence[int]) -> TapsAndLogits:
         """Feed every slot its token. The logits are valid until the next call."""
-        return self._rows(_steps(tokens, positions), None)
+        return self._rows(_decode_segments(tokens, positions), None)
 
     def _rows(self, segments: Sequence[Segment], logit_rows: Sequence[int] | None) -> TapsAndLogits:
         result = self._model.forward(self._cache, segments, tap_layers=self._tap_layers, logit_rows=logit_rows)
@@ -82,11 +82,11 @@ class TorchWriting:
 
     def step(self, tokens: Sequence[int], positions: Sequence[int]) -> TapsAndLogits:
         if self._cache.recurrent:  # the host keeps account of the states
-            result = self._model.forward(self._cache, _steps(tokens, positions), tap_layers=self._tap_layers)
+            result = self._model.forward(self._cache, _decode_segments(tokens, positions), tap_layers=self._tap_layers)
             assert result.taps is not None
             return TapsAndLogits(result.taps.cpu(), result.logits.float())
-        ids, slots, places = torch.tensor([tokens, range(len(tokens)), positions], device=self._model.device)
-        attention = even_attention(self._cache, slots, places[:, None], max(positions) + 1)
-        x, taps = self._model.run_layers(ids, places, attention, self._tap_layers)
+        ids, slots, position_ids = torch.tensor([tokens, range(len(tokens)), positions], device=self._model.device)
+        attention = even_attention(self._cache, slots, position_ids[:, None], max(positions) + 1)
+        hidden, taps = self._model.run_layers(ids, position_ids, attention, self._tap_layers)
         assert taps is not None
-        return TapsAndLogits(taps.cpu(), self._model.head(x)[0].float())
+        return TapsAndLogits(taps.cpu(), self._model.head(hidden)[0].float())

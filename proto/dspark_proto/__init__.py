@@ -37,8 +37,8 @@ A connection hands its work to parts, which have the same names in ``verifier/``
 - ``liveness``: heartbeats, and when the peer counts as gone.
 
 The parts share one ``ConnectionState`` (state, terms, counters, outbox), and none of them calls the connection. The
-legal moves are tables in ``states``. Both sides apply the same rules from ``slots``: a call that breaks one raises
-``LocalProtocolError`` and changes nothing, and a frame that breaks one is counted and never raises. Below all this,
+legal moves are tables in ``states``. Both sides apply the same rules from ``slots``: a call that breaks a rule raises
+``LocalProtocolError`` and changes nothing, and a frame that breaks a rule is counted and never raises. Below all this,
 ``messages``, ``frame`` and ``rows`` turn values into bytes and back.
 """
 

@@ -60,7 +60,7 @@ def tokens_of(body: Buffer) -> tuple[int, ...]:
 
 
 def have_shapes(bodies: Sequence[BodyDescriptor], shapes: Sequence[tuple[BodyKind, Dtype, int, int, int]]) -> bool:
-    """Whether the bodies are exactly those of ``shapes``."""
+    """Return whether the bodies have exactly these shapes, in order. A shape is as in `BodyDescriptor.shape`."""
     if len(bodies) != len(shapes):
         return False
     for body, (kind, dtype, rows, entries, body_bytes) in zip(bodies, shapes, strict=True):

@@ -72,7 +72,7 @@ def set_deadline(deadline_s: float) -> None:
 
 
 def make_child_environment() -> dict[str, str]:
-    """Return the environment for a child that has no --progress-deadline-s, so that it takes this process's."""
+    """Return the environment for a child that has no --progress-deadline-s, so that it inherits the deadline."""
     return os.environ | {DEADLINE_VARIABLE: f"{read_deadline_s():g}"}
 
 
@@ -131,14 +131,14 @@ class Watchdog:
     @contextmanager
     def watching(self, deadline_s: float) -> Iterator[None]:
         """Watch the calling thread during the block. A stall of less than `deadline_s` is never a hang."""
-        is_over = threading.Event()
+        block_ended = threading.Event()
         if math.isfinite(deadline_s):
-            arguments = (system.ThreadProbe(), deadline_s, is_over)
+            arguments = (system.ThreadProbe(), deadline_s, block_ended)
             threading.Thread(target=self._watch, args=arguments, name="dspark-watchdog", daemon=True).start()
         try:
             yield
         finally:
-            is_over.set()
+            block_ended.set()
 
     @contextmanager
     def expecting(self, duration_s: float) -> Iterator[None]:
@@ -150,9 +150,9 @@ class Watchdog:
             self.progress_count += 1  # first, or the time that the block took would meet the shorter limit
             self.expected_s = 0.0
 
-    def _watch(self, thread: system.ThreadProbe, deadline_s: float, is_over: threading.Event) -> None:
+    def _watch(self, thread: system.ThreadProbe, deadline_s: float, block_ended: threading.Event) -> None:
         stall = self._stall = StallTimer(time.monotonic())
-        while not is_over.wait(TICK_S):
+        while not block_ended.wait(TICK_S):
             limit_s = max(
                 deadline_s, EXPECTED_TIME_FACTOR * self.expected_s, PEER_WAIT_FACTOR * self._read_peer_wait_s()
             )
@@ -174,7 +174,7 @@ class Watchdog:
 def _capture_stack(thread_id: int) -> TracebackType | None:
     """Return another thread's stack as a traceback, which both formats of the log know how to show."""
     stack = None
-    if innermost := sys._current_frames().get(thread_id):
-        for frame, line_number in traceback.walk_stack(innermost):
+    if innermost_frame := sys._current_frames().get(thread_id):
+        for frame, line_number in traceback.walk_stack(innermost_frame):
             stack = TracebackType(stack, frame, frame.f_lasti, line_number)
     return stack

@@ -44,17 +44,17 @@ def root() -> Path:
     A virtual environment that the user manages keeps them inside, so that they affect no other environment, and are
     copied and deleted with it. All other installations use the user's data folder.
     """
-    if named := os.environ.get(ROOT_VARIABLE):
-        return Path(os.path.expanduser(named)).absolute()
-    inside = Path(sys.prefix, "dspark-addons")
+    if configured_root := os.environ.get(ROOT_VARIABLE):
+        return Path(os.path.expanduser(configured_root)).absolute()
+    venv_folder = Path(sys.prefix, "dspark-addons")
     is_managed_by_user = sys.prefix != sys.base_prefix and not is_tool_installation()
-    if is_managed_by_user and (inside.is_dir() or os.access(sys.prefix, os.W_OK)):
-        return inside
+    if is_managed_by_user and (venv_folder.is_dir() or os.access(sys.prefix, os.W_OK)):
+        return venv_folder
     return user_folder("data") / "addons"
 
 
 def folder(name: str) -> Path:
-    """Return the folder of an add-on, whether or not that is installed."""
+    """Return the folder of an add-on, whether or not the add-on is installed."""
     return root() / _FOLDER_NAMES[name]
 
 
@@ -76,24 +76,24 @@ def is_addon(path: Path) -> bool:
 
 
 def mark(path: Path) -> None:
-    """Mark a folder as an add-on, and all that it now holds as installed."""
+    """Mark a folder as an add-on, and record all of its current entries as installed."""
     (path / MARKER_FILE).write_text("".join(f"{name}\n" for name in sorted(os.listdir(path))), "utf-8")
 
 
 def list_foreign_entries(path: Path) -> list[str]:
     """Return the names of those files and folders directly in `path` that no installation has put there."""
-    expected = set(_INCIDENTAL_ENTRIES)
+    expected_names = set(_INCIDENTAL_ENTRIES)
     if is_addon(path):
         metadata_folders = list(path.glob("*.dist-info"))
-        expected.update(_KNOWN_ENTRIES, (metadata.name for metadata in metadata_folders))
-        expected.update(_read_lines(path / MARKER_FILE))
+        expected_names.update(_KNOWN_ENTRIES, (metadata.name for metadata in metadata_folders))
+        expected_names.update(_read_lines(path / MARKER_FILE))
         for metadata in metadata_folders:
             for row in _read_lines(metadata / "RECORD"):
                 # pip records a script as `../../bin/NAME`, and then moves it to `bin/NAME`.
                 recorded_path = row.partition(",")[0].strip('"').replace("../", "")
-                expected.add(recorded_path.partition("/")[0])
+                expected_names.add(recorded_path.partition("/")[0])
     # On exFAT and SMB, macOS keeps a file's attributes in `._NAME`.
-    return sorted(entry.name for entry in path.glob("*") if entry.name.removeprefix("._") not in expected)
+    return sorted(entry.name for entry in path.glob("*") if entry.name.removeprefix("._") not in expected_names)
 
 
 def _read_lines(file: Path) -> list[str]:

@@ -1,4 +1,4 @@
-"""Checks for optional packages, above all torch, and words the commands that would add them to this installation."""
+"""Checks for optional packages, above all torch, and builds the commands that would add them to this installation."""
 
 import filecmp
 import importlib.util
@@ -20,6 +20,7 @@ NEEDS_TORCH = "needs torch, which is not installed"
 
 
 def has(module: str) -> bool:
+    """Return whether a module is installed."""
     return importlib.util.find_spec(module) is not None
 
 
@@ -44,18 +45,19 @@ def install_command(*words: str) -> str:
 
 def install_remedy(*words: str) -> str:
     """Return a `dspark install` command that reaches this installation, even if it is not the one on the PATH."""
-    on_path = shutil.which("dspark")
-    script = shutil.which("dspark", path=sysconfig.get_path("scripts"))
-    if script is None:
+    script_on_path = shutil.which("dspark")
+    installed_script = shutil.which("dspark", path=sysconfig.get_path("scripts"))
+    if installed_script is None:
         program = [sys.executable, "-P", "-m", "dspark.cli"]
-    elif on_path and filecmp.cmp(on_path, script, shallow=False):  # uv and pipx link the script, or on Windows copy it
+    elif script_on_path and filecmp.cmp(script_on_path, installed_script, shallow=False):
+        # uv and pipx link the script, or on Windows copy it.
         program = ["dspark"]
     else:
-        program = [script]
+        program = [installed_script]
     return quote_command([*program, "install", *words])
 
 
-def _without_torch(what: str) -> UserError:
+def _missing_torch_error(what: str) -> UserError:
     return UserError(f"{what} {NEEDS_TORCH}: run `{install_remedy('torch')}`")
 
 
@@ -68,7 +70,7 @@ def need_torch(what: str, device: str = "cpu") -> None:
             f"--device {device}: no NVIDIA GPU was found: check the driver with `nvidia-smi`, or leave out --device, "
             "which llama.cpp does not need to use other GPUs"
         )
-    raise _without_torch(what)
+    raise _missing_torch_error(what)
 
 
 @contextmanager
@@ -79,4 +81,4 @@ def explain_missing_torch(what: str) -> Iterator[None]:
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] != "torch" or has("torch"):
             raise
-        raise _without_torch(what) from None
+        raise _missing_torch_error(what) from None

@@ -58,12 +58,12 @@ def freeze_existing_objects() -> Iterator[None]:
     """
     gc.set_threshold(*_DEFAULT_THRESHOLD)  # frequent collections are short
     gc.collect(1)
-    move = schedule_huge_pages(HUGE_PAGES_DELAY_S)
+    huge_pages_timer = schedule_huge_pages(HUGE_PAGES_DELAY_S)
     gc.freeze()
     try:
         yield
     finally:
-        move.cancel()
+        huge_pages_timer.cancel()
         gc.unfreeze()
 
 

@@ -17,6 +17,7 @@ _MADV_COLLAPSE = 25
 
 
 def are_offered() -> bool:
+    """Return whether the kernel has transparent huge pages, and they are not switched off."""
     try:
         return "[never]" not in SETTING.read_text("ascii")
     except OSError:  # another system, or a kernel without them
@@ -35,7 +36,7 @@ def prefer(mappings: Iterable[range]) -> None:
 
 
 class Populator:
-    """Faults in new memory from front to back, ahead of those who write to it. It changes no byte.
+    """Faults in new memory from front to back, ahead of the threads that write to it. It changes no byte.
 
     The kernel clears a huge page at its first write, which can take longer than filling it. Threads that fill weights
     side by side would all wait for the same page. Here every thread faults in the next unclaimed page instead.
@@ -58,7 +59,7 @@ class Populator:
                 self._threads.append(thread)
 
     def populate_until(self, address: int) -> None:
-        """Fault in pages on the calling thread too, until all before `address` are claimed."""
+        """Fault in pages on the calling thread too, until all pages before `address` are claimed."""
         _advise(self._claim_until(address), _MADV_POPULATE_WRITE)
 
     def stop(self) -> None:
@@ -78,13 +79,13 @@ class Populator:
 
 def large_allocations() -> set[range]:
     """Return this process's anonymous mappings that can hold a huge page, in order to find another library's memory."""
-    found = set()
+    mappings = set()
     for line in Path("/proc/self/maps").read_bytes().splitlines():
-        addresses, rights, _, _, _, *name = line.split(maxsplit=5)
+        addresses, permissions, _, _, _, *name = line.split(maxsplit=5)
         start, end = (int(address, 16) for address in addresses.split(b"-"))
-        if rights == b"rw-p" and name in ([], [b"[heap]"]) and end - start >= SIZE:
-            found.add(range(start, end))
-    return found
+        if permissions == b"rw-p" and name in ([], [b"[heap]"]) and end - start >= SIZE:
+            mappings.add(range(start, end))
+    return mappings
 
 
 def _advise(ranges: Iterable[range], advice: int) -> None:

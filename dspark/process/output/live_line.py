@@ -21,7 +21,7 @@ class StatusLine:
     def __init__(self, terminal: TextIO) -> None:
         self._terminal = terminal
         self._lock = threading.RLock()
-        self._shown = ""
+        self._visible_text = ""
         self._at_line_start = True  # no other line is half written
 
     def draw(self, text: str) -> None:
@@ -30,23 +30,23 @@ class StatusLine:
         text = text[: self._count_columns() - 1]
         with self._lock, suppress(OSError, ValueError):  # the terminal has closed
             # A job in the background would write over what the user is typing.
-            if text != self._shown and self._at_line_start and system.is_in_foreground(self._terminal.fileno()):
-                self._terminal.write(f"\r{' ' * len(self._shown)}\r{text}")
+            if text != self._visible_text and self._at_line_start and system.is_in_foreground(self._terminal.fileno()):
+                self._terminal.write(f"\r{' ' * len(self._visible_text)}\r{text}")
                 self._terminal.flush()
-                self._shown = text
+                self._visible_text = text
 
     def write_above(self, stream: TextIO, text: str) -> int:
         """Write `text` above the status line, to a `stream` that goes to the same terminal."""
         with self._lock:
-            shown = self._shown
+            status_text = self._visible_text
             self.draw("")
-            written = stream.write(text)
+            written_chars = stream.write(text)
             stream.flush()
-            self._shown = ""
+            self._visible_text = ""
             if text:
                 self._at_line_start = text.endswith("\n")
-            self.draw(shown)
-            return written
+            self.draw(status_text)
+            return written_chars
 
     def _count_columns(self) -> int:
         """Return the terminal's width. `shutil` asks only standard output, which may be a pipe."""
@@ -56,7 +56,7 @@ class StatusLine:
         return shutil.get_terminal_size((columns or _DEFAULT_COLUMNS, 0)).columns
 
 
-class _Above:
+class _StreamAboveStatusLine:
     """A replacement for stdout or stderr that writes above the status line."""
 
     def __init__(self, stream: TextIO, line: StatusLine) -> None:
@@ -71,17 +71,17 @@ class _Above:
 
 
 def _writer_above(stream: TextIO, line: StatusLine) -> streams.EscapingWriter:
-    """Return an escaping stream that writes above the status line. So do progress bars, which bypass the escaping."""
-    return streams.EscapingWriter(cast(TextIO, _Above(streams.unescaped(stream), line)))
+    """Return an escaping stream that writes above the status line. Progress bars, unescaped, go above it too."""
+    return streams.EscapingWriter(cast(TextIO, _StreamAboveStatusLine(streams.unescaped(stream), line)))
 
 
 @contextmanager
 def repeated(act: Callable[[], object]) -> Iterator[None]:
     """Call `act` once a second for the block's duration, in a thread of its own."""
-    over = threading.Event()
+    block_ended = threading.Event()
 
     def run() -> None:
-        while not over.wait(PERIOD_S):
+        while not block_ended.wait(PERIOD_S):
             act()
 
     thread = threading.Thread(target=run, name="dspark-line", daemon=True)
@@ -89,7 +89,7 @@ def repeated(act: Callable[[], object]) -> Iterator[None]:
     try:
         yield
     finally:
-        over.set()
+        block_ended.set()
         thread.join(logs.FLUSH_S)  # it may wait for a terminal that is held with Ctrl-S
 
 

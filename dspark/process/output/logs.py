@@ -23,10 +23,11 @@ from dspark.process.output import streams
 ACCESS = "dspark_spark.http.access"
 """The name of the logger for HTTP requests."""
 ROOTS = ("dspark", "dspark_proto", "dspark_spark", "dspark_workers")
+"""The top-level loggers of dspark's own packages."""
 WINDOW_S = 60.0
 """The period within which repeats are counted."""
 BURST = 3
-"""The number of similar lines that are written at once. Further ones are summed up at the end of the window."""
+"""The number of similar lines that are written at once. Further lines are summed up at the end of the window."""
 QUEUE_LINES = 10_000
 FLUSH_S = 2.0
 """The longest wait for queued lines to be written."""
@@ -48,22 +49,29 @@ class LineFormat(logging.Formatter):
         self._role = role
 
     def format(self, record: logging.LogRecord) -> str:
-        when = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        timestamp = (
+            datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        )
         message = record.getMessage()
         trace = {"exception": self.formatException(record.exc_info)} if record.exc_info else {}
         if not self.as_json:
             # Messages quote peers and clients, who must not be able to forge a line.
-            return "\n".join([f"{when} {record.levelname:<7} {streams.escape_line(message)}", *trace.values()])
-        head = {"time": when, "level": record.levelname.lower(), "role": self._role, "logger": record.name}
-        return json.dumps({**head, "message": message, **_fields(record), **trace}, default=str)
+            return "\n".join([f"{timestamp} {record.levelname:<7} {streams.escape_line(message)}", *trace.values()])
+        common_fields = {
+            "time": timestamp,
+            "level": record.levelname.lower(),
+            "role": self._role,
+            "logger": record.name,
+        }
+        return json.dumps({**common_fields, "message": message, **_fields(record), **trace}, default=str)
 
 
 class RepeatedLineFilter:
     """Holds back lines that repeat within a window."""
 
     def __init__(self) -> None:
-        self._seen: Counter[Hashable] = Counter()
-        self._held: dict[Hashable, logging.LogRecord] = {}
+        self._line_counts: Counter[Hashable] = Counter()
+        self._held_records: dict[Hashable, logging.LogRecord] = {}
 
     def admits(self, record: logging.LogRecord) -> bool:
         """Return whether to write the line now."""
@@ -71,24 +79,25 @@ class RepeatedLineFilter:
             return True
         fields = _fields(record)
         key = record.name, repr(fields) if "cause" in fields else record.getMessage()
-        self._seen[key] += 1
-        if self._seen[key] <= BURST:
+        self._line_counts[key] += 1
+        if self._line_counts[key] <= BURST:
             return True
-        self._held.pop(key, None)  # summaries come in the order of their last lines: the newest state stands last
-        self._held[key] = record
+        # Summaries come in the order of their last lines, so that the newest state stands last.
+        self._held_records.pop(key, None)
+        self._held_records[key] = record
         return False
 
     def end_window(self) -> list[logging.LogRecord]:
         """Return the last held line of each kind, with its count. A line that keeps repeating gets no new `BURST`."""
         summaries = []
-        for key, record in self._held.items():
-            count = self._seen[key] - BURST
+        for key, record in self._held_records.items():
+            count = self._line_counts[key] - BURST
             times = "times" if count > 1 else "time"
             message = f"{record.getMessage()} (repeated {count} {times})"
             changes = {"msg": message, "args": (), "exc_info": None, "fields": {**_fields(record), "repeats": count}}
             summaries.append(logging.makeLogRecord(vars(record) | changes))
-        self._seen = Counter(dict.fromkeys(self._held, BURST))
-        self._held = {}
+        self._line_counts = Counter(dict.fromkeys(self._held_records, BURST))
+        self._held_records = {}
         return summaries
 
 
@@ -99,14 +108,14 @@ class QueuedLogWriter(logging.Handler):
         super().__init__()
         self._queue: queue.SimpleQueue[logging.LogRecord | threading.Event] = queue.SimpleQueue()
         self._repeats = RepeatedLineFilter()
-        self._dropped = self._dropped_said = 0
+        self._dropped_count = self._reported_drop_count = 0
         threading.Thread(target=self._run, name="dspark-log", daemon=True).start()
 
     def emit(self, record: logging.LogRecord) -> None:
         if self._queue.qsize() < QUEUE_LINES:
             self._queue.put(record)
         else:
-            self._dropped += 1
+            self._dropped_count += 1
 
     def flush(self) -> None:
         """Write what is queued or held back. The logging module calls it when the process ends."""
@@ -119,16 +128,18 @@ class QueuedLogWriter(logging.Handler):
             flushed = self._write_until(time.monotonic() + WINDOW_S)
             for summary in self._repeats.end_window():
                 self._write(summary)
-            if dropped := self._dropped - self._dropped_said:
-                self._dropped_said += dropped
-                self._write(_record(logging.WARNING, f"{dropped} log lines were dropped: standard error is too slow"))
+            if dropped := self._dropped_count - self._reported_drop_count:
+                self._reported_drop_count += dropped
+                self._write(
+                    _make_record(logging.WARNING, f"{dropped} log lines were dropped: standard error is too slow")
+                )
             if flushed is not None:
                 flushed.set()
 
     def _write_until(self, end_s: float) -> threading.Event | None:
         with suppress(queue.Empty):
-            while (left_s := end_s - time.monotonic()) > 0:
-                item = self._queue.get(timeout=left_s)
+            while (remaining_s := end_s - time.monotonic()) > 0:
+                item = self._queue.get(timeout=remaining_s)
                 if isinstance(item, threading.Event):
                     return item
                 try:
@@ -145,15 +156,18 @@ class QueuedLogWriter(logging.Handler):
 
 
 def configure(level: str, log_format: str, role: str, access_log: bool = False) -> None:
-    """Set up this process's log. `level` holds for dspark; libraries log from warnings on."""
+    """Set up this process's log. `level` holds for dspark; libraries log from warnings on.
+
+    `role` names this process in each JSON line. `access_log` turns on the lines for HTTP requests.
+    """
     root = logging.getLogger()
-    number = logging.getLevelNamesMapping()[level.upper()]
+    level_number = logging.getLevelNamesMapping()[level.upper()]
     writer = _writer() or QueuedLogWriter()
     writer.setFormatter(LineFormat(log_format == "json", role))
     root.addHandler(writer)
-    root.setLevel(max(number, logging.WARNING))
+    root.setLevel(max(level_number, logging.WARNING))
     for name in ROOTS:
-        logging.getLogger(name).setLevel(number)
+        logging.getLogger(name).setLevel(level_number)
     logging.getLogger(ACCESS).setLevel(logging.INFO if access_log else logging.WARNING)
     if log_format == "json":  # a collector would take each line of a bare traceback for an event
         logging.captureWarnings(True)
@@ -170,6 +184,7 @@ def child_arguments() -> list[str]:
 
 
 def is_json() -> bool:
+    """Return whether this process's log is configured as JSON."""
     return _json_format() is not None
 
 
@@ -179,21 +194,21 @@ def printable(text: str, level: int = logging.INFO) -> str:
     It escapes nothing, which is left to the writer in `streams`.
     """
     formatter = _json_format()
-    return text if formatter is None or _parsed(text) else formatter.format(_record(level, text))
+    return text if formatter is None or _parse_json_line(text) else formatter.format(_make_record(level, text))
 
 
 def message_of(line: str) -> str:
     """Return the text from which `printable` has made this line."""
-    return str(_parsed(line).get("message", line))
+    return str(_parse_json_line(line).get("message", line))
 
 
 def relayed(role: str, line: str) -> str:
     """Return a child's log line, marked with the child's name."""
-    entry = _parsed(line)
+    entry = _parse_json_line(line)
     return json.dumps(entry | {"role": role}) if entry else f"[{role}] {line}"
 
 
-def _parsed(line: str) -> dict[str, Any]:
+def _parse_json_line(line: str) -> dict[str, Any]:
     with suppress(ValueError):
         if line.startswith("{"):
             return dict(json.loads(line))
@@ -204,7 +219,7 @@ def _fields(record: logging.LogRecord) -> dict[str, object]:
     return getattr(record, "fields", {})
 
 
-def _record(level: int, message: str) -> logging.LogRecord:
+def _make_record(level: int, message: str) -> logging.LogRecord:
     return logging.LogRecord("dspark", level, "", 0, message, (), None)
 
 

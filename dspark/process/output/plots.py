@@ -18,6 +18,7 @@ GREY = "#afb8c1"
 
 
 def available() -> bool:
+    """Return whether matplotlib is installed."""
     return importlib.util.find_spec("matplotlib") is not None
 
 
@@ -28,7 +29,7 @@ def require(what: str) -> None:
 
 
 def check_output(file: Path, option: str) -> None:
-    """Raise UserError unless a picture can be written there. Call this before a long measurement."""
+    """Raise UserError unless a picture can be written to `file`, given as `option`. Call this before measuring."""
     if file.suffix.lower() not in FORMATS:
         raise UserError(f"{option} {file}: give a file that ends in {' or '.join(FORMATS)}")
     if not file.parent.is_dir():

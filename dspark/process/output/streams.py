@@ -85,14 +85,14 @@ def prepare() -> None:
     This changes the whole process, so a program calls it first, and a library never calls it.
     """
     sys.stdin = sys.stdin or _open_null_device("r")
-    output = unescaped(sys.stdout or _open_null_device("w"))
-    errors = unescaped(sys.stderr or _open_null_device("w"))
-    if isinstance(output, io.TextIOWrapper):
-        encodes_everything = codecs.lookup(output.encoding).name == "utf-8" and output.errors != "strict"
+    stdout = unescaped(sys.stdout or _open_null_device("w"))
+    stderr = unescaped(sys.stderr or _open_null_device("w"))
+    if isinstance(stdout, io.TextIOWrapper):
+        encodes_everything = codecs.lookup(stdout.encoding).name == "utf-8" and stdout.errors != "strict"
         if not encodes_everything:
-            output.reconfigure(errors="backslashreplace")
-    sys.stdout = cast(TextIO, EscapingWriter(output))
-    sys.stderr = cast(TextIO, EscapingWriter(errors))
+            stdout.reconfigure(errors="backslashreplace")
+    sys.stdout = cast(TextIO, EscapingWriter(stdout))
+    sys.stderr = cast(TextIO, EscapingWriter(stderr))
 
 
 def _open_null_device(mode: Literal["r", "w"]) -> TextIO:

@@ -70,20 +70,20 @@ class ElementWriter(RawWriter):
         if xml_values.is_multiple(scalar):
             return [f"{self._grammar.terminal(scalar.terminal)} {self._empty_object()}"]
         if scalar.values is not None:
-            return [self._with_end(" | ".join(map(_spelled, scalar.values)))]
+            return [self._with_end(" | ".join(map(_spellings_terminal, scalar.values)))]
         string = None if scalar.conditions is None else self._raw_string(scalar, without((prefix,)))
         if string.may_end_by_intersection if string else scalar.has_bounds:
             self._markup.avoid_forcing(prefix)
         return [self._with_end(string.terminal if string else scalar.terminal)]
 
     def _literal(self, value: object) -> str:
-        return self._with_end(_spelled(value))
+        return self._with_end(_spellings_terminal(value))
 
     def _with_end(self, body: str) -> str:
         return f"{self._markup.with_end(body, self._tags.value_end)} {_CLOSING_START}"
 
 
-def _spelled(value: object) -> str:
+def _spellings_terminal(value: object) -> str:
     """Return the terminal of a scalar's texts."""
     texts = [value] if isinstance(value, str) else spellings(value)
     return " | ".join(json.dumps(text, ensure_ascii=False) for text in texts)

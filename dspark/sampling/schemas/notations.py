@@ -35,7 +35,7 @@ class RawWriter(JsonWriter):
     """The base of the writers whose strings have no escapes."""
 
     def _raw_string(self, string: ScalarShape, undelimited: str) -> RawString:
-        """Return what `raw_string` does, and report the keywords that its terminal does not enforce."""
+        """Return the result of `raw_string`, and report the keywords that its terminal does not enforce."""
         raw = raw_string(self._schema, string, undelimited)
         self.unenforced += raw.unenforced
         return raw
@@ -43,8 +43,8 @@ class RawWriter(JsonWriter):
     def _other_key(self, shape: ObjectShape, pattern: str) -> str:
         """Return a terminal for any unlisted key, and report the object's rules on keys as unenforced."""
         self.unenforced += shape.key_rules
-        taken = f" & ~({' | '.join(map(_text, shape.listed))})" if shape.listed else ""
-        return f"(/{pattern}/{taken})"
+        listed_key_exclusion = f" & ~({' | '.join(map(_text, shape.listed))})" if shape.listed else ""
+        return f"(/{pattern}/{listed_key_exclusion})"
 
     def _other_values(self, shape: ObjectShape) -> list[ShapeUnion]:
         return [value for _, value in self._shapes.unlisted(shape)]
@@ -144,17 +144,17 @@ class XmlWriter(RawWriter):
 
     def _member(self, key: str, node: ShapeUnion, kinds: frozenset[str]) -> str:
         """Return the rule for a parameter whose value the parser reads as one of `kinds`, and note its slips."""
-        texts = []
+        alternatives = []
         scalars = []
-        for one in self._shapes.unions(node, self._options):
-            self.unenforced += one.unenforced
-            for option, (start, read_as) in product(self._options(one), self._tags.starts(kinds)):
-                if not isinstance(option, ShapeUnion) and (text := self._option_rule(option, read_as)):
+        for union in self._shapes.unions(node, self._options):
+            self.unenforced += union.unenforced
+            for option, (start, parsed_kinds) in product(self._options(union), self._tags.starts(kinds)):
+                if not isinstance(option, ShapeUnion) and (text := self._option_rule(option, parsed_kinds)):
                     frame = self._markup.frame(start)
-                    texts.append(f"{frame} {text}")
+                    alternatives.append(f"{frame} {text}")
                     if isinstance(option, ScalarShape) and not xml_values.is_multiple(option):
-                        scalars.append((frame, option, read_as))
-        member = f"{key} {self._grammar.rule(texts)}"
+                        scalars.append((frame, option, parsed_kinds))
+        member = f"{key} {self._grammar.rule(alternatives)}"
         # Outside a string, the mask leads the model to the correct tag.
         if any(scalar.conditions is not None for _, scalar, _ in scalars):
             before_key, before_end = (
@@ -166,7 +166,7 @@ class XmlWriter(RawWriter):
                 for following in ((self._tags.key_start,), self._tags.closing)
             )
             if before_key:
-                slips = (self._grammar.rule(one) if one else "" for one in (before_key, before_end))
+                slips = (self._grammar.rule(forms) if forms else "" for forms in (before_key, before_end))
                 self._slipped_members[member] = JoinedForms(key, *slips)
         return member
 
@@ -237,11 +237,11 @@ class _XmlScalars:
         """Extend a scalar's terminal by its strings in a CDATA section."""
         plain = self._outside_cdata(body)
         if scalar.conditions is not None:
-            inner = self._raw_string(scalar, without(string_ends.cdata_end(self._tags).pieces)).terminal
+            section_body = self._raw_string(scalar, without(string_ends.cdata_end(self._tags).pieces)).terminal
         else:
-            inner = " | ".join(_text(one) for one in scalar.values or () if isinstance(one, str))
+            section_body = " | ".join(_text(value) for value in scalar.values or () if isinstance(value, str))
         section_end = as_lark((CDATA_END, string_ends.WHITE_SPACE), {})
-        return f"{plain} | {_text(CDATA_START)} ({inner}) {section_end}" if inner else plain
+        return f"{plain} | {_text(CDATA_START)} ({section_body}) {section_end}" if section_body else plain
 
     def _outside_cdata(self, body: str) -> str:
         return f"(({body}) & ~({_text(CDATA_START)} {terminals.ANY_BYTES}))"
@@ -252,12 +252,12 @@ class _XmlScalars:
         A parameter that allows all types takes any text.
         """
         if scalar.conditions is not None:
-            others = (
+            other_type_exclusions = (
                 []
                 if kinds == ALL_KINDS
                 else [f"~{xml_values.look_terminal(kind)}" for kind in sorted(kinds - {"string"})]
             )
-            return " & ".join([self._raw_string(scalar, within_tags(self._tags)).terminal, *others])
+            return " & ".join([self._raw_string(scalar, within_tags(self._tags)).terminal, *other_type_exclusions])
         if scalar.values is None:
             return scalar.terminal
         texts = []

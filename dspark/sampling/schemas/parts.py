@@ -36,6 +36,7 @@ _NULL = SchemaConstraint((), {"type": ["null"]})
 
 
 def is_number(value: object) -> bool:
+    """Return whether a value is an int or a finite float. A bool is neither."""
     return type(value) is int or (type(value) is float and math.isfinite(value))
 
 
@@ -51,7 +52,7 @@ def _list_of(is_item: Callable[[Any], bool]) -> Callable[[Any], bool]:
     return lambda value: isinstance(value, list) and all(map(is_item, value))
 
 
-_COUNTS = ("minLength", "maxLength", "minItems", "maxItems", "minProperties", "maxProperties")
+_COUNT_KEYWORDS = ("minLength", "maxLength", "minItems", "maxItems", "minProperties", "maxProperties")
 _NO_LIMIT = 2**24
 """The size from which a maximum is ignored, because no answer is that long.
 
@@ -68,7 +69,7 @@ _KEYWORD_CHECKS: dict[str, Callable[[Any], bool]] = {
     **dict.fromkeys(("properties", "patternProperties"), lambda value: isinstance(value, dict)),
     **dict.fromkeys(("items", "additionalProperties", "propertyNames"), _is_schema),
     **dict.fromkeys(("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"), is_number),
-    **dict.fromkeys(_COUNTS, _is_count),
+    **dict.fromkeys(_COUNT_KEYWORDS, _is_count),
 }
 """The keywords that are translated, and the values that they take."""
 _UNTRANSLATED_CHECKS: dict[str, Callable[[Any], bool]] = {
@@ -85,14 +86,14 @@ _MODIFIERS = ("then", "else", "minContains", "maxContains")
 
 
 def read_keywords(schema: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """Return a schema's well-formed keywords in the spelling of draft 2020-12, and the names of its malformed ones."""
+    """Return a schema's well-formed keywords in the spelling of draft 2020-12, and the malformed keywords' names."""
     keywords = {}
     malformed = []
     for name, value in _modernize(schema).items():
         if is_well_formed := _KEYWORD_CHECKS.get(name) or _UNTRANSLATED_CHECKS.get(name):
             if not is_well_formed(value):
                 malformed.append(name)
-            elif name not in _COUNTS:
+            elif name not in _COUNT_KEYWORDS:
                 keywords[name] = value
             elif value < _NO_LIMIT or not name.startswith("max"):
                 keywords[name] = int(value)
@@ -105,19 +106,21 @@ class PartReader:
     def __init__(self, root: object, forgiving: bool) -> None:
         self._references = References(root)
         self._forgiving = forgiving
-        self._known: dict[Path, Parts] = {}
+        self._parts_by_path: dict[Path, Parts] = {}
 
     def at(self, path: Path, schema: object) -> Parts:
         """Return the parts of the subschema at `path`. They are memoized, so that a recursive schema terminates."""
-        if path not in self._known:
-            self._known[path] = (NOTHING,)  # for a reference that leads back here without a value in between
-            self._known[path] = self._read(path, schema)
-        return self._known[path]
+        if path not in self._parts_by_path:
+            self._parts_by_path[path] = (NOTHING,)  # for a reference that leads back here without a value in between
+            self._parts_by_path[path] = self._read(path, schema)
+        return self._parts_by_path[path]
 
     def has_read(self, path: Path) -> bool:
-        return path in self._known
+        """Return whether the subschema at `path` has been read so far."""
+        return path in self._parts_by_path
 
     def below(self, part: SchemaConstraint, *steps: str | int) -> Parts:
+        """Return the parts of the subschema that the keys and indices `steps` lead to from `part`."""
         schema: Any = part.keywords
         for step in steps:
             schema = schema[step]
@@ -143,19 +146,25 @@ class PartReader:
         parts += [self._union(parent, name, schema) for name in ("anyOf", "oneOf") if name in keywords]
         if keywords.keys() <= {*REFERENCE_KEYWORDS, "allOf", "anyOf", "oneOf"} and not unenforced:
             parts.remove(parent)  # so that all references to a definition share its rules
-        found = tuple(dict.fromkeys(parts))
-        return (SchemaConstraint(path, branches=(found, (_NULL,))),) if schema.get("nullable") is True else found
+        unique_parts = tuple(dict.fromkeys(parts))
+        return (
+            (SchemaConstraint(path, branches=(unique_parts, (_NULL,))),)
+            if schema.get("nullable") is True
+            else unique_parts
+        )
 
     def _union(self, parent: SchemaConstraint, keyword: str, schema: dict[str, Any]) -> SchemaConstraint:
         branches = [self.below(parent, keyword, index) for index in range(len(parent.keywords[keyword]))]
         # Readers of a tagged union need the tag, also where its schema gives it a default.
         tag = schema["discriminator"].get("propertyName") if isinstance(schema.get("discriminator"), dict) else None
         if isinstance(tag, str):
-            tagged = SchemaConstraint(parent.path, {"required": [tag]})
-            branches = [(*branch, tagged) for branch in branches]
-        exact = keyword == "anyOf" or all(_exclusive(*pair) for pair in combinations(map(_discriminators, branches), 2))
+            tag_requirement = SchemaConstraint(parent.path, {"required": [tag]})
+            branches = [(*branch, tag_requirement) for branch in branches]
+        is_enforceable = keyword == "anyOf" or all(
+            _are_mutually_exclusive(*pair) for pair in combinations(map(_discriminators, branches), 2)
+        )
         return SchemaConstraint(
-            parent.path, branches=tuple(branches), unenforced=() if exact else ((*parent.path, keyword),)
+            parent.path, branches=tuple(branches), unenforced=() if is_enforceable else ((*parent.path, keyword),)
         )
 
     def _malformed(self, path: Path, why: str = "has a value that JSON Schema does not allow") -> SchemaConstraint:
@@ -178,13 +187,17 @@ def _modernize(schema: dict[str, Any]) -> dict[str, Any]:
             modern[exclusive] = modern.pop(bound)
     if isinstance(schema.get("dependencies"), dict):
         dependencies = modern.pop("dependencies").items()
-        schemas = {name: {"required": one} if isinstance(one, list) else one for name, one in dependencies}
-        if isinstance(given := modern.get("dependentSchemas", {}), dict):
-            modern["dependentSchemas"] = schemas | given
+        schemas = {
+            name: {"required": dependency} if isinstance(dependency, list) else dependency
+            for name, dependency in dependencies
+        }
+        if isinstance(dependent_schemas := modern.get("dependentSchemas", {}), dict):
+            modern["dependentSchemas"] = schemas | dependent_schemas
     return modern
 
 
 def values_of(parts: Iterable[SchemaConstraint], keyword: str) -> list[Any]:
+    """Return the value of `keyword` in each part that has it."""
     return [part.keywords[keyword] for part in parts if keyword in part.keywords]
 
 
@@ -196,14 +209,20 @@ def types_of(parts: Parts) -> set[str]:
 
 def listed_values(schemas: Iterable[dict[str, Any]]) -> dict[str, Any] | None:
     """Return the values that every `enum` and `const` allows, keyed by their JSON, or None if there is neither."""
-    found = None
+    common_values = None
     for schema in schemas:
         for values in (schema.get("enum"), [schema["const"]] if "const" in schema else None):
             if isinstance(values, list):
-                whole = (int(one) if type(one) is float and one.is_integer() else one for one in values)
-                texts = {json.dumps(one, sort_keys=True): one for one in whole}
-                found = texts if found is None else {text: one for text, one in found.items() if text in texts}
-    return found
+                normalized_values = (
+                    int(value) if type(value) is float and value.is_integer() else value for value in values
+                )
+                values_by_json = {json.dumps(value, sort_keys=True): value for value in normalized_values}
+                common_values = (
+                    values_by_json
+                    if common_values is None
+                    else {text: value for text, value in common_values.items() if text in values_by_json}
+                )
+    return common_values
 
 
 def _discriminators(parts: Parts) -> dict[object, set[str]]:
@@ -215,11 +234,13 @@ def _discriminators(parts: Parts) -> dict[object, set[str]]:
     if (values := listed_values(part.keywords for part in parts)) is not None:
         discriminators[1] = set(values)
     for name in (name for names in values_of(parts, "required") for name in names):
-        schemas = [one[name] for one in values_of(parts, "properties") if isinstance(one.get(name), dict)]
+        schemas = [
+            properties[name] for properties in values_of(parts, "properties") if isinstance(properties.get(name), dict)
+        ]
         if (values := listed_values(schemas)) is not None:
             discriminators[name] = set(values)
     return discriminators
 
 
-def _exclusive(one: dict[object, set[str]], other: dict[object, set[str]]) -> bool:
-    return any(one[key].isdisjoint(other[key]) for key in one.keys() & other.keys())
+def _are_mutually_exclusive(first: dict[object, set[str]], second: dict[object, set[str]]) -> bool:
+    return any(first[key].isdisjoint(second[key]) for key in first.keys() & second.keys())

@@ -43,11 +43,11 @@ class PythonWriter(JsonWriter):
         return f"({terminals.literal(value)} | {_text(printed)})"
 
     def _others(self, shape: ObjectShape) -> list[str]:
-        in_json = super()._others(shape)
-        if shape.key_rules or not in_json:
-            return in_json
+        json_rules = super()._others(shape)
+        if shape.key_rules or not json_rules:
+            return json_rules
         key = self._grammar.terminal(_PLAIN_KEY + _excluding([f"'{name}'" for name in shape.listed]))
-        return in_json + [f"{key} {self._punctuation[':']} {self._name(value)}" for _, value in shape.others]
+        return json_rules + [f"{key} {self._punctuation[':']} {self._name(value)}" for _, value in shape.others]
 
 
 class PythonCallWriter(JsonWriter):

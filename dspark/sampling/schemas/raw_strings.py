@@ -25,7 +25,7 @@ _OPEN_ENDED_PATTERN = re.compile(r"[^|]*(?<!\\)(\]|\.|\\[dwsDWS])[+*]\$")
 
 @dataclass(frozen=True, slots=True)
 class RawString:
-    """The `terminal` of a string, the keywords that it enforces with their values, and the paths of all others."""
+    """The `terminal` of a string, the keywords that it enforces with their values, and unenforced keywords' paths."""
 
     terminal: str
     enforced: list[tuple[str, Any]]
@@ -54,18 +54,20 @@ def without(*markups: Pieces) -> str:
 
 
 def not_ending_with(markup: Pieces) -> str:
+    """Return the terminal of the texts that do not end with `markup`."""
     return f"~({_ANY_TEXT} {as_lark(markup, {})})"
 
 
 @cache
 def within_tags(tags: Tags) -> str:
     """Return the terminal of the texts in which the parser finds no end of a string."""
-    kept = [without(*(end.pieces for end in string_ends.all_ends(tags)))]
+    intersected_terminals = [without(*(end.pieces for end in string_ends.all_ends(tags)))]
     if first_ends := string_ends.ends_at_start(tags):
-        kept.append(f"~(({_any_of(end.pieces for end in first_ends)}) {terminals.ANY_BYTES})")
+        intersected_terminals.append(f"~(({_any_of(end.pieces for end in first_ends)}) {terminals.ANY_BYTES})")
     if not tags.has_own_lines:
-        kept.append(not_ending_with((tags.value_end,)))  # the markup after the string would make that an end
-    return " & ".join(kept)
+        # The markup after the string would turn a trailing closing tag into an end.
+        intersected_terminals.append(not_ending_with((tags.value_end,)))
+    return " & ".join(intersected_terminals)
 
 
 def _any_of(markups: Iterable[Pieces]) -> str:
@@ -74,14 +76,14 @@ def _any_of(markups: Iterable[Pieces]) -> str:
 
 def raw_string(schema: Schema, string: ScalarShape, undelimited: str) -> RawString:
     """Return the terminal of a string. `undelimited` is the terminal of the texts that do not contain its delimiter."""
-    kept = [undelimited, _ANY_TEXT]
+    intersected_terminals = [undelimited, _ANY_TEXT]
     enforced: list[tuple[str, Any]] = []
     unenforced = []
     for path, condition in string.conditions or ():
         body = terminals.raw_condition(condition, enforces_formats=schema.replaces_json)
-        if body is not None and not terminals.problem(f'({" & ".join([*kept, body])}) "\\""'):
-            kept.append(body)
+        if body is not None and not terminals.problem(f'({" & ".join([*intersected_terminals, body])}) "\\""'):
+            intersected_terminals.append(body)
             enforced += condition.items()
         elif condition:
             unenforced.append(path)
-    return RawString(" & ".join(kept), enforced, unenforced)
+    return RawString(" & ".join(intersected_terminals), enforced, unenforced)

@@ -12,6 +12,7 @@ REFERENCE_KEYWORDS = ("$ref", "$dynamicRef", "$recursiveRef")
 
 
 def dotted(path: Path) -> str:
+    """Format a path for messages, as in `.properties.tags.anyOf[0]`."""
     return "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in path)
 
 
@@ -26,8 +27,8 @@ class References:
     """An index of a document's ids and anchors.
 
     A *resource* is the root, or a subschema with an `$id`. A reference means what JSON Schema says: it is relative to
-    the resource around it. Generators often nest schemas without adjusting their references. So one that leads nowhere
-    by that rule may still mean a pointer from the root, or the only id or anchor with its name.
+    the resource around it. Generators often nest schemas without adjusting their references. So a reference that
+    leads nowhere by that rule may still mean a pointer from the root, or the only id or anchor with its name.
     """
 
     def __init__(self, root: object) -> None:
@@ -37,7 +38,7 @@ class References:
         self._by_file_name: dict[str, list[Subschema]] = defaultdict(list)
         self._by_anchor: dict[str, list[Subschema]] = defaultdict(list)
         self._by_dynamic_anchor: dict[str, list[Subschema]] = defaultdict(list)
-        """The subschemas by their `$dynamicAnchor`. Those with a `$recursiveAnchor` have the name ""."""
+        """The subschemas by their `$dynamicAnchor`. A `$recursiveAnchor` counts as the name ""."""
         for subschema in _list_subschemas((), root):
             self._add(subschema)
 
@@ -50,19 +51,19 @@ class References:
         fragment = unquote(fragment)
         if keyword_path[-1] != "$ref":
             # With several candidates, the target depends on the way by which a value gets here.
-            _only_one(self._by_dynamic_anchor[fragment], keyword_path)
+            _unambiguous_target(self._by_dynamic_anchor[fragment], keyword_path)
         base_uri, enclosing = self._resource_around(keyword_path)
         resource: Subschema | None = enclosing
         if address:
-            named = self._by_uri[urljoin(base_uri, address)] or self._by_file_name[address]
-            resource = _only_one(named, keyword_path)
+            candidates = self._by_uri[urljoin(base_uri, address)] or self._by_file_name[address]
+            resource = _unambiguous_target(candidates, keyword_path)
         if resource is None:
             return None
         if not fragment or fragment.startswith("/"):
             return _follow_pointer(resource, fragment) or (None if address else _follow_pointer(self._root, fragment))
         anchored = self._by_anchor[fragment]
-        in_resource = [one for one in anchored if self._resource_around(one.path)[1] is resource]
-        return _only_one(in_resource or ([] if address else anchored), keyword_path)
+        in_resource = [subschema for subschema in anchored if self._resource_around(subschema.path)[1] is resource]
+        return _unambiguous_target(in_resource or ([] if address else anchored), keyword_path)
 
     def _add(self, subschema: Subschema) -> None:
         path, schema = subschema
@@ -87,11 +88,11 @@ class References:
         return self._resources[path]
 
 
-def _only_one(candidates: list[Subschema], keyword_path: Path) -> Subschema | None:
+def _unambiguous_target(candidates: list[Subschema], keyword_path: Path) -> Subschema | None:
     """Return the first candidate. Generators repeat a type with its id, so only candidates that differ are an error."""
     for other in candidates[1:]:
         if other.schema != candidates[0].schema:
-            places = " and ".join(dotted(one.path)[1:] or "the root" for one in (candidates[0], other))
+            places = " and ".join(dotted(candidate.path)[1:] or "the root" for candidate in (candidates[0], other))
             raise ValueError(f"{dotted(keyword_path)[1:]} is ambiguous between {places}: rename one of them")
     return candidates[0] if candidates else None
 

@@ -24,7 +24,7 @@ _WRITERS = {"json": JsonWriter, "gemma": GemmaWriter, "python": PythonCallWriter
 
 
 def schema_rules(schemas: Sequence[Schema]) -> tuple[str, SchemaGaps]:
-    """Return the rules that define `schema_0`, `schema_1` and so on, and what they leave of the schemas.
+    """Return the rules that define `schema_0`, `schema_1` and so on, and the gaps in what they enforce.
 
     Raises ValueError, whose message begins with the schema's name and a colon if it has a name.
     """
@@ -34,9 +34,11 @@ def schema_rules(schemas: Sequence[Schema]) -> tuple[str, SchemaGaps]:
         try:
             shapes, unenforced_paths = read_shapes(schema)
             start = _writer_of(schema.notation)(grammar, schema, shapes, unenforced_paths).rule(shapes.root)
-            paths = refused(unenforced_paths)
-            if schema.strict and paths:
-                raise ValueError(f"no grammar can hold {dotted(paths[0])[1:]}; remove it, or send strict: false")
+            refused_paths = refused(unenforced_paths)
+            if schema.strict and refused_paths:
+                raise ValueError(
+                    f"no grammar can hold {dotted(refused_paths[0])[1:]}; remove it, or send strict: false"
+                )
             if unenforced_paths or shapes.counts_unlisted_keys() or may_break_schema(schema, shapes):
                 gaps += _describe_gaps(schema, shapes, unenforced_paths)
         except ValueError as error:
@@ -56,15 +58,17 @@ def _describe_gaps(schema: Schema, shapes: ShapeGraph, unenforced: list[Path]) -
     form = StandardForm(json.loads(schema.source))
     build_validator(form.document)  # a failure must come before the answer is generated
     # llguidance compiles some patterns that are too large for the validator.
-    ignored = [path for path in form.dropped if path in unenforced or not _is_pattern_of(shapes, path)]
-    if ignored and not schema.tolerates_mistakes:
-        raise ValueError(f"{dotted(ignored[0])[1:]} can be neither enforced nor validated; correct it, or remove it")
+    ignored_paths = [path for path in form.dropped if path in unenforced or not _is_pattern_of(shapes, path)]
+    if ignored_paths and not schema.tolerates_mistakes:
+        raise ValueError(
+            f"{dotted(ignored_paths[0])[1:]} can be neither enforced nor validated; correct it, or remove it"
+        )
 
     def name_keywords(paths: list[Path]) -> tuple[str, ...]:
         return tuple(dict.fromkeys(schema.name + dotted(path) for path in paths))
 
     check = SchemaCheck(schema.name, schema.arguments, json.dumps(form.document))
-    return SchemaGaps(name_keywords(unenforced), name_keywords(ignored), (check,))
+    return SchemaGaps(name_keywords(unenforced), name_keywords(ignored_paths), (check,))
 
 
 def _is_pattern_of(shapes: ShapeGraph, path: Path) -> bool:

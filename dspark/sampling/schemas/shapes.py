@@ -88,8 +88,8 @@ class ArrayShape:
 class ObjectShape:
     """An object with `listed` properties. `others` holds a key and a value for each class of unlisted properties.
 
-    `counts` holds the paths of `minProperties` and `maxProperties`, and `key_rules` those of `patternProperties` and
-    `propertyNames`, so that a writer can report them as unenforced.
+    `counts` holds the paths of `minProperties` and `maxProperties`, and `key_rules` holds the paths of
+    `patternProperties` and `propertyNames`, so that a writer can report them as unenforced.
     """
 
     listed: dict[str, ShapeUnion]
@@ -133,28 +133,29 @@ class ShapeGraph:
         while self._pending:
             self._fill(*self._pending.pop())
         self.possible = set(self._keys)
-        left = list(reversed(self._nodes.values()))  # children first, so that few passes are needed
-        before = None
-        while before != len(left):
-            before = len(left)
-            left = [node for node in left if not self._mark_if_possible(node)]
+        unproven_nodes = list(reversed(self._nodes.values()))  # children first, so that few passes are needed
+        previous_count = None
+        while previous_count != len(unproven_nodes):
+            previous_count = len(unproven_nodes)
+            unproven_nodes = [node for node in unproven_nodes if not self._mark_if_possible(node)]
 
     def is_possible(self, option: Option) -> bool:
+        """Return whether some finite text satisfies an option, given the nodes in `possible`."""
         possible = self.possible
         if isinstance(option, ArrayShape):
-            needed = [*option.first, option.rest][: option.min_count]
-            return (option.max_count is None or option.min_count <= option.max_count) and possible.issuperset(needed)
+            min_items = [*option.first, option.rest][: option.min_count]
+            return (option.max_count is None or option.min_count <= option.max_count) and possible.issuperset(min_items)
         if isinstance(option, ObjectShape):
             min_count = max(option.min_count, len(option.required))
             if option.max_count is not None and min_count > option.max_count:
                 return False
             is_open = any(possible.issuperset(pair) for pair in option.others)
-            enough = is_open or sum(node in possible for node in option.listed.values()) >= min_count
-            return enough and all(option.listed[name] in possible for name in option.required)
+            has_enough_properties = is_open or sum(node in possible for node in option.listed.values()) >= min_count
+            return has_enough_properties and all(option.listed[name] in possible for name in option.required)
         return isinstance(option, ScalarShape) or option in possible
 
     def includes(self, path: Path) -> bool:
-        """Return whether the subschema at `path` is part of the graph, which one under a `not` is not."""
+        """Return whether the subschema at `path` is part of the graph. A subschema under a `not` never is."""
         return self._reader.has_read(path)
 
     def counts_unlisted_keys(self) -> bool:
@@ -164,9 +165,9 @@ class ShapeGraph:
 
     def leaves(self, node: ShapeUnion) -> Iterator[ScalarShape | ArrayShape | ObjectShape]:
         """Yield a node's satisfiable options, with nested unions flattened."""
-        for one in self.unions(node):
+        for union in self.unions(node):
             yield from (
-                option for option in filter(self.is_possible, one.options) if not isinstance(option, ShapeUnion)
+                option for option in filter(self.is_possible, union.options) if not isinstance(option, ShapeUnion)
             )
 
     def unlisted(self, shape: ObjectShape) -> list[tuple[ShapeUnion, ShapeUnion]]:
@@ -176,21 +177,21 @@ class ShapeGraph:
     def unions(
         self, node: ShapeUnion, options: Callable[[ShapeUnion], list[Option]] = lambda node: node.options
     ) -> list[ShapeUnion]:
-        """The node, and those that its `options` lead to without a container between them."""
-        found = [node]
+        """Return the node, and the unions that its `options` lead to without an array or object between them."""
+        reachable = [node]
         seen = {node}
-        for one in found:
-            new = dict.fromkeys(
-                option for option in options(one) if isinstance(option, ShapeUnion) and option not in seen
+        for union in reachable:
+            new_unions = dict.fromkeys(
+                option for option in options(union) if isinstance(option, ShapeUnion) and option not in seen
             )
-            found += new
-            seen.update(new)
-        return found
+            reachable += new_unions
+            seen.update(new_unions)
+        return reachable
 
     def _mark_if_possible(self, node: ShapeUnion) -> bool:
-        if found := any(map(self.is_possible, node.options)):
+        if is_satisfiable := any(map(self.is_possible, node.options)):
             self.possible.add(node)
-        return found
+        return is_satisfiable
 
     def _node(self, parts: Parts) -> ShapeUnion:
         parts = tuple(dict.fromkeys(parts))
@@ -203,16 +204,16 @@ class ShapeGraph:
         for index, part in enumerate(parts):
             if part.branches is not None:
                 node.unenforced += part.unenforced
-                node.options += [self._node((*parts[:index], *one, *parts[index + 1 :])) for one in part.branches]
+                node.options += [self._node((*parts[:index], *branch, *parts[index + 1 :])) for branch in part.branches]
                 return
         node.unenforced += [path for part in parts for path in part.unenforced]
         types = types_of(parts)
         if (values := listed_values(part.keywords for part in parts)) is not None:
-            self._fill_enum(parts, [one for one in values.values() if _fits(one, types, parts)], node)
+            self._fill_enum(parts, [value for value in values.values() if _fits(value, types, parts)], node)
             return
         if not values_of(parts, "type"):  # a schema with properties means an object
             types = {
-                kind for kind, names in _KEYWORDS_BY_TYPE.items() if any(values_of(parts, one) for one in names)
+                kind for kind, names in _KEYWORDS_BY_TYPE.items() if any(values_of(parts, name) for name in names)
             } or types
         for kind in filter(types.__contains__, TYPES):
             if kind == "object":
@@ -223,64 +224,68 @@ class ShapeGraph:
                 node.options += _scalar(kind, parts, node.unenforced)
 
     def _fill_enum(self, parts: Parts, values: list[Any], node: ShapeUnion) -> None:
-        scalars = [one for one in values if not isinstance(one, list | dict)]
+        scalars = [item for item in values if not isinstance(item, list | dict)]
         node.options += [ScalarShape(terminals.one_of(scalars), scalars)] if scalars else []
         node.values = scalars if len(scalars) == len(values) else None
-        place = next(part.path for part in parts if part.keywords.keys() & {"enum", "const"})
+        enum_path = next(part.path for part in parts if part.keywords.keys() & {"enum", "const"})
         for value in values:
             # As a schema of its own: one terminal for it would swallow the bracket that other options begin with.
             if isinstance(value, list | dict):
-                only = self._reader.at((*place, "const", repr(value)), _schema_of_constant(value))
-                node.options.append(self._node((*only, *map(_without_enum, parts))))
+                constant_parts = self._reader.at((*enum_path, "const", repr(value)), _schema_of_constant(value))
+                node.options.append(self._node((*constant_parts, *map(_without_enum, parts))))
 
     def _array(self, parts: Parts) -> ArrayShape:
         def item(index: int) -> ShapeUnion:
-            found: list[SchemaConstraint] = []
+            item_parts: list[SchemaConstraint] = []
             for part in parts:
                 if index < len(part.keywords.get("prefixItems", ())):
-                    found += self._reader.below(part, "prefixItems", index)
+                    item_parts += self._reader.below(part, "prefixItems", index)
                 elif "items" in part.keywords:
-                    found += self._reader.below(part, "items")
-            return self._node(tuple(found))
+                    item_parts += self._reader.below(part, "items")
+            return self._node(tuple(item_parts))
 
-        count = max(map(len, values_of(parts, "prefixItems")), default=0)
+        prefix_length = max(map(len, values_of(parts, "prefixItems")), default=0)
         unique = next(((*part.path, "uniqueItems") for part in parts if part.keywords.get("uniqueItems")), None)
-        return ArrayShape(list(map(item, range(count))), item(count), *_counts(parts, "Items"), unique)
+        return ArrayShape(
+            list(map(item, range(prefix_length))), item(prefix_length), *_count_range(parts, "Items"), unique
+        )
 
     def _object(self, parts: Parts, unenforced: list[Path]) -> ObjectShape:
         required = [name for names in values_of(parts, "required") for name in names]
-        names = [*(name for one in values_of(parts, "properties") for name in one), *required]
-        min_count, max_count = _counts(parts, "Properties")
+        names = [*(name for properties in values_of(parts, "properties") for name in properties), *required]
+        min_count, max_count = _count_range(parts, "Properties")
         # Whoever lists properties expects no others, unless the schema speaks of them.
-        asked = values_of(parts, "additionalProperties") or min_count > len(set(names))
-        is_open = bool(asked) or not any(values_of(parts, "properties") + values_of(parts, "patternProperties"))
-        named = [part for part in parts if "propertyNames" in part.keywords]
-        keys = tuple(one for part in named for one in self._reader.below(part, "propertyNames"))
-        if (allowed := listed_values(key.keywords for key in keys)) is not None:
-            names += [name for name in allowed.values() if isinstance(name, str)]
+        expects_others = values_of(parts, "additionalProperties") or min_count > len(set(names))
+        is_open = bool(expects_others) or not any(
+            values_of(parts, "properties") + values_of(parts, "patternProperties")
+        )
+        property_name_parts = [part for part in parts if "propertyNames" in part.keywords]
+        keys = tuple(key for part in property_name_parts for key in self._reader.below(part, "propertyNames"))
+        if (allowed_names := listed_values(key.keywords for key in keys)) is not None:
+            names += [name for name in allowed_names.values() if isinstance(name, str)]
         patterns = self._patterns(parts, unenforced)
         listed = {
-            name: self._value(parts, name, {one for one in patterns if _matches(one, name)})
+            name: self._value(parts, name, {pattern for pattern in patterns if _matches(pattern, name)})
             for name in names
             if name in required
-            or (_fits(name, types_of(keys), keys) and (allowed is None or json.dumps(name) in allowed))
+            or (_fits(name, types_of(keys), keys) and (allowed_names is None or json.dumps(name) in allowed_names))
         }
-        if allowed is not None or "string" not in types_of(keys):
+        if allowed_names is not None or "string" not in types_of(keys):
             others = []
         elif not listed and not patterns:
             others = [(self._node((_STRING, *keys)), self._value(parts, None, set()))] if is_open else []
         else:
             others = list(self._others(parts, list(listed), patterns, is_open))
             if others and any(key.keywords.keys() - {"type"} for key in keys):
-                unenforced += [(*part.path, "propertyNames") for part in named]
+                unenforced += [(*part.path, "propertyNames") for part in property_name_parts]
         if (listed or patterns) and any(key.branches is not None or key.unenforced for key in keys):
-            unenforced += [(*part.path, "propertyNames") for part in named]
-        counts = _places(parts, "minProperties", "maxProperties")
-        key_rules = _places(parts, "patternProperties", "propertyNames")
+            unenforced += [(*part.path, "propertyNames") for part in property_name_parts]
+        counts = _keyword_paths(parts, "minProperties", "maxProperties")
+        key_rules = _keyword_paths(parts, "patternProperties", "propertyNames")
         return ObjectShape(listed, set(required), others, min_count, max_count, counts, key_rules)
 
     def _patterns(self, parts: Parts, unenforced: list[Path]) -> dict[str, str | None]:
-        """Each of `patternProperties`, with its terminal if it can have one."""
+        """Return the terminal of each pattern in `patternProperties`, or None where llguidance cannot compile it."""
         patterns: dict[str, str | None] = {}
         for part in parts:
             for pattern in part.keywords.get("patternProperties", ()):
@@ -293,16 +298,20 @@ class ShapeGraph:
     def _others(
         self, parts: Parts, listed: list[str], patterns: dict[str, str | None], is_open: bool
     ) -> Iterator[tuple[ShapeUnion, ShapeUnion]]:
-        """Keys that match one pattern and no other, and those that match none. A kind without any key is left out."""
+        """Yield the key and the value of each class of unlisted properties.
+
+        A class is the keys that match exactly one pattern or, if the object `is_open`, no pattern. An empty class is
+        left out.
+        """
         for pattern in (*patterns, *([None] if is_open else [])):
             pattern_key = None if pattern is None else patterns[pattern]
-            taken = [key for key in patterns.values() if key and key != pattern_key]
-            taken += map(terminals.literal, listed)
+            excluded_keys = [key for key in patterns.values() if key and key != pattern_key]
+            excluded_keys += map(terminals.literal, listed)
             conditions = [terminals.PLAIN_KEY if patterns else terminals.ANY_KEY]
             if pattern_key:
                 conditions.append(pattern_key)
-            if taken:
-                conditions.append(f"~({' | '.join(taken)})")
+            if excluded_keys:
+                conditions.append(f"~({' | '.join(excluded_keys)})")
             key = " & ".join(conditions)
             if not patterns or not problem(key):
                 self._keys.append(ShapeUnion([ScalarShape(key)]))
@@ -310,24 +319,28 @@ class ShapeGraph:
 
     def _value(self, parts: Parts, name: str | None, matched: set[str]) -> ShapeUnion:
         """Return the node for the property `name`, or for an unlisted one, whose key matches the patterns `matched`."""
-        found: list[SchemaConstraint] = []
+        value_parts: list[SchemaConstraint] = []
         for part in parts:
-            given = part.keywords
-            places: list[Path] = [
-                ("patternProperties", one) for one in given.get("patternProperties", ()) if one in matched
+            keywords = part.keywords
+            subschema_paths: list[Path] = [
+                ("patternProperties", pattern)
+                for pattern in keywords.get("patternProperties", ())
+                if pattern in matched
             ]
-            places += [("properties", name)] if name is not None and name in given.get("properties", ()) else []
-            for steps in places or ([("additionalProperties",)] if "additionalProperties" in given else []):
-                found += self._reader.below(part, *steps)
-        return self._node(tuple(found))
+            subschema_paths += (
+                [("properties", name)] if name is not None and name in keywords.get("properties", ()) else []
+            )
+            for steps in subschema_paths or ([("additionalProperties",)] if "additionalProperties" in keywords else []):
+                value_parts += self._reader.below(part, *steps)
+        return self._node(tuple(value_parts))
 
 
-def _places(parts: Parts, *keywords: str) -> list[Path]:
+def _keyword_paths(parts: Parts, *keywords: str) -> list[Path]:
     return [(*part.path, name) for part in parts for name in keywords if name in part.keywords]
 
 
-def _counts(parts: Parts, of: str) -> tuple[int, int | None]:
-    return max(values_of(parts, f"min{of}"), default=0), min(values_of(parts, f"max{of}"), default=None)
+def _count_range(parts: Parts, suffix: str) -> tuple[int, int | None]:
+    return max(values_of(parts, f"min{suffix}"), default=0), min(values_of(parts, f"max{suffix}"), default=None)
 
 
 def _without_enum(part: SchemaConstraint) -> SchemaConstraint:
@@ -356,12 +369,12 @@ def _fits(value: Any, types: set[str], parts: Parts) -> bool:
     if _PYTHON_TYPES.get(type(value), "object") not in types:
         return False
     if isinstance(value, str):
-        min_count, max_count = _counts(parts, "Length")
-        fitting = min_count <= len(value) and (max_count is None or len(value) <= max_count)
-        return fitting and all(_matches(pattern, value) for pattern in values_of(parts, "pattern"))
+        min_count, max_count = _count_range(parts, "Length")
+        length_fits = min_count <= len(value) and (max_count is None or len(value) <= max_count)
+        return length_fits and all(_matches(pattern, value) for pattern in values_of(parts, "pattern"))
     if is_number(value):
-        within = all(holds(value, bound) for name, holds in _BOUNDS.items() for bound in values_of(parts, name))
-        return within and all(round(value / step, 9) % 1 == 0 for step in values_of(parts, "multipleOf"))
+        is_in_bounds = all(holds(value, bound) for name, holds in _BOUNDS.items() for bound in values_of(parts, name))
+        return is_in_bounds and all(round(value / step, 9) % 1 == 0 for step in values_of(parts, "multipleOf"))
     return True
 
 
@@ -373,31 +386,37 @@ def _scalar(kind: str, parts: Parts, unenforced: list[Path]) -> list[ScalarShape
     conditions = None
     bounds = []
     if kind == "string":
-        given = [(p, name) for name in _KEYWORDS_BY_TYPE[kind] for p in parts if name in p.keywords]
-        conditions = [((*p.path, name), terminals.string_keyword(name, p.keywords[name])) for p, name in given]
-        body = _enforceable(kind, [], conditions, unenforced)
+        string_keywords = [(part, name) for name in _KEYWORDS_BY_TYPE[kind] for part in parts if name in part.keywords]
+        conditions = [
+            ((*part.path, name), terminals.string_keyword(name, part.keywords[name])) for part, name in string_keywords
+        ]
+        body = _enforceable_schema(kind, [], conditions, unenforced)
     else:
         bounds = [(name, bound) for name in _BOUNDS for bound in values_of(parts, name)]
         body = terminals.number(kind == "integer", bounds)
-        steps = [((*p.path, "multipleOf"), {"multipleOf": one}) for p in parts for one in values_of([p], "multipleOf")]
-        if any(abs(at) > _LARGEST_MULTIPLE and not _BOUNDS[name](0, at) for name, at in bounds):
+        steps = [
+            ((*part.path, "multipleOf"), {"multipleOf": step})
+            for part in parts
+            for step in values_of([part], "multipleOf")
+        ]
+        if any(abs(limit) > _LARGEST_MULTIPLE and not _BOUNDS[name](0, limit) for name, limit in bounds):
             unenforced += [path for path, _ in steps]
         elif steps:
             # llguidance knows multiples, and only bounds that a double holds exactly.
-            near = [{name: max(-_LARGEST_MULTIPLE, min(bound, _LARGEST_MULTIPLE))} for name, bound in bounds]
-            ends = {"minimum": -_LARGEST_MULTIPLE, "maximum": _LARGEST_MULTIPLE}
-            multiples = _enforceable(kind, [ends, *near], steps, unenforced)
+            clamped_bounds = [{name: max(-_LARGEST_MULTIPLE, min(bound, _LARGEST_MULTIPLE))} for name, bound in bounds]
+            exact_range = {"minimum": -_LARGEST_MULTIPLE, "maximum": _LARGEST_MULTIPLE}
+            multiples = _enforceable_schema(kind, [exact_range, *clamped_bounds], steps, unenforced)
             body = multiples if "multipleOf" in multiples else body
     return [] if problem(body) == IMPOSSIBLE else [ScalarShape(body, conditions=conditions, has_bounds=bool(bounds))]
 
 
-def _enforceable(
-    kind: str, kept: list[dict[str, Any]], conditions: list[tuple[Path, dict[str, Any]]], unenforced: list[Path]
+def _enforceable_schema(
+    kind: str, enforced: list[dict[str, Any]], conditions: list[tuple[Path, dict[str, Any]]], unenforced: list[Path]
 ) -> str:
-    """Return an inline schema with each condition that llguidance can enforce together with those before it."""
+    """Return an inline schema with each condition that llguidance can enforce together with the earlier ones."""
     for path, condition in conditions:
-        if problem(terminals.inline_schema(kind, [*kept, condition])) in ("", IMPOSSIBLE):
-            kept = [*kept, condition]
+        if problem(terminals.inline_schema(kind, [*enforced, condition])) in ("", IMPOSSIBLE):
+            enforced = [*enforced, condition]
         else:
             unenforced.append(path)
-    return terminals.inline_schema(kind, kept)
+    return terminals.inline_schema(kind, enforced)

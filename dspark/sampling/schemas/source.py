@@ -76,10 +76,10 @@ def _strip_annotations(schema: object) -> object:
         return [_strip_annotations(item) for item in schema]
     if not isinstance(schema, dict):
         return schema
-    bare: dict[str, object] = {}
+    stripped: dict[str, object] = {}
     for keyword, value in schema.items():
         if keyword in SCHEMAS_BY_NAME and isinstance(value, dict):
-            bare[keyword] = {name: _strip_annotations(inner) for name, inner in value.items()}
+            stripped[keyword] = {name: _strip_annotations(subschema) for name, subschema in value.items()}
         elif keyword not in _ANNOTATIONS:
-            bare[keyword] = _strip_annotations(value) if keyword in SUBSCHEMA_KEYWORDS else value
-    return bare
+            stripped[keyword] = _strip_annotations(value) if keyword in SUBSCHEMA_KEYWORDS else value
+    return stripped

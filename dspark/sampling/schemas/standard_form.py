@@ -32,14 +32,14 @@ class StandardForm:
         self._uncopied_targets: list[tuple[Path, object]] = []
         self._targets_by_reference: dict[Path, Path] = {}
         self._copies: list[tuple[Path, dict[str, Any]]] = []
-        start = self._copy((), root)
+        root_copy = self._copy((), root)
         definitions = {}
         while self._uncopied_targets:
             path, schema = self._uncopied_targets.pop()
             definitions[self._definition_names[path]] = self._copy(path, schema)
         if self.dropped:
             self._drop_dependent_keywords()
-        self.document = {"allOf": [start], "$defs": definitions}
+        self.document = {"allOf": [root_copy], "$defs": definitions}
 
     def _copy(self, path: Path, schema: object) -> object:
         if isinstance(schema, bool):
@@ -107,13 +107,15 @@ class StandardForm:
                         copy.setdefault("allOf", []).append({"anyOf": value})
 
     def _list_weakened_paths(self) -> set[Path]:
-        """Return the paths that contain a dropped keyword, or a reference that leads to one."""
+        """Return the paths that contain a dropped keyword, or a reference that leads to a dropped keyword."""
         weakened: set[Path] = set()
-        found = self.dropped
-        while found:
-            weakened.update(path[:length] for path in found for length in range(len(path) + 1))
+        new_paths = self.dropped
+        while new_paths:
+            weakened.update(path[:length] for path in new_paths for length in range(len(path) + 1))
             references = self._targets_by_reference.items()
-            found = [reference for reference, target in references if target in weakened and reference not in weakened]
+            new_paths = [
+                reference for reference, target in references if target in weakened and reference not in weakened
+            ]
         return weakened
 
 

@@ -77,7 +77,7 @@ def unmistakable_markup(tags: Tags) -> list[Pieces]:
 
 
 def all_ends(tags: Tags) -> list[StringEnd]:
-    """Return the exact ends of a string, and then those by a slip."""
+    """Return the exact ends of a string, and then the ends by a slip."""
     closings = inexact_tags(tags)
     return [
         *exact_ends(tags),
@@ -87,7 +87,7 @@ def all_ends(tags: Tags) -> list[StringEnd]:
 
 
 def ends_at_start(tags: Tags) -> list[StringEnd]:
-    """Return the further ends of an empty string. If values have their own lines, it stands at the start of one."""
+    """Return the further ends of an empty string. Only a value on its own lines has them: it begins a line."""
     return [StringEnd((), following) for following in unmistakable_markup(tags)] if tags.has_own_lines else []
 
 
@@ -101,16 +101,18 @@ class EndFinder:
 
     def __init__(self, ends: Sequence[StringEnd], first_ends: Sequence[StringEnd] = ()) -> None:
         anchored = [*(("", end) for end in ends), *((r"\A", end) for end in first_ends)]
-        wholes = (f"{anchor}{as_regex(end.closing)}(?={as_regex(end.following)})" for anchor, end in anchored)
-        self._whole = re.compile("|".join(wholes))
+        complete_patterns = (
+            f"{anchor}{as_regex(end.closing)}(?={as_regex(end.following)})" for anchor, end in anchored
+        )
+        self._whole = re.compile("|".join(complete_patterns))
         self._whole_or_cut = re.compile("|".join(anchor + _whole_or_cut(end.pieces) for anchor, end in anchored))
 
     def split(self, text: str) -> tuple[str, str | None]:
         """Return the beginning of `text` that is certain to be the string, and the closing markup if that follows."""
-        begun = self._whole_or_cut.search(text)
-        assert begun is not None
-        whole = self._whole.match(text, begun.start())
-        return text[: begun.start()], whole[0] if whole else None
+        possible_end = self._whole_or_cut.search(text)
+        assert possible_end is not None
+        complete_end = self._whole.match(text, possible_end.start())
+        return text[: possible_end.start()], complete_end[0] if complete_end else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +126,7 @@ class EndFinders:
 
 @cache
 def end_finders(tags: Tags) -> EndFinders:
+    """Return the finders with which the output parser detects the end of a string in this notation."""
     ends = all_ends(tags)
     return EndFinders(EndFinder(ends, ends_at_start(tags)), EndFinder(ends), EndFinder([cdata_end(tags)]))
 

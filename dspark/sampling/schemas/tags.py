@@ -48,6 +48,7 @@ class Tags:
 
     @property
     def literals(self) -> tuple[str, ...]:
+        """All fixed texts of the notation's tags."""
         starts = (start for start, _ in self.typed_starts)
         return self.key_start, self.key_end, self.value_start, *starts, self.value_end, self.end, self.outer_end
 

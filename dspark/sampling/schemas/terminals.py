@@ -52,10 +52,12 @@ def literal(value: object) -> str:
 
 
 def one_of(values: Iterable[object]) -> str:
+    """Return a terminal for the JSON text of any of these values."""
     return " | ".join(map(literal, values))
 
 
 def regex(pattern: str) -> str:
+    """Return the terminal of a regular expression, escaped for Lark."""
     from llguidance import regex_to_lark
 
     return f"/{regex_to_lark(pattern, 'dw')}/"
@@ -67,12 +69,13 @@ def string_keyword(keyword: str, value: Any) -> dict[str, Any]:
 
 
 def inline_schema(kind: str, conditions: Iterable[Mapping[str, Any]]) -> str:
+    """Return an inline schema for the values of the JSON type `kind` that meet all `conditions`."""
     schema = {"allOf": [{"type": kind}, *conditions], "x-guidance": {"whitespace_flexible": False}}
     return f"%json {json.dumps(schema)}"
 
 
 @cache
-def _bytes() -> LLTokenizer:
+def _byte_tokenizer() -> LLTokenizer:
     from llguidance import LLTokenizer
 
     return LLTokenizer("byte")
@@ -84,7 +87,7 @@ def problem(body: str) -> str:
     from llguidance import LLMatcher, LLParserLimits
 
     source = f"start: {body}" if body.startswith("%json") else f"start: T\nT: {body}"
-    matcher = LLMatcher(_bytes(), source, log_level=0, limits=LLParserLimits(verbose_errors=False))
+    matcher = LLMatcher(_byte_tokenizer(), source, log_level=0, limits=LLParserLimits(verbose_errors=False))
     for _ in range(3):  # past the opening quote
         allowed = int.from_bytes(matcher.compute_bitmask(), "little")
         if matcher.is_stopped() or not matcher.consume_token(allowed.bit_length() - 1):
@@ -115,7 +118,7 @@ def raw_condition(condition: Mapping[str, Any], *, enforces_formats: bool) -> st
     return f"/(?s:.{{{condition.get('minLength', 0)},{condition.get('maxLength', '')}}})/"
 
 
-def _containing(pattern: str, anything: str) -> str:
+def _containing(pattern: str, wildcard: str) -> str:
     """Return a regular expression for the whole texts that contain a match of `pattern`.
 
     An anchor in the middle of the pattern stays there, and llguidance then refuses it.
@@ -123,17 +126,19 @@ def _containing(pattern: str, anything: str) -> str:
     options = []
     depth = 0
     start = 0
-    for found in re.finditer(r"\\.|\[(?:\\.|[^]\\])*\]|[()|]", pattern):
-        depth += {"(": 1, ")": -1}.get(found[0], 0)
-        if found[0] == "|" and not depth:
-            options.append(pattern[start : found.start()])
-            start = found.end()
-    whole = []
+    for match in re.finditer(r"\\.|\[(?:\\.|[^]\\])*\]|[()|]", pattern):
+        depth += {"(": 1, ")": -1}.get(match[0], 0)
+        if match[0] == "|" and not depth:
+            options.append(pattern[start : match.start()])
+            start = match.end()
+    full_options = []
     for option in (*options, pattern[start:]):
-        ends = re.search(r"(?<!\\)(\\\\)*\$\Z", option)
-        inner = (option[:-1] if ends else option).removeprefix("^")
-        whole.append(f"{'' if option.startswith('^') else anything}(?:{inner}){'' if ends else anything}")
-    return f"(?:{'|'.join(whole)})"
+        has_end_anchor = re.search(r"(?<!\\)(\\\\)*\$\Z", option)
+        inner = (option[:-1] if has_end_anchor else option).removeprefix("^")
+        full_options.append(
+            f"{'' if option.startswith('^') else wildcard}(?:{inner}){'' if has_end_anchor else wildcard}"
+        )
+    return f"(?:{'|'.join(full_options)})"
 
 
 def number(integer: bool, bounds: Iterable[tuple[str, float]]) -> str:
@@ -141,7 +146,7 @@ def number(integer: bool, bounds: Iterable[tuple[str, float]]) -> str:
     limits = [(keyword, Decimal(repr(value))) for keyword, value in bounds]
     # The largest double, which generators give as a bound, says nothing about numbers of this length.
     limits = [
-        (name, bound) for name, bound in limits if bound.adjusted() < MAX_DIGITS or (bound < 0) != _is_lower(name)
+        (name, bound) for name, bound in limits if bound.adjusted() < MAX_DIGITS or (bound < 0) != _is_lower_bound(name)
     ]
     digits = max([MAX_DIGITS, *(bound.adjusted() + 2 for _, bound in limits if bound.adjusted() >= MAX_DIGITS)])
     shape = f"-?(0|[1-9][0-9]{{0,{digits - 1}}})"
@@ -151,27 +156,27 @@ def number(integer: bool, bounds: Iterable[tuple[str, float]]) -> str:
         shape += rf"(\.[0-9]{{1,{MAX_DIGITS}}})?([eE](-[0-9]{{1,3}}|\+?(1[0-9]|2[0-7]|[0-9])?[0-9]))?"
     if not limits:
         return f"/{shape}/"
-    return " & ".join([f"/{shape}/", r"~/-0(\.0*)?/", *(_within(keyword, bound) for keyword, bound in limits)])
+    return " & ".join([f"/{shape}/", r"~/-0(\.0*)?/", *(_bound_terminal(keyword, bound) for keyword, bound in limits)])
 
 
-def _is_lower(keyword: str) -> bool:
+def _is_lower_bound(keyword: str) -> bool:
     return keyword.lower().endswith("minimum")
 
 
-def _within(keyword: str, bound: Decimal) -> str:
-    lower = _is_lower(keyword)
+def _bound_terminal(keyword: str, bound: Decimal) -> str:
+    is_lower_bound = _is_lower_bound(keyword)
     exclusive = keyword.startswith("exclusive")
-    if not bound and not lower:
+    if not bound and not is_lower_bound:
         return "/-.*/" if exclusive else r"/-.*|0(\.0*)?/"
     sign = "-" if bound < 0 else ""
     # Either the numbers beyond the bound, seen from zero, or all but them.
-    outward = lower == (bound >= 0)
-    beyond = "|".join(_larger(format(bound.copy_abs(), "f"), or_equal=outward != exclusive))
-    return f"{'' if outward else '~'}/{sign}({beyond})/"
+    allows_beyond = is_lower_bound == (bound >= 0)
+    beyond = "|".join(_patterns_above(format(bound.copy_abs(), "f"), or_equal=allows_beyond != exclusive))
+    return f"{'' if allows_beyond else '~'}/{sign}({beyond})/"
 
 
-def _larger(decimal: str, or_equal: bool) -> Iterator[str]:
-    """Patterns of the unsigned numbers above this one, among those without leading zeros."""
+def _patterns_above(decimal: str, or_equal: bool) -> Iterator[str]:
+    """Yield patterns for the unsigned numbers above `decimal`. They assume that a number has no leading zeros."""
     whole, _, fraction = decimal.partition(".")
     fraction = fraction.rstrip("0")
     rest = r"(\.[0-9]*)?"

@@ -23,14 +23,14 @@ from dspark.sampling.schemas.source import Schema
 MAX_PROPERTIES = 4096
 """The maximum number of properties in one object, which the parser's limits in `grammar_trial` are sized for."""
 
-_BITS = 64
+_PARAMETER_BITS = 64
 _CALL_PUNCTUATION = {
     **{sign: as_lark((sign, GAP), {}) for sign in "{[,"},
     **{sign: as_lark((GAP, sign), {}) for sign in "}]"},
     ":": as_lark((COLON,), {}),
 }
 """The punctuation of tool calls. It is lenient, because forbidding a model's learned layout changes what it says."""
-_TOLERATED = ("uniqueItems", "oneOf")
+_TOLERATED_KEYWORDS = ("uniqueItems", "oneOf")
 """The keywords that may stay unenforced even in a strict schema.
 
 Generators write them for every set and union. The finished text is validated against them.
@@ -61,10 +61,12 @@ class GrammarBuilder:
         self._shared: dict[str, str] = {}
 
     def new_name(self) -> str:
+        """Return a rule name that has not been used yet."""
         self._count += 1
         return f"json_{self._count}"
 
     def add(self, head: str, options: Sequence[str]) -> None:
+        """Define the rule or terminal `head` as the alternatives `options`."""
         self.lines.append(f"{head}: " + "\n  | ".join(options))
 
     def disable_forcing(self) -> None:
@@ -79,12 +81,14 @@ class GrammarBuilder:
             self.lines.append('%llguidance {"no_forcing": true}')
 
     def rule(self, options: Sequence[str]) -> str:
+        """Return the name of a rule with these alternatives, and define it if it is new."""
         if (body := "\n".join(("", *options))) not in self._shared:
             self._shared[body] = self.new_name()
             self.add(self._shared[body], options)
         return self._shared[body]
 
     def terminal(self, body: str) -> str:
+        """Return the name of a terminal or inline schema with this body, and define it if it is new."""
         if body not in self._shared:
             self._shared[body] = self.new_name() if body.startswith("%json") else self.new_name().upper()
             self.add(self._shared[body], [body])
@@ -142,17 +146,18 @@ class JsonWriter:
         return value
 
     def _name(self, node: ShapeUnion) -> str:
+        """Return the expression that refers to a node's rule. A complex node is queued, and written by `rule`."""
         if node not in self._names:
             self.unenforced += node.unenforced
-            only = node.options[0] if len(node.options) == 1 else None
-            if isinstance(only, ScalarShape) and len(texts := self._scalar(only)) == 1:
+            sole_option = node.options[0] if len(node.options) == 1 else None
+            if isinstance(sole_option, ScalarShape) and len(texts := self._scalar(sole_option)) == 1:
                 self._names[node] = texts[0]
             elif (
-                isinstance(only, ArrayShape)
-                and not only.first
-                and all(isinstance(one, ScalarShape) for one in only.rest.options)
+                isinstance(sole_option, ArrayShape)
+                and not sole_option.first
+                and all(isinstance(option, ScalarShape) for option in sole_option.rest.options)
             ):
-                self._names[node] = self._grammar.rule(self._array(only))
+                self._names[node] = self._grammar.rule(self._array(sole_option))
             else:
                 self._names[node] = self._grammar.new_name()
                 self._pending.append(node)
@@ -164,9 +169,11 @@ class JsonWriter:
             return options
         # A strict union drops the branches that cannot be enforced, if a scalar branch remains. For example, a
         # generated schema for a decimal allows a number, or a string whose pattern has a look-ahead.
-        exact = [one for one in options if not (isinstance(one, ShapeUnion) and refused(one.unenforced))]
-        is_enough = any(isinstance(one, ShapeUnion) and _has_terminal(one) for one in exact)
-        return exact if is_enough else options
+        enforceable = [
+            option for option in options if not (isinstance(option, ShapeUnion) and refused(option.unenforced))
+        ]
+        has_scalar_branch = any(isinstance(option, ShapeUnion) and _has_terminal(option) for option in enforceable)
+        return enforceable if has_scalar_branch else options
 
     def _texts(self, option: Option) -> list[str]:
         if isinstance(option, ArrayShape):
@@ -185,7 +192,7 @@ class JsonWriter:
             return empty
         if array.unique is not None and max_count != 1:
             values = array.rest.values
-            if not first and values is not None and array.min_count <= len(values) <= _BITS:
+            if not first and values is not None and array.min_count <= len(values) <= _PARAMETER_BITS:
                 items: list[tuple[str, list[str]]] = [(self._item(self._literal(value)), []) for value in values]
                 return [*empty, f"{punctuation['[']} {self._selection(items, 0, [], array.min_count, max_count, ']')}"]
             self.unenforced.append(array.unique)
@@ -236,37 +243,43 @@ class JsonWriter:
         return None
 
     def _any_order(self, shape: ObjectShape, members: dict[str, str], others: list[str]) -> str:
-        """Return a rule for an object's members in a free order, so that skipping one does not rule it out.
+        """Return a rule for an object's members in a free order, so that a skipped member can still follow.
 
-        In an answer, a property must follow the required ones that the schema lists before it, since a schema may put
-        reasons before a result. In a tool call, an optional argument must follow at least one required argument.
+        In an answer, a property must follow the required properties that the schema lists before it, since a schema may
+        put reasons before a result. In a tool call, an optional argument must follow at least one required argument.
         """
         names = list(members)
         min_count = shape.min_count
         max_count = shape.max_count
-        if self._schema.arguments and len(names) > _BITS:
+        if self._schema.arguments and len(names) > _PARAMETER_BITS:
             names.sort(key=lambda name: name not in shape.required)
-        if len(names) > _BITS:
-            counted = min_count > max(1, len(shape.required)) or (max_count is not None and max_count < len(names))
-            self.unenforced += shape.counts if counted else []
+        if len(names) > _PARAMETER_BITS:
+            counts_matter = min_count > max(1, len(shape.required)) or (
+                max_count is not None and max_count < len(names)
+            )
+            self.unenforced += shape.counts if counts_matter else []
             min_count = 0
             max_count = None
-        later = None
+        next_run_rule = None
         may_end = True
-        for start in reversed(range(0, len(names) or 1, _BITS)):
+        for start in reversed(range(0, len(names) or 1, _PARAMETER_BITS)):
             required: list[tuple[str, list[str]]] = []
             optional: list[tuple[str, list[str]]] = []
-            for name in names[start : start + _BITS]:
+            for name in names[start : start + _PARAMETER_BITS]:
                 conditions = _first_bits_set(len(required))
                 if self._schema.arguments and conditions:
-                    count = sum(one in shape.required for one in names[start : start + _BITS])
-                    conditions = [] if name in shape.required else [f"ne([0:{count}], 0)"]
+                    required_count = sum(
+                        run_name in shape.required for run_name in names[start : start + _PARAMETER_BITS]
+                    )
+                    conditions = [] if name in shape.required else [f"ne([0:{required_count}], 0)"]
                 (required if name in shape.required else optional).append((members[name], conditions))
             items = required + optional
-            later = self._selection(items, len(required), others, min_count, max_count, "}" if may_end else None, later)
+            next_run_rule = self._selection(
+                items, len(required), others, min_count, max_count, "}" if may_end else None, next_run_rule
+            )
             may_end = may_end and not required
-        assert later is not None
-        return later
+        assert next_run_rule is not None
+        return next_run_rule
 
     def _selection(
         self,
@@ -284,13 +297,13 @@ class JsonWriter:
         `others` may appear any number of times. `later` is the rule of the next run of 64 properties, and `end` is None
         if the object cannot end before that run.
         """
-        pick = self._grammar.new_name()
-        size = len(items)
-        max_count = size if max_count is None else min(max_count, size)
+        pick_rule = self._grammar.new_name()
+        item_count = len(items)
+        max_count = item_count if max_count is None else min(max_count, item_count)
         # A count in a condition is below 64.
-        may_add = f"bit_count_lt(_, {max_count})" if max_count < size else f"not(is_ones([0:{size}]))"
-        if_more = _when([] if others or later else [may_add])
-        if_enough = _when(
+        may_add = f"bit_count_lt(_, {max_count})" if max_count < item_count else f"not(is_ones([0:{item_count}]))"
+        if_more = _if_clause([] if others or later else [may_add])
+        if_enough = _if_clause(
             [
                 *_first_bits_set(required),
                 *([f"bit_count_gt(_, {min_count - 1})"] if min_count > max(1, required) else []),
@@ -301,7 +314,7 @@ class JsonWriter:
         def rest(before_comma: str, before_end: str) -> str:
             name = self._grammar.new_name()
             endings = [f"{before_end}{if_enough}"] if end and before_end else []
-            self._grammar.add(f"{name}::_", [f"{before_comma} {pick}::_{if_more}", *endings])
+            self._grammar.add(f"{name}::_", [f"{before_comma} {pick_rule}::_{if_more}", *endings])
             return name
 
         def forms(item: str) -> list[str]:
@@ -312,29 +325,29 @@ class JsonWriter:
         options = []
         for bit, (item, conditions) in enumerate(items):
             below_max = (
-                [f"bit_count_lt([{required}:{size}], {max_count - required})"]
-                if required <= bit and max_count < size
+                [f"bit_count_lt([{required}:{item_count}], {max_count - required})"]
+                if required <= bit and max_count < item_count
                 else []
             )
-            if_allowed = _when([f"bit_clear({bit})", *conditions, *below_max])
+            if_allowed = _if_clause([f"bit_clear({bit})", *conditions, *below_max])
             options += [f"{form}::set_bit({bit}){if_allowed}" for form in forms(item)]
         options += [f"{form}::_" for other in others for form in forms(other)]
-        options += [f"{later}{_when(_first_bits_set(required))}"] if later else []
-        self._grammar.add(f"{pick}::_", options)
-        return f"{pick}::0"
+        options += [f"{later}{_if_clause(_first_bits_set(required))}"] if later else []
+        self._grammar.add(f"{pick_rule}::_", options)
+        return f"{pick_rule}::0"
 
 
 def _first_bits_set(count: int) -> list[str]:
     return [f"is_ones([0:{count}])"] if count else []
 
 
-def _when(conditions: list[str]) -> str:
-    return f" %if {reduce(lambda one, other: f'and({one}, {other})', conditions)}" if conditions else ""
+def _if_clause(conditions: list[str]) -> str:
+    return f" %if {reduce(lambda left, right: f'and({left}, {right})', conditions)}" if conditions else ""
 
 
 def refused(unenforced: list[Path]) -> list[Path]:
     """Return the unenforced keywords that make a strict schema an error."""
-    return [path for path in unenforced if not path or path[-1] not in _TOLERATED]
+    return [path for path in unenforced if not path or path[-1] not in _TOLERATED_KEYWORDS]
 
 
 def _has_terminal(node: ShapeUnion) -> bool:

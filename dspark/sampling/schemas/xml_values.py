@@ -25,21 +25,23 @@ LOOKS = {
 """The pattern of each JSON type. If a parameter allows the type, a matching text is not read as a string."""
 ALL_KINDS = frozenset({"string", *LOOKS})
 _FIRST_CHARACTERS = {"null": "nN", "boolean": "tfTF", "number": "-0123456789", "array": "[", "object": "{"}
-_KINDS = {type(None): "null", bool: "boolean", str: "string"}
+_KIND_BY_PYTHON_TYPE = {type(None): "null", bool: "boolean", str: "string"}
 
 
 @dataclass(frozen=True, slots=True)
 class ElementType:
-    """The values that a nested element may have, which are those of any of `nodes`."""
+    """The values that a nested element may have: every value that any of `nodes` allows."""
 
     shapes: ShapeGraph
     nodes: frozenset[ShapeUnion]
 
     @property
     def kinds(self) -> frozenset[str]:
+        """The JSON types that the element may have."""
         return kinds_of_nodes(self.shapes, list(self.nodes))
 
     def of_item(self, index: int) -> ElementType:
+        """Return the type of the item at `index`, if this element is an array."""
         arrays = (leaf for leaf in self._leaves() if isinstance(leaf, ArrayShape))
         items = (array.first[index] if index < len(array.first) else array.rest for array in arrays)
         return ElementType(self.shapes, frozenset(items))
@@ -68,6 +70,7 @@ class ParameterKinds:
     elements: ElementType | None = None
 
     def of(self, name: str) -> frozenset[str]:
+        """Return the JSON types that the parameter `name` may have."""
         return self.listed.get(name, self.others)
 
 
@@ -97,10 +100,11 @@ def kinds_of_nodes(shapes: ShapeGraph, nodes: list[ShapeUnion]) -> frozenset[str
 
 
 def kinds_of(option: ScalarShape | ArrayShape | ObjectShape) -> list[str]:
+    """Return the JSON types of the values that one option of a union allows."""
     if not isinstance(option, ScalarShape):
         return ["array" if isinstance(option, ArrayShape) else "object"]
     if option.values is not None:
-        return [_KINDS.get(type(value), "number") for value in option.values]
+        return [_KIND_BY_PYTHON_TYPE.get(type(value), "number") for value in option.values]
     return ["number" if option.conditions is None else "string"]
 
 
@@ -109,9 +113,9 @@ def is_multiple(scalar: ScalarShape) -> bool:
     return scalar.conditions is None and scalar.terminal.startswith("%json")
 
 
-def is_string(first: str, kinds: frozenset[str]) -> bool:
+def is_string(first_character: str, kinds: frozenset[str]) -> bool:
     """Whether a value that begins with this character can only be a string."""
-    return not any(first in _FIRST_CHARACTERS[kind] for kind in kinds - {"string"})
+    return not any(first_character in _FIRST_CHARACTERS[kind] for kind in kinds - {"string"})
 
 
 def look_terminal(kind: str) -> str:
@@ -129,7 +133,7 @@ def stays_string(text: str, kinds: frozenset[str]) -> bool:
 
 
 def as_json(text: str, kinds: frozenset[str]) -> str:
-    """The JSON text of a parameter's whole value."""
+    """Convert a parameter's whole text to JSON: as one of `kinds` that it looks like, or else as a string."""
     kind = next((kind for kind in kinds - {"string"} if re.fullmatch(LOOKS[kind], text)), None)
     if kind is None or (kind in ("array", "object") and not _is_json(text)):
         return json.dumps(text, ensure_ascii=False)

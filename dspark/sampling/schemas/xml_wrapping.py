@@ -34,7 +34,7 @@ def parameter_kinds(schema: Schema) -> ParameterKinds:
 
 
 def choose_parameters(schema: Schema, shapes: ShapeGraph) -> ParameterKinds:
-    """Return the types of the parameters that the schema names, or `WRAPPED` if XML cannot hold those.
+    """Return the types of the parameters that the schema names, or `WRAPPED` if XML cannot hold them.
 
     A built-in notation is wrapped only if its calls would break, so that all its other answers stay as they are.
     """
@@ -116,7 +116,7 @@ class _BranchCheck:
             competing = frozenset()  # whatever the parser makes of a text is allowed
         elif not self._tells_types_apart(xml_values.kinds_of_nodes(self._shapes, [node]), kinds, scalars):
             return False
-        unenforced_in_json = {path for one in unions for path in one.unenforced}
+        unenforced_in_json = {path for union in unions for path in union.unenforced}
         return all(self._holds_strings(scalar, competing, unenforced_in_json) for scalar in scalars)
 
     def _tells_types_apart(
@@ -149,7 +149,7 @@ class _BranchCheck:
             return True
         # Nearly every pattern of an optional string matches the word for null, and can do without it.
         competing -= {"null"}
-        return not competing or _is_empty(f"{string.terminal} & ({_looks(competing)})")
+        return not competing or _is_empty(f"{string.terminal} & ({_lookalike_terminal(competing)})")
 
     def _competing_kinds(self, kinds: frozenset[str]) -> frozenset[str]:
         """Return the types as which the parser might read a string's text. There are none if the tags state types."""
@@ -163,7 +163,7 @@ class _BranchCheck:
         if not string.conditions or not competing or competing | {"string"} == ALL_KINDS:
             return True
         terminal = raw_string(self._schema, string, within_tags(self._tags)).terminal
-        return not _is_empty(f"{terminal} & ~({_looks(competing)})")
+        return not _is_empty(f"{terminal} & ~({_lookalike_terminal(competing)})")
 
 
 def _ends_early(text: str, end: str) -> bool:
@@ -180,7 +180,7 @@ def _listed_strings(leaf: ScalarShape | ArrayShape | ObjectShape) -> list[str]:
     return [value for value in values or () if isinstance(value, str)]
 
 
-def _looks(kinds: frozenset[str]) -> str:
+def _lookalike_terminal(kinds: frozenset[str]) -> str:
     """Return a terminal for the texts that are read as one of `kinds`."""
     return " | ".join(map(xml_values.look_terminal, sorted(kinds)))
 

@@ -67,7 +67,7 @@ ANCHORS: Final[dict[ErrorCode, tuple[str, ...]]] = {
     _E.DRAFT_FAILED: ("REQ-CMP-4",),
     _E.DRAFT_NOT_FINITE: ("REQ-CMP-4",),
 }
-"""The anchors of each code. The first is the usual one."""
+"""The anchors of each code. The first anchor is the code's usual cause."""
 
 
 def in_words(code: ErrorCode) -> str:

@@ -18,7 +18,7 @@ from ..registry import MessageType
 from .anchors import ANCHORS
 from .checks import Examination, examine
 
-_ECHOED: Final[dict[type[Message], tuple[tuple[str, str], ...]]] = {
+_ECHOED_FIELDS: Final[dict[type[Message], tuple[tuple[str, str], ...]]] = {
     Accept: (
         ("wire_version", "REQ-HEL-4"),
         ("compat_hash", "REQ-HEL-2"),
@@ -42,7 +42,7 @@ _ECHOED: Final[dict[type[Message], tuple[tuple[str, str], ...]]] = {
 """The fields that must be equal in two answers to the same request, each with its requirement."""
 
 _ROW_FIELDS: Final = ("session", "depth", "support", "representation")
-_HELD: Final = ("slots_open", "rounds_unresolved", "credit_outstanding_rows")
+_RESOURCE_FIELDS: Final = ("slots_open", "rounds_unresolved", "credit_outstanding_rows")
 """The fields of STATS that count the resources which a drafter holds."""
 
 
@@ -81,34 +81,34 @@ class AnswerBuilder:
     """Turns the frames of one direction into answers."""
 
     def __init__(self) -> None:
-        self._parts: dict[Key, list[tuple[bytes, Row, tuple[bytes, ...]]]] = {}
+        self._row_frames_by_key: dict[Key, list[tuple[bytes, Row, tuple[bytes, ...]]]] = {}
 
     def take(self, frame: bytes) -> Answer | None:
         """Add a frame, and return the answer that it completes, if any."""
-        found = examine(frame)
-        message = found.message
-        prefix = found.prefix
-        if found.fault is not None or message is None or prefix is None:
+        examination = examine(frame)
+        message = examination.message
+        prefix = examination.prefix
+        if examination.fault is not None or message is None or prefix is None:
             return None
         if isinstance(message, Row):
-            part = frame, message, tuple(bytes(body) for body in found.bodies)
-            self._parts.setdefault(prefix.key, []).append(part)
+            part = frame, message, tuple(bytes(body) for body in examination.bodies)
+            self._row_frames_by_key.setdefault(prefix.key, []).append(part)
             return None
         if isinstance(message, Completion):
             return self._reply(frame, prefix.key, message)
-        return _single(frame, found)
+        return _single_frame_answer(frame, examination)
 
     def _reply(self, frame: bytes, key: Key, completion: Completion) -> Answer:
-        parts = self._parts.pop(key, [])
+        parts = self._row_frames_by_key.pop(key, [])
         frames = tuple(part for part, _, _ in parts)
         rows = tuple(row for _, row, _ in parts)
         bodies = tuple(body for _, _, body in parts)
         return Answer("reply", key, 0, (*frames, frame), completion, rows, bodies)
 
 
-def _single(frame: bytes, found: Examination) -> Answer | None:
-    message = found.message
-    prefix = found.prefix
+def _single_frame_answer(frame: bytes, examination: Examination) -> Answer | None:
+    message = examination.message
+    prefix = examination.prefix
     assert prefix is not None
     if isinstance(message, Pong) and message.nonce:
         return Answer("PONG", prefix.key, message.nonce, (frame,), message)
@@ -122,7 +122,7 @@ def _single(frame: bytes, found: Examination) -> Answer | None:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A difference between two answers. ``anchor`` is the broken requirement, or empty if SPEC.md allows it."""
+    """A difference between two answers. ``anchor`` is the broken requirement, or empty for an allowed difference."""
 
     answer: str
     what: str
@@ -137,48 +137,53 @@ class Difference:
         return f"{self.answer}: {self.what}" + (f" ({self.anchor})" if self.anchor else " (allowed)")
 
 
-def compare(expected: Answer, found: Answer, same_rows: bool = False) -> Iterator[Difference]:
+def compare(expected: Answer, actual: Answer, same_rows: bool = False) -> Iterator[Difference]:
     """Yield the differences between two answers of the same identity.
 
     With ``same_rows`` the drafts must be equal too, as for two drafters with the same model, seed and precision.
     """
-    if expected.frames == found.frames:
+    if expected.frames == actual.frames:
         return
     name = str(expected)
-    for attribute, anchor in _ECHOED.get(type(expected.last), ()):
-        before = getattr(expected.last, attribute)
-        after = getattr(found.last, attribute, None)
-        if before != after:
-            yield Difference(name, f"{attribute} was {before!r}, is {after!r}", anchor)
+    for attribute, anchor in _ECHOED_FIELDS.get(type(expected.last), ()):
+        expected_value = getattr(expected.last, attribute)
+        actual_value = getattr(actual.last, attribute, None)
+        if expected_value != actual_value:
+            yield Difference(name, f"{attribute} was {expected_value!r}, is {actual_value!r}", anchor)
     if isinstance(expected.last, ErrorMessage):
-        yield from _compare_errors(name, expected.last, found.last)
+        yield from _compare_errors(name, expected.last, actual.last)
     elif isinstance(expected.last, Stats):
-        yield from _compare_stats(name, expected.last, found.last)
+        yield from _compare_stats(name, expected.last, actual.last)
     elif isinstance(expected.last, Completion) and expected.last.status == STATUS_OK:
-        yield from _compare_rows(name, expected, found, same_rows)
+        yield from _compare_rows(name, expected, actual, same_rows)
 
 
-def _compare_errors(name: str, expected: ErrorMessage, found: Message) -> Iterator[Difference]:
-    assert isinstance(found, ErrorMessage)
-    if found.code is not expected.code:
-        yield Difference(name, f"code was {expected.code.name}, is {found.code.name}", ANCHORS[expected.code][0])
-    elif (found.scope, found.session) != (expected.scope, expected.session):
+def _compare_errors(name: str, expected: ErrorMessage, actual: Message) -> Iterator[Difference]:
+    assert isinstance(actual, ErrorMessage)
+    if actual.code is not expected.code:
+        yield Difference(name, f"code was {expected.code.name}, is {actual.code.name}", ANCHORS[expected.code][0])
+    elif (actual.scope, actual.session) != (expected.scope, expected.session):
         yield Difference(name, "scope or session differ", "REQ-ERR-2")
 
 
-def _compare_stats(name: str, expected: Stats, found: Message) -> Iterator[Difference]:
-    for attribute in _HELD:
-        before = getattr(expected, attribute)
-        after = getattr(found, attribute)
-        if before != after:
-            yield Difference(name, f"{attribute} was {before}, is {after}", "" if before else "REQ-STA-1")
+def _compare_stats(name: str, expected: Stats, actual: Message) -> Iterator[Difference]:
+    for attribute in _RESOURCE_FIELDS:
+        expected_value = getattr(expected, attribute)
+        actual_value = getattr(actual, attribute)
+        if expected_value != actual_value:
+            yield Difference(
+                name, f"{attribute} was {expected_value}, is {actual_value}", "" if expected_value else "REQ-STA-1"
+            )
 
 
-def _compare_rows(name: str, expected: Answer, found: Answer, same_rows: bool) -> Iterator[Difference]:
-    shapes = [{tuple(getattr(row, one) for one in _ROW_FIELDS) for row in answer.rows} for answer in (expected, found)]
+def _compare_rows(name: str, expected: Answer, actual: Answer, same_rows: bool) -> Iterator[Difference]:
+    shapes = [
+        {tuple(getattr(row, field_name) for field_name in _ROW_FIELDS) for row in answer.rows}
+        for answer in (expected, actual)
+    ]
     if shapes[0] != shapes[1]:
         yield Difference(name, f"session, depth, support or representation: {shapes[0]}, now {shapes[1]}", "REQ-ROW-2")
-    elif [len(part) for part in expected.content] != [len(part) for part in found.content]:
+    elif [len(part) for part in expected.content] != [len(part) for part in actual.content]:
         yield Difference(name, "the bodies have other sizes", "REQ-ROW-2")
-    elif expected.content != found.content:
+    elif expected.content != actual.content:
         yield Difference(name, "other rows or tokens", "REQ-RNG-1" if same_rows else "")

@@ -80,7 +80,7 @@ class FrameCheck:
 
 @dataclass(frozen=True, slots=True)
 class FrameFault:
-    """A frame's first fault: the codec's error code and field, how much it ends, and the broken requirement."""
+    """A frame's first fault: the codec's error code and field, the scope that it ends, and the broken requirement."""
 
     code: ErrorCode
     where: str
@@ -112,8 +112,11 @@ def examine(frame: Buffer) -> Examination:
         stage = FramePart.CONTROL
         message = decode_control(prefix, view)
         stage = FramePart.BODIES
-        padded = body_views(prefix, message, view)
-        bodies.extend(check_body(*one) for one in zip(descriptors_of(message), padded, strict=True))
+        padded_bodies = body_views(prefix, message, view)
+        bodies.extend(
+            check_body(*descriptor_and_body)
+            for descriptor_and_body in zip(descriptors_of(message), padded_bodies, strict=True)
+        )
     except RemoteProtocolError as error:
         rung = _rung_of(stage, error)
         fault = FrameFault(error.code, error.where, error.scope, rung.anchor)
@@ -152,13 +155,13 @@ def _rung_of(stage: FramePart, error: RemoteProtocolError) -> Rung:
     raise AssertionError(f"the codec has a check without a rung: {error}")
 
 
-def _verdicts(failed: Rung | None) -> tuple[FrameCheck, ...]:
-    if failed is None:
+def _verdicts(failed_rung: Rung | None) -> tuple[FrameCheck, ...]:
+    if failed_rung is None:
         return tuple(FrameCheck(rung, FrameCheckVerdict.PASSED) for rung in LADDER)
-    at = LADDER.index(failed)
+    failed_index = LADDER.index(failed_rung)
     outcomes = (
-        [FrameCheckVerdict.PASSED] * at
+        [FrameCheckVerdict.PASSED] * failed_index
         + [FrameCheckVerdict.FAILED]
-        + [FrameCheckVerdict.NOT_REACHED] * (len(LADDER) - at - 1)
+        + [FrameCheckVerdict.NOT_REACHED] * (len(LADDER) - failed_index - 1)
     )
     return tuple(map(FrameCheck, LADDER, outcomes, strict=True))

@@ -26,17 +26,17 @@ from ..registry import BodyKind, ErrorCode, Representation
 from ..rows import ENTRY_BYTES, ReplyLayout, check_reply
 from .anchors import ANCHORS, in_words
 
-_SHOWN: Final = 4
+_MAX_SHOWN_VALUES: Final = 4
 """The number of values that are shown from the start of a body or a row."""
-_INT: Final = "<i"
-_BODIES: Final = "bodies"
+_INT32_FORMAT: Final = "<i"
+_BODIES_FIELD: Final = "bodies"
 
 
 def field_lines(message: Message) -> Iterator[str]:
     """Yield a line per field, and per nested record. ``body_lines`` shows the descriptors of the bodies."""
     for field in message.LAYOUT:
         value = getattr(message, field.name)
-        if field.name == _BODIES:
+        if field.name == _BODIES_FIELD:
             continue
         if isinstance(value, tuple) and value and isinstance(value[0], Record):
             for index, record in enumerate(value):
@@ -74,13 +74,13 @@ def _compat_lines(hello: Hello) -> Iterator[str]:
 
 def body_lines(message: Message, bodies: tuple[memoryview, ...]) -> Iterator[str]:
     """Yield a line per body, with its shape and hash. Token ids and rows also show their first values."""
-    descriptors: tuple[BodyDescriptor, ...] = getattr(message, _BODIES, ())
+    descriptors: tuple[BodyDescriptor, ...] = getattr(message, _BODIES_FIELD, ())
     for descriptor, body in zip(descriptors, bodies, strict=True):
         shape = f"{descriptor.kind.name} {descriptor.dtype.name} [{descriptor.rows}, {descriptor.entries}]"
         digest = sha256(body).hexdigest()[:12]
         line = f"{shape} {len(body)} bytes, {descriptor.checksum_kind.name} ok, sha256 {digest}"
         if descriptor.kind is BodyKind.TOKENS:
-            line += f", first {[value for (value,) in iter_unpack(_INT, body[: _SHOWN * 4])]}"
+            line += f", first {[value for (value,) in iter_unpack(_INT32_FORMAT, body[: _MAX_SHOWN_VALUES * 4])]}"
         yield line
     layout = _layout(message, bodies) if isinstance(message, Row) else None
     if isinstance(message, Row) and layout is not None and _record_fault(layout, bodies) is None:
@@ -90,22 +90,22 @@ def body_lines(message: Message, bodies: tuple[memoryview, ...]) -> Iterator[str
 def _layout(row: Row, bodies: tuple[memoryview, ...]) -> ReplyLayout | None:
     """Return the layout of a ROW's bodies, or None if their sizes do not fit its rows."""
     tokens_only = row.representation is Representation.TOKENS
-    values = len(bodies[-1]) // (row.row_count * ENTRY_BYTES) if bodies else 0
-    layout = ReplyLayout(row.row_count, row.support, values, tokens_only)
+    row_width = len(bodies[-1]) // (row.row_count * ENTRY_BYTES) if bodies else 0
+    layout = ReplyLayout(row.row_count, row.support, row_width, tokens_only)
     spans = [length for _, length in layout.spans(0, row.row_count)]
     return layout if [len(body) for body in bodies] == spans and layout.width else None
 
 
 def _row_lines(first_row: int, layout: ReplyLayout, bodies: tuple[memoryview, ...]) -> Iterator[str]:
     records = check_reply(memoryview(b"".join(bodies)), layout, VOCAB_MAX)
-    for index, one in enumerate(read_rows(b"".join(bodies), layout)):
-        held = [(token, count) for token, count in zip(one.ids, one.counts, strict=True) if count]
-        pairs = ", ".join(f"{token}:{count}" for token, count in held[:_SHOWN])
-        more = ", ..." if len(held) > _SHOWN else ""
-        sure = records.confidences[index] / CONFIDENCE_MAX
+    for index, row in enumerate(read_rows(b"".join(bodies), layout)):
+        nonzero_entries = [(token, count) for token, count in zip(row.ids, row.counts, strict=True) if count]
+        pairs = ", ".join(f"{token}:{count}" for token, count in nonzero_entries[:_MAX_SHOWN_VALUES])
+        ellipsis = ", ..." if len(nonzero_entries) > _MAX_SHOWN_VALUES else ""
+        confidence = records.confidences[index] / CONFIDENCE_MAX
         yield (
-            f"row {first_row + index}: token {one.token}, confidence {sure:.3f}, {len(held)} entries, "
-            f"id:count {pairs}{more}"
+            f"row {first_row + index}: token {row.token}, confidence {confidence:.3f}, {len(nonzero_entries)} entries, "
+            f"id:count {pairs}{ellipsis}"
         )
 
 
@@ -144,5 +144,5 @@ def _record_fault(layout: ReplyLayout, bodies: tuple[memoryview, ...]) -> ErrorC
 
 
 def _status_words(status: int) -> str:
-    known = status in ANCHORS
-    return in_words(ErrorCode(status)) if known else f"status {status}, which is not registered"
+    is_registered = status in ANCHORS
+    return in_words(ErrorCode(status)) if is_registered else f"status {status}, which is not registered"

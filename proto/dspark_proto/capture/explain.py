@@ -19,37 +19,37 @@ from .records import Direction, Entry, EntryKind
 
 _ARROWS: Final = {Direction.UP: "V -> D", Direction.DOWN: "D -> V"}
 """The directions between the verifier (V) and the drafter (D)."""
-_HEX_SHOWN: Final = 32
+_HEX_DUMP_BYTES: Final = 32
 _NS_PER_MS: Final = 1e6
 
 
 def explain_frame(frame: Buffer, all_checks: bool = False) -> list[str]:
     """Return the lines that explain ``frame``. With ``all_checks``, they also list every check that passed."""
-    found = examine(frame)
-    lines = [headline(found), *_prefix_lines(found, frame)]
-    if found.message is not None:
-        lines += [f"  control  {line}" for line in field_lines(found.message)]
-    if found.message is not None and found.fault is None:
-        lines += [f"  body     {line}" for line in body_lines(found.message, found.bodies)]
-        lines += [f"  remark   {line}" for line in remarks(found.message, found.bodies)]
-    return [*lines, *_check_lines(found, all_checks)]
+    examination = examine(frame)
+    lines = [headline(examination), *_prefix_lines(examination, frame)]
+    if examination.message is not None:
+        lines += [f"  control  {line}" for line in field_lines(examination.message)]
+    if examination.message is not None and examination.fault is None:
+        lines += [f"  body     {line}" for line in body_lines(examination.message, examination.bodies)]
+        lines += [f"  remark   {line}" for line in remarks(examination.message, examination.bodies)]
+    return [*lines, *_check_lines(examination, all_checks)]
 
 
-def headline(found: Examination) -> str:
+def headline(examination: Examination) -> str:
     """Return a summary such as `STEP slot 1 generation 1 round 1, 256 bytes`, with the error code of any fault."""
-    if found.prefix is None:
-        assert found.fault is not None
-        return f"unusable frame ({found.fault.code.name}), {found.length} bytes"
-    prefix = found.prefix
+    if examination.prefix is None:
+        assert examination.fault is not None
+        return f"unusable frame ({examination.fault.code.name}), {examination.length} bytes"
+    prefix = examination.prefix
     key = "no key"
     if prefix.slot != SLOT_NONE:
         key = f"slot {prefix.slot} generation {prefix.generation} round {prefix.round}"
-    refused = f", refused: {found.fault.code.name}" if found.fault else ""
-    return f"{prefix.type.name} {key}, {found.length} bytes{refused}"
+    refused = f", refused: {examination.fault.code.name}" if examination.fault else ""
+    return f"{prefix.type.name} {key}, {examination.length} bytes{refused}"
 
 
-def _prefix_lines(found: Examination, frame: Buffer) -> list[str]:
-    prefix = found.prefix
+def _prefix_lines(examination: Examination, frame: Buffer) -> list[str]:
+    prefix = examination.prefix
     if prefix is not None:
         return [
             f"  prefix   control {prefix.control_bytes} B, bodies {prefix.body_count} in {prefix.body_bytes} B, "
@@ -57,22 +57,23 @@ def _prefix_lines(found: Examination, frame: Buffer) -> list[str]:
         ]
     fields = ", ".join(f"{name} {value}" for name, value in unchecked_fields(frame).items())
     lines = [f"  untrusted {fields}"] if fields else []
-    return [*lines, f"  bytes    {bytes(frame[:_HEX_SHOWN]).hex(' ')}"]
+    return [*lines, f"  bytes    {bytes(frame[:_HEX_DUMP_BYTES]).hex(' ')}"]
 
 
-def _check_lines(found: Examination, all_checks: bool) -> list[str]:
-    passed = sum(check.verdict is FrameCheckVerdict.PASSED for check in found.checks)
+def _check_lines(examination: Examination, all_checks: bool) -> list[str]:
+    passed_count = sum(check.verdict is FrameCheckVerdict.PASSED for check in examination.checks)
     lines = []
     if all_checks:
         lines = [
-            f"  check    {check.verdict.value:11} {check.rung.title} ({check.rung.anchor})" for check in found.checks
+            f"  check    {check.verdict.value:11} {check.rung.title} ({check.rung.anchor})"
+            for check in examination.checks
         ]
-    if found.fault is None:
-        return [*lines, f"  checks   {passed} of {len(found.checks)} passed"]
-    fault = found.fault
+    if examination.fault is None:
+        return [*lines, f"  checks   {passed_count} of {len(examination.checks)} passed"]
+    fault = examination.fault
     return [
         *lines,
-        f"  checks   {passed} passed, then {fault.code.name} at {fault.where}: breaks {fault.anchor}",
+        f"  checks   {passed_count} passed, then {fault.code.name} at {fault.where}: breaks {fault.anchor}",
         f"           a receiver stops here and drops the {fault.scope.name.lower()}",
     ]
 
@@ -83,19 +84,19 @@ def explain_capture(reader: CaptureReader, brief: bool = False, all_checks: bool
     yield f"capture by {description.tool}, clock {description.clock}, roles {description.roles}"
     if description.comment:
         yield f"comment: {description.comment}"
-    census: Counter[str] = Counter()
+    category_counts: Counter[str] = Counter()
     for number, entry in enumerate(reader, 1):
-        head, *rest = _entry_lines(entry, all_checks)
-        yield f"#{number} {entry.t_ns / _NS_PER_MS:.3f} ms {_place(entry)}  {head}"
+        first_line, *detail_lines = _entry_lines(entry, all_checks)
+        yield f"#{number} {entry.t_ns / _NS_PER_MS:.3f} ms {_describe_link(entry)}  {first_line}"
         if not brief:
-            yield from rest
-        census[_category(entry)] += 1
-    yield "totals: " + (", ".join(f"{count} {name}" for name, count in sorted(census.items())) or "no record")
+            yield from detail_lines
+        category_counts[_category(entry)] += 1
+    yield "totals: " + (", ".join(f"{count} {name}" for name, count in sorted(category_counts.items())) or "no record")
     if reader.ending:
         yield f"the capture ends early: {reader.ending}"
 
 
-def _place(entry: Entry) -> str:
+def _describe_link(entry: Entry) -> str:
     return f"{entry.transport.name.lower()} #{entry.connection} {_ARROWS[entry.direction]}"
 
 
@@ -112,8 +113,8 @@ def _text(entry: Entry) -> str:
 def _category(entry: Entry) -> str:
     if entry.kind is EntryKind.NOTE:
         return "notes"
-    found = examine(entry.content)
-    if found.fault is not None:
-        return f"refused with {found.fault.code.name}"
-    assert found.prefix is not None
-    return found.prefix.type.name
+    examination = examine(entry.content)
+    if examination.fault is not None:
+        return f"refused with {examination.fault.code.name}"
+    assert examination.prefix is not None
+    return examination.prefix.type.name

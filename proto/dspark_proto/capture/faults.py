@@ -47,9 +47,9 @@ class FaultAction(StrEnum):
     TRUNCATE = "truncate"
 
 
-_FIXABLE: Final = ("prefix", "control", "body")
-_PARTS: Final = ("any", *_FIXABLE)
-_INTEGERS: Final = ("slot", "conn", "nth", "every", "ms", "copies", "behind", "keep", "fix")
+_FIXABLE_PARTS: Final = ("prefix", "control", "body")
+_PARTS: Final = ("any", *_FIXABLE_PARTS)
+_INTEGER_KEYS: Final = ("slot", "conn", "nth", "every", "ms", "copies", "behind", "keep", "fix")
 
 
 @dataclass(slots=True)
@@ -72,16 +72,16 @@ class Rule:
     keep: int | None = None
     seen: int = field(default=0, init=False)
 
-    def chooses(self, found: Examination, direction: Direction, connection: int, random: Random) -> bool:
+    def chooses(self, examination: Examination, direction: Direction, connection: int, random: Random) -> bool:
         """Return whether the rule selects this frame, and count the frame if it matches."""
-        prefix = found.prefix
-        fits = (
+        prefix = examination.prefix
+        matches = (
             self.direction in (None, direction)
             and self.conn in (None, connection)
             and (self.type is None or (prefix is not None and prefix.type is self.type))
             and (self.slot is None or (prefix is not None and prefix.slot == self.slot))
         )
-        if not fits:
+        if not matches:
             return False
         self.seen += 1
         if self.nth is not None and self.seen != self.nth:
@@ -101,11 +101,11 @@ def parse_rule(text: str) -> Rule:
         key, separator, value = pair.strip().partition("=")
         if not separator:
             raise RuleError(f"{text!r}: write {key}=value")
-        _set(rule, key, value, text)
+        _set_rule_key(rule, key, value, text)
     return rule
 
 
-def _set(rule: Rule, key: str, value: str, text: str) -> None:
+def _set_rule_key(rule: Rule, key: str, value: str, text: str) -> None:
     try:
         if key == "dir":
             rule.direction = Direction[value.upper()]
@@ -115,15 +115,15 @@ def _set(rule: Rule, key: str, value: str, text: str) -> None:
             rule.p = float(value)
         elif key == "where" and value in _PARTS:
             rule.where = value
-        elif key in _INTEGERS:
-            setattr(rule, key, _whole(value, minimum=1 if key in ("nth", "every", "copies", "behind") else 0))
+        elif key in _INTEGER_KEYS:
+            setattr(rule, key, _parse_integer(value, minimum=1 if key in ("nth", "every", "copies", "behind") else 0))
         else:
             raise RuleError(f"{text!r}: {key}={value} is not known")
     except (KeyError, ValueError) as error:
         raise RuleError(f"{text!r}: {key}={value} is not usable") from error
 
 
-def _whole(value: str, minimum: int) -> int:
+def _parse_integer(value: str, minimum: int) -> int:
     number = int(value)
     if number < minimum:
         raise ValueError(value)
@@ -132,7 +132,10 @@ def _whole(value: str, minimum: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class FrameDelivery:
-    """The result of a rule: the ``frames`` to deliver, after ``delay_ns`` or ``behind`` that many later frames."""
+    """The result of a rule: the ``frames`` to deliver, after ``delay_ns`` or ``behind`` that many later frames.
+
+    ``what`` describes the fault for the log.
+    """
 
     frames: tuple[bytes, ...]
     what: str = ""
@@ -140,7 +143,7 @@ class FrameDelivery:
     behind: int = 0
 
 
-def apply(rule: Rule, frame: bytes, found: Examination, random: Random) -> FrameDelivery | None:
+def apply(rule: Rule, frame: bytes, examination: Examination, random: Random) -> FrameDelivery | None:
     """Apply ``rule`` to ``frame``. Return None if the frame has no part that the rule could damage."""
     match rule.action:
         case FaultAction.DROP:
@@ -154,7 +157,7 @@ def apply(rule: Rule, frame: bytes, found: Examination, random: Random) -> Frame
         case FaultAction.TRUNCATE:
             return _truncate(rule, frame, random)
         case FaultAction.CORRUPT:
-            return _corrupt(rule, frame, found, random)
+            return _corrupt(rule, frame, examination, random)
 
 
 def _truncate(rule: Rule, frame: bytes, random: Random) -> FrameDelivery | None:
@@ -164,75 +167,75 @@ def _truncate(rule: Rule, frame: bytes, random: Random) -> FrameDelivery | None:
     return FrameDelivery((frame[:keep],), f"cut from {len(frame)} to {keep} bytes")
 
 
-def _corrupt(rule: Rule, frame: bytes, found: Examination, random: Random) -> FrameDelivery | None:
-    parts = _parts(frame, found)
-    names = [name for name, places in parts.items() if places and rule.where in ("any", name)]
+def _corrupt(rule: Rule, frame: bytes, examination: Examination, random: Random) -> FrameDelivery | None:
+    parts = _parts(frame, examination)
+    names = [name for name, offsets in parts.items() if offsets and rule.where in ("any", name)]
     if not names:
         return None
     name = random.choice(names)
-    place = random.choice(parts[name])
+    byte_offset = random.choice(parts[name])
     bit = random.randrange(8)
     damaged = bytearray(frame)
-    damaged[place] ^= 1 << bit
-    text = f"bit {bit} of byte {place} ({name}) flipped"
-    if rule.fix and name in _FIXABLE and found.fault is None:
-        damaged = _fixed(damaged, found, name)
+    damaged[byte_offset] ^= 1 << bit
+    text = f"bit {bit} of byte {byte_offset} ({name}) flipped"
+    if rule.fix and name in _FIXABLE_PARTS and examination.fault is None:
+        damaged = _with_fixed_checksums(damaged, examination, name)
         text = text + ", checksums made to fit"
     return FrameDelivery((bytes(damaged),), text)
 
 
-def _parts(frame: bytes, found: Examination) -> dict[str, range]:
+def _parts(frame: bytes, examination: Examination) -> dict[str, range]:
     """Return the bytes that may be flipped, by part. A flip in the magic, CRCs or padding would hide all else."""
-    prefix = found.prefix
-    if prefix is None or found.fault is not None:
+    prefix = examination.prefix
+    if prefix is None or examination.fault is not None:
         return {"frame": range(len(frame))}
     parts = {
         "prefix": range(_MAGIC_BYTES, _CONTROL_CRC_AT),
         "control": range(PREFIX_BYTES, PREFIX_BYTES + prefix.control_bytes),
     }
-    largest = max(_body_ranges(found), key=len, default=range(0))
+    largest = max(_body_ranges(examination), key=len, default=range(0))
     return parts | {"body": largest}
 
 
-def _body_ranges(found: Examination) -> list[range]:
+def _body_ranges(examination: Examination) -> list[range]:
     """Return where each body lies in the frame, without its padding."""
-    assert found.prefix is not None
-    start = found.prefix.frame_bytes - found.prefix.body_bytes
+    assert examination.prefix is not None
+    start = examination.prefix.frame_bytes - examination.prefix.body_bytes
     ranges = []
-    for body in found.bodies:
+    for body in examination.bodies:
         ranges.append(range(start, start + len(body)))
         start += aligned(len(body))
     return ranges
 
 
-def _fixed(damaged: bytearray, found: Examination, part: str) -> bytearray:
-    """Recompute the checksums over the damaged part. ``found`` describes the frame before the damage."""
-    prefix = found.prefix
+def _with_fixed_checksums(damaged: bytearray, examination: Examination, part: str) -> bytearray:
+    """Recompute the checksums over the damaged part. ``examination`` describes the frame before the damage."""
+    prefix = examination.prefix
     assert prefix is not None
     if part == "body":
-        return _described_anew(damaged, found, prefix.key)
+        return _with_new_descriptors(damaged, examination, prefix.key)
     control = damaged[PREFIX_BYTES : PREFIX_BYTES + prefix.control_bytes]
     pack_into("<I", damaged, _CONTROL_CRC_AT, crc32c(bytes(control)))
     pack_into("<I", damaged, _PREFIX_CRC_AT, crc32c(bytes(damaged[:_PREFIX_CRC_AT])))
     return damaged
 
 
-def _described_anew(damaged: bytearray, found: Examination, key: Key) -> bytearray:
+def _with_new_descriptors(damaged: bytearray, examination: Examination, key: Key) -> bytearray:
     """Re-encode the frame with its damaged bodies, and with checksums that match them."""
-    assert found.message is not None
-    bodies = [bytes(damaged[place.start : place.stop]) for place in _body_ranges(found)]
-    fitting = tuple(
+    assert examination.message is not None
+    bodies = [bytes(damaged[body_range.start : body_range.stop]) for body_range in _body_ranges(examination)]
+    descriptors = tuple(
         replace(descriptor, checksum=body_checksum(descriptor.checksum_kind, body))
-        for descriptor, body in zip(descriptors_of(found.message), bodies, strict=True)
+        for descriptor, body in zip(descriptors_of(examination.message), bodies, strict=True)
     )
-    fixed = replace(found.message, bodies=fitting)  # type: ignore[type-var]  # every message is a dataclass
-    return bytearray(encode_frame(fixed, key, bodies))
+    fixed_message = replace(examination.message, bodies=descriptors)  # type: ignore[type-var]  # every message is a dataclass
+    return bytearray(encode_frame(fixed_message, key, bodies))
 
 
-def subject(found: Examination) -> str:
+def subject(examination: Examination) -> str:
     """Describe a frame in a few words, for the fault log."""
-    if found.prefix is None:
-        return f"an unusable frame of {found.length} bytes"
-    prefix = found.prefix
+    if examination.prefix is None:
+        return f"an unusable frame of {examination.length} bytes"
+    prefix = examination.prefix
     key = "" if prefix.slot == SLOT_NONE else f" slot {prefix.slot} generation {prefix.generation} round {prefix.round}"
-    return f"{prefix.type.name}{key}, {found.length} bytes"
+    return f"{prefix.type.name}{key}, {examination.length} bytes"

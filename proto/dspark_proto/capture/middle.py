@@ -32,7 +32,7 @@ HELD_BACK_NS: Final = 50_000_000
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One injected fault."""
+    """One injected fault. ``rule`` is its action, ``subject`` describes the frame, and ``what`` the damage."""
 
     number: int
     direction: Direction
@@ -47,7 +47,7 @@ class Fault:
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _QueuedFrame:
     """A frame to deliver at ``due_ns``. If it is held back, ``behind`` more frames may overtake it first."""
 
     frame: bytes
@@ -57,10 +57,10 @@ class _Waiting:
 
 @dataclass(slots=True)
 class _DirectionQueue:
-    """One direction of a connection: the ``queue`` of frames to deliver, and those set ``aside`` for reordering."""
+    """One direction of a connection: the ``queue`` of frames to deliver, and frames set ``aside`` for reordering."""
 
-    queue: deque[_Waiting] = field(default_factory=deque)
-    aside: list[_Waiting] = field(default_factory=list)
+    queue: deque[_QueuedFrame] = field(default_factory=deque)
+    aside: list[_QueuedFrame] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -77,7 +77,8 @@ class Middle:
     """Listens on ``server`` and calls ``connect`` for the drafter's side of every new verifier.
 
     ``faults`` counts what was injected; ``passed`` and ``undeliverable`` count frames. ``log`` gets a
-    :class:`Fault` as it happens.
+    :class:`Fault` as it happens. ``writer`` records the frames, labelled with ``transport``. ``seed`` makes the rules'
+    random choices repeatable, and ``clock`` returns nanoseconds.
     """
 
     def __init__(
@@ -114,10 +115,10 @@ class Middle:
             if connection is None:
                 self.undeliverable += 1
             else:
-                self._take(connection, Direction.UP, bytes(arrived.frame))
+                self._enqueue(connection, Direction.UP, bytes(arrived.frame))
         for connection in self._connections.values():
             for frame in connection.client.poll(0):
-                self._take(connection, Direction.DOWN, bytes(frame))
+                self._enqueue(connection, Direction.DOWN, bytes(frame))
             for direction in Direction:
                 self._deliver(connection, direction)
 
@@ -129,34 +130,36 @@ class Middle:
         self._server.close()
 
     def _connection(self, peer: bytes) -> _Connection | None:
-        known = self._connections.get(peer)
-        if known is None and len(self._connections) < CONNECTIONS_MAX:
-            known = _Connection(len(self._connections), peer, self._connect())
-            self._connections[peer] = known
-        return known
+        connection = self._connections.get(peer)
+        if connection is None and len(self._connections) < CONNECTIONS_MAX:
+            connection = _Connection(len(self._connections), peer, self._connect())
+            self._connections[peer] = connection
+        return connection
 
-    def _take(self, connection: _Connection, direction: Direction, frame: bytes) -> None:
+    def _enqueue(self, connection: _Connection, direction: Direction, frame: bytes) -> None:
         outcome = self._apply_rules(connection, direction, frame)
         lane = connection.lanes[direction]
         due_ns = self._clock() + outcome.delay_ns
-        for one in outcome.frames:
+        for outgoing_frame in outcome.frames:
             if len(lane.queue) + len(lane.aside) >= LANE_FRAMES_MAX:
                 self.undeliverable += 1
             elif outcome.behind:
-                lane.aside.append(_Waiting(one, due_ns + HELD_BACK_NS, outcome.behind))
+                lane.aside.append(_QueuedFrame(outgoing_frame, due_ns + HELD_BACK_NS, outcome.behind))
             else:
-                lane.queue.append(_Waiting(one, due_ns))
+                lane.queue.append(_QueuedFrame(outgoing_frame, due_ns))
 
     def _apply_rules(self, connection: _Connection, direction: Direction, frame: bytes) -> FrameDelivery:
-        found = examine(frame)
+        examination = examine(frame)
         for rule in self._rules:
-            if not rule.chooses(found, direction, connection.number, self._random):
+            if not rule.chooses(examination, direction, connection.number, self._random):
                 continue
-            outcome = apply(rule, frame, found, self._random)
+            outcome = apply(rule, frame, examination, self._random)
             if outcome is not None:
                 self.faults += 1
                 self._report(
-                    Fault(self.faults, direction, connection.number, rule.action.value, subject(found), outcome.what)
+                    Fault(
+                        self.faults, direction, connection.number, rule.action.value, subject(examination), outcome.what
+                    )
                 )
                 return outcome
         return FrameDelivery((frame,))
@@ -181,21 +184,21 @@ class Middle:
             self._release(lane, 1, now_ns)
 
     @staticmethod
-    def _release(lane: _DirectionQueue, passed: int, now_ns: int) -> None:
+    def _release(lane: _DirectionQueue, overtaking_count: int, now_ns: int) -> None:
         """Release the held-back frames that have been overtaken often enough, or have waited long enough."""
         for waiting in reversed(list(lane.aside)):
-            waiting.behind -= passed
+            waiting.behind -= overtaking_count
             if waiting.behind <= 0 or waiting.due_ns <= now_ns:
                 lane.aside.remove(waiting)
-                lane.queue.appendleft(_Waiting(waiting.frame, now_ns))
+                lane.queue.appendleft(_QueuedFrame(waiting.frame, now_ns))
 
     def _send(self, connection: _Connection, direction: Direction, frame: bytes) -> bool:
         if direction is Direction.UP:
-            sent = connection.client.send([frame])
+            was_sent = connection.client.send([frame])
         else:
-            sent = self._server.send(connection.peer, [frame])
-        if sent:
+            was_sent = self._server.send(connection.peer, [frame])
+        if was_sent:
             self.passed += 1
             if self._writer is not None:
                 self._writer.frame(direction, self._transport, connection.number, frame)
-        return sent
+        return was_sent

@@ -53,7 +53,7 @@ class OwnDrafter:
             elif isinstance(event, StepArrived):
                 for item in event.items:
                     answers += self._propose(item)
-        self._outbox += [bytes(one) for one in (*answers, *self._drafter.frames_to_send())]
+        self._outbox += [bytes(answer_frame) for answer_frame in (*answers, *self._drafter.frames_to_send())]
 
     def receive(self, timeout_ms: int) -> list[bytes]:
         """Return the queued answers, without waiting."""
@@ -73,11 +73,13 @@ class OwnDrafter:
         if layout is None:
             return []
         try:
-            found = check_reply(memoryview(b"".join(answer.content)), layout, VOCAB_MAX)
+            records = check_reply(memoryview(b"".join(answer.content)), layout, VOCAB_MAX)
         except RemoteProtocolError:
             return []
-        ids, q = _arrays(answer, layout, found.tokens)
-        return self._drafter.reply(item, found.tokens, found.entries, ids, q, completion.draft_us, found.confidences)
+        ids, q = _arrays(answer, layout, records.tokens)
+        return self._drafter.reply(
+            item, records.tokens, records.entries, ids, q, completion.draft_us, records.confidences
+        )
 
 
 def _arrays(answer: Answer, layout: ReplyLayout, tokens: tuple[int, ...]) -> tuple[Buffer, Buffer]:
