@@ -166,9 +166,8 @@ class Downloader:
         """Fetch the bytes that the partial file lacks."""
         partial.touch()
         size_bytes = file.size or metadata.size
-        end_offset = (
-            partial.stat().st_size if size_bytes else 0
-        )  # a range that starts at an unknown end would be an error
+        # A range that starts at an unknown end would be an error.
+        end_offset = partial.stat().st_size if size_bytes else 0
         reported_offset = end_offset
         self.on_progress(file.name, end_offset)
         if size_bytes and end_offset >= size_bytes:

@@ -322,9 +322,8 @@ def _list_gguf_drafters(
             yield method, target.path, partial(on_llama_cpp.read_bundled, method, target_name, target, revision)
             continue
         for rank, companion in enumerate(finding.list_companions(method, target)):
-            if (
-                companion.path in listed_paths
-            ):  # its name fits two methods, and once it is refused it must not come again
+            # Its name fits two methods, and once it is refused it must not come again.
+            if companion.path in listed_paths:
                 continue
             listed_paths.add(companion.path)
             # A worker takes `METHOD:MODEL` for the best ranked file, so any other file is named by its path.

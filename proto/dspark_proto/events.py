@@ -175,8 +175,8 @@ VerifierEvent = (
 class HelloReceived:
     """A verifier has sent HELLO, which frees all its slots. Call ``accept`` if ``code`` is None, else ``reject``.
 
-    ``mismatch`` is set if ``code`` is INCOMPATIBLE, and ``negotiated`` if the two sides are compatible. ``hello`` is
-    the message itself, for a worker that tells its operator more than the first difference.
+    ``mismatch`` describes a refusal, and ``negotiated`` is set if the two sides are compatible. ``hello`` is the
+    message itself, for a worker that tells its operator more than the first difference.
     """
 
     code: ErrorCode | None

@@ -217,9 +217,8 @@ def build(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
     model_engine = pair.engine
     options = pair.engine.options
     check_context(settings.engine.max_context, model_engine.description.max_context)
-    weights_digest = (
-        model_engine.source.weights_digest()
-    )  # before the load, which ends by checking the files against it
+    # Before the load, which ends by checking the files against it.
+    weights_digest = model_engine.source.weights_digest()
     parts = _open_weightless_parts(pair, settings, _digest_for_prefix_files(pair) if settings.prefix_cache_dir else "")
     tokenizer, drafter, lookup, answers, prefix_files, draft_source, watch = parts
     lookup_depth = lookup.depth if lookup and lookup.searches_request_text else 0

@@ -86,9 +86,8 @@ class Recorder:
             return draft()
         self._download.start(batch, taps, *numbers)
         step_results = self._download.finish()
-        tap_rows = np.concatenate(
-            step_results.taps(0, step_results.starts[-1]), axis=1
-        )  # a copy: the drafter may overwrite them
+        # A copy: the drafter may overwrite them.
+        tap_rows = np.concatenate(step_results.taps(0, step_results.starts[-1]), axis=1)
         drafts = draft()
         try:
             if not self._has_header:

@@ -84,9 +84,8 @@ def _call_and_kill(child: ChildConnection, check: DoctorCheck) -> DoctorOutcome:
     finally:
         with interrupts.ignored():
             child.kill()
-            for orphan in [
-                descendant for descendant in descendants if descendant.is_running()
-            ]:  # psutil notices a reused process id
+            # psutil notices a reused process id.
+            for orphan in [descendant for descendant in descendants if descendant.is_running()]:
                 for process in (orphan, *_list_descendants(orphan.pid)):
                     with suppress(psutil.Error):
                         process.kill()

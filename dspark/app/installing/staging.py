@@ -104,9 +104,8 @@ def staged(name: str) -> Iterator[StagedAddon]:
             if not system.try_lock(lock.fileno()):
                 raise UserError(f"another `dspark install` is writing to {root}: wait until it has finished")
             shutil.rmtree(stage.root, ignore_errors=True)
-            if not os.environ.get(
-                addons.ROOT_VARIABLE
-            ):  # in a custom root, release 0.6.0's `.staging` may be the user's
+            # In a custom root, release 0.6.0's `.staging` may be the user's.
+            if not os.environ.get(addons.ROOT_VARIABLE):
                 shutil.rmtree(root / ".staging", ignore_errors=True)
             try:
                 stage.folder.mkdir(parents=True)

@@ -57,9 +57,8 @@ async def leave_service(
     runner.listed = False
     await _tell_groups(shared, runner, outdated)
     stop_s = runner.layout.cluster.deadlines.stop_s
-    drain_began_s = runner.withdrawn_s = (
-        runner.withdrawn_s or time.monotonic()
-    )  # a stop may have interrupted a rollout's drain
+    # A stop may have interrupted a rollout's drain.
+    drain_began_s = runner.withdrawn_s = runner.withdrawn_s or time.monotonic()
     if runner.backend_id is not None:
         timeout_s = IN_FLIGHT_S if _drains_by_itself(runner) else stop_s - (time.monotonic() - drain_began_s)
         await asyncio.gather(*(router.wait_until_idle(runner, timeout_s) for router in find_routers(shared)))
@@ -149,9 +148,8 @@ async def _wait_until_taken(
         service_name = group.replica.service.name
         if OTHER_TAPS in why:
             why += f". To replace the group {service_name} too, give it the new `drafter` as well"
-        elif (
-            worker_report.get("state") == "refused"
-        ):  # a verifier keeps the target and the draft model that it started with
+        elif worker_report.get("state") == "refused":
+            # A verifier keeps the target and the draft model that it started with.
             why += f". If you have replaced a model's files, run `dspark restart {service_name}` first"
         if time.monotonic() > deadline:
             raise UserError(f"{group.name} does not take {worker.name}: {why}")

@@ -126,9 +126,8 @@ def describe_change(old_offers: Sequence[RouterOffer], new_offers: Sequence[Rout
 
 def check_rename(old_offers: Sequence[RouterOffer], new_offers: Sequence[RouterOffer]) -> None:
     """Raise UserError if an endpoint would have old and new replicas without any model name in common."""
-    if (
-        not old_offers or not new_offers or len(old_offers) == len(new_offers) == 1
-    ):  # a single replica is never old and new at once
+    # A single replica is never old and new at once.
+    if not old_offers or not new_offers or len(old_offers) == len(new_offers) == 1:
         return
     # If the running replicas have no name in common, only a rollout can fix that.
     if _have_common_name([*old_offers, *new_offers]) or not _have_common_name(old_offers):

@@ -330,9 +330,8 @@ class SupervisedRollout:
         layout = await successors.lay_out(self._shared, self._layout, match.replica, predecessor)
         _rename_as_old(predecessor, {runner.name for runner in runners})
         successor = add_runner(match.replica, layout, self._shared)
-        runners.insert(
-            runners.index(predecessor), runners.pop()
-        )  # the next plan matches a service's replicas in this order
+        # The next plan matches a service's replicas in this order.
+        runners.insert(runners.index(predecessor), runners.pop())
         successor.listed = False
         successor.admitted_profile = predecessor.admitted_profile
         advice = replace(_advise(self._shared, successor), predecessor_ram_bytes=room.predecessor_ram_bytes)

@@ -140,9 +140,8 @@ class ModelRequirements:
         depth = service.speculative.get("num_speculative_tokens")
         method = service.method
         options = _engine_options(service)
-        option_fields = asdict(
-            replace(options, rpc="")
-        )  # a check must not occupy an RPC server, which takes a single client
+        # A check must not occupy an RPC server, which takes a single client.
+        option_fields = asdict(replace(options, rpc=""))
         return cls(service.kind, options.ranks, service.max_context, depth, method, option_fields, service.is_spread)
 
     def engine_options(self) -> ModelEngineOptions:

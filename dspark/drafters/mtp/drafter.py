@@ -200,9 +200,8 @@ class MtpDrafter(ModelSlots):
         self.open(slot, old_request.scope)
         request = self._requests[slot]
         request.start = start
-        request.digest = prefix_digest(
-            tokens[:dropped_count], old_request.digest
-        )  # the window's taps depend on the dropped tokens
+        # The window's taps depend on the dropped tokens.
+        request.digest = prefix_digest(tokens[:dropped_count], old_request.digest)
         self.add_tokens(slot, start, tokens[dropped_count:])
 
     def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:

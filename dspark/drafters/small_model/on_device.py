@@ -89,11 +89,11 @@ class DeviceModelDrafter(rules.ModelDrafter):
         """Run the pass for the next draft. A chain that is shorter than the batch's longest continues as padding."""
         buffers = self.buffers
         _, records = self.buffers.records(shape.batch)
-        is_growing = buffers.position < records[:, DEPTH]
-        positions = (records[:, END] + buffers.position) * is_growing
+        growing_mask = buffers.position < records[:, DEPTH]
+        positions = (records[:, END] + buffers.position) * growing_mask
         self._run_pass(
             shape,
-            records[:, LINE].where(is_growing, self._padding_line),
+            records[:, LINE].where(growing_mask, self._padding_line),
             buffers.previous[: shape.batch],
             positions[:, None],
         )

@@ -132,7 +132,6 @@ class ShardedModel:
                 shard_logits = self._share.forward(self._cache, segments, logit_rows=logit_rows).logits
                 if len(logit_rows) > len(self._logits):
                     self._logits = np.empty((len(logit_rows), self._logits.shape[1]), np.float32)
-                for shard_row, merged_row in zip(
-                    shard_logits, self._logits, strict=False
-                ):  # the confidence reads a whole row
+                # The confidence reads a whole row.
+                for shard_row, merged_row in zip(shard_logits, self._logits, strict=False):
                     merge_best(self._group, self._shards, shard_row, 0, -1, merged_row)

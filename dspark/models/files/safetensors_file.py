@@ -118,9 +118,8 @@ def write(file: Path, tensors: Mapping[str, StoredTensor | RawTensor]) -> None:
         name: given_tensor if isinstance(given_tensor, RawTensor) else RawTensor.of(given_tensor)
         for name, given_tensor in tensors.items()
     }
-    raw_tensors = dict(
-        sorted(raw_tensors.items(), key=lambda item: -_ITEM_BYTES.get(item[1].dtype, 8))
-    )  # so that all are aligned
+    # So that all are aligned.
+    raw_tensors = dict(sorted(raw_tensors.items(), key=lambda item: -_ITEM_BYTES.get(item[1].dtype, 8)))
     header = {}
     end = 0
     for name, tensor in raw_tensors.items():

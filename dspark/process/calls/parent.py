@@ -217,9 +217,8 @@ class ChildConnection:
         last_log_line = next(filter(None, reversed(list(child.tail))), "")
         ended_error = ChildEndedError(self._title, child.explain_end(), child.process.returncode, last_log_line)
         for future in futures:
-            if (
-                ended_error.exit_status == link.OTHER_VERSION_STATUS
-            ):  # no call has caused this, and none is worth repeating
+            # No call has caused this, and none is worth repeating.
+            if ended_error.exit_status == link.OTHER_VERSION_STATUS:
                 future.set_exception(ChildError(f"{self._title} cannot be started: {link.OTHER_VERSION}"))
             else:
                 future.set_exception(BystanderError(str(ended_error)) if len(futures) > 1 else ended_error)

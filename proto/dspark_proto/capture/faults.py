@@ -228,8 +228,9 @@ def _with_new_descriptors(damaged: bytearray, examination: Examination, key: Key
         replace(descriptor, checksum=body_checksum(descriptor.checksum_kind, body))
         for descriptor, body in zip(descriptors_of(examination.message), bodies, strict=True)
     )
-    fixed_message = replace(examination.message, bodies=descriptors)  # type: ignore[type-var]  # every message is a dataclass
-    return bytearray(encode_frame(fixed_message, key, bodies))
+    # Every message is a dataclass.
+    repaired = replace(examination.message, bodies=descriptors)  # type: ignore[type-var]
+    return bytearray(encode_frame(repaired, key, bodies))
 
 
 def subject(examination: Examination) -> str:

@@ -214,9 +214,8 @@ def decode(frame: Buffer) -> JoinRecord | Data | None:
         return Data(DATA_HEAD.unpack_from(view)[1], view[DATA_HEAD.size :])
     if (message_class := TYPES.get(view[0])) is None:
         return None
-    max_items = min(
-        _ARRAY_ITEMS_MAX, len(view)
-    )  # msgpack makes room for what an array claims, at each level of nesting
+    # msgpack makes room for what an array claims, at each level of nesting.
+    max_items = min(_ARRAY_ITEMS_MAX, len(view))
     try:
         fields = msgpack.unpackb(view[1:], use_list=False, max_array_len=max_items, max_map_len=64, max_ext_len=0)
         return message_class.model_validate(fields)

@@ -32,7 +32,7 @@ NO_GREETING: Final = (
 )
 
 NO_PATH: Final = "it answers over TCP, but nothing comes through UCX"
-"""Like the two texts above, a reason that a client reports for having no connection."""
+"""The reason that a client reports if only UCX fails to connect."""
 
 OnRefusal = Callable[[str, str, str], None]
 """A callback for a client that is refused before its HELLO. It gets the host, a one-word cause, and the remedy."""

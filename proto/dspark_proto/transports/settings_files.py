@@ -86,9 +86,8 @@ def is_transient(path: Path) -> bool:
     try:
         return _names_descriptor(absolute_path) or stat.S_ISFIFO(path.stat().st_mode)
     except OSError, ValueError:
-        return (
-            absolute_path in _files and not _files[absolute_path].is_regular
-        )  # a script may remove its FIFO once it has written to it
+        # A script may remove its FIFO once it has written to it.
+        return absolute_path in _files and not _files[absolute_path].is_regular
 
 
 def exists(path: Path) -> bool:

@@ -257,9 +257,8 @@ class TcpServer:
         while True:
             now = time.monotonic()
             arrived = self._turn(max(0.0, min((until - now) * 1000, _SWEEP_MS)), busy_poll)
-            self._close_idle_peers(
-                now
-            )  # only after reading, so that a frame that came while the caller was busy is in time
+            # Only after reading, so that a frame that came while the caller was busy is in time.
+            self._close_idle_peers(now)
             if arrived or time.monotonic() >= until:
                 return arrived
             busy_poll = self._for_the_rest

@@ -88,7 +88,7 @@ class TensorParallelRank(NamedCaches):
         self._whole_vocabulary_on = [
             VocabularyShards((0,) * (rank + 1) + (self.vocab,) * (group.size - rank)) for rank in range(group.size)
         ]
-        """For each rank, the division of the vocabulary that gives all of it to that rank."""
+        """The divisions of the vocabulary that give all of it to one rank, indexed by that rank."""
         self._shards: list[VocabularyShards] = []
         """The division of the vocabulary for each row of the last pass."""
         self._logits = _LocalLogits(np.empty((0, 0), np.float32), ())

@@ -162,9 +162,8 @@ class LlamaCppEngine(ModelEngine):
 
     def footprint(self) -> Footprint:
         base_footprint = super().footprint()
-        mtp_head_bytes = (
-            offload.mtp_head_bytes(self) if self.gpus else 0
-        )  # with a GPU, the drafter's footprint has them
+        # With a GPU, the drafter's footprint has them.
+        mtp_head_bytes = offload.mtp_head_bytes(self) if self.gpus else 0
         ring_cell_bytes = self._facts.window_bytes if self.description.window else 0  # rings hold a micro-batch too
         return replace(
             base_footprint,

@@ -99,9 +99,8 @@ def _find_opening(sampler: TemplateSampleRenderer, close: str) -> str:
     )
     if text_before_marker is None:
         return next(filter(sampler.is_tag, sampler.atoms(text_before_thought)[-1:]), "")
-    text_before_marker = min(
-        text_before_marker, sampler.header, key=len
-    )  # all that the model writes before a thought is part of the marker
+    # All that the model writes before a thought is part of the marker.
+    text_before_marker = min(text_before_marker, sampler.header, key=len)
     opening = text_before_thought[len(text_before_marker) :]
     last_shared = "".join(sampler.atoms(text_before_marker)[-1:])
     # A word can be the inside of a marker with several tags, such as `<|open|>think<|sep|>`.

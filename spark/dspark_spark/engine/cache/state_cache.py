@@ -185,9 +185,8 @@ class StateCache(PrefixCache):
             else:
                 self.index.detach_state(text, state)
         hit_state = text.states.get(hit)
-        if (
-            hit_state is not None and hit_state.buffer is None
-        ):  # it exists only in a slot, where the next pass overwrites it
+        # It exists only in a slot, where the next pass overwrites it.
+        if hit_state is not None and hit_state.buffer is None:
             is_offloaded = hit in expected and self.ram_tier.insert_state(hit_state)
             if not is_offloaded:
                 self.index.remove_state(hit_state)

@@ -270,9 +270,8 @@ class TransferQueue:
             if transfer.state_position is None:
                 pinned_tokens = max(pinned_tokens, transfer.pieces[0].stop, transfer.pieces[-1].stop)
             elif transfer.source == slot:
-                pinned_tokens = max(
-                    pinned_tokens, self._pool.allocated[slot]
-                )  # freeing any KV entry may destroy the slot's state
+                # Freeing any KV entry may destroy the slot's state.
+                pinned_tokens = max(pinned_tokens, self._pool.allocated[slot])
             else:
                 pinned_tokens = max(pinned_tokens, transfer.state_position)
         return pinned_tokens

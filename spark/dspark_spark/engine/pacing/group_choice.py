@@ -147,9 +147,8 @@ class GroupChoice:
             is_typical: whether it had no prefill, and all requested drafts came.
         """
         seconds = self._now_s() - self._step_start_s
-        if (
-            self._current_trials is None or not is_typical or seconds <= 0
-        ):  # a clock that stood still has measured nothing
+        # A clock that stood still has measured nothing.
+        if self._current_trials is None or not is_typical or seconds <= 0:
             self._cycle_steps.clear()
             self._steps_to_skip = max(self._steps_to_skip, self._groups - 1)
         elif self._steps_to_skip:

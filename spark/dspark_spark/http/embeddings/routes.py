@@ -176,9 +176,8 @@ class CrossEncoderRoutes(EncoderRoutes):
         pairs = await self.pair_reader.read(fields, texts)
         token_count = sum(map(len, pairs))
         access_record(request.scope).update(inputs=len(pairs), prompt_tokens=token_count)
-        ignored_fields = (
-            ["priority"] if fields.priority else []
-        )  # this engine serves requests in turn, without priorities
+        # This engine serves requests in turn, without priorities.
+        ignored_fields = ["priority"] if fields.priority else []
         headers = await ignored_headers(fields, ignored_fields)
         if admission.is_only_checked(request):
             return json_response({}, headers=headers)

@@ -111,13 +111,13 @@ class DenseGpuExperts:
         self._experts_per_piece = max(1, _DEQUANTISED_WEIGHTS // (gate.shape[1] * down.shape[1]))
 
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
-        is_chosen = chosen == self._expert_ids[:, None, None]
+        chosen_mask = chosen == self._expert_ids[:, None, None]
         expert_count = len(self._expert_ids)
-        routing_weights = (is_chosen * weights.float()).sum(2, keepdim=True)
+        routing_weights = (chosen_mask * weights.float()).sum(2, keepdim=True)
         expert_groups: Sequence[Tensor | slice]
         if chosen.numel() < expert_count:
             expert_groups = torch.split(
-                is_chosen.flatten(1).sum(1).topk(chosen.numel()).indices.sort().values, self._experts_per_piece
+                chosen_mask.flatten(1).sum(1).topk(chosen.numel()).indices.sort().values, self._experts_per_piece
             )
         else:  # all experts run, and slices avoid the copy that a gather would make
             expert_groups = [
