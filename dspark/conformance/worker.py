@@ -30,7 +30,7 @@ class WorkerLike(Protocol):
     def outbox(self) -> Any: ...
 
 
-class WorkerMachine:
+class WorkerStateMachine:
     """Adapts the worker to `PeerMachine`, the harness's interface for a peer without sockets or a clock."""
 
     def __init__(self, worker: WorkerLike) -> None:
@@ -67,7 +67,7 @@ class _Tiny:
     facts: Facts
     depth: int
 
-    def worker(self, worker_class: Callable[..., WorkerLike], facts: Facts) -> WorkerMachine:
+    def worker(self, worker_class: Callable[..., WorkerLike], facts: Facts) -> WorkerStateMachine:
         """Return a new worker that uses the secret in ``facts``."""
         parameters = HelloParameters(
             facts.compatibility,
@@ -80,7 +80,7 @@ class _Tiny:
             versions=spoken_versions(facts.compatibility, drafter=True, allow_v1=True),
             authentication=facts.authentication,
         )
-        return WorkerMachine(worker_class(self.new_drafter(), parameters, slots=4, length=512))
+        return WorkerStateMachine(worker_class(self.new_drafter(), parameters, slots=4, length=512))
 
 
 @lru_cache(maxsize=1)
@@ -148,7 +148,7 @@ def worker_peers(worker_class: Callable[..., WorkerLike]) -> tuple[Peer, ...]:
     mtp_drafter = _tiny_mtp_drafter()
 
     def opened(transport: str, facts: Facts) -> Testee:
-        def make() -> WorkerMachine:
+        def make() -> WorkerStateMachine:
             tiny = next(
                 drafter
                 for drafter in (block_drafter, model_drafter, mtp_drafter)

@@ -433,7 +433,7 @@ class DecoderConfig:
         )
 
     @property
-    def position_numbers(self) -> int:
+    def key_elements_per_token(self) -> int:
         """The number of key elements for one position, over all layers. The values have as many."""
         return sum(layer.kv_heads * layer.head_dim for layer in self.kv_layers())
 

@@ -110,7 +110,7 @@ def _state_bytes(target: DecoderConfig) -> int:
 
 def _loaded_bytes(target: DecoderConfig, positions: int) -> int:
     """Return the bytes of the target's weights in bf16, and of a KV cache for `positions` tokens."""
-    return 2 * _count(target_shapes(target)) + 4 * positions * target.position_numbers
+    return 2 * _count(target_shapes(target)) + 4 * positions * target.key_elements_per_token
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +157,7 @@ class RemainingTrainingWork:
         `target_bytes` is the size of the loaded target, by default in bf16. The cache has `number_bytes` a number.
         """
         weight_bytes = _loaded_bytes(self.target, 0) if target_bytes is None else target_bytes
-        row_bytes = 2 * number_bytes * self.length * self.target.position_numbers + _state_bytes(self.target)
+        row_bytes = 2 * number_bytes * self.length * self.target.key_elements_per_token + _state_bytes(self.target)
         if not self.tokens or free_bytes <= weight_bytes:  # fewer rows would not help
             return self.rows
         return max(1, min(self.rows, int(KV_CACHE_SHARE * (free_bytes - weight_bytes) / row_bytes)))
@@ -258,7 +258,7 @@ class RemainingTrainingWork:
         conversation_tokens = max(CONVERSATION_TOKENS, self.prompt_tokens + ANSWER_TOKENS)
         tapped_tokens = min(conversation_tokens, self._context_tokens + ANSWER_TOKENS)
         row_bytes = (
-            4 * conversation_tokens * target.position_numbers
+            4 * conversation_tokens * target.key_elements_per_token
             + 2 * tapped_tokens * drafter.tap_width
             + _state_bytes(target)
         )

@@ -15,22 +15,30 @@ from dspark.training.conversations import Messages, message
 from dspark.training.scripts import Script, ScriptRequest, is_held_out
 
 SEEDS: dict[str, list[str]] = tomllib.loads((resources.files(__package__) / "seeds.toml").read_text("utf-8"))
-KINDS = {"question": 42, "advice": 18, "writing": 21, "reasoning": 3, "code": 7, "given_text": 6, "given_code": 3}
+KIND_PERCENTS = {
+    "question": 42,
+    "advice": 18,
+    "writing": 21,
+    "reasoning": 3,
+    "code": 7,
+    "given_text": 6,
+    "given_code": 3,
+}
 """The share of each kind of script, in percent.
 
 Prose takes far longer to learn than code does. A `given_` kind prefills a generated text again, which trains nothing,
 so it costs twice as much for each training token.
 """
-FOLLOW_UP = 0.12
-SYSTEM = 0.06
+FOLLOW_UP_PROBABILITY = 0.12
+SYSTEM_PROBABILITY = 0.06
 """The probabilities of one more turn, and of a system message."""
-OPEN = "..."
+OPEN_FORM_SUFFIX = "..."
 _FIELD = re.compile(r"\{(\w+)\}")
 _CODE = re.compile(r"```.*?(?:```|\Z)", re.DOTALL)
 
 
 class ModelWritten:
-    """The default `Scripts`. `topics` extends the subjects in `SEEDS`."""
+    """The default source of training scripts (`scripts.Scripts`). `topics` extends the subjects in `SEEDS`."""
 
     digest = ""
     distinct: int | None = None
@@ -44,8 +52,10 @@ class ModelWritten:
 
     def script(self, number: int, random: Random) -> Script:
         """Yield the requests of one conversation, whose kind and wording `random` chooses."""
-        kind = random.choices(list(KINDS), list(KINDS.values()))[0]
-        system_messages = [message("system", random.choice(SEEDS["system"]))] if random.random() < SYSTEM else []
+        kind = random.choices(list(KIND_PERCENTS), list(KIND_PERCENTS.values()))[0]
+        system_messages = (
+            [message("system", random.choice(SEEDS["system"]))] if random.random() < SYSTEM_PROBABILITY else []
+        )
         messages = yield from self._turn(system_messages, kind, random)
         first_answer = messages[-1]["content"]
         if kind == "given_text":
@@ -54,15 +64,15 @@ class ModelWritten:
             messages = yield from self._turn(
                 system_messages, "on_code", random, code[0].removesuffix("```").rstrip() + "\n```"
             )
-        while random.random() < FOLLOW_UP:
+        while random.random() < FOLLOW_UP_PROBABILITY:
             messages = yield from self._turn(messages, "code_follow_up" if "code" in kind else "follow_up", random)
 
     def _turn(
         self, history: Messages, kind: str, random: Random, text: str = ""
     ) -> Generator[ScriptRequest, str, Messages]:
         form = random.choice(SEEDS[kind])
-        instruction = filled(form.removesuffix(OPEN), random, text, self._seeds)
-        if form.endswith(OPEN):
+        instruction = filled(form.removesuffix(OPEN_FORM_SUFFIX), random, text, self._seeds)
+        if form.endswith(OPEN_FORM_SUFFIX):
             instruction += yield ScriptRequest([*history, message("user", instruction)], finish_instruction=True)
         request_messages = [*history, message("user", instruction.strip())]
         answer = yield ScriptRequest(request_messages)

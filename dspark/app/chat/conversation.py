@@ -43,7 +43,7 @@ class ChatOptions:
     """Returns whether the server that this chat has started has exited."""
     shows_statistics: bool = True
     shows_prefill: bool = True
-    """Whether a line may show a prefill's progress. A server's log on the same terminal would run into it."""
+    """Whether a line may show a prefill's progress. A server that logs to this terminal would garble it."""
     images: Sequence[attachments.AttachedImage] = ()
     """The images of the first question."""
     files: Sequence[attachments.TextFile] = ()
@@ -51,12 +51,12 @@ class ChatOptions:
     think: bool | None = None
     """Whether the model reasons before it answers."""
     model: str | None = None
-    """The name to send, which chooses among a server's models."""
+    """The `model` field of each request, which chooses among a server's models."""
     target: str | None = None
-    """The name for which `dspark run` has found or started the server."""
+    """The model's name or path as `dspark run` got it. The server may list that model under another name."""
     resumed: saved.SavedChat | None = None
-    names_model: bool = False
-    """Whether the user has named the model, which then replaces that of the `resumed` conversation."""
+    is_model_explicit: bool = False
+    """Whether the user has named the model, which then replaces the `resumed` conversation's model."""
 
 
 class TerminalChat:
@@ -77,11 +77,11 @@ class TerminalChat:
         self.attached_images = list(options.images)
         self.attached_files = list(options.files)
         self.saved_chat: saved.SavedChat | None = None
-        self._saved_model: ChatModel | None = None  # what the file keeps in place of `model`
+        self._saved_model: ChatModel | None = None  # the file's model, while another model answers
         self._new_system = options.system  # the system prompt after /new
         self._new_think = options.think  # the reasoning switch after /new
         self._unanswered_text: str | None = None  # the last question, if it has failed
-        self._has_unsaved_retry = False  # its answer may equal the saved one, while its settings differ
+        self._has_unsaved_retry = False  # a retry must be saved even if it repeats the saved answer
         self._has_several_models = False
 
     def connect(self) -> None:
@@ -157,7 +157,7 @@ class TerminalChat:
         self._report_turn(exchange.answer, earlier_history)
 
     def retry(self) -> None:
-        """Ask the last question again. Its earlier answer stays unless the new one ends. Raises ChatError."""
+        """Ask the last question again. Its earlier answer stays unless the new answer completes. Raises ChatError."""
         if self._unanswered_text is not None:
             self.ask(self._unanswered_text)
             return
@@ -290,9 +290,9 @@ class TerminalChat:
             self.think = options.think
             changes.append("reasoning on" if options.think else "reasoning off")
         saved_model = models.read_saved(chat.record)
-        if options.names_model:
+        if options.is_model_explicit:
             self._saved_model = None
-        if options.names_model and not (self.model.name == saved_model.name and self.model.is_same(saved_model)):
+        if options.is_model_explicit and not (self.model.name == saved_model.name and self.model.is_same(saved_model)):
             changes.append(f"the model {self.model.describe()} in place of {saved_model.describe_beside(self.model)}")
         if changes:
             self.display.warn(f"From its next turn on, {chat.name!r} has {' and '.join(changes)}.")

@@ -159,7 +159,7 @@ def run(
     """
     model, question_words = question.split_model(model, words or ())
     resumed = _load_saved_chat(resume)
-    names_model = model is not None
+    is_model_explicit = model is not None
     # Files come before the question, which would otherwise swallow a piped image or key.
     attached_images = [attachments.read_image(path) for path in images or ()]
     attached_files = attachments.read_text_files(files or (), encoding)
@@ -179,7 +179,7 @@ def run(
     }
     server_arguments = [f"{flag}={value}" for flag, value in server_options.items() if value is not None]
 
-    if resumed and not names_model:
+    if resumed and not is_model_explicit:
         model, running_model = _find_saved_model(resumed, api_key, api_key_file, may_use_running=not server_arguments)
     else:
         running_model = None if server_arguments else _choose_running_model(model, api_key, api_key_file)
@@ -200,7 +200,7 @@ def run(
         try:
             access = context.with_resource(server)
         except SystemExit:
-            _explain_choice_of_model(model, None if names_model else resumed)
+            _explain_choice_of_model(model, None if is_model_explicit else resumed)
             raise
 
     from dspark.app.chat import conversation, session
@@ -221,7 +221,7 @@ def run(
         files=attached_files,
         think=think,
         resumed=resumed,
-        names_model=names_model,
+        is_model_explicit=is_model_explicit,
         has_server_ended=access.has_ended,
     )
     raise typer.Exit(session.run(options))
@@ -469,7 +469,7 @@ def chat(
         compare,
         encoding=encoding,
         model=model,
-        names_model=model is not None,
+        is_model_explicit=model is not None,
         images=attached_images,
         files=attached_files,
         think=think,

@@ -22,14 +22,14 @@ class _Stamp(NamedTuple):
 
 
 def record_for_this_server() -> None:
-    """Note the files of the model that this process is about to load, unless it has no record in `registry`."""
+    """Save the stamps of the model that this process is about to load, if the process is a registered server."""
     if instance := registry.find_this_server():
         with suppress(OSError, UserError):
             (instance.folder / STAMPS_FILE).write_text(json.dumps(_stamp_files(instance.record.target)), "utf-8")
 
 
 def is_outdated(instance: registry.ServerInstance) -> bool:
-    """Return whether the name of a ready server's model now stands for other files. Removing it does not count."""
+    """Return whether a model's files have changed since a server loaded them. A deleted model is not outdated."""
     stamps_file = instance.folder / STAMPS_FILE
     try:
         current_stamps = _stamp_files(instance.record.target)
@@ -46,10 +46,10 @@ def _stamp_files(target: str) -> dict[str, _Stamp | None]:
 
     resolved = model_names.resolve_stored(target)
     path = None if resolved.store is model_names.ModelStore.EMBEDDED else resolved.find_path()
-    return stamp_path(path, resolved.name) if path else {}
+    return stamp_model_files(path, resolved.name) if path else {}
 
 
-def stamp_path(path: Path, target: str = "") -> dict[str, _Stamp | None]:
+def stamp_model_files(path: Path, target: str = "") -> dict[str, _Stamp | None]:
     """Return a stamp for each file that the model has on disk, and None for each optional file that it lacks.
 
     If the model's name `target` is Ollama's, its manifest counts too, since `ollama create` may change nothing else.

@@ -88,7 +88,7 @@ class ModelDiscovery:
         stamped_models = []
         for model in self._find_unstamped(name):
             with suppress(OSError):  # it has just been deleted, or this user may not read it
-                stamps = None if model.is_refused else loaded_model.stamp_path(model.path, model.target)
+                stamps = None if model.is_refused else loaded_model.stamp_model_files(model.path, model.target)
                 stamped_models.append(replace(model, stamps=stamps))
         return stamped_models
 

@@ -116,7 +116,7 @@ def footprint(
     return Footprint(
         max_context=config.max_context,
         weight_bytes=packed_weight_bytes if is_packed else parameter_count * value_bytes,
-        position_bytes=2 * config.position_numbers * value_bytes + config.index_bytes_per_token(value_bytes),
+        position_bytes=2 * config.key_elements_per_token * value_bytes + config.index_bytes_per_token(value_bytes),
         cache_grows=options.packed,
         has_kv_pool=_is_compiled(config, options),
         on_gpu=options.device != "cpu",

@@ -73,7 +73,7 @@ class PackedMtp(PackedNetwork):
     def forward(
         self, cache: PackedCache, segments: Sequence[Segment], input_hidden: np.ndarray, output_rows: Sequence[int]
     ) -> np.ndarray:
-        result = self.run(cache, segments, logit_rows=output_rows, before=input_hidden)
+        result = self.run(cache, segments, logit_rows=output_rows, mtp_hidden=input_hidden)
         if output_rows:
             self._matmul_args.x = address_of(result.hidden)
             self._matmul_args.rows = len(output_rows)

@@ -139,7 +139,7 @@ def taken(array):
 @on_windows
 def test_a_cache_of_hundreds_of_gigabytes_takes_what_is_written_and_gives_it_back():
     config = DecoderConfig(8, 32, 36, 32, 8, 128, 32, 1e-6, 1 << 18, True)
-    cache, size = PackedCache(config, 8, 1 << 18, columns=16), 512 * 4 * config.position_numbers
+    cache, size = PackedCache(config, 8, 1 << 18, columns=16), 512 * 4 * config.key_elements_per_token
     whole = np.frombuffer(cache._rows._memory, np.uint8)
     before, shares = taken(whole), []
     for step in (

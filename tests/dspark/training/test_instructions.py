@@ -10,7 +10,7 @@ from dspark.app.cli import app
 from dspark.app.serving import standalone
 from dspark.training import run
 from dspark.training.held_out import PROMPT_SETS
-from dspark.training.instructions import OPEN, SEEDS, ModelWritten, filled
+from dspark.training.instructions import OPEN_FORM_SUFFIX, SEEDS, ModelWritten, filled
 from dspark.training.near_copies import NearCopies
 from dspark.training.scripts import whole_sentences
 from dspark.training.topics import nouns
@@ -33,7 +33,7 @@ def requests_of(number):
 def test_every_seed_can_be_filled():
     forms = [form for forms in SEEDS.values() for form in forms]
     assert [form for form in forms if set("{}") & set(filled(form, Random(1), "text"))] == []
-    assert [form for form in forms if form.endswith(" " + OPEN)] == []  # a token begins with its space
+    assert [form for form in forms if form.endswith(" " + OPEN_FORM_SUFFIX)] == []  # a token begins with its space
 
 
 def test_scripts_have_every_kind_and_are_reproducible():

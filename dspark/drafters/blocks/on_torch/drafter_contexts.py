@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from dspark.drafters.blocks.drafter_config import DrafterConfig
-from dspark.models.engines.on_torch.split_keys import RequestTokenRuns, SplitKeys
+from dspark.models.engines.on_torch.split_keys import SplitAttentionMetadata, SplitKeys
 
 
 class BlockAttention(Protocol):
@@ -70,7 +70,7 @@ class SlotAttention:
         # Gathering the batch's slots triples their memory traffic. Once the batch has a third of all slots, it is
         # cheaper to attend to every slot in place.
         self._in_place = 3 * len(slots) >= memory.slots
-        self._plans: dict[tuple[int, bool, int], tuple[Tensor, Tensor | RequestTokenRuns]] = {}
+        self._plans: dict[tuple[int, bool, int], tuple[Tensor, Tensor | SplitAttentionMetadata]] = {}
 
     def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         memory = self._memory
@@ -84,7 +84,7 @@ class SlotAttention:
         memory.keys[layer][slots[:, None], :, cache_indices] = k
         memory.values[layer][slots[:, None], :, cache_indices] = v
         scale = 1.0 if c.gemma else None
-        if isinstance(mask, RequestTokenRuns):
+        if isinstance(mask, SplitAttentionMetadata):
             attended = memory.split_keys(q.flatten(0, 1), memory.keys[layer], memory.values[layer], mask, scale=scale)
             return attended.view(requests, block_rows, -1)
         keys, values = (rows[layer][:, :, : mask.shape[-1]] for rows in (memory.keys, memory.values))
@@ -97,7 +97,9 @@ class SlotAttention:
             attended = attend(rows, keys[slots], values[slots])
         return torch.unflatten(attended, 2, (-1, block_rows)).permute(0, 3, 1, 2, 4).flatten(2)
 
-    def _plan(self, capacity: int, causal: bool, window: int, q: Tensor) -> tuple[Tensor, Tensor | RequestTokenRuns]:
+    def _plan(
+        self, capacity: int, causal: bool, window: int, q: Tensor
+    ) -> tuple[Tensor, Tensor | SplitAttentionMetadata]:
         """Return the cache indices of the block, and either the key ranges for `SplitKeys` or an additive mask.
 
         `window` is a sliding window that is measured from each query, or 0. It hides keys in the middle of the ring
@@ -113,7 +115,9 @@ class SlotAttention:
             last_key_indices = anchor_indices + (
                 row_indices if causal else torch.full_like(row_indices, block_rows - 1)
             )
-            return anchor_indices + row_indices, RequestTokenRuns.even(self._slots, last_key_indices, len(key_indices))
+            return anchor_indices + row_indices, SplitAttentionMetadata.even(
+                self._slots, last_key_indices, len(key_indices)
+            )
         offsets = (key_indices - anchor_indices)[:, None]  # each key's offset from the anchor: [requests, 1, keys]
         is_masked = offsets > (row_indices[:, None] if causal else block_rows - 1)
         if window:

@@ -17,7 +17,7 @@ from torch import Tensor
 from dspark.models.engines.on_torch.batched_attention import BatchedAttention, blocks_of
 from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
-from dspark.models.engines.on_torch.split_keys import RequestTokenRuns
+from dspark.models.engines.on_torch.split_keys import SplitAttentionMetadata
 from dspark.models.engines.on_torch.staging import DeviceStaging
 from dspark.models.segments import Segment
 
@@ -36,7 +36,7 @@ class Attention(Protocol):
 class SplitAttention:
     """An `Attention` that uses the flash decoding kernels of `SplitKeys`."""
 
-    def __init__(self, cache: KVCache, runs: RequestTokenRuns) -> None:
+    def __init__(self, cache: KVCache, runs: SplitAttentionMetadata) -> None:
         self._cache = cache
         self._runs = runs
 
@@ -65,7 +65,7 @@ def even_attention(cache: KVCache, slots: Tensor, positions: Tensor, span: int) 
     `slots` [requests] and `positions` [requests, tokens of each] are on the device, and `span` is above every position.
     Requests that only pad the batch share a slot that no other request has.
     """
-    runs = RequestTokenRuns.even(slots, positions, span)
+    runs = SplitAttentionMetadata.even(slots, positions, span)
     requests, width = positions.shape
     if not cache.split_keys.unused_because:
         return SplitAttention(cache, runs)
@@ -129,7 +129,12 @@ def lay_out(
         coordinates = slots[rows], positions[rows]
         if uses_flash_decoding:
             parts.append(
-                (rows, SplitAttention(cache, RequestTokenRuns(*coordinates, device_offsets, block.width, block.span)))
+                (
+                    rows,
+                    SplitAttention(
+                        cache, SplitAttentionMetadata(*coordinates, device_offsets, block.width, block.span)
+                    ),
+                )
             )
         elif len(block.segments) == 1:  # no padding is needed, and a single token needs no mask
             parts.append((rows, RaggedAttention(cache, [segments[block.segments[0]]])))

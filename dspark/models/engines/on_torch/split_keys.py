@@ -20,7 +20,7 @@ _TRIAL_KEYS = 300
 """The number of keys in the trial, which is enough for two parts."""
 
 
-class RequestTokenRuns(NamedTuple):
+class SplitAttentionMetadata(NamedTuple):
     """The tokens of a call, request by request. Tensors are contiguous int64 on the device."""
 
     slots: Tensor
@@ -35,7 +35,7 @@ class RequestTokenRuns(NamedTuple):
     """A bound above every key that is attended to."""
 
     @classmethod
-    def even(cls, slots: Tensor, latest: Tensor, span: int) -> RequestTokenRuns:
+    def even(cls, slots: Tensor, latest: Tensor, span: int) -> SplitAttentionMetadata:
         """Describe requests with equally many tokens. `slots` is [requests], and `latest` is [requests, tokens]."""
         width = latest.shape[1]
         bounds = torch.arange(0, latest.numel() + 1, width, device=latest.device)
@@ -65,7 +65,7 @@ class SplitKeys:
         q: Tensor,
         keys: Tensor,
         values: Tensor,
-        runs: RequestTokenRuns,
+        runs: SplitAttentionMetadata,
         *,
         window: int = 0,
         sinks: Tensor | None = None,
@@ -77,7 +77,13 @@ class SplitKeys:
 
 
 def _attend(
-    q: Tensor, keys: Tensor, values: Tensor, sinks: Tensor, runs: RequestTokenRuns, window: int, scale: float | None
+    q: Tensor,
+    keys: Tensor,
+    values: Tensor,
+    sinks: Tensor,
+    runs: SplitAttentionMetadata,
+    window: int,
+    scale: float | None,
 ) -> Tensor:
     from dspark.models.engines.on_torch import split_kernels
 
@@ -100,7 +106,8 @@ class _Trial:
 
     def on_kernels(self) -> Tensor:
         calls = (
-            RequestTokenRuns.even(self._latest.new_zeros(1), self._latest[None, :n], _TRIAL_KEYS) for n in self._widths
+            SplitAttentionMetadata.even(self._latest.new_zeros(1), self._latest[None, :n], _TRIAL_KEYS)
+            for n in self._widths
         )
         kv_and_sinks = self._keys, self._values, self._sinks
         return torch.cat([_attend(self._q[: runs.width], *kv_and_sinks, runs, 0, None) for runs in calls])

@@ -43,7 +43,7 @@ class PassResult(ForwardResult):
     residual: np.ndarray
     """The hidden states that an MTP head continues from, for the same tokens.
 
-    For a head with several residual streams, they are all streams before the last mixer. Otherwise this is `hidden`.
+    With several residual streams (hyper-connections), it holds every stream, not yet merged. Otherwise it is `hidden`.
     """
 
 
@@ -57,7 +57,7 @@ def is_supported(config: DecoderConfig) -> bool:
     widths += [config.hyper_connections.rank] if config.hyper_connections else []
     widths += [config.ngrams.width] if config.ngrams else []
     fits = max(head_dims) <= step_library.MAX_HEAD_DIM and not any(width % BLOCK for width in widths)
-    fits &= config.position_numbers > 0
+    fits &= config.key_elements_per_token > 0
     return fits and step_library.library() is not None
 
 
@@ -68,10 +68,10 @@ class PackedNetwork:
         stored: the tensors of the checkpoint.
         positions: the maximum context length.
         rings: whether sliding-window layers keep only their window, in ring buffers.
-        narrow: the projections, and "head", whose input activations may have 8 bits instead of 16.
-        instructions: one of `step_library.usable_instructions()`.
+        narrow: the names of the projections that may read 8-bit activations instead of 16. "head" is the LM head.
+        instructions: the CPU instruction set, out of `step_library.usable_instructions()`.
         threads: the threads of a pass, by default `step_library.threads()`.
-        share: the part of a larger network that `config` and `stored` describe.
+        share: this rank's tensor-parallel shard. `config` and `stored` then describe only that shard.
         ngram_table: the table of a config with `ngrams`.
         memory: memory for the packed weights, if it was allocated in advance.
     """
@@ -143,7 +143,7 @@ class PackedNetwork:
         self.panels.forget_file()
 
     def restrict_logits(self, ids: np.ndarray) -> None:
-        """Let later passes compute only the logits of these tokens, in this order. `best` then indexes `ids`.
+        """Let later passes compute only the logits of these tokens, in this order. Argmaxes then index `ids`.
 
         They must come in aligned runs of `BLOCK`, because the kernels read whole panels. The last run may be shorter.
         """
@@ -161,13 +161,13 @@ class PackedNetwork:
         *,
         tap_layers: Sequence[int] = (),
         logit_rows: Sequence[int] | None = None,
-        best: bool = False,
-        before: np.ndarray | None = None,
+        with_argmax: bool = False,
+        mtp_hidden: np.ndarray | None = None,
     ) -> PassResult:
         """Run one pass over all segments, with logits for `logit_rows` or for every token.
 
-        With `best`, the pass also finds their argmaxes. For an MTP head, `before` is the hidden state that goes with
-        each token, as fp32 [tokens, `residual_width`]. It may be the `residual` of the last pass.
+        With `with_argmax`, the pass also finds their argmaxes. For an MTP head, `mtp_hidden` is the hidden state that
+        goes with each token, as fp32 [tokens, `residual_width`]. It may be the `residual` of the last pass.
         """
         pass_args = self._work
         self._place(cache, [(s.slot, s.start, len(s.tokens)) for s in segments])
@@ -179,10 +179,10 @@ class PackedNetwork:
         residual_width = self.config.residual_width
         vocab_size = self._network.vocab_size
         if self._network.mtp_projection.out_features:
-            if before is None or before.shape != (rows, residual_width):
+            if mtp_hidden is None or mtp_hidden.shape != (rows, residual_width):
                 raise ValueError(f"an MTP head needs a hidden state of {residual_width} for each of the {rows} rows")
-            before = np.ascontiguousarray(before, np.float32)
-            pass_args.mtp_hidden = kernels.address_of(before)
+            mtp_hidden = np.ascontiguousarray(mtp_hidden, np.float32)
+            pass_args.mtp_hidden = kernels.address_of(mtp_hidden)
         logit_indices = range(rows) if logit_rows is None else logit_rows
         if self._share is not None and (local_ids := self._share.embedded) is not None:
             tokens = [token - local_ids.start if token in local_ids else -1 for token in tokens]
@@ -203,7 +203,7 @@ class PackedNetwork:
         logits = self._logits.take(logit_count * padded_vocab_size).reshape(logit_count, padded_vocab_size)
         hidden = self._hidden.take(logit_count * hidden_size).reshape(logit_count, hidden_size)
         residual = hidden
-        if self.config.hyper_connections and before is not None:
+        if self.config.hyper_connections and mtp_hidden is not None:
             residual = self._streams.take(logit_count * residual_width).reshape(logit_count, residual_width)
             pass_args.streams = self._streams.address
         # Token ids, logit rows, tap layers and argmaxes lie one after the other, in int32.
@@ -215,7 +215,7 @@ class PackedNetwork:
         pass_args.last_hidden = self._hidden.address
         pass_args.tap_count = len(tap_layers)
         pass_args.logit_count = logit_count
-        pass_args.argmax_tokens = base_address + 4 * input_count if best else None
+        pass_args.argmax_tokens = base_address + 4 * input_count if with_argmax else None
         if self.thread_tuner is not None and rows >= MIN_LARGE_BATCH_TOKENS:
             shape = BatchShape(rows, pass_costs.estimate_work(self.config, self._network, segments, logit_count))
             self.thread_tuner.run(shape, lambda threads: self._compute(cache, segments, threads))
@@ -226,7 +226,7 @@ class PackedNetwork:
             if self.config.experts:
                 self._share.ranks.agree(self._routing_digest, "choice of experts")
         return PassResult(
-            logits[:, :vocab_size], taps, hidden, residual, best=buffer[input_count:].tolist() if best else None
+            logits[:, :vocab_size], taps, hidden, residual, best=buffer[input_count:].tolist() if with_argmax else None
         )
 
     def connect_residual(self, given: np.ndarray | None, output: np.ndarray | None) -> None:

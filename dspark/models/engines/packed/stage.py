@@ -95,6 +95,6 @@ class PackedStage(PackedTarget):
             segments,
             tap_layers=[tap - self.layers.start for tap in stage_taps],
             logit_rows=logit_rows if self.is_last else (),
-            best=self.is_last,
+            with_argmax=self.is_last,
         )
         return result if output is None else replace(result, residual=output)

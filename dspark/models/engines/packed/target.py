@@ -211,7 +211,7 @@ class PackedTarget:
         ):
             rings.tracker.plan(segments)  # this raises for a bad segment before the first pass changes anything
             return self._run_passes(cache, rings.passes(segments), tap_layers, logit_rows)
-        return self._network.run(cache, segments, tap_layers=tap_layers, logit_rows=logit_rows, best=True)
+        return self._network.run(cache, segments, tap_layers=tap_layers, logit_rows=logit_rows, with_argmax=True)
 
     def _run_passes(
         self, cache: PackedCache, passes: list[list[Segment]], taps: Sequence[int], logit_rows: Sequence[int] | None
@@ -226,7 +226,7 @@ class PackedTarget:
         for segments, (first, end) in zip(passes, pairwise(pass_bounds), strict=True):
             logit_orders.append(np.flatnonzero((logit_indices >= first) & (logit_indices < end)))
             rows = (logit_indices[logit_orders[-1]] - first).tolist()
-            one = self._network.run(cache, segments, tap_layers=taps, logit_rows=rows, best=True)
+            one = self._network.run(cache, segments, tap_layers=taps, logit_rows=rows, with_argmax=True)
             pass_outputs.append((one.logits.copy(), one.taps.copy(), one.hidden.copy(), np.array(one.best, np.int64)))
         logits, all_taps, hidden, argmax_ids = map(np.concatenate, zip(*pass_outputs, strict=True))
         order = np.argsort(np.concatenate(logit_orders))

@@ -231,7 +231,7 @@ def test_a_folder_does_not_take_over_the_recorded_name_of_a_server(machine, monk
     snapshot = cache_files(machine.cache, "acme/tiny", machine.files)
     machine.write_checkpoint(Path("acme/tiny"))
     instance = registry.ServerInstance(machine.home, registry.InstanceRecord(pid=1, port=1, url="", target="acme/tiny"))
-    put(machine.home / loaded_model.STAMPS_FILE, json.dumps(loaded_model.stamp_path(snapshot)))
+    put(machine.home / loaded_model.STAMPS_FILE, json.dumps(loaded_model.stamp_model_files(snapshot)))
     monkeypatch.setattr(registry, "known", lambda: [instance])
     assert control.matching("./acme/tiny") == []
     assert control.matching(str(snapshot)) == [instance]

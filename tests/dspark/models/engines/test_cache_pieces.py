@@ -126,7 +126,7 @@ def test_a_slot_goes_on_behind_what_it_keeps(model):
 def test_eight_long_slots_take_what_is_written_and_give_it_back():
     """The sizes of Qwen3-8B, for which they have 288 GiB of addresses."""
     config, process = DecoderConfig(8, 32, 36, 32, 8, 128, 32, 1e-6, 1 << 18, True), psutil.Process()
-    cache, size = PackedCache(config, 8, 1 << 18, columns=32), 512 * 4 * config.position_numbers
+    cache, size = PackedCache(config, 8, 1 << 18, columns=32), 512 * 4 * config.key_elements_per_token
     before = process.memory_info().rss
 
     def taken():
