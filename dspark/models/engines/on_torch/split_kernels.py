@@ -5,7 +5,7 @@ reads in place from the KV cache. It computes an online softmax: the largest sco
 (*mass*), and the weighted sum of the values. `merge_parts` then combines the parts of each query.
 
 Positions are read on the device, so a program whose part lies after its request's end does nothing, and no mask tensor
-is needed. `SplitAttentionMetadata` describes `slots`, `latest` and `bounds`. `part` is the number of keys in a
+is needed. `split_keys.SplitAttentionMetadata` describes `slots`, `latest` and `bounds`. `part` counts the keys in a
 part, `GROUP` the query heads per KV head, and `WIDE` the head size rounded up to a power of two.
 """
 
