@@ -16,7 +16,6 @@ BENCHMARKS = (
     "deepseek-v4",
     "device",
     "features",
-    "images",
     "jobs",
     "load",
     "long-context",

@@ -4,8 +4,8 @@ Panels with the same cases stand side by side. Otherwise they are stacked, so th
 
 Prefill is many times as fast as decoding, so bars are scaled to the peer's and labelled with their rates.
 
-`dspark bench plot` draws the README's picture from `docs/images/peers.json`, and needs matplotlib. Runs of different
-cases with the same model and options share a panel. The caption of stacked panels gives each run's repetitions.
+`dspark bench plot` draws saved results, and needs matplotlib. Runs of different cases with the same model and options
+share a panel. The caption of stacked panels gives each run's repetitions.
 """
 
 import json

@@ -108,6 +108,12 @@ def test_the_page_gets_the_table_and_keeps_its_other_text(run, tmp_path):
     assert "greedy chat, 360M" in (tmp_path / "jobs.svg").read_text("utf-8")
 
 
+def test_the_manual_shows_the_committed_result():
+    published = ROOT / "docs/images/jobs.json"
+    filled = report.fill_page(PAGE, read_results(published), published.with_suffix(".svg"))
+    assert PAGE.read_text("utf-8") == filled, "run `dspark bench jobs` with --page"
+
+
 def test_a_trial_is_not_published(run, tmp_path):
     _, results = run("--trial")
     with pytest.raises(UserError, match="a trial's"):

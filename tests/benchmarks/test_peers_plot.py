@@ -15,9 +15,6 @@ from tests.benchmarks.peers_report import result_of
 
 pytestmark = pytest.mark.system
 
-ROOT = Path(__file__).parents[2]
-FIGURES = ROOT / "docs/images/peers.json"
-
 
 def saved(file, model, rates, encoding="utf-8"):
     def repetitions(*rates):
@@ -56,42 +53,13 @@ def test_several_results_become_one_picture_that_names_what_was_measured(tmp_pat
     assert "/home/me" not in picture
 
 
-def test_the_picture_and_the_table_of_workloads_show_their_committed_figures(tmp_path):
-    figures = FIGURES.with_name("workloads.json")
-    plot("plot", figures, "--output", tmp_path / "new.svg")
-    new, old = (file.read_text("utf-8") for file in (tmp_path / "new.svg", figures.with_suffix(".svg")))
-    assert re.findall(r"<!-- (.*?) -->", new) == re.findall(r"<!-- (.*?) -->", old), "redraw it with `bench plot`"
-    page = (ROOT / "docs/reference/benchmarks.md").read_text("utf-8")
-    for panel in peers_plot.read(figures):
-        for case, pair in panel.pairs.items():
-            assert re.search(rf"\| `{case}` \| \d+ \| {pair.ours[1]:.1f} \|.* \| {pair.ratio:.2f} \|", page)
-
-
-def test_the_committed_picture_the_table_and_the_readme_show_the_committed_figures(tmp_path):
-    plot("plot", FIGURES, "--output", tmp_path / "new.svg")
-    new, old = (file.read_text("utf-8") for file in (tmp_path / "new.svg", FIGURES.with_suffix(".svg")))
-    assert re.findall(r"<!-- (.*?) -->", new) == re.findall(r"<!-- (.*?) -->", old), "redraw it with `bench plot`"
-    readme, page = (
-        " ".join((ROOT / f).read_text("utf-8").split()) for f in ("README.md", "docs/reference/benchmarks.md")
-    )
-    panels = peers_plot.read(FIGURES)
-    for panel in panels:
-        for case, pair in panel.pairs.items():
-            rates = {pair.peer: pair.theirs, **pair.slower}
-            names = [f"{engine}, {how}" for engine in ("llama.cpp", "ik_llama.cpp") for how in ("defaults", "tuned")]
-            cells = (f"{one[1]:.1f}" for one in (pair.ours, *(rates[name] for name in names)))
-            assert f"| `{case}` | {' | '.join(cells)} | {pair.ratio:.2f} |" in page
-    leads = [f"{panel.pairs['1_t0'].ratio:.1f}" for panel in panels]
-    assert re.findall(r"([\d.]+) times as fast as the faster peer", readme) == leads
-    for text in (readme, page):
-        (caption,) = re.findall(r"!\[([^]]*)\]\([\w./]*peers\.svg\)", text)
-        assert re.findall(r"([\d.]+) times", caption) == leads
-
-
 @pytest.mark.parametrize("wrong", [{"ours": [1, 2]}, {"theirs": [3, 2, 1]}, {"ratio": "2"}, {"peer": 1}, {"more": 1}])
 def test_figures_that_cannot_be_drawn_are_named(tmp_path, wrong):
-    figures = json.loads(FIGURES.read_bytes())
-    figures["panels"][0]["pairs"]["1_t0"] |= wrong
+    peers_plot.write_figures(
+        peers_plot.read(Path(saved(tmp_path / "a.json", "a.gguf", (1, 2, 3)))), tmp_path / "f.json"
+    )
+    figures = json.loads((tmp_path / "f.json").read_bytes())
+    figures["panels"][0]["pairs"]["16_t0"] |= wrong
     (tmp_path / "f.json").write_text(json.dumps(figures))
     with pytest.raises(UserError, match=r"f\.json is not what"):
         plot("plot", tmp_path / "f.json", "--output", tmp_path / "p.png")
@@ -116,7 +84,7 @@ def test_the_slower_peer_gets_a_bar_of_its_own(tmp_path):
     for setting, rate in (("", 7), (", repacked", 9)):
         result["raw"]["16_t0"][f"ik_llama.cpp with Tiny-Q4_0.gguf{setting}"] = {"tok_s": [rate] * 3}
     file.write_text(json.dumps(result))
-    plot("plot", FIGURES, file, "--output", tmp_path / "one.svg", "--figures", tmp_path / "figures.json")
+    plot("plot", file, "--output", tmp_path / "one.svg", "--figures", tmp_path / "figures.json")
     plot("plot", tmp_path / "figures.json", "--output", tmp_path / "two.svg")
     texts = re.findall(r"<!-- (.*?) -->", (tmp_path / "two.svg").read_text("utf-8"))
     assert {"20.0  llama.cpp", "9.0  ik_llama.cpp"} <= set(texts)

@@ -71,7 +71,7 @@ PROMISED = RECORDED["c42d8d41"].offered
 UNDOCUMENTED = {"--report-speed", "RELATED", "TABLE", "shape"}
 """The options and attributes of 0.9.0 that are gone, and that its manual does not show."""
 UNDOCUMENTED_IN_ONE_COMMAND = {"dspark spark --headless", "dspark worker --headless"}
-REMOVED_COMMANDS = ("dspark bench acceptance", "dspark bench overlap", "dspark bench rows")
+REMOVED_COMMANDS = ("dspark bench acceptance", "dspark bench images", "dspark bench overlap", "dspark bench rows")
 REMOVED_FIELDS = {".engine.workers[].draft_model"}
 """Each removed command and field has its upgrade step in the changelog."""
 MACHINE = ("--threads", "1", "--max-context", "128")

@@ -7,7 +7,6 @@ from tests.benchmarks.commands import (
     compute,
     deepseek_v4,
     device,
-    images,
     jobs,
     long_context,
     peers,
@@ -27,7 +26,6 @@ def register(bench: typer.Typer) -> None:
     bench.command("deepseek-v4")(deepseek_v4.bench_deepseek_v4)
     bench.command("device")(device.device)
     bench.command("features")(serving.bench_features)
-    bench.command("images")(images.bench_images)
     bench.command("jobs")(jobs.bench_jobs)
     bench.command("load")(serving.bench_load)
     bench.command("long-context")(long_context.bench_long_context)

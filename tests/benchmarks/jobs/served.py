@@ -12,8 +12,8 @@ from dspark.bench.peer_servers import ChildServer, dspark_child
 from dspark.bench.streamed_completions import SILENCE_S, Body, call
 from dspark.process.hardware.topology import default_threads
 from dspark.training.held_out import PROMPT_SETS, chat
-from tests.benchmarks import embedding_work, images
-from tests.benchmarks.jobs import tool_prompts
+from tests.benchmarks import embedding_work
+from tests.benchmarks.jobs import image_prompts, tool_prompts
 from tests.benchmarks.jobs.testbed import OWN, Arm, Job, Sample, Testbed
 from tests.benchmarks.llama_servers import LLAMA, LlamaServer, PolledServer
 
@@ -168,8 +168,7 @@ class NewImage(ServedWorkload):
 
     def plan_requests(self, own: ChildServer, testbed: Testbed) -> Requests:
         def ask(number: int) -> list[Body]:
-            image_url = images.draw_image(self.size, seed=number)
-            return [{**images.write_question(image_url, images.FIRST_QUESTION, max_tokens=1), "temperature": 0}]
+            return [{**image_prompts.write_question(self.size, seed=number), "max_tokens": 1, "temperature": 0}]
 
         return Requests([_GREETING], ask)
 
