@@ -130,14 +130,14 @@ class Staging:
         """Count the blocks in ``state``."""
         return sum([lease.state is state for lease in self.leases])
 
-    def has_free(self, block_count: int) -> bool:
-        """Return whether ``block_count`` blocks are free. It stops early, because there are many blocks."""
+    def has_free(self, wanted: int) -> bool:
+        """Return whether ``wanted`` blocks are free. It stops early, because there are many blocks."""
         for lease in self.leases:
-            if block_count <= 0:
+            if wanted <= 0:
                 break
             if lease.state is LeaseState.FREE:
-                block_count -= 1
-        return block_count <= 0
+                wanted -= 1
+        return wanted <= 0
 
     def take(self, key: Key, layout: ReplyLayout) -> Lease:
         """Lease a free block.
