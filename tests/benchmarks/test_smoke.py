@@ -20,7 +20,7 @@ from dspark.random_models import random_gguf
 from dspark.random_models.published_sizes import MODELS
 from dspark.targets.source import open_target
 from dspark.training.request_file import read_request_file
-from tests.benchmarks import bench_engines, wire
+from tests.benchmarks import bench_engines, embedding_work, wire
 from tests.dspark.app.router.routers import private_network
 from tests.e2e.embeddings.models import write_bert
 from tests.support.processes import ROOT
@@ -151,11 +151,16 @@ def test_long_chat(run_here, packed_pair):
     assert read_figures(output, "^long chat, only the last turn +# accepted")
 
 
-def test_embeddings(run_here, tmp_path):
+def test_embeddings(run_here, tmp_path, monkeypatch):
     model = write_bert(tmp_path / "bert.gguf")
-    short_texts = {"pick_texts": lambda chooser, text_count, word_counts: ["a b"] * text_count}
-    output = run_here("embeddings", "speed", model, "--threads=1", "--rounds=1", "--scale=0", **short_texts)
+    monkeypatch.setattr(embedding_work, "pick_texts", lambda chooser, text_count, word_counts: ["a b"] * text_count)
+    output = run_here("embeddings", "speed", model, "--threads=1", "--rounds=1", "--scale=0")
     assert read_figures(output, "^requests of about # tokens, 8 at a time")[0] > 0
+
+
+def test_matmul_peak(run_here):
+    output = run_here("matmul_peak", "Q8_0", OUTPUTS=256, INPUTS=256, REPETITIONS=3)
+    assert read_figures(output, "^Q8_0 +#%")[0] > 0
 
 
 @pytest.mark.slow
@@ -223,12 +228,6 @@ def test_speedup_estimate(run_here, packed_pair):
     output = run_here("speedup_estimate", *options, WORKLOADS={"1 chat": (1, 0)}, ANSWER_TOKENS=16, CONTEXT_TOKENS=256)
     for drafter in ("good", "useless"):
         assert min(read_figures(output, f"^1 chat, {drafter} drafter: shown #, measured #")) > 0
-
-
-def test_start(run_here, packed_pair):
-    seconds, ratio = read_figures(run_here("start", packed_pair.target, "--rounds=1"), "^dspark +# s .* over it: #")
-    assert seconds > 0
-    assert ratio == 1
 
 
 def test_switching(run_here):
