@@ -89,15 +89,16 @@ INLINE void accumulate_strip(const int LAYOUT, const char *strip, const char *x_
                 COMPILER_BARRIER();
             }
         }
-        vec_f32 scale[2], min[2];
-        EACH_VECTOR(v)
-            load_block_scales(LAYOUT, strip, block, /*half=*/0, v, scale + v, min + v);
+        /* Widen all rows before scaling any. Row by row, each instruction would wait for the one before it. */
+        vec_i32 dots[TILE_ROWS][2];
         EACH_ROW(r, TILE_ROWS) {
-            vec_i32 dots[2];
-            EACH_VECTOR(v)
-                dots[v] = widen_dot_i8(acc[0][r][v]) + (parts == 2 ? widen_dot_i8(acc[1][r][v]) : (vec_i32){0});
-            scale_and_accumulate_row(LAYOUT, /*INT8=*/1, scale, min, x_block, /*half=*/0, r, dots, y[r]);
+            EACH_VECTOR(v) {
+                dots[r][v] = widen_dot_i8(acc[0][r][v]) + (parts == 2 ? widen_dot_i8(acc[1][r][v]) : (vec_i32){0});
+                PIN_INT_ACCUMULATOR(dots[r][v]);
+            }
+            COMPILER_BARRIER();
         }
+        scale_and_accumulate(TILE_ROWS, LAYOUT, /*INT8=*/1, strip, block, x_block, /*half=*/0, dots, y);
         x_tile += activation_block_bytes(/*int8_activations=*/1);
     }
 }
