@@ -1,4 +1,7 @@
-"""`dspark conformance`: test a drafter, a verifier or a codec against the wire standard."""
+"""`dspark conformance`: tests a drafter, a verifier or a codec against the wire protocol's standard, proto/SPEC.md.
+
+This module declares the commands and their options, and `runs` carries them out. A *case* checks one requirement.
+"""
 
 import sys
 from collections.abc import Sequence
@@ -108,15 +111,20 @@ def conformance_run(
         tls_certificate=tls_certificate,
         tls_key=tls_key,
     )
-    usable_link = (
-        LinkOptions() if listen is None else LinkOptions(secret_file=secret_file, private_network=private_network)
-    )
-    if drafter is None and link != usable_link:
+    # A verifier under test takes only a secret, and dspark's own peers take no link option.
+    secret_only = LinkOptions(secret_file=secret_file, private_network=private_network)
+    if drafter is None and link != (LinkOptions() if listen is None else secret_only):
         raise typer.BadParameter("--curve-* and --tls-* need --drafter, and a secret needs --drafter or --listen")
     options = runs.RunOptions(
-        tuple(case or ()), tuple(transport or ()), known_failures, strict, as_json, report, tuple(exclude or ())
+        cases=tuple(case or ()),
+        transports=tuple(transport or ()),
+        known_failures=known_failures,
+        strict=strict,
+        as_json=as_json,
+        report=report,
+        exclude=tuple(exclude or ()),
     )
-    if (own or own_worker or own_verifier) and "torch" not in sys.modules:
+    if (own or own_worker or own_verifier) and "torch" not in sys.modules:  # set the threads before torch loads
         cores.prepare(cores.choose(threads=1))
     if own:
         code = runs.run_own(lambda: [*_own_workers(), *_own_verifiers()], options, typer.echo)
@@ -125,11 +133,10 @@ def conformance_run(
         raise typer.Exit(runs.run_peers(_own_workers, Role.DRAFTER, options, typer.echo))
     if own_verifier:
         raise typer.Exit(runs.run_peers(_own_verifiers, Role.VERIFIER, options, typer.echo))
-    testee = (
-        runs.remote_drafter(drafter, facts, max_wait, link_keys.link_security(link))
-        if drafter is not None
-        else runs.remote_verifier(listen or "", facts, max_wait, link_keys.link_security(link))
-    )
+    if drafter is not None:
+        testee = runs.remote_drafter(drafter, facts, max_wait, link_keys.link_security(link))
+    else:
+        testee = runs.remote_verifier(listen or "", facts, max_wait, link_keys.link_security(link))
     raise typer.Exit(runs.run_testee(testee, drafter or listen or "", options, typer.echo))
 
 
@@ -183,7 +190,7 @@ def conformance_facts(
     if draft_identity is None:
         typer.echo(identities.for_checkpoint(source, target, drafter))
     else:
-        typer.echo(identities.for_foreign(source, draft_identity, taps))
+        typer.echo(identities.for_third_party(source, draft_identity, taps))
 
 
 def conformance_selftest(case: Cases = None, as_json: Json = False) -> None:

@@ -47,8 +47,8 @@ from dspark_proto.conformance import (
 )
 from dspark_proto.conformance.admission import find_secret_refusal
 from dspark_proto.conformance.intruders import find_admitted_intruder
-from dspark_proto.conformance.open_transport import SCHEMES, unavailable, why_silent
-from dspark_proto.conformance.report import where
+from dspark_proto.conformance.open_transport import SCHEMES, why_silent, why_unavailable
+from dspark_proto.conformance.report import run_label
 from dspark_proto.transports import TransportError
 from dspark_proto.transports.endpoint import parse_address, scheme_of
 from dspark_proto.transports.security import NO_SECURITY, Security, check_fits
@@ -69,6 +69,7 @@ class RunOptions:
 
 
 Say = Callable[[str], None]
+"""Prints a line of the result."""
 
 _SECRET_PROBLEMS = {
     ErrorCode.AUTH_REQUIRED: "the drafter asks for a secret: give its file with --secret-file",
@@ -81,16 +82,14 @@ def run_own(create_peers: Callable[[], Sequence[Peer]], options: RunOptions, say
     """Test dspark's worker and verifier on every transport, for `run --self`.
 
     The model-free reference peers run only in process. They share their protocol code with dspark's peers, so a real
-    transport would show nothing new. ``create_peers`` creates dspark's peers, and is called only after the options are
-    validated.
+    transport would show nothing new. ``create_peers`` is slow, and so is called only after the options are validated.
     """
-    known_failures, cases = _validate_options(options, None)
-    transports = _transports(options)
+    known_failures, cases = _validate_options(options, role=None)
+    transports = _validate_transports(options)
     peers = [*(replace(peer, transports=("inproc",)) for peer in reference_peers()), *create_peers()]
-    usable_transports = [transport for transport in transports if not unavailable(transport)]
-    with ConformanceProgress(
-        sum(len(peer.cases(cases, transport)) for peer in peers for transport in usable_transports)
-    ) as progress:
+    usable_transports = [transport for transport in transports if not why_unavailable(transport)]
+    run_count = sum(len(peer.cases(cases, transport)) for peer in peers for transport in usable_transports)
+    with ConformanceProgress(run_count) as progress:
         report = run_self(cases, transports, progress, peers, "own peers")
     return finish(report, known_failures, options, say)
 
@@ -100,10 +99,10 @@ def run_peers(create_peers: Callable[[], Sequence[Peer]], role: Role, options: R
     known_failures, cases = _validate_options(options, role)
     with ConformanceProgress(len(cases)) as progress:
         results = [peer.run(cases, "inproc", progress) for peer in create_peers()]
-    return finish(merged(f"own {role}", results, {}), known_failures, options, say)
+    return finish(merged(f"own {role}", results, unavailable={}), known_failures, options, say)
 
 
-def _transports(options: RunOptions) -> tuple[str, ...]:
+def _validate_transports(options: RunOptions) -> tuple[str, ...]:
     unknown = [name for name in options.transports if name not in SCHEMES]
     if unknown:
         raise UserError(f"--transport {unknown[0]}: use {', '.join(SCHEMES)}")
@@ -115,7 +114,7 @@ def run_testee(testee: Testee, name: str, options: RunOptions, say: Say) -> Exit
     try:
         known_failures, cases = _validate_options(options, testee.role)
         if testee.role is Role.DRAFTER:
-            reach(testee)
+            reach(testee)  # raises `Unreachable` if the drafter does not answer
             if refusal := find_secret_refusal(testee):
                 raise UserError(f"{name}: {_SECRET_PROBLEMS[refusal]}")
         if isinstance(testee, RemoteDrafter) and (intruder := find_admitted_intruder(testee)):
@@ -131,13 +130,13 @@ def run_testee(testee: Testee, name: str, options: RunOptions, say: Say) -> Exit
         return ExitCode.UNREACHABLE
     finally:
         testee.close()
-    return finish(merged(name, [results], {}), known_failures, options, say)
+    return finish(merged(name, [results], unavailable={}), known_failures, options, say)
 
 
 def _validate_options(options: RunOptions, role: Role | None) -> tuple[KnownFailures | None, tuple[Case, ...]]:
     """Return the known failures and the chosen cases. Raises `UserError` now, not after minutes of testing."""
     known_failures = _load_known_failures(options.known_failures)
-    _select_cases(options.cases, role)
+    _select_cases(options.cases, role)  # these two calls only check that every pattern matches a case
     _select_cases(options.exclude, option="--exclude")
     cases = select(role, options.cases, options.exclude)
     if not cases:
@@ -166,7 +165,7 @@ def remote_drafter(
     if facts is None:
         raise UserError("--facts: give a file with the drafter's identities; `dspark conformance facts` prints one")
     try:
-        testee = RemoteDrafter(address, _facts(facts, max_wait_s), security)
+        testee = RemoteDrafter(address, _load_facts(facts, max_wait_s), security)
         parse_address(address)
         check_fits(address, security)
         testee.facts = _with_secret(testee.facts, address, security)
@@ -179,7 +178,7 @@ def remote_verifier(
     listen: str, facts: Path | None, max_wait_s: int | None, security: Security = NO_SECURITY
 ) -> Testee:
     """Return a testee for a verifier that will connect to `listen`. Its HELLO tells its model identities."""
-    verifier_facts = replace(_facts(facts, max_wait_s), quiet_ms=20)
+    verifier_facts = replace(_load_facts(facts, max_wait_s), quiet_ms=20)
     try:
         testee = RemoteVerifier(listen, _with_secret(verifier_facts, listen, security), security)
     except (Unreachable, TransportError) as error:
@@ -193,11 +192,12 @@ def remote_verifier(
 
 
 def _with_secret(facts: Facts, address: str, security: Security) -> Facts:
+    """Add the shared secret to `facts`, with the transport's scheme, to which proofs of the secret are bound."""
     secret = security.psk()
     return replace(facts, secret=secret, binding=facts.binding or scheme_of(address)) if secret else facts
 
 
-def _facts(path: Path | None, max_wait_s: int | None) -> Facts:
+def _load_facts(path: Path | None, max_wait_s: int | None) -> Facts:
     try:
         facts = facts_from_file(path) if path else reference_facts()
     except ValueError as error:
@@ -229,7 +229,7 @@ def finish(report: Report, known_failures: KnownFailures | None, options: RunOpt
 def _json_summary(report: Report) -> dict[str, Any]:
     report_fields = as_object(report)
     del report_fields["results"]
-    return {**report_fields, "failed": sorted({f"{r.case.id} {where(r)}" for r in report.results if not r.good})}
+    return {**report_fields, "failed": sorted({f"{r.case.id} {run_label(r)}" for r in report.results if not r.good})}
 
 
 def selftest(cases: tuple[str, ...], *, as_json: bool, say: Say) -> ExitCode:

@@ -4,8 +4,8 @@
 for drafts, validates them with the engine's own check, and commits. Without drafts, a request advances by one token.
 
 `DraftLink` blocks while it waits for drafts, but the harness uses a virtual clock. So `LinkMachine` runs it in a
-thread, and takes back control whenever it would block. Draws are not audited, since the harness does not imitate a
-drafter's RNG.
+thread, and takes back control whenever it would block. The verifier's audit of the drafter's random draws is left out,
+since the harness does not imitate a drafter's RNG.
 """
 
 import threading
@@ -27,23 +27,23 @@ from dspark_proto.transports import ClientTransport
 DEADLINE_MS = 2000
 """The deadline of a round. The drafter may offer less."""
 
-PATIENCE_MS = 15_000
+HARNESS_TIMEOUT_MS = 15_000
 """How long the harness waits for the link.
 
 The link backs off for up to 5 s after a slot has failed, and as long again while the worker reads the context.
 """
 
-REQUESTS = 2
-ROUNDS = 12
-PROMPT = 6
-TEXT_MAX = 256
+CONCURRENT_REQUESTS = 2
+ROUNDS_PER_REQUEST = 12
+PROMPT_TOKENS = 6
+MAX_TEXT_TOKENS = 256
 TARGET_ONLY_STEPS = 8
 """A request for which the worker has no capacity ends after this many steps."""
 
-SORTS = ((Lane.RATIO, 0, 1.0), (Lane.RATIO, 32, 1.0), (Lane.GREEDY, 1, 0.0))
-"""The kinds of request, as (acceptance rule, entries per row of the draft distribution q, temperature).
+REQUEST_KINDS = ((Lane.RATIO, 0, 1.0), (Lane.RATIO, 32, 1.0), (Lane.GREEDY, 1, 0.0))
+"""The kinds of request, as (acceptance rule, top-k of the draft distribution or 0 for all tokens, temperature).
 
-They ask for dense rows, sparse rows and single tokens. A request has the first kind that the worker has capacity for.
+If the worker has no capacity for a request, the next request in its slot tries the next kind.
 """
 
 
@@ -78,21 +78,17 @@ def parameters(facts: Facts) -> HelloParameters:
 
 @dataclass(slots=True)
 class _Request:
-    """A mock request. `tokens` ends with the anchor, which is the last committed token.
+    """A mock request."""
 
-    `sort` is an index into `SORTS`. `accepted` counts the accepted drafts of the last round, and `idle` the steps
-    without a slot on the drafter.
-    """
-
-    lease: Any
-    tokens: list[int]
-    sort: int
+    lease: Any  # its `DraftLease` of a slot on the drafter
+    tokens: list[int]  # ends with the anchor, which is the last committed token
+    kind_index: int  # into `REQUEST_KINDS`
     round: int = 0
-    accepted: int | None = None
-    idle: int = 0
+    accepted: int | None = None  # the accepted drafts of the last round
+    steps_without_slot: int = 0
 
-    def extend(self) -> None:
-        """Extend the lease's prefix digest over all tokens before the anchor."""
+    def extend_digest(self) -> None:
+        """Extend the lease's running hash of the text over all tokens before the anchor."""
         lease = self.lease
         end = len(self.tokens) - 1
         lease.digest = prefix_digest(self.tokens[lease.known : end], lease.digest)
@@ -107,22 +103,22 @@ class MockEngineRequests:
         self._parts = parts
         self._vocab = offer.compatibility.vocab_size
         width = len(offer.compatibility.tap_layers) * offer.compatibility.tap_width
-        self._taps = np.full((TEXT_MAX, width), 0x3F80, np.uint16)  # 1.0 in bf16
-        self._sessions = 0
-        self._running = [self._start_request(slot, 0) for slot in range(REQUESTS)]
+        self._taps = np.full((MAX_TEXT_TOKENS, width), 0x3F80, np.uint16)  # 1.0 in bf16
+        self._session_count = 0
+        self._running = [self._start_request(slot, kind_index=0) for slot in range(CONCURRENT_REQUESTS)]
 
     def step(self) -> bool:
         """Run one round. Return False if no request could ask for drafts."""
         self.link.pump()
         for index, request in enumerate(self._running):
-            if request.round >= ROUNDS or request.idle >= TARGET_ONLY_STEPS:
+            if request.round >= ROUNDS_PER_REQUEST or request.steps_without_slot >= TARGET_ONLY_STEPS:
                 self.link.release(request.lease)
-                sort = (request.sort + 1) % len(SORTS) if request.idle else 0
-                self._running[index] = self._start_request(request.lease.slot, sort)
-        ready_requests = self._asking()
+                kind_index = (request.kind_index + 1) % len(REQUEST_KINDS) if request.steps_without_slot else 0
+                self._running[index] = self._start_request(request.lease.slot, kind_index)
+        ready_requests = self._select_ready_requests()
         if not ready_requests:
             return False
-        round_ = self.link.step([self._ask(request) for request in ready_requests])
+        round_ = self.link.step([self._make_draft_request(request) for request in ready_requests])
         proposals = self.link.collect(round_)
         for request in ready_requests:
             self._commit(request, proposals.get(request.lease.slot))
@@ -134,14 +130,14 @@ class MockEngineRequests:
         taken = 0 if staging is None else sum(lease.state.value != "free" for lease in staging.leases)
         return {"blocks": taken - len(self.link._rounds.awaited)}
 
-    def _start_request(self, slot: int, sort: int) -> _Request:
-        self._sessions += 1
-        tokens = [(self._sessions * 11 + position) % 97 for position in range(PROMPT)]
-        lane, support, temperature = SORTS[sort]
+    def _start_request(self, slot: int, kind_index: int) -> _Request:
+        self._session_count += 1
+        tokens = [(self._session_count * 11 + position) % 97 for position in range(PROMPT_TOKENS)]  # arbitrary ids
+        lane, support, temperature = REQUEST_KINDS[kind_index]
         lease = self._parts.lease(
             slot=slot,
-            session=self._sessions,
-            seed=-self._sessions,
+            session=self._session_count,
+            seed=-self._session_count,
             lane=lane,
             support=support,
             temperature=temperature,
@@ -149,23 +145,24 @@ class MockEngineRequests:
             tokens=tokens,
             digest=EMPTY_DIGEST,
         )
-        request = _Request(lease, tokens, sort)
+        request = _Request(lease, tokens, kind_index)
         self.link.lease(lease)
-        request.extend()
+        request.extend_digest()
         self.link.feed(lease)
         return request
 
-    def _asking(self) -> list[_Request]:
-        """Return the requests that the next STEP may include. The others run target-only for a while."""
+    def _select_ready_requests(self) -> list[_Request]:
+        """Return the requests that may ask for drafts now. The others would run without speculation."""
         ready_requests: list[_Request] = []
         for request in self._running:
-            refused = self.link.refusal(request.lease, [other_request.lease for other_request in ready_requests])
-            request.idle = request.idle + 1 if self.link.up and not request.lease.open else 0
+            refused = self.link.refusal(request.lease, [ready.lease for ready in ready_requests])
+            lacks_slot = self.link.up and not request.lease.open
+            request.steps_without_slot = request.steps_without_slot + 1 if lacks_slot else 0
             if not refused:
                 ready_requests.append(request)
         return ready_requests
 
-    def _ask(self, request: _Request) -> Any:
+    def _make_draft_request(self, request: _Request) -> Any:
         request.round += 1
         accepted = request.accepted
         request.accepted = None
@@ -191,7 +188,7 @@ class MockEngineRequests:
             finally:
                 event.lease.release()
         request.tokens.append((request.lease.session + 7 * len(request.tokens)) % 97)
-        request.extend()
+        request.extend_digest()
 
 
 class _Stopped(BaseException):
@@ -246,7 +243,6 @@ class LinkMachine:
         return {} if self._requests is None else self._requests.held()
 
     def end(self) -> None:
-        """Stop the thread."""
         self._stopped = True
         self._resume.release()
         self._thread.join()
@@ -295,11 +291,11 @@ class LinkTestee(InProcess):
     """The testee for `DraftLink`. It stops the previous link and starts a new link for each case."""
 
     def __init__(self, parts: VerifierParts, facts: Facts, transport: str) -> None:
-        super().__init__(Role.VERIFIER, facts, self._next, transport)
+        super().__init__(Role.VERIFIER, facts, self._start_machine, transport)
         self._parts = parts
         self._machine: LinkMachine | None = None
 
-    def _next(self) -> LinkMachine:
+    def _start_machine(self) -> LinkMachine:
         self._machine = LinkMachine(self._parts, self.facts)
         return self._machine
 
@@ -314,7 +310,7 @@ class LinkTestee(InProcess):
 def verifier_peers(parts: VerifierParts) -> tuple[Peer, ...]:
     """Return the verifiers to test: plain, with a secret, without taps (hidden states), and with the final norm."""
 
-    def opened(transport: str, facts: Facts) -> Testee:
+    def make_testee(transport: str, facts: Facts) -> Testee:
         return LinkTestee(parts, facts, transport)
 
     variants = (
@@ -323,5 +319,5 @@ def verifier_peers(parts: VerifierParts) -> tuple[Peer, ...]:
         reference_facts(reads_taps=False),
         reference_facts(final_norm=True),
     )
-    patient_variants = [replace(facts, deadline_ms=PATIENCE_MS) for facts in variants]
-    return tuple(Peer("own verifier", Role.VERIFIER, facts, opened) for facts in patient_variants)
+    variants_with_timeout = [replace(facts, deadline_ms=HARNESS_TIMEOUT_MS) for facts in variants]
+    return tuple(Peer("own verifier", Role.VERIFIER, facts, make_testee) for facts in variants_with_timeout)

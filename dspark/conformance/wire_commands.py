@@ -8,6 +8,7 @@ import json
 import os
 import shlex
 import signal
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from dspark_proto.codec_pipe import Judgement
     from dspark_proto.transports import ClientTransport, ServerTransport
 
+# The exit codes, which repeat `dspark_proto.conformance.ExitCode` so that the harness need not be imported.
 BROKEN: Final = 1
 UNREACHABLE: Final = 4
 USAGE: Final = 5
@@ -30,7 +32,6 @@ AllChecks = Annotated[bool, typer.Option("--checks", help="Show every check of e
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands to ``app``."""
     for command in (explain, replay, capture, codec):
         app.command()(command)
 
@@ -46,16 +47,16 @@ def explain(
 
     path = Path(source)
     try:
-        if not os.path.isfile(source):  # `Path.is_file` raises for a frame that is too long for a name
+        if not os.path.isfile(source):  # `Path.is_file` would raise for a hex string that is too long for a file name
             typer.echo("\n".join(explain_frame(_from_hex(source), checks)))
         elif not _starts_with(path, MAGIC):
-            typer.echo("\n".join(explain_frame(_one_frame(path), checks)))
+            typer.echo("\n".join(explain_frame(_read_single_frame(path), checks)))
         else:
             with CaptureReader(path) as reader:
                 for line in explain_capture(reader, brief, checks):
                     typer.echo(line)
     except (CaptureError, OSError) as error:
-        _stop(str(error), USAGE)
+        _exit_with_error(str(error), USAGE)
 
 
 def replay(
@@ -80,7 +81,7 @@ def replay(
         entries = connection_entries(read_frames(file), connection)
         report = _replay(entries, to, timeout_ms, same_rows)
     except (CaptureError, OSError) as error:
-        _stop(str(error), UNREACHABLE if isinstance(error, ConnectionError) else USAGE)
+        _exit_with_error(str(error), UNREACHABLE if isinstance(error, ConnectionError) else USAGE)
     typer.echo(_report_json(report) if as_json else _report_text(report, entries))
     raise typer.Exit(BROKEN if report.faults else 0)
 
@@ -107,12 +108,12 @@ def capture(
         rules = [parse_rule(text) for text in rule or ()]
         server = _listen(listen)
     except (RuleError, OSError) as error:
-        _stop(str(error), USAGE)
+        _exit_with_error(str(error), USAGE)
     try:
         writer = CaptureWriter(output, tool="dspark conformance capture") if output else None
     except OSError as error:
         server.close()
-        _stop(f"--output {error}", USAGE)
+        _exit_with_error(f"--output {error}", USAGE)
     middle = Middle(server, lambda: _connect(to), rules, seed, writer, _transport_kind(listen), _log_fault)
     try:
         _run_until_signal(middle.turn, seconds, f"middle ready {middle.endpoint}")
@@ -140,19 +141,19 @@ def codec(
     from dspark_proto.codec_pipe import run_vectors, vectors_directory
 
     if not command.strip():
-        _stop("give the command that starts your codec", USAGE)
+        _exit_with_error("give the command that starts your codec", USAGE)
     vectors = vectors or vectors_directory()
     try:
         judgements = run_vectors(shlex.split(command), vectors, timeout_ms / 1000)
     except (OSError, ValueError) as error:
-        _stop(str(error), UNREACHABLE if isinstance(error, OSError) else USAGE)
+        _exit_with_error(str(error), UNREACHABLE if isinstance(error, OSError) else USAGE)
     if not judgements:
-        _stop(f"no vectors in {vectors}", USAGE)
+        _exit_with_error(f"no vectors in {vectors}", USAGE)
     typer.echo(_codec_json(judgements) if as_json else _codec_text(judgements, verbose))
-    raise typer.Exit(_codec_exit(judgements))
+    raise typer.Exit(_codec_exit_code(judgements))
 
 
-def _stop(text: str, code: int) -> Any:
+def _exit_with_error(text: str, code: int) -> Any:
     typer.echo(f"dspark: {text}", err=True)
     raise typer.Exit(code)
 
@@ -169,7 +170,7 @@ def _starts_with(path: Path, magic: bytes) -> bool:
         return file.read(len(magic)) == magic
 
 
-def _one_frame(path: Path) -> bytes:
+def _read_single_frame(path: Path) -> bytes:
     """Read a file that holds a single frame. One byte above the limit is enough to see that it is too long."""
     from dspark_proto.limits import FRAME_BYTES_MAX
 
@@ -206,9 +207,8 @@ def _transport_kind(endpoint: str) -> TransportKind:
     """Return the transport kind to record in a capture for this address."""
     from dspark_proto.capture import TransportKind
 
-    kind_by_scheme = dict.fromkeys(("plain+tcp", "plain+ipc", "tls+tcp"), TransportKind.TCP) | {
-        "ucx": TransportKind.UCX
-    }
+    stream_schemes = dict.fromkeys(("plain+tcp", "plain+ipc", "tls+tcp"), TransportKind.TCP)
+    kind_by_scheme = stream_schemes | {"ucx": TransportKind.UCX}
     return kind_by_scheme.get(endpoint.partition("://")[0], TransportKind.ZMQ)
 
 
@@ -226,8 +226,6 @@ def _replay(entries: list[Entry], to: str, timeout_ms: int, same_rows: bool) -> 
 
 
 def _run_until_signal(step: Callable[[], None], seconds: float, ready_line: str) -> None:
-    import time
-
     signals: list[int] = []
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda received, _frame: signals.append(received))
@@ -286,14 +284,14 @@ def _codec_json(judgements: list[Judgement]) -> str:
             "requirement": judgement.case.requirement,
             "verdict": judgement.verdict.value,
             "detail": judgement.detail,
+            "stderr": judgement.stderr,
         }
-        | {"stderr": judgement.stderr}
         for judgement in judgements
     ]
     return json.dumps({"cases": cases}, indent=2)
 
 
-def _codec_exit(judgements: list[Judgement]) -> int:
+def _codec_exit_code(judgements: list[Judgement]) -> int:
     """Return the exit code. It is 127 if nothing was supported, so that scripts can tell that from a failure."""
     from dspark_proto.codec_pipe import Verdict
     from dspark_proto.codec_pipe.process import UNSUPPORTED_EXIT

@@ -18,6 +18,7 @@ from dspark_proto.conformance.facts import REFERENCE_SECRET
 from dspark_proto.transports import PeerFrame
 
 WORKER_EPOCH = 77
+"""The id of the worker's process, which a real worker draws at random."""
 _PEER = b"harness"
 
 
@@ -43,29 +44,29 @@ class WorkerStateMachine:
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
         """Process a frame, and return the replies. Drafting waits for `expire`."""
         self._worker.receive([PeerFrame(_PEER, memoryview(frame))], now_ns)
-        return self._sent()
+        return self._take_sent_frames()
 
     def expire(self, now_ns: int) -> list[bytes]:
         """Draft, and let timers run."""
         self._worker.draft_pending()
         self._worker.expire(now_ns)
-        return self._sent()
+        return self._take_sent_frames()
 
     def held(self) -> dict[str, int]:
         """Report nothing, since the harness asks a worker with STATS."""
         return {}
 
-    def _sent(self) -> list[bytes]:
+    def _take_sent_frames(self) -> list[bytes]:
         return [bytes(frame) for _, frames in self._worker.outbox() for frame in frames]
 
 
 @dataclass(frozen=True)
-class _Tiny:
+class _TinyDrafter:
     """A loaded tiny drafter: its factory, its facts, and the most tokens that it drafts per round."""
 
     new_drafter: Callable[[], Any]
     facts: Facts
-    depth: int
+    max_depth: int
 
     def worker(self, worker_class: Callable[..., WorkerLike], facts: Facts) -> WorkerStateMachine:
         """Return a new worker that uses the secret in ``facts``."""
@@ -73,7 +74,7 @@ class _Tiny:
             facts.compatibility,
             WORKER_EPOCH,
             max_slots=4,
-            max_depth=self.depth,
+            max_depth=self.max_depth,
             max_in_flight=4,
             dense_rows=True,
             bare_tokens=True,
@@ -84,7 +85,7 @@ class _Tiny:
 
 
 @lru_cache(maxsize=1)
-def _tiny_drafters() -> tuple[_Tiny, _Tiny]:
+def _tiny_drafters() -> tuple[_TinyDrafter, _TinyDrafter]:
     """Return two tiny drafters: a block drafter that reads taps, and the tiny target as a draft model."""
     from dspark.drafters import draft_model
     from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
@@ -110,17 +111,17 @@ def _tiny_drafters() -> tuple[_Tiny, _Tiny]:
         model, _ = load_for_serving(source, device="cpu", dtype="fp32", max_positions=512)
     new_block_drafter = partial(BlockDrafter, network, checkpoint.draft_ids, slots=4, length=512)
 
-    def chains() -> ModelDrafter:
+    def new_model_drafter() -> ModelDrafter:
         return ModelDrafter(ModelContexts(model, 4, 512), spec.vocab_size, spec.vocab_size, draft_model.STOP_BELOW)
 
     return (
-        _Tiny(new_block_drafter, Facts(identity, version_1=True), checkpoint.config.block_size),
-        _Tiny(chains, Facts(without_taps, deterministic=True), spec.max_depth),
+        _TinyDrafter(new_block_drafter, Facts(identity, version_1=True), checkpoint.config.block_size),
+        _TinyDrafter(new_model_drafter, Facts(without_taps, deterministic=True), spec.max_depth),
     )
 
 
 @lru_cache(maxsize=1)
-def _tiny_mtp_drafter() -> _Tiny:
+def _tiny_mtp_drafter() -> _TinyDrafter:
     """Return the MTP head of a tiny Qwen3.5 as a drafter."""
     from dspark.drafters.kind import LoadSettings
     from dspark.drafters.mtp import kind as mtp
@@ -136,7 +137,7 @@ def _tiny_mtp_drafter() -> _Tiny:
         return mtp.load(Path(mtp.name_of(folder.name)), target, LoadSettings("cpu", "fp32", 4, 512))
 
     facts = Facts(spec.compatibility(target, tokenizer_hash(target.tokenizer())), deterministic=True)
-    return _Tiny(load, facts, spec.max_depth)
+    return _TinyDrafter(load, facts, spec.max_depth)
 
 
 def worker_peers(worker_class: Callable[..., WorkerLike]) -> tuple[Peer, ...]:
@@ -147,7 +148,7 @@ def worker_peers(worker_class: Callable[..., WorkerLike]) -> tuple[Peer, ...]:
     block_drafter, model_drafter = _tiny_drafters()
     mtp_drafter = _tiny_mtp_drafter()
 
-    def opened(transport: str, facts: Facts) -> Testee:
+    def make_testee(transport: str, facts: Facts) -> Testee:
         def make() -> WorkerStateMachine:
             tiny = next(
                 drafter
@@ -164,4 +165,4 @@ def worker_peers(worker_class: Callable[..., WorkerLike]) -> tuple[Peer, ...]:
         model_drafter.facts,
         mtp_drafter.facts,
     ]
-    return tuple(Peer("own worker", Role.DRAFTER, facts, opened) for facts in variants)
+    return tuple(Peer("own worker", Role.DRAFTER, facts, make_testee) for facts in variants)

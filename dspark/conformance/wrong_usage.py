@@ -1,6 +1,6 @@
-"""Makes usage errors of the conformance commands exit with 5, because 2 there means that a SHOULD is broken.
+"""Makes usage errors of the conformance commands exit with 5 instead of the usual 2.
 
-Only the exit code is changed: the message is the parser's own, or one line for a `UserError`.
+In `dspark conformance`, 2 means that the tested peer breaks a SHOULD requirement. The error messages stay the same.
 """
 
 from collections.abc import Iterator
@@ -13,14 +13,14 @@ from dspark.app.options.help_pages import PlainHelpGroup
 from dspark.errors import UserError
 
 USAGE: Final = 5
-"""`dspark_proto.conformance.ExitCode.USAGE`, without the import of the harness."""
+"""A copy of `dspark_proto.conformance.ExitCode.USAGE`, which avoids importing the harness."""
 
 _UsageError: Final[Any] = typer.BadParameter.__mro__[1]
-"""What the parser raises for every wrong option, argument and command; typer does not export it."""
+"""The base class of the parser's usage errors, which typer does not export."""
 
 
 @contextmanager
-def _exits_with_five() -> Iterator[None]:
+def _usage_exit_code() -> Iterator[None]:
     try:
         yield
     except _UsageError as error:
@@ -32,14 +32,12 @@ def _exits_with_five() -> Iterator[None]:
 
 
 class ConformanceGroup(PlainHelpGroup):
-    """The group `dspark conformance`."""
+    """The command group `dspark conformance`, whose usage errors exit with `USAGE`."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Options of the group itself."""
-        with _exits_with_five():
+        with _usage_exit_code():
             return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
-        """The command, its options and its run."""
-        with _exits_with_five():
+        with _usage_exit_code():
             return super().invoke(ctx)

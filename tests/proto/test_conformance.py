@@ -40,7 +40,7 @@ from dspark_proto.conformance.requirements import REQUIREMENTS
 from dspark_proto.conformance.runner import run_case
 from dspark_proto.conformance.selftest import reference_factory, reference_results, run_selftest
 from dspark_proto.conformance.testees import InProcess
-from dspark_proto.conformance.verdicts import Unmet
+from dspark_proto.conformance.verdicts import CaseFailed
 from dspark_proto.messages import ErrorMessage
 from dspark_proto.registry import MessageType
 
@@ -330,7 +330,7 @@ def test_a_bug_of_the_harness_is_an_error_and_not_a_verdict_on_the_testee() -> N
 
 def test_what_a_testee_left_behind_is_residue() -> None:
     testee = InProcess(Role.DRAFTER, reference_facts(), MUTANTS["drafter-leaks"].machine)
-    result = run_case(testee, scripted(lambda t: (t.hello(), t.open(), t.round())))
+    result = run_case(testee, scripted(lambda t: (t.connect(), t.open_slot(), t.run_round())))
     assert result.behaviour is Behaviour.PASS
     assert result.residue is Residue.LEAKED
     assert not result.good
@@ -338,7 +338,7 @@ def test_what_a_testee_left_behind_is_residue() -> None:
 
 def test_a_dead_testee_is_hung() -> None:
     testee = InProcess(Role.DRAFTER, reference_facts(), MUTANTS["drafter-dies-short"].machine)
-    result = run_case(testee, scripted(lambda t: (t.hello(), t.wire.send(b"short"))))
+    result = run_case(testee, scripted(lambda t: (t.connect(), t.wire.send(b"short"))))
     assert (result.behaviour, result.closure) == (Behaviour.FAIL, Closure.HUNG)
     assert result.must_failed
 
@@ -393,15 +393,15 @@ def test_an_error_of_a_wider_scope_than_needed_is_tolerated_and_told() -> None:
 
 def test_a_verifier_that_leaves_a_lying_drafter_is_told_and_not_failed() -> None:
     class Leaving(ReferenceVerifier):
-        def _judge(self, proposal: ProposalReady) -> None:
+        def _verify(self, proposal: ProposalReady) -> None:
             before = self.connection.staging
             layout = proposal.lease.layout
             assert before is not None
             assert layout is not None
             lied = row_fault(proposal.lease.block, layout, 1000)
-            super()._judge(proposal)
+            super()._verify(proposal)
             if lied:
-                self._sessions, self._hello_again_ns = [], 0
+                self._sessions, self._next_hello_ns = [], 0
 
     facts = reference_facts()
     testee = InProcess(Role.VERIFIER, facts, lambda: Leaving(verifier_parameters(facts)))
@@ -443,7 +443,7 @@ def test_a_verifier_that_goes_silent_between_cases_fails_the_cases_and_not_the_r
 
 def test_a_failure_names_what_was_expected() -> None:
     def picky(t: object) -> None:
-        raise Unmet("this", "that", b"\x01", b"\x02")
+        raise CaseFailed("this", "that", b"\x01", b"\x02")
 
     result = run_case(InProcess(Role.DRAFTER, reference_facts(), MUTANTS["drafter-no-commit"].machine), scripted(picky))
     assert (result.expected, result.actual) == ("this", "that")

@@ -6,16 +6,16 @@ from pathlib import Path
 import pytest
 
 from dspark_proto.conformance import Case, all_cases
-from dspark_proto.conformance.case_list import LIST_FILE, as_text, broken_promises, listed, update
+from dspark_proto.conformance.case_list import LIST_FILE, as_text, find_changed_ids, parse_case_list, update
 from dspark_proto.conformance.record import Level, Role
 
 CASES = all_cases()
 
 
 def test_no_id_vanished_or_changed_its_meaning() -> None:
-    known = listed(LIST_FILE.read_text("utf-8"))
+    known = parse_case_list(LIST_FILE.read_text("utf-8"))
     assert len(known) >= 628
-    assert broken_promises(known, CASES) == []
+    assert find_changed_ids(known, CASES) == []
 
 
 def test_every_case_is_listed() -> None:
@@ -48,4 +48,4 @@ def test_new_cases_are_added(tmp_path: Path) -> None:
     path = tmp_path / "cases.txt"
     update(path, CASES[:2])
     update(path, CASES[:3])
-    assert list(listed(path.read_text("utf-8"))) == [case.id for case in CASES[:3]]
+    assert list(parse_case_list(path.read_text("utf-8"))) == [case.id for case in CASES[:3]]

@@ -1,4 +1,4 @@
-"""Finds out whether harness and drafter agree on a secret. If they do not, every case would fail for that reason."""
+"""Checks that the harness and a drafter have the same shared secret, since every case would fail otherwise."""
 
 from contextlib import suppress
 from secrets import token_bytes
@@ -8,29 +8,29 @@ from ..frame import encode_frame
 from ..hello import Challenge, Reject
 from ..limits import AUTH_NONCE_BYTES
 from ..registry import ErrorCode
-from .as_verifier import DrafterUnderTest
+from .as_verifier import DrafterHarness
 from .testees import Testee
-from .verdicts import TimedOut, Unmet
+from .verdicts import CaseFailed, TimedOut
 
-_REFUSALS = (ErrorCode.AUTH_REQUIRED, ErrorCode.AUTH_FAILED, ErrorCode.AUTH_UNSUPPORTED)
+_AUTH_ERROR_CODES = (ErrorCode.AUTH_REQUIRED, ErrorCode.AUTH_FAILED, ErrorCode.AUTH_UNSUPPORTED)
 
 
 def find_secret_refusal(drafter: Testee) -> ErrorCode | None:
-    """Return the code with which a drafter refuses the facts' secret, or its absence. Raises `Unreachable`.
+    """Try a handshake, and return the drafter's authentication error, or None if it reports no such error.
 
-    Any other fault is left to the cases.
+    Any other fault is left to the cases. Raises `Unreachable`.
     """
     link = drafter.connect()
     authentication = drafter.facts.authentication
     try:
-        with suppress(Unmet, TimedOut, RemoteProtocolError):
-            peer = DrafterUnderTest(link, drafter.facts)
-            hello = peer.handshake.offer(auth=token_bytes(AUTH_NONCE_BYTES) if authentication else b"")
-            peer.wire.send(encode_frame(hello))
-            answer = peer.wire.next("an answer to HELLO")[0].message
+        with suppress(CaseFailed, TimedOut, RemoteProtocolError):
+            harness = DrafterHarness(link, drafter.facts)
+            hello = harness.handshake.make_hello(auth=token_bytes(AUTH_NONCE_BYTES) if authentication else b"")
+            harness.wire.send(encode_frame(hello))
+            answer = harness.wire.next_frame("an answer to HELLO")[0].message
             if authentication and isinstance(answer, Challenge):
-                answer = peer.handshake.answer_to(bytes(encode_frame(authentication.proven(hello, answer.nonce))))
-            if isinstance(answer, Reject) and answer.code in _REFUSALS:
+                answer = harness.handshake.send_hello(bytes(encode_frame(authentication.proven(hello, answer.nonce))))
+            if isinstance(answer, Reject) and answer.code in _AUTH_ERROR_CODES:
                 return answer.code
     finally:
         link.close()

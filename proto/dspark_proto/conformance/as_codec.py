@@ -1,4 +1,4 @@
-"""The handle through which a conformance case tests a codec of the wire protocol, one frame at a time.
+"""Lets a conformance case test a codec of the wire protocol, one frame at a time.
 
 The codec decodes a whole frame without a connection, checking it in the order of SPEC.md 4, and encodes it again.
 `dspark_proto.codec_pipe` connects a codec that is written in another language.
@@ -11,7 +11,7 @@ from ..buffers import Buffer
 from ..errors import ProtocolError
 from ..frame import decode_frame, encode_frame
 from ..registry import ErrorCode
-from .verdicts import Remarks, Unmet, WrongCode
+from .verdicts import CaseFailed, CaseHarness, WrongCode
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,6 @@ class ReferenceCodec:
     """This package's own codec."""
 
     def decode(self, frame: bytes) -> CodecAnswer:
-        """Decode one whole frame with this package's codec, and encode the result again."""
         try:
             decoded = decode_frame(frame)
         except ProtocolError as error:
@@ -41,33 +40,33 @@ class ReferenceCodec:
         return CodecAnswer(None, bytes(encode_frame(decoded.message, decoded.prefix.key, decoded.bodies)))
 
 
-class CodecUnderTest(Remarks):
+class CodecHarness(CaseHarness):
     """The assertions that a case can make about a decoder."""
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
 
-    def refuses(self, frame: Buffer, *codes: ErrorCode) -> None:
-        """The decoder must refuse ``frame`` with one of ``codes``."""
+    def expect_refused(self, frame: Buffer, *codes: ErrorCode) -> None:
+        """Require that the codec refuses ``frame`` with one of ``codes``."""
         answer = self._decode(bytes(frame))
         if answer.code not in codes:
             expected_codes = " or ".join(code.name for code in codes)
             if answer.code is None:
-                raise Unmet(expected_codes, "an accepted frame", actual_frame=bytes(frame))
+                raise CaseFailed(expected_codes, "an accepted frame", actual_frame=bytes(frame))
             raise WrongCode(expected_codes, answer.code.name, actual_frame=bytes(frame))
         self.refused = True
 
-    def accepts(self, frame: Buffer, encoded: Buffer | None = None) -> None:
-        """The decoder must accept ``frame`` and give the same bytes back (or ``encoded``)."""
+    def expect_accepted(self, frame: Buffer, encoded: Buffer | None = None) -> None:
+        """Require that the codec accepts ``frame``, and re-encodes it to the same bytes, or to ``encoded`` if given."""
         answer = self._decode(bytes(frame))
         if answer.code is not None:
-            raise Unmet("an accepted frame", answer.code.name, actual_frame=bytes(frame))
+            raise CaseFailed("an accepted frame", answer.code.name, actual_frame=bytes(frame))
         expected_bytes = bytes(frame if encoded is None else encoded)
         if answer.encoded != expected_bytes:
-            raise Unmet("the same bytes from an encoder", "other bytes", expected_bytes, answer.encoded)
+            raise CaseFailed("the same bytes from an encoder", "other bytes", expected_bytes, answer.encoded)
 
     def _decode(self, frame: bytes) -> CodecAnswer:
         try:
             return self._codec.decode(frame)
         except Exception as error:  # a decoder must report an error code, and never crash
-            raise Unmet("an answer", f"{type(error).__name__}: {error}", actual_frame=frame) from None
+            raise CaseFailed("an answer", f"{type(error).__name__}: {error}", actual_frame=frame) from None

@@ -1,11 +1,15 @@
-"""Plays the drafter, so that conformance cases can test a verifier (the *testee*) through `VerifierUnderTest`.
+"""Plays the drafter, so that conformance cases can test a verifier (the *testee*). SPEC.md 1 defines the terms.
 
-In a *round*, the verifier asks for drafts with a STEP item, and the drafter replies with ROW and COMPLETION messages. A
-real `DrafterConnection`, the *book*, tracks the protocol's state. Any frame that it refuses is the testee's fault. It
-also builds the valid replies, which a case may corrupt (*spoil*) before they are sent.
+In a *round*, the verifier asks for drafts with a STEP item, and the drafter replies with ROW and COMPLETION messages.
+The verifier's next message for the same slot shows what it did with the reply: it commits the round, asks again without
+a commit, or resets the slot to a new generation.
 
-The verifier's next message for the same slot shows what it did with a reply: it commits the round, asks again without a
-commit, or resets the slot to a new generation. SPEC.md 1 defines the protocol's terms.
+A case gets a `VerifierHarness`, which is built in layers on the transport (`link`):
+
+- `wire` sends and receives frames, with timeouts.
+- `drafter` simulates the drafter process. It passes every received frame to a real `DrafterConnection`, and fails the
+  case if that refuses the frame.
+- `credit` gives the case manual control of the flow control for CONTEXT messages.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -24,13 +28,12 @@ from ..events import (
     SlotCancelled,
     SlotClosed,
     SlotCommitted,
-    SlotOpened,
     SlotReset,
     StepArrived,
 )
 from ..facts_file import Facts
 from ..frame import Frame, decode_frame, encode_frame
-from ..hello import Accept, Hello
+from ..hello import Accept, Hello, Reject
 from ..limits import DEPTH_MAX, NO_COMMIT
 from ..messages import Completion, ErrorMessage, Message, Ping, Pong, Row, StepItem
 from ..negotiation import HelloParameters, accept_message, common_version, compatibility_of, negotiate, spoken_versions
@@ -38,19 +41,20 @@ from ..prefix import NO_KEY, Key
 from ..registry import ErrorCode, MessageType, Scope, SupportPolicy, WireVersion
 from .clock import NS_PER_MS
 from .drafted_rows import TOTAL, DraftedRow, filler, pack
+from .forge import TYPE_BYTE
 from .links import TesteeLink
-from .verdicts import Remarks, TimedOut, Unmet, Unsupported
+from .verdicts import CaseFailed, CaseHarness, TimedOut, Unsupported
 
 _EPOCHS = count(0x99AABBCCDDEEFF00, 0x10000)
-"""The epochs, which identify a drafter process. Each case gets a new epoch, since a verifier may ban the last."""
-FAST_MS = 300
-REAL_MS = 2000
-"""The step deadlines on the virtual and the real clock: short, but long enough for a busy machine."""
+"""The random-looking ids of the simulated drafter processes. Each case gets a new id, since a verifier may ban one."""
+# The step deadlines are short, but long enough for a busy machine.
+VIRTUAL_STEP_DEADLINE_MS = 300
+REAL_STEP_DEADLINE_MS = 2000
 QUIET_MS = 100
 """The silence after which the verifier is assumed to have nothing more to send."""
 CONCURRENT_MS = 20
 """The longest time between the STEPs of two slots that still count as concurrent."""
-HELLO_MS = 15_000
+HELLO_TIMEOUT_MS = 15_000
 _ATTEMPTS = 4
 _TOLERATED_CODES = frozenset({ErrorCode.DUPLICATE, ErrorCode.HELLO_REQUIRED})
 """The refusals that are no fault: a verifier may retry, and may send frames before it learns of a restart."""
@@ -60,21 +64,32 @@ class VerifierRoundOutcome(Enum):
     """What the verifier did with a round."""
 
     COMMITTED = "committed"
-    PASSED_OVER = "passed over"
+    NOT_COMMITTED = "passed over"
     NEW_GENERATION = "a new generation"
     CLOSED = "closed"
-    LEFT = "a new connection"
+    DISCONNECTED = "a new connection"
+
+
+def expect_outcome(outcome: VerifierRoundOutcome, *allowed: VerifierRoundOutcome) -> None:
+    """Fail the case unless ``outcome`` is one of ``allowed``."""
+    if outcome not in allowed:
+        raise CaseFailed("the round " + " or ".join(option.value for option in allowed), outcome.value)
 
 
 @dataclass(frozen=True)
-class HonestReply:
+class ValidReply:
     """A valid reply to a STEP item: one ROW and the COMPLETION, both decoded and encoded."""
 
     item: StepItem
     row: Row
     bodies: tuple[bytes, ...]
     completion: Completion
-    frames: tuple[bytes, bytes]
+    row_frame: bytes
+    completion_frame: bytes
+
+    @property
+    def frames(self) -> tuple[bytes, bytes]:
+        return self.row_frame, self.completion_frame
 
     @property
     def key(self) -> Key:
@@ -90,6 +105,10 @@ class HonestReply:
         return bytes(encode_frame(replace(self.completion, **changes), key or self.key))
 
 
+Tamper = Callable[[ValidReply], Sequence[Buffer]]
+"""Turns a valid reply into the frames that a case sends instead."""
+
+
 class DrafterSideTraffic:
     """Sends frames to the verifier under test, and receives its frames with timeouts."""
 
@@ -97,14 +116,12 @@ class DrafterSideTraffic:
         self.link = link
         self.facts = facts
         # A remote verifier may load a model before its first HELLO, and backs off longer after each faulty drafter.
-        self.absence_ms = facts.max_wait_ms if link.clock.real else 0
+        self.extra_hello_wait_ms = facts.max_wait_ms if link.clock.real else 0
 
     def send(self, *frames: Buffer) -> None:
-        """Send whole frames in order."""
         self.link.send(*frames)
 
-    def say(self, message: Message, key: Key = NO_KEY) -> None:
-        """Encode and send a message."""
+    def send_message(self, message: Message, key: Key = NO_KEY) -> None:
         self.send(encode_frame(message, key))
 
     def next_raw(self, timeout_ms: int | None = None, what: str = "a frame") -> bytes:
@@ -114,14 +131,14 @@ class DrafterSideTraffic:
             raise TimedOut(f"{what} did not come")
         return raw
 
-    def peers(self) -> int:
+    def connection_count(self) -> int:
         """Count the connections that have sent a frame to the harness so far."""
         return len(getattr(self.link, "peers", ()))
 
-    def until(self, timeout_ms: int | None, what: str) -> Iterator[None]:
-        """Yield until the deadline, then raise `TimedOut`.
+    def until_timeout(self, what: str, timeout_ms: int | None = None) -> Iterator[None]:
+        """Drive a `for` loop that waits for ``what``: yield until the timeout, and then raise `TimedOut`.
 
-        This bounds the wait for a verifier that only sends PINGs.
+        A timeout on each frame would not suffice, since a verifier may keep sending PINGs.
         """
         limit_ms = self.facts.deadline_ms if timeout_ms is None else timeout_ms
         end_ns = self.link.clock.now_ns() + limit_ms * NS_PER_MS
@@ -131,54 +148,53 @@ class DrafterSideTraffic:
 
 
 class StandInDrafter:
-    """The simulated drafter process, which accepts the connection, restarts, and validates every frame.
-
-    ``steps`` holds the unanswered STEP items, ``replied`` each slot's answered round, and ``outcomes`` what the testee
-    did with the answered rounds. ``left`` is true once the testee has abandoned the connection. ``log`` holds the
-    frames received since the handshake, and ``step_ms`` is the step deadline that the harness offers.
-    """
+    """The simulated drafter process, which accepts the connection, restarts, and validates every frame."""
 
     def __init__(self, wire: DrafterSideTraffic) -> None:
         self._wire = wire
         self.link = wire.link
         self.facts = wire.facts
-        self.step_ms = REAL_MS if wire.link.clock.real else FAST_MS
+        self.step_deadline_ms = REAL_STEP_DEADLINE_MS if wire.link.clock.real else VIRTUAL_STEP_DEADLINE_MS
         self.epoch = next(_EPOCHS)
-        self.left = False
+        self.abandoned = False  # true once the verifier has given up the connection
         self.hello: Hello | None = None
         self.hello_frame = b""
         self.grants_credit = True
         self.answers_pings = True
-        self.log: list[Frame] = []
-        self._book: DrafterConnection | None = None
-        self.steps: list[StepItem] = []
+        self.received_frames: list[Frame] = []  # since the handshake
+        self._connection: DrafterConnection | None = None
+        self.pending_items: list[StepItem] = []
         self.outcomes: dict[Key, VerifierRoundOutcome] = {}
-        self.replied: dict[int, Key] = {}
+        self.answered_rounds: dict[int, Key] = {}  # by slot, until the round's outcome is known
         self._capacity_overrides: dict[str, Any] = {}
         self._received_since_accept = False
 
-    def await_hello(self, timeout_ms: int = HELLO_MS) -> Hello:
+    def await_hello(self, timeout_ms: int = HELLO_TIMEOUT_MS) -> Hello:
         """Wait for the testee's next HELLO. Earlier frames belong to the previous connection, and are skipped."""
-        for _ in self._wire.until(timeout_ms, "HELLO"):
+        for _ in self._wire.until_timeout("HELLO", timeout_ms):
             raw = self._wire.next_raw(timeout_ms, "HELLO")
             try:
                 message = decode_frame(raw).message
             except ProtocolError as error:
-                raise Unmet("a well-formed frame", str(error), actual_frame=raw) from None
+                raise CaseFailed("a well-formed frame", str(error), actual_frame=raw) from None
             if isinstance(message, Hello):
                 self.hello = message
                 self.hello_frame = raw
-                self.step_ms = min(self.step_ms, message.step_deadline_ms)
-                self._forget()
+                self.step_deadline_ms = min(self.step_deadline_ms, message.step_deadline_ms)
+                self._clear_rounds()
                 return message
         raise AssertionError("the loop ends by a result or by TimedOut")
 
-    def _forget(self) -> None:
-        self.steps = []
+    def current_hello(self) -> Hello:
+        """Return the testee's latest HELLO, and wait for it if there is none yet."""
+        return self.hello or self.await_hello()
+
+    def _clear_rounds(self) -> None:
+        self.pending_items = []
         self.outcomes = {}
-        self.replied = {}
-        self.log = []
-        self.left = False
+        self.answered_rounds = {}
+        self.received_frames = []
+        self.abandoned = False
 
     def parameters(self, hello: Hello, **changes: Any) -> HelloParameters:
         """Return handshake parameters for the harness that are compatible with ``hello``."""
@@ -187,115 +203,122 @@ class StandInDrafter:
         if facts.compatibility.reads_tokens:
             versions = spoken_versions(facts.compatibility, drafter=True)
         values: dict[str, Any] = {
-            "step_deadline_ms": self.step_ms,
+            "step_deadline_ms": self.step_deadline_ms,
             "context_credit_rows": 4096,
             "versions": versions or (WireVersion.V2_0,),
             "authentication": self.facts.authentication,
         }
         return facts.parameters(self.epoch, **(values | changes))
 
-    def accept_for(self, hello: Hello, **changes: Any) -> Accept:
+    def make_accept(self, hello: Hello, **changes: Any) -> Accept:
         """Build a valid ACCEPT for a case to corrupt. ``changes`` overrides the harness's capacities."""
         parameters = self.parameters(hello, **changes)
         return accept_message(parameters, hello, negotiate(parameters, hello, common_version(parameters, hello)))
 
-    def connect(self, before: Callable[[Hello], Sequence[Buffer]] = lambda hello: (), **changes: Any) -> Accept:
+    def connect(
+        self, frames_before_accept: Callable[[Hello], Sequence[Buffer]] = lambda hello: (), **changes: Any
+    ) -> Accept:
         """Answer the testee's HELLO with ACCEPT, after a CHALLENGE if there is a shared secret.
 
-        ``changes`` overrides the harness's capacities. ``before`` returns frames to send just before the ACCEPT.
+        ``changes`` overrides the harness's capacities. ``frames_before_accept`` returns frames to send just before the
+        ACCEPT.
         """
-        hello = self.hello or self.await_hello()
+        hello = self.current_hello()
         self._capacity_overrides = changes
         self._received_since_accept = False
-        self.left = False
-        self._book = DrafterConnection(self.parameters(hello, **changes))
-        self._greet(self.hello_frame)
-        while challenges := self._book.frames_to_send():
+        self.abandoned = False
+        self._connection = DrafterConnection(self.parameters(hello, **changes))
+        self._receive_hello(self.hello_frame)
+        while challenges := self._connection.frames_to_send():
             self._wire.send(*challenges)
             self.await_hello()
-            self._greet(self.hello_frame)
-        frame = bytes(self._book.accept(0))
-        self._wire.send(*before(hello), frame)
+            self._receive_hello(self.hello_frame)
+        frame = bytes(self._connection.accept(0))
+        self._wire.send(*frames_before_accept(hello), frame)
         message = decode_frame(frame).message
         assert isinstance(message, Accept)
         return message
 
-    def _greet(self, frame: bytes) -> None:
-        """Pass a HELLO to the book, which must find it acceptable."""
-        for event in self.book.receive(frame, 0):
+    def _receive_hello(self, frame: bytes) -> None:
+        """Pass a HELLO to `connection`, and fail the case if it is not acceptable."""
+        for event in self.connection.receive(frame, 0):
             if isinstance(event, HelloReceived) and event.code is not None:
-                raise Unmet("an acceptable HELLO", event.code.name, actual_frame=frame)
+                raise CaseFailed("an acceptable HELLO", event.code.name, actual_frame=frame)
+
+    def reject(self, hello: Hello, code: ErrorCode, field: str = "", values: tuple[str, str] = ("", "")) -> None:
+        """Answer ``hello`` with a REJECT. ``values`` are the drafter's and the verifier's value of ``field``."""
+        self._wire.send_message(Reject(self.epoch, hello.epoch, hello.serial, code, field, *values))
 
     def restart(self) -> Hello:
         """Behave as a drafter that was restarted: the testee must say HELLO again."""
         self.hello = None
-        self.epoch = next(_EPOCHS) if self.left else self.epoch
-        self._wire.say(ErrorMessage(ErrorCode.HELLO_REQUIRED, Scope.CONNECTION, 0, "connection"))
+        self.epoch = next(_EPOCHS) if self.abandoned else self.epoch
+        self._wire.send_message(ErrorMessage(ErrorCode.HELLO_REQUIRED, Scope.CONNECTION, 0, "connection"))
         return self.await_hello()
 
-    def again(self) -> None:
+    def reconnect_if_abandoned(self) -> None:
         """Reconnect as a new drafter process if the testee has abandoned the connection."""
-        if self.left:
+        if self.abandoned:
             self.epoch = next(_EPOCHS)
             self.connect(**self._capacity_overrides)
 
     @property
-    def book(self) -> DrafterConnection:
+    def connection(self) -> DrafterConnection:
         """The drafter connection with which the harness tracks the protocol's state."""
-        assert self._book is not None, "connect first"
-        return self._book
+        assert self._connection is not None, "connect first"
+        return self._connection
 
-    def pump(self, timeout_ms: int | None = None, what: str = "a frame") -> Frame:
-        """Receive, validate and return one frame. Raises :class:`Unmet` if the frame breaks a rule."""
+    def receive_frame(self, timeout_ms: int | None = None, what: str = "a frame") -> Frame:
+        """Receive, validate and return one frame. Raises :class:`CaseFailed` if the frame breaks a rule."""
         raw = self._wire.next_raw(timeout_ms, what)
-        old_counters = dict(self.book.counters)
-        events = self.book.receive(raw, self.link.clock.now_ns())
+        old_counters = dict(self.connection.counters)
+        events = self.connection.receive(raw, self.link.clock.now_ns())
         for code in ErrorCode:
-            if self.book.counters[code.counter] != old_counters[code.counter] and code not in _TOLERATED_CODES:
-                raise Unmet("a legal frame", f"one that must be refused with {code.name}", actual_frame=raw)
+            if self.connection.counters[code.counter] != old_counters[code.counter] and code not in _TOLERATED_CODES:
+                raise CaseFailed("a legal frame", f"one that must be refused with {code.name}", actual_frame=raw)
         frame = decode_frame(raw)
         if isinstance(frame.message, Hello):
             self._on_hello(frame.message, raw)
         else:
             self._received_since_accept = True
             for event in events:
-                self._on(event)
-        outgoing = self.book.frames_to_send()
+                self._on_event(event)
+        outgoing = self.connection.frames_to_send()
         if not self.answers_pings:
-            outgoing = [pending_frame for pending_frame in outgoing if pending_frame[6] != MessageType.PONG]
+            outgoing = [pending for pending in outgoing if pending[TYPE_BYTE] != MessageType.PONG]
         if outgoing:
             self._wire.send(*outgoing)
-        self.log.append(frame)
+        self.received_frames.append(frame)
         return frame
 
     def drain_frames(self, quiet_ms: int) -> None:
-        """Take frames until none but heartbeats comes for ``quiet_ms``."""
+        """Receive frames until only heartbeats have arrived for ``quiet_ms``."""
         clock = self.link.clock
         end_ns = clock.now_ns() + quiet_ms * NS_PER_MS
         try:
             for _ in range(1000):
-                frame = self.pump(max(0, end_ns - clock.now_ns()) // NS_PER_MS)
+                frame = self.receive_frame(max(0, end_ns - clock.now_ns()) // NS_PER_MS)
                 if not isinstance(frame.message, Ping | Pong):
                     end_ns = clock.now_ns() + quiet_ms * NS_PER_MS
         except TimedOut:
             return
 
-    def watch(self, ms: int) -> None:
-        """Take frames for ``ms`` in all, and answer none."""
+    def receive_for(self, ms: int) -> None:
+        """Receive frames for ``ms``, without answering any STEP."""
         end_ns = self.link.clock.now_ns() + ms * NS_PER_MS
         try:
             while (remaining_ms := (end_ns - self.link.clock.now_ns()) // NS_PER_MS) > 0:
-                self.pump(remaining_ms)
+                self.receive_frame(remaining_ms)
         except TimedOut:
             return
 
-    def waiting(self) -> list[StepItem]:
-        """Return the STEP items that have not been answered."""
-        return list(self.steps)
+    def received(self, kind: type[Message], since: int = 0) -> list[Frame]:
+        """Return the frames of one type among `received_frames`, from the index ``since`` on."""
+        return [frame for frame in self.received_frames[since:] if isinstance(frame.message, kind)]
 
-    def drop_steps(self, slot: int) -> None:
+    def drop_pending_items(self, slot: int) -> None:
         """Discard the unanswered STEP items of ``slot``."""
-        self.steps = [item for item in self.steps if item.slot != slot]
+        self.pending_items = [item for item in self.pending_items if item.slot != slot]
 
     def _on_hello(self, hello: Hello, raw: bytes) -> None:
         """Handle a HELLO on a live connection.
@@ -308,37 +331,32 @@ class StandInDrafter:
         if not self._received_since_accept:
             self.connect(**self._capacity_overrides)
             return
-        self.left = True
-        for slot in list(self.replied):
-            self._resolve(slot, VerifierRoundOutcome.LEFT)
-        self.steps = []
+        self.abandoned = True
+        for slot in list(self.answered_rounds):
+            self._record_outcome(slot, VerifierRoundOutcome.DISCONNECTED)
+        self.pending_items = []
 
-    def _on(self, event: DrafterEvent) -> None:
+    def _on_event(self, event: DrafterEvent) -> None:
         match event:
             case ContextArrived() if self.grants_credit:
-                self.book.context_consumed(event.rows)
+                self.connection.context_consumed(event.rows)
             case StepArrived():
                 for item in event.items:
-                    outcome = (
-                        VerifierRoundOutcome.PASSED_OVER
-                        if item.accepted_count == NO_COMMIT
-                        else VerifierRoundOutcome.COMMITTED
-                    )
-                    self._resolve(item.slot, outcome)
-                    self.steps.append(item)
+                    has_commit = item.accepted_count != NO_COMMIT
+                    outcome = VerifierRoundOutcome.COMMITTED if has_commit else VerifierRoundOutcome.NOT_COMMITTED
+                    self._record_outcome(item.slot, outcome)
+                    self.pending_items.append(item)
             case SlotCommitted():
-                self._resolve(event.slot, VerifierRoundOutcome.COMMITTED)
+                self._record_outcome(event.slot, VerifierRoundOutcome.COMMITTED)
             case SlotReset() | SlotCancelled():
-                self._resolve(event.slot, VerifierRoundOutcome.NEW_GENERATION)
-                self.drop_steps(event.slot)
+                self._record_outcome(event.slot, VerifierRoundOutcome.NEW_GENERATION)
+                self.drop_pending_items(event.slot)
             case SlotClosed():
-                self._resolve(event.slot, VerifierRoundOutcome.CLOSED)
-                self.drop_steps(event.slot)
-            case SlotOpened():
-                pass
+                self._record_outcome(event.slot, VerifierRoundOutcome.CLOSED)
+                self.drop_pending_items(event.slot)
 
-    def _resolve(self, slot: int, outcome: VerifierRoundOutcome) -> None:
-        key = self.replied.pop(slot, None)
+    def _record_outcome(self, slot: int, outcome: VerifierRoundOutcome) -> None:
+        key = self.answered_rounds.pop(slot, None)
         if key is not None:
             self.outcomes[key] = outcome
 
@@ -346,101 +364,106 @@ class StandInDrafter:
 class ManualContextCredit:
     """Lets a case withhold and grant credit, which is the number of CONTEXT rows that the verifier may send."""
 
-    def __init__(self, wire: DrafterSideTraffic, peer: StandInDrafter) -> None:
+    def __init__(self, wire: DrafterSideTraffic, drafter: StandInDrafter) -> None:
         self._wire = wire
-        self._peer = peer
+        self._drafter = drafter
 
     @property
     def rows_sent(self) -> int:
         """The number of CONTEXT rows that the verifier has sent on this connection."""
-        return self._peer.book._credit.rows_received
+        return self._drafter.connection._credit.rows_received
 
     def grant(self) -> None:
-        """Use up the context that has arrived, which grants credit."""
-        self.take_in()
-        self._wire.send(*self._peer.book.frames_to_send())
+        """Consume the context that has arrived, send the new credit, and grant further credit automatically."""
+        self._drafter.grants_credit = True
+        self.consume()
+        self._wire.send(*self._drafter.connection.frames_to_send())
 
-    def take_in(self, rows: int | None = None) -> int:
+    def consume(self, rows: int | None = None) -> int:
         """Consume ``rows`` of the received context, or all of it. Return the new credit limit, without sending it."""
-        if self._peer.left:
+        if self._drafter.abandoned:
             raise Unsupported("patience without credit")
-        unconsumed_rows = self._peer.book._credit.rows_received - self._peer.book._credit.rows_consumed
-        self._peer.book.context_consumed(unconsumed_rows if rows is None else min(rows, unconsumed_rows))
-        return self._peer.book._credit.limit()
+        unconsumed_rows = self.rows_sent - self._drafter.connection._credit.rows_consumed
+        self._drafter.connection.context_consumed(unconsumed_rows if rows is None else min(rows, unconsumed_rows))
+        return self._drafter.connection._credit.limit()
 
-    def starve(self, rows: int) -> None:
+    def connect_with_limit(self, rows: int) -> None:
         """Connect with a credit of ``rows``, grant no more, and let the verifier use it up."""
-        self._peer.grants_credit = False
-        self._peer.connect(context_credit_rows=rows)
+        self._drafter.grants_credit = False
+        self._drafter.connect(context_credit_rows=rows)
         self.await_context()
 
     def await_context(self) -> None:
-        """Take frames until the verifier has sent what context it can."""
+        """Receive frames until the verifier has sent all context that its credit allows."""
         try:
-            for _ in self._wire.until(None, "CONTEXT"):
+            for _ in self._wire.until_timeout("CONTEXT"):
                 if self.rows_sent:
                     break
-                self._peer.pump(what="CONTEXT")
+                self._drafter.receive_frame(what="CONTEXT")
         except TimedOut:
             return
-        self._peer.drain_frames(QUIET_MS)
+        self._drafter.drain_frames(QUIET_MS)
 
-    def unbounded_credit(self) -> None:
+    def lift_limit(self) -> None:
         """Accept any number of context rows from now on, by granting a total credit of 2^40."""
-        if self._peer.left:
+        if self._drafter.abandoned:
             raise Unsupported("patience without credit")
-        self._peer.book._credit.rows_consumed = 2**40 - self._peer.book._shared.terms().context_credit_rows
+        connection = self._drafter.connection
+        connection._credit.rows_consumed = 2**40 - connection._shared.terms().context_credit_rows
 
 
-class VerifierUnderTest(Remarks):
-    """The handle of a verifier's case: answers rounds, and checks what the verifier does with the replies.
+class VerifierHarness(CaseHarness):
+    """What a case uses to test a verifier: it answers rounds, and checks what the verifier does with the replies."""
 
-    ``wire``, ``peer`` and ``credit`` give lower-level access. ``suits`` chooses the STEP items that a case waits for.
-    """
-
-    timed = True  # every round has a deadline
+    is_timing_sensitive = True  # every round has a deadline
 
     def __init__(self, link: TesteeLink, facts: Facts) -> None:
         self.link = link
         self.facts = facts
         self.wire = DrafterSideTraffic(link, facts)
-        self.peer = StandInDrafter(self.wire)
-        self.credit = ManualContextCredit(self.wire, self.peer)
-        self.suits: Callable[[StepItem], bool] = lambda item: True
-        self.real_rows = DEPTH_MAX
+        self.drafter = StandInDrafter(self.wire)
+        self.credit = ManualContextCredit(self.wire, self.drafter)
+        self.step_filter: Callable[[StepItem], bool] = lambda item: True
+        """Selects the STEP items that `await_step` returns."""
+        self.real_draft_count = DEPTH_MAX
         """The number of real drafts in a reply. Further rows are fillers, which are padding with confidence 0."""
 
-    # Answers
+    # Answering rounds
+
+    def connect_and_run_round(self) -> None:
+        """Answer the verifier's HELLO, and require that it commits a valid round."""
+        self.drafter.connect()
+        self.run_valid_round()
 
     def await_step(self, slot: int | None = None) -> StepItem:
-        """Return the next unanswered STEP item of ``slot``, or without a slot the next that ``suits`` accepts.
+        """Return the next unanswered STEP item of ``slot``, or without a slot the next item that passes `step_filter`.
 
-        The STEP items that are passed over get valid replies.
+        All other STEP items get valid replies meanwhile.
         """
-        for _ in self.wire.until(None, "a STEP"):
-            for item in self.peer.steps:
-                if item.slot == slot or (slot is None and self.suits(item)):
-                    self.peer.steps.remove(item)
+        for _ in self.wire.until_timeout("a STEP"):
+            for item in self.drafter.pending_items:
+                if item.slot == slot or (slot is None and self.step_filter(item)):
+                    self.drafter.pending_items.remove(item)
                     return item
-            for item in self.peer.steps:
+            for item in self.drafter.pending_items:
                 self.answer(item)
-            self.peer.steps = []
-            self.peer.pump(what="a STEP")
+            self.drafter.pending_items = []
+            self.drafter.receive_frame(what="a STEP")
         raise AssertionError("the loop ends by a result or by TimedOut")
 
-    def two_steps(self) -> tuple[StepItem, StepItem]:
+    def await_two_steps(self) -> tuple[StepItem, StepItem]:
         """Return unanswered STEP items of two slots. Skips the case if the verifier has one round at a time."""
         for _ in range(_ATTEMPTS):
             first = self.await_step()
-            self.peer.drain_frames(self.paced(CONCURRENT_MS))
-            second = next((item for item in self.peer.steps if item.slot != first.slot), None)
+            self.drafter.drain_frames(self.stretch_ms(CONCURRENT_MS))
+            second = next((item for item in self.drafter.pending_items if item.slot != first.slot), None)
             if second is not None:
-                self.peer.steps.remove(second)
+                self.drafter.pending_items.remove(second)
                 return first, second
             self.answer(first)
         raise Unsupported("rounds of two slots at a time")
 
-    def rows_for(self, item: StepItem, shift: int = 0) -> list[DraftedRow]:
+    def make_rows(self, item: StepItem, shift: int = 0) -> list[DraftedRow]:
         """Return valid rows for ``item``, with two entries each unless the slot's support is 1.
 
         ``shift`` is added to the token ids, so that a case can build different rows for the same item.
@@ -449,138 +472,136 @@ class VerifierUnderTest(Remarks):
         rows = []
         for index in range(item.depth):
             low_token = (item.anchor_position + index + shift) % (vocab_size - 1)
-            one_entry_row = DraftedRow((low_token,), (TOTAL,), low_token)
-            two_entry_row = DraftedRow((low_token, low_token + 1), (TOTAL // 4, TOTAL - TOTAL // 4), low_token + 1)
-            rows.append(
-                filler(low_token) if index >= self.real_rows else one_entry_row if support == 1 else two_entry_row
-            )
+            if index >= self.real_draft_count:
+                rows.append(filler(low_token))
+            elif support == 1:
+                rows.append(DraftedRow((low_token,), (TOTAL,), low_token))
+            else:
+                rows.append(DraftedRow((low_token, low_token + 1), (TOTAL // 4, TOTAL - TOTAL // 4), low_token + 1))
         return rows
 
     def support_of(self, item: StepItem) -> SupportPolicy:
         """Return the support (entries per row) that the item's slot asked for."""
-        return self.peer.book._slots[item.slot].support
+        return self.drafter.connection._slots[item.slot].support
 
     def _vocab_size_and_support(self, item: StepItem) -> tuple[int, int]:
-        """Return the vocabulary size and the support of a reply to ``item``."""
-        return self.peer.book.parameters.compatibility.vocab_size, int(self.support_of(item))
+        return self.drafter.connection.parameters.compatibility.vocab_size, int(self.support_of(item))
 
-    def honest(self, item: StepItem, rows: Sequence[DraftedRow] | None = None) -> HonestReply:
-        """Build a valid reply to ``item``, and record it as sent."""
+    def build_reply(self, item: StepItem, rows: Sequence[DraftedRow] | None = None) -> ValidReply:
+        """Build a valid reply to ``item``, and start tracking the round's outcome. The caller sends the frames."""
         vocab_size, support = self._vocab_size_and_support(item)
-        rows = rows or self.rows_for(item)
+        rows = rows or self.make_rows(item)
         packed = pack(rows, support, vocab_size)
         confidences = [row.confidence for row in rows]
-        frames = self.peer.book.reply(item, packed.tokens, packed.entries, packed.ids, packed.q, 0, confidences)
+        frames = self.drafter.connection.reply(
+            item, packed.tokens, packed.entries, packed.ids, packed.q, 0, confidences
+        )
         if len(frames) != 2:
             raise Unsupported("the round ended before it was answered")
-        self.peer.replied[item.slot] = Key(item.slot, item.generation, item.round)
+        self.drafter.answered_rounds[item.slot] = Key(item.slot, item.generation, item.round)
         row = decode_frame(bytes(frames[0]))
         completion = decode_frame(bytes(frames[1]))
         assert isinstance(row.message, Row)
         assert isinstance(completion.message, Completion)
         bodies = tuple(bytes(body) for body in row.bodies)
-        return HonestReply(item, row.message, bodies, completion.message, (bytes(frames[0]), bytes(frames[1])))
+        return ValidReply(item, row.message, bodies, completion.message, bytes(frames[0]), bytes(frames[1]))
 
-    def answer(self, item: StepItem) -> HonestReply:
+    def answer(self, item: StepItem) -> ValidReply:
         """Send a valid reply."""
-        reply = self.honest(item)
+        reply = self.build_reply(item)
         self.wire.send(*reply.frames)
         return reply
 
-    # Verdicts
+    # Checking what the verifier does
 
-    def outcome(self, item: StepItem, timeout_ms: int | None = None) -> VerifierRoundOutcome:
+    def await_outcome(self, item: StepItem, timeout_ms: int | None = None) -> VerifierRoundOutcome:
         """Wait for the outcome of an answered round.
 
         Earlier rounds of other slots get valid replies meanwhile, because the verifier may be waiting for them.
         """
         key = Key(item.slot, item.generation, item.round)
-        waiting_slots = {other_item.slot for other_item in self.peer.steps} - {item.slot}
+        waiting_slots = {other_item.slot for other_item in self.drafter.pending_items} - {item.slot}
         what = "the verifier's next message for the slot"
-        for _ in self.wire.until(timeout_ms, what):
-            if key in self.peer.outcomes:
+        for _ in self.wire.until_timeout(what, timeout_ms):
+            if key in self.drafter.outcomes:
                 break
-            for other_item in [other_item for other_item in self.peer.steps if other_item.slot in waiting_slots]:
+            for other_item in [
+                other_item for other_item in self.drafter.pending_items if other_item.slot in waiting_slots
+            ]:
                 waiting_slots.discard(other_item.slot)
-                self.peer.steps.remove(other_item)
+                self.drafter.pending_items.remove(other_item)
                 self.answer(other_item)
-            self.peer.pump(timeout_ms, what)
-        return self.peer.outcomes[key]
+            self.drafter.receive_frame(timeout_ms, what)
+        return self.drafter.outcomes[key]
 
-    def lost(self, item: StepItem) -> VerifierRoundOutcome:
+    def await_lost_round(self, item: StepItem) -> VerifierRoundOutcome:
         """Wait for the outcome of a round without a complete reply. Rounds of other slots may end with it."""
-        outcome = self.outcome(item, 5 * self.peer.step_ms + self.facts.deadline_ms)
-        self.peer.drain_frames(self.paced(CONCURRENT_MS) if self.link.clock.real else 0)
+        outcome = self.await_outcome(item, 5 * self.drafter.step_deadline_ms + self.facts.deadline_ms)
+        self.drafter.drain_frames(self.stretch_ms(CONCURRENT_MS) if self.link.clock.real else 0)
         return outcome
 
-    def attempt(
-        self, spoil: Callable[[HonestReply], Sequence[Buffer]], timeout_ms: int | None = None
-    ) -> VerifierRoundOutcome:
-        """Answer the next round with the frames that ``spoil`` makes of a valid reply, and return the outcome.
+    def try_reply(self, tamper: Tamper, timeout_ms: int | None = None) -> VerifierRoundOutcome:
+        """Answer the next round with the frames that ``tamper`` makes of a valid reply, and return the outcome.
 
         If the session happens to close just then, the outcome says nothing, so another round is tried.
         """
-        self.peer.again()
+        self.drafter.reconnect_if_abandoned()
         for _ in range(_ATTEMPTS):
             item = self.await_step()
-            self.wire.send(*spoil(self.honest(item)))
-            outcome = self.outcome(item, timeout_ms)
+            self.wire.send(*tamper(self.build_reply(item)))
+            outcome = self.await_outcome(item, timeout_ms)
             if outcome is not VerifierRoundOutcome.CLOSED:
                 return outcome
         raise Unsupported("sessions that end after one round")
 
-    def accepts(self, spoil: Callable[[HonestReply], Sequence[Buffer]]) -> None:
-        """Require that the verifier commits a round whose reply went through ``spoil``."""
-        self._expect(self.attempt(spoil), VerifierRoundOutcome.COMMITTED)
+    def expect_committed(self, tamper: Tamper) -> None:
+        """Require that the verifier commits a round whose reply went through ``tamper``."""
+        expect_outcome(self.try_reply(tamper), VerifierRoundOutcome.COMMITTED)
 
-    def refuses(self, spoil: Callable[[HonestReply], Sequence[Buffer]], *, may_leave: bool = False) -> None:
-        """Require that the verifier ignores a spoiled reply, and then commits a valid round.
+    def expect_refused(self, tamper: Tamper, *, may_disconnect: bool = False) -> None:
+        """Require that the verifier ignores a reply that went through ``tamper``, and then commits a valid round.
 
-        With ``may_leave``, it may also abandon the connection and continue with a new drafter process.
+        With ``may_disconnect``, it may also abandon the connection and continue with a new drafter process.
         """
-        leaving = (VerifierRoundOutcome.LEFT,) if may_leave else ()
-        outcome = self.attempt(spoil, self.facts.deadline_ms + self.wire.absence_ms if may_leave else None)
-        self._expect(outcome, VerifierRoundOutcome.PASSED_OVER, VerifierRoundOutcome.NEW_GENERATION, *leaving)
-        if outcome is VerifierRoundOutcome.LEFT:
-            self.inform("the verifier has left this drafter process")
-        self.serves()
+        also_allowed = (VerifierRoundOutcome.DISCONNECTED,) if may_disconnect else ()
+        timeout_ms = self.facts.deadline_ms + self.wire.extra_hello_wait_ms if may_disconnect else None
+        outcome = self.try_reply(tamper, timeout_ms)
+        expect_outcome(outcome, VerifierRoundOutcome.NOT_COMMITTED, VerifierRoundOutcome.NEW_GENERATION, *also_allowed)
+        if outcome is VerifierRoundOutcome.DISCONNECTED:
+            self.note_choice("the verifier has left this drafter process")
+        self.run_valid_round()
 
-    def kills(self, spoil: Callable[[HonestReply], Sequence[Buffer]]) -> None:
-        """Require that a spoiled reply ends the slot's generation, and that the slot works again after RESET."""
+    def expect_slot_reset(self, tamper: Tamper) -> None:
+        """Require that a reply that went through ``tamper`` fails its slot, and that the slot works after RESET."""
         for _ in range(_ATTEMPTS):
             item = self.await_step()
-            self.wire.send(*spoil(self.honest(item)))
-            outcome = self.outcome(item)
-            self._expect(outcome, VerifierRoundOutcome.NEW_GENERATION, VerifierRoundOutcome.CLOSED)
+            self.wire.send(*tamper(self.build_reply(item)))
+            outcome = self.await_outcome(item)
+            expect_outcome(outcome, VerifierRoundOutcome.NEW_GENERATION, VerifierRoundOutcome.CLOSED)
             if outcome is VerifierRoundOutcome.NEW_GENERATION:
                 break
-        self.serves()
+        self.run_valid_round()
 
-    def serves(self) -> None:
-        """Require that the verifier commits a valid round."""
-        self._expect(self.attempt(lambda reply: reply.frames), VerifierRoundOutcome.COMMITTED)
+    def run_valid_round(self) -> None:
+        """Answer a round with a valid reply, and require that the verifier commits it."""
+        expect_outcome(self.try_reply(lambda reply: reply.frames), VerifierRoundOutcome.COMMITTED)
 
-    @staticmethod
-    def _expect(outcome: VerifierRoundOutcome, *allowed: VerifierRoundOutcome) -> None:
-        if outcome not in allowed:
-            raise Unmet("the round " + " or ".join(allowed_outcome.value for allowed_outcome in allowed), outcome.value)
-
-    def answers(self, nonce: int) -> None:
-        """Require an answer to PING. A testee that has abandoned the connection is reconnected first."""
-        self.wire.say(Ping(self.peer.epoch, nonce))
-        for _ in self.wire.until(None, "a PONG"):
-            message = self.peer.pump(what="a PONG").message
+    def expect_pong(self, nonce: int) -> None:
+        """Send a PING, and require its PONG. A testee that has abandoned the connection is reconnected first."""
+        self.wire.send_message(Ping(self.drafter.epoch, nonce))
+        for _ in self.wire.until_timeout("a PONG"):
+            message = self.drafter.receive_frame(what="a PONG").message
             if isinstance(message, Pong) and message.nonce == nonce:
                 return
-            if self.peer.left:
-                self.peer.again()
+            if self.drafter.abandoned:
+                self.drafter.reconnect_if_abandoned()
                 self.await_step()
-                self.wire.say(Ping(self.peer.epoch, nonce))
+                self.wire.send_message(Ping(self.drafter.epoch, nonce))
 
-    def pong(self, nonce: int) -> Pong:
+    def await_pong(self, nonce: int) -> Pong:
         """Wait for the PONG with this nonce."""
-        for _ in self.wire.until(None, "a PONG"):
-            message = self.peer.pump(what="a PONG").message
+        for _ in self.wire.until_timeout("a PONG"):
+            message = self.drafter.receive_frame(what="a PONG").message
             if isinstance(message, Pong) and message.nonce == nonce:
                 return message
         raise AssertionError("the loop ends by a result or by TimedOut")

@@ -3,7 +3,7 @@
 A reply has one row per drafted token. Its *block* is three consecutive arrays: a 16-byte record for each row, the rows'
 token ids, and their probabilities q. Each q is an integer *count* divided by 2^24.
 
-The record's offsets repeat SPEC.md 7.5, and the rest follows `rows.ReplyLayout`. Nothing here judges a peer.
+The record's layout repeats SPEC.md 7.5, and the rest follows `rows.ReplyLayout`.
 """
 
 from dataclasses import dataclass, replace
@@ -15,75 +15,78 @@ from ..frame import encode_frame
 from ..messages import Row
 from ..registry import Representation
 from ..rows import ReplyLayout
-from .as_drafter import HonestReply
+from .as_drafter import ValidReply
 from .drafted_rows import TOTAL, one_hot, pack
 
-_INT = Struct("<i")
-_WORD = Struct("<I")
-_FLOAT = Struct("<f")
+_INT32 = Struct("<i")
+_UINT32 = Struct("<I")
+_FLOAT32 = Struct("<f")
+# A record is four 32-bit fields, of which the first is the drafted token.
 _RECORD_BYTES = 16
+_ENTRY_COUNT_OFFSET = 4
+_CRC_OFFSET = 8
+_CONFIDENCE_OFFSET = 12
 
 
 @dataclass
 class EditableReply:
-    """A reply's block with accessors by row and column. The harness's rows have two entries, or one at support 1."""
+    """A reply's block, with accessors. A ``row`` is the index of a draft, and a ``column`` an entry within its row."""
 
     data: bytearray
     layout: ReplyLayout
     vocab_size: int
 
-    def token(self, row: int, value: int) -> None:
-        """Set the drafted token."""
-        _INT.pack_into(self.data, row * _RECORD_BYTES, value)
+    def token(self, row: int) -> int:
+        return int(_INT32.unpack_from(self.data, row * _RECORD_BYTES)[0])
 
-    def entries(self, row: int, value: int) -> None:
-        """Set the number of entries."""
-        _WORD.pack_into(self.data, row * _RECORD_BYTES + 4, value)
+    def set_token(self, row: int, value: int) -> None:
+        _INT32.pack_into(self.data, row * _RECORD_BYTES, value)
 
-    def confidence(self, row: int, value: int) -> None:
-        """Set the row's confidence."""
-        _WORD.pack_into(self.data, row * _RECORD_BYTES + 12, value)
+    def set_entry_count(self, row: int, value: int) -> None:
+        _UINT32.pack_into(self.data, row * _RECORD_BYTES + _ENTRY_COUNT_OFFSET, value)
 
-    def crc(self, row: int, value: int) -> None:
-        """Set the row's CRC."""
-        _WORD.pack_into(self.data, row * _RECORD_BYTES + 8, value)
+    def set_confidence(self, row: int, value: int) -> None:
+        _UINT32.pack_into(self.data, row * _RECORD_BYTES + _CONFIDENCE_OFFSET, value)
+
+    def set_crc(self, row: int, value: int) -> None:
+        _UINT32.pack_into(self.data, row * _RECORD_BYTES + _CRC_OFFSET, value)
 
     def _entry_offset(self, offset: int, row: int, column: int) -> int:
         return offset + (row * self.layout.width + column) * 4
 
     def id(self, row: int, column: int) -> int:
         """Return the token id of an entry."""
-        return int(_INT.unpack_from(self.data, self._entry_offset(self.layout.ids_offset, row, column))[0])
+        return int(_INT32.unpack_from(self.data, self._entry_offset(self.layout.ids_offset, row, column))[0])
 
     def set_id(self, row: int, column: int, value: int) -> None:
-        """Set the token id of an entry."""
-        _INT.pack_into(self.data, self._entry_offset(self.layout.ids_offset, row, column), value)
+        _INT32.pack_into(self.data, self._entry_offset(self.layout.ids_offset, row, column), value)
 
     def count(self, row: int, column: int) -> int:
         """Return an entry's q times 2^24."""
         offset = self._entry_offset(self.layout.q_offset, row, column)
-        return int(_FLOAT.unpack_from(self.data, offset)[0] * TOTAL)
+        return int(_FLOAT32.unpack_from(self.data, offset)[0] * TOTAL)
 
     def set_count(self, row: int, column: int, value: float) -> None:
         """Set q to ``value`` / 2^24."""
-        _FLOAT.pack_into(self.data, self._entry_offset(self.layout.q_offset, row, column), value / TOTAL)
+        _FLOAT32.pack_into(self.data, self._entry_offset(self.layout.q_offset, row, column), value / TOTAL)
 
-    def set_word(self, row: int, column: int, value: int) -> None:
+    def set_q_bits(self, row: int, column: int, value: int) -> None:
         """Set the raw float32 bits of an entry's q."""
-        _WORD.pack_into(self.data, self._entry_offset(self.layout.q_offset, row, column), value)
+        _UINT32.pack_into(self.data, self._entry_offset(self.layout.q_offset, row, column), value)
 
-    def word(self, row: int, column: int) -> int:
+    def q_bits(self, row: int, column: int) -> int:
         """Return the raw float32 bits of an entry's q."""
-        return int(_WORD.unpack_from(self.data, self._entry_offset(self.layout.q_offset, row, column))[0])
+        return int(_UINT32.unpack_from(self.data, self._entry_offset(self.layout.q_offset, row, column))[0])
 
-    def seal(self) -> None:
+    def recompute_crcs(self) -> None:
         """Recompute each row's CRC, which covers the rest of its record, its ids and its q (REQ-ROW-3)."""
         for row in range(self.layout.depth):
             (start, _), *spans = self.layout.spans(row, 1)
-            crc = crc32c(bytes(self.data[start : start + 8] + self.data[start + 12 : start + 16]))
+            record = self.data[start : start + _RECORD_BYTES]
+            crc = crc32c(bytes(record[:_CRC_OFFSET] + record[_CONFIDENCE_OFFSET:]))
             for offset, length in spans:
                 crc = crc32c(bytes(self.data[offset : offset + length]), crc)
-            self.crc(row, crc)
+            self.set_crc(row, crc)
 
 
 def layout_of(row: Row, vocab_size: int) -> ReplyLayout:
@@ -91,26 +94,26 @@ def layout_of(row: Row, vocab_size: int) -> ReplyLayout:
     return ReplyLayout(row.depth, row.support, vocab_size, row.representation is Representation.TOKENS)
 
 
-def opened(reply: HonestReply, vocab_size: int) -> EditableReply:
+def editable_copy(reply: ValidReply, vocab_size: int) -> EditableReply:
     """Return an editable copy of a valid reply."""
     layout = layout_of(reply.row, vocab_size)
     return EditableReply(bytearray(b"".join(reply.bodies)), layout, vocab_size)
 
 
-def redrawn(reply: HonestReply, token: int, vocab_size: int) -> tuple[bytes, bytes]:
+def encode_other_drafts(reply: ValidReply, token: int, vocab_size: int) -> tuple[bytes, bytes]:
     """Encode a different valid reply to the same round, in which every draft is ``token``."""
-    block = opened(reply, vocab_size)
+    block = editable_copy(reply, vocab_size)
     depth = reply.row.depth
     packed = pack([one_hot(token)] * depth, reply.row.support, vocab_size)
     block.data[block.layout.ids_offset :] = packed.ids + packed.q
     for row in range(depth):
-        block.token(row, token)
-        block.entries(row, packed.entries[row])
-    block.seal()
-    return rewritten(reply, block)
+        block.set_token(row, token)
+        block.set_entry_count(row, packed.entries[row])
+    block.recompute_crcs()
+    return encode_edited(reply, block)
 
 
-def rewritten(reply: HonestReply, block: EditableReply) -> tuple[bytes, bytes]:
+def encode_edited(reply: ValidReply, block: EditableReply) -> tuple[bytes, bytes]:
     """Encode the reply's ROW and COMPLETION around an edited block, with correct checksums."""
     checksum_kind = reply.row.bodies[0].checksum_kind
     bodies = [bytes(block.data[start : start + length]) for start, length in block.layout.spans(0, block.layout.depth)]

@@ -19,14 +19,14 @@ class Clock(Protocol):
     stall_ns: int
 
     def now_ns(self) -> int:
-        """Nanoseconds since some start."""
+        """Return the time in nanoseconds, from an arbitrary start."""
 
     def pass_ms(self, ms: float) -> None:
-        """Let ``ms`` milliseconds go by."""
+        """Wait for ``ms`` milliseconds."""
 
 
 class RealClock:
-    """The machine's monotonic clock. A harness that waits reads it every few milliseconds, unless it gets no CPU."""
+    """The monotonic clock. A waiting harness reads it every few milliseconds, so a longer gap means CPU starvation."""
 
     real = True
 
@@ -35,19 +35,17 @@ class RealClock:
         self._last_reading_ns = time.monotonic_ns()
 
     def now_ns(self) -> int:
-        """Nanoseconds since some start."""
         previous_ns = self._last_reading_ns
         self._last_reading_ns = time.monotonic_ns()
         self.stall_ns = max(self.stall_ns, self._last_reading_ns - previous_ns)
         return self._last_reading_ns
 
     def pass_ms(self, ms: float) -> None:
-        """Sleep."""
         time.sleep(ms / 1000)
 
 
 class VirtualClock:
-    """Time that stands still until somebody waits."""
+    """A simulated clock, which advances only in `pass_ms`, and without waiting."""
 
     real = False
     stall_ns = 0
@@ -56,9 +54,7 @@ class VirtualClock:
         self._now_ns = 0
 
     def now_ns(self) -> int:
-        """Nanoseconds since the clock was made."""
         return self._now_ns
 
     def pass_ms(self, ms: float) -> None:
-        """Move on at once."""
         self._now_ns += int(ms * NS_PER_MS)

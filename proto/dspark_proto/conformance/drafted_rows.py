@@ -15,7 +15,7 @@ TOTAL = 1 << 24
 
 @dataclass(frozen=True)
 class DraftedRow:
-    """Ids (ascending) and integer counts of one row, and the token that was drawn from it.
+    """One position's distribution, as ascending token ids with their counts, and the token that was drawn from it.
 
     ``confidence`` is the drafter's confidence in the token, where `TOTAL` stands for 1.
     """
@@ -28,7 +28,7 @@ class DraftedRow:
 
 @dataclass(frozen=True)
 class RowArrays:
-    """Raw [rows, support] arrays as `DrafterConnection.reply` takes them; dense rows have no ids."""
+    """The arguments of `DrafterConnection.reply`. ``ids`` and ``q`` are raw [rows, support]; dense rows have no ids."""
 
     tokens: list[int]
     entries: list[int]

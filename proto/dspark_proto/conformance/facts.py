@@ -1,4 +1,4 @@
-"""The `Facts` of the reference peers, and what they bring to HELLO. Other testees have a facts file."""
+"""The `Facts` (model identities and secret) of the harness's reference peers, and their handshake parameters."""
 
 from hashlib import sha256
 
@@ -6,18 +6,21 @@ from ..facts_file import Facts
 from ..hello import Compatibility
 from ..limits import FINAL_NORM
 from ..negotiation import HelloParameters, spoken_versions
-from ..registry import Dtype
+from ..registry import Dtype, Lane
 
 DRAFTER_EPOCH = 0xD0
 VERIFIER_EPOCH = 0x5E
-"""Process epochs of the reference peers."""
+"""The ids of the reference peers' processes, which real peers draw at random."""
 
 REFERENCE_SECRET = bytes(range(32))
 """The shared secret of the reference peers that authenticate."""
 
 
 def reference_facts(secret: bytes = b"", reads_taps: bool = True, final_norm: bool = False) -> Facts:
-    """A small vocabulary, and narrow taps or none. ``final_norm``: that is the only tap."""
+    """Return the facts of an imaginary tiny model, whose drafter reads the hidden states (taps) of three layers.
+
+    Without ``reads_taps`` it reads only tokens. With ``final_norm`` it reads only the output of the final norm.
+    """
     layers = (FINAL_NORM,) if final_norm else (2, 14, 26)
     return Facts(
         Compatibility(
@@ -36,8 +39,13 @@ def reference_facts(secret: bytes = b"", reads_taps: bool = True, final_norm: bo
     )
 
 
+def allows_lane(facts: Facts, lane: Lane) -> bool:
+    """Return whether a peer with these facts supports the acceptance rule ``lane``."""
+    return bool(facts.compatibility.lanes & 1 << (lane - 1))
+
+
 def drafter_parameters(facts: Facts) -> HelloParameters:
-    """What the reference drafter brings to HELLO: version 1 as the facts say, and capabilities for who asks."""
+    """Return the reference drafter's handshake parameters, which offer every capability."""
     versions = spoken_versions(facts.compatibility, drafter=True, allow_v1=facts.version_1)
     return facts.parameters(
         DRAFTER_EPOCH, dense_rows=True, bare_tokens=True, versions=versions, authentication=facts.authentication
@@ -45,6 +53,6 @@ def drafter_parameters(facts: Facts) -> HelloParameters:
 
 
 def verifier_parameters(facts: Facts) -> HelloParameters:
-    """What the reference verifier brings to HELLO: version 2 first, with taps version 1 too, and dense rows."""
+    """Return the reference verifier's handshake parameters, with dense rows and, given taps, a version 1 fallback."""
     versions = spoken_versions(facts.compatibility, drafter=False, allow_v1=True)
     return facts.parameters(VERIFIER_EPOCH, dense_rows=True, versions=versions, authentication=facts.authentication)

@@ -1,7 +1,7 @@
 """Frame filters that turn a correct peer into a *mutant*: a peer with a planted bug, to test the conformance cases.
 
-A filter sees each frame on its way in or out, and returns the frames that go on in its place. The filters here let a
-frame that does not decode pass unchanged, and plant no bug by themselves. SPEC.md defines the messages.
+A filter gets each incoming or outgoing frame, and returns the frames to deliver instead. The functions here only build
+filters; the bugs are in `mutants`. Most filters let a frame that does not decode pass unchanged.
 """
 
 from collections.abc import Callable
@@ -17,19 +17,25 @@ from ..messages import Completion, ErrorMessage, Message, Row, Stats, Step, Step
 from ..prefix import Key
 from ..registry import ErrorCode, Representation
 from ..rows import ReplyLayout
+from ..states import SlotState
 from .blocks import EditableReply
+from .facts import reference_facts, verifier_parameters
+from .forge import TYPE_BYTE
+from .reference_verifier import ReferenceVerifier
 
 VOCAB_SIZE = 1000
 """The vocabulary size of the reference peers."""
 
 
 Filter = Callable[["FilteredPeer", bytes], list[bytes]]
+FilterTable = tuple[tuple[str, str, Filter], ...]
+"""Mutants as (name, description of the bug, filter)."""
 
 
 class FilteredPeer:
     """Wraps the correct peer `inner`, and passes its incoming and outgoing frames through filters.
 
-    Filters keep their state in `memory`. Frames that they append to `inject` are sent first, and unfiltered.
+    Filters keep their state in the dict `memory`. Frames that they append to `inject` are sent first, and unfiltered.
     """
 
     def __init__(self, inner: Any, incoming: Filter | None = None, outgoing: Filter | None = None) -> None:
@@ -40,21 +46,17 @@ class FilteredPeer:
         self._outgoing = outgoing
 
     def start(self, now_ns: int) -> list[bytes]:
-        """Return the inner peer's first frames, filtered."""
         return self._filter_outgoing(self.inner.start(now_ns))
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
-        """Filter ``frame``, pass it to the inner peer, and filter the answers."""
         frames = [frame] if self._incoming is None else self._incoming(self, frame)
         answers = [answer for filtered_frame in frames for answer in self.inner.receive(filtered_frame, now_ns)]
         return self._filter_outgoing(answers)
 
     def expire(self, now_ns: int) -> list[bytes]:
-        """Run the inner peer's timers, and filter what it sends."""
         return self._filter_outgoing(self.inner.expire(now_ns))
 
     def held(self) -> dict[str, int]:
-        """Return the resources that the inner peer holds."""
         held: dict[str, int] = self.inner.held()
         return held
 
@@ -66,6 +68,15 @@ class FilteredPeer:
         return injected + frames
 
 
+def make_reference_verifier() -> ReferenceVerifier:
+    """Return a verifier without any bug."""
+    return ReferenceVerifier(verifier_parameters(reference_facts()))
+
+
+def make_filtered_verifier(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
+    return FilteredPeer(make_reference_verifier(), incoming, outgoing)
+
+
 def repairing(repair: Callable[[bytes], bytes]) -> Filter:
     """Return an incoming filter that repairs one kind of fault, so that the peer seems not to check for it."""
     return lambda peer, frame: [repair(frame)]
@@ -73,7 +84,7 @@ def repairing(repair: Callable[[bytes], bytes]) -> Filter:
 
 def has_type(frame: bytes, message_type: int) -> bool:
     """Return whether a frame's prefix names this message type. The frame may be truncated or invalid."""
-    return frame[6:7] == bytes([message_type])
+    return frame[TYPE_BYTE : TYPE_BYTE + 1] == bytes([message_type])
 
 
 def try_decode(frame: bytes) -> Frame | None:
@@ -90,17 +101,20 @@ def reencode(frame: Frame, message: Message | None = None, key: Key | None = Non
 
 
 Edit = Callable[[FilteredPeer, Frame], "bytes | list[bytes] | None"]
+"""Returns the frame or frames that replace a decoded frame, or None to leave it unchanged."""
 
 
 def on_message(kind: type[Message], edit: Edit) -> Filter:
-    """Return a filter that calls `edit` for one message type. If that returns None, the frame passes unchanged."""
+    """Return a filter that applies `edit` to the frames of one message type."""
 
     def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
         frame = try_decode(raw)
         if frame is None or not isinstance(frame.message, kind):
             return [raw]
         replacement = edit(peer, frame)
-        return [raw] if replacement is None else replacement if isinstance(replacement, list) else [replacement]
+        if replacement is None:
+            return [raw]
+        return replacement if isinstance(replacement, list) else [replacement]
 
     return apply
 
@@ -120,6 +134,11 @@ def edit_fields(kind: type[Message], change: Callable[[FilteredPeer, Any], dict[
     return on_message(kind, edit)
 
 
+def set_fields(kind: type[Message], **values: Any) -> Filter:
+    """Return a filter that overwrites fields with fixed values, in messages of one type."""
+    return edit_fields(kind, lambda peer, message: values)
+
+
 def edit_step_items(change: Callable[[FilteredPeer, StepItem], dict[str, Any]]) -> Filter:
     """Return a filter that overwrites fields of each STEP item, and updates the frame's key if there is only one."""
 
@@ -127,11 +146,8 @@ def edit_step_items(change: Callable[[FilteredPeer, StepItem], dict[str, Any]]) 
         step = frame.message
         assert isinstance(step, Step)
         new_items = tuple(replace(item, **change(peer, item)) for item in step.items)
-        key = (
-            Key(new_items[0].slot, new_items[0].generation, new_items[0].round)
-            if len(new_items) == 1
-            else frame.prefix.key
-        )
+        first_item = new_items[0]
+        key = Key(first_item.slot, first_item.generation, first_item.round) if len(new_items) == 1 else frame.prefix.key
         return reencode(frame, replace(step, items=new_items), key)
 
     return on_message(Step, edit)
@@ -141,6 +157,16 @@ def slot_of(peer: FilteredPeer, index: int) -> Any:
     """Return the wrapped peer's state of a slot, or None if the index is out of range."""
     slots = peer.inner.connection._slots
     return slots[index] if index < len(slots) else None
+
+
+def rounds_in_flight(peer: FilteredPeer) -> dict[int, StepItem]:
+    """Return the STEP items for which the wrapped verifier awaits a reply, by slot."""
+    slots = peer.inner.connection._slots
+    return {slot.index: slot.item for slot in slots if slot.state is SlotState.AWAITING and slot.item is not None}
+
+
+def key_of_item(item: StepItem) -> Key:
+    return Key(item.slot, item.generation, item.round)
 
 
 def edit_reply_bytes(edit: Callable[[bytearray, ReplyLayout], None]) -> Filter:
@@ -155,7 +181,7 @@ def edit_reply_bytes(edit: Callable[[bytearray, ReplyLayout], None]) -> Filter:
             layout = ReplyLayout(message.depth, message.support, VOCAB_SIZE)
             block = bytearray(b"".join(bytes(body) for body in frame.bodies))
             edit(block, layout)
-            peer.memory["block"] = block
+            peer.memory["block"] = block  # for the checksum in the COMPLETION that follows
             parts = [bytes(block[start : start + length]) for start, length in layout.spans(0, layout.depth)]
             descriptors = tuple(
                 describe(old.kind, old.dtype, old.rows, old.entries, part, old.checksum_kind)
@@ -171,13 +197,13 @@ def edit_reply_bytes(edit: Callable[[bytearray, ReplyLayout], None]) -> Filter:
     return apply
 
 
-def edit_rows(edit: Callable[[Any], None]) -> Filter:
-    """Return a :func:`edit_reply_bytes` that applies ``edit``, and then recomputes the rows' CRCs."""
+def edit_rows(edit: Callable[[EditableReply], None]) -> Filter:
+    """Return an outgoing filter that edits a reply, and recomputes all its checksums."""
 
     def change(data: bytearray, layout: ReplyLayout) -> None:
         block = EditableReply(data, layout, VOCAB_SIZE)
         edit(block)
-        block.seal()
+        block.recompute_crcs()
 
     return edit_reply_bytes(change)
 

@@ -1,4 +1,4 @@
-"""Checks that a drafter which encrypts with the shared secret answers nobody else (REQ-ENC-3 and -4 in SPEC.md).
+"""Checks that a drafter with an encrypted link answers no peer that lacks the secret (REQ-ENC-3 and -4 in SPEC.md).
 
 An *intruder* sends a HELLO unencrypted, or with a CURVE or TLS key that is not derived from the secret. Ordinary
 conformance cases cannot check this, since each of them runs on a link that the drafter has admitted.
@@ -21,20 +21,22 @@ _WAIT_MS: Final = 1000
 
 
 def find_admitted_intruder(drafter: RemoteDrafter) -> str | None:
-    """Return a sentence on the intruder that the drafter has answered, or None if it has answered none."""
+    """Describe the intruder that the drafter has answered, or return None if it has answered none."""
     if not drafter.security.encrypts_with_secret(drafter.address):
         return None
-    hello = bytes(encode_frame(hello_message(drafter.facts.parameters(1), 1)))
+    hello = bytes(encode_frame(hello_message(drafter.facts.parameters(epoch=1), serial=1)))
     with closing(open_client(drafter.address)) as unencrypted_client:
         if unencrypted_client.send([hello], _WAIT_MS) and unencrypted_client.poll(_WAIT_MS):
             return "REQ-ENC-4: it answers a HELLO in the clear"
-    answers_foreign_key = _answers_curve if parse_address(drafter.address).scheme == ZEROMQ_TCP else _answers_tls
+    answers_foreign_key = (
+        _answers_foreign_curve_key if parse_address(drafter.address).scheme == ZEROMQ_TCP else _answers_foreign_tls_key
+    )
     if answers_foreign_key(drafter.address, drafter.facts.secret, hello):
         return "REQ-ENC-3: it answers a verifier whose key is not derived from the secret"
     return None
 
 
-def _answers_curve(address: str, secret: bytes, hello: bytes) -> bool:
+def _answers_foreign_curve_key(address: str, secret: bytes, hello: bytes) -> bool:
     import zmq
     from zmq.utils import z85
 
@@ -49,7 +51,7 @@ def _answers_curve(address: str, secret: bytes, hello: bytes) -> bool:
         return bool(dealer.poll(_WAIT_MS))
 
 
-def _answers_tls(address: str, secret: bytes, hello: bytes) -> bool:
+def _answers_foreign_tls_key(address: str, secret: bytes, hello: bytes) -> bool:
     endpoint = parse_address(address)
     identity = TlsIdentity.generate(authority_key=token_bytes(32))
     context = identity.create_context(authority_certificate(derive_key(secret, "tls link")), is_server=False)

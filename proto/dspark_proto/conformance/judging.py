@@ -1,9 +1,10 @@
 """Checks a drafter's reply against every rule of SPEC.md 7.5 and 7.6, for the conformance harness.
 
 A reply is one or more ROW messages and a COMPLETION. Each row holds a drafted token and the distribution q that it was
-drawn from, as integer counts that add up to 2^24. A broken rule raises `Unmet`. This module sends nothing.
+drawn from, as integer counts that add up to 2^24. A broken rule raises `CaseFailed`. This module sends nothing.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -17,14 +18,14 @@ from ..messages import STATUS_OK, Completion, ErrorMessage, Row, StepItem
 from ..prefix import Key
 from ..registry import Lane, SupportPolicy, WireVersion
 from ..rows import ReplyLayout, RowRecords, check_reply
-from .verdicts import Unmet
+from .verdicts import CaseFailed
 
 
 @dataclass(frozen=True)
-class JudgedReply:
+class ValidatedReply:
     """A complete reply that has passed all checks.
 
-    ``frames`` are the received frames, and ``block`` is their bodies RECORDS, IDS and Q, joined.
+    ``entries`` is each row's number of entries. ``block`` is the frames' bodies (records, ids and q), joined.
     """
 
     item: StepItem
@@ -37,29 +38,28 @@ class JudgedReply:
 
 
 @dataclass
-class SlotBook:
-    """The harness's record of one slot, which holds one request on the drafter.
-
-    ``tokens`` maps positions to tokens. The drafter's context covers the positions ``start`` to ``end`` - 1.
-    ``generation`` grows with each reset of the slot, and ``opened`` was its value at OPEN. ``reply`` answers the
-    slot's last ``round``. ``start_digest`` is the digest of the tokens before ``start``, and ``choice`` is the index
-    among the request's n completions.
-    """
+class TrackedSlot:
+    """The harness's record of one slot, which holds one request (a *session*) on the drafter."""
 
     index: int
     session: int
-    generation: int
-    support: SupportPolicy
-    lane: Lane
-    tokens: dict[int, int] = field(default_factory=dict)
-    end: int = 0
+    generation: int  # grows with each reset of the slot
+    support: SupportPolicy  # the most entries in a row
+    lane: Lane  # the acceptance rule
+    tokens: dict[int, int] = field(default_factory=dict)  # by position
+    context_end: int = 0  # exclusive
     round: int = 0
-    reply: JudgedReply | None = None
-    start_digest: bytes = bytes(8)
-    start: int = 0
+    reply: ValidatedReply | None = None  # to the last round
+    start_digest: bytes = bytes(8)  # the hash of the tokens before `context_start`
+    context_start: int = 0
     seed: int = 0
-    choice: int = 0
-    opened: int = 0
+    choice: int = 0  # the index among the request's n completions
+    open_generation: int = 0
+
+    def advance(self, item: StepItem) -> None:
+        """Record that a STEP with ``item`` has been sent."""
+        self.round = item.round
+        self.context_end = item.anchor_position
 
     @property
     def key(self) -> Key:
@@ -67,7 +67,7 @@ class SlotBook:
         return Key(self.index, self.generation, self.round)
 
 
-def shown(frame: Frame) -> str:
+def describe_frame(frame: Frame) -> str:
     """Describe a frame in a few words, for a failure message."""
     message = frame.message
     if isinstance(message, ErrorMessage):
@@ -75,84 +75,91 @@ def shown(frame: Frame) -> str:
     return f"{message.NAME} {frame.prefix.key}"
 
 
-def same(what: str, expected: Any, actual: Any, frame: bytes = b"") -> None:
-    """Raise :class:`Unmet` unless both are equal."""
+def expect_equal(what: str, expected: Any, actual: Any, frame: bytes = b"") -> None:
+    """Fail the case unless both values are equal. ``what`` names the value, and ``frame`` goes into the report."""
     if expected != actual:
-        raise Unmet(f"{what} {expected}", str(actual), actual_frame=frame)
+        raise CaseFailed(f"{what} {expected}", str(actual), actual_frame=frame)
 
 
-def judged(
-    facts: Facts, terms: Accept, book: SlotBook, item: StepItem, frames: list[tuple[Frame, bytes]]
-) -> JudgedReply:
-    """Check and return the reply in ``frames``. Raises :class:`Unmet` for the first broken rule.
+def expect_same_bytes(expected: Sequence[bytes], actual: Sequence[bytes]) -> None:
+    """Fail the case unless both sequences of frames are identical."""
+    if tuple(expected) != tuple(actual):
+        raise CaseFailed("the identical bytes", "other bytes", b"".join(expected), b"".join(actual))
 
-    ``terms`` is the connection's ACCEPT, and ``item`` the STEP item that is answered. Each of ``frames`` is given both
+
+def validate_reply(
+    facts: Facts, accept: Accept, tracked: TrackedSlot, item: StepItem, frames: list[tuple[Frame, bytes]]
+) -> ValidatedReply:
+    """Check and return the reply in ``frames``. Raises :class:`CaseFailed` for the first broken rule.
+
+    ``accept`` is the connection's ACCEPT, and ``item`` the STEP item that is answered. Each of ``frames`` is given both
     decoded and as bytes.
     """
     completion = frames[-1][0].message
     assert isinstance(completion, Completion)
     if completion.status != STATUS_OK:
-        raise Unmet("a proposal", f"COMPLETION with status {completion.status}", actual_frame=frames[-1][1])
-    tokens_only = terms.wire_version == WireVersion.V1_0
-    layout = ReplyLayout(item.depth, int(book.support), facts.compatibility.vocab_size, tokens_only)
+        raise CaseFailed("a proposal", f"COMPLETION with status {completion.status}", actual_frame=frames[-1][1])
+    tokens_only = accept.wire_version == WireVersion.V1_0
+    layout = ReplyLayout(item.depth, int(tracked.support), facts.compatibility.vocab_size, tokens_only)
     block = memoryview(bytearray(layout.total_bytes))
     rows_received = 0
     for frame, raw in frames[:-1]:
-        _check_row(terms, frame, raw, item, layout, rows_received)
+        _check_row(accept, frame, raw, item, layout, rows_received)
         row = frame.message
         assert isinstance(row, Row)
         for (start, length), body in zip(layout.spans(row.first_row, row.row_count), frame.bodies, strict=True):
             block[start : start + length] = body
         rows_received += row.row_count
-    _check_completion(terms, completion, item, layout, rows_received, bytes(block))
-    tokens, entries, confidences = _check_values(facts, block, layout, book)
-    return JudgedReply(item, tokens, entries, bytes(block), tuple(raw for _, raw in frames), completion, confidences)
+    _check_completion(accept, completion, item, layout, rows_received, bytes(block))
+    tokens, entries, confidences = _check_values(facts, block, layout, tracked)
+    return ValidatedReply(item, tokens, entries, bytes(block), tuple(raw for _, raw in frames), completion, confidences)
 
 
 def _check_row(
-    terms: Accept, frame: Frame, raw: bytes, item: StepItem, layout: ReplyLayout, rows_received: int
+    accept: Accept, frame: Frame, raw: bytes, item: StepItem, layout: ReplyLayout, rows_received: int
 ) -> None:
     row = frame.message
     assert isinstance(row, Row)
-    same("ROW session", item.session, row.session, raw)
-    same("ROW epoch", terms.epoch, row.epoch, raw)
-    same("ROW first row", rows_received, row.first_row, raw)
-    same("ROW depth and support", (layout.depth, layout.support), (row.depth, row.support), raw)
-    same("ROW representation", layout.representation, row.representation, raw)
+    expect_equal("ROW session", item.session, row.session, raw)
+    expect_equal("ROW epoch", accept.epoch, row.epoch, raw)
+    expect_equal("ROW first row", rows_received, row.first_row, raw)
+    expect_equal("ROW depth and support", (layout.depth, layout.support), (row.depth, row.support), raw)
+    expect_equal("ROW representation", layout.representation, row.representation, raw)
     shapes = tuple(body.shape for body in row.bodies)
-    same("ROW descriptors", layout.shapes(row.row_count), shapes, raw)
+    expect_equal("ROW descriptors", layout.shapes(row.row_count), shapes, raw)
     kinds = {body.checksum_kind for body in row.bodies}
-    same("ROW checksum kinds", {terms.checksum_kind}, kinds, raw)
+    expect_equal("ROW checksum kinds", {accept.checksum_kind}, kinds, raw)
 
 
 def _check_completion(
-    terms: Accept, completion: Completion, item: StepItem, layout: ReplyLayout, rows_received: int, block: bytes
+    accept: Accept, completion: Completion, item: StepItem, layout: ReplyLayout, rows_received: int, block: bytes
 ) -> None:
-    same("rows before COMPLETION", item.depth, rows_received)
-    same("COMPLETION row count", item.depth, completion.row_count)
-    same("COMPLETION reply bytes", layout.total_bytes, completion.reply_bytes)
-    same("COMPLETION session", item.session, completion.session)
-    same("COMPLETION epoch", terms.epoch, completion.epoch)
-    same("COMPLETION anchor position", item.anchor_position, completion.anchor_position)
-    same("COMPLETION context version", item.context_version, completion.context_version)
-    same("COMPLETION prefix digest", item.prefix_digest.hex(), completion.prefix_digest.hex())
-    checksum = body_checksum(terms.checksum_kind, block).hex()
-    same("COMPLETION reply checksum", checksum, completion.reply_checksum.hex())
+    expect_equal("rows before COMPLETION", item.depth, rows_received)
+    expect_equal("COMPLETION row count", item.depth, completion.row_count)
+    expect_equal("COMPLETION reply bytes", layout.total_bytes, completion.reply_bytes)
+    expect_equal("COMPLETION session", item.session, completion.session)
+    expect_equal("COMPLETION epoch", accept.epoch, completion.epoch)
+    expect_equal("COMPLETION anchor position", item.anchor_position, completion.anchor_position)
+    expect_equal("COMPLETION context version", item.context_version, completion.context_version)
+    expect_equal("COMPLETION prefix digest", item.prefix_digest.hex(), completion.prefix_digest.hex())
+    checksum = body_checksum(accept.checksum_kind, block).hex()
+    expect_equal("COMPLETION reply checksum", checksum, completion.reply_checksum.hex())
 
 
-def _check_values(facts: Facts, block: memoryview, layout: ReplyLayout, book: SlotBook) -> RowRecords:
+def _check_values(facts: Facts, block: memoryview, layout: ReplyLayout, tracked: TrackedSlot) -> RowRecords:
     vocab_size = facts.compatibility.vocab_size
     try:
         records = check_reply(block, layout, vocab_size)
     except ProtocolError as error:
-        raise Unmet("right row records", str(error), actual_frame=bytes(block)) from None
+        raise CaseFailed("right row records", str(error), actual_frame=bytes(block)) from None
     fault = row_fault(block, layout, vocab_size)
     if fault:
-        raise Unmet("dyadic rows", fault, actual_frame=bytes(block[layout.ids_offset :]))
-    for row in () if book.lane is Lane.RATIO else read_rows(block, layout):
-        nonzero_counts = len(row.counts) - row.counts.count(0)
-        if nonzero_counts != 1:
-            raise Unmet(f"rows of one count in lane {book.lane.name}", f"{nonzero_counts} counts")
+        raise CaseFailed("dyadic rows", fault, actual_frame=bytes(block[layout.ids_offset :]))
+    if tracked.lane is not Lane.RATIO:  # the other acceptance rules need one-hot rows
+        for row in read_rows(block, layout):
+            nonzero_counts = len(row.counts) - row.counts.count(0)
+            if nonzero_counts != 1:
+                raise CaseFailed(f"rows of one count in lane {tracked.lane.name}", f"{nonzero_counts} counts")
     if facts.compatibility.reads_tokens and 0 in records.confidences:
         _check_fillers(block, layout, records.confidences)
     return records
@@ -162,6 +169,6 @@ def _check_fillers(block: memoryview, layout: ReplyLayout, confidences: tuple[in
     """Check the fillers: padding rows of confidence 0, which must come last and have a single entry each."""
     first_filler = confidences.index(0)
     if any(confidences[first_filler:]):
-        raise Unmet(f"fillers from row {first_filler} to the end", f"confidences {confidences}")
+        raise CaseFailed(f"fillers from row {first_filler} to the end", f"confidences {confidences}")
     for row in list(read_rows(block, layout))[first_filler:]:
-        same("counts in a row of confidence 0:", 1, len(row.counts) - row.counts.count(0))
+        expect_equal("counts in a row of confidence 0:", 1, len(row.counts) - row.counts.count(0))

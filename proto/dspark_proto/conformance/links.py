@@ -1,7 +1,7 @@
 """The conformance harness's end of a connection to the *testee*, which is the drafter or verifier under test.
 
-A link carries raw frames over any transport. A testee in this process is stepped through its `MachineHost` whenever the
-harness waits, and a virtual clock advances when both are idle. A remote testee is polled on the real clock.
+A link carries raw frames over any transport. Whenever the harness waits, a testee in this process gets to run, through
+its `MachineHost`. A virtual clock advances when both sides are idle. A remote testee is polled on the real clock.
 """
 
 from collections import deque
@@ -16,9 +16,10 @@ from .clock import NS_PER_MS, Clock
 from .peers import MachineHost
 from .verdicts import TimedOut, Unreachable, Unsupported
 
-SEND_MS = 5000
-_TICK_MS = 5
-_TICK_MAX_MS = 160
+SEND_TIMEOUT_MS = 5000
+# While both sides are idle, the virtual clock advances in ticks that double from the first to the second value.
+_FIRST_TICK_MS = 5
+_MAX_TICK_MS = 160
 _POLL_MS = 20
 
 
@@ -45,7 +46,7 @@ class TesteeLink(Protocol):
         """End the connection."""
 
 
-def fits_a_stream(frame: Buffer) -> bool:
+def _fits_byte_stream(frame: Buffer) -> bool:
     """Return whether a byte stream can carry ``frame``, which needs a valid prefix with the true length."""
     try:
         return frame_bytes(byte_view(frame), 0, len(frame)) == len(frame)
@@ -54,13 +55,13 @@ def fits_a_stream(frame: Buffer) -> bool:
 
 
 class _QueuedLink:
-    """The base of both links, which waits for frames and queues them. ``stream`` is true over a byte stream."""
+    """The base of `ClientLink` and `ServerLink`, which waits for frames and queues them."""
 
-    stream = False
+    is_byte_stream = False
 
-    def check(self, frames: Sequence[Buffer]) -> None:
+    def _check_sendable(self, frames: Sequence[Buffer]) -> None:
         """Raise :class:`Unsupported` for a frame that a stream cannot carry."""
-        if self.stream and not all(fits_a_stream(frame) for frame in frames):
+        if self.is_byte_stream and not all(_fits_byte_stream(frame) for frame in frames):
             raise Unsupported("a transport that carries frames with a wrong prefix")
 
     def __init__(self, clock: Clock, host: MachineHost | None) -> None:
@@ -82,21 +83,20 @@ class _QueuedLink:
         if self._case_deadline_ns is not None and self.clock.now_ns() > self._case_deadline_ns:
             raise TimedOut("the case did not come to an end")
         end_ns = self.clock.now_ns() + timeout_ms * NS_PER_MS
-        tick_ms = _TICK_MS
+        tick_ms = _FIRST_TICK_MS
         while not self._received_frames:
             # Read the time before polling, so that a stalled harness polls once more before it reports a timeout.
             remaining_ns = end_ns - self.clock.now_ns()
             busy = self._step_testee()
-            self._received_frames.extend(
-                poll(0 if self._host or remaining_ns <= 0 else min(_POLL_MS, remaining_ns // NS_PER_MS + 1))
-            )
+            poll_ms = 0 if self._host or remaining_ns <= 0 else min(_POLL_MS, remaining_ns // NS_PER_MS + 1)
+            self._received_frames.extend(poll(poll_ms))
             if self._received_frames:
                 break
             if remaining_ns <= 0:
                 return None
             if self._host is not None and not busy:
                 self.clock.pass_ms(min(tick_ms, max(1, remaining_ns // NS_PER_MS)))
-                tick_ms = min(2 * tick_ms, _TICK_MAX_MS)
+                tick_ms = min(2 * tick_ms, _MAX_TICK_MS)
         return self._received_frames.popleft()
 
 
@@ -107,8 +107,8 @@ class ClientLink(_QueuedLink):
         super().__init__(clock, host)
         self._client = client
 
-    def await_trouble(self) -> str:
-        """Return why the transport has no connection, which it may need a moment to find out, or an empty text."""
+    def await_connect_error(self) -> str:
+        """Return why the transport has failed to connect, or "" if it reports no reason within a second."""
         for _ in range(1000 // _POLL_MS):
             if trouble := getattr(self._client, "trouble", None):
                 return str(trouble)
@@ -116,13 +116,11 @@ class ClientLink(_QueuedLink):
         return ""
 
     def send(self, *frames: Buffer) -> None:
-        """Send whole frames in order. Raises :class:`Unreachable`."""
-        self.check(frames)
-        if not self._client.send(list(frames), SEND_MS):
+        self._check_sendable(frames)
+        if not self._client.send(list(frames), SEND_TIMEOUT_MS):
             raise Unreachable("the testee takes no frames")
 
     def receive(self, timeout_ms: int) -> bytes | None:
-        """Return the next frame, or None if none arrives in time."""
         return self._wait(timeout_ms, lambda wait: [bytes(frame) for frame in self._client.poll(wait)])
 
     def held(self) -> dict[str, int]:
@@ -130,7 +128,6 @@ class ClientLink(_QueuedLink):
         return {}
 
     def close(self) -> None:
-        """Close the connection."""
         self._client.close()
 
 
@@ -153,13 +150,11 @@ class ServerLink(_QueuedLink):
         self.peers: set[bytes] = set()
 
     def send(self, *frames: Buffer) -> None:
-        """Send whole frames in order. Raises :class:`Unreachable`."""
-        self.check(frames)
-        if self.peer is None or not self._server.send(self.peer, list(frames), SEND_MS):
+        self._check_sendable(frames)
+        if self.peer is None or not self._server.send(self.peer, list(frames), SEND_TIMEOUT_MS):
             raise Unreachable("the testee takes no frames")
 
     def receive(self, timeout_ms: int) -> bytes | None:
-        """Return the next frame, or None if none arrives in time."""
         return self._wait(timeout_ms, self._poll)
 
     def _poll(self, wait_ms: int) -> list[bytes]:
@@ -170,14 +165,8 @@ class ServerLink(_QueuedLink):
         return [bytes(peer_frame.frame) for peer_frame in peer_frames if peer_frame.peer == self.peer]
 
     def held(self) -> dict[str, int]:
-        """Return the resources that an in-process testee has leaked."""
         return self._held()
 
     def close(self) -> None:
         """Release the resources of the current case. The server stays open."""
         self._close()
-
-
-def joined(frames: Sequence[bytes]) -> bytes:
-    """Concatenate frames for a hex dump."""
-    return b"".join(frames)

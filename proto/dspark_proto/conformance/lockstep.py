@@ -21,12 +21,12 @@ _MAX_POLLS: Final = 30_000
 class LockstepServer:
     """A `ServerTransport` on loopback that creates its own clients, so that it can drive them.
 
-    ``real`` is the wrapped transport, and ``arrived`` holds the frames that the next `poll` returns.
+    ``inner`` is the wrapped transport, and ``arrived`` holds the frames that the next `poll` returns.
     """
 
     def __init__(self, transport: str) -> None:
-        self.real = open_server(LOOPBACK[transport])
-        self.endpoint = self.real.endpoint
+        self.inner = open_server(LOOPBACK[transport])
+        self.endpoint = self.inner.endpoint
         self.arrived: list[PeerFrame] = []
         self.clients: list[LockstepClient] = []
 
@@ -38,10 +38,10 @@ class LockstepServer:
     def send(self, peer: bytes, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
         """Send ``frames``, and drive the client until they have arrived."""
         client = next((client for client in self.clients if client.peer == peer), None)
-        if client is None or not self.real.send(peer, frames):
+        if client is None or not self.inner.send(peer, frames):
             return False
         expected_count = len(client.arrived) + len(frames)
-        client.turn_until(lambda: len(client.arrived) >= expected_count, client_ms=_POLL_MS)
+        client.poll_until(lambda: len(client.arrived) >= expected_count, client_ms=_POLL_MS)
         return True
 
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
@@ -51,39 +51,41 @@ class LockstepServer:
         return arrived
 
     def close(self) -> None:
-        """Close every end."""
         for client in list(self.clients):
             client.close()
-        self.real.close()
+        self.inner.close()
 
 
 class LockstepClient:
-    """A `ClientTransport`; ``peer`` is its name at the server, known from its first frame on."""
+    """A `ClientTransport` of a `LockstepServer`. ``peer`` is the server's id for it, known after its first frame."""
 
     place: Place | None = None
 
     def __init__(self, server: LockstepServer) -> None:
         self._server = server
-        self._real = open_client(server.endpoint)
+        self._inner = open_client(server.endpoint)
         self.peer: bytes | None = None
         self.arrived: list[memoryview] = []
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
         """Send ``frames``, and drive both ends until they have arrived."""
         expected_count = len(self._server.arrived) + len(frames)
-        self.turn_until(lambda: self._real.send(frames, _POLL_MS))
-        self.turn_until(lambda: len(self._server.arrived) >= expected_count, server_ms=_POLL_MS)
+        self.poll_until(lambda: self._inner.send(frames, _POLL_MS))
+        self.poll_until(lambda: len(self._server.arrived) >= expected_count, server_ms=_POLL_MS)
         return True
 
-    def turn_until(self, done: Callable[[], bool], server_ms: int = 0, client_ms: int = 0) -> None:
-        """Poll both ends, because a transport connects and flushes only then. Raises :class:`Unreachable`."""
+    def poll_until(self, done: Callable[[], bool], server_ms: int = 0, client_ms: int = 0) -> None:
+        """Poll both ends until ``done``, since a transport connects and flushes only when polled.
+
+        ``server_ms`` and ``client_ms`` are the timeouts of each poll. Raises :class:`Unreachable`.
+        """
         for _ in range(_MAX_POLLS):
             if done():
                 return
-            for peer_frame in self._server.real.poll(server_ms):
+            for peer_frame in self._server.inner.poll(server_ms):
                 self.peer = peer_frame.peer
                 self._server.arrived.append(PeerFrame(peer_frame.peer, memoryview(bytes(peer_frame.frame))))
-            self.arrived += [memoryview(bytes(frame)) for frame in self._real.poll(client_ms)]
+            self.arrived += [memoryview(bytes(frame)) for frame in self._inner.poll(client_ms)]
         raise Unreachable("the transport did not deliver a frame")
 
     def poll(self, timeout_ms: int) -> list[memoryview]:
@@ -93,7 +95,6 @@ class LockstepClient:
         return arrived
 
     def close(self) -> None:
-        """Drop the connection."""
         if self in self._server.clients:
             self._server.clients.remove(self)
-            self._real.close()
+            self._inner.close()

@@ -1,19 +1,19 @@
 """Renders a conformance report as one HTML page, with a row per case and a column per tested peer and transport.
 
 Failures come first, with a hex diff of the frames. Then come skipped cases, passes with a remark, and plain passes.
-*Residue* is what the tested peer leaked in a case. All text from that peer is escaped.
+All text from the tested peer is escaped.
 """
 
 from html import escape
 from itertools import zip_longest
 
 from .record import Case
-from .report import where
+from .report import run_label
 from .runner import Report
 from .verdicts import Behaviour, CaseResult
 
 _BYTES_PER_LINE = 16
-BAD, SKIPPED, NOTED, GOOD = range(4)
+BAD, SKIPPED, NOTED, GOOD = range(4)  # the ranks of a result, which sort the page and index `_CSS_CLASSES`
 _CSS_CLASSES = ("bad", "skipped", "noted", "good")
 _STYLE = """
 body { font: 15px/1.5 system-ui, sans-serif; margin: 2rem auto; max-width: 75rem; padding: 0 1rem; color: #1b1f24; }
@@ -29,12 +29,12 @@ summary { cursor: pointer; } .small { color: #57606a; font-size: 13px; }
 
 def as_html(report: Report) -> str:
     """Return the report as a complete HTML page."""
-    columns = list(dict.fromkeys(where(result) for result in report.results))
-    cells = {(result.case.id, where(result)): result for result in report.results}
-    cases = _ordered(report)
+    columns = list(dict.fromkeys(run_label(result) for result in report.results))
+    cells = {(result.case.id, run_label(result)): result for result in report.results}
+    cases = _cases_worst_first(report)
     header_cells = "".join(f"<th>{escape(name)}</th>" for name in columns)
-    rows = "\n".join(_row(case, [cells.get((case.id, name)) for name in columns]) for case in cases)
-    unavailable_items = "".join(f"<li>{escape(n)}: {escape(r)}</li>" for n, r in report.unavailable.items())
+    rows = "\n".join(_render_row(case, [cells.get((case.id, name)) for name in columns]) for case in cases)
+    unavailable_items = "".join(f"<li>{escape(name)}: {escape(why)}</li>" for name, why in report.unavailable.items())
     unavailable = f"<p>Transports that were not available:</p><ul>{unavailable_items}</ul>" if unavailable_items else ""
     return f"""<!doctype html>
 <html lang="en"><head><meta charset="utf-8"><title>Wire conformance: {escape(report.testee)}</title>
@@ -49,8 +49,8 @@ by the testee or skipped, {_count(report, NOTED)} passed with a remark.</p>{unav
 """
 
 
-def _standing(result: CaseResult) -> int:
-    """Classify a result as BAD, SKIPPED, NOTED or GOOD, which is also the order on the page."""
+def _rank(result: CaseResult) -> int:
+    """Classify a result as BAD (failed or leaked), SKIPPED, NOTED (passed with a remark) or GOOD."""
     if not result.good:
         return BAD
     if result.left_out:
@@ -58,43 +58,43 @@ def _standing(result: CaseResult) -> int:
     return GOOD if result.behaviour is Behaviour.PASS else NOTED
 
 
-def _ordered(report: Report) -> list[Case]:
+def _cases_worst_first(report: Report) -> list[Case]:
     """Return the cases, sorted by their worst result."""
     cases = {result.case.id: result.case for result in report.results}
-    worst_standings: dict[str, int] = {}
+    worst_ranks: dict[str, int] = {}
     for result in report.results:
-        worst_standings[result.case.id] = min(worst_standings.get(result.case.id, GOOD), _standing(result))
-    return sorted(cases.values(), key=lambda case: worst_standings[case.id])
+        worst_ranks[result.case.id] = min(worst_ranks.get(result.case.id, GOOD), _rank(result))
+    return sorted(cases.values(), key=lambda case: worst_ranks[case.id])
 
 
-def _count(report: Report, standing: int) -> int:
-    return sum(_standing(result) == standing for result in report.results)
+def _count(report: Report, rank: int) -> int:
+    return sum(_rank(result) == rank for result in report.results)
 
 
-def _row(case: Case, results: list[CaseResult | None]) -> str:
+def _render_row(case: Case, results: list[CaseResult | None]) -> str:
     name = f'{escape(case.id)}<br><span class="small">{escape(case.role.value)}, {case.level.value}</span>'
     rule = (
         f'{escape(case.title)}<br><span class="small">{escape(case.anchor)}: {escape(case.requirement)}<br>'
         f"hunts: {escape(case.bug)}</span>"
     )
-    return f"<tr><td>{name}</td><td>{rule}</td>{''.join(map(_cell, results))}</tr>"
+    return f"<tr><td>{name}</td><td>{rule}</td>{''.join(map(_render_cell, results))}</tr>"
 
 
-def _cell(result: CaseResult | None) -> str:
+def _render_cell(result: CaseResult | None) -> str:
     if result is None:
         return "<td></td>"
-    css_class = _CSS_CLASSES[_standing(result)]
+    css_class = _CSS_CLASSES[_rank(result)]
     text = (
         f"{result.behaviour.value}<br><span class='small'>{result.closure.value}, residue {result.residue.value}, "
         f"{result.duration_ms} ms</span>"
     )
     if not result.note:
         return f'<td class="{css_class}">{text}</td>'
-    details = f"<details><summary>why</summary>{escape(result.note)}{_diff(result)}</details>"
+    details = f"<details><summary>why</summary>{escape(result.note)}{_render_hex_diff(result)}</details>"
     return f'<td class="{css_class}">{text}{details}</td>'
 
 
-def _diff(result: CaseResult) -> str:
+def _render_hex_diff(result: CaseResult) -> str:
     if not result.expected_frame and not result.actual_frame:
         return ""
     parts = []

@@ -31,7 +31,7 @@ _GREETINGS: Final = {
     b"D": ("ucx", "speaks UCX"),
     b"": ("plain+tcp", "speaks neither ZeroMQ (tcp://) nor UCX"),
 }
-"""Maps the first byte that a server sends on a new connection to its address scheme and a description."""
+"""Maps a server's first byte on a new connection to its scheme and a description. A plain stream sends nothing."""
 
 
 def transport_of(address: str) -> str:
@@ -46,7 +46,7 @@ def transport_of(address: str) -> str:
 
 
 def why_silent(address: str) -> str:
-    """Explain why an address gave no answer. ZeroMQ and UCX greet a new connection, while a plain stream waits."""
+    """Explain why an address gave no answer, by opening a TCP connection and reading the server's greeting."""
     endpoint = parse_address(address)
     try:
         connection = socket.create_connection((endpoint.host, endpoint.port), _GREETING_S)
@@ -71,7 +71,7 @@ def why_silent(address: str) -> str:
     return f"the port is open: see the drafter's log; {remedy}"
 
 
-def unavailable(transport: str) -> str:
+def why_unavailable(transport: str) -> str:
     """Return why a transport cannot be used here, or an empty string if it can."""
     if transport == "inproc":
         return ""
@@ -90,5 +90,5 @@ def open_client(address: str, security: Security = NO_SECURITY) -> ClientTranspo
 
 
 def open_server(address: str, security: Security = NO_SECURITY) -> ServerTransport:
-    """Listen at ``address``; other interfaces than loopback are refused without a secret."""
+    """Listen at ``address``. Any interface but loopback needs a secret."""
     return opening.open_server(address, security)

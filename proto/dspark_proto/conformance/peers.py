@@ -1,7 +1,8 @@
 """Runs a drafter or a verifier inside the conformance harness's process.
 
-A *machine* is a sans-IO peer that serves one connection. A *host* connects machines to a transport, and steps them in
-the caller's thread whenever `turn` is called. `reference_drafter` and `reference_verifier` have correct machines.
+A *machine* is a protocol state machine without sockets or a clock (sans-IO), which serves one connection. A *host*
+connects machines to a transport, and runs them in the caller's thread. `reference_drafter` and `reference_verifier`
+have correct machines.
 """
 
 from collections.abc import Callable, Sequence
@@ -54,15 +55,12 @@ class CrashableMachine:
             return []
 
     def start(self, now_ns: int) -> list[bytes]:
-        """Return the machine's first frames, unless it crashes."""
         return self._call_unless_crashed(lambda: self._machine.start(now_ns))
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
-        """Pass a frame to the machine, unless it has crashed."""
         return self._call_unless_crashed(lambda: self._machine.receive(frame, now_ns))
 
     def expire(self, now_ns: int) -> list[bytes]:
-        """Run the machine's timers, unless it has crashed."""
         return self._call_unless_crashed(lambda: self._machine.expire(now_ns))
 
     def held(self) -> dict[str, int]:
@@ -73,19 +71,18 @@ class CrashableMachine:
 class DrafterHost:
     """Serves drafter machines, one per connecting peer."""
 
-    def __init__(self, server: ServerTransport, make: Callable[[], PeerMachine]) -> None:
+    def __init__(self, server: ServerTransport, make_machine: Callable[[], PeerMachine]) -> None:
         self._server = server
-        self._make = make
+        self._make_machine = make_machine
         self._machines: dict[bytes, PeerMachine] = {}
 
     def turn(self, now_ns: int, wait_ms: int) -> bool:
-        """Poll the server once, and run each peer's machine. Return whether anything was received or sent."""
         busy = False
         for peer_frame in self._server.poll(wait_ms):
             busy = True
             machine = self._machines.get(peer_frame.peer)
             if machine is None:
-                machine = self._machines[peer_frame.peer] = CrashableMachine(self._make())
+                machine = self._machines[peer_frame.peer] = CrashableMachine(self._make_machine())
             self._send(peer_frame.peer, machine.receive(bytes(peer_frame.frame), now_ns))
         for peer, machine in self._machines.items():
             busy |= self._send(peer, machine.expire(now_ns))
@@ -95,7 +92,6 @@ class DrafterHost:
         return bool(frames) and self._server.send(peer, frames)
 
     def close(self) -> None:
-        """Stop listening."""
         self._server.close()
 
 
@@ -122,9 +118,7 @@ class VerifierHost:
         return bool(outgoing)
 
     def held(self) -> dict[str, int]:
-        """Return the resources that the machine has leaked."""
         return self._machine.held()
 
     def close(self) -> None:
-        """Close the connection to the drafter."""
         self._client.close()

@@ -1,7 +1,7 @@
 """Defines a conformance case: a requirement of SPEC.md, a bug that violates it, and a script that detects the bug.
 
-The *testee* is the implementation under test. A script sees only a handle on the testee, so the same case runs on
-every transport. Case ids are never reused. This module holds no protocol logic.
+The *testee* is the implementation under test. A script reaches it only through a harness object, so the same case runs
+on every transport. Case ids are never reused.
 """
 
 import re
@@ -39,18 +39,18 @@ class Role(StrEnum):
     GUEST = "guest"
 
 
-JOINING: Final = (Role.HOST, Role.GUEST)
+JOIN_ROLES: Final = (Role.HOST, Role.GUEST)
 
 Script = Callable[[Any], None]
-"""A case's test, which raises `Unmet` if the testee fails it.
+"""A case's test, which raises `CaseFailed` if the testee fails it.
 
-It gets the handle of the case's role: `DrafterUnderTest`, `VerifierUnderTest`, `CodecUnderTest` or `JoinerUnderTest`.
+It gets the harness for the case's role: `DrafterHarness`, `VerifierHarness`, `CodecHarness` or `JoinHarness`.
 """
 
 
 @dataclass(frozen=True)
 class Case:
-    """One conformance case. ``anchor`` names the requirement in SPEC.md, and ``bug`` the mistake that it catches."""
+    """One conformance case. ``anchor`` is the id of its requirement in SPEC.md, and ``bug`` the mistake it catches."""
 
     id: str
     title: str
@@ -77,12 +77,12 @@ class Case:
 
     @property
     def without_taps(self) -> bool:
-        """Whether the case applies only to a testee whose compatibility fields have no taps."""
+        """Whether the case applies only to a testee that drafts without taps."""
         return NO_TAPS in self.tags
 
     @property
     def final_norm(self) -> bool:
-        """Whether the case applies only to a testee whose compatibility fields have the tap after the final norm."""
+        """Whether the case applies only to a testee that uses the tap after the final norm."""
         return WITH_FINAL_NORM in self.tags
 
     @property

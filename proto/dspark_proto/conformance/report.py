@@ -1,8 +1,8 @@
 """Turns the results of a conformance run into JSON, JUnit XML, a terminal summary and an exit code.
 
-The JSON is the source of truth, and `report.schema.json` describes it. `matrix` renders the HTML page. The *testee* is
-the implementation under test. Each result has three verdicts: the testee's *behaviour*, the connection's state
-afterwards (*closure*), and leaked resources (*residue*). An *anchor* is the id of a requirement in SPEC.md.
+The JSON has every detail, and `report.schema.json` describes it. `matrix` renders the HTML page. The *testee* is the
+implementation under test. Each result has three verdicts: the testee's *behaviour*, the connection's state afterwards
+(*closure*), and leaked resources (*residue*). A case's *anchor* is the id of its requirement in SPEC.md.
 """
 
 from collections import Counter
@@ -36,20 +36,22 @@ class ExitCode(IntEnum):
 
 @dataclass(frozen=True)
 class KnownFailures:
-    """Failures that are expected, by case id and transport; ``*`` stands for every transport."""
+    """The expected failures, as (case id, transport). The transport ``*`` stands for every transport."""
 
     entries: frozenset[tuple[str, str]]
 
     def covers(self, result: CaseResult) -> bool:
-        """Whether this result may fail."""
-        return not {(result.case.id, result.transport), (result.case.id, "*")}.isdisjoint(self.entries)
+        """Return whether this result is listed as an expected failure."""
+        return (result.case.id, result.transport) in self.entries or (result.case.id, "*") in self.entries
 
     def outdated(self, results: Iterable[CaseResult]) -> list[str]:
         """Return the entries whose case ran and passed, which must be taken off the list."""
         run_results = [result for result in results if result.behaviour is not Behaviour.SKIPPED]
         outdated_entries = []
         for case, transport in sorted(self.entries):
-            matching = [r for r in run_results if r.case.id == case and transport in ("*", r.transport)]
+            matching = [
+                result for result in run_results if result.case.id == case and transport in ("*", result.transport)
+            ]
             if matching and all(result.good for result in matching):
                 outdated_entries.append(f"{case} {transport}")
         return outdated_entries
@@ -100,18 +102,18 @@ def as_object(report: Report) -> dict[str, Any]:
         "must_failed": len(report.must_failed),
         "should_failed": len(report.should_failed),
         "residue": len(report.residue),
-        "unsupported": sum(r.behaviour is Behaviour.UNSUPPORTED for r in report.results),
-        "skipped": sum(r.behaviour is Behaviour.SKIPPED for r in report.results),
-        "repeated": sum(r.attempts > 1 for r in report.results),
-        "duration_ms": sum(r.duration_ms for r in report.results),
+        "unsupported": sum(result.behaviour is Behaviour.UNSUPPORTED for result in report.results),
+        "skipped": sum(result.behaviour is Behaviour.SKIPPED for result in report.results),
+        "repeated": sum(result.attempts > 1 for result in report.results),
+        "duration_ms": sum(result.duration_ms for result in report.results),
         "transports": list(report.transports),
         "unavailable": dict(report.unavailable),
         "behaviour": dict(Counter(result.behaviour.value for result in report.results)),
-        "results": [_result(result) for result in report.results],
+        "results": [_result_as_object(result) for result in report.results],
     }
 
 
-def _result(result: CaseResult) -> dict[str, Any]:
+def _result_as_object(result: CaseResult) -> dict[str, Any]:
     case = result.case
     return {
         "id": case.id,
@@ -177,15 +179,15 @@ def _printable(text: str) -> str:
     return "".join(char if char.isprintable() or char == "\n" else "?" for char in text)
 
 
-def where(result: CaseResult) -> str:
-    """Return the testee's name and the transport of a result."""
+def run_label(result: CaseResult) -> str:
+    """Return the testee's name and the transport, which tell the runs of one case apart."""
     return f"{result.testee} {result.transport}".strip()
 
 
 def summary(report: Report) -> str:
     """Return a few lines for a terminal: each failure, and the requirement that it breaks."""
     lines = [
-        f"{result.case.id} [{where(result)}] {result.behaviour.value}, {result.closure.value}, residue "
+        f"{result.case.id} [{run_label(result)}] {result.behaviour.value}, {result.closure.value}, residue "
         f"{result.residue.value}: {result.case.title}\n    {result.case.anchor} ({result.case.level.value}): "
         f"{result.case.requirement}\n    {result.note}"
         for result in report.results
@@ -194,7 +196,7 @@ def summary(report: Report) -> str:
     not_run_by_note = Counter(result.note for result in report.results if not result.attempts)
     lines += [f"TIMEOUT for {count} cases: {note}" for note, count in not_run_by_note.items()]
     lines += [
-        f"{result.case.id} [{where(result)}] {result.behaviour.value}: {result.note}"
+        f"{result.case.id} [{run_label(result)}] {result.behaviour.value}: {result.note}"
         for result in report.results
         if result.good and result.note and (result.attempts > 1 or result.behaviour is Behaviour.SKIPPED)
     ]

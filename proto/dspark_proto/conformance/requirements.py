@@ -1,7 +1,7 @@
-"""The requirements of SPEC.md, anchor -> sentence, which reports show with every failure.
+"""The text of each requirement in SPEC.md by its id, which reports show with every failure.
 
-An installation has no SPEC.md, so they ship as data. `python -m tests.lab.standard --requirements` prints
-`requirements.json`, and a test holds that file to SPEC.md.
+An installation has no SPEC.md, so the texts ship in `requirements.json`. `python -m tests.lab.standard --requirements`
+prints that file, and a test checks that it matches SPEC.md.
 """
 
 import json

@@ -1,6 +1,6 @@
 """Runs conformance cases against a *testee*, which is the drafter, verifier or codec under test.
 
-A case's script drives the testee through a *handle*, such as `DrafterUnderTest`. Each case gets three verdicts: the
+A case's script drives the testee through a harness, such as `DrafterHarness`. Each case gets three verdicts: the
 testee's *behaviour*, the connection's state afterwards (*closure*), and leaked resources (*residue*).
 
 Nothing that a testee sends ends the run: an unexpected exception in the harness becomes the verdict ERROR. On the real
@@ -16,35 +16,35 @@ from ..frame import encode_frame
 from ..hello import Compatibility
 from ..negotiation import compatibility_of, hello_message
 from ..transports import TransportError
-from .as_codec import Codec, CodecUnderTest
-from .as_drafter import HELLO_MS, VerifierUnderTest
-from .as_joiner import Joiner, JoinerUnderTest
-from .as_verifier import DrafterUnderTest
+from .as_codec import Codec, CodecHarness
+from .as_drafter import HELLO_TIMEOUT_MS, VerifierHarness
+from .as_joiner import Joiner, JoinHarness
+from .as_verifier import DrafterHarness
 from .clock import NS_PER_MS
 from .links import ClientLink
-from .record import JOINING, Case, Level, Role
+from .record import JOIN_ROLES, Case, Level, Role
 from .testees import Testee
 from .verdicts import (
     Behaviour,
+    CaseFailed,
+    CaseHarness,
     CaseResult,
     Closure,
-    Remarks,
     Residue,
     Skipped,
     TimedOut,
-    Unmet,
     Unreachable,
     Unsupported,
     WrongCode,
 )
 
 FRAME_BYTES_SHOWN = 1024
-PACES = (1, 3, 9)
+SLOWDOWNS = (1, 3, 9)
 """The factors by which a case's short intervals are stretched in successive attempts."""
 STALL_MS = 250
-"""An attempt is repeated if the harness itself was stalled for longer than this, times the attempt's pace."""
-CASE_DEADLINES = 24
-"""The time limit of an attempt, as a number of answer deadlines, in addition to its longest silence."""
+"""An attempt is repeated if the harness itself got no CPU for longer than this, times the attempt's slowdown."""
+DEADLINES_PER_CASE = 24
+"""An attempt may last this many times the testee's `deadline_ms`, plus its `max_wait_ms`."""
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,7 @@ class Report:
     @property
     def should_failed(self) -> tuple[CaseResult, ...]:
         """The failed results of SHOULD requirements."""
-        return tuple(r for r in self.results if r.failed and r.case.level is Level.SHOULD)
+        return tuple(result for result in self.results if result.failed and result.case.level is Level.SHOULD)
 
     @property
     def residue(self) -> tuple[CaseResult, ...]:
@@ -78,20 +78,16 @@ class Report:
 
 @dataclass
 class _Findings:
-    """The verdicts of one attempt at a case, while it runs.
-
-    ``code`` says whether the testee refused with the right error code. ``real`` is true on the real clock, and
-    ``timed`` if the case relies on a short interval.
-    """
+    """The verdicts of one attempt at a case, while it runs."""
 
     behaviour: Behaviour = Behaviour.PASS
     closure: Closure = Closure.NOT_JUDGED
     residue: Residue = Residue.NOT_JUDGED
     note: str = ""
-    fault: Unmet | None = None
-    code: Closure | None = None
-    real: bool = False
-    timed: bool = False
+    fault: CaseFailed | None = None
+    error_code_verdict: Closure | None = None  # RIGHT_CODE or WRONG_CODE, if the testee refused something
+    on_real_clock: bool = False
+    is_timing_sensitive: bool = False
     was_unreachable: bool = False
     stall_ms: int = 0
 
@@ -102,14 +98,14 @@ class _Findings:
         return CaseResult(
             case,
             transport,
-            self.behaviour if connection_survived or timed_out_or_errored else Behaviour.FAIL,
-            self.code if connection_survived and self.code else self.closure,
-            self.residue,
-            self.note,
-            fault.expected if fault else "",
-            fault.actual if fault else "",
-            fault.expected_frame[:FRAME_BYTES_SHOWN] if fault else b"",
-            fault.actual_frame[:FRAME_BYTES_SHOWN] if fault else b"",
+            behaviour=self.behaviour if connection_survived or timed_out_or_errored else Behaviour.FAIL,
+            closure=self.error_code_verdict if connection_survived and self.error_code_verdict else self.closure,
+            residue=self.residue,
+            note=self.note,
+            expected=fault.expected if fault else "",
+            actual=fault.actual if fault else "",
+            expected_frame=fault.expected_frame[:FRAME_BYTES_SHOWN] if fault else b"",
+            actual_frame=fault.actual_frame[:FRAME_BYTES_SHOWN] if fault else b"",
         )
 
 
@@ -119,9 +115,9 @@ def run(
     on_result: Callable[[CaseResult], None] = lambda result: None,
     name: str = "",
 ) -> list[CaseResult]:
-    """Run the cases of the testee's role, one after the other. Raises `Unreachable` when nobody is there at all.
+    """Run the cases of the testee's role, one after the other. Raises `Unreachable` if no case could connect.
 
-    Once the testee was absent twice in a row, the remaining cases fail without being waited for. ``on_result`` is
+    Once the testee was absent in two cases in a row, the remaining cases fail without being run. ``on_result`` is
     called after each case, and ``name`` is the testee's name in the results.
     """
     results: list[CaseResult] = []
@@ -159,11 +155,11 @@ def reach(testee: Testee) -> None:
     """
     link = testee.connect()
     try:
-        link.send(encode_frame(hello_message(testee.facts.parameters(1), 1)))
+        link.send(encode_frame(hello_message(testee.facts.parameters(epoch=1), serial=1)))
         if link.receive(testee.facts.deadline_ms) is None:
             raise Unreachable(f"no answer to HELLO in {testee.facts.deadline_ms} ms")
     except Unreachable:
-        if isinstance(link, ClientLink) and "--secret-file" in (trouble := link.await_trouble()):
+        if isinstance(link, ClientLink) and "--secret-file" in (trouble := link.await_connect_error()):
             raise TransportError(trouble) from None
         raise
     finally:
@@ -172,23 +168,21 @@ def reach(testee: Testee) -> None:
 
 def run_codec(codec: Codec, cases: Iterable[Case], transport: str = "none") -> list[CaseResult]:
     """Run the codec cases."""
-    return [
-        _run_without_connection(case, CodecUnderTest(codec), transport) for case in cases if case.role is Role.CODEC
-    ]
+    return [_run_without_connection(case, CodecHarness(codec), transport) for case in cases if case.role is Role.CODEC]
 
 
 def run_joiner(joiner: Joiner, cases: Iterable[Case]) -> list[CaseResult]:
     """Run the cases for a host and for a guest."""
     return [
-        _run_without_connection(case, JoinerUnderTest(joiner, case.role), "none")
+        _run_without_connection(case, JoinHarness(joiner, case.role), "none")
         for case in cases
-        if case.role in JOINING
+        if case.role in JOIN_ROLES
     ]
 
 
-def _run_without_connection(case: Case, handle: Remarks, transport: str) -> CaseResult:
+def _run_without_connection(case: Case, harness: CaseHarness, transport: str) -> CaseResult:
     findings = _Findings()
-    _run_script(case, handle, findings)
+    _run_script(case, harness, findings)
     return findings.result(case, transport)
 
 
@@ -199,9 +193,9 @@ def run_case(testee: Testee, case: Case) -> CaseResult:
         return unsupported.result(case, testee.transport)
     began_ns = time.monotonic_ns()
     attempts: list[CaseResult] = []
-    for pace in PACES:
+    for slowdown in SLOWDOWNS:
         try:
-            findings = _attempt(testee, case, pace)
+            findings = _attempt(testee, case, slowdown)
         except Unreachable:
             if attempts:
                 break
@@ -209,7 +203,7 @@ def run_case(testee: Testee, case: Case) -> CaseResult:
         if attempts and findings.behaviour is Behaviour.SKIPPED:
             break
         attempts.append(findings.result(case, testee.transport))
-        if not _in_doubt(attempts[-1], findings, pace):
+        if not _in_doubt(attempts[-1], findings, slowdown):
             break
     first_attempt = attempts[0]
     last_attempt = attempts[-1]
@@ -219,46 +213,46 @@ def run_case(testee: Testee, case: Case) -> CaseResult:
     )
 
 
-def _in_doubt(result: CaseResult, findings: _Findings, pace: int) -> bool:
-    """Return whether machine load may have decided the verdict. A stalled harness can also let a late timer pass."""
-    if not findings.real:
+def _in_doubt(result: CaseResult, findings: _Findings, slowdown: int) -> bool:
+    """Return whether machine load may have decided the verdict. A stalled harness also makes a pass doubtful."""
+    if not findings.on_real_clock:
         return False
-    if findings.timed:
-        return findings.stall_ms > STALL_MS * pace or not result.good
+    if findings.is_timing_sensitive:
+        return findings.stall_ms > STALL_MS * slowdown or not result.good
     # Under TLS, a testee takes no frame until it has had the time for a handshake.
     was_late = findings.was_unreachable or result.behaviour is Behaviour.TIMEOUT or result.closure is Closure.HUNG
-    return pace == PACES[0] and was_late
+    return slowdown == SLOWDOWNS[0] and was_late
 
 
-def _attempt(testee: Testee, case: Case, pace: int) -> _Findings:
+def _attempt(testee: Testee, case: Case, slowdown: int) -> _Findings:
     link = testee.connect()
     facts = testee.facts
-    link.begin_case(facts.max_wait_ms + CASE_DEADLINES * facts.deadline_ms)
-    findings = _Findings(real=link.clock.real)
+    link.begin_case(facts.max_wait_ms + DEADLINES_PER_CASE * facts.deadline_ms)
+    findings = _Findings(on_real_clock=link.clock.real)
     is_drafter = testee.role is Role.DRAFTER
-    handle = DrafterUnderTest(link, facts, testee.another) if is_drafter else VerifierUnderTest(link, facts)
-    handle.pace = pace
-    if isinstance(handle, DrafterUnderTest):
-        _run_drafter_case(handle, case, findings)
+    harness = DrafterHarness(link, facts, testee.another) if is_drafter else VerifierHarness(link, facts)
+    harness.slowdown = slowdown
+    if isinstance(harness, DrafterHarness):
+        _run_drafter_case(harness, case, findings)
     else:
-        _run_verifier_case(handle, case, findings)
-    findings.timed = handle.timed
+        _run_verifier_case(harness, case, findings)
+    findings.is_timing_sensitive = harness.is_timing_sensitive
     findings.stall_ms = link.clock.stall_ns // NS_PER_MS
     return findings
 
 
-def _run_script(case: Case, handle: Remarks, findings: _Findings) -> None:
+def _run_script(case: Case, harness: CaseHarness, findings: _Findings) -> None:
     try:
-        if case.without_taps and _compatibility(handle).reads_taps:
+        if case.without_taps and _compatibility(harness).reads_taps:
             raise Unsupported("drafting without taps (wire 2.1)")
-        if case.final_norm and not _compatibility(handle).reads_final_norm:
+        if case.final_norm and not _compatibility(harness).reads_final_norm:
             raise Unsupported("the tap behind the final norm (wire 2.2)")
-        case.script(handle)
-        findings.behaviour = handle.behaviour
-        findings.note = handle.note
-        findings.code = Closure.RIGHT_CODE if handle.refused else None
-    except Unmet as fault:
-        findings.code = Closure.WRONG_CODE if isinstance(fault, WrongCode) else None
+        case.script(harness)
+        findings.behaviour = harness.behaviour
+        findings.note = harness.note
+        findings.error_code_verdict = Closure.RIGHT_CODE if harness.refused else None
+    except CaseFailed as fault:
+        findings.error_code_verdict = Closure.WRONG_CODE if isinstance(fault, WrongCode) else None
         findings.behaviour = Behaviour.FAIL
         findings.fault = fault
         findings.note = str(fault)
@@ -283,72 +277,72 @@ def _run_script(case: Case, handle: Remarks, findings: _Findings) -> None:
         findings.note = f"harness: {type(fault).__name__}: {fault}"
 
 
-def _compatibility(handle: Remarks) -> Compatibility:
+def _compatibility(harness: CaseHarness) -> Compatibility:
     """Return the testee's model identities: from the facts for a drafter, and from its HELLO for a verifier."""
-    if isinstance(handle, VerifierUnderTest):
-        return compatibility_of(handle.peer.hello or handle.peer.await_hello())
-    assert isinstance(handle, DrafterUnderTest)
-    return handle.facts.compatibility
+    if isinstance(harness, VerifierHarness):
+        return compatibility_of(harness.drafter.current_hello())
+    assert isinstance(harness, DrafterHarness)
+    return harness.facts.compatibility
 
 
-def _run_drafter_case(handle: DrafterUnderTest, case: Case, findings: _Findings) -> None:
+def _run_drafter_case(harness: DrafterHarness, case: Case, findings: _Findings) -> None:
     try:
-        _run_script(case, handle, findings)
-        _close_drafter(handle, findings)
+        _run_script(case, harness, findings)
+        _check_drafter_after_case(harness, findings)
     finally:
-        for link in (handle.link, *handle.opened):
+        for link in (harness.link, *harness.extra_links):
             link.close()
 
 
-def _close_drafter(handle: DrafterUnderTest, findings: _Findings) -> None:
+def _check_drafter_after_case(harness: DrafterHarness, findings: _Findings) -> None:
     """Check that the drafter still answers, and that it holds nothing after all sessions have been closed."""
     try:
-        if handle.handshake.accept is None:
-            handle.hello()
-        handle.probe.barrier()
+        if harness.handshake.accept is None:
+            harness.connect()
+        harness.probe.ping_barrier()
         findings.closure = Closure.CLEAN
-        for slot in list(handle.slots):
-            handle.close(slot)
-        handle.probe.barrier()
-        handle.probe.holds_nothing()
+        for slot in list(harness.slots):
+            harness.close_slot(slot)
+        harness.probe.ping_barrier()
+        harness.probe.expect_no_resources()
         findings.residue = Residue.NONE
     except (TimedOut, Unreachable) as fault:
         findings.closure = Closure.HUNG
         findings.note = findings.note or str(fault)
-    except Unmet as fault:
+    except CaseFailed as fault:
         answered_after_case = findings.closure is Closure.CLEAN
         findings.residue = Residue.LEAKED if answered_after_case and findings.fault is None else Residue.NOT_JUDGED
         findings.closure = findings.closure if answered_after_case else Closure.UNCLEAN
         findings.note = findings.note or str(fault)
 
 
-def _run_verifier_case(handle: VerifierUnderTest, case: Case, findings: _Findings) -> None:
+def _run_verifier_case(harness: VerifierHarness, case: Case, findings: _Findings) -> None:
     try:
-        _await_verifier_hello(handle)
-        _run_script(case, handle, findings)
-        _close_verifier(handle, findings)
+        _await_verifier_hello(harness)
+        _run_script(case, harness, findings)
+        _check_verifier_after_case(harness, findings)
     except TimedOut as fault:
         raise Unreachable(f"no HELLO from the verifier: {fault}") from None
     finally:
-        handle.link.close()
+        harness.link.close()
 
 
-def _await_verifier_hello(handle: VerifierUnderTest) -> None:
+def _await_verifier_hello(harness: VerifierHarness) -> None:
     """Wait for the verifier's HELLO. If it is still connected from an earlier case, simulate a restart first."""
-    if getattr(handle.link, "peer", None) is None:
-        handle.peer.await_hello(HELLO_MS + handle.wire.absence_ms)
+    if getattr(harness.link, "peer", None) is None:
+        harness.drafter.await_hello(HELLO_TIMEOUT_MS + harness.wire.extra_hello_wait_ms)
     else:
-        handle.peer.restart()
+        harness.drafter.restart()
 
 
-def _close_verifier(handle: VerifierUnderTest, findings: _Findings) -> None:
+def _check_verifier_after_case(harness: VerifierHarness, findings: _Findings) -> None:
     """Check that the verifier still answers PING, and has leaked no reply buffer."""
     if findings.behaviour not in (Behaviour.PASS, Behaviour.PASS_NONSTRICT, Behaviour.INFO):
         return
     try:
-        handle.answers(31337)
+        harness.expect_pong(nonce=31337)
         findings.closure = Closure.CLEAN
-        leaks = handle.link.held()
+        leaks = harness.link.held()
         if leaks:
             findings.residue = Residue.LEAKED if any(leaks.values()) else Residue.NONE
             findings.note = f"held: {leaks}" if any(leaks.values()) else findings.note
@@ -357,7 +351,7 @@ def _close_verifier(handle: VerifierUnderTest, findings: _Findings) -> None:
     except (TimedOut, Unreachable) as fault:
         findings.closure = Closure.HUNG
         findings.note = findings.note or str(fault)
-    except Unmet as fault:
+    except CaseFailed as fault:
         findings.closure = Closure.UNCLEAN
         findings.note = findings.note or str(fault)
 

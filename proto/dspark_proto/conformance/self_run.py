@@ -10,15 +10,15 @@ from ..facts_file import Facts
 from .as_codec import ReferenceCodec
 from .as_joiner import Joiner
 from .catalogue import all_cases
-from .open_transport import SCHEMES, unavailable
+from .open_transport import SCHEMES, why_unavailable
 from .record import Case, Role
 from .runner import Report, merged, run, run_codec, run_joiner
-from .selftest import PEERS, is_for, reference_factory
+from .selftest import REFERENCE_VARIANTS, reference_factory, runs_against
 from .testees import InProcess, MachineFactory, Testee
 from .verdicts import CaseResult
 
-Open = Callable[[str, Facts], Testee]
-"""Makes a testee for a transport."""
+TesteeFactory = Callable[[str, Facts], Testee]
+"""Starts a testee, given the name of a transport and the testee's model identities."""
 
 
 @dataclass(frozen=True)
@@ -31,12 +31,12 @@ class Peer:
     name: str
     role: Role
     facts: Facts
-    open: Open
+    open: TesteeFactory
     transports: tuple[str, ...] = SCHEMES
 
     def cases(self, cases: Iterable[Case], transport: str) -> list[Case]:
         """Return the cases that apply to this peer over ``transport``."""
-        return [case for case in cases if is_for(case, self.role, self.facts) and transport in self.transports]
+        return [case for case in cases if runs_against(case, self.role, self.facts) and transport in self.transports]
 
     def run(self, cases: Iterable[Case], transport: str, on_result: Callable[[CaseResult], None]) -> list[CaseResult]:
         """Run the cases that apply to this peer on one transport. Raises `Unreachable`."""
@@ -51,15 +51,15 @@ class Peer:
 
 
 def reference_peers() -> tuple[Peer, ...]:
-    """Return this package's model-free peers: for each role, one per optional feature that cases need."""
+    """Return this package's model-free drafters and verifiers, in one variant for each optional feature."""
     peers = []
-    for role, facts in PEERS:
+    for role, facts in REFERENCE_VARIANTS:
         make = reference_factory(role, facts)
-        peers.append(Peer(f"reference {role}", role, facts, _opener(role, make)))
+        peers.append(Peer(f"reference {role}", role, facts, _in_process_factory(role, make)))
     return tuple(peers)
 
 
-def _opener(role: Role, make: MachineFactory) -> Open:
+def _in_process_factory(role: Role, make: MachineFactory) -> TesteeFactory:
     return lambda transport, facts: InProcess(role, facts, make, transport)
 
 
@@ -73,10 +73,10 @@ def run_self(
     """Test all ``peers`` on all ``transports``, the codec, and both ends of the join protocol."""
     selected_cases = list(all_cases() if cases is None else cases)
     selected_peers = reference_peers() if peers is None else peers
-    unavailable_reasons = {transport: reason for transport in transports if (reason := unavailable(transport))}
+    unavailable_reasons = {transport: reason for transport in transports if (reason := why_unavailable(transport))}
     usable_transports = [transport for transport in transports if transport not in unavailable_reasons]
-    parts = [run_codec(ReferenceCodec(), selected_cases), run_joiner(Joiner(), selected_cases)]
-    parts += [
+    results_by_run = [run_codec(ReferenceCodec(), selected_cases), run_joiner(Joiner(), selected_cases)]
+    results_by_run += [
         peer.run(selected_cases, transport, on_result) for transport in usable_transports for peer in selected_peers
     ]
-    return merged(name, parts, unavailable_reasons)
+    return merged(name, results_by_run, unavailable_reasons)

@@ -1,7 +1,7 @@
 """Tests the conformance harness by mutation: every mutant must fail a case, and every case must catch a mutant.
 
 A *mutant* is a correct reference peer with one planted bug. A mutant that fails more than half of a sample of cases is
-*dead*. It proves nothing about a case, since every case would catch it.
+*dead*: it is so broken that catching it proves nothing about a case.
 
 To save time, each case tries mutants only until it catches one, and begins with the most recently caught.
 """
@@ -15,14 +15,14 @@ from .as_joiner import Joiner
 from .catalogue import all_cases
 from .facts import REFERENCE_SECRET, drafter_parameters, reference_facts, verifier_parameters
 from .mutants import Mutant, gallery
-from .record import JOINING, Case, Level, Role
+from .record import JOIN_ROLES, Case, Level, Role
 from .reference_drafter import ReferenceDrafter
 from .reference_verifier import ReferenceVerifier
 from .runner import run_case, run_codec, run_joiner
 from .testees import InProcess, MachineFactory
 from .verdicts import Behaviour, CaseResult, Unreachable
 
-PEERS = tuple(
+REFERENCE_VARIANTS = tuple(
     (role, facts)
     for role in (Role.DRAFTER, Role.VERIFIER)
     for facts in (
@@ -34,7 +34,7 @@ PEERS = tuple(
 )
 """The role and facts of each reference peer: plain, with a secret, without taps, and with the final norm."""
 
-SAMPLE = 24
+SAMPLE_CASES = 24
 """The approximate number of cases per role that decide whether a mutant is dead."""
 
 
@@ -43,7 +43,7 @@ class SelfTest:
     """The findings of a self-test.
 
     ``survivors`` are the mutants that no case caught, and ``dead`` the mutants that fail too many cases. ``idle`` are
-    the cases that caught at most dead mutants. ``wrong`` are the results in which a correct reference peer failed.
+    the cases that caught no mutant, or only dead mutants. ``wrong`` are the results in which a correct peer failed.
     """
 
     cases: tuple[Case, ...]
@@ -55,7 +55,7 @@ class SelfTest:
 
     @property
     def idle_must(self) -> tuple[Case, ...]:
-        """Idle cases of level MUST."""
+        """The cases of level MUST that caught no mutant."""
         return tuple(case for case in self.idle if case.level is Level.MUST)
 
     @property
@@ -71,7 +71,7 @@ def reference_factory(role: Role, facts: Facts) -> MachineFactory:
     return lambda: ReferenceVerifier(verifier_parameters(facts))
 
 
-def is_for(case: Case, role: Role, facts: Facts) -> bool:
+def runs_against(case: Case, role: Role, facts: Facts) -> bool:
     """Return whether ``case`` runs against the reference peer with this role and these facts.
 
     Each case runs against exactly one peer, which is the plain one unless the case needs a special feature.
@@ -84,9 +84,9 @@ def reference_results(cases: Iterable[Case]) -> list[CaseResult]:
     """Run the cases against the reference peers, in process."""
     selected_cases = list(cases)
     results = run_codec(ReferenceCodec(), selected_cases) + run_joiner(Joiner(), selected_cases)
-    for role, facts in PEERS:
+    for role, facts in REFERENCE_VARIANTS:
         testee = InProcess(role, facts, reference_factory(role, facts))
-        peer_cases = [case for case in selected_cases if is_for(case, role, facts)]
+        peer_cases = [case for case in selected_cases if runs_against(case, role, facts)]
         results += [run_case(testee, case) for case in peer_cases]
     return results
 
@@ -99,7 +99,7 @@ def finds(case: Case, mutant: Mutant) -> bool:
 def _passes(mutant: Mutant, case: Case) -> bool:
     if mutant.role is Role.CODEC:
         (result,) = run_codec(mutant.codec(), [case])
-    elif mutant.role in JOINING:
+    elif mutant.role in JOIN_ROLES:
         if case.family != mutant.family:
             return True
         (result,) = run_joiner(mutant.make(), [case])
@@ -114,11 +114,12 @@ def _passes(mutant: Mutant, case: Case) -> bool:
         except Unreachable:
             return False
     assert result.behaviour is not Behaviour.ERROR, f"{mutant.name} {case.id}: {result.note}"
-    # Only a peer that lacks version 2.0 may legitimately leave a case unsupported.
-    return result.good and (result.behaviour is not Behaviour.UNSUPPORTED or not mutant.reads_taps or mutant.final_norm)
+    # An unsupported case counts as a catch, except for a peer that needs a later version than 2.0 anyway.
+    may_be_unsupported = not mutant.reads_taps or mutant.final_norm
+    return result.good and (result.behaviour is not Behaviour.UNSUPPORTED or may_be_unsupported)
 
 
-class _Matrix:
+class _CatchTable:
     """A lazily filled table of which case catches which mutant."""
 
     def __init__(self, role: Role, cases: Sequence[Case], mutants: Sequence[Mutant]) -> None:
@@ -127,9 +128,9 @@ class _Matrix:
         self._mutant_queue = list(mutants)
         # The sample leaves out the cases for optional features, which few mutants can fail.
         role_cases = [case for case in all_cases() if case.role is role and not (case.without_taps or case.final_norm)]
-        step = max(1, len(role_cases) // SAMPLE)
+        step = max(1, len(role_cases) // SAMPLE_CASES)
         self._sample = role_cases[step // 2 :: step]
-        self.killed: set[str] = set()
+        self.caught_names: set[str] = set()
         self.dead: dict[str, bool] = {}
 
     def finds(self, case: Case, mutant: Mutant) -> bool:
@@ -138,7 +139,7 @@ class _Matrix:
         if key not in self._catches:
             self._catches[key] = finds(case, mutant)
             if self._catches[key] and case.id in self._selected_ids:
-                self.killed.add(mutant.name)
+                self.caught_names.add(mutant.name)
         return self._catches[key]
 
     def is_dead(self, mutant: Mutant) -> bool:
@@ -164,19 +165,19 @@ def _run_role(
     """Return the surviving mutants, the idle cases and the dead mutants of one role."""
     role_cases = [case for case in cases if case.role is role]
     role_mutants = [mutant for mutant in mutants if mutant.role is role]
-    matrix = _Matrix(role, role_cases, role_mutants)
+    table = _CatchTable(role, role_cases, role_mutants)
     idle = []
     for number, case in enumerate(role_cases, 1):
-        if matrix.is_idle(case):
+        if table.is_idle(case):
             idle.append(case)
         if number % 50 == 0:
             tell(f"{role.value}: {number} of {len(role_cases)} cases judged")
     survivors = [
         mutant
         for mutant in role_mutants
-        if mutant.name not in matrix.killed and not any(matrix.finds(c, mutant) for c in role_cases)
+        if mutant.name not in table.caught_names and not any(table.finds(c, mutant) for c in role_cases)
     ]
-    return survivors, idle, [mutant for mutant in role_mutants if matrix.dead.get(mutant.name)]
+    return survivors, idle, [mutant for mutant in role_mutants if table.dead.get(mutant.name)]
 
 
 def run_selftest(
@@ -188,6 +189,12 @@ def run_selftest(
     selected_cases = tuple(all_cases() if cases is None else cases)
     selected_mutants = tuple(gallery() if mutants is None else mutants)
     wrong = tuple(r for r in reference_results(selected_cases) if not r.good or r.behaviour is not Behaviour.PASS)
-    parts = [_run_role(role, selected_cases, selected_mutants, tell) for role in Role]
-    survivors, idle, dead = (tuple(item for part in parts for item in part[index]) for index in range(3))
-    return SelfTest(selected_cases, selected_mutants, survivors, idle, dead, wrong)  # type: ignore[arg-type]
+    survivors: list[Mutant] = []
+    idle: list[Case] = []
+    dead: list[Mutant] = []
+    for role in Role:
+        role_survivors, role_idle, role_dead = _run_role(role, selected_cases, selected_mutants, tell)
+        survivors += role_survivors
+        idle += role_idle
+        dead += role_dead
+    return SelfTest(selected_cases, selected_mutants, tuple(survivors), tuple(idle), tuple(dead), wrong)

@@ -1,7 +1,7 @@
 """The kinds of *testee*, the drafter or verifier under conformance test. Each gives a case a new connection.
 
-`InProcess` steps a sans-IO peer (a *machine*) on a virtual clock, in memory or over a real transport. `RemoteDrafter`
-and `RemoteVerifier` are other processes.
+`InProcess` runs a peer's state machine (a `PeerMachine`) on a virtual clock, in memory or over a real transport.
+`RemoteDrafter` and `RemoteVerifier` connect to other processes.
 """
 
 from collections.abc import Callable
@@ -68,7 +68,7 @@ class InProcess:
             return self._client_link()
         host = VerifierHost(self._server.connect(), self._make())
         link = ServerLink(self._server, self._clock, host, host.held)
-        link.stream = self.transport in STREAMS
+        link.is_byte_stream = self.transport in STREAMS
         return link
 
     def another(self) -> TesteeLink | None:
@@ -77,7 +77,7 @@ class InProcess:
 
     def _client_link(self) -> TesteeLink:
         link = ClientLink(self._server.connect(), self._clock, self._host)
-        link.stream = self.transport in STREAMS
+        link.is_byte_stream = self.transport in STREAMS
         return link
 
     def close(self) -> None:
@@ -111,13 +111,11 @@ class RemoteDrafter:
         return _with_secret(self._security, self.facts)
 
     def connect(self) -> TesteeLink:
-        """Open a new connection to the drafter."""
         link = ClientLink(open_client(self.address, self.security), RealClock())
-        link.stream = self.transport in STREAMS
+        link.is_byte_stream = self.transport in STREAMS
         return link
 
     def another(self) -> TesteeLink | None:
-        """Open a second connection to the drafter."""
         return self.connect()
 
     def close(self) -> None:
@@ -138,11 +136,11 @@ class RemoteVerifier:
         self.facts = facts
         self._server = open_server(address, _with_secret(security, facts))
         self._link = ServerLink(self._server, RealClock())
-        self._link.stream = self.transport in STREAMS
+        self._link.is_byte_stream = self.transport in STREAMS
 
     @property
     def endpoint(self) -> str:
-        """Where the verifier must connect to."""
+        """The address to which the verifier must connect."""
         return self._server.endpoint
 
     def connect(self) -> TesteeLink:
@@ -154,5 +152,4 @@ class RemoteVerifier:
         return None
 
     def close(self) -> None:
-        """Stop listening."""
         self._server.close()

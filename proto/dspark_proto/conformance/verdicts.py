@@ -51,8 +51,8 @@ class Residue(StrEnum):
     NOT_JUDGED = "not judged"
 
 
-class Unmet(Exception):
-    """The testee broke the requirement. ``expected`` and ``actual`` are text; the frames go into the hex diff."""
+class CaseFailed(Exception):
+    """The testee broke the requirement. ``expected`` and ``actual`` are text, and the frames go into a hex diff."""
 
     def __init__(self, expected: str, actual: str, expected_frame: bytes = b"", actual_frame: bytes = b"") -> None:
         super().__init__(f"expected {expected}; got {actual}")
@@ -62,7 +62,7 @@ class Unmet(Exception):
         self.actual_frame = actual_frame
 
 
-class WrongCode(Unmet):
+class WrongCode(CaseFailed):
     """The testee refused invalid input, as it must, but with the wrong error code."""
 
 
@@ -79,33 +79,29 @@ class Skipped(Exception):
 
 
 class Unreachable(Exception):
-    """No connection to the testee."""
+    """There is no connection to the testee."""
 
 
-class Remarks:
-    """The base of the handles through which cases drive a testee. It records findings other than pass and fail.
-
-    ``refused`` is true once the testee has refused something with the right code. ``pace`` stretches short intervals,
-    and ``timed`` is true if the case relies on a short interval.
-    """
+class CaseHarness:
+    """The base of the harnesses through which cases drive a testee. It records findings other than pass and fail."""
 
     behaviour = Behaviour.PASS
     note = ""
-    refused = False
-    pace = 1
-    timed = False
+    refused = False  # true once the testee has refused something with the right error code
+    slowdown = 1  # the factor that `stretch_ms` applies
+    is_timing_sensitive = False
 
-    def paced(self, ms: int) -> int:
+    def stretch_ms(self, ms: int) -> int:
         """Scale an interval that a busy machine may miss. The runner repeats a failed case with longer intervals."""
-        self.timed = True
-        return ms * self.pace
+        self.is_timing_sensitive = True
+        return ms * self.slowdown
 
-    def tolerate(self, note: str) -> None:
+    def note_broken_should(self, note: str) -> None:
         """Record that the testee breaks a SHOULD, without failing the case."""
         self.behaviour = Behaviour.PASS_NONSTRICT
         self.note = note
 
-    def inform(self, note: str) -> None:
+    def note_choice(self, note: str) -> None:
         """Record which of several permitted behaviours the testee chose."""
         if self.behaviour is Behaviour.PASS:
             self.behaviour = Behaviour.INFO

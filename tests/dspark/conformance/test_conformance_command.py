@@ -218,7 +218,7 @@ def test_what_is_left_behind_exits_with_3() -> None:
 
 
 def test_nobody_there_exits_with_4(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(links, "SEND_MS", 100)
+    monkeypatch.setattr(links, "SEND_TIMEOUT_MS", 100)
     facts = tmp_path / "facts.json"
     facts.write_text(facts_to_json(reference_facts()))
     words = ("--facts", str(facts), "--case", "LIV")
@@ -234,7 +234,7 @@ def test_nobody_there_exits_with_4(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.parametrize(("spoken", "typed", "greeting_s"), [("tcp", "plain+tcp", 60), ("plain+tcp", "tcp", 0.2)])
 def test_a_wrong_scheme_is_told_from_an_absent_peer(tmp_path, monkeypatch, spoken, typed, greeting_s) -> None:
-    monkeypatch.setattr(links, "SEND_MS", 100)
+    monkeypatch.setattr(links, "SEND_TIMEOUT_MS", 100)
     monkeypatch.setattr("dspark_proto.conformance.open_transport._GREETING_S", greeting_s)
     (facts := tmp_path / "facts.json").write_text(facts_to_json(replace(reference_facts(), deadline_ms=100)))
     server = opening.open_server(f"{spoken}://127.0.0.1:0")

@@ -1,5 +1,5 @@
-"""The harness in the verifier's place, where it tests a drafter."""
+"""Plays the verifier, so that conformance cases can test a drafter."""
 
-from .under_test import DrafterUnderTest
+from .under_test import DrafterHarness
 
-__all__ = ("DrafterUnderTest",)
+__all__ = ("DrafterHarness",)

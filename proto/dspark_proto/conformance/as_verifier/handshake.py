@@ -15,22 +15,22 @@ from ...frame import encode_frame
 from ...hello import Accept, Challenge, Hello, Reject
 from ...limits import AUTH_NONCE_BYTES
 from ...negotiation import HelloParameters, hello_message
-from ..judging import SlotBook, same, shown
-from ..verdicts import Unmet, Unsupported
+from ..judging import TrackedSlot, describe_frame, expect_equal
+from ..verdicts import CaseFailed, Unsupported
 from .traffic import VerifierSideTraffic
 
 
 class HarnessHandshake:
     """Sends HELLO and checks the answer. A HELLO frees all of the drafter's slots, so it also empties ``slots``."""
 
-    def __init__(self, wire: VerifierSideTraffic, slots: dict[int, SlotBook]) -> None:
+    def __init__(self, wire: VerifierSideTraffic, slots: dict[int, TrackedSlot]) -> None:
         self._wire = wire
         self.facts = wire.facts
         self.slots = slots
         self.serial = 0
         self.accept: Accept | None = None
 
-    def offer(self, **changes: Any) -> Hello:
+    def make_hello(self, **changes: Any) -> Hello:
         """Build a HELLO that the testee should accept. ``changes`` overrides its fields."""
         self.serial += 1
         return replace(hello_message(self.parameters(), self.serial), **changes)
@@ -39,7 +39,7 @@ class HarnessHandshake:
         """Return the harness's handshake parameters."""
         return self.facts.parameters(self._wire.epoch)
 
-    def answer_to(self, hello: Hello | bytes, encode: Callable[[Hello], Buffer] = encode_frame) -> Accept | Reject:
+    def send_hello(self, hello: Hello | bytes, encode: Callable[[Hello], Buffer] = encode_frame) -> Accept | Reject:
         """Send a HELLO, with a proof if there is a secret, and return the answer.
 
         A HELLO that is given as bytes is sent unchanged. Otherwise ``encode`` builds its frames.
@@ -48,10 +48,10 @@ class HarnessHandshake:
         if self.facts.secret and isinstance(hello, Hello) and not hello.auth:
             return self._proven_answer(replace(hello, auth=token_bytes(AUTH_NONCE_BYTES)), encode)
         self._wire.send(hello if isinstance(hello, bytes) else encode(hello))
-        frame, raw = self._wire.next("ACCEPT or REJECT")
+        frame, raw = self._wire.next_frame("ACCEPT or REJECT")
         message = frame.message
         if not isinstance(message, Accept | Reject):
-            raise Unmet("ACCEPT or REJECT", shown(frame), actual_frame=raw)
+            raise CaseFailed("ACCEPT or REJECT", describe_frame(frame), actual_frame=raw)
         return message
 
     @property
@@ -62,28 +62,26 @@ class HarnessHandshake:
             raise Unsupported("a secret")
         return authentication
 
-    def challenged(self, hello: Hello, encode: Callable[[Hello], Buffer] = encode_frame) -> bytes:
-        """Send a HELLO that asks for a CHALLENGE; returns its nonce."""
+    def request_challenge(self, hello: Hello, encode: Callable[[Hello], Buffer] = encode_frame) -> bytes:
+        """Send the first HELLO of an authenticated handshake, and return the nonce of the drafter's CHALLENGE."""
         self._wire.send(encode(hello))
-        frame, raw = self._wire.expect(Challenge)
-        challenge = frame.message
-        assert isinstance(challenge, Challenge)
-        same("CHALLENGE echo", (hello.epoch, hello.serial), (challenge.verifier_epoch, challenge.serial), raw)
+        challenge, raw = self._wire.expect_message(Challenge)
+        expect_equal("CHALLENGE echo", (hello.epoch, hello.serial), (challenge.verifier_epoch, challenge.serial), raw)
         return challenge.nonce
 
     def _proven_answer(self, hello: Hello, encode: Callable[[Hello], Buffer]) -> Accept | Reject:
         """Run the challenge and response of SPEC.md 6.1, and check the drafter's proof."""
-        nonce = self.challenged(hello, encode)
-        answer = self.answer_to(bytes(encode(self.authentication.proven(hello, nonce))))
+        nonce = self.request_challenge(hello, encode)
+        answer = self.send_hello(bytes(encode(self.authentication.proven(hello, nonce))))
         if isinstance(answer, Accept) and not self.authentication.drafter_is_genuine(answer, hello, nonce):
-            raise Unmet("the drafter's proof in ACCEPT", answer.auth.hex() or "no proof")
+            raise CaseFailed("the drafter's proof in ACCEPT", answer.auth.hex() or "no proof")
         return answer
 
-    def greet(self, hello: Hello) -> Accept:
+    def expect_accept(self, hello: Hello) -> Accept:
         """Send ``hello``, and require an ACCEPT."""
-        answer = self.answer_to(hello)
+        answer = self.send_hello(hello)
         if not isinstance(answer, Accept):
-            raise Unmet("ACCEPT", f"REJECT {answer.code.name} for {answer.field or 'no field'}")
+            raise CaseFailed("ACCEPT", f"REJECT {answer.code.name} for {answer.field or 'no field'}")
         self.check_echo(hello, answer)
         self.accept = answer
         self._wire.credit_limit = answer.context_credit_rows
@@ -93,10 +91,12 @@ class HarnessHandshake:
     def check_echo(hello: Hello, answer: Accept | Reject) -> None:
         """Require that the answer repeats the HELLO's epoch and serial number."""
         if (answer.verifier_epoch, answer.serial) != (hello.epoch, hello.serial):
-            raise Unmet(f"the HELLO's epoch and serial {hello.serial}", f"{answer.verifier_epoch}, {answer.serial}")
+            raise CaseFailed(
+                f"the HELLO's epoch and serial {hello.serial}", f"{answer.verifier_epoch}, {answer.serial}"
+            )
 
     @property
-    def terms(self) -> Accept:
+    def negotiated(self) -> Accept:
         """The ACCEPT that holds the negotiated terms of the connection."""
         assert self.accept is not None, "say HELLO first"
         return self.accept

@@ -6,24 +6,17 @@ before the PONG. STATS reports the resources that it holds, and how many frames 
 
 from ...frame import Frame, encode_frame
 from ...hello import Reject
-from ...messages import (
-    ErrorMessage,
-    Ping,
-    Pong,
-    Stats,
-)
-from ...registry import (
-    ErrorCode,
-)
+from ...messages import ErrorMessage, Ping, Pong, Stats
+from ...registry import ErrorCode
 from ..clock import NS_PER_MS
-from ..judging import same, shown
-from ..verdicts import Unmet
+from ..judging import describe_frame, expect_equal
+from ..verdicts import CaseFailed
 from .handshake import HarnessHandshake
 from .traffic import VerifierSideTraffic
 
 
 class TesteeProbe:
-    """Looks into the testee with PING and STATS."""
+    """Inspects the testee with PING and STATS."""
 
     def __init__(self, wire: VerifierSideTraffic, handshake: HarnessHandshake) -> None:
         self._wire = wire
@@ -32,69 +25,67 @@ class TesteeProbe:
         self.facts = wire.facts
         self._nonce = 1000
 
-    def barrier(self) -> list[tuple[Frame, bytes]]:
-        """Send PING, and return all frames that arrive before its PONG, except for flow-control updates."""
+    def ping_barrier(self) -> list[tuple[Frame, bytes]]:
+        """Send PING, and return all frames that arrive before its PONG, decoded and raw. Credit updates are omitted."""
         self._nonce += 1
-        self._wire.say(Ping(self._wire.epoch, self._nonce))
+        self._wire.send_message(Ping(self._wire.epoch, self._nonce))
         frames_before_pong: list[tuple[Frame, bytes]] = []
         while True:
-            frame, raw = self._wire.next("a PONG")
+            frame, raw = self._wire.next_frame("a PONG")
             message = frame.message
             if isinstance(message, Pong):
-                same("PONG nonce", self._nonce, message.nonce, raw)
-                same("PONG epoch", self._handshake.terms.epoch, message.epoch, raw)
+                expect_equal("PONG nonce", self._nonce, message.nonce, raw)
+                expect_equal("PONG epoch", self._handshake.negotiated.epoch, message.epoch, raw)
                 self._wire.note_credit(message)
-                return frames_before_pong + self._stragglers()
+                return frames_before_pong + self._collect_late_frames()
             frames_before_pong.append((frame, raw))
 
-    def _stragglers(self) -> list[tuple[Frame, bytes]]:
-        """Collect the frames that a testee with background work sends after its PONG, until it is quiet."""
+    def _collect_late_frames(self) -> list[tuple[Frame, bytes]]:
+        """Collect the frames that a testee with background threads sends after its PONG, until it is quiet."""
         late_frames: list[tuple[Frame, bytes]] = []
         if not self.facts.quiet_ms:
             return late_frames
         end_ns = self.link.clock.now_ns() + self.facts.quiet_ms * NS_PER_MS
         while (raw := self.link.receive(max(0, end_ns - self.link.clock.now_ns()) // NS_PER_MS)) is not None:
-            frame = self._wire.decoded(raw)
-            if not self._wire.housekeeping(frame.message):
+            frame = self._wire.decode(raw)
+            if not self._wire.handle_housekeeping(frame.message):
                 late_frames.append((frame, raw))
                 end_ns = self.link.clock.now_ns() + self.facts.quiet_ms * NS_PER_MS
         return late_frames
 
     def stay_silent(self, heartbeats: int) -> None:
         """Send nothing for this many heartbeat intervals."""
-        self._wire.wait(heartbeats * self._handshake.terms.heartbeat_ms)
+        self._wire.wait(heartbeats * self._handshake.negotiated.heartbeat_ms)
 
-    def silence(self) -> None:
+    def expect_silence(self) -> None:
         """Require that the testee has sent nothing."""
-        for frame, raw in self.barrier():
-            raise Unmet("no frame", shown(frame), actual_frame=raw)
+        for frame, raw in self.ping_barrier():
+            raise CaseFailed("no frame", describe_frame(frame), actual_frame=raw)
 
     def stats(self) -> Stats:
         """Ask for the testee's STATS report."""
-        self._wire.say(Stats(self._wire.epoch))
-        frame, raw = self._wire.expect(Stats, "a STATS report")
-        report = frame.message
-        assert isinstance(report, Stats)
-        same("STATS epoch", self._handshake.terms.epoch, report.epoch, raw)
-        same("STATS is report", 1, report.is_report, raw)
+        self._wire.send_message(Stats(self._wire.epoch))
+        report, raw = self._wire.expect_message(Stats, "a STATS report")
+        expect_equal("STATS epoch", self._handshake.negotiated.epoch, report.epoch, raw)
+        expect_equal("STATS is report", 1, report.is_report, raw)
         return report
 
-    def is_disconnected(self) -> None:
+    def expect_disconnected(self) -> None:
         """Require that the testee has ended the connection, and then connect again.
 
-        A PING must get no PONG. A HELLO that is sure to be rejected marks the end of the wait.
+        A PING must get no PONG. An invalid HELLO follows the PING, so that its REJECT ends the wait.
         """
-        invalid_hello = self._handshake.offer(auth=b"x")
+        invalid_hello = self._handshake.make_hello(auth=b"x")
         self._wire.send(encode_frame(Ping(self._wire.epoch, 5)), encode_frame(invalid_hello))
-        frame, raw = self._wire.next("REJECT")
+        frame, raw = self._wire.next_frame("REJECT")
         if isinstance(frame.message, ErrorMessage):
-            frame, raw = self._wire.next("REJECT")
+            frame, raw = self._wire.next_frame("REJECT")
         if not isinstance(frame.message, Reject):
-            raise Unmet("no answer to PING but ERROR", shown(frame), actual_frame=raw)
-        self._handshake.greet(self._handshake.offer())
-        self.holds_nothing()
+            raise CaseFailed("no answer to PING but ERROR", describe_frame(frame), actual_frame=raw)
+        self._handshake.expect_accept(self._handshake.make_hello())
+        self.expect_no_resources()
 
-    def holds_nothing(self) -> None:
+    def expect_no_resources(self) -> None:
         """Require that STATS shows no open slot, unresolved round, cached reply or outstanding credit."""
         report = self.stats()
         resource_counts = (
@@ -103,7 +94,7 @@ class TesteeProbe:
             report.replies_cached,
             report.credit_outstanding_rows,
         )
-        same("slots, rounds, replies and credit held", (0, 0, 0, 0), resource_counts)
+        expect_equal("slots, rounds, replies and credit held", (0, 0, 0, 0), resource_counts)
 
     def counters(self) -> dict[ErrorCode, int]:
         """Return the number of dropped or refused frames for each error code."""

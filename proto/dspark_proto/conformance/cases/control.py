@@ -1,8 +1,8 @@
 """Conformance cases (family CAN, "canonical") for how a codec decodes a frame's *control*. Spec: SPEC.md 5.
 
 The control is one msgpack array of a message's fields. Only the shortest encoding of integers, bytes, strings and
-arrays is allowed, and every field has a range. These cases give the codec `t` every other form, and require the right
-error code.
+arrays is allowed, and every field has a range. These cases give the codec every other form, and require the right
+error.
 
 Each case gives its number, title, requirement, and the bug that it would catch.
 """
@@ -10,14 +10,14 @@ Each case gives its number, title, requirement, and the bug that it would catch.
 import struct
 from functools import partial
 
-from ...canonical import Value
+from ...canonical import Value, encode_canonical
 from ...fields import Bin, Choice, Records, Text, UInt
 from ...messages import Message
 from ...registry import ErrorCode
-from ..as_codec import CodecUnderTest
-from ..examples import examples, frame_of
-from ..forge import control_of, position_of, with_control, with_values
-from ..record import CaseFamily, Role
+from ..as_codec import CodecHarness
+from ..examples import example_frame, examples
+from ..forge import control_of, encode_unchecked, field_index, raw_frame, with_control
+from ..record import CaseFamily, Role, Script
 
 CAN = CaseFamily("CAN", Role.CODEC)
 E = ErrorCode
@@ -25,16 +25,11 @@ _BUG_LONG_FORM = "accepting a longer encoding of the same value"
 _BUG_WRONG_TYPE = "a type outside the profile"
 
 
-def _ping(control: bytes, *codes: ErrorCode) -> partial[None]:
-    """Return a script that requires the refusal of a PING with this control, by default as NONCANONICAL."""
-    return partial(_control, "PING", control, codes or (E.NONCANONICAL,))
+def _refuses_ping_control(control: bytes, harness: CodecHarness) -> None:
+    harness.expect_refused(with_control(example_frame("PING"), control), E.NONCANONICAL)
 
 
-def _control(name: str, control: bytes, codes: tuple[ErrorCode, ...], t: CodecUnderTest) -> None:
-    """Require a refusal, with one of ``codes``, of the example message ``name`` when it has this control."""
-    t.refuses(with_control(frame_of(name), control), *codes)
-
-
+# Invalid controls of a PING, as (number, title, control, bug). 0x92 begins its array of two fields.
 _INVALID_PING_CONTROLS = (
     (1, "uint8 for a small number", b"\x92\xcc\x01\x02", _BUG_LONG_FORM),
     (2, "uint16 for a small number", b"\x92\xcd\x00\x01\x02", _BUG_LONG_FORM),
@@ -79,216 +74,103 @@ _INVALID_PING_CONTROLS = (
     (41, "4,000 nested arrays", b"\x91" * 4000 + b"\x01", "recursion that the peer controls"),
     (42, "a fourth level of arrays", b"\x92\x91\x91\x91\x01\x02", "no limit of depth"),
 )
-"""Invalid controls of a PING, as (number, title, control, bug). 0x92 begins its array of two fields."""
-for _number, _title, _bytes, _bug in _INVALID_PING_CONTROLS:
-    _requirement = "REQ-CAN-2" if _number in (40, 41, 42) else "REQ-LIM-1" if 33 <= _number <= 36 else "REQ-CAN-1"
-    CAN.add(_number, _title, _requirement, _bug, _ping(_bytes))
+_OTHER_REQUIREMENTS = dict.fromkeys((33, 34, 35, 36), "REQ-LIM-1") | dict.fromkeys((40, 41, 42), "REQ-CAN-2")
+for _number, _title, _control, _bug in _INVALID_PING_CONTROLS:
+    _requirement = _OTHER_REQUIREMENTS.get(_number, "REQ-CAN-1")
+    CAN.add(_number, _title, _requirement, _bug, partial(_refuses_ping_control, _control))
 
 
-def _refuses_replaced_value(name: str, old: bytes, new: bytes, codes: tuple[ErrorCode, ...], t: CodecUnderTest) -> None:
+def _refuses_replaced_value(
+    name: str, old: bytes, new: bytes, codes: tuple[ErrorCode, ...], harness: CodecHarness
+) -> None:
     """Require a refusal of the example message ``name`` when its encoded value ``old`` is replaced by ``new``."""
-    control = control_of(frame_of(name))
+    control = control_of(example_frame(name))
     assert control.count(old) == 1, (name, control.hex())
-    t.refuses(with_control(frame_of(name), control.replace(old, new)), *codes)
+    harness.expect_refused(with_control(example_frame(name), control.replace(old, new)), *codes)
 
 
-_DIGEST = b"\xc4\x08" + bytes(range(8))
-"""The encoded digest in the example COMMIT."""
-_TEXT = b"\xaeSTEP.tap_first"
-"""The encoded text in the example ERROR."""
-_INVALID_VALUES = (
-    (
-        50,
-        "bin16 for 8 bytes",
-        "COMMIT",
-        _DIGEST,
-        b"\xc5\x00\x08" + bytes(range(8)),
-        (E.NONCANONICAL,),
-        "REQ-CAN-1",
-        _BUG_LONG_FORM,
-    ),
-    (
-        51,
-        "bin32 for 8 bytes",
-        "COMMIT",
-        _DIGEST,
-        b"\xc6\x00\x00\x00\x08" + bytes(range(8)),
-        (E.NONCANONICAL,),
-        "REQ-CAN-1",
-        _BUG_LONG_FORM,
-    ),
-    (
-        52,
-        "str8 for a short string",
-        "ERROR",
-        _TEXT,
-        b"\xd9\x0e" + _TEXT[1:],
-        (E.NONCANONICAL,),
-        "REQ-CAN-1",
-        _BUG_LONG_FORM,
-    ),
-    (
-        53,
-        "str16 for a short string",
-        "ERROR",
-        _TEXT,
-        b"\xda\x00\x0e" + _TEXT[1:],
-        (E.NONCANONICAL,),
-        "REQ-CAN-1",
-        _BUG_LONG_FORM,
-    ),
-    (
-        54,
-        "str32 for a short string",
-        "ERROR",
-        _TEXT,
-        b"\xdb\x00\x00\x00\x0e" + _TEXT[1:],
-        (E.NONCANONICAL,),
-        "REQ-CAN-1",
-        _BUG_LONG_FORM,
-    ),
-    (
-        55,
-        "a string that is not UTF-8",
-        "ERROR",
-        _TEXT,
-        b"\xa2\xff\xfe",
-        (E.NONCANONICAL, E.BAD_FIELD),
-        "REQ-CAN-1",
-        _BUG_WRONG_TYPE,
-    ),
-    (
-        56,
-        "a string that is not ASCII",
-        "ERROR",
-        _TEXT,
-        b"\xa2\xc3\xa9",
-        (E.NONCANONICAL, E.BAD_FIELD),
-        "REQ-CAN-5",
-        "text that a terminal interprets",
-    ),
-    (
-        57,
-        "a control character in a string",
-        "ERROR",
-        _TEXT,
-        b"\xa2\x1b[",
-        (E.NONCANONICAL, E.BAD_FIELD),
-        "REQ-CAN-5",
-        "text that a terminal interprets",
-    ),
-    (
-        58,
-        "a string of 97 bytes",
-        "ERROR",
-        _TEXT,
-        b"\xd9\x61" + b"x" * 97,
-        (E.BAD_FIELD,),
-        "REQ-CAN-5",
-        "text without a limit",
-    ),
-    (
-        59,
-        "bytes where text is due",
-        "ERROR",
-        _TEXT,
-        b"\xc4\x0e" + _TEXT[1:],
-        (E.BAD_FIELD,),
-        "REQ-CAN-4",
-        "bytes and text confused",
-    ),
-    (
-        60,
-        "text where bytes are due",
-        "COMMIT",
-        _DIGEST,
-        b"\xa812345678",
-        (E.BAD_FIELD,),
-        "REQ-CAN-4",
-        "bytes and text confused",
-    ),
-    (
-        61,
-        "a digest of 7 bytes",
-        "COMMIT",
-        _DIGEST,
-        b"\xc4\x07" + bytes(7),
-        (E.BAD_FIELD,),
-        "REQ-CAN-3",
-        "a digest of another length",
-    ),
-    (
-        62,
-        "a digest of 9 bytes",
-        "COMMIT",
-        _DIGEST,
-        b"\xc4\x09" + bytes(9),
-        (E.BAD_FIELD,),
-        "REQ-CAN-3",
-        "a digest of another length",
-    ),
-    (
-        63,
-        "a digest as an array of bytes",
-        "COMMIT",
-        _DIGEST,
-        b"\x98" + bytes(range(8)),
-        (E.BAD_FIELD,),
-        "REQ-CAN-3",
-        "bytes and arrays confused",
-    ),
-    (
-        64,
-        "a negative number",
-        "COMMIT",
-        b"\x2a",
-        b"\xff",
-        (E.NONCANONICAL, E.BAD_FIELD),
-        "REQ-CAN-1",
-        "signed integers",
-    ),
+def _bad_digest(encoded: bytes, *codes: ErrorCode) -> Script:
+    """Return a script that puts ``encoded`` in place of the example COMMIT's digest, and expects one of ``codes``."""
+    return partial(_refuses_replaced_value, "COMMIT", b"\xc4\x08" + _DIGEST, encoded, codes)
+
+
+def _bad_text(encoded: bytes, *codes: ErrorCode) -> Script:
+    """Return a script that puts ``encoded`` in place of the example ERROR's text, and expects one of ``codes``."""
+    return partial(_refuses_replaced_value, "ERROR", b"\xae" + _TEXT, encoded, codes)
+
+
+_DIGEST = bytes(range(8))
+_TEXT = b"STEP.tap_first"
+_EITHER_CODE = (E.NONCANONICAL, E.BAD_FIELD)
+_BUG_TERMINAL = "text that a terminal interprets"
+_BUG_BYTES_OR_TEXT = "bytes and text confused"
+_BUG_DIGEST_LENGTH = "a digest of another length"
+
+for _number, _title, _script in (
+    (50, "bin16 for 8 bytes", _bad_digest(b"\xc5\x00\x08" + _DIGEST, E.NONCANONICAL)),
+    (51, "bin32 for 8 bytes", _bad_digest(b"\xc6\x00\x00\x00\x08" + _DIGEST, E.NONCANONICAL)),
+    (52, "str8 for a short string", _bad_text(b"\xd9\x0e" + _TEXT, E.NONCANONICAL)),
+    (53, "str16 for a short string", _bad_text(b"\xda\x00\x0e" + _TEXT, E.NONCANONICAL)),
+    (54, "str32 for a short string", _bad_text(b"\xdb\x00\x00\x00\x0e" + _TEXT, E.NONCANONICAL)),
+):
+    CAN.add(_number, _title, "REQ-CAN-1", _BUG_LONG_FORM, _script)
+CAN.add(55, "a string that is not UTF-8", "REQ-CAN-1", _BUG_WRONG_TYPE, _bad_text(b"\xa2\xff\xfe", *_EITHER_CODE))
+CAN.add(56, "a string that is not ASCII", "REQ-CAN-5", _BUG_TERMINAL, _bad_text(b"\xa2\xc3\xa9", *_EITHER_CODE))
+CAN.add(57, "a control character in a string", "REQ-CAN-5", _BUG_TERMINAL, _bad_text(b"\xa2\x1b[", *_EITHER_CODE))
+CAN.add(
+    58, "a string of 97 bytes", "REQ-CAN-5", "text without a limit", _bad_text(b"\xd9\x61" + b"x" * 97, E.BAD_FIELD)
 )
-"""Invalid values, as (number, title, example message, old bytes, new bytes, error codes, requirement, bug)."""
-for _number, _title, _name, _old, _new, _codes, _requirement, _bug in _INVALID_VALUES:
-    CAN.add(_number, _title, _requirement, _bug, partial(_refuses_replaced_value, _name, _old, _new, _codes))
+CAN.add(59, "bytes where text is due", "REQ-CAN-4", _BUG_BYTES_OR_TEXT, _bad_text(b"\xc4\x0e" + _TEXT, E.BAD_FIELD))
+CAN.add(60, "text where bytes are due", "REQ-CAN-4", _BUG_BYTES_OR_TEXT, _bad_digest(b"\xa812345678", E.BAD_FIELD))
+CAN.add(61, "a digest of 7 bytes", "REQ-CAN-3", _BUG_DIGEST_LENGTH, _bad_digest(b"\xc4\x07" + bytes(7), E.BAD_FIELD))
+CAN.add(62, "a digest of 9 bytes", "REQ-CAN-3", _BUG_DIGEST_LENGTH, _bad_digest(b"\xc4\x09" + bytes(9), E.BAD_FIELD))
+CAN.add(
+    63,
+    "a digest as an array of bytes",
+    "REQ-CAN-3",
+    "bytes and arrays confused",
+    _bad_digest(b"\x98" + _DIGEST, E.BAD_FIELD),
+)
+
+
+@CAN.case(64, "a negative number", "REQ-CAN-1", bug="signed integers")
+def negative_number(harness: CodecHarness) -> None:
+    _refuses_replaced_value("COMMIT", b"\x2a", b"\xff", _EITHER_CODE, harness)  # the token 42 becomes -1
 
 
 @CAN.case(65, "the largest numbers of each width", "REQ-CAN-1", bug="a width that is not implemented")
-def widths(t: CodecUnderTest) -> None:
+def integer_width_limits(harness: CodecHarness) -> None:
     message, key, _ = examples()["PING"]
     for value in (0, 127, 128, 255, 256, 2**16 - 1, 2**16, 2**32 - 1, 2**32, 2**63, 2**64 - 1):
-        t.accepts(with_values(message, {1: value}, key))
+        harness.expect_accepted(encode_unchecked(message, {1: value}, key))
 
 
 @CAN.case(66, "text of 0, 31, 32 and 96 bytes", "REQ-CAN-5", bug="a string form that is not implemented")
-def texts(t: CodecUnderTest) -> None:
+def text_length_limits(harness: CodecHarness) -> None:
     message, key, _ = examples()["ERROR"]
     for length in (0, 31, 32, 96):
-        t.accepts(with_values(message, {3: "~" * length}, key))
+        harness.expect_accepted(encode_unchecked(message, {3: "~" * length}, key))
 
 
-def _count(name: str, t: CodecUnderTest) -> None:
+def _refuses_wrong_field_count(name: str, harness: CodecHarness) -> None:
     """Require a refusal of a message with one field too few, and with one too many."""
     message, key, bodies = examples()[name]
     values = message.values()
     too_few = list(values[:-1])
     too_many = [*values, 0]
-    from ...canonical import encode_canonical
-    from ..forge import raw_frame
-
     for wrong_values in (too_few, too_many):
-        t.refuses(raw_frame(message.TYPE, encode_canonical(wrong_values), key, bodies), E.BAD_FIELD)
+        harness.expect_refused(raw_frame(message.TYPE, encode_canonical(wrong_values), key, bodies), E.BAD_FIELD)
 
 
-def _refuses_wrong_types(name: str, t: CodecUnderTest) -> None:
+def _refuses_wrong_types(name: str, harness: CodecHarness) -> None:
     """Require a refusal of a value of the wrong type in each field."""
     message, key, bodies = examples()[name]
     for position, field in enumerate(message.LAYOUT):
         wrong: Value = b"x" if isinstance(field, UInt | Choice) else 7
-        t.refuses(with_values(message, {position: wrong}, key, bodies), E.BAD_FIELD)
+        harness.expect_refused(encode_unchecked(message, {position: wrong}, key, bodies), E.BAD_FIELD)
 
 
-def _out_of_range(message: Message) -> list[tuple[int, Value]]:
+def _out_of_range_values(message: Message) -> list[tuple[int, Value]]:
     """Return values just outside the range of each bounded field, with that field's position."""
     bad_values: list[tuple[int, Value]] = []
     for position, field in enumerate(message.LAYOUT):
@@ -309,20 +191,20 @@ def _out_of_range(message: Message) -> list[tuple[int, Value]]:
     return bad_values
 
 
-def _refuses_out_of_range(name: str, t: CodecUnderTest) -> None:
+def _refuses_out_of_range(name: str, harness: CodecHarness) -> None:
     message, key, bodies = examples()[name]
-    for position, value in _out_of_range(message):
-        t.refuses(with_values(message, {position: value}, key, bodies), E.BAD_FIELD)
+    for position, value in _out_of_range_values(message):
+        harness.expect_refused(encode_unchecked(message, {position: value}, key, bodies), E.BAD_FIELD)
 
 
 for _name in examples():
-    _type = int(examples()[_name][0].TYPE)
+    _type = int(examples()[_name].message.TYPE)
     CAN.add(
         300 + _type,
         f"{_name}: a field less, a field more",
         "REQ-CAN-4",
         "fields counted from one end only",
-        partial(_count, _name),
+        partial(_refuses_wrong_field_count, _name),
     )
     CAN.add(
         400 + _type,
@@ -331,7 +213,7 @@ for _name in examples():
         "a field whose type is not checked",
         partial(_refuses_wrong_types, _name),
     )
-    if _out_of_range(examples()[_name][0]):
+    if _out_of_range_values(examples()[_name].message):
         CAN.add(
             500 + _type,
             f"{_name}: each field just outside its range",
@@ -342,7 +224,7 @@ for _name in examples():
 
 
 @CAN.case(160, "STEP item: each field outside its range", "REQ-LIM-1", bug="limits of nested records not checked")
-def item_ranges(t: CodecUnderTest) -> None:
+def step_item_out_of_range(harness: CodecHarness) -> None:
     message, key, bodies = examples()["STEP"]
     item = message.items[0]  # type: ignore[attr-defined]
     for position, field in enumerate(item.LAYOUT):
@@ -354,38 +236,44 @@ def item_ranges(t: CodecUnderTest) -> None:
                 values[position] = 200
             case _:
                 values[position] = bytes(9)
-        t.refuses(with_values(message, {0: [values]}, key, bodies), E.BAD_FIELD)
+        harness.expect_refused(encode_unchecked(message, {0: [values]}, key, bodies), E.BAD_FIELD)
 
 
 @CAN.case(161, "descriptor: each field outside its range", "REQ-BOD-1", bug="limits of descriptors not checked")
-def descriptor_ranges(t: CodecUnderTest) -> None:
+def descriptor_out_of_range(harness: CodecHarness) -> None:
     message, key, bodies = examples()["STEP"]
     body = message.bodies[0]  # type: ignore[attr-defined]
     for position, field in enumerate(body.LAYOUT):
         values = list(body.values())
-        values[position] = (
-            field.maximum + 1 if isinstance(field, UInt) else 200 if isinstance(field, Choice) else bytes(7)
-        )
-        t.refuses(with_values(message, {1: [values]}, key, bodies), E.BAD_FIELD)
+        match field:
+            case UInt():
+                values[position] = field.maximum + 1
+            case Choice():
+                values[position] = 200
+            case _:
+                values[position] = bytes(7)
+        harness.expect_refused(encode_unchecked(message, {1: [values]}, key, bodies), E.BAD_FIELD)
 
 
 @CAN.case(162, "STEP with 33 items", "REQ-LIM-1", bug="a list without a limit")
-def many_items(t: CodecUnderTest) -> None:
+def too_many_items(harness: CodecHarness) -> None:
     message, key, bodies = examples()["STEP"]
     items = [item.values() for item in message.items] * 33  # type: ignore[attr-defined]
-    t.refuses(with_values(message, {0: items}, key, bodies), E.BAD_FIELD, E.LIMIT_EXCEEDED)
+    harness.expect_refused(encode_unchecked(message, {0: items}, key, bodies), E.BAD_FIELD, E.LIMIT_EXCEEDED)
 
 
 @CAN.case(163, "HELLO with no and with 9 wire versions", "REQ-LIM-1", bug="a list without a limit")
-def many_versions(t: CodecUnderTest) -> None:
+def wrong_version_count(harness: CodecHarness) -> None:
     message, key, _ = examples()["HELLO"]
-    field_position = position_of(type(message), "wire_versions")
+    field_position = field_index(type(message), "wire_versions")
     for versions in ([], [0x0200] * 9):
-        t.refuses(with_values(message, {field_position: list(versions)}, key), E.BAD_FIELD)
+        harness.expect_refused(encode_unchecked(message, {field_position: list(versions)}, key), E.BAD_FIELD)
 
 
 @CAN.case(164, "STATS with 129 counters", "REQ-LIM-1", bug="a list without a limit")
-def many_counters(t: CodecUnderTest) -> None:
+def too_many_counters(harness: CodecHarness) -> None:
     message, key, _ = examples()["STATS"]
-    field_position = position_of(type(message), "counters")
-    t.refuses(with_values(message, {field_position: [[1, 1]] * 129}, key), E.BAD_FIELD, E.NONCANONICAL)
+    field_position = field_index(type(message), "counters")
+    harness.expect_refused(
+        encode_unchecked(message, {field_position: [[1, 1]] * 129}, key), E.BAD_FIELD, E.NONCANONICAL
+    )

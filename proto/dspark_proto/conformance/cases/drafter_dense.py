@@ -4,8 +4,7 @@ A *row* is the distribution that one draft was drawn from. A sparse row lists on
 A *dense* row has a value for every token of the vocabulary, and needs the capability DENSE_ROWS on both sides. All
 cases but the last two are skipped for a drafter without it.
 
-Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the verifier through
-`t`.
+Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """
 
 from dataclasses import replace
@@ -14,117 +13,119 @@ from ...frame import encode_frame
 from ...messages import Row
 from ...negotiation import hello_message
 from ...registry import Capability, ErrorCode, Lane, Representation, SupportPolicy
-from ..as_verifier import DrafterUnderTest
+from ..as_verifier import DrafterHarness
+from ..facts import allows_lane
+from ..judging import expect_same_bytes
 from ..record import CaseFamily, Role
-from ..verdicts import Unmet
+from ..verdicts import CaseFailed
 
 ROW = CaseFamily("ROW", Role.DRAFTER)
 OPN = CaseFamily("OPN", Role.DRAFTER)
 HEL = CaseFamily("HEL", Role.DRAFTER)
 E = ErrorCode
-DENSE = Capability.DENSE_ROWS.mask
+DENSE_ROWS_BIT = Capability.DENSE_ROWS.mask
 
 
-def connect_dense(t: DrafterUnderTest) -> None:
+def connect_dense(harness: DrafterHarness) -> None:
     """Connect with dense rows. Skips the case if the drafter does not offer them."""
-    offer = hello_message(replace(t.handshake.parameters(), dense_rows=True), 0)
-    accept = t.hello(capabilities=DENSE, reply_bytes=offer.reply_bytes)
-    t.require(bool(accept.capabilities & DENSE), "dense rows")
+    dense_hello = hello_message(replace(harness.handshake.parameters(), dense_rows=True), serial=0)
+    accept = harness.connect(capabilities=DENSE_ROWS_BIT, reply_bytes=dense_hello.reply_bytes)
+    harness.skip_unless(bool(accept.capabilities & DENSE_ROWS_BIT), "dense rows")
 
 
-def _vocab_size(t: DrafterUnderTest) -> int:
-    return t.facts.compatibility.vocab_size
+def _vocab_size(harness: DrafterHarness) -> int:
+    return harness.facts.compatibility.vocab_size
 
 
 @ROW.case(20, "dense rows have a value for every token", "REQ-ROW-2", bug="rows of the used tokens alone, or with ids")
-def dense(t: DrafterUnderTest) -> None:
-    connect_dense(t)
-    t.open(support=SupportPolicy.DENSE)
+def entry_for_every_token(harness: DrafterHarness) -> None:
+    connect_dense(harness)
+    harness.open_slot(support=SupportPolicy.DENSE)
     for accepted in range(3):
-        reply = t.round(accept=accepted)
-        if set(reply.entries) != {_vocab_size(t)}:
-            raise Unmet(f"{_vocab_size(t)} entries in each row", str(reply.entries))
+        reply = harness.run_round(accept=accepted)
+        if set(reply.entries) != {_vocab_size(harness)}:
+            raise CaseFailed(f"{_vocab_size(harness)} entries in each row", str(reply.entries))
 
 
 @ROW.case(21, "a retry of dense rows has the same bytes", "REQ-STP-7", bug="a second draw under one key")
-def retried(t: DrafterUnderTest) -> None:
-    connect_dense(t)
-    t.open(support=SupportPolicy.DENSE)
-    item = t.make.item()
-    t.step(item)
-    first = t.reply(item)
-    t.wire.send(t.make.step_frame(item))
-    t.same_bytes(first.frames, t.reply(item).frames)
+def retry_gets_same_bytes(harness: DrafterHarness) -> None:
+    connect_dense(harness)
+    harness.open_slot(support=SupportPolicy.DENSE)
+    item = harness.make.step_item()
+    harness.send_step(item)
+    first_reply = harness.expect_reply(item)
+    harness.wire.send(harness.make.step_frame(item))
+    expect_same_bytes(first_reply.frames, harness.expect_reply(item).frames)
 
 
 @ROW.case(
     22, "dense and sparse sessions beside each other", "REQ-ROW-2", bug="one size for all sessions of a connection"
 )
-def mixed(t: DrafterUnderTest) -> None:
-    connect_dense(t)
-    t.require(t.terms.max_slots > 1, "two slots")
-    t.open(support=SupportPolicy.DENSE)
-    t.open(1)
-    t.round()
-    t.round(1)
-    t.round(accept=1)
+def dense_beside_sparse(harness: DrafterHarness) -> None:
+    connect_dense(harness)
+    harness.skip_unless(harness.negotiated.max_slots > 1, "two slots")
+    harness.open_slot(support=SupportPolicy.DENSE)
+    harness.open_slot(1)
+    harness.run_round()
+    harness.run_round(1)
+    harness.run_round(accept=1)
 
 
 @ROW.case(23, "dense rows of a greedy request have one count", "REQ-ROW-6", bug="greedy drafts with a distribution")
-def greedy(t: DrafterUnderTest) -> None:
-    connect_dense(t)
-    t.require(bool(t.facts.compatibility.lanes & 1 << (Lane.GREEDY - 1)), "the greedy lane")
-    t.open(support=SupportPolicy.DENSE, lane=Lane.GREEDY)
-    t.round()
+def greedy_rows_are_one_hot(harness: DrafterHarness) -> None:
+    connect_dense(harness)
+    harness.skip_unless(allows_lane(harness.facts, Lane.GREEDY), "the greedy lane")
+    harness.open_slot(support=SupportPolicy.DENSE, lane=Lane.GREEDY)
+    harness.run_round()
 
 
 @ROW.case(24, "dense frames of one size, whatever is drafted", "REQ-SEC-5", bug="lengths that tell what was drafted")
-def constant(t: DrafterUnderTest) -> None:
-    connect_dense(t)
-    t.open(support=SupportPolicy.DENSE)
-    sizes = {tuple(len(raw) for raw in t.round(accept=n % 3).frames) for n in range(4)}
+def constant_frame_size(harness: DrafterHarness) -> None:
+    connect_dense(harness)
+    harness.open_slot(support=SupportPolicy.DENSE)
+    sizes = {tuple(len(raw) for raw in harness.run_round(accept=n % 3).frames) for n in range(4)}
     if len(sizes) != 1:
-        raise Unmet("one size of replies", str(sorted(sizes)))
+        raise CaseFailed("one size of replies", str(sorted(sizes)))
 
 
 @ROW.case(25, "dense rows are called dense", "REQ-VER-1", bug="a representation that does not fit the bodies")
-def named(t: DrafterUnderTest) -> None:
-    connect_dense(t)
-    t.open(support=SupportPolicy.DENSE)
-    item = t.make.item()
-    t.step(item)
-    frame, raw = t.wire.expect(Row)
-    row = frame.message
-    assert isinstance(row, Row)
+def labelled_dense(harness: DrafterHarness) -> None:
+    connect_dense(harness)
+    harness.open_slot(support=SupportPolicy.DENSE)
+    item = harness.make.step_item()
+    harness.send_step(item)
+    row, raw = harness.wire.expect_message(Row)
     if (row.representation, row.support) != (Representation.DENSE, 0):
-        raise Unmet("representation DENSE and support 0", f"{row.representation.name}, {row.support}", actual_frame=raw)
-    while isinstance(frame.message, Row):
-        frame, _ = t.wire.next("COMPLETION")
+        raise CaseFailed(
+            "representation DENSE and support 0", f"{row.representation.name}, {row.support}", actual_frame=raw
+        )
+    while isinstance(harness.wire.next_frame("COMPLETION")[0].message, Row):
+        pass  # skip the rest of the reply
 
 
 @HEL.case(70, "reply bytes of dense rows", "REQ-HEL-7", bug="staging of sparse rows for dense ones")
-def sizes(t: DrafterUnderTest) -> None:
-    connect_dense(t)
-    terms = t.terms
+def dense_reply_bytes(harness: DrafterHarness) -> None:
+    connect_dense(harness)
+    terms = harness.negotiated
     # Each row has a 16-byte record, and 8 bytes per sparse entry or 4 bytes per dense entry.
-    expected_bytes = terms.max_depth * (16 + max(8 * terms.max_support, 4 * _vocab_size(t)))
+    expected_bytes = terms.max_depth * (16 + max(8 * terms.max_support, 4 * _vocab_size(harness)))
     if terms.reply_bytes != expected_bytes:
-        raise Unmet(f"{expected_bytes} reply bytes", str(terms.reply_bytes))
+        raise CaseFailed(f"{expected_bytes} reply bytes", str(terms.reply_bytes))
 
 
 @HEL.case(71, "dense rows that are not asked for", "REQ-HEL-13", bug="a capability that only one side has")
-def not_asked(t: DrafterUnderTest) -> None:
-    accept = t.hello()
+def capability_not_requested(harness: DrafterHarness) -> None:
+    accept = harness.connect()
     if accept.capabilities:
-        raise Unmet("no capabilities", f"{accept.capabilities:#x}")
-    t.open()
-    t.round()
+        raise CaseFailed("no capabilities", f"{accept.capabilities:#x}")
+    harness.open_slot()
+    harness.run_round()
 
 
 @OPN.case(20, "OPEN of dense rows without the capability", "REQ-OPN-4", bug="rows of a size that nobody has memory for")
-def without(t: DrafterUnderTest) -> None:
-    t.hello()
-    message, key = t.make.open_message(support=SupportPolicy.DENSE)
-    t.refuses(E.SUPPORT_OUT_OF_RANGE, encode_frame(message, key), key)
-    t.open()
-    t.round()
+def open_without_capability(harness: DrafterHarness) -> None:
+    harness.connect()
+    message, key = harness.make.open_message(support=SupportPolicy.DENSE)
+    harness.expect_error(E.SUPPORT_OUT_OF_RANGE, encode_frame(message, key), key)
+    harness.open_slot()
+    harness.run_round()

@@ -1,11 +1,10 @@
 """Conformance cases that send damaged and hostile frames to a connected drafter. Spec: SPEC.md 4, 5, 12, 13.
 
-A frame has a 48-byte *prefix* (family PFX), a msgpack *control* (family CAN) and bodies. Family SEC checks limits. A
-bad frame that names no open slot must only be counted (`t.drops`). A bad frame for an open slot must get an ERROR
-(`t.refuses`), and fail that slot until it is reset (`t.is_dead`). Other slots keep drafting (`t.alive`).
+A frame has a 48-byte header (the *prefix*, family PFX), msgpack fields (the *control*, family CAN) and bodies. Family
+SEC checks limits. A bad frame that names no open slot must only be counted and dropped. A bad frame for an open slot
+must get an ERROR, and fail that slot until it is reset. Other slots keep drafting.
 
-Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the verifier through
-`t`.
+Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """
 
 from dataclasses import replace
@@ -14,11 +13,23 @@ from typing import Any
 
 from ...buffers import aligned
 from ...frame import encode_frame
-from ...messages import Context, Open, Ping, Step
+from ...messages import Context, ErrorMessage, Open, Ping, Step
 from ...prefix import Key
 from ...registry import BodyKind, Checksum, Dtype, ErrorCode, MessageType, Scope
-from ..as_verifier import DrafterUnderTest
-from ..forge import PREFIX_BYTES, field_of, flipped, patched, position_of, raw_frame, with_control, with_values
+from ..as_verifier import DrafterHarness
+from ..forge import (
+    EMPTY_CONTROL,
+    INVALID_MSGPACK,
+    PREFIX_BYTES,
+    encode_unchecked,
+    field_index,
+    flip_bit,
+    patch_prefix,
+    prefix_field,
+    raw_frame,
+    with_control,
+)
+from ..judging import expect_same_bytes
 from ..record import CaseFamily, Level, Role
 
 PFX = CaseFamily("PFX", Role.DRAFTER)
@@ -28,16 +39,15 @@ E = ErrorCode
 _BUG_NOT_DROPPED = "a fault that nobody counts, or that ends more than the frame"
 
 
-def _ping(t: DrafterUnderTest) -> bytes:
-    return bytes(encode_frame(Ping(t.wire.epoch, 99)))
+def _ping_frame(harness: DrafterHarness) -> bytes:
+    return bytes(encode_frame(Ping(harness.wire.epoch, 99)))
 
 
-def _drops_patched_ping(field: str, value: int, code: ErrorCode, t: DrafterUnderTest) -> None:
+def _drops_patched_ping(field: str, value: int, code: ErrorCode, harness: DrafterHarness) -> None:
     """Require that a PING with one prefix field changed is counted, and has no other effect."""
-    t.hello()
-    t.open()
-    t.drops(code, patched(_ping(t), field, value))
-    t.alive()
+    harness.connect_and_open()
+    harness.expect_dropped(code, patch_prefix(_ping_frame(harness), field, value))
+    harness.expect_slot_works()
 
 
 for _number, _title, _requirement, _field, _value, _code in (
@@ -64,110 +74,102 @@ for _number, _title, _requirement, _field, _value, _code in (
 
 
 @PFX.case(112, "frames of 0, 1 and 47 bytes", "REQ-PFX-1", bug="a short frame that ends the reader")
-def short(t: DrafterUnderTest) -> None:
-    t.hello()
-    t.open()
-    t.drops(E.WRONG_SIZE, b"", b"D", _ping(t)[:47])
-    t.alive()
+def short_frames(harness: DrafterHarness) -> None:
+    harness.connect_and_open()
+    harness.expect_dropped(E.WRONG_SIZE, b"", b"D", _ping_frame(harness)[:47])
+    harness.expect_slot_works()
 
 
 @PFX.case(113, "a damaged bit in each prefix field", "REQ-PFX-3", bug="a prefix that is used although damaged")
-def prefix_crc(t: DrafterUnderTest) -> None:
-    t.hello()
-    t.open()
-    frames = [flipped(_ping(t), offset, offset % 8) for offset in range(4, PREFIX_BYTES, 3)]
-    t.drops(E.BAD_PREFIX_CRC, *frames)
-    t.alive()
+def damaged_prefix(harness: DrafterHarness) -> None:
+    harness.connect_and_open()
+    frames = [flip_bit(_ping_frame(harness), offset, offset % 8) for offset in range(4, PREFIX_BYTES, 3)]
+    harness.expect_dropped(E.BAD_PREFIX_CRC, *frames)
+    harness.expect_slot_works()
 
 
 @PFX.case(114, "another minor version is answered", "REQ-PFX-4", bug="refusing a newer minor version")
-def minor(t: DrafterUnderTest) -> None:
-    t.hello()
-    t.open()
-    item = t.make.item()
-    t.wire.send(patched(t.make.step_frame(item), "minor", 9))
-    t.slots[0].round = item.round
-    t.slots[0].end = item.anchor_position
-    t.reply(item)
+def other_minor_version(harness: DrafterHarness) -> None:
+    harness.connect_and_open()
+    item = harness.make.step_item()
+    harness.wire.send(patch_prefix(harness.make.step_frame(item), "minor", 9))
+    harness.slots[0].advance(item)
+    harness.expect_reply(item)
 
 
 @PFX.case(115, "bytes after the frame", "REQ-FRM-1", bug="a second frame hidden behind the first")
-def trailing(t: DrafterUnderTest) -> None:
-    t.hello()
-    t.open()
-    t.drops(E.WRONG_SIZE, _ping(t) + b"\0", _ping(t) + _ping(t), _ping(t)[:60])
-    t.alive()
+def trailing_bytes(harness: DrafterHarness) -> None:
+    harness.connect_and_open()
+    ping = _ping_frame(harness)
+    harness.expect_dropped(E.WRONG_SIZE, ping + b"\0", ping + ping, ping[:60])
+    harness.expect_slot_works()
 
 
 @PFX.case(116, "garbage between valid frames", "REQ-ERR-5", bug="a reader that does not get over one bad frame")
-def garbage(t: DrafterUnderTest) -> None:
-    t.hello()
-    t.open()
+def garbage_between_frames(harness: DrafterHarness) -> None:
+    harness.connect_and_open()
     for size in (48, 64, 1000):
-        t.drops(E.BAD_MAGIC, bytes(range(1, 256)) * (size // 255) + b"g" * (size % 255))
-        t.alive()
+        harness.expect_dropped(E.BAD_MAGIC, bytes(range(1, 256)) * (size // 255) + b"g" * (size % 255))
+        harness.expect_slot_works()
 
 
-def _valid_step(t: DrafterUnderTest) -> tuple[bytes, Key]:
+def _open_and_make_step(harness: DrafterHarness) -> tuple[bytes, Key]:
     """Open a slot, and return a valid, unsent STEP for it with its key (slot, generation, round)."""
-    t.hello()
-    t.open()
-    item = t.make.item()
-    return t.make.step_frame(item), Key(item.slot, item.generation, item.round)
+    harness.connect_and_open()
+    item = harness.make.step_item()
+    return harness.make.step_frame(item), Key(item.slot, item.generation, item.round)
 
 
-def _fails_slot(code: ErrorCode, frame: bytes, key: Key, t: DrafterUnderTest) -> None:
+def _expect_slot_fails(code: ErrorCode, frame: bytes, key: Key, harness: DrafterHarness) -> None:
     """Require that the frame gets an ERROR under ``key``, and that its slot fails until RESET."""
-    t.refuses(code, frame, key)
-    t.is_dead()
+    harness.expect_error(code, frame, key)
+    harness.expect_slot_failed()
 
 
 @PFX.case(120, "STEP with damaged control", "REQ-CRC-2", bug="decoding control before its checksum")
-def step_control(t: DrafterUnderTest) -> None:
-    frame, key = _valid_step(t)
-    _fails_slot(E.BAD_CONTROL_CRC, flipped(frame, PREFIX_BYTES + 3), key, t)
+def step_with_damaged_control(harness: DrafterHarness) -> None:
+    frame, key = _open_and_make_step(harness)
+    _expect_slot_fails(E.BAD_CONTROL_CRC, flip_bit(frame, PREFIX_BYTES + 3), key, harness)
 
 
 @PFX.case(121, "STEP with a damaged tap", "REQ-CRC-3", bug="a body that is used although damaged")
-def step_body(t: DrafterUnderTest) -> None:
-    frame, key = _valid_step(t)
-    start = len(frame) - field_of(frame, "body_length")
-    _fails_slot(E.BAD_BODY_CHECKSUM, flipped(frame, start + 1, 4), key, t)
+def step_with_damaged_body(harness: DrafterHarness) -> None:
+    frame, key = _open_and_make_step(harness)
+    start = len(frame) - prefix_field(frame, "body_length")
+    _expect_slot_fails(E.BAD_BODY_CHECKSUM, flip_bit(frame, start + 1, 4), key, harness)
 
 
 @PFX.case(122, "CONTEXT with padding that is not zero", "REQ-FRM-3", bug="left-over memory in padding")
-def context_padding(t: DrafterUnderTest) -> None:
-    t.hello()
-    book = t.open()
-    frame = t.make.context_frame(0, 1)
-    _fails_slot(E.BAD_PADDING, flipped(frame, len(frame) - 1), Key(0, book.generation), t)
+def context_with_nonzero_padding(harness: DrafterHarness) -> None:
+    tracked = harness.connect_and_open()
+    frame = harness.make.context_frame(0, 1)
+    _expect_slot_fails(E.BAD_PADDING, flip_bit(frame, len(frame) - 1), Key(0, tracked.generation), harness)
 
 
 @PFX.case(123, "STEP with padding after control that is not zero", "REQ-FRM-3", bug="left-over memory in padding")
-def step_padding(t: DrafterUnderTest) -> None:
-    frame, key = _valid_step(t)
-    end = PREFIX_BYTES + field_of(frame, "control_length")
-    t.require(aligned(end) > end, "a STEP with padding")
-    _fails_slot(E.BAD_PADDING, flipped(frame, end), key, t)
+def step_with_nonzero_padding(harness: DrafterHarness) -> None:
+    frame, key = _open_and_make_step(harness)
+    end = PREFIX_BYTES + prefix_field(frame, "control_length")
+    harness.skip_unless(aligned(end) > end, "a STEP with padding")
+    _expect_slot_fails(E.BAD_PADDING, flip_bit(frame, end), key, harness)
 
 
 @PFX.case(124, "STEP that is one block too long", "REQ-FRM-1", bug="a frame length that is not recomputed")
-def step_long(t: DrafterUnderTest) -> None:
-    frame, key = _valid_step(t)
-    _fails_slot(E.WRONG_SIZE, frame + bytes(64), key, t)
+def step_too_long(harness: DrafterHarness) -> None:
+    frame, key = _open_and_make_step(harness)
+    _expect_slot_fails(E.WRONG_SIZE, frame + bytes(64), key, harness)
 
 
-def _refuses_bad_descriptor(change: dict[str, Any], t: DrafterUnderTest) -> None:
+def _refuses_bad_descriptor(change: dict[str, Any], harness: DrafterHarness) -> None:
     """Send a CONTEXT in which the descriptor of the hidden states (TAPS) does not fit the message."""
-    t.hello()
-    book = t.open()
-    taps = t.make.taps(2)
-    valid_descriptor = t.make.describe_taps(taps, 2)
+    tracked = harness.connect_and_open()
+    taps = harness.make.taps(2)
+    valid_descriptor = harness.make.describe_taps(taps, 2)
     descriptor = replace(valid_descriptor, **change)
     if descriptor == valid_descriptor:  # a body of token ids already has one int32 per row
         descriptor = replace(valid_descriptor, **{name: {"entries": 2, "dtype": Dtype.FP32}[name] for name in change})
-    frame = encode_frame(Context(book.session, book.end, 2, (descriptor,)), Key(0, book.generation), [taps])
-    _fails_slot(E.BAD_DESCRIPTOR, bytes(frame), Key(0, book.generation), t)
+    message = Context(tracked.session, tracked.context_end, 2, (descriptor,))
+    _expect_slot_fails(E.BAD_DESCRIPTOR, bytes(encode_frame(message, tracked.key, [taps])), tracked.key, harness)
 
 
 _DESCRIPTOR_CHANGES: tuple[tuple[int, str, dict[str, Any]], ...] = (
@@ -187,61 +189,57 @@ for _number, _title, _change in _DESCRIPTOR_CHANGES:
 
 
 @PFX.case(129, "a body under the other checksum", "REQ-BOD-2", bug="a checksum kind that the peer chooses per frame")
-def other_checksum(t: DrafterUnderTest) -> None:
-    t.hello()
-    book = t.open()
-    other_kind = Checksum.CRC32C if t.terms.checksum_kind is Checksum.XXH3_64 else Checksum.XXH3_64
-    taps = t.make.taps(1)
-    descriptor = t.make.describe_taps(taps, 1, other_kind)
-    frame = encode_frame(Context(book.session, book.end, 1, (descriptor,)), Key(0, book.generation), [taps])
-    _fails_slot(E.BAD_DESCRIPTOR, bytes(frame), Key(0, book.generation), t)
+def other_checksum(harness: DrafterHarness) -> None:
+    tracked = harness.connect_and_open()
+    other_kind = Checksum.CRC32C if harness.negotiated.checksum_kind is Checksum.XXH3_64 else Checksum.XXH3_64
+    taps = harness.make.taps(1)
+    descriptor = harness.make.describe_taps(taps, 1, other_kind)
+    message = Context(tracked.session, tracked.context_end, 1, (descriptor,))
+    _expect_slot_fails(E.BAD_DESCRIPTOR, bytes(encode_frame(message, tracked.key, [taps])), tracked.key, harness)
 
 
 @PFX.case(130, "fewer bodies than descriptors", "REQ-FRM-4", bug="a body count that is not compared with control")
-def missing_body(t: DrafterUnderTest) -> None:
-    t.require(t.facts.compatibility.reads_taps, "drafting from taps")
-    t.hello()
-    book = t.open()
-    frame = t.make.context_frame(0, 1)
-    first_body_bytes = aligned(len(t.make.taps(1)))
-    truncated_frame = patched(patched(frame, "body_count", 1), "body_length", first_body_bytes)
-    truncated_frame = truncated_frame[: len(frame) - field_of(frame, "body_length") + first_body_bytes]
-    _fails_slot(E.BAD_DESCRIPTOR, truncated_frame, Key(0, book.generation), t)
+def missing_body(harness: DrafterHarness) -> None:
+    harness.skip_unless(harness.facts.compatibility.reads_taps, "drafting from taps")
+    tracked = harness.connect_and_open()
+    frame = harness.make.context_frame(0, 1)
+    first_body_bytes = aligned(len(harness.make.taps(1)))
+    truncated_frame = patch_prefix(patch_prefix(frame, "body_count", 1), "body_length", first_body_bytes)
+    truncated_frame = truncated_frame[: len(frame) - prefix_field(frame, "body_length") + first_body_bytes]
+    _expect_slot_fails(E.BAD_DESCRIPTOR, truncated_frame, Key(0, tracked.generation), harness)
 
 
 @CAN.case(200, "STEP in a longer encoding", "REQ-CAN-1", bug="a decoder that takes any msgpack")
-def overlong(t: DrafterUnderTest) -> None:
-    frame, key = _valid_step(t)
-    control = frame[PREFIX_BYTES : PREFIX_BYTES + field_of(frame, "control_length")]
-    _fails_slot(E.NONCANONICAL, with_control(frame, b"\xdc\x00\x02" + control[1:]), key, t)
+def noncanonical_step(harness: DrafterHarness) -> None:
+    frame, key = _open_and_make_step(harness)
+    control = frame[PREFIX_BYTES : PREFIX_BYTES + prefix_field(frame, "control_length")]
+    array16_header = b"\xdc\x00\x02"
+    _expect_slot_fails(E.NONCANONICAL, with_control(frame, array16_header + control[1:]), key, harness)
 
 
 @CAN.case(201, "control that is not msgpack", "REQ-CAN-1", bug="a decoder whose exceptions get out")
-def not_msgpack(t: DrafterUnderTest) -> None:
-    t.hello()
-    t.open()
-    bad_controls = (b"\xc1", b"\x92\x01", b"\xdd\xff\xff\xff\xff", b"\x91" * 4000 + b"\0", b"\x92\xc0\xc0")
-    t.drops(E.NONCANONICAL, *[raw_frame(MessageType.PING, control) for control in bad_controls])
-    t.alive()
+def not_msgpack(harness: DrafterHarness) -> None:
+    harness.connect_and_open()
+    bad_controls = (INVALID_MSGPACK, b"\x92\x01", b"\xdd\xff\xff\xff\xff", b"\x91" * 4000 + b"\0", b"\x92\xc0\xc0")
+    harness.expect_dropped(E.NONCANONICAL, *[raw_frame(MessageType.PING, control) for control in bad_controls])
+    harness.expect_slot_works()
 
 
 @CAN.case(202, "PING with a field less, a field more, and a wrong type", "REQ-CAN-4", bug="fields that are not counted")
-def fields(t: DrafterUnderTest) -> None:
-    t.hello()
-    t.open()
-    t.drops(
-        E.BAD_FIELD, *[raw_frame(MessageType.PING, control) for control in (b"\x91\x01", b"\x93\1\1\1", b"\x92\xa1x\1")]
-    )
-    t.alive()
+def ping_with_wrong_fields(harness: DrafterHarness) -> None:
+    harness.connect_and_open()
+    bad_controls = (b"\x91\x01", b"\x93\1\1\1", b"\x92\xa1x\1")
+    harness.expect_dropped(E.BAD_FIELD, *[raw_frame(MessageType.PING, control) for control in bad_controls])
+    harness.expect_slot_works()
 
 
-def _refuses_open_field(field: str, value: int, t: DrafterUnderTest) -> None:
-    t.hello()
-    message, key = t.make.open_message()
-    frame = with_values(message, {position_of(Open, field): value}, key)
-    t.refuses(E.BAD_FIELD, frame, key)
-    t.open(prompt=4)
-    t.alive()
+def _refuses_open_field(field: str, value: int, harness: DrafterHarness) -> None:
+    harness.connect()
+    message, key = harness.make.open_message()
+    frame = encode_unchecked(message, {field_index(Open, field): value}, key)
+    harness.expect_error(E.BAD_FIELD, frame, key)
+    harness.open_slot(prompt_rows=4)
+    harness.expect_slot_works()
 
 
 for _number, _field, _value in ((203, "support", 17), (204, "lane", 9), (205, "draft_temperature_micro", 10**8 + 1)):
@@ -255,38 +253,36 @@ for _number, _field, _value in ((203, "support", 17), (204, "lane", 9), (205, "d
 
 
 @CAN.case(206, "CLOSE with an unknown cause", "REQ-VER-1", bug="an unknown id that falls through to a default")
-def unknown_cause(t: DrafterUnderTest) -> None:
-    t.hello()
-    book = t.open()
-    key = Key(0, t.make.new_generation())
-    frame = raw_frame(MessageType.CLOSE, b"\x92\xcd" + book.session.to_bytes(2, "big") + b"\x63", key)
-    t.refuses(E.BAD_FIELD, frame, key)
+def unknown_cause(harness: DrafterHarness) -> None:
+    tracked = harness.connect_and_open()
+    key = Key(0, harness.make.new_generation())
+    frame = raw_frame(MessageType.CLOSE, b"\x92\xcd" + tracked.session.to_bytes(2, "big") + b"\x63", key)
+    harness.expect_error(E.BAD_FIELD, frame, key)
 
 
 @CAN.case(207, "STEP with 33 items", "REQ-LIM-1", bug="a list without a limit")
-def many_items(t: DrafterUnderTest) -> None:
-    t.hello()
-    t.open()
-    item = t.make.item(tap_rows=0, anchor_position=t.slots[0].end)
-    frame = with_values(Step((item,), ()), {0: [item.values()] * 33})
-    t.drops(E.BAD_FIELD, frame)
-    t.alive()
+def too_many_items(harness: DrafterHarness) -> None:
+    harness.connect_and_open()
+    item = harness.make.step_item(tap_rows=0, anchor_position=harness.slots[0].context_end)
+    frame = encode_unchecked(Step((item,), ()), {0: [item.values()] * 33})
+    harness.expect_dropped(E.BAD_FIELD, frame)
+    harness.expect_slot_works()
 
 
-def _refuses_slot_out_of_range(slot: int, t: DrafterUnderTest) -> None:
+def _refuses_slot_out_of_range(slot: int, harness: DrafterHarness) -> None:
     """Require that an OPEN of the out-of-range ``slot`` is refused, and that a valid slot then works."""
-    t.hello()
-    message, _ = t.make.open_message()
+    harness.connect()
+    message, _ = harness.make.open_message()
     key = Key(slot, 1)
-    t.refuses(E.SLOT_OUT_OF_RANGE, encode_frame(message, key), key, Scope.SESSION)
-    t.open()
-    t.alive()
+    harness.expect_error(E.SLOT_OUT_OF_RANGE, encode_frame(message, key), key, Scope.SESSION)
+    harness.open_slot()
+    harness.expect_slot_works()
 
 
 @SEC.case(1, "OPEN of the first slot beyond the negotiated number", "REQ-LIM-1", bug="an index that is not bounded")
-def slot_beyond(t: DrafterUnderTest) -> None:
-    t.hello()
-    _refuses_slot_out_of_range(t.terms.max_slots, t)
+def first_slot_out_of_range(harness: DrafterHarness) -> None:
+    harness.connect()
+    _refuses_slot_out_of_range(harness.negotiated.max_slots, harness)
 
 
 for _number, _value in ((2, 1024), (3, 2**31), (4, 2**32 - 2)):
@@ -302,10 +298,9 @@ for _number, _value in ((2, 1024), (3, 2**31), (4, 2**32 - 2)):
 @SEC.case(
     5, "every message type for a slot out of range", "REQ-PFX-9", bug="an index that is checked in some messages only"
 )
-def types_beyond(t: DrafterUnderTest) -> None:
-    t.hello()
-    t.open()
-    key = Key(t.terms.max_slots, 1, 1)
+def slot_out_of_range_in_every_type(harness: DrafterHarness) -> None:
+    harness.connect_and_open()
+    key = Key(harness.negotiated.max_slots, 1, 1)
     for kind in (
         MessageType.OPEN,
         MessageType.CONTEXT,
@@ -315,53 +310,50 @@ def types_beyond(t: DrafterUnderTest) -> None:
         MessageType.CANCEL,
         MessageType.CLOSE,
     ):
-        t.refuses(E.SLOT_OUT_OF_RANGE, raw_frame(kind, b"\x90", key), key, Scope.SESSION)
-    t.alive()
+        harness.expect_error(E.SLOT_OUT_OF_RANGE, raw_frame(kind, EMPTY_CONTROL, key), key, Scope.SESSION)
+    harness.expect_slot_works()
 
 
 @SEC.case(6, "50 HELLOs in a row", "REQ-SEC-3", bug="memory that each HELLO takes and none gives back")
-def hello_flood(t: DrafterUnderTest) -> None:
+def hello_flood(harness: DrafterHarness) -> None:
     for _ in range(50):
-        t.hello()
-    t.open()
-    t.alive()
-    t.close()
-    t.probe.holds_nothing()
+        harness.connect()
+    harness.open_slot()
+    harness.expect_slot_works()
+    harness.close_slot()
+    harness.probe.expect_no_resources()
 
 
 @SEC.case(7, "ERROR texts are constant", "REQ-ERR-3", bug="received bytes in log lines and answers")
-def constant_text(t: DrafterUnderTest) -> None:
-    from ...messages import ErrorMessage
-
-    t.hello()
+def constant_text(harness: DrafterHarness) -> None:
+    harness.connect()
     texts = set()
     for session in (0x41414141, 0x42424242):
-        message, key = t.make.open_message(session=session, slot=t.terms.max_slots)
-        t.wire.send(encode_frame(message, key))
-        frame, _ = t.wire.expect(ErrorMessage)
+        message, key = harness.make.open_message(session=session, slot=harness.negotiated.max_slots)
+        harness.wire.send(encode_frame(message, key))
+        frame, _ = harness.wire.expect(ErrorMessage)
         texts.add(getattr(frame.message, "where", ""))
-    t.same_bytes([b"one text"], [b"one text" if len(texts) == 1 else b"several texts"])
+    expect_same_bytes([b"one text"], [b"one text" if len(texts) == 1 else b"several texts"])
 
 
 @SEC.case(8, "a thousand junk frames leave one slot unharmed", "REQ-ERR-5", bug="a fault budget that is shared")
-def junk(t: DrafterUnderTest) -> None:
-    t.hello()
-    t.open()
-    frames = [flipped(_ping(t), 4 + index % 40) for index in range(250)]
+def junk_flood(harness: DrafterHarness) -> None:
+    harness.connect_and_open()
+    frames = [flip_bit(_ping_frame(harness), 4 + index % 40) for index in range(250)]
     for _ in range(4):
-        t.drops(E.BAD_PREFIX_CRC, *frames)
-    t.alive()
+        harness.expect_dropped(E.BAD_PREFIX_CRC, *frames)
+    harness.expect_slot_works()
 
 
 @SEC.case(9, "HELLO with more bytes than compat and auth may have", "REQ-LIM-1", bug="text without a limit")
-def long_hello(t: DrafterUnderTest) -> None:
-    t.hello()
-    hello = t.handshake.offer()
+def long_hello(harness: DrafterHarness) -> None:
+    harness.connect()
+    hello = harness.handshake.make_hello()
     for name, size in (("compat", 1025), ("auth", 65)):
-        t.drops(E.BAD_FIELD, with_values(hello, {position_of(type(hello), name): bytes(size)}))
+        harness.expect_dropped(E.BAD_FIELD, encode_unchecked(hello, {field_index(type(hello), name): bytes(size)}))
 
 
 @SEC.case(10, "a frame of the largest control", "REQ-LIM-1", bug="a limit that is one too low", level=Level.SHOULD)
-def largest(t: DrafterUnderTest) -> None:
-    t.hello()
-    t.drops(E.NONCANONICAL, raw_frame(MessageType.PING, b"\x92" + bytes(4095)))
+def largest_control(harness: DrafterHarness) -> None:
+    harness.connect()
+    harness.expect_dropped(E.NONCANONICAL, raw_frame(MessageType.PING, b"\x92" + bytes(4095)))

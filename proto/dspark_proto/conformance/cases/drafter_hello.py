@@ -2,10 +2,10 @@
 
 The verifier's HELLO has its *capacities* (limits such as slots and draft depth), `compat` (the model identities that
 must match), and an *epoch* and *serial* that identify its process and this attempt. The drafter answers with REJECT, or
-with ACCEPT and the minimum of each capacity. *Taps* are the target's hidden states.
+with ACCEPT and the minimum of each capacity. *Taps* are the target's hidden states. Versions are written as 0xMMmm, so
+0x0201 is 2.1.
 
-Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the verifier through
-`t`.
+Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the verifier.
 """
 
 from dataclasses import replace
@@ -20,23 +20,36 @@ from ...messages import Completion, Drain, ErrorMessage, Ping, Row
 from ...negotiation import hello_message
 from ...prefix import Key
 from ...registry import Checksum, DraftLayout, Dtype, ErrorCode, Lane, MessageType, Representation, Scope
-from ..as_verifier import DrafterUnderTest
-from ..forge import NEWER_TYPE, changed, patched, position_of, raw_frame, with_values
+from ..as_verifier import DrafterHarness
+from ..forge import (
+    EMPTY_CONTROL,
+    INVALID_MSGPACK,
+    NEWER_TYPE,
+    encode_unchecked,
+    field_index,
+    patch_prefix,
+    raw_frame,
+    sparse_reply_bytes,
+    with_fields,
+)
 from ..record import CaseFamily, Level, Role
-from ..verdicts import Unmet
+from ..verdicts import CaseFailed
 
 HEL = CaseFamily("HEL", Role.DRAFTER)
 VER = CaseFamily("VER", Role.DRAFTER)
 E = ErrorCode
+_CRC32C_BIT = 0b01
+_XXH3_BIT = 0b10
+"""The bits in HELLO's mask of checksum algorithms."""
 
 
 @HEL.case(1, "HELLO is accepted, and a round follows", "REQ-HEL-10", bug="no answer, or one to another HELLO")
-def happy(t: DrafterUnderTest) -> None:
-    accept = t.hello()
-    if accept.compat_hash != sha256(t.facts.compatibility.encoded()).digest():
-        raise Unmet("the compatibility hash of the HELLO", accept.compat_hash.hex())
-    t.open()
-    t.round()
+def valid_handshake(harness: DrafterHarness) -> None:
+    accept = harness.connect()
+    if accept.compat_hash != sha256(harness.facts.compatibility.encoded()).digest():
+        raise CaseFailed("the compatibility hash of the HELLO", accept.compat_hash.hex())
+    harness.open_slot()
+    harness.run_round()
 
 
 @HEL.case(
@@ -45,30 +58,29 @@ def happy(t: DrafterUnderTest) -> None:
     "REQ-HEL-10",
     bug="an answer that cannot be told from an older one",
 )
-def echo(t: DrafterUnderTest) -> None:
+def accept_echoes_hello(harness: DrafterHarness) -> None:
     for epoch in (1, 2**64 - 1, 7):
-        t.wire.epoch = epoch
-        t.hello()
+        harness.wire.epoch = epoch
+        harness.connect()
 
 
-def _agrees_on_minimum(name: str, t: DrafterUnderTest) -> None:
+def _agrees_on_minimum(name: str, harness: DrafterHarness) -> None:
     """Offer the lowest and the highest value of one capacity, and require the minimum of both sides in ACCEPT."""
-    default_agreed_value = getattr(t.hello(), name)
+    default_agreed_value = getattr(harness.connect(), name)
     field = next(capacity for capacity in CAPACITIES if capacity.name == name)
     for value in (field.minimum, field.maximum):
-        parameters = changed(t.handshake.parameters(), **{name: value})
-        t.handshake.serial += 1
-        answer = t.handshake.answer_to(hello_message(parameters, t.handshake.serial))
+        parameters = with_fields(harness.handshake.parameters(), **{name: value})
+        harness.handshake.serial += 1
+        answer = harness.handshake.send_hello(hello_message(parameters, harness.handshake.serial))
         if isinstance(answer, Reject):
-            raise Unmet("ACCEPT", f"REJECT {answer.code.name}")
+            raise CaseFailed("ACCEPT", f"REJECT {answer.code.name}")
         agreed_value = getattr(answer, name)
         if agreed_value > value or (value == field.minimum and agreed_value != value):
-            raise Unmet(f"{name} at most {value}", str(agreed_value))
+            raise CaseFailed(f"{name} at most {value}", str(agreed_value))
         if value == field.maximum and agreed_value < default_agreed_value:
-            raise Unmet(f"{name} at least {default_agreed_value}", str(agreed_value))
-        # Each drafted row has a 16-byte record, and 8 bytes per entry.
-        if answer.reply_bytes != answer.max_depth * (16 + 8 * answer.max_support):
-            raise Unmet("reply bytes that follow from depth and support", str(answer.reply_bytes))
+            raise CaseFailed(f"{name} at least {default_agreed_value}", str(agreed_value))
+        if answer.reply_bytes != sparse_reply_bytes(answer.max_depth, answer.max_support):
+            raise CaseFailed("reply bytes that follow from depth and support", str(answer.reply_bytes))
 
 
 for _number, _capacity in enumerate(CAPACITIES, 3):
@@ -84,14 +96,16 @@ for _number, _capacity in enumerate(CAPACITIES, 3):
 @HEL.case(
     10, "ACCEPT has the tap row bytes that follow from HELLO", "REQ-HEL-7", bug="sizes that the two sides compute apart"
 )
-def tap_bytes(t: DrafterUnderTest) -> None:
-    expected_bytes = t.facts.compatibility.tap_row_bytes
-    for offer in ({"heartbeat_ms": 1}, {"checksums": 0b01}, {}):  # the first connection expires after 60 ms
-        accept = t.hello(**offer)
+def accept_has_tap_row_bytes(harness: DrafterHarness) -> None:
+    expected_bytes = harness.facts.compatibility.tap_row_bytes
+    # With a heartbeat of 1 ms, the first connection expires after 60 ms.
+    for offer in ({"heartbeat_ms": 1}, {"checksums": _CRC32C_BIT}, {}):
+        accept = harness.connect(**offer)
         if accept.tap_row_bytes != expected_bytes:
-            raise Unmet(f"{expected_bytes} tap row bytes", str(accept.tap_row_bytes))
+            raise CaseFailed(f"{expected_bytes} tap row bytes", str(accept.tap_row_bytes))
 
 
+# Maps each field of `compat` to a function that takes the drafter's `Compatibility`, and returns a different value.
 _OTHER_VALUE_OF: dict[str, Any] = {
     "vocab_size": lambda c: c.vocab_size + 1,
     "token_map_hash": lambda c: bytes(32),
@@ -102,32 +116,30 @@ _OTHER_VALUE_OF: dict[str, Any] = {
     "tap_dtype": lambda c: Dtype.FP32 if c.tap_dtype is Dtype.BF16 else Dtype.BF16,
     "tap_width": lambda c: c.tap_width + 1,
     "draft_layout": lambda c: DraftLayout.ADAPTED if c.draft_layout is DraftLayout.NATIVE else DraftLayout.NATIVE,
-    "lanes": lambda c: c.lanes ^ 1 << (Lane.GREEDY - 1) or 1,
+    "lanes": lambda c: c.lanes ^ 1 << (Lane.GREEDY - 1) or 1,  # toggles a bit of the mask, which must not become empty
     "wire_major": lambda c: 3,
 }
-"""Maps each field of `compat` to a function that returns a different value for it."""
 
 
-def _hello_with(t: DrafterUnderTest, compatibility: Compatibility) -> Hello:
+def _hello_with(harness: DrafterHarness, compatibility: Compatibility) -> Hello:
     encoded = compatibility.encoded()
-    return t.handshake.offer(compat=encoded, compat_hash=sha256(encoded).digest())
+    return harness.handshake.make_hello(compat=encoded, compat_hash=sha256(encoded).digest())
 
 
-def _rejects_incompatible(name: str, t: DrafterUnderTest) -> None:
-    """Change one field of `compat`, and require a REJECT with its name and both values.
-
-    A valid HELLO must then work.
-    """
-    compatibility = t.facts.compatibility
+def _rejects_incompatible(name: str, harness: DrafterHarness) -> None:
+    """Change one field of `compat`, and require a REJECT with its name and both values. Then connect normally."""
+    compatibility = harness.facts.compatibility
     if name.startswith("tap_"):
-        t.require(t.facts.compatibility.reads_taps, "drafting from taps")
+        harness.skip_unless(harness.facts.compatibility.reads_taps, "drafting from taps")
     incompatible = replace(compatibility, **{name: _OTHER_VALUE_OF[name](compatibility)})
-    reject = t.rejected(_hello_with(t, incompatible), E.INCOMPATIBLE)
+    reject = harness.expect_reject(_hello_with(harness, incompatible), E.INCOMPATIBLE)
     if reject.field != name or not reject.drafter_value or not reject.verifier_value:
-        raise Unmet(f"field {name} with both values", f"{reject.field} {reject.drafter_value} {reject.verifier_value}")
+        raise CaseFailed(
+            f"field {name} with both values", f"{reject.field} {reject.drafter_value} {reject.verifier_value}"
+        )
     if reject.drafter_value == reject.verifier_value:
-        raise Unmet("two different values", reject.drafter_value)
-    t.hello()
+        raise CaseFailed("two different values", reject.drafter_value)
+    harness.connect()
 
 
 for _number, _name in enumerate(_OTHER_VALUE_OF, 11):
@@ -141,45 +153,47 @@ for _number, _name in enumerate(_OTHER_VALUE_OF, 11):
 
 
 @HEL.case(30, "a hash that is not that of compat", "REQ-HEL-1", bug="trusting a declared hash")
-def wrong_hash(t: DrafterUnderTest) -> None:
-    t.rejected(t.handshake.offer(compat_hash=bytes(32)), E.BAD_FIELD)
-    incompatible = replace(t.facts.compatibility, vocab_size=t.facts.compatibility.vocab_size + 1)
-    valid_hash = sha256(t.facts.compatibility.encoded()).digest()
-    t.rejected(t.handshake.offer(compat=incompatible.encoded(), compat_hash=valid_hash), E.BAD_FIELD)
-    t.hello()
+def wrong_compat_hash(harness: DrafterHarness) -> None:
+    harness.expect_reject(harness.handshake.make_hello(compat_hash=bytes(32)), E.BAD_FIELD)
+    incompatible = replace(harness.facts.compatibility, vocab_size=harness.facts.compatibility.vocab_size + 1)
+    valid_hash = sha256(harness.facts.compatibility.encoded()).digest()
+    harness.expect_reject(
+        harness.handshake.make_hello(compat=incompatible.encoded(), compat_hash=valid_hash), E.BAD_FIELD
+    )
+    harness.connect()
 
 
 @HEL.case(31, "compat that is not canonical", "REQ-HEL-2", bug="decoding foreign bytes loosely")
-def loose_compat(t: DrafterUnderTest) -> None:
-    for compat, code in ((b"\xc1", E.NONCANONICAL), (b"\x90", E.BAD_FIELD), (b"\x80", E.NONCANONICAL)):
-        t.rejected(t.handshake.offer(compat=compat, compat_hash=sha256(compat).digest()), code)
-    t.hello()
+def malformed_compat(harness: DrafterHarness) -> None:
+    for compat, code in ((INVALID_MSGPACK, E.NONCANONICAL), (EMPTY_CONTROL, E.BAD_FIELD), (b"\x80", E.NONCANONICAL)):
+        harness.expect_reject(harness.handshake.make_hello(compat=compat, compat_hash=sha256(compat).digest()), code)
+    harness.connect()
 
 
 @HEL.case(
     32, "unknown capability bits are ignored", "REQ-HEL-5", bug="refusing what a newer peer offers, or agreeing to it"
 )
-def capabilities(t: DrafterUnderTest) -> None:
-    accept = t.hello(capabilities=2**63 | 2**40)
+def unknown_capabilities(harness: DrafterHarness) -> None:
+    accept = harness.connect(capabilities=2**63 | 2**40)
     if accept.capabilities:
-        raise Unmet("capabilities 0", str(accept.capabilities))
+        raise CaseFailed("capabilities 0", str(accept.capabilities))
 
 
 @HEL.case(
     33, "unknown checksum bits are ignored", "REQ-HEL-5", bug="refusing what a newer peer offers, or agreeing to it"
 )
-def checksum_bits(t: DrafterUnderTest) -> None:
-    t.hello(checksums=2**15 | 0b11)
-    t.open()
-    t.round()
+def unknown_checksums(harness: DrafterHarness) -> None:
+    harness.connect(checksums=2**15 | _CRC32C_BIT | _XXH3_BIT)
+    harness.open_slot()
+    harness.run_round()
 
 
-def _chooses_checksum(mask: int, kind: Checksum, t: DrafterUnderTest) -> None:
-    accept = t.hello(checksums=mask)
+def _chooses_checksum(mask: int, kind: Checksum, harness: DrafterHarness) -> None:
+    accept = harness.connect(checksums=mask)
     if accept.checksum_kind is not kind:
-        raise Unmet(kind.name, accept.checksum_kind.name)
-    t.open()
-    t.round()
+        raise CaseFailed(kind.name, accept.checksum_kind.name)
+    harness.open_slot()
+    harness.run_round()
 
 
 HEL.add(
@@ -187,48 +201,47 @@ HEL.add(
     "CRC32C when it is all that is common",
     "REQ-HEL-8",
     "a mandatory checksum that is not implemented",
-    partial(_chooses_checksum, 0b01, Checksum.CRC32C),
+    partial(_chooses_checksum, _CRC32C_BIT, Checksum.CRC32C),
 )
 HEL.add(
     35,
     "XXH3-64 when both know it",
     "REQ-HEL-8",
     "another choice than the standard's",
-    partial(_chooses_checksum, 0b11, Checksum.XXH3_64),
+    partial(_chooses_checksum, _CRC32C_BIT | _XXH3_BIT, Checksum.XXH3_64),
 )
 
 
 @HEL.case(36, "no common checksum", "REQ-HEL-8", bug="going on without checksums")
-def no_checksum(t: DrafterUnderTest) -> None:
-    t.rejected(t.handshake.offer(checksums=2**14), E.NO_COMMON_CHECKSUM)
-    t.hello()
+def no_common_checksum(harness: DrafterHarness) -> None:
+    harness.expect_reject(harness.handshake.make_hello(checksums=2**14), E.NO_COMMON_CHECKSUM)
+    harness.connect()
 
 
 @HEL.case(
     37, "reply bytes that do not follow from the capacities", "REQ-HEL-7", bug="staging of another size than replies"
 )
-def reply_bytes(t: DrafterUnderTest) -> None:
-    valid_bytes = t.handshake.offer().reply_bytes
+def wrong_reply_bytes(harness: DrafterHarness) -> None:
+    valid_bytes = harness.handshake.make_hello().reply_bytes
     for wrong_bytes in (0, valid_bytes - 1, valid_bytes + 4, 2**32 - 1):
-        t.rejected(t.handshake.offer(reply_bytes=wrong_bytes), E.BAD_NEGOTIATION)
-    t.hello()
+        harness.expect_reject(harness.handshake.make_hello(reply_bytes=wrong_bytes), E.BAD_NEGOTIATION)
+    harness.connect()
 
 
 @HEL.case(38, "auth that this version does not have", "REQ-HEL-11", bug="ignoring a secret that the peer relies on")
-def auth(t: DrafterUnderTest) -> None:
-    t.require(not t.facts.secret, "connections without a secret")
+def unexpected_auth(harness: DrafterHarness) -> None:
+    harness.skip_unless(not harness.facts.secret, "connections without a secret")
     for value in (b"\0", b"secret", bytes(64)):
-        t.rejected(t.handshake.offer(auth=value), E.AUTH_UNSUPPORTED)
-    t.hello()
+        harness.expect_reject(harness.handshake.make_hello(auth=value), E.AUTH_UNSUPPORTED)
+    harness.connect()
 
 
-def _drops_out_of_range_hello(name: str, value: int, t: DrafterUnderTest) -> None:
+def _drops_out_of_range_hello(name: str, value: int, harness: DrafterHarness) -> None:
     """Require that a HELLO with a field out of range is only counted, and that the connection goes on."""
-    t.hello()
-    t.open()
-    hello = t.handshake.offer()
-    t.drops(E.BAD_FIELD, with_values(hello, {position_of(Hello, name): value}))
-    t.alive()
+    harness.connect_and_open()
+    hello = harness.handshake.make_hello()
+    harness.expect_dropped(E.BAD_FIELD, encode_unchecked(hello, {field_index(Hello, name): value}))
+    harness.expect_slot_works()
 
 
 for _number, _name, _value, _requirement in (
@@ -259,54 +272,55 @@ for _number, _name, _value, _requirement in (
     "REQ-LIF-4",
     bug="slots and replies of the old connection that live on",
 )
-def second_hello(t: DrafterUnderTest) -> None:
-    t.hello()
-    old = t.open()
-    t.round()
-    key = old.key
-    t.hello()
-    t.probe.holds_nothing()
-    t.drops(E.SLOT_NOT_OPEN, raw_frame(MessageType.COMMIT, b"\x90", key))
-    t.open()
-    t.round()
+def second_hello(harness: DrafterHarness) -> None:
+    old_slot = harness.connect_and_open()
+    harness.run_round()
+    key = old_slot.key
+    harness.connect()
+    harness.probe.expect_no_resources()
+    harness.expect_dropped(E.SLOT_NOT_OPEN, raw_frame(MessageType.COMMIT, EMPTY_CONTROL, key))
+    harness.open_slot()
+    harness.run_round()
 
 
 @HEL.case(61, "credit starts again with each HELLO", "REQ-LIF-4", bug="credit of the old connection that lives on")
-def credit_again(t: DrafterUnderTest) -> None:
+def credit_restarts(harness: DrafterHarness) -> None:
     for _ in range(3):
-        accept = t.hello()
-        t.open(prompt=0)
-        t.context(0, min(accept.context_credit_rows, 8))
-        t.alive()
+        accept = harness.connect()
+        harness.open_slot(prompt_rows=0)
+        harness.send_context(0, min(accept.context_credit_rows, 8))
+        harness.expect_slot_works()
 
 
 @HEL.case(62, "a REJECT leaves no connection behind", "REQ-LIF-2", bug="slots for a verifier that was refused")
-def after_reject(t: DrafterUnderTest) -> None:
-    t.hello()
-    t.open()
-    t.rejected(t.handshake.offer(auth=b"x"), E.AUTH_FAILED if t.facts.secret else E.AUTH_UNSUPPORTED)
-    t.probe.is_disconnected()
+def reject_ends_connection(harness: DrafterHarness) -> None:
+    harness.connect_and_open()
+    expected_code = E.AUTH_FAILED if harness.facts.secret else E.AUTH_UNSUPPORTED
+    harness.expect_reject(harness.handshake.make_hello(auth=b"x"), expected_code)
+    harness.probe.expect_disconnected()
 
 
 @HEL.case(63, "frames before HELLO are dropped", "REQ-LIF-3", bug="a slot without negotiated limits")
-def early(t: DrafterUnderTest) -> None:
+def frames_before_hello(harness: DrafterHarness) -> None:
     for kind in (MessageType.OPEN, MessageType.STEP, MessageType.RESET):
-        t.wire.send(raw_frame(kind, b"\x90", Key(0, 1)))
-    nonce = bytes(AUTH_NONCE_BYTES) if t.facts.secret else b""
-    answer_type = MessageType.CHALLENGE if t.facts.secret else MessageType.ACCEPT
-    t.wire.send(hello_frame := bytes(encode_frame(t.handshake.offer(auth=nonce))))
+        harness.wire.send(raw_frame(kind, EMPTY_CONTROL, Key(0, 1)))
+    nonce = bytes(AUTH_NONCE_BYTES) if harness.facts.secret else b""
+    answer_type = MessageType.CHALLENGE if harness.facts.secret else MessageType.ACCEPT
+    harness.wire.send(hello_frame := bytes(encode_frame(harness.handshake.make_hello(auth=nonce))))
     earlier_messages = []
     while True:
-        frame, _ = t.wire.next(answer_type.name)
+        frame, _ = harness.wire.next_frame(answer_type.name)
         if frame.message.TYPE is answer_type:
             break
         earlier_messages.append(frame.message)
     if any(
         not isinstance(message, ErrorMessage) or message.scope is not Scope.CONNECTION for message in earlier_messages
     ):
-        raise Unmet(f"nothing but ERROR HELLO_REQUIRED before {answer_type.name}", str(earlier_messages), hello_frame)
-    t.hello()
-    t.probe.holds_nothing()
+        raise CaseFailed(
+            f"nothing but ERROR HELLO_REQUIRED before {answer_type.name}", str(earlier_messages), hello_frame
+        )
+    harness.connect()
+    harness.probe.expect_no_resources()
 
 
 @HEL.case(
@@ -316,49 +330,49 @@ def early(t: DrafterUnderTest) -> None:
     bug="a verifier that never learns of a restart",
     level=Level.SHOULD,
 )
-def told_once(t: DrafterUnderTest) -> None:
-    ping = encode_frame(Ping(t.wire.epoch, 1))
-    t.wire.send(ping)
-    frame, raw = t.wire.expect(ErrorMessage, "ERROR HELLO_REQUIRED")
-    error = frame.message
-    assert isinstance(error, ErrorMessage)
+def hello_required_once(harness: DrafterHarness) -> None:
+    ping = encode_frame(Ping(harness.wire.epoch, 1))
+    harness.wire.send(ping)
+    error, raw = harness.wire.expect_message(ErrorMessage, "ERROR HELLO_REQUIRED")
     if (error.code, error.scope) != (E.HELLO_REQUIRED, Scope.CONNECTION):
-        raise Unmet("HELLO_REQUIRED with scope CONNECTION", f"{error.code.name} {error.scope.name}", actual_frame=raw)
-    t.wire.send(ping, ping)
-    t.hello()
+        raise CaseFailed(
+            "HELLO_REQUIRED with scope CONNECTION", f"{error.code.name} {error.scope.name}", actual_frame=raw
+        )
+    harness.wire.send(ping, ping)
+    harness.connect()
 
 
 @HEL.case(
     65, "messages of the other direction", "REQ-LIF-1", bug="a state machine that takes messages from the wrong side"
 )
-def wrong_side(t: DrafterUnderTest) -> None:
-    t.hello()
-    t.open()
-    key = t.slots[0].key
-    t.drops(E.UNEXPECTED_MESSAGE, encode_frame(Drain(t.wire.epoch, 1000)))
-    row = Row(1, t.wire.epoch, 0, 1, 1, 16, Representation.SPARSE, ())
-    completion = Completion(1, t.wire.epoch, 0, 0, bytes(8), 0, 0, 0, bytes(8))
-    t.drops(E.UNEXPECTED_MESSAGE, encode_frame(row, key), encode_frame(completion, key))
-    reject = Reject(1, t.wire.epoch, 1, E.INCOMPATIBLE, "", "", "")
-    t.drops(E.UNEXPECTED_MESSAGE, encode_frame(reject))
-    t.alive()
+def wrong_direction(harness: DrafterHarness) -> None:
+    harness.connect_and_open()
+    key = harness.slots[0].key
+    harness.expect_dropped(E.UNEXPECTED_MESSAGE, encode_frame(Drain(harness.wire.epoch, 1000)))
+    row = Row(1, harness.wire.epoch, 0, 1, 1, 16, Representation.SPARSE, ())
+    completion = Completion(1, harness.wire.epoch, 0, 0, bytes(8), 0, 0, 0, bytes(8))
+    harness.expect_dropped(E.UNEXPECTED_MESSAGE, encode_frame(row, key), encode_frame(completion, key))
+    reject = Reject(1, harness.wire.epoch, 1, E.INCOMPATIBLE, "", "", "")
+    harness.expect_dropped(E.UNEXPECTED_MESSAGE, encode_frame(reject))
+    harness.expect_slot_works()
 
 
 @HEL.case(66, "the epoch stays the same in one process", "REQ-HEL-10", bug="an epoch that changes with each HELLO")
-def epoch(t: DrafterUnderTest) -> None:
-    epochs = {t.hello().epoch for _ in range(3)}
+def constant_epoch(harness: DrafterHarness) -> None:
+    epochs = {harness.connect().epoch for _ in range(3)}
     if len(epochs) != 1:
-        raise Unmet("one epoch", str(epochs))
+        raise CaseFailed("one epoch", str(epochs))
 
 
-def _rejects_versions(versions: tuple[int, ...], t: DrafterUnderTest) -> None:
+def _rejects_versions(versions: tuple[int, ...], harness: DrafterHarness) -> None:
     """Offer ``versions`` in a HELLO that is otherwise of version 2, and require a REJECT.
 
     A drafter that also speaks version 1 finds such a HELLO incompatible (REQ-HEL-15).
     """
-    speaks_offered_version = t.facts.version_1 and 0x0100 in versions
-    t.rejected(t.handshake.offer(wire_versions=versions), E.INCOMPATIBLE if speaks_offered_version else E.BAD_VERSION)
-    t.hello()
+    speaks_offered_version = harness.facts.version_1 and 0x0100 in versions
+    expected_code = E.INCOMPATIBLE if speaks_offered_version else E.BAD_VERSION
+    harness.expect_reject(harness.handshake.make_hello(wire_versions=versions), expected_code)
+    harness.connect()
 
 
 for _number, _title, _offered in (
@@ -377,44 +391,45 @@ for _number, _title, _offered in (
 
 
 @VER.case(3, "a verifier of a later minor version only is rejected", "REQ-HEL-4", bug="a silent upgrade or downgrade")
-def later_minor(t: DrafterUnderTest) -> None:
+def later_minor_version(harness: DrafterHarness) -> None:
     """Offer only the minor version after the drafter's latest: 2.1 to a drafter of 2.0, and 2.2 to one of 2.1."""
     unsupported_version = 0x0201
     for version in (0x0201, 0x0202):
-        answer = t.handshake.answer_to(t.handshake.offer(wire_versions=(version,)))
+        answer = harness.handshake.send_hello(harness.handshake.make_hello(wire_versions=(version,)))
         if isinstance(answer, Accept) and answer.wire_version == version:
             unsupported_version = version + 1
-    _rejects_versions((unsupported_version,), t)
+    _rejects_versions((unsupported_version,), harness)
 
 
 @VER.case(6, "2.0 among others is chosen", "REQ-HEL-4", bug="a silent upgrade or downgrade")
-def among(t: DrafterUnderTest) -> None:
-    t.require(not t.facts.compatibility.reads_tokens, "version 2.0")
+def chooses_version_2_0(harness: DrafterHarness) -> None:
+    harness.skip_unless(not harness.facts.compatibility.reads_tokens, "version 2.0")
     for versions in ((0x0300, 0x0200), (0x0200, 0x0100), (0x0100, 0x0200, 0x0203, 0x0300)):
-        accept = t.hello(wire_versions=versions)
+        accept = harness.connect(wire_versions=versions)
         if accept.wire_version != 0x0200:
-            raise Unmet("version 0x0200", hex(accept.wire_version))
-    t.open()
-    t.round()
+            raise CaseFailed("version 0x0200", hex(accept.wire_version))
+    harness.open_slot()
+    harness.run_round()
 
 
 @VER.case(7, "HELLO in another major version's frame", "REQ-PFX-4", bug="decoding the frame of another version")
-def major(t: DrafterUnderTest) -> None:
-    t.hello()
-    t.drops(E.BAD_VERSION, patched(bytes(encode_frame(t.handshake.offer())), "major", 1))
+def other_major_in_prefix(harness: DrafterHarness) -> None:
+    harness.connect()
+    harness.expect_dropped(E.BAD_VERSION, patch_prefix(bytes(encode_frame(harness.handshake.make_hello())), "major", 1))
 
 
 @VER.case(8, "HELLO with another minor version in the prefix", "REQ-PFX-4", bug="refusing a newer minor version")
-def minor(t: DrafterUnderTest) -> None:
-    answer = t.handshake.answer_to(t.handshake.offer(), lambda hello: patched(bytes(encode_frame(hello)), "minor", 3))
+def other_minor_in_prefix(harness: DrafterHarness) -> None:
+    answer = harness.handshake.send_hello(
+        harness.handshake.make_hello(), lambda hello: patch_prefix(bytes(encode_frame(hello)), "minor", 3)
+    )
     if isinstance(answer, Reject):
-        raise Unmet("ACCEPT", f"REJECT {answer.code.name}")
+        raise CaseFailed("ACCEPT", f"REJECT {answer.code.name}")
 
 
 @VER.case(9, "a newer message type is a counted drop", "REQ-VER-1", bug="an unknown type that ends the connection")
-def newer_type(t: DrafterUnderTest) -> None:
-    t.hello()
-    t.open()
-    ping = bytes(encode_frame(Ping(t.wire.epoch, 1)))
-    t.drops(E.UNKNOWN_TYPE, patched(ping, "type", NEWER_TYPE), patched(ping, "type", 64))
-    t.alive()
+def newer_type(harness: DrafterHarness) -> None:
+    harness.connect_and_open()
+    ping = bytes(encode_frame(Ping(harness.wire.epoch, 1)))
+    harness.expect_dropped(E.UNKNOWN_TYPE, patch_prefix(ping, "type", NEWER_TYPE), patch_prefix(ping, "type", 64))
+    harness.expect_slot_works()

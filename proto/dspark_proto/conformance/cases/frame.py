@@ -1,65 +1,88 @@
 """Conformance cases (family PFX, "prefix") for how a codec checks a frame's structure. Spec: SPEC.md 4.
 
-A frame is a 48-byte *prefix*, the *control* (the message's fields in msgpack), and *bodies*, each padded to 64 bytes.
-The control describes each body with a *descriptor*. Most cases give the codec `t` a valid example with one fault, and
+A frame is a 48-byte header (the *prefix*), the *control* (the message's fields in msgpack), and *bodies*, each padded
+to 64 bytes. The control has a *descriptor* for each body. Most cases give the codec a valid example with one fault, and
 require the right error code. The last cases have two faults, to check the order of the checks.
 
 Each case gives its number, title, requirement, and the bug that it would catch.
 """
 
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from zlib import crc32
 
+from ...bodies import describe
 from ...buffers import aligned
+from ...canonical import encode_canonical
 from ...frame import encode_frame
 from ...messages import Message
-from ...registry import ErrorCode, MessageType
-from ..as_codec import CodecUnderTest
-from ..examples import KEY, examples, frame_of
-from ..forge import PREFIX_BYTES, changed, field_of, flipped, patched, position_of, raw_frame, with_control, with_values
+from ...prefix import Key
+from ...registry import BodyKind, Checksum, Dtype, ErrorCode, MessageType
+from ..as_codec import CodecHarness
+from ..examples import KEY, example_frame, examples
+from ..forge import (
+    EMPTY_CONTROL,
+    INVALID_MSGPACK,
+    PREFIX_BYTES,
+    PREFIX_CRC_OFFSET,
+    encode_unchecked,
+    field_index,
+    flip_bit,
+    patch_prefix,
+    prefix_field,
+    raw_frame,
+    with_control,
+    with_fields,
+)
 from ..record import CaseFamily, Role
 
 PFX = CaseFamily("PFX", Role.CODEC)
 E = ErrorCode
 
 
-def _refused(frame: bytes, code: ErrorCode, t: CodecUnderTest) -> None:
-    t.refuses(frame, code)
+def _with_bodies(message: Message, key: Key, bodies: Sequence[bytes]) -> bytes:
+    """Encode a message with any bodies, whether or not they match its descriptors."""
+    return raw_frame(message.TYPE, encode_canonical(message.values()), key, bodies)
+
+
+def _refuses_frame(frame: bytes, code: ErrorCode, harness: CodecHarness) -> None:
+    harness.expect_refused(frame, code)
 
 
 @PFX.case(
     1, "every message type decodes and encodes to the same bytes", "REQ-FRM-1", bug="a type that is not implemented"
 )
-def every_type(t: CodecUnderTest) -> None:
+def every_type_round_trips(harness: CodecHarness) -> None:
     for name in examples():
-        t.accepts(frame_of(name))
+        harness.expect_accepted(example_frame(name))
 
 
 @PFX.case(2, "every length below 48 bytes is too short", "REQ-PFX-1", bug="reading past the end of a short prefix")
-def short(t: CodecUnderTest) -> None:
+def short_prefix(harness: CodecHarness) -> None:
     for length in (0, 1, 4, 43, 47):
-        t.refuses(frame_of("PING")[:length], E.WRONG_SIZE)
+        harness.expect_refused(example_frame("PING")[:length], E.WRONG_SIZE)
 
 
 @PFX.case(3, "each damaged magic byte", "REQ-PFX-2", bug="comparing only part of the magic")
-def magic(t: CodecUnderTest) -> None:
+def damaged_magic(harness: CodecHarness) -> None:
     for offset in range(4):
-        t.refuses(flipped(frame_of("PING"), offset), E.BAD_MAGIC)
-    t.refuses(patched(frame_of("PING"), "magic", b"DSP1"), E.BAD_MAGIC)
+        harness.expect_refused(flip_bit(example_frame("PING"), offset), E.BAD_MAGIC)
+    harness.expect_refused(patch_prefix(example_frame("PING"), "magic", b"DSP1"), E.BAD_MAGIC)
 
 
 @PFX.case(4, "a flipped bit in any field after the magic", "REQ-PFX-3", bug="a prefix checksum that is not checked")
-def prefix_crc(t: CodecUnderTest) -> None:
+def damaged_prefix(harness: CodecHarness) -> None:
     for offset in range(4, PREFIX_BYTES):
-        t.refuses(flipped(frame_of("COMPLETION"), offset, offset % 8), E.BAD_PREFIX_CRC)
+        harness.expect_refused(flip_bit(example_frame("COMPLETION"), offset, offset % 8), E.BAD_PREFIX_CRC)
 
 
 @PFX.case(5, "the prefix checksum is CRC32C, not CRC32", "REQ-CRC-1", bug="the checksum of zlib")
-def other_crc(t: CodecUnderTest) -> None:
-    from zlib import crc32
-
-    frame = frame_of("PING")
-    t.refuses(patched(frame, "prefix_crc", crc32(frame[:44]), seal=False), E.BAD_PREFIX_CRC)
+def zlib_crc(harness: CodecHarness) -> None:
+    frame = example_frame("PING")
+    harness.expect_refused(
+        patch_prefix(frame, "prefix_crc", crc32(frame[:PREFIX_CRC_OFFSET]), fix_crc=False), E.BAD_PREFIX_CRC
+    )
 
 
 for _number, _major in ((6, 0), (7, 1), (8, 3), (9, 255)):
@@ -68,32 +91,32 @@ for _number, _major in ((6, 0), (7, 1), (8, 3), (9, 255)):
         f"major version {_major}",
         "REQ-PFX-4",
         "talking to another major version",
-        partial(_refused, patched(frame_of("PING"), "major", _major), E.BAD_VERSION),
+        partial(_refuses_frame, patch_prefix(example_frame("PING"), "major", _major), E.BAD_VERSION),
     )
 
 
 @PFX.case(10, "other minor versions are accepted", "REQ-PFX-4", bug="refusing a newer minor version")
-def minor(t: CodecUnderTest) -> None:
+def other_minor_versions(harness: CodecHarness) -> None:
     for value in (1, 7, 255):
-        t.accepts(patched(frame_of("PING"), "minor", value), frame_of("PING"))
+        harness.expect_accepted(patch_prefix(example_frame("PING"), "minor", value), example_frame("PING"))
 
 
 @PFX.case(11, "unregistered types", "REQ-PFX-5", bug="a default branch for unknown types")
-def unknown_type(t: CodecUnderTest) -> None:
+def unknown_type(harness: CodecHarness) -> None:
     for value in sorted(set(range(256)) - {int(kind) for kind in MessageType}):
-        t.refuses(patched(frame_of("PING"), "type", value), E.UNKNOWN_TYPE)
+        harness.expect_refused(patch_prefix(example_frame("PING"), "type", value), E.UNKNOWN_TYPE)
 
 
 @PFX.case(12, "each flag", "REQ-PFX-6", bug="flags that are ignored")
-def flags(t: CodecUnderTest) -> None:
+def flag_set(harness: CodecHarness) -> None:
     for bit in range(8):
-        t.refuses(patched(frame_of("PING"), "flags", 1 << bit), E.RESERVED_NOT_ZERO)
+        harness.expect_refused(patch_prefix(example_frame("PING"), "flags", 1 << bit), E.RESERVED_NOT_ZERO)
 
 
 @PFX.case(13, "each reserved bit", "REQ-PFX-6", bug="reserved bits that are ignored")
-def reserved(t: CodecUnderTest) -> None:
+def reserved_bit_set(harness: CodecHarness) -> None:
     for bit in range(16):
-        t.refuses(patched(frame_of("PING"), "reserved", 1 << bit), E.RESERVED_NOT_ZERO)
+        harness.expect_refused(patch_prefix(example_frame("PING"), "reserved", 1 << bit), E.RESERVED_NOT_ZERO)
 
 
 for _number, _field, _value in (
@@ -110,187 +133,172 @@ for _number, _field, _value in (
         f"{_field.replace('_', ' ')} {_value}",
         "REQ-PFX-7",
         "a size that is believed before it is bounded",
-        partial(_refused, patched(frame_of("CONTEXT"), _field, _value), E.LIMIT_EXCEEDED),
+        partial(_refuses_frame, patch_prefix(example_frame("CONTEXT"), _field, _value), E.LIMIT_EXCEEDED),
     )
 
 
 @PFX.case(21, "a body length that is no multiple of 64", "REQ-PFX-8", bug="unaligned bodies")
-def unaligned(t: CodecUnderTest) -> None:
-    frame = frame_of("CONTEXT")
+def unaligned_body_length(harness: CodecHarness) -> None:
+    frame = example_frame("CONTEXT")
     for delta in (1, 4, 32, 63):
-        t.refuses(patched(frame, "body_length", field_of(frame, "body_length") + delta), E.WRONG_SIZE)
+        harness.expect_refused(
+            patch_prefix(frame, "body_length", prefix_field(frame, "body_length") + delta), E.WRONG_SIZE
+        )
 
 
 @PFX.case(22, "bodies without length, and length without bodies", "REQ-PFX-8", bug="only one of the two is looked at")
-def count_and_length(t: CodecUnderTest) -> None:
-    t.refuses(patched(frame_of("PING"), "body_count", 1), E.WRONG_SIZE)
-    t.refuses(patched(frame_of("PING"), "body_length", 64), E.WRONG_SIZE)
-    t.refuses(patched(frame_of("CONTEXT"), "body_count", 0), E.WRONG_SIZE)
+def body_count_contradicts_length(harness: CodecHarness) -> None:
+    harness.expect_refused(patch_prefix(example_frame("PING"), "body_count", 1), E.WRONG_SIZE)
+    harness.expect_refused(patch_prefix(example_frame("PING"), "body_length", 64), E.WRONG_SIZE)
+    harness.expect_refused(patch_prefix(example_frame("CONTEXT"), "body_count", 0), E.WRONG_SIZE)
 
 
 @PFX.case(23, "truncated at every 16th byte", "REQ-FRM-1", bug="reading past the end of a frame")
-def truncated(t: CodecUnderTest) -> None:
+def truncated_frame(harness: CodecHarness) -> None:
     for name in ("PING", "CONTEXT", "ROW"):
-        frame = frame_of(name)
+        frame = example_frame(name)
         for length in range(PREFIX_BYTES, len(frame), 16):
-            t.refuses(frame[:length], E.WRONG_SIZE)
+            harness.expect_refused(frame[:length], E.WRONG_SIZE)
 
 
 @PFX.case(24, "bytes after the frame", "REQ-FRM-1", bug="a second frame hidden behind the first")
-def trailing(t: CodecUnderTest) -> None:
-    t.refuses(frame_of("PING") + b"\0", E.WRONG_SIZE)
-    t.refuses(frame_of("PING") + bytes(64), E.WRONG_SIZE)
-    t.refuses(frame_of("PING") + frame_of("PING"), E.WRONG_SIZE)
+def trailing_bytes(harness: CodecHarness) -> None:
+    harness.expect_refused(example_frame("PING") + b"\0", E.WRONG_SIZE)
+    harness.expect_refused(example_frame("PING") + bytes(64), E.WRONG_SIZE)
+    harness.expect_refused(example_frame("PING") + example_frame("PING"), E.WRONG_SIZE)
 
 
 @PFX.case(25, "a control length that lies by one", "REQ-FRM-1", bug="a frame length that is not recomputed")
-def lying_control(t: CodecUnderTest) -> None:
-    frame = frame_of("STATS")
-    control_bytes = field_of(frame, "control_length")
+def control_length_off_by_one(harness: CodecHarness) -> None:
+    frame = example_frame("STATS")
+    control_bytes = prefix_field(frame, "control_length")
     for delta in (-1, 1):
         same_padded_size = aligned(PREFIX_BYTES + control_bytes + delta) == aligned(PREFIX_BYTES + control_bytes)
-        bad_frame = patched(frame, "control_length", control_bytes + delta)
-        t.refuses(bad_frame, E.BAD_CONTROL_CRC if same_padded_size else E.WRONG_SIZE)
+        bad_frame = patch_prefix(frame, "control_length", control_bytes + delta)
+        harness.expect_refused(bad_frame, E.BAD_CONTROL_CRC if same_padded_size else E.WRONG_SIZE)
 
 
 @PFX.case(
     26, "each control byte damaged", "REQ-CRC-2", bug="a control checksum that is not checked, or checked too late"
 )
-def control_crc(t: CodecUnderTest) -> None:
+def damaged_control(harness: CodecHarness) -> None:
     for name in ("PING", "STEP", "HELLO"):
-        frame = frame_of(name)
-        for offset in range(PREFIX_BYTES, PREFIX_BYTES + field_of(frame, "control_length"), 7):
-            t.refuses(flipped(frame, offset, offset % 8), E.BAD_CONTROL_CRC)
+        frame = example_frame(name)
+        for offset in range(PREFIX_BYTES, PREFIX_BYTES + prefix_field(frame, "control_length"), 7):
+            harness.expect_refused(flip_bit(frame, offset, offset % 8), E.BAD_CONTROL_CRC)
 
 
 @PFX.case(27, "every padding byte after control", "REQ-FRM-3", bug="left-over memory in padding")
-def control_padding(t: CodecUnderTest) -> None:
-    frame = frame_of("PING")
-    for offset in range(PREFIX_BYTES + field_of(frame, "control_length"), len(frame)):
-        t.refuses(flipped(frame, offset, offset % 8), E.BAD_PADDING)
+def nonzero_control_padding(harness: CodecHarness) -> None:
+    frame = example_frame("PING")
+    for offset in range(PREFIX_BYTES + prefix_field(frame, "control_length"), len(frame)):
+        harness.expect_refused(flip_bit(frame, offset, offset % 8), E.BAD_PADDING)
 
 
 @PFX.case(28, "every padding byte after a body", "REQ-SEC-4", bug="left-over memory behind a body")
-def body_padding(t: CodecUnderTest) -> None:
-    frame = frame_of("STEP")
+def nonzero_body_padding(harness: CodecHarness) -> None:
+    frame = example_frame("STEP")
     for offset in range(len(frame) - 16, len(frame)):
-        t.refuses(flipped(frame, offset), E.BAD_PADDING)
-    context = frame_of("CONTEXT")
-    t.refuses(flipped(context, len(context) - 64 - 1), E.BAD_PADDING)
+        harness.expect_refused(flip_bit(frame, offset), E.BAD_PADDING)
+    context = example_frame("CONTEXT")
+    harness.expect_refused(flip_bit(context, len(context) - 64 - 1), E.BAD_PADDING)
 
 
 @PFX.case(29, "each body damaged", "REQ-CRC-3", bug="a body checksum that is not checked")
-def body_checksum_wrong(t: CodecUnderTest) -> None:
-    frame = frame_of("ROW")
-    start = len(frame) - field_of(frame, "body_length")
+def damaged_body(harness: CodecHarness) -> None:
+    frame = example_frame("ROW")
+    start = len(frame) - prefix_field(frame, "body_length")
     for offset in (start, start + 31, start + 64, start + 191, start + 192, start + 319):
-        t.refuses(flipped(frame, offset, 3), E.BAD_BODY_CHECKSUM)
+        harness.expect_refused(flip_bit(frame, offset, 3), E.BAD_BODY_CHECKSUM)
 
 
 @PFX.case(
     30, "fewer and more descriptors than bodies", "REQ-FRM-4", bug="a body count that is not compared with control"
 )
-def descriptor_count(t: CodecUnderTest) -> None:
+def wrong_descriptor_count(harness: CodecHarness) -> None:
     message, key, bodies = examples()["CONTEXT"]
-    t.refuses(raw_frame(message.TYPE, control(message), key, bodies[:1]), E.BAD_DESCRIPTOR)
-    t.refuses(raw_frame(message.TYPE, control(message), key, (*bodies, bytes(64))), E.BAD_DESCRIPTOR)
+    harness.expect_refused(_with_bodies(message, key, bodies[:1]), E.BAD_DESCRIPTOR)
+    harness.expect_refused(_with_bodies(message, key, (*bodies, bytes(64))), E.BAD_DESCRIPTOR)
 
 
 @PFX.case(
     31, "descriptors whose bytes do not sum up to the body length", "REQ-FRM-4", bug="sizes taken from two places"
 )
-def descriptor_sum(t: CodecUnderTest) -> None:
+def wrong_descriptor_sizes(harness: CodecHarness) -> None:
     message, key, bodies = examples()["CONTEXT"]
     descriptors = message.bodies  # type: ignore[attr-defined]
     for body_bytes in (0, 64, 193, 2**20):
         bad_descriptor = replace(descriptors[0], body_bytes=body_bytes)
-        bad_message = changed(message, bodies=(bad_descriptor, descriptors[1]))
-        t.refuses(raw_frame(message.TYPE, control(bad_message), key, bodies), E.BAD_DESCRIPTOR)
+        bad_message = with_fields(message, bodies=(bad_descriptor, descriptors[1]))
+        harness.expect_refused(_with_bodies(bad_message, key, bodies), E.BAD_DESCRIPTOR)
 
 
 @PFX.case(32, "body checksum kind 0, 3 and 255", "REQ-CRC-4", bug="a way to switch checksums off")
-def no_checksum(t: CodecUnderTest) -> None:
+def unknown_checksum_kind(harness: CodecHarness) -> None:
     message, key, bodies = examples()["STEP"]
     descriptor = message.bodies[0]  # type: ignore[attr-defined]
-    field_position = position_of(type(descriptor), "checksum_kind")
+    field_position = field_index(type(descriptor), "checksum_kind")
     for kind in (0, 3, 255):
         values = list(descriptor.values())
         values[field_position] = kind
-        t.refuses(with_values(message, {1: [values]}, key, bodies), E.BAD_FIELD)
+        harness.expect_refused(encode_unchecked(message, {1: [values]}, key, bodies), E.BAD_FIELD)
 
 
 @PFX.case(33, "CRC32C bodies, zero-extended", "REQ-CRC-3", bug="only one kind of body checksum implemented")
-def crc_bodies(t: CodecUnderTest) -> None:
-    from ...bodies import describe
-    from ...registry import BodyKind, Checksum, Dtype
-
+def crc32c_bodies(harness: CodecHarness) -> None:
     message, key, bodies = examples()["STEP"]
     descriptor = describe(BodyKind.TAPS, Dtype.BF16, 1, 24, bodies[0], Checksum.CRC32C)
-    good_message = changed(message, bodies=(descriptor,))
-    t.accepts(encode_frame(good_message, key, bodies))
-    bad_message = changed(good_message, bodies=(replace(descriptor, checksum=descriptor.checksum[:4] + b"\1\0\0\0"),))
-    t.refuses(encode_frame(bad_message, key, bodies), E.BAD_BODY_CHECKSUM)
+    good_message = with_fields(message, bodies=(descriptor,))
+    harness.expect_accepted(encode_frame(good_message, key, bodies))
+    bad_message = with_fields(
+        good_message, bodies=(replace(descriptor, checksum=descriptor.checksum[:4] + b"\1\0\0\0"),)
+    )
+    harness.expect_refused(encode_frame(bad_message, key, bodies), E.BAD_BODY_CHECKSUM)
 
 
 @PFX.case(34, "empty frames of every type are refused for their fields", "REQ-CAN-4", bug="types without a field count")
-def empty_array(t: CodecUnderTest) -> None:
+def missing_fields(harness: CodecHarness) -> None:
     for name in examples():
-        t.refuses(raw_frame(examples()[name][0].TYPE, b"\x90", KEY), E.BAD_FIELD)
+        harness.expect_refused(raw_frame(examples()[name].message.TYPE, EMPTY_CONTROL, KEY), E.BAD_FIELD)
 
 
-_CONTEXT_PADDING_OFFSET = PREFIX_BYTES + field_of(frame_of("CONTEXT"), "control_length")
-_TWO_FAULT_FRAMES = (
-    (40, "magic before prefix crc", flipped(flipped(frame_of("PING"), 0), 20), E.BAD_MAGIC),
-    (41, "size before magic", b"XXXX" + bytes(40), E.WRONG_SIZE),
-    (42, "prefix crc before version", patched(frame_of("PING"), "major", 9, seal=False), E.BAD_PREFIX_CRC),
-    (43, "version before type", patched(patched(frame_of("PING"), "major", 9), "type", 99), E.BAD_VERSION),
-    (44, "type before flags", patched(patched(frame_of("PING"), "type", 99), "flags", 1), E.UNKNOWN_TYPE),
+_PING = example_frame("PING")
+_CONTEXT = example_frame("CONTEXT")
+_CONTEXT_PADDING_OFFSET = PREFIX_BYTES + prefix_field(_CONTEXT, "control_length")
+_UNKNOWN_TYPE_PING = patch_prefix(_PING, "type", 99)
+_FLAGGED_PING = patch_prefix(_PING, "flags", 1)
+_ONE_BODY_CONTEXT = patch_prefix(_CONTEXT, "body_count", 1)
+
+for _number, _title, _requirement, _code, _frame in (
+    (40, "magic before prefix crc", "REQ-PFX-2", E.BAD_MAGIC, flip_bit(flip_bit(_PING, 0), 20)),
+    (41, "size before magic", "REQ-PFX-1", E.WRONG_SIZE, b"XXXX" + bytes(40)),
+    (42, "prefix crc before version", "REQ-PFX-3", E.BAD_PREFIX_CRC, patch_prefix(_PING, "major", 9, fix_crc=False)),
+    (43, "version before type", "REQ-PFX-4", E.BAD_VERSION, patch_prefix(_UNKNOWN_TYPE_PING, "major", 9)),
+    (44, "type before flags", "REQ-PFX-5", E.UNKNOWN_TYPE, patch_prefix(_UNKNOWN_TYPE_PING, "flags", 1)),
+    (45, "flags before limits", "REQ-PFX-6", E.RESERVED_NOT_ZERO, patch_prefix(_FLAGGED_PING, "control_length", 0)),
+    (46, "limits before frame size", "REQ-PFX-7", E.LIMIT_EXCEEDED, patch_prefix(_PING, "control_length", 5000)[:60]),
+    (47, "frame size before control crc", "REQ-FRM-1", E.WRONG_SIZE, flip_bit(_PING, 49) + b"\0"),
     (
-        45,
-        "flags before limits",
-        patched(patched(frame_of("PING"), "flags", 1), "control_length", 0),
-        E.RESERVED_NOT_ZERO,
+        48,
+        "control crc before decoding",
+        "REQ-CRC-2",
+        E.BAD_CONTROL_CRC,
+        flip_bit(with_control(_PING, INVALID_MSGPACK), 48),
     ),
-    (46, "limits before frame size", patched(frame_of("PING"), "control_length", 5000)[:60], E.LIMIT_EXCEEDED),
-    (47, "frame size before control crc", flipped(frame_of("PING"), 49) + b"\0", E.WRONG_SIZE),
-    (48, "control crc before decoding", flipped(with_control(frame_of("PING"), b"\xc1"), 48), E.BAD_CONTROL_CRC),
-    (49, "decoding before fields", with_control(frame_of("PING"), b"\x91\xcc\x01"), E.NONCANONICAL),
-    (50, "fields before padding", flipped(with_control(frame_of("PING"), b"\x91\x01"), 60), E.BAD_FIELD),
+    (49, "decoding before fields", "REQ-CAN-1", E.NONCANONICAL, with_control(_PING, b"\x91\xcc\x01")),
+    (50, "fields before padding", "REQ-CAN-4", E.BAD_FIELD, flip_bit(with_control(_PING, b"\x91\x01"), 60)),
     (
         51,
         "padding before descriptors",
-        flipped(patched(frame_of("CONTEXT"), "body_count", 1), _CONTEXT_PADDING_OFFSET),
+        "REQ-FRM-3",
         E.BAD_PADDING,
+        flip_bit(_ONE_BODY_CONTEXT, _CONTEXT_PADDING_OFFSET),
     ),
-)
-_REQUIREMENT_BY_NUMBER = {
-    40: "REQ-PFX-2",
-    41: "REQ-PFX-1",
-    42: "REQ-PFX-3",
-    43: "REQ-PFX-4",
-    44: "REQ-PFX-5",
-    45: "REQ-PFX-6",
-} | {
-    46: "REQ-PFX-7",
-    47: "REQ-FRM-1",
-    48: "REQ-CRC-2",
-    49: "REQ-CAN-1",
-    50: "REQ-CAN-4",
-    51: "REQ-FRM-3",
-}
-
-for _number, _title, _frame, _code in _TWO_FAULT_FRAMES:
+):
     PFX.add(
         _number,
         f"two faults: {_title}",
-        _REQUIREMENT_BY_NUMBER[_number],
+        _requirement,
         "checks in another order, so that codes differ between peers",
-        partial(_refused, _frame, _code),
+        partial(_refuses_frame, _frame, _code),
     )
-
-
-def control(message: Message) -> bytes:
-    """Encode a message's control."""
-    from ...canonical import encode_canonical
-
-    return encode_canonical(message.values())

@@ -2,190 +2,222 @@
 
 The link connects a *guest*, which runs `dspark join`, to a *host*, which runs `dspark serve`. It carries numbered
 frames: heartbeats, the host's TASK, the guest's STATUS, and multiplexed streams to each side's services. A stream's
-*room* is what is left of its flow-control window.
+*room* is what is left of its flow-control window. The host opens the odd stream ids, and the guest the even ids.
 
-Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the other end through
-`t`. `t.takes` requires that the link survives a message, and `t.refuses` that it ends.
+Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the other end.
 """
 
 from collections.abc import Callable
 
-from ..as_joiner import ASKED, OFFERED, JoinerUnderTest, data, expect, message, read, same
+from ..as_joiner import (
+    HARNESS_SERVICE,
+    TESTEE_SERVICE,
+    JoinHarness,
+    decode,
+    encode,
+    encode_data,
+    expect_equal,
+    expect_message,
+)
 from ..record import CaseFamily, Role, Script
 
 HOST = CaseFamily("LNK", Role.HOST)
 GUEST = CaseFamily("LNK", Role.GUEST)
-WINDOW = 1 << 22
-"""A stream's flow-control window, in bytes."""
-DATA_MAX = 1 << 17
-"""The most bytes in one DATA message."""
-STREAMS = 64
-"""The most open streams."""
-PING = message("PING", number=5)
-TASK = message("TASK", number=1, target="model")
-STATUS = message("STATUS", task=1, phase="ready")
+WINDOW_BYTES = 1 << 22
+MAX_DATA_BYTES = 1 << 17
+MAX_OPEN_STREAMS = 64
+UNKNOWN_TYPE = b"\xff"
+PING = encode("PING", number=5)
+TASK = encode("TASK", number=1, target="model")
+STATUS = encode("STATUS", task=1, phase="ready")
 
 
-def both(number: int, title: str, anchor: str, bug: str) -> Callable[[Script], Script]:
+def both_ends(number: int, title: str, requirement: str, bug: str) -> Callable[[Script], Script]:
     """Register a case for the host, and again for the guest under a number that is 100 higher."""
-    return lambda script: GUEST.case(100 + number, title, anchor, bug)(HOST.case(number, title, anchor, bug)(script))
+
+    def register(script: Script) -> Script:
+        HOST.add(number, title, requirement, bug, script)
+        GUEST.add(100 + number, title, requirement, bug, script)
+        return script
+
+    return register
 
 
-def _open(stream: int, service: str = OFFERED) -> bytes:
-    return message("OPEN", stream=stream, service=service)
+def _testees_first_stream_id(harness: JoinHarness) -> int:
+    return 1 if harness.is_host else 2
 
 
-def _each_ends_a_link(t: JoinerUnderTest, *messages: bytes) -> None:
+def _encode_open(stream: int, service: str = TESTEE_SERVICE) -> bytes:
+    return encode("OPEN", stream=stream, service=service)
+
+
+def _each_ends_a_link(harness: JoinHarness, *messages: bytes) -> None:
     """Send each message on a new link with one open stream, and require that the testee ends that link."""
     for bad_message in messages:
-        t.link()
-        t.takes(_open(t.stream))
-        t.refuses(bad_message)
+        harness.start_link_with_hellos()
+        harness.expect_accepted(_encode_open(harness.stream_id))
+        harness.expect_link_ends(bad_message)
 
 
-@both(1, "each end begins with HELLO", "REQ-LNK-3", "a link without a greeting")
-def hello(t: JoinerUnderTest) -> None:
-    for first in (PING, b"\xff"):
-        t.connect()
-        t.refuses(first)
-    expect(t.answer(), "HELLO", version=1, services=[OFFERED])
+@both_ends(1, "each end begins with HELLO", "REQ-LNK-3", "a link without a greeting")
+def hello_comes_first(harness: JoinHarness) -> None:
+    for first_message in (PING, UNKNOWN_TYPE):
+        harness.start_link()
+        harness.expect_link_ends(first_message)
+    expect_message(harness.pop_message(), "HELLO", version=1, services=[TESTEE_SERVICE])
 
 
-@both(2, "another version is answered with BYE", "REQ-LNK-3", "a peer that is left to guess")
-def version(t: JoinerUnderTest) -> None:
-    t.connect()
-    t.refuses(message("HELLO", version=2, services=[]))
-    expect(t.sent[-1], "BYE", reason="version")
+@both_ends(2, "another version is answered with BYE", "REQ-LNK-3", "a peer that is left to guess")
+def other_version(harness: JoinHarness) -> None:
+    harness.start_link()
+    harness.expect_link_ends(encode("HELLO", version=2, services=[]))
+    expect_message(harness.outbox[-1], "BYE", reason="version")
 
 
-@both(3, "BYE ends the link", "REQ-LNK-3", "a link that outlasts its revoking")
-def bye(t: JoinerUnderTest) -> None:
-    _each_ends_a_link(t, *(message("BYE", reason=reason) for reason in ("leaving", "revoked", "replaced", "fault")))
+@both_ends(3, "BYE ends the link", "REQ-LNK-3", "a link that outlasts its revoking")
+def bye_ends_link(harness: JoinHarness) -> None:
+    _each_ends_a_link(
+        harness, *(encode("BYE", reason=reason) for reason in ("leaving", "revoked", "replaced", "fault"))
+    )
 
 
-@both(4, "TASK and STATUS go one way, and HELLO comes once", "REQ-LNK-3", "a guest that gives orders")
-def one_way(t: JoinerUnderTest) -> None:
-    wrong_direction, right_direction = (TASK, STATUS) if t.is_host else (STATUS, TASK)
-    _each_ends_a_link(t, wrong_direction, message("HELLO", version=1, services=[]), message("CONFIRM", proof=bytes(32)))
-    t.link()
-    t.takes(right_direction)
-    same(t.told is None, False, "a message that is dropped")
+@both_ends(4, "TASK and STATUS go one way, and HELLO comes once", "REQ-LNK-3", "a guest that gives orders")
+def message_directions(harness: JoinHarness) -> None:
+    wrong_direction, right_direction = (TASK, STATUS) if harness.is_host else (STATUS, TASK)
+    _each_ends_a_link(
+        harness, wrong_direction, encode("HELLO", version=1, services=[]), encode("CONFIRM", proof=bytes(32))
+    )
+    harness.start_link_with_hellos()
+    harness.expect_accepted(right_direction)
+    expect_equal(harness.last_delivered is None, False, "a message that is dropped")
 
 
-@both(5, "a frame that is missing or repeated", "REQ-LNK-2", "a relay that cuts bytes out of a stream")
-def gap(t: JoinerUnderTest) -> None:
+@both_ends(5, "a frame that is missing or repeated", "REQ-LNK-2", "a relay that cuts bytes out of a stream")
+def wrong_sequence_number(harness: JoinHarness) -> None:
     for step in (1, -1, 256, 1 << 24):
-        t.link()
-        t.count += step
-        t.refuses(PING)
+        harness.start_link_with_hellos()
+        harness.sequence_number += step
+        harness.expect_link_ends(PING)
 
 
-@both(6, "a message has at most 2^20 bytes", "REQ-LNK-2", "a frame of any size")
-def long_frame(t: JoinerUnderTest) -> None:
-    t.link()
-    t.takes(b"\xff" * (1 << 20))
-    t.refuses(b"\xff" * ((1 << 20) + 1))
+@both_ends(6, "a message has at most 2^20 bytes", "REQ-LNK-2", "a frame of any size")
+def message_size_limit(harness: JoinHarness) -> None:
+    harness.start_link_with_hellos()
+    harness.expect_accepted(UNKNOWN_TYPE * (1 << 20))
+    harness.expect_link_ends(UNKNOWN_TYPE * ((1 << 20) + 1))
 
 
-@both(7, "malformed messages", "REQ-JOI-1", "a field that is not checked")
-def malformed(t: JoinerUnderTest) -> None:
-    numbers = (message("PING", number=number) for number in (-1, 1 << 63, "5", 5.0, True, None))
-    shapes = (b"", PING[:1], PING[:-1], PING + b"\0", PING[:1] + b"\x91\5", message("PING"))
-    _each_ends_a_link(t, *numbers, *shapes, data(t.stream, 0), data(t.stream, DATA_MAX + 1))
+@both_ends(7, "malformed messages", "REQ-JOI-1", "a field that is not checked")
+def malformed_messages(harness: JoinHarness) -> None:
+    bad_numbers = (encode("PING", number=number) for number in (-1, 1 << 63, "5", 5.0, True, None))
+    bad_shapes = (b"", PING[:1], PING[:-1], PING + b"\0", PING[:1] + b"\x91\5", encode("PING"))
+    bad_data = (encode_data(harness.stream_id, size) for size in (0, MAX_DATA_BYTES + 1))
+    _each_ends_a_link(harness, *bad_numbers, *bad_shapes, *bad_data)
 
 
-@both(8, "unknown types and fields are ignored", "REQ-JOI-1", "a peer that no later release can talk to")
-def unknown(t: JoinerUnderTest) -> None:
-    t.link()
-    t.takes(b"\xff\xc1", b"\x7f", message("PING", number=5, new=[{"any": None}]))
+@both_ends(8, "unknown types and fields are ignored", "REQ-JOI-1", "a peer that no later release can talk to")
+def unknown_types_and_fields(harness: JoinHarness) -> None:
+    harness.start_link_with_hellos()
+    harness.expect_accepted(b"\xff\xc1", b"\x7f", encode("PING", number=5, new=[{"any": None}]))
 
 
-@both(9, "PING is answered with its number", "REQ-LNK-4", "a PONG that answers nothing")
-def pong(t: JoinerUnderTest) -> None:
-    t.link()
+@both_ends(9, "PING is answered with its number", "REQ-LNK-4", "a PONG that answers nothing")
+def answers_ping(harness: JoinHarness) -> None:
+    harness.start_link_with_hellos()
     for number in (0, (1 << 63) - 1):
-        t.takes(message("PING", number=number))
-        expect(t.answer(), "PONG", number=number)
+        harness.expect_accepted(encode("PING", number=number))
+        expect_message(harness.pop_message(), "PONG", number=number)
 
 
-@both(10, "a PING every second, also without an answer", "REQ-LNK-4", "a quiet link that seems dead")
-def pings(t: JoinerUnderTest) -> None:
-    t.link()
+@both_ends(10, "a PING every second, also without an answer", "REQ-LNK-4", "a quiet link that seems dead")
+def sends_pings(harness: JoinHarness) -> None:
+    harness.start_link_with_hellos()
     for second in range(1, 6):
-        t.lasts_until(second)
-        expect(t.answer(), "PING")
+        harness.advance_clock(second)
+        expect_message(harness.pop_message(), "PING")
 
 
-@both(11, "10 s without a frame end the link", "REQ-LNK-4", "a link that outlasts its peer")
-def silence(t: JoinerUnderTest) -> None:
-    t.link()
-    is_open = [t.lasts_until(9.9)]
-    t.takes(PING)
-    same([*is_open, t.lasts_until(19.8), t.lasts_until(20)], [True, True, False], "a link at 9.9, 19.8 and 20 s")
+@both_ends(11, "10 s without a frame end the link", "REQ-LNK-4", "a link that outlasts its peer")
+def silence_ends_link(harness: JoinHarness) -> None:
+    harness.start_link_with_hellos()
+    is_open = [harness.advance_clock(9.9)]
+    harness.expect_accepted(PING)
+    is_open += [harness.advance_clock(19.8), harness.advance_clock(20)]
+    expect_equal(is_open, [True, True, False], "a link at 9.9, 19.8 and 20 s")
 
 
-@both(12, "own streams go in turn, to a service on offer, and 64 at most", "REQ-LNK-5", "an OPEN that ends the link")
-def opens(t: JoinerUnderTest) -> None:
-    t.link()
-    for service in (OFFERED, *[ASKED] * (STREAMS + 1)):
-        t.session.open(service)
-    for stream in range(3 - t.stream, 2 * STREAMS + 1, 2):
-        expect(t.answer(), "OPEN", stream=stream, service=ASKED)
-    same(t.sent, [], "further messages")
+@both_ends(
+    12, "own streams go in turn, to a service on offer, and 64 at most", "REQ-LNK-5", "an OPEN that ends the link"
+)
+def opens_streams_in_order(harness: JoinHarness) -> None:
+    harness.start_link_with_hellos()
+    for service in (TESTEE_SERVICE, *[HARNESS_SERVICE] * (MAX_OPEN_STREAMS + 1)):
+        harness.session.open(service)
+    for stream in range(_testees_first_stream_id(harness), 2 * MAX_OPEN_STREAMS + 1, 2):
+        expect_message(harness.pop_message(), "OPEN", stream=stream, service=HARNESS_SERVICE)
+    expect_equal(harness.outbox, [], "further messages")
 
 
-@both(13, "an OPEN out of turn", "REQ-LNK-5", "two streams of one id")
-def out_of_turn(t: JoinerUnderTest) -> None:
-    _each_ends_a_link(t, *(_open(t.stream + step) for step in (0, 1, 4)))
+@both_ends(13, "an OPEN out of turn", "REQ-LNK-5", "two streams of one id")
+def stream_id_out_of_order(harness: JoinHarness) -> None:
+    _each_ends_a_link(harness, *(_encode_open(harness.stream_id + step) for step in (0, 1, 4)))
 
 
-@both(14, "an OPEN for another service, and a 65th stream", "REQ-LNK-5", "sockets without bound")
-def too_many(t: JoinerUnderTest) -> None:
-    _each_ends_a_link(t, _open(t.stream + 2, ASKED))
-    t.link()
-    *streams, after_close, last = range(t.stream, t.stream + 2 * STREAMS + 4, 2)
-    t.takes(*map(_open, streams), message("CLOSE", stream=t.stream), _open(after_close))
-    t.refuses(_open(last))
+@both_ends(14, "an OPEN for another service, and a 65th stream", "REQ-LNK-5", "sockets without bound")
+def open_beyond_limits(harness: JoinHarness) -> None:
+    _each_ends_a_link(harness, _encode_open(harness.stream_id + 2, HARNESS_SERVICE))
+    harness.start_link_with_hellos()
+    *streams, after_close, last = range(harness.stream_id, harness.stream_id + 2 * MAX_OPEN_STREAMS + 4, 2)
+    harness.expect_accepted(
+        *map(_encode_open, streams), encode("CLOSE", stream=harness.stream_id), _encode_open(after_close)
+    )
+    harness.expect_link_ends(_encode_open(last))
 
 
-def _of_stream(stream: int) -> list[bytes]:
-    return [data(stream, 1), message("CREDIT", stream=stream, size=1), message("CLOSE", stream=stream)]
+def _stream_messages(stream: int) -> list[bytes]:
+    """Return one message of each type that refers to an open stream."""
+    return [encode_data(stream, 1), encode("CREDIT", stream=stream, size=1), encode("CLOSE", stream=stream)]
 
 
-@both(15, "messages that cross a CLOSE are ignored", "REQ-LNK-5", "a link that ends with one of its streams")
-def crossing(t: JoinerUnderTest) -> None:
-    t.link()
-    t.takes(_open(t.stream))
-    t.session.close(t.stream)
-    expect(t.answer(), "CLOSE", stream=t.stream)
-    for late_message in _of_stream(t.stream):
-        t.takes(late_message)
-        same((t.told, t.sent), (None, []), "its effect")
+@both_ends(15, "messages that cross a CLOSE are ignored", "REQ-LNK-5", "a link that ends with one of its streams")
+def messages_after_close(harness: JoinHarness) -> None:
+    harness.start_link_with_hellos()
+    harness.expect_accepted(_encode_open(harness.stream_id))
+    harness.session.close(harness.stream_id)
+    expect_message(harness.pop_message(), "CLOSE", stream=harness.stream_id)
+    for late_message in _stream_messages(harness.stream_id):
+        harness.expect_accepted(late_message)
+        expect_equal((harness.last_delivered, harness.outbox), (None, []), "its effect")
 
 
-@both(16, "messages of a stream that was never opened", "REQ-JOI-1", "bytes that vanish")
-def never_opened(t: JoinerUnderTest) -> None:
-    _each_ends_a_link(t, data(0, 1), *_of_stream(t.stream + 2), *_of_stream(3 - t.stream))
+@both_ends(16, "messages of a stream that was never opened", "REQ-JOI-1", "bytes that vanish")
+def never_opened(harness: JoinHarness) -> None:
+    testees_stream_messages = _stream_messages(_testees_first_stream_id(harness))
+    _each_ends_a_link(harness, encode_data(0, 1), *_stream_messages(harness.stream_id + 2), *testees_stream_messages)
 
 
-@both(17, "DATA beyond the room, and CREDIT beyond the window", "REQ-LNK-6", "a buffer without bound")
-def window(t: JoinerUnderTest) -> None:
-    _each_ends_a_link(t, message("CREDIT", stream=t.stream, size=1))
-    t.link()
-    t.takes(_open(t.stream), *[data(t.stream, DATA_MAX)] * (WINDOW // DATA_MAX))
-    t.refuses(data(t.stream, 1))
+@both_ends(17, "DATA beyond the room, and CREDIT beyond the window", "REQ-LNK-6", "a buffer without bound")
+def window_exceeded(harness: JoinHarness) -> None:
+    _each_ends_a_link(harness, encode("CREDIT", stream=harness.stream_id, size=1))
+    harness.start_link_with_hellos()
+    harness.expect_accepted(
+        _encode_open(harness.stream_id),
+        *[encode_data(harness.stream_id, MAX_DATA_BYTES)] * (WINDOW_BYTES // MAX_DATA_BYTES),
+    )
+    harness.expect_link_ends(encode_data(harness.stream_id, 1))
 
 
-@both(18, "room returns for what was passed on, in both directions", "REQ-LNK-6", "a stream that stalls")
-def credit(t: JoinerUnderTest) -> None:
-    t.link()
-    t.takes(_open(t.stream))
-    room = WINDOW
-    for _ in range(2 * WINDOW // DATA_MAX):
-        t.takes(data(t.stream, DATA_MAX))
-        t.session.passed_on(t.stream, DATA_MAX)
-        room += sum(read(t.answer())["size"] for _ in range(len(t.sent))) - DATA_MAX
-        same(DATA_MAX <= room <= WINDOW, True, f"a room of {room} is within the window")
-    t.session.send(t.stream, bytes(9))
-    t.takes(message("CREDIT", stream=t.stream, size=4))
-    same((t.answer(), t.session.room(t.stream)), (data(t.stream, 9), WINDOW - 5), "its DATA, and its room")
+@both_ends(18, "room returns for what was passed on, in both directions", "REQ-LNK-6", "a stream that stalls")
+def credit_returns(harness: JoinHarness) -> None:
+    harness.start_link_with_hellos()
+    harness.expect_accepted(_encode_open(harness.stream_id))
+    room = WINDOW_BYTES
+    for _ in range(2 * WINDOW_BYTES // MAX_DATA_BYTES):
+        harness.expect_accepted(encode_data(harness.stream_id, MAX_DATA_BYTES))
+        harness.session.passed_on(harness.stream_id, MAX_DATA_BYTES)
+        room += sum(decode(harness.pop_message())["size"] for _ in range(len(harness.outbox))) - MAX_DATA_BYTES
+        expect_equal(MAX_DATA_BYTES <= room <= WINDOW_BYTES, True, f"a room of {room} is within the window")
+    harness.session.send(harness.stream_id, bytes(9))
+    harness.expect_accepted(encode("CREDIT", stream=harness.stream_id, size=4))
+    data_and_room = (harness.pop_message(), harness.session.room(harness.stream_id))
+    expect_equal(data_and_room, (encode_data(harness.stream_id, 9), WINDOW_BYTES - 5), "its DATA, and its room")

@@ -4,145 +4,147 @@ A verifier sends a prompt in CONTEXT messages, with one *row* per position. *Cre
 may have sent on the connection. ACCEPT grants the first *window*, and PONGs raise the total. These cases grant credit
 that is scarce, late, repeated, or left from another connection.
 
-Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the drafter through
-`t`, which fails the case on any invalid frame. `t.serves` requires that a valid round of drafts is committed.
+Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the drafter, and fails
+the case on any invalid frame. `harness.drafter` is the simulated drafter process, and `harness.wire` sends raw frames.
 """
 
 from ...frame import encode_frame
 from ...messages import Context, ErrorMessage, Pong, Step
 from ...prefix import Key
 from ...registry import ErrorCode, Scope
-from ..as_drafter import QUIET_MS, VerifierUnderTest
+from ..as_drafter import QUIET_MS, VerifierHarness
 from ..record import CaseFamily, Role
-from ..verdicts import Unmet, Unsupported
+from ..verdicts import CaseFailed, Unsupported
 
 CTX = CaseFamily("CTX", Role.VERIFIER)
 E = ErrorCode
 _RECONNECTS = 6
 
 
-def _refuse_first_context(t: VerifierUnderTest) -> Key:
+def _credit_update(harness: VerifierHarness, total_rows: int) -> Pong:
+    """Return an unsolicited PONG, which raises the verifier's credit to ``total_rows``."""
+    return Pong(harness.drafter.epoch, nonce=0, load_permille=0, credit_limit=total_rows)
+
+
+def _refuse_first_context(harness: VerifierHarness) -> Key:
     """Send an ERROR about the connection's first CONTEXT, and return the key of the slot generation that it ends.
 
     A verifier without credit may already have sent the remaining rows in a STEP, which is left unanswered.
     """
-    context_keys = [frame.prefix.key for frame in t.peer.log if isinstance(frame.message, Context)]
+    context_keys = [frame.prefix.key for frame in harness.drafter.received_frames if isinstance(frame.message, Context)]
     if not context_keys:
         raise Unsupported("context before the first STEP")
-    t.wire.say(ErrorMessage(E.BAD_BODY_CHECKSUM, Scope.SLOT, 0, "CONTEXT"), context_keys[0])
-    t.peer.drop_steps(context_keys[0].slot)
+    harness.wire.send_message(ErrorMessage(E.BAD_BODY_CHECKSUM, Scope.SLOT, 0, "CONTEXT"), context_keys[0])
+    harness.drafter.drop_pending_items(context_keys[0].slot)
     return context_keys[0]
 
 
 @CTX.case(104, "rows of a refused CONTEXT stay counted", "REQ-CTX-6", bug="credit that a verifier gives back to itself")
-def refused_rows(t: VerifierUnderTest) -> None:
+def refused_rows_stay_counted(harness: VerifierHarness) -> None:
     """The harness fails rows beyond the credit, whichever slot generation they belong to."""
-    t.credit.starve(8)
-    _refuse_first_context(t)
-    t.peer.drain_frames(QUIET_MS)
-    t.peer.grants_credit = True
-    t.credit.grant()
-    t.serves()
+    harness.credit.connect_with_limit(rows=8)
+    _refuse_first_context(harness)
+    harness.drafter.drain_frames(QUIET_MS)
+    harness.credit.grant()
+    harness.run_valid_round()
 
 
 @CTX.case(105, "credit of an older connection is dead", "REQ-LIF-4", bug="a total that outlives its connection")
-def older_credit(t: VerifierUnderTest) -> None:
-    t.peer.connect()
-    t.serves()
-    t.peer.restart()
-    t.credit.starve(2)
-    if t.credit.rows_sent > 2:
-        raise Unmet("at most 2 rows", f"{t.credit.rows_sent} rows")
-    t.peer.grants_credit = True
-    t.credit.grant()
-    t.serves()
+def old_credit_is_void(harness: VerifierHarness) -> None:
+    harness.connect_and_run_round()
+    harness.drafter.restart()
+    harness.credit.connect_with_limit(rows=2)
+    if harness.credit.rows_sent > 2:
+        raise CaseFailed("at most 2 rows", f"{harness.credit.rows_sent} rows")
+    harness.credit.grant()
+    harness.run_valid_round()
 
 
 @CTX.case(106, "rows of an older connection do not count", "REQ-CTX-4", bug="a window that shrinks with each reconnect")
-def older_rows(t: VerifierUnderTest) -> None:
+def old_rows_do_not_count(harness: VerifierHarness) -> None:
     for _ in range(_RECONNECTS):
-        t.credit.starve(32)
-        t.peer.restart()
-    t.peer.grants_credit = True
-    t.peer.connect(context_credit_rows=32)
-    t.serves()
+        harness.credit.connect_with_limit(rows=32)
+        harness.drafter.restart()
+    harness.drafter.grants_credit = True
+    harness.drafter.connect(context_credit_rows=32)
+    harness.run_valid_round()
 
 
 @CTX.case(107, "an answer to PING raises credit too", "REQ-CTX-7", bug="credit that only a PONG of nonce 0 may grant")
-def credit_in_answer(t: VerifierUnderTest) -> None:
-    t.peer.grants_credit = False
-    t.peer.connect(context_credit_rows=2, heartbeat_ms=t.paced(50))
-    for _ in t.wire.until(None, "a STEP"):
-        t.credit.take_in()
-        t.peer.book.frames_to_send()
-        if t.peer.waiting():
+def credit_in_ping_answer(harness: VerifierHarness) -> None:
+    harness.drafter.grants_credit = False
+    harness.drafter.connect(context_credit_rows=2, heartbeat_ms=harness.stretch_ms(50))
+    for _ in harness.wire.until_timeout("a STEP"):
+        harness.credit.consume()
+        harness.drafter.connection.frames_to_send()  # discard the update, so that only a PING's answer has the credit
+        if harness.drafter.pending_items:
             break
-        t.peer.pump(what="a STEP")
-    t.peer.grants_credit = True
-    t.credit.grant()
-    t.serves()
+        harness.drafter.receive_frame(what="a STEP")
+    harness.credit.grant()
+    harness.run_valid_round()
 
 
 @CTX.case(108, "totals of credit that need 64 bits", "REQ-CTX-7", bug="a counter that is cut to 32 bits")
-def large_totals(t: VerifierUnderTest) -> None:
-    t.credit.starve(2)
-    t.credit.unbounded_credit()
-    t.wire.say(Pong(t.peer.epoch, 0, 0, 2**32))
-    t.serves()
-    t.wire.say(Pong(t.peer.epoch, 0, 0, 2**64 - 1))
+def credit_of_64_bits(harness: VerifierHarness) -> None:
+    harness.credit.connect_with_limit(rows=2)
+    harness.credit.lift_limit()
+    harness.wire.send_message(_credit_update(harness, 2**32))
+    harness.run_valid_round()
+    harness.wire.send_message(_credit_update(harness, 2**64 - 1))
     for _ in range(14):
-        t.serves()
+        harness.run_valid_round()
 
 
 @CTX.case(109, "taps of STEP need no credit", "REQ-CTX-4", bug="rounds that starve when the window is used up")
-def step_taps(t: VerifierUnderTest) -> None:
-    t.peer.connect()
-    t.credit.await_context()
-    prompt_rows = t.credit.rows_sent
-    t.peer.restart()
-    t.peer.grants_credit = False
-    t.peer.connect(context_credit_rows=prompt_rows + 8)
+def step_needs_no_credit(harness: VerifierHarness) -> None:
+    harness.drafter.connect()
+    harness.credit.await_context()
+    prompt_rows = harness.credit.rows_sent
+    harness.drafter.restart()
+    harness.drafter.grants_credit = False
+    harness.drafter.connect(context_credit_rows=prompt_rows + 8)
     for _ in range(8):
-        t.serves()
+        harness.run_valid_round()
 
 
 @CTX.case(110, "credit before ACCEPT is none", "REQ-LIF-1", bug="a grant from before the connection")
-def early_credit(t: VerifierUnderTest) -> None:
-    t.peer.grants_credit = False
-    t.peer.connect(lambda hello: [encode_frame(Pong(t.peer.epoch, 0, 0, 1000))], context_credit_rows=2)
-    t.credit.await_context()
-    if t.credit.rows_sent > 2:
-        raise Unmet("at most 2 rows", f"{t.credit.rows_sent} rows")
-    t.peer.grants_credit = True
-    t.credit.grant()
-    t.serves()
+def credit_before_accept(harness: VerifierHarness) -> None:
+    harness.drafter.grants_credit = False
+    harness.drafter.connect(lambda hello: [encode_frame(_credit_update(harness, 1000))], context_credit_rows=2)
+    harness.credit.await_context()
+    if harness.credit.rows_sent > 2:
+        raise CaseFailed("at most 2 rows", f"{harness.credit.rows_sent} rows")
+    harness.credit.grant()
+    harness.run_valid_round()
 
 
 @CTX.case(111, "the same total three times", "REQ-CTX-7", bug="totals that are added up")
-def same_total(t: VerifierUnderTest) -> None:
-    t.credit.starve(2)
-    total = t.credit.take_in(1)
-    t.peer.book.frames_to_send()
+def repeated_credit_update(harness: VerifierHarness) -> None:
+    harness.credit.connect_with_limit(rows=2)
+    total = harness.credit.consume(1)
+    harness.drafter.connection.frames_to_send()  # discard the automatic credit update
     for _ in range(3):
-        t.wire.say(Pong(t.peer.epoch, 0, 0, total))
-    t.peer.drain_frames(QUIET_MS)
-    if t.credit.rows_sent > total:
-        raise Unmet(f"at most {total} rows", f"{t.credit.rows_sent} rows")
-    t.peer.grants_credit = True
-    t.credit.grant()
-    t.serves()
+        harness.wire.send_message(_credit_update(harness, total))
+    harness.drafter.drain_frames(QUIET_MS)
+    if harness.credit.rows_sent > total:
+        raise CaseFailed(f"at most {total} rows", f"{harness.credit.rows_sent} rows")
+    harness.credit.grant()
+    harness.run_valid_round()
 
 
 @CTX.case(112, "an error about a CONTEXT, before the first STEP", "REQ-ERR-4", bug="errors that only a round can have")
-def refused_early(t: VerifierUnderTest) -> None:
-    t.credit.starve(2)
-    failed_key = _refuse_first_context(t)
-    log_start = len(t.peer.log)
-    t.peer.grants_credit = True
-    t.credit.grant()
-    t.serves()
-    keys = [frame.prefix.key for frame in t.peer.log[log_start:] if isinstance(frame.message, Context)]
-    steps = [frame.message.items for frame in t.peer.log[log_start:] if isinstance(frame.message, Step)]
+def error_before_first_step(harness: VerifierHarness) -> None:
+    harness.credit.connect_with_limit(rows=2)
+    failed_key = _refuse_first_context(harness)
+    log_start = len(harness.drafter.received_frames)
+    harness.credit.grant()
+    harness.run_valid_round()
+    keys = [frame.prefix.key for frame in harness.drafter.received(Context, since=log_start)]
+    steps = [
+        frame.message.items for frame in harness.drafter.received_frames[log_start:] if isinstance(frame.message, Step)
+    ]
     keys += [Key(item.slot, item.generation) for items in steps for item in items]
     if any((key.slot, key.generation) == (failed_key.slot, failed_key.generation) for key in keys):
-        raise Unmet(f"nothing more of generation {failed_key.generation} of slot {failed_key.slot}", "CONTEXT or STEP")
+        raise CaseFailed(
+            f"nothing more of generation {failed_key.generation} of slot {failed_key.slot}", "CONTEXT or STEP"
+        )

@@ -1,10 +1,10 @@
 """Conformance cases (family TPR) which check that a verifier's tensor-parallel ranks act as one peer.
 
-How ranks agree is not on the wire (SPEC.md 2), so the harness cannot make one rank differ. It can only detect
-duplicates: a second HELLO, or a round of drafts that several ranks each ask for, commit or reset.
+The ranks coordinate outside the wire protocol (SPEC.md 2), so the harness cannot make one rank disagree. It can only
+detect duplicates: a second HELLO, or a round of drafts that several ranks each ask for, commit or reset.
 
-Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the drafter through
-`t`, which fails the case on any invalid frame. `t.serves` requires that a valid round of drafts is committed.
+Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the drafter, and fails
+the case on any invalid frame. `harness.drafter` is the simulated drafter process, and `harness.wire` sends raw frames.
 """
 
 from collections import Counter
@@ -12,76 +12,75 @@ from collections import Counter
 from ...limits import NO_COMMIT
 from ...messages import Commit, Reset, Step, StepItem
 from ...prefix import Key
-from ..as_drafter import VerifierRoundOutcome, VerifierUnderTest
+from ..as_drafter import VerifierHarness, VerifierRoundOutcome
 from ..record import CaseFamily, Role
-from ..verdicts import Unmet
+from ..verdicts import CaseFailed
 
 TPR = CaseFamily("TPR", Role.VERIFIER)
 _ROUNDS = 24
 
 
-def _run_rounds(t: VerifierUnderTest) -> list[StepItem]:
+def _run_rounds(harness: VerifierHarness) -> list[StepItem]:
     """Run enough rounds for some sessions to end, and return all STEP items of the connection."""
-    t.peer.connect()
+    harness.drafter.connect()
     for _ in range(_ROUNDS):
-        t.accepts(lambda reply: reply.frames)
-    steps = [frame.message for frame in t.peer.log if isinstance(frame.message, Step)]
+        harness.run_valid_round()
+    steps = [frame.message for frame in harness.drafter.received_frames if isinstance(frame.message, Step)]
     return [item for step in steps for item in step.items]
 
 
 def _require_once(what: str, counts: Counter[Key]) -> None:
     repeated_keys = [key for key, times in counts.items() if times > 1]
     if repeated_keys:
-        raise Unmet(f"one {what} for each round", f"{counts[repeated_keys[0]]} for {repeated_keys[0]}")
+        raise CaseFailed(f"one {what} for each round", f"{counts[repeated_keys[0]]} for {repeated_keys[0]}")
 
 
 @TPR.case(100, "one rank speaks for all", "REQ-ROL-2", bug="a HELLO, or a connection, of each rank")
-def one_voice(t: VerifierUnderTest) -> None:
-    initial_peers = t.wire.peers()
-    _run_rounds(t)
-    if t.peer.left or t.wire.peers() > initial_peers:
-        raise Unmet("one HELLO on one connection", f"{t.wire.peers() - initial_peers} more connections")
+def one_connection(harness: VerifierHarness) -> None:
+    initial_connections = harness.wire.connection_count()
+    _run_rounds(harness)
+    if harness.drafter.abandoned or harness.wire.connection_count() > initial_connections:
+        raise CaseFailed(
+            "one HELLO on one connection", f"{harness.wire.connection_count() - initial_connections} more connections"
+        )
 
 
 @TPR.case(101, "a round is asked for once", "REQ-ROL-2", bug="ranks that choose depth or anchor for themselves")
-def one_item(t: VerifierUnderTest) -> None:
+def one_step_item_per_round(harness: VerifierHarness) -> None:
     """An identical item is a retry, which is allowed, so it counts only once."""
-    _require_once(
-        "STEP item", Counter(Key(item.slot, item.generation, item.round) for item in dict.fromkeys(_run_rounds(t)))
-    )
+    distinct_items = dict.fromkeys(_run_rounds(harness))
+    _require_once("STEP item", Counter(Key(item.slot, item.generation, item.round) for item in distinct_items))
 
 
 @TPR.case(102, "a round is committed once", "REQ-ROL-2", bug="ranks that each report what they committed")
-def one_commit(t: VerifierUnderTest) -> None:
-    _run_rounds(t)
+def one_commit_per_round(harness: VerifierHarness) -> None:
+    _run_rounds(harness)
     last_rounds: dict[tuple[int, int], int] = {}
     commits: Counter[Key] = Counter()
-    for frame in t.peer.log:
+    for frame in harness.drafter.received_frames:
         message = frame.message
         if isinstance(message, Commit):
             commits[frame.prefix.key] += 1
-        for item in message.items if isinstance(message, Step) else ():
-            slot_and_generation = item.slot, item.generation
-            if item.accepted_count != NO_COMMIT:
-                commits[Key(*slot_and_generation, last_rounds.get(slot_and_generation, 0))] += 1
-            last_rounds[slot_and_generation] = item.round
+        elif isinstance(message, Step):
+            for item in message.items:
+                slot_and_generation = item.slot, item.generation
+                if item.accepted_count != NO_COMMIT:  # the item commits its slot's previous round
+                    commits[Key(*slot_and_generation, last_rounds.get(slot_and_generation, 0))] += 1
+                last_rounds[slot_and_generation] = item.round
     _require_once("commit", commits)
 
 
 @TPR.case(103, "a lost generation is reset once", "REQ-ROL-2", bug="ranks that each take a new generation")
-def one_reset(t: VerifierUnderTest) -> None:
-    t.peer.connect()
-    t.serves()
-    log_start = len(t.peer.log)
-    item = t.await_step()
-    t.honest(item)
-    if t.lost(item) is not VerifierRoundOutcome.NEW_GENERATION:
-        t.serves()
+def one_reset_per_timeout(harness: VerifierHarness) -> None:
+    harness.connect_and_run_round()
+    log_start = len(harness.drafter.received_frames)
+    item = harness.await_step()
+    harness.build_reply(item)  # the reply is never sent, so the round times out
+    if harness.await_lost_round(item) is not VerifierRoundOutcome.NEW_GENERATION:
+        harness.run_valid_round()
         return
-    t.answer(t.await_step(item.slot))
-    resets = [
-        frame for frame in t.peer.log[log_start:] if isinstance(frame.message, Reset) and frame.prefix.slot == item.slot
-    ]
+    harness.answer(harness.await_step(item.slot))
+    resets = [frame for frame in harness.drafter.received(Reset, since=log_start) if frame.prefix.slot == item.slot]
     if len(resets) > 1:
-        raise Unmet("one RESET", f"{len(resets)}, to {[frame.prefix.generation for frame in resets]}")
-    t.serves()
+        raise CaseFailed("one RESET", f"{len(resets)}, to {[frame.prefix.generation for frame in resets]}")
+    harness.run_valid_round()

@@ -4,8 +4,8 @@ Version 1 allows only the greedy *lane* (acceptance rule). Its replies hold a 16
 and no distributions. A verifier may ask for it only after a REJECT with BAD_VERSION. All cases but two are skipped for
 a verifier without version 1.
 
-Each case gives its number, title, requirement, and the bug that it would catch. Its script plays the drafter through
-`t`, which fails the case on any invalid frame. `t.serves` requires that a valid round of drafts is committed.
+Each case gives its number, title, requirement, and the bug that it would catch. `harness` plays the drafter, and fails
+the case on any invalid frame. `harness.drafter` is the simulated drafter process, and `harness.wire` sends raw frames.
 """
 
 from collections.abc import Callable, Sequence
@@ -17,19 +17,19 @@ from ...bodies import describe
 from ...buffers import Buffer
 from ...checksums import body_checksum
 from ...frame import encode_frame
-from ...hello import Accept, Hello, Reject
+from ...hello import Accept, Hello
 from ...messages import Open
 from ...negotiation import hello_message
 from ...prefix import NO_KEY
 from ...registry import ErrorCode, Lane, Representation, SupportPolicy, WireVersion
 from ...rows import ReplyLayout
-from ..as_drafter import HonestReply, VerifierUnderTest
-from ..blocks import EditableReply, opened, rewritten
+from ..as_drafter import Tamper, ValidReply, VerifierHarness
+from ..blocks import EditableReply, editable_copy, encode_edited
 from ..drafted_rows import one_hot, pack
-from ..forge import raw_frame
+from ..forge import EMPTY_CONTROL, raw_frame
 from ..record import CaseFamily, Role
-from ..verdicts import TimedOut, Unmet, Unsupported
-from .verifier_hello import no_session
+from ..verdicts import CaseFailed, TimedOut, Unsupported
+from .verifier_hello import expect_no_session
 
 VER = CaseFamily("VER", Role.VERIFIER)
 E = ErrorCode
@@ -38,17 +38,17 @@ V2 = int(WireVersion.V2_0)
 _VERSION_1_FEATURE = "version 1"
 
 
-def _reject(t: VerifierUnderTest, code: ErrorCode) -> None:
-    hello = t.peer.hello or t.peer.await_hello()
-    t.peer.hello = None
-    t.wire.say(Reject(t.peer.epoch, hello.epoch, hello.serial, code, "HELLO.wire_versions", "", ""))
+def _send_reject(harness: VerifierHarness, code: ErrorCode) -> None:
+    hello = harness.drafter.current_hello()
+    harness.drafter.hello = None
+    harness.drafter.reject(hello, code, "HELLO.wire_versions")
 
 
-def _force_version_1(t: VerifierUnderTest) -> Hello:
+def _force_version_1(harness: VerifierHarness) -> Hello:
     """Reject version 2, and return the HELLO of version 1 that follows."""
-    _reject(t, E.BAD_VERSION)
+    _send_reject(harness, E.BAD_VERSION)
     try:
-        hello = t.peer.await_hello(t.facts.deadline_ms)
+        hello = harness.drafter.await_hello(harness.facts.deadline_ms)
     except TimedOut:
         raise Unsupported(_VERSION_1_FEATURE) from None
     if V1 not in hello.wire_versions:
@@ -59,65 +59,67 @@ def _force_version_1(t: VerifierUnderTest) -> Hello:
 @VER.case(
     110, "HELLO of version 1 is right", "REQ-ONE-1", bug="lanes, major or sizes of version 2 in a HELLO of version 1"
 )
-def right_hello(t: VerifierUnderTest) -> None:
-    hello = _force_version_1(t)
-    expected_hello = hello_message(t.peer.parameters(hello), hello.serial, WireVersion.V1_0, hello.auth)
+def valid_v1_hello(harness: VerifierHarness) -> None:
+    hello = _force_version_1(harness)
+    expected_hello = hello_message(harness.drafter.parameters(hello), hello.serial, WireVersion.V1_0, hello.auth)
     if (hello.compat, hello.compat_hash) != (expected_hello.compat, expected_hello.compat_hash):
-        raise Unmet("wire major 1 and the greedy lane alone", hello.compat.hex(), actual_frame=t.peer.hello_frame)
+        raise CaseFailed(
+            "wire major 1 and the greedy lane alone", hello.compat.hex(), actual_frame=harness.drafter.hello_frame
+        )
     if hello.reply_bytes != 16 * hello.max_depth:
-        raise Unmet(f"{16 * hello.max_depth} reply bytes", str(hello.reply_bytes), actual_frame=t.peer.hello_frame)
-    t.peer.connect()
-    t.serves()
+        raise CaseFailed(
+            f"{16 * hello.max_depth} reply bytes", str(hello.reply_bytes), actual_frame=harness.drafter.hello_frame
+        )
+    harness.connect_and_run_round()
 
 
 @VER.case(111, "rounds of version 1", "REQ-ONE-2", bug="a sampled request, or rows, for a drafter that has none")
-def rounds(t: VerifierUnderTest) -> None:
-    _force_version_1(t)
-    t.peer.connect()
+def v1_rounds(harness: VerifierHarness) -> None:
+    _force_version_1(harness)
+    harness.drafter.connect()
     for _ in range(6):
-        t.serves()
-    open_messages = [frame.message for frame in t.peer.log if isinstance(frame.message, Open)]
+        harness.run_valid_round()
+    open_messages = [frame.message for frame in harness.drafter.received_frames if isinstance(frame.message, Open)]
     expected_fields = (Lane.GREEDY, 0, SupportPolicy.K1)
     for open_message in open_messages:
         actual_fields = (open_message.lane, open_message.draft_temperature_micro, open_message.support)
         if actual_fields != expected_fields:
-            raise Unmet("OPEN of lane greedy, temperature 0 and support 1", str(actual_fields))
+            raise CaseFailed("OPEN of lane greedy, temperature 0 and support 1", str(actual_fields))
 
 
-def _refused(spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
-    _force_version_1(t)
-    t.peer.connect()
-    t.serves()
-    t.refuses(spoil)
+def _refuses_v1_reply(tamper: Tamper, harness: VerifierHarness) -> None:
+    _force_version_1(harness)
+    harness.connect_and_run_round()
+    harness.expect_refused(tamper)
 
 
-def _as_sparse(reply: HonestReply) -> Sequence[Buffer]:
+def _as_sparse(reply: ValidReply) -> Sequence[Buffer]:
     """Re-encode a version 1 reply with the token ids and probabilities of version 2. Checksums stay valid."""
-    layout = ReplyLayout(reply.row.depth, 1)
+    layout = ReplyLayout(reply.row.depth, support=1)
     records = reply.bodies[0]
     tokens = [int.from_bytes(records[offset : offset + 4], "little") for offset in range(0, len(records), 16)]
-    packed = pack([one_hot(token) for token in tokens], 1, 0)
-    block = EditableReply(bytearray(records + packed.ids + packed.q), layout, 0)
-    block.seal()
+    packed = pack([one_hot(token) for token in tokens], support=1, vocab_size=0)
+    block = EditableReply(bytearray(records + packed.ids + packed.q), layout, vocab_size=0)
+    block.recompute_crcs()
     return _reencoded(reply, block, Representation.SPARSE)
 
 
-def as_tokens(reply: HonestReply) -> Sequence[Buffer]:
+def _as_tokens_only(reply: ValidReply) -> Sequence[Buffer]:
     """Re-encode a reply with only its records, as in version 1. Checksums stay valid."""
-    layout = ReplyLayout(reply.row.depth, 1, tokens_only=True)
-    block = EditableReply(bytearray(reply.bodies[0]), layout, 0)
+    layout = ReplyLayout(reply.row.depth, support=1, tokens_only=True)
+    block = EditableReply(bytearray(reply.bodies[0]), layout, vocab_size=0)
     for row in range(layout.depth):
-        block.entries(row, 1)
-    block.seal()
+        block.set_entry_count(row, 1)
+    block.recompute_crcs()
     return _reencoded(reply, block, Representation.TOKENS)
 
 
-def _reencoded(reply: HonestReply, block: EditableReply, representation: Representation) -> Sequence[Buffer]:
+def _reencoded(reply: ValidReply, block: EditableReply, representation: Representation) -> Sequence[Buffer]:
     """Encode ``block`` as a reply in the given representation."""
     checksum_kind = reply.row.bodies[0].checksum_kind
     layout = block.layout
     parts = [bytes(block.data[start : start + length]) for start, length in layout.spans(0, layout.depth)]
-    shapes = [shape[:4] for shape in layout.shapes(layout.depth)]
+    shapes = [shape[:4] for shape in layout.shapes(layout.depth)]  # each body's kind, dtype, rows and entries
     descriptors = tuple(describe(*shape, part, checksum_kind) for shape, part in zip(shapes, parts, strict=True))
     row = replace(reply.row, support=1, representation=representation, bodies=descriptors)
     checksum = body_checksum(checksum_kind, bytes(block.data))
@@ -125,28 +127,34 @@ def _reencoded(reply: HonestReply, block: EditableReply, representation: Represe
     return [encode_frame(row, reply.key, parts), completion]
 
 
-def _two_entries(reply: HonestReply) -> Sequence[Buffer]:
-    block = opened(reply, 0)
-    block.entries(0, 2)
-    block.seal()
-    return rewritten(reply, block)
+def _with_two_entries(reply: ValidReply) -> Sequence[Buffer]:
+    block = editable_copy(reply, vocab_size=0)
+    block.set_entry_count(0, 2)
+    block.recompute_crcs()
+    return encode_edited(reply, block)
 
 
-def _no_entries(reply: HonestReply) -> Sequence[Buffer]:
-    block = opened(reply, 0)
-    block.entries(block.layout.depth - 1, 0)
-    block.seal()
-    return rewritten(reply, block)
+def _with_no_entries(reply: ValidReply) -> Sequence[Buffer]:
+    block = editable_copy(reply, vocab_size=0)
+    block.set_entry_count(block.layout.depth - 1, 0)
+    block.recompute_crcs()
+    return encode_edited(reply, block)
 
 
-def _with_version_2_reply_bytes(reply: HonestReply) -> Sequence[Buffer]:
-    return [reply.frames[0], reply.with_completion(reply_bytes=ReplyLayout(reply.row.depth, 1).total_bytes)]
+def _with_version_2_reply_bytes(reply: ValidReply) -> Sequence[Buffer]:
+    return [reply.row_frame, reply.with_completion(reply_bytes=ReplyLayout(reply.row.depth, 1).total_bytes)]
 
 
-_INVALID_REPLIES: tuple[tuple[int, str, str, str, Callable[[HonestReply], Sequence[Buffer]]], ...] = (
+_INVALID_REPLIES: tuple[tuple[int, str, str, str, Tamper], ...] = (
     (112, "sparse rows in version 1", "REQ-ONE-4", "rows of a version that was not agreed on", _as_sparse),
-    (113, "two entries in a row of version 1", "REQ-ONE-3", "a record whose entries nobody looks at", _two_entries),
-    (114, "no entries in a row of version 1", "REQ-ONE-3", "a record whose entries nobody looks at", _no_entries),
+    (
+        113,
+        "two entries in a row of version 1",
+        "REQ-ONE-3",
+        "a record whose entries nobody looks at",
+        _with_two_entries,
+    ),
+    (114, "no entries in a row of version 1", "REQ-ONE-3", "a record whose entries nobody looks at", _with_no_entries),
     (
         115,
         "reply bytes of version 2 in version 1",
@@ -155,69 +163,60 @@ _INVALID_REPLIES: tuple[tuple[int, str, str, str, Callable[[HonestReply], Sequen
         _with_version_2_reply_bytes,
     ),
 )
-for _number, _title, _requirement, _bug, _spoil in _INVALID_REPLIES:
-    VER.add(_number, _title, _requirement, _bug, partial(_refused, _spoil))
+for _number, _title, _requirement, _bug, _tamper in _INVALID_REPLIES:
+    VER.add(_number, _title, _requirement, _bug, partial(_refuses_v1_reply, _tamper))
 
 
-def _bad_accept(change: Callable[[Accept, Hello], dict[str, Any]], t: VerifierUnderTest) -> None:
-    hello = _force_version_1(t)
-    accept = t.peer.accept_for(hello)
-    t.wire.say(replace(accept, **change(accept, hello)), NO_KEY)
-    no_session(t)
-    t.peer.restart()
-    t.peer.connect()
-    t.serves()
+def _refuses_changed_v1_accept(change: Callable[[Accept, Hello], dict[str, Any]], harness: VerifierHarness) -> None:
+    hello = _force_version_1(harness)
+    accept = harness.drafter.make_accept(hello)
+    harness.wire.send_message(replace(accept, **change(accept, hello)), NO_KEY)
+    expect_no_session(harness)
+    harness.drafter.restart()
+    harness.connect_and_run_round()
 
 
-VER.add(
-    116,
-    "ACCEPT of version 2 for a HELLO of version 1",
-    "REQ-HEL-15",
-    "a silent upgrade",
-    partial(_bad_accept, lambda accept, hello: {"wire_version": V2}),
-)
-VER.add(
-    117,
-    "ACCEPT of version 1 with a capability",
-    "REQ-HEL-13",
-    "dense rows where there are no rows",
-    partial(_bad_accept, lambda accept, hello: {"capabilities": 1}),
-)
+@VER.case(116, "ACCEPT of version 2 for a HELLO of version 1", "REQ-HEL-15", bug="a silent upgrade")
+def v2_accept_for_v1_hello(harness: VerifierHarness) -> None:
+    _refuses_changed_v1_accept(lambda accept, hello: {"wire_version": V2}, harness)
+
+
+@VER.case(117, "ACCEPT of version 1 with a capability", "REQ-HEL-13", bug="dense rows where there are no rows")
+def v1_accept_with_capability(harness: VerifierHarness) -> None:
+    _refuses_changed_v1_accept(lambda accept, hello: {"capabilities": 1}, harness)
 
 
 @VER.case(118, "version 2 is asked for again after version 1", "REQ-HEL-16", bug="a downgrade that lasts for ever")
-def again(t: VerifierUnderTest) -> None:
-    _force_version_1(t)
-    t.peer.connect()
-    t.serves()
-    hello = t.peer.restart()
+def retries_version_2(harness: VerifierHarness) -> None:
+    _force_version_1(harness)
+    harness.connect_and_run_round()
+    hello = harness.drafter.restart()
     if V2 not in hello.wire_versions:
-        raise Unmet("HELLO of version 2 for another process", f"{hello.wire_versions}", actual_frame=t.peer.hello_frame)
-    t.peer.connect()
-    t.serves()
+        raise CaseFailed(
+            "HELLO of version 2 for another process", f"{hello.wire_versions}", actual_frame=harness.drafter.hello_frame
+        )
+    harness.connect_and_run_round()
 
 
 @VER.case(119, "a refusal for another reason is no reason for version 1", "REQ-HEL-16", bug="a downgrade by any fault")
-def other_reasons(t: VerifierUnderTest) -> None:
+def no_fallback_for_other_codes(harness: VerifierHarness) -> None:
     for code in (E.INCOMPATIBLE, E.NO_COMMON_CHECKSUM, E.BAD_NEGOTIATION):
-        _reject(t, code)
-        hello = t.peer.await_hello()
+        _send_reject(harness, code)
+        hello = harness.drafter.await_hello()
         if max(hello.wire_versions) < V2:
-            raise Unmet(f"HELLO of version 2 after REJECT {code.name}", f"{hello.wire_versions}")
-    t.peer.connect()
-    t.serves()
+            raise CaseFailed(f"HELLO of version 2 after REJECT {code.name}", f"{hello.wire_versions}")
+    harness.connect_and_run_round()
 
 
 @VER.case(120, "rows of tokens alone in version 2", "REQ-ONE-4", bug="a q that nobody sent")
-def tokens_only(t: VerifierUnderTest) -> None:
-    t.peer.connect()
-    t.serves()
-    t.refuses(as_tokens)
+def v1_reply_in_version_2(harness: VerifierHarness) -> None:
+    harness.connect_and_run_round()
+    harness.expect_refused(_as_tokens_only)
 
 
 @VER.case(121, "frames of version 1 have the same prefix", "REQ-VER-2", bug="two layouts for one connection")
-def one_prefix(t: VerifierUnderTest) -> None:
-    _force_version_1(t)
-    t.peer.connect()
-    t.accepts(lambda reply: [reply.frames[0], raw_frame(99, b"\x90"), reply.frames[1]])
-    t.serves()
+def same_prefix_in_both_versions(harness: VerifierHarness) -> None:
+    _force_version_1(harness)
+    harness.drafter.connect()
+    harness.expect_committed(lambda reply: [reply.row_frame, raw_frame(99, EMPTY_CONTROL), reply.completion_frame])
+    harness.run_valid_round()

@@ -26,7 +26,7 @@ __all__ = ("Mutant", "gallery")
 
 def gallery() -> tuple[Mutant, ...]:
     """Return all mutants."""
-    found = (
+    mutants = (
         *codec_mutants(),
         *drafter_mutants(),
         *bare_mutants(),
@@ -35,5 +35,5 @@ def gallery() -> tuple[Mutant, ...]:
         *final_norm_mutants(),
         *joining_mutants(),
     )
-    assert len({mutant.name for mutant in found}) == len(found), "a mutant's name is used twice"
-    return found
+    assert len({mutant.name for mutant in mutants}) == len(mutants), "a mutant's name is used twice"
+    return mutants

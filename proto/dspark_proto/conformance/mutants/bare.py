@@ -23,12 +23,14 @@ def _is_bare(frame: Frame) -> bool:
 
 
 def _override_negotiated(peer: FilteredPeer, frame: Frame, **changes: Any) -> None:
+    """Change what the drafter believes the handshake has agreed on."""
     connection = peer.inner.connection
     if _is_bare(frame) and connection.negotiated is not None:
         connection.negotiated = replace(connection.negotiated, **changes)
 
 
 def _charge_credit(peer: FilteredPeer, frame: Frame, *, refunds: bool) -> None:
+    """Charge credit for bare tokens. With `refunds`, also grant that credit again at once."""
     if _is_bare(frame):
         assert isinstance(frame.message, Context)
         credit = peer.inner.connection._credit
@@ -48,7 +50,6 @@ def _make_drafter(incoming: Filter) -> FilteredPeer:
 
 
 def bare_mutants() -> list[Mutant]:
-    """Return the mutants of this module."""
     return [
         Mutant(f"{Role.DRAFTER}-bare-{name}", Role.DRAFTER, bug, partial(_make_drafter, on_message(Context, edit)))
         for name, bug, edit in (

@@ -2,14 +2,13 @@
 
 This module collects the mutants of the `drafter_*` modules, and defines two more groups:
 
-- `_OUTGOING` corrupts the frames that a correct reference drafter sends.
-- `_REPLACED` changes how the reference drafter samples, checks digests or keeps time.
+- `_OUTGOING` filters corrupt the frames that a correct reference drafter sends.
+- `_MODIFIED_DRAFTERS` change how the reference drafter samples, checks digests or keeps time.
 
 A verifier asks for drafts with STEP. The drafter replies with ROW frames, which hold the draft tokens and their
 distributions q, and then with COMPLETION. A frame's key is its slot, the slot's generation and the round.
 """
 
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from itertools import chain
@@ -19,16 +18,19 @@ from ...bodies import describe
 from ...buffers import aligned
 from ...frame import Frame, encode_frame
 from ...hello import Accept, Reject
+from ...limits import SLOT_NONE
 from ...messages import Completion, ErrorMessage, Pong, Row, Stats, StepItem
 from ...prefix import Key
-from ...registry import ErrorCode, MessageType, Scope
+from ...registry import Checksum, ErrorCode, MessageType, Scope
 from ...rows import ReplyLayout
+from ..blocks import EditableReply
 from ..drafted_rows import one_hot, pack
 from ..facts import drafter_parameters, reference_facts
 from ..filters import (
     VOCAB_SIZE,
     Filter,
     FilteredPeer,
+    FilterTable,
     edit_fields,
     edit_reply_bytes,
     edit_rows,
@@ -36,17 +38,17 @@ from ..filters import (
     on_message,
     reencode,
     replace_error_code,
+    set_fields,
     try_decode,
 )
 from ..record import Role
 from ..reference_drafter import ReferenceDrafter
 from . import drafter_auth, drafter_draws, drafter_edges, drafter_rare, drafter_silence, drafter_version
 from .drafter_in import INCOMING
-from .mutant import Mutant
+from .mutant import Mutant, MutantTable
 
 
 def _make_reference() -> ReferenceDrafter:
-    """Return a drafter without any bug."""
     return ReferenceDrafter(drafter_parameters(reference_facts()))
 
 
@@ -54,10 +56,10 @@ def _redraft_on_retry(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Answer a repeated STEP with other drafts, although a retry must get the same reply."""
     frame = try_decode(raw)
     if frame is None or not isinstance(frame.message, Row):
-        # `edit_rows` below works through `edit_reply_bytes`, which leaves the changed reply in `peer.memory["block"]`.
-        # Given the COMPLETION that follows, that filter takes the reply out again and corrects the checksum. That is
-        # all that is wanted here, so the edit is empty.
-        return edit_reply_bytes(lambda block, layout: None)(peer, raw) if "block" in peer.memory else [raw]
+        if "block" not in peer.memory:
+            return [raw]
+        # The last ROW was changed. A filter with an empty edit corrects the checksum in its COMPLETION.
+        return edit_reply_bytes(lambda block, layout: None)(peer, raw)
     answered_keys = peer.memory.setdefault("seen", set())
     if frame.prefix.key not in answered_keys:
         answered_keys.add(frame.prefix.key)
@@ -66,10 +68,10 @@ def _redraft_on_retry(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     support = frame.message.support
     packed = pack([one_hot(500)] * depth, support, VOCAB_SIZE)
 
-    def redraw(block: Any) -> None:
+    def redraw(block: EditableReply) -> None:
         for row in range(depth):
-            block.token(row, packed.tokens[row])
-            block.entries(row, 1)
+            block.set_token(row, packed.tokens[row])
+            block.set_entry_count(row, 1)
         block.data[block.layout.ids_offset :] = packed.ids + packed.q
 
     return edit_rows(redraw)(peer, raw)
@@ -96,7 +98,8 @@ def _split_reply_by_token(peer: FilteredPeer, frame: Frame) -> list[bytes] | Non
     """Split a reply into several ROWs if its first token is even, so that frame lengths leak what was drafted."""
     row = frame.message
     assert isinstance(row, Row)
-    if int.from_bytes(bytes(frame.bodies[0][:4]), "little") % 2 or row.depth < 2:
+    first_token = int.from_bytes(bytes(frame.bodies[0][:4]), "little")
+    if first_token % 2 or row.depth < 2:
         return None
     layout = ReplyLayout(row.depth, row.support, VOCAB_SIZE)
     data = b"".join(bytes(body) for body in frame.bodies)
@@ -122,8 +125,8 @@ def _send_completion_first(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     return [raw]
 
 
-def _override_stats(**values: Any) -> Filter:
-    return edit_fields(Stats, lambda peer, stats: values)
+def _flip_first_row_crc(block: bytearray, layout: ReplyLayout) -> None:
+    block[8] ^= 1
 
 
 def _leak_session(peer: FilteredPeer, error: ErrorMessage) -> dict[str, Any]:
@@ -160,22 +163,22 @@ class _WrongSamplingDrafter(ReferenceDrafter):
         super().__init__(drafter_parameters(reference_facts()))
         self._bug = bug
 
-    def _row(self, item: StepItem, policy: Any, index: int) -> Any:
+    def _row(self, item: StepItem, settings: Any, index: int) -> Any:
         if self._bug == "generation":
-            return super()._row(item, replace(policy, choice=policy.choice + item.generation % 2**20), index)
+            return super()._row(item, replace(settings, choice=settings.choice + item.generation % 2**20), index)
         if self._bug == "choice":
-            return super()._row(item, replace(policy, choice=0), index)
+            return super()._row(item, replace(settings, choice=0), index)
         if self._bug == "slot":
-            return super()._row(item, replace(policy, choice=policy.choice + item.slot), index)
+            return super()._row(item, replace(settings, choice=settings.choice + item.slot), index)
         if self._bug == "round":
-            return super()._row(replace(item, round=1), policy, index)
+            return super()._row(replace(item, round=1), settings, index)
         if self._bug == "distribution":
             # The reference drafter derives its distribution from the anchor token.
-            seeded_anchor = (item.anchor_token + policy.seed) % _SEEDED_ANCHOR_MODULUS
-            return super()._row(replace(item, anchor_token=seeded_anchor), policy, index)
+            seeded_anchor = (item.anchor_token + settings.seed) % _SEEDED_ANCHOR_MODULUS
+            return super()._row(replace(item, anchor_token=seeded_anchor), settings, index)
         if self._bug == "one-hot":
-            return super()._row(item, replace(policy, one_hot=False), index)
-        return super()._row(item, policy, index)
+            return super()._row(item, replace(settings, one_hot=False), index)
+        return super()._row(item, settings, index)
 
 
 class _PatchedDrafter(ReferenceDrafter):
@@ -214,7 +217,7 @@ def _make_shared_drafter() -> ReferenceDrafter:
     return drafter
 
 
-_OUTGOING: tuple[tuple[str, str, Filter], ...] = (
+_OUTGOING: FilterTable = (
     (
         "small-nonce",
         "answers small nonces with the next",
@@ -247,11 +250,7 @@ _OUTGOING: tuple[tuple[str, str, Filter], ...] = (
         edit_fields(Accept, lambda peer, message: {"serial": message.serial + 1}),
     ),
     ("new-epochs", "has a new epoch with each HELLO", edit_fields(Accept, _change_epoch_per_hello)),
-    (
-        "eager-capabilities",
-        "claims unknown capabilities",
-        edit_fields(Accept, lambda peer, message: {"capabilities": 2**40}),
-    ),
+    ("eager-capabilities", "claims unknown capabilities", set_fields(Accept, capabilities=2**40)),
     (
         "no-tap-bytes",
         "names other tap row bytes",
@@ -263,21 +262,17 @@ _OUTGOING: tuple[tuple[str, str, Filter], ...] = (
         edit_fields(
             Accept,
             lambda peer, message: (
-                {"tap_row_bytes": aligned(message.tap_row_bytes)} if message.checksum_kind == 1 else {}
+                {"tap_row_bytes": aligned(message.tap_row_bytes)} if message.checksum_kind == Checksum.CRC32C else {}
             ),
         ),
     ),
-    ("nameless-reject", "names no field when it rejects", edit_fields(Reject, lambda peer, message: {"field": ""})),
+    ("nameless-reject", "names no field when it rejects", set_fields(Reject, field="")),
     (
         "one-sided-reject",
         "shows its own value twice",
         edit_fields(Reject, lambda peer, message: {"verifier_value": message.drafter_value}),
     ),
-    (
-        "always-incompatible",
-        "has one code for every REJECT",
-        edit_fields(Reject, lambda peer, message: {"code": ErrorCode.INCOMPATIBLE}),
-    ),
+    ("always-incompatible", "has one code for every REJECT", set_fields(Reject, code=ErrorCode.INCOMPATIBLE)),
     (
         "accept-late",
         "says ERROR instead of REJECT",
@@ -313,75 +308,47 @@ _OUTGOING: tuple[tuple[str, str, Filter], ...] = (
         "sends rows that total 2^24 - 1",
         edit_rows(lambda reply: reply.set_count(0, 0, reply.count(0, 0) - 1)),
     ),
-    ("row-crc", "sends wrong row crcs", edit_reply_bytes(lambda block, layout: block.__setitem__(8, block[8] ^ 1))),
+    ("row-crc", "sends wrong row crcs", edit_reply_bytes(_flip_first_row_crc)),
     (
         "row-minus-zero",
         "pads with -0.0",
-        edit_rows(lambda reply: reply.set_word(0, 15, 1 << 31) if reply.layout.support > 15 else None),
+        edit_rows(lambda reply: reply.set_q_bits(0, 15, 1 << 31) if reply.layout.support > 15 else None),
     ),
     ("telling-lengths", "splits replies depending on their tokens", on_message(Row, _split_reply_by_token)),
     ("telling-errors", "puts received bytes into ERROR", edit_fields(ErrorMessage, _leak_session)),
-    (
-        "narrow-errors",
-        "gives every ERROR the scope FRAME",
-        edit_fields(ErrorMessage, lambda peer, message: {"scope": Scope.FRAME}),
-    ),
+    ("narrow-errors", "gives every ERROR the scope FRAME", set_fields(ErrorMessage, scope=Scope.FRAME)),
     (
         "no-errors",
         "never sends ERROR for a slot",
-        on_message(ErrorMessage, lambda peer, frame: [] if frame.prefix.slot < 2**32 - 1 else None),
+        on_message(ErrorMessage, lambda peer, frame: [] if frame.prefix.slot < SLOT_NONE else None),
     ),
     (
         "errors-without-key",
         "sends ERROR without a key",
         on_message(ErrorMessage, lambda peer, frame: reencode(frame, key=Key())),
     ),
-    ("stats-zero", "reports nothing", _override_stats(slots_open=0, replies_cached=0)),
+    ("stats-zero", "reports nothing", set_fields(Stats, slots_open=0, replies_cached=0)),
     (
         "stats-stale",
         "reports a slot too many",
         edit_fields(Stats, lambda peer, message: {"slots_open": message.slots_open + 1}),
     ),
-    (
-        "noncanonical-as-field",
-        "reports NONCANONICAL as BAD_FIELD",
-        replace_error_code(ErrorCode.NONCANONICAL, ErrorCode.BAD_FIELD),
-    ),
-    (
-        "descriptor-as-size",
-        "reports BAD_DESCRIPTOR as WRONG_SIZE",
-        replace_error_code(ErrorCode.BAD_DESCRIPTOR, ErrorCode.WRONG_SIZE),
-    ),
-    (
-        "early-as-unexpected",
-        "reports HELLO_REQUIRED as UNEXPECTED_MESSAGE",
-        replace_error_code(ErrorCode.HELLO_REQUIRED, ErrorCode.UNEXPECTED_MESSAGE),
-    ),
-    (
-        "unexpected-as-required",
-        "reports UNEXPECTED_MESSAGE as HELLO_REQUIRED",
-        replace_error_code(ErrorCode.UNEXPECTED_MESSAGE, ErrorCode.HELLO_REQUIRED),
-    ),
-    (
-        "free-as-stale",
-        "reports SLOT_NOT_OPEN as STALE_GENERATION",
-        replace_error_code(ErrorCode.SLOT_NOT_OPEN, ErrorCode.STALE_GENERATION),
-    ),
-    (
-        "credit-as-gap",
-        "reports CREDIT_EXCEEDED as CONTEXT_GAP",
-        replace_error_code(ErrorCode.CREDIT_EXCEEDED, ErrorCode.CONTEXT_GAP),
-    ),
-    (
-        "epoch-as-session",
-        "reports WRONG_EPOCH as WRONG_SESSION",
-        replace_error_code(ErrorCode.WRONG_EPOCH, ErrorCode.WRONG_SESSION),
-    ),
-    (
-        "duplicate-as-mismatch",
-        "reports DUPLICATE as COMMIT_MISMATCH",
-        replace_error_code(ErrorCode.DUPLICATE, ErrorCode.COMMIT_MISMATCH),
-    ),
+)
+
+# Mutants that report the first error code as the second.
+_WRONG_CODES = {
+    "noncanonical-as-field": (ErrorCode.NONCANONICAL, ErrorCode.BAD_FIELD),
+    "descriptor-as-size": (ErrorCode.BAD_DESCRIPTOR, ErrorCode.WRONG_SIZE),
+    "early-as-unexpected": (ErrorCode.HELLO_REQUIRED, ErrorCode.UNEXPECTED_MESSAGE),
+    "unexpected-as-required": (ErrorCode.UNEXPECTED_MESSAGE, ErrorCode.HELLO_REQUIRED),
+    "free-as-stale": (ErrorCode.SLOT_NOT_OPEN, ErrorCode.STALE_GENERATION),
+    "credit-as-gap": (ErrorCode.CREDIT_EXCEEDED, ErrorCode.CONTEXT_GAP),
+    "epoch-as-session": (ErrorCode.WRONG_EPOCH, ErrorCode.WRONG_SESSION),
+    "duplicate-as-mismatch": (ErrorCode.DUPLICATE, ErrorCode.COMMIT_MISMATCH),
+}
+_OUTGOING += tuple(
+    (name, f"reports {old.name} as {new.name}", replace_error_code(old, new))
+    for name, (old, new) in _WRONG_CODES.items()
 )
 
 
@@ -389,7 +356,7 @@ def _make_filtered(incoming: Filter | None = None, outgoing: Filter | None = Non
     return FilteredPeer(_make_reference(), incoming, outgoing)
 
 
-_REPLACED: tuple[tuple[str, str, Callable[[], Any]], ...] = (
+_MODIFIED_DRAFTERS: MutantTable = (
     (
         "draws-by-generation",
         "seeds its sampling with the absolute generation",
@@ -409,7 +376,7 @@ _REPLACED: tuple[tuple[str, str, Callable[[], Any]], ...] = (
     ("expires-early", "times out a verifier that is only busy", partial(_PatchedDrafter, clock_speed=5.0)),
     ("expires-after-48", "times out after 48 heartbeats instead of 60", partial(_PatchedDrafter, clock_speed=1.25)),
     ("expires-after-75", "times out after 75 heartbeats instead of 60", partial(_PatchedDrafter, clock_speed=0.8)),
-    ("small-buffer", "loses frames that arrive at once", partial(drafter_rare.SmallBuffer, _make_reference)),
+    ("small-buffer", "loses frames that arrive at once", partial(drafter_rare.SmallBufferPeer, _make_reference)),
     ("one-state", "has one state for all connections", _make_shared_drafter),
     ("refused-credit", "forgets the credit of refused rows", drafter_rare.make_credit_losing_drafter),
 )
@@ -434,7 +401,7 @@ def drafter_mutants() -> list[Mutant]:
         for name, bug, change in (*_OUTGOING, *drafter_rare.OUTGOING, *drafter_edges.OUTGOING)
     ]
     tables = (drafter_silence.MUTANTS, drafter_version.MUTANTS, drafter_draws.MUTANTS)
-    drafter_factories = (*_REPLACED, *chain.from_iterable(tables))
+    drafter_factories = (*_MODIFIED_DRAFTERS, *chain.from_iterable(tables))
     mutants += [Mutant(f"drafter-{name}", Role.DRAFTER, bug, make) for name, bug, make in drafter_factories]
     auth_mutants = drafter_auth.MUTANTS
     return mutants + [

@@ -1,7 +1,7 @@
 """Drafters with one planted bug each in authentication, which the conformance suite must detect.
 
 Both peers share a secret. The drafter answers the verifier's HELLO with a CHALLENGE that holds a nonce. The verifier
-repeats its HELLO with an HMAC (its proof), and the drafter's ACCEPT carries a proof in return (its seal).
+repeats its HELLO with an HMAC (its proof), and the drafter's ACCEPT is *sealed* with a proof in return.
 """
 
 import hmac
@@ -21,6 +21,7 @@ from ...registry import ErrorCode
 from ..facts import DRAFTER_EPOCH, REFERENCE_SECRET, drafter_parameters, reference_facts
 from ..filters import FilteredPeer, try_decode
 from ..reference_drafter import ReferenceDrafter
+from .mutant import MutantTable
 
 
 class _FaultyAuthentication(Authentication):
@@ -53,14 +54,13 @@ class _FaultyAuthentication(Authentication):
 
 
 def _make_drafter(kind: str = "") -> ReferenceDrafter:
-    correct_authentication = reference_facts(REFERENCE_SECRET).authentication
-    assert correct_authentication is not None
+    """Return a drafter with a secret and the bug that `kind` names in `MUTANTS`, or without a bug by default."""
+    correct = reference_facts(REFERENCE_SECRET).authentication
+    assert correct is not None
     # The base class is frozen, so the mutant's state goes into a subclass of its own.
     attributes: dict[str, Any] = {"kind": kind, "sent_proofs": [], "__slots__": ()}
     subclass = type("FaultyAuthentication", (_FaultyAuthentication,), attributes)
-    authentication = subclass(
-        correct_authentication.secret, correct_authentication.nonces, correct_authentication.binding
-    )
+    authentication = subclass(correct.secret, correct.nonces, correct.binding)
     if kind == "same-nonce":
         authentication = replace(authentication, nonces=lambda: bytes(AUTH_NONCE_BYTES))
     drafter = ReferenceDrafter(replace(drafter_parameters(reference_facts()), authentication=authentication))
@@ -68,6 +68,9 @@ def _make_drafter(kind: str = "") -> ReferenceDrafter:
         handshake: Any = drafter.connection._handshake
         handshake._authenticate = partial(_AUTHENTICATE_WRAPPERS[kind], drafter.connection, handshake._authenticate)
     return drafter
+
+
+# These three functions wrap the drafter's check of a HELLO, which they get as `authenticate`.
 
 
 def _allow_missing_proof(connection: Any, authenticate: Callable[[Hello], bool], hello: Hello) -> bool:
@@ -106,7 +109,7 @@ def _answer_ping_early(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     return [raw]
 
 
-MUTANTS: tuple[tuple[str, str, Callable[[], Any]], ...] = (
+MUTANTS: MutantTable = (
     ("own-proof", "treats its own proofs as the verifier's", partial(_make_drafter, "own-proof")),
     ("half-proof", "compares the first half of a proof", partial(_make_drafter, "half-proof")),
     ("last-half-proof", "compares the last half of a proof", partial(_make_drafter, "last-half-proof")),

@@ -8,11 +8,12 @@ the sampling can find them.
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from ...philox import DrawKey
 from ..facts import drafter_parameters, reference_facts
 from ..reference_drafter import ReferenceDrafter
+from .mutant import MutantTable
 
 Uniform = Callable[[DrawKey], int]
 
@@ -29,13 +30,16 @@ class _WrongRandomDrafter(ReferenceDrafter):
 
 
 def _with_changed_key(change: Callable[[DrawKey], dict[str, int]]) -> Uniform:
+    """Return a generator that first overwrites the fields of the key that ``change`` returns."""
     return lambda key: replace(key, **change(key)).uniform()
 
 
 _WRONG_UNIFORMS: Final[tuple[tuple[str, str, Uniform], ...]] = (
+    # The correct number is the top 24 bits of Philox's first 32-bit output word.
     ("draws-word-1", "draws with output word 1", lambda key: key.words()[1] >> 8),
     ("draws-word-3", "draws with output word 3", lambda key: key.words()[3] >> 8),
     ("draws-low-bits", "draws with the low 24 bits of the word", lambda key: key.words()[0] & 0xFF_FFFF),
+    # The domain is the part of the key that separates the random streams of drafter and verifier.
     ("draws-other-domain", "draws in the target-only domain", _with_changed_key(lambda key: {"domain": 5})),
     ("draws-without-domain", "draws in domain 0", _with_changed_key(lambda key: {"domain": 0})),
     (
@@ -61,6 +65,6 @@ _WRONG_UNIFORMS: Final[tuple[tuple[str, str, Uniform], ...]] = (
     ),
 )
 
-MUTANTS: Final[tuple[tuple[str, str, Callable[[], Any]], ...]] = tuple(
+MUTANTS: Final[MutantTable] = tuple(
     (name, bug, partial(_WrongRandomDrafter, uniform)) for name, bug, uniform in _WRONG_UNIFORMS
 )

@@ -1,7 +1,8 @@
 """Drafters with one planted bug each in an edge case, which the conformance suite must detect.
 
 They apply the wrong one of two overlapping rules, or mishandle a generation, round or nonce of 0. `INCOMING` filters
-edit what a correct drafter receives, or its state. `OUTGOING` filters act on what it sends.
+edit what a correct drafter (`peer.inner`) receives, or its state. `OUTGOING` filters act on what it sends. An edit
+returns the frames that replace the given frame, or None to leave it unchanged.
 
 A slot holds one request, and its generation rises whenever its state is discarded. Credit is the flow control for
 context positions ("rows"). A dormant slot has lost its context, and waits for a RESET.
@@ -21,6 +22,7 @@ from .. import repairs
 from ..filters import (
     Filter,
     FilteredPeer,
+    FilterTable,
     drop_if,
     has_type,
     on_message,
@@ -50,6 +52,7 @@ def _clear_counters(peer: FilteredPeer, frame: Frame) -> None:
 
 
 def _obey_error(peer: FilteredPeer, frame: Frame) -> None:
+    """Free all slots when the verifier's ERROR has the scope CONNECTION, although it should only be counted."""
     assert isinstance(frame.message, ErrorMessage)
     if frame.message.scope is Scope.CONNECTION:
         peer.inner.connection._slots.retire()
@@ -83,15 +86,17 @@ def _fail_slot_owner(peer: FilteredPeer, frame: Frame) -> None:
 
 def _drop_duplicate_item(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Repair a STEP whose last two items name the same slot, by dropping the second."""
-    is_step = has_type(raw, MessageType.STEP) and repairs.has_valid_prefix(raw)
-    values: Any = repairs.values_of(raw) if is_step else None
+    is_step = repairs.is_of_type(raw, MessageType.STEP)
+    values: Any = repairs.decode_leniently(raw) if is_step else None
     match values:
+        # A STEP's fields are [items, body descriptors], and an item's second field is its slot.
         case [[*others, [_, slot, *_] as kept, [_, last_slot, *_]], []] if slot == last_slot:
             return [with_control(raw, encode_canonical([[*others, kept], []]))]
     return [raw]
 
 
 def _clear_batch_key(peer: FilteredPeer, frame: Frame) -> bytes | None:
+    """Remove the key from the header of a STEP with several items, which must not have a key."""
     assert isinstance(frame.message, Step)
     return reencode(frame, key=NO_KEY) if len(frame.message.items) > 1 else None
 
@@ -115,7 +120,7 @@ def _parse_body_as_frame(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     return [raw, bodies_of(raw)] if has_type(raw, NEWER_TYPE) and bodies_of(raw) else [raw]
 
 
-INCOMING: tuple[tuple[str, str, Filter], ...] = (
+INCOMING: FilterTable = (
     ("hello-by-prefix", "frees its slots for a HELLO that it cannot decode", _free_slots_on_bad_hello),
     ("counts-anew", "clears its counters at HELLO", on_message(Hello, _clear_counters)),
     ("errors-uncounted", "does not count a verifier's ERROR", drop_if(ErrorMessage, lambda error: True)),
@@ -148,7 +153,7 @@ INCOMING: tuple[tuple[str, str, Filter], ...] = (
     ("body-as-frame", "skips an unknown message without its body", _parse_body_as_frame),
 )
 
-OUTGOING: tuple[tuple[str, str, Filter], ...] = (
+OUTGOING: FilterTable = (
     ("error-for-reject", "answers a wrong compat hash with ERROR", on_message(Reject, _replace_reject_with_error)),
     ("open-fails-owner", "fails a slot's owner for another session's OPEN", on_message(ErrorMessage, _fail_slot_owner)),
     (

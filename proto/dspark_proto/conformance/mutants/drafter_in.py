@@ -3,9 +3,8 @@
 Each mutant is a filter in front of a correct drafter, and returns the frames that this drafter gets to see. A filter
 that repairs an invalid frame simulates a missing check. A filter that drops a valid frame simulates a missing feature.
 
-A session is a request, and occupies a slot. A frame's key is that slot, its generation (which rises whenever its state
-is discarded) and the round. Bytes 4 to 7 of a frame's header (its prefix) are the major version, the minor version, the
-message type and the flags.
+A session is a request, and occupies a slot. A frame's header is its *prefix*. The prefix holds the frame's key: that
+slot, its generation (which rises whenever its state is discarded) and the round.
 """
 
 from collections.abc import Callable
@@ -15,16 +14,19 @@ from typing import Any
 
 from ...frame import Frame, encode_frame
 from ...hello import CAPACITIES, Hello
-from ...limits import GENERATION_MAX, NO_COMMIT
-from ...messages import Close, Commit, Context, ErrorMessage, Open, Ping, Stats, Step, StepItem
+from ...limits import GENERATION_MAX, NO_COMMIT, SLOT_NONE
+from ...messages import Cancel, Close, Commit, Context, ErrorMessage, Open, Ping, Reset, Stats, Step, StepItem
 from ...negotiation import hello_message
 from ...prefix import Key
-from ...registry import Cause, ErrorCode, Lane, MessageType, Scope, SupportPolicy
+from ...registry import Cause, Checksum, ErrorCode, Lane, MessageType, Scope, SupportPolicy
+from ...states import SlotState
 from .. import repairs
 from ..facts import reference_facts
 from ..filters import (
+    VOCAB_SIZE,
     Filter,
     FilteredPeer,
+    FilterTable,
     drop_if,
     edit_fields,
     edit_step_items,
@@ -32,16 +34,21 @@ from ..filters import (
     on_message,
     reencode,
     repairing,
+    set_fields,
     slot_of,
     try_decode,
 )
-from ..forge import field_of, patched
+from ..forge import FLAGS_BYTE, MAJOR_BYTE, MINOR_BYTE, TYPE_BYTE, patch_prefix, prefix_field, sparse_reply_bytes
 
 
 def _drop_bad_prefix(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Drop a frame with an invalid prefix, so that the drafter neither counts nor reports it."""
-    is_valid = repairs.has_valid_prefix(raw) and raw[4] == 2 and raw[6] in {int(k) for k in MessageType} and raw[7] == 0
-    return [raw] if is_valid and 0 < field_of(raw, "control_length") <= 4096 else []
+    if not repairs.has_valid_prefix(raw):
+        return []
+    has_known_header = (
+        raw[MAJOR_BYTE] == 2 and raw[TYPE_BYTE] in {int(kind) for kind in MessageType} and raw[FLAGS_BYTE] == 0
+    )
+    return [raw] if has_known_header and 0 < prefix_field(raw, "control_length") <= 4096 else []
 
 
 def _crash_if(when: Callable[[bytes], bool]) -> Filter:
@@ -60,71 +67,64 @@ def _repair_compatibility(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
 
 
 def _clamp_hello(peer: FilteredPeer, raw: bytes) -> list[bytes]:
-    return [repairs.clamped(raw)] if repairs.has_valid_prefix(raw) and raw[6] == MessageType.HELLO else [raw]
+    return [repairs.clamp_fields(raw)] if repairs.is_of_type(raw, MessageType.HELLO) else [raw]
 
 
 def _clamp_except_hello(peer: FilteredPeer, raw: bytes) -> list[bytes]:
-    return [raw] if has_type(raw, MessageType.HELLO) else [repairs.clamped(raw)]
+    return [raw] if has_type(raw, MessageType.HELLO) else [repairs.clamp_fields(raw)]
 
 
 def _ignore_capacities(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
-    reference_hello = hello_message(reference_facts().parameters(1), 1)
-    return {capacity.name: getattr(reference_hello, capacity.name) for capacity in CAPACITIES} | {
-        "reply_bytes": reference_hello.reply_bytes
-    }
+    """Overwrite the limits that the verifier offers with the drafter's own limits."""
+    own_hello = hello_message(reference_facts().parameters(epoch=1), serial=1)
+    capacities = {capacity.name: getattr(own_hello, capacity.name) for capacity in CAPACITIES}
+    return capacities | {"reply_bytes": own_hello.reply_bytes}
 
 
 def _wrap_slot(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Reduce a slot number that is out of range modulo the number of slots."""
     slot_count = len(peer.inner.connection._slots)
-    if not repairs.has_valid_prefix(raw) or not slot_count or not slot_count <= field_of(raw, "slot") < 2**32 - 1:
+    if not repairs.has_valid_prefix(raw) or not slot_count or not slot_count <= prefix_field(raw, "slot") < SLOT_NONE:
         return [raw]
-    return [patched(raw, "slot", field_of(raw, "slot") % slot_count)]
+    return [patch_prefix(raw, "slot", prefix_field(raw, "slot") % slot_count)]
 
 
 def _repair_generation(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Overwrite a frame's generation with the current one, as if only slot and round were compared."""
-    if not repairs.has_valid_prefix(raw) or raw[6] not in (MessageType.CONTEXT, MessageType.STEP, MessageType.COMMIT):
+    if not repairs.has_valid_prefix(raw) or raw[TYPE_BYTE] not in (
+        MessageType.CONTEXT,
+        MessageType.STEP,
+        MessageType.COMMIT,
+    ):
         return [raw]
-    slot = slot_of(peer, field_of(raw, "slot"))
+    slot = slot_of(peer, prefix_field(raw, "slot"))
     if slot is None:
         return [raw]
-    frame = try_decode(patched(raw, "generation", slot.generation))
+    frame = try_decode(patch_prefix(raw, "generation", slot.generation))
     if frame is None or not isinstance(frame.message, Step):
-        return [patched(raw, "generation", slot.generation)]
+        return [patch_prefix(raw, "generation", slot.generation)]
     new_items = tuple(replace(item, generation=slot.generation) for item in frame.message.items)
     return [reencode(frame, replace(frame.message, items=new_items))]
 
 
 def _repair_new_generation(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Replace a stale generation in OPEN, RESET, CANCEL or CLOSE with the slot's next one."""
-    if not repairs.has_valid_prefix(raw) or raw[6] not in (
-        MessageType.OPEN,
-        MessageType.RESET,
-        MessageType.CANCEL,
-        MessageType.CLOSE,
-    ):
+    starts_generation = (MessageType.OPEN, MessageType.RESET, MessageType.CANCEL, MessageType.CLOSE)
+    if not repairs.has_valid_prefix(raw) or raw[TYPE_BYTE] not in starts_generation:
         return [raw]
-    slot = slot_of(peer, field_of(raw, "slot"))
-    if slot is None or field_of(raw, "generation") > slot.generation:
+    slot = slot_of(peer, prefix_field(raw, "slot"))
+    if slot is None or prefix_field(raw, "generation") > slot.generation:
         return [raw]
-    return [patched(raw, "generation", slot.generation + 1)]
+    return [patch_prefix(raw, "generation", slot.generation + 1)]
 
 
 def _repair_session(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Replace a message's session with the session that owns the slot."""
     frame = try_decode(raw)
-    if frame is None or frame.prefix.type not in (
-        MessageType.CONTEXT,
-        MessageType.STEP,
-        MessageType.COMMIT,
-        MessageType.RESET,
-        MessageType.CANCEL,
-        MessageType.CLOSE,
-    ):
+    if frame is None or not isinstance(frame.message, Context | Step | Commit | Reset | Cancel | Close):
         return [raw]
     slot = slot_of(peer, frame.prefix.slot)
-    if slot is None or slot.state.value == "free":
+    if slot is None or slot.state is SlotState.FREE:
         return [raw]
     message: Any = frame.message
     if isinstance(message, Step):
@@ -136,7 +136,7 @@ def _repair_session(peer: FilteredPeer, raw: bytes) -> list[bytes]:
 def _close_before_open(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
     """Close the session in an occupied slot, so that an OPEN which should be refused succeeds."""
     slot = slot_of(peer, frame.prefix.slot)
-    if slot is None or slot.state.value == "free":
+    if slot is None or slot.state is SlotState.FREE:
         return None
     key = Key(slot.index, slot.generation + 1)
     close_frame = bytes(encode_frame(Close(slot.session, Cause.FINISHED), key))
@@ -152,8 +152,8 @@ def _repair_context_position(peer: FilteredPeer, frame: Frame) -> bytes | None:
 def _slot_of_new_round(peer: FilteredPeer, item: StepItem) -> Any:
     """Return the item's slot if the item starts a new round in its current generation, and otherwise None."""
     slot = slot_of(peer, item.slot)
-    live = slot is not None and slot.generation == item.generation and item.round != slot.round
-    return slot if live and slot.state.value == "ready" else None
+    starts_new_round = slot is not None and slot.generation == item.generation and item.round != slot.round
+    return slot if starts_new_round and slot.state is SlotState.READY else None
 
 
 def _repair_positions(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
@@ -169,7 +169,7 @@ def _repair_lane(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
 
 
 def _wrap_tokens(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
-    return {"anchor_token": item.anchor_token % 1000, "commit_token": item.commit_token % 1000}
+    return {"anchor_token": item.anchor_token % VOCAB_SIZE, "commit_token": item.commit_token % VOCAB_SIZE}
 
 
 def _remove_commit(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
@@ -224,7 +224,7 @@ def _replay_accept(peer: FilteredPeer, frame: Frame) -> list[bytes]:
 
 
 def _answer_error(peer: FilteredPeer, raw: bytes) -> list[bytes]:
-    if has_type(raw, MessageType.ERROR) and repairs.has_valid_prefix(raw):
+    if repairs.is_of_type(raw, MessageType.ERROR):
         answer = ErrorMessage(ErrorCode.UNEXPECTED_MESSAGE, Scope.FRAME, 0, "ERROR")
         peer.inject.append(bytes(encode_frame(answer, repairs.key_of(raw))))
     return [raw]
@@ -242,35 +242,30 @@ def _drop_retry(peer: FilteredPeer, raw: bytes) -> list[bytes]:
 
 def _drop_ping_while_drafting(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Drop a PING while any round is in flight."""
-    drafting = any(slot.state.value == "awaiting" for slot in peer.inner.connection._slots)
+    drafting = any(slot.state is SlotState.AWAITING for slot in peer.inner.connection._slots)
     return [] if drafting and has_type(raw, MessageType.PING) else [raw]
 
 
 def _drop_if_dormant(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
     slot = slot_of(peer, frame.prefix.slot)
-    return [] if slot is not None and slot.state.value == "dormant" else None
+    return [] if slot is not None and slot.state is SlotState.DORMANT else None
 
 
-def _drop_large_generation(peer: FilteredPeer, raw: bytes) -> list[bytes]:
-    """Drop an OPEN whose generation needs more than 32 bits."""
-    return (
-        []
-        if has_type(raw, MessageType.OPEN) and repairs.has_valid_prefix(raw) and field_of(raw, "generation") >= 2**32
-        else [raw]
-    )
+def _drop_by_prefix(kind: MessageType, field: str, when: Callable[[int], bool]) -> Filter:
+    """Return a filter that drops the frames of one type if `when` holds for a field of their prefix."""
+
+    def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+        is_dropped = repairs.is_of_type(raw, kind) and when(prefix_field(raw, field))
+        return [] if is_dropped else [raw]
+
+    return apply
 
 
 def _wrap_generation(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Wrap a generation above the limit around to 1."""
-    if not repairs.has_valid_prefix(raw) or field_of(raw, "generation") <= GENERATION_MAX:
+    if not repairs.has_valid_prefix(raw) or prefix_field(raw, "generation") <= GENERATION_MAX:
         return [raw]
-    return [patched(raw, "generation", field_of(raw, "generation") - GENERATION_MAX)]
-
-
-def _drop_large_context(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
-    context = frame.message
-    assert isinstance(context, Context)
-    return [] if context.rows > 32 else None
+    return [patch_prefix(raw, "generation", prefix_field(raw, "generation") - GENERATION_MAX)]
 
 
 def _drop_second_reset(peer: FilteredPeer, raw: bytes) -> list[bytes]:
@@ -280,34 +275,39 @@ def _drop_second_reset(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     return [] if peer.memory["resets"] == 2 else [raw]
 
 
-INCOMING: tuple[tuple[str, str, Filter], ...] = (
-    ("any-magic", "does not compare the magic", repairing(repairs.any_magic)),
-    ("no-prefix-crc", "does not compare the prefix crc", repairing(repairs.prefix_crc)),
-    ("any-major", "does not compare the major version", repairing(repairs.any_major)),
-    ("unknown-type", "treats unknown types as PING", repairing(repairs.known_type)),
-    ("flags", "ignores flags", repairing(repairs.no_flags)),
-    ("reserved", "ignores the reserved field", repairing(repairs.no_reserved)),
-    ("true-lengths", "does not bound lengths", repairing(repairs.true_lengths)),
-    ("size", "ignores missing and trailing bytes", repairing(repairs.exact_size)),
-    ("no-control-crc", "does not compare the control crc", repairing(repairs.control_crc)),
-    ("padding", "does not look at padding", repairing(repairs.padding)),
-    ("no-body-checksum", "does not compare body checksums", repairing(repairs.redescribed)),
-    ("any-checksum-kind", "accepts bodies under any checksum", repairing(lambda frame: repairs.redescribed(frame, 2))),
-    ("body-count", "does not check the prefix's body count", repairing(repairs.counted_bodies)),
-    ("loose-msgpack", "accepts any msgpack", repairing(repairs.reencoded)),
+# In HELLO's mask `checksums`, the value 1 is CRC32C and 2 is XXH3-64.
+INCOMING: FilterTable = (
+    ("any-magic", "does not compare the magic", repairing(repairs.fix_magic)),
+    ("no-prefix-crc", "does not compare the prefix crc", repairing(repairs.fix_prefix_crc)),
+    ("any-major", "does not compare the major version", repairing(repairs.fix_major_version)),
+    ("unknown-type", "treats unknown types as PING", repairing(repairs.fix_unknown_type)),
+    ("flags", "ignores flags", repairing(repairs.clear_flags)),
+    ("reserved", "ignores the reserved field", repairing(repairs.clear_reserved)),
+    ("true-lengths", "does not bound lengths", repairing(repairs.fix_lengths)),
+    ("size", "ignores missing and trailing bytes", repairing(repairs.fix_frame_size)),
+    ("no-control-crc", "does not compare the control crc", repairing(repairs.fix_control_crc)),
+    ("padding", "does not look at padding", repairing(repairs.clear_padding)),
+    ("no-body-checksum", "does not compare body checksums", repairing(repairs.fix_body_checksums)),
+    (
+        "any-checksum-kind",
+        "accepts bodies under any checksum",
+        repairing(lambda frame: repairs.fix_body_checksums(frame, Checksum.XXH3_64)),
+    ),
+    ("body-count", "does not check the prefix's body count", repairing(repairs.fix_body_count)),
+    ("loose-msgpack", "accepts any msgpack", repairing(repairs.make_canonical)),
     ("clamps", "clamps fields into their ranges", _clamp_except_hello),
     ("clamps-hello", "clamps the fields of a HELLO", _clamp_hello),
     ("uncounted", "drops bad prefixes without counting", _drop_bad_prefix),
     (
         "refuses-minor",
         "drops other minor versions",
-        lambda peer, frame: [] if repairs.has_valid_prefix(frame) and frame[5] else [frame],
+        lambda peer, frame: [] if repairs.has_valid_prefix(frame) and frame[MINOR_BYTE] else [frame],
     ),
     ("dies-short", "crashes on a short frame", _crash_if(lambda frame: len(frame) < 48)),
     ("dies-big", "crashes on a big frame", _crash_if(lambda frame: len(frame) > 2**20)),
     ("dies-garbage", "crashes on garbage", _crash_if(lambda frame: frame[:4] != b"DSPK")),
     ("any-compat", "accepts any compatibility fields", edit_fields(Hello, _repair_compatibility)),
-    ("any-version", "accepts any wire version", edit_fields(Hello, lambda peer, message: {"wire_versions": (0x0200,)})),
+    ("any-version", "accepts any wire version", set_fields(Hello, wire_versions=(0x0200,))),
     ("any-auth", "ignores auth", edit_fields(Hello, lambda peer, message: {"auth": b""} if message.auth else {})),
     (
         "any-checksums",
@@ -328,7 +328,9 @@ INCOMING: tuple[tuple[str, str, Filter], ...] = (
     (
         "any-reply-bytes",
         "does not check reply bytes",
-        edit_fields(Hello, lambda peer, message: {"reply_bytes": message.max_depth * (16 + 8 * message.max_support)}),
+        edit_fields(
+            Hello, lambda peer, message: {"reply_bytes": sparse_reply_bytes(message.max_depth, message.max_support)}
+        ),
     ),
     (
         "needs-one-version",
@@ -356,16 +358,8 @@ INCOMING: tuple[tuple[str, str, Filter], ...] = (
             ),
         ),
     ),
-    (
-        "first-slot-only",
-        "refuses the last slot",
-        lambda peer, frame: (
-            []
-            if has_type(frame, MessageType.OPEN) and repairs.has_valid_prefix(frame) and field_of(frame, "slot") == 3
-            else [frame]
-        ),
-    ),
-    ("starts-at-zero", "contexts start at 0", edit_fields(Open, lambda peer, message: {"context_start": 0})),
+    ("first-slot-only", "refuses the last slot", _drop_by_prefix(MessageType.OPEN, "slot", lambda slot: slot == 3)),
+    ("starts-at-zero", "contexts start at 0", set_fields(Open, context_start=0)),
     (
         "no-seed",
         "refuses negative seeds",
@@ -373,14 +367,14 @@ INCOMING: tuple[tuple[str, str, Filter], ...] = (
     ),
     ("small-seeds", "refuses seed 0", drop_if(Open, lambda opened: opened.seed == 0)),
     ("sessions-32", "refuses sessions above 2^32", drop_if(Open, lambda opened: opened.session >= 2**32)),
-    (
-        "ratio-only",
-        "drafts for the ratio lane in every lane",
-        edit_fields(Open, lambda peer, message: {"lane": Lane.RATIO}),
-    ),
+    ("ratio-only", "drafts for the ratio lane in every lane", set_fields(Open, lane=Lane.RATIO)),
     ("leaks", "ignores CLOSE", on_message(Close, lambda peer, frame: [])),
     ("dormant-close", "ignores CLOSE of a dormant slot", on_message(Close, _drop_if_dormant)),
-    ("generations-32", "refuses generations from 2^32", _drop_large_generation),
+    (
+        "generations-32",
+        "refuses generations from 2^32",
+        _drop_by_prefix(MessageType.OPEN, "generation", lambda generation: generation >= 2**32),
+    ),
     ("generation-wraps", "begins generations again after the last", _wrap_generation),
     ("deaf-while-drafting", "does not answer PING while it drafts", _drop_ping_while_drafting),
     ("no-cancel", "ignores CANCEL", lambda peer, frame: [] if has_type(frame, MessageType.CANCEL) else [frame]),
@@ -391,11 +385,7 @@ INCOMING: tuple[tuple[str, str, Filter], ...] = (
         "ignores CONTEXT without tokens",
         on_message(Context, lambda peer, frame: None if len(frame.bodies) == 2 else []),
     ),
-    (
-        "small-context",
-        "ignores CONTEXT of more than 32 rows",
-        on_message(Context, _drop_large_context),
-    ),
+    ("small-context", "ignores CONTEXT of more than 32 rows", drop_if(Context, lambda context: context.rows > 32)),
     ("any-anchor", "does not check anchors and tap positions", edit_step_items(_repair_positions)),
     ("any-lane", "does not check the lane of STEP", edit_step_items(_repair_lane)),
     ("any-token", "takes tokens modulo the vocabulary", edit_step_items(_wrap_tokens)),
@@ -412,13 +402,7 @@ INCOMING: tuple[tuple[str, str, Filter], ...] = (
     (
         "rounds-31",
         "refuses rounds from 2^31",
-        lambda peer, frame: (
-            []
-            if has_type(frame, MessageType.STEP)
-            and repairs.has_valid_prefix(frame)
-            and field_of(frame, "round") >= 2**31
-            else [frame]
-        ),
+        _drop_by_prefix(MessageType.STEP, "round", lambda round_: round_ >= 2**31),
     ),
     ("no-commit", "ignores COMMIT", on_message(Commit, lambda peer, frame: [])),
     ("error-for-error", "answers ERROR with ERROR", _answer_error),
@@ -432,7 +416,7 @@ INCOMING: tuple[tuple[str, str, Filter], ...] = (
             ),
         ),
     ),
-    ("report-for-report", "answers a report with a report", edit_fields(Stats, lambda peer, message: {"is_report": 0})),
+    ("report-for-report", "answers a report with a report", set_fields(Stats, is_report=0)),
     (
         "no-hello-required",
         "says nothing before HELLO",

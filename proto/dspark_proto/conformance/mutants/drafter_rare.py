@@ -22,15 +22,17 @@ from ..facts import drafter_parameters, reference_facts
 from ..filters import (
     Filter,
     FilteredPeer,
+    FilterTable,
     edit_fields,
     edit_rows,
     edit_step_items,
     has_type,
     on_message,
     reencode,
+    set_fields,
     slot_of,
 )
-from ..forge import changed, field_of, with_control
+from ..forge import prefix_field, sparse_reply_bytes, with_control, with_fields
 from ..reference_drafter import ReferenceDrafter
 
 FRAMES_PER_POLL = 4
@@ -43,21 +45,17 @@ def _echo_previous_position(peer: FilteredPeer, frame: Frame) -> bytes | None:
     assert isinstance(completion, Completion)
     position_by_round = peer.memory.setdefault((frame.prefix.slot, frame.prefix.generation), {})
     position_by_round[frame.prefix.round] = completion.anchor_position
-    earlier_positions = sorted(
-        position for number, position in position_by_round.items() if number < frame.prefix.round
-    )
-    return (
-        reencode(frame, changed(completion, anchor_position=earlier_positions[-1]))
-        if len(earlier_positions) > 1
-        else None
-    )
+    earlier = sorted(position for number, position in position_by_round.items() if number < frame.prefix.round)
+    if len(earlier) < 2:
+        return None
+    return reencode(frame, with_fields(completion, anchor_position=earlier[-1]))
 
 
 def _refuse_early_retry(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Refuse a repeated STEP that arrives before the reply to the first."""
-    if not has_type(raw, MessageType.STEP) or not repairs.has_valid_prefix(raw):
+    if not repairs.is_of_type(raw, MessageType.STEP):
         return [raw]
-    slot = slot_of(peer, field_of(raw, "slot"))
+    slot = slot_of(peer, prefix_field(raw, "slot"))
     key = repairs.key_of(raw)
     if slot is None or slot.state.value != "awaiting" or (slot.generation, slot.round) != (key.generation, key.round):
         return [raw]
@@ -67,12 +65,13 @@ def _refuse_early_retry(peer: FilteredPeer, raw: bytes) -> list[bytes]:
 
 def _truncate_long_step(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Cut a STEP with more items than allowed down to its first item."""
-    values = repairs.values_of(raw) if repairs.has_valid_prefix(raw) and raw[6] == MessageType.STEP else None
-    if values is None or not isinstance(values[0], list) or len(values[0]) <= 32:
+    values = repairs.decode_leniently(raw) if repairs.is_of_type(raw, MessageType.STEP) else None
+    if values is None or not isinstance(values[0], list) or len(values[0]) <= 32:  # the first field lists the items
         return [raw]
     first_item = values[0][0]
+    slot, generation, round_ = first_item[1:4]
     truncated_frame = with_control(raw, encode_canonical([[first_item], *values[1:]]))
-    return [repairs.with_key(truncated_frame, Key(first_item[1], first_item[2], first_item[3]))]
+    return [repairs.with_key(truncated_frame, Key(slot, generation, round_))]
 
 
 def _drop_after(kind: MessageType, max_frames: int) -> Filter:
@@ -81,9 +80,9 @@ def _drop_after(kind: MessageType, max_frames: int) -> Filter:
     def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
         if has_type(raw, MessageType.HELLO):
             peer.memory.clear()
-        if not repairs.has_valid_prefix(raw) or raw[6] != kind:
+        if not repairs.is_of_type(raw, kind):
             return [raw]
-        slot = field_of(raw, "slot")
+        slot = prefix_field(raw, "slot")
         peer.memory[slot] = peer.memory.get(slot, 0) + 1
         return [raw] if peer.memory[slot] <= max_frames else []
 
@@ -119,7 +118,7 @@ def _label_as_sparse(peer: FilteredPeer, row: Row) -> dict[str, Any]:
 
 
 def _report_sparse_size(peer: FilteredPeer, accept: Accept) -> dict[str, Any]:
-    return {"reply_bytes": accept.max_depth * (16 + 8 * accept.max_support)} if accept.capabilities else {}
+    return {"reply_bytes": sparse_reply_bytes(accept.max_depth, accept.max_support)} if accept.capabilities else {}
 
 
 def _count_refused_rows(peer: FilteredPeer, frame: Frame) -> None:
@@ -132,14 +131,15 @@ def _count_refused_rows(peer: FilteredPeer, frame: Frame) -> None:
 
 
 def _withhold_credit(peer: FilteredPeer, pong: Pong) -> dict[str, Any]:
+    """Subtract the rows that `_count_refused_rows` has counted from the credit that a PONG grants."""
     return {"credit_limit": pong.credit_limit - peer.memory.get("lost", 0)}
 
 
-INCOMING: tuple[tuple[str, str, Filter], ...] = (
+INCOMING: FilterTable = (
     (
         "accepts-four",
         "counts five accepted drafts as four",
-        edit_step_items(lambda peer, item: {"accepted_count": _at_most_four(item)}),
+        edit_step_items(lambda peer, item: {"accepted_count": 4} if item.accepted_count == 5 else {}),
     ),
     ("no-early-retry", "refuses a retry that comes before the reply", _refuse_early_retry),
     ("first-of-many", "takes the first item of a STEP that is too long", _truncate_long_step),
@@ -150,7 +150,7 @@ INCOMING: tuple[tuple[str, str, Filter], ...] = (
     ("dense-unasked", "opens dense rows that were not agreed on", edit_fields(Open, _replace_dense_with_sparse)),
 )
 
-OUTGOING: tuple[tuple[str, str, Filter], ...] = (
+OUTGOING: FilterTable = (
     (
         "third-position",
         "names an older position from the third round on",
@@ -159,16 +159,8 @@ OUTGOING: tuple[tuple[str, str, Filter], ...] = (
     ("dense-sum", "sends dense rows that total too much", edit_rows(_add_one_count)),
     ("dense-named", "labels dense rows as sparse", edit_fields(Row, _label_as_sparse)),
     ("dense-bytes", "has sparse reply bytes for dense rows", edit_fields(Accept, _report_sparse_size)),
-    (
-        "dense-always",
-        "claims dense rows that were not asked for",
-        edit_fields(Accept, lambda peer, message: {"capabilities": 1}),
-    ),
-    (
-        "compat-hash",
-        "echoes another compatibility hash",
-        edit_fields(Accept, lambda peer, message: {"compat_hash": bytes(32)}),
-    ),
+    ("dense-always", "claims dense rows that were not asked for", set_fields(Accept, capabilities=1)),
+    ("compat-hash", "echoes another compatibility hash", set_fields(Accept, compat_hash=bytes(32))),
 )
 
 
@@ -178,12 +170,7 @@ def make_credit_losing_drafter() -> FilteredPeer:
     return FilteredPeer(drafter, on_message(Context, _count_refused_rows), edit_fields(Pong, _withhold_credit))
 
 
-def _at_most_four(item: Any) -> int:
-    count: int = item.accepted_count
-    return 4 if count == 5 else count
-
-
-class SmallBuffer(FilteredPeer):
+class SmallBufferPeer(FilteredPeer):
     """A peer that loses all but the first `max_frames` frames of each poll."""
 
     def __init__(self, make: Callable[[], Any], max_frames: int = FRAMES_PER_POLL) -> None:

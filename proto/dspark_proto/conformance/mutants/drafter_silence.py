@@ -17,10 +17,11 @@ from .. import repairs
 from ..facts import drafter_parameters, reference_facts
 from ..filters import has_type, try_decode
 from ..reference_drafter import ReferenceDrafter
+from .mutant import MutantTable
 
 
 class _WrongTimeoutDrafter(ReferenceDrafter):
-    """A drafter with the bug that `kind` selects.
+    """A drafter with the bug that `kind` names in `MUTANTS`. `heard_ns` is the time of the last sign of life.
 
     `recent_drafters` holds this mutant's instances for the last few connections, for the bugs that cross connections.
     """
@@ -31,7 +32,7 @@ class _WrongTimeoutDrafter(ReferenceDrafter):
     def __init__(self) -> None:
         super().__init__(drafter_parameters(reference_facts()))
         self.recent_drafters.append(self)
-        self._offered_ms = 0
+        self._offered_heartbeat_ms = 0
         self._awaits_first_frame = False
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
@@ -40,11 +41,9 @@ class _WrongTimeoutDrafter(ReferenceDrafter):
         heard_ns = connection._liveness.heard_ns
         was_active = connection.state is DrafterState.ACTIVE
         message = getattr(try_decode(frame), "message", None)
+        self._awaits_first_frame = isinstance(message, Hello)
         if isinstance(message, Hello):
-            self._offered_ms = message.heartbeat_ms
-            self._awaits_first_frame = True
-        else:
-            self._awaits_first_frame = False
+            self._offered_heartbeat_ms = message.heartbeat_ms
         answers = super().receive(frame, now_ns)
         if self.kind == "lost-told" and connection.state is DrafterState.LOST:
             connection._handshake._told_hello_required = False
@@ -80,8 +79,8 @@ class _WrongTimeoutDrafter(ReferenceDrafter):
         terms = self.connection.negotiated
         if self.kind == "first-frame" and self._awaits_first_frame:
             return super().expire(min(now_ns, heard_ns))
-        if self.kind == "offered-interval" and terms is not None and self._offered_ms > terms.heartbeat_ms:
-            return super().expire(heard_ns + (now_ns - heard_ns) * terms.heartbeat_ms // self._offered_ms)
+        if self.kind == "offered-interval" and terms is not None and self._offered_heartbeat_ms > terms.heartbeat_ms:
+            return super().expire(heard_ns + (now_ns - heard_ns) * terms.heartbeat_ms // self._offered_heartbeat_ms)
         was_active = self.connection.state is DrafterState.ACTIVE
         frames = super().expire(now_ns)
         if self.kind == "ends-all" and was_active and self.connection.state is DrafterState.LOST:
@@ -92,11 +91,12 @@ class _WrongTimeoutDrafter(ReferenceDrafter):
 
 
 def _make_factory(kind: str) -> Callable[[], ReferenceDrafter]:
+    """Return a subclass for one bug, so that each mutant has its own `recent_drafters`."""
     subclass = type("WrongTimeoutDrafter", (_WrongTimeoutDrafter,), {"kind": kind, "recent_drafters": deque(maxlen=4)})
     return partial(subclass)
 
 
-MUTANTS: tuple[tuple[str, str, Callable[[], Any]], ...] = tuple(
+MUTANTS: MutantTable = tuple(
     (name, bug, _make_factory(name))
     for name, bug in (
         ("junk-lives", "restarts its timer for garbage"),

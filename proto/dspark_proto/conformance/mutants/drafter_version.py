@@ -20,15 +20,16 @@ from ...frame import Frame, encode_frame
 from ...hello import Accept, Compatibility, Hello
 from ...messages import Completion, Open, Row
 from ...negotiation import compatibility_for
-from ...registry import Lane, Representation, SupportPolicy, WireVersion
+from ...registry import Capability, Lane, Representation, SupportPolicy, WireVersion
 from ...rows import ReplyLayout
 from .. import repairs
 from ..blocks import EditableReply
 from ..drafted_rows import one_hot, pack
 from ..facts import drafter_parameters, reference_facts
-from ..filters import VOCAB_SIZE, Filter, FilteredPeer, edit_fields, on_message, reencode, try_decode
-from ..forge import patched
+from ..filters import VOCAB_SIZE, Filter, FilteredPeer, FilterTable, edit_fields, on_message, reencode, try_decode
+from ..forge import MAJOR_BYTE, patch_prefix, sparse_reply_bytes
 from ..reference_drafter import ReferenceDrafter
+from .mutant import MutantTable
 
 V1 = int(WireVersion.V1_0)
 V2 = int(WireVersion.V2_0)
@@ -49,7 +50,7 @@ def _edit_v1_accept(changes: Callable[[Accept], dict[str, Any]]) -> Filter:
 
 def _remember_capabilities(peer: FilteredPeer, frame: Frame) -> None:
     assert isinstance(frame.message, Hello)
-    peer.memory["capabilities"] = frame.message.capabilities & 1
+    peer.memory["capabilities"] = frame.message.capabilities & Capability.DENSE_ROWS.mask
 
 
 def _echo_capabilities(peer: FilteredPeer, accept: Accept) -> dict[str, Any]:
@@ -86,11 +87,13 @@ def _stick_to_version(version: WireVersion) -> Filter:
     """Return a filter that forces every later HELLO to the version `version`, once a HELLO has offered only it."""
 
     def change(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
-        peer.memory["stuck"] = peer.memory.get("stuck") or hello.wire_versions == (int(version),)
-        if not peer.memory["stuck"] or hello.wire_versions == (int(version),):
+        offers_only_version = hello.wire_versions == (int(version),)
+        peer.memory["stuck"] = peer.memory.get("stuck") or offers_only_version
+        if not peer.memory["stuck"] or offers_only_version:
             return {}
-        row_bytes = 16 if version is WireVersion.V1_0 else 16 + 8 * hello.max_support
-        return {**_hello_fields_for(version), "reply_bytes": hello.max_depth * row_bytes, "capabilities": 0}
+        support = 0 if version is WireVersion.V1_0 else hello.max_support  # version 1 sends no entries
+        reply_bytes = sparse_reply_bytes(hello.max_depth, support)
+        return {**_hello_fields_for(version), "reply_bytes": reply_bytes, "capabilities": 0}
 
     return edit_fields(Hello, change)
 
@@ -105,10 +108,10 @@ def _encode_row(peer: FilteredPeer, frame: Frame, block: EditableReply) -> list[
     row = frame.message
     layout = block.layout
     assert isinstance(row, Row)
-    block.seal()
+    block.recompute_crcs()
     checksum_kind = row.bodies[0].checksum_kind
     parts = [bytes(block.data[start : start + length]) for start, length in layout.spans(0, layout.depth)]
-    shapes = [shape[:4] for shape in layout.shapes(layout.depth)]
+    shapes = [shape[:4] for shape in layout.shapes(layout.depth)]  # each body's kind, dtype, rows and entries
     descriptors = tuple(describe(*shape, part, checksum_kind) for shape, part in zip(shapes, parts, strict=True))
     peer.memory["block"] = bytes(block.data)
     new_row = replace(row, representation=layout.representation, bodies=descriptors)
@@ -141,11 +144,12 @@ def _as_sparse(peer: FilteredPeer, frame: Frame) -> EditableReply:
     records = bytes(frame.bodies[0])
     assert isinstance(row, Row)
     tokens = [int.from_bytes(records[offset : offset + 4], "little") for offset in range(0, len(records), 16)]
-    packed = pack([one_hot(token) for token in tokens], 1, VOCAB_SIZE)
+    packed = pack([one_hot(token) for token in tokens], support=1, vocab_size=VOCAB_SIZE)
     return EditableReply(bytearray(records + packed.ids + packed.q), ReplyLayout(row.depth, 1), VOCAB_SIZE)
 
 
 def _use_last_version(peer: FilteredPeer, frame: Frame) -> EditableReply | None:
+    """Reply in the format of version 2 if the last HELLO of any connection asked for that version."""
     return _as_sparse(peer, frame) if _LAST_HELLO["version"] == V2 else None
 
 
@@ -154,12 +158,12 @@ def _redraft_on_retry(peer: FilteredPeer, frame: Frame) -> EditableReply | None:
     row = frame.message
     answered_keys = peer.memory.setdefault("seen", set())
     assert isinstance(row, Row)
-    is_retry = frame.prefix.key in answered_keys
-    answered_keys.add(frame.prefix.key)
-    layout = ReplyLayout(row.depth, 1, tokens_only=True)
-    block = EditableReply(bytearray(frame.bodies[0]), layout, VOCAB_SIZE)
-    block.token(0, 500 if is_retry else int.from_bytes(block.data[:4], "little"))
-    return block if is_retry else None
+    if frame.prefix.key not in answered_keys:
+        answered_keys.add(frame.prefix.key)
+        return None
+    block = EditableReply(bytearray(frame.bodies[0]), ReplyLayout(row.depth, 1, tokens_only=True), VOCAB_SIZE)
+    block.set_token(0, 500)
+    return block
 
 
 def _repair_v1_open(changes: dict[str, Any]) -> Filter:
@@ -174,15 +178,15 @@ def _repair_temperature(peer: FilteredPeer, open_message: Open) -> dict[str, Any
 
 def _accept_v1_prefix(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Accept frames with major version 1 in their prefix on a connection of version 1."""
-    is_v1 = _is_v1(peer) and repairs.has_valid_prefix(raw) and raw[4] == 1
-    return [patched(raw, "major", 2) if is_v1 else raw]
+    is_v1 = _is_v1(peer) and repairs.has_valid_prefix(raw) and raw[MAJOR_BYTE] == 1
+    return [patch_prefix(raw, "major", 2) if is_v1 else raw]
 
 
 def _make_filtered(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
     return FilteredPeer(ReferenceDrafter(drafter_parameters(reference_facts())), incoming, outgoing)
 
 
-_INCOMING: tuple[tuple[str, str, Filter], ...] = (
+_INCOMING: FilterTable = (
     ("v1-any-lanes", "does not compare the lanes of version 1", _repair_compat_field("lanes", _GREEDY_LANE_MASK)),
     ("v1-any-major", "does not compare the wire major of version 1", _repair_compat_field("wire_major", 1)),
     ("v1-by-compat", "takes the version of compat", edit_fields(Hello, _choose_version_by_compat)),
@@ -194,18 +198,18 @@ _INCOMING: tuple[tuple[str, str, Filter], ...] = (
     ("v1-prefix", "accepts prefixes of major 1 in version 1", _accept_v1_prefix),
 )
 
-_OUTGOING: tuple[tuple[str, str, Filter], ...] = (
+_OUTGOING: FilterTable = (
     ("v1-upgrades", "reports version 1 as version 2", _edit_v1_accept(lambda accept: {"wire_version": V2})),
     (
         "v1-bytes",
         "has reply bytes of version 2 in version 1",
-        _edit_v1_accept(lambda accept: {"reply_bytes": accept.max_depth * (16 + 8 * accept.max_support)}),
+        _edit_v1_accept(lambda accept: {"reply_bytes": sparse_reply_bytes(accept.max_depth, accept.max_support)}),
     ),
     ("v1-rows", "sends ids and counts in version 1", _edit_v1_replies(_as_sparse)),
     ("v1-redraws", "drafts again on a retry of version 1", _edit_v1_replies(_redraft_on_retry)),
 )
 
-MUTANTS: tuple[tuple[str, str, Callable[[], Any]], ...] = (
+MUTANTS: MutantTable = (
     *((name, bug, partial(_make_filtered, incoming=change)) for name, bug, change in _INCOMING),
     *((name, bug, partial(_make_filtered, outgoing=change)) for name, bug, change in _OUTGOING),
     (

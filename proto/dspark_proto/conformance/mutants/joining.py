@@ -19,7 +19,7 @@ from ...join import messages
 from ...join.fields import JoinError
 from ...join.pairing import GuestPairingAttempt, HostPairingAttempt, Invitation, Party
 from ...join.session import NUMBER_BYTES, JoinSession, RefusedTask
-from ..as_joiner import HARNESS, Joiner, message
+from ..as_joiner import HARNESS, Joiner, encode
 from ..record import Role
 from .mutant import Mutant
 
@@ -44,7 +44,7 @@ def _wrap_method(cls: Any, method: str, wrapper: Wrapper) -> Joiner:
 
 
 def _suppress_error(error_text: str, fallback: Callable[[Any], object] = lambda instance: None) -> Wrapper:
-    """Return a wrapper that disables the check whose error message contains `error_text`."""
+    """Return a wrapper that disables the check whose error contains `error_text`, and returns `fallback` instead."""
 
     def wrapper(original: Wrapper, instance: object, *arguments: object) -> object:
         try:
@@ -61,7 +61,7 @@ def _raise(error: Exception) -> NoReturn:
     raise error
 
 
-def _open_as_if(**fields: object) -> Joiner:
+def _check_invitation_as_if(**fields: object) -> Joiner:
     """Return a host that decides whether its invitation is still valid as if it had these field values."""
     overrides: dict[str, Any] = fields
     return _wrap_method(
@@ -73,7 +73,8 @@ def _edit_knock(change: Callable[[messages.Knock], bytes]) -> Joiner:
     """Return a host that passes each KNOCK through `change` before it makes its OFFER."""
 
     def answer(original: Wrapper, instance: HostPairingAttempt, frame: bytes) -> object:
-        return original(change(knock) if isinstance(knock := messages.decode(frame), messages.Knock) else frame)
+        knock = messages.decode(frame)
+        return original(change(knock) if isinstance(knock, messages.Knock) else frame)
 
     return _wrap_method(HostPairingAttempt, "_offer", answer)
 
@@ -87,6 +88,7 @@ def _trust_any_guest(
 
 
 def _charge_refused_knock(original: Wrapper, instance: HostPairingAttempt, frame: bytes) -> object:
+    """Use up one of the code's tries for each KNOCK that gets no OFFER."""
     instance._invitation.tries -= 1
     answer = original(frame)
     if isinstance(messages.decode(answer), messages.Offer):
@@ -107,6 +109,7 @@ def _freeze_counter(field: str) -> Joiner:
 
 
 def _fix_randomness(cls: type) -> Joiner:
+    """Return an implementation whose key exchange uses the same random bytes in every attempt."""
     return _wrap_method(
         cls, "__init__", lambda original, instance, *arguments: original(*arguments, lambda size: b"\1" * size)
     )
@@ -119,19 +122,20 @@ def _replace_host_key(original: Wrapper, instance: GuestPairingAttempt, frame: b
 
 
 def _flip_last_bit(cls: type, method: str) -> Joiner:
+    """Return an implementation that corrupts every frame that `method` returns, except a REFUSE."""
+
     def wrapper(original: Wrapper, instance: object, *arguments: object) -> object:
         frame = original(*arguments)
-        return frame if frame[:1] == message("REFUSE")[:1] else frame[:-1] + bytes([frame[-1] ^ 1])
+        return frame if frame[:1] == encode("REFUSE")[:1] else frame[:-1] + bytes([frame[-1] ^ 1])
 
     return _wrap_method(cls, method, wrapper)
 
 
 def _never_send(message_class: type) -> Joiner:
-    return _wrap_method(
-        JoinSession,
-        "tell",
-        lambda original, instance, outgoing: isinstance(outgoing, message_class) or original(outgoing),
-    )
+    def tell(original: Wrapper, instance: JoinSession, outgoing: object) -> object:
+        return None if isinstance(outgoing, message_class) else original(outgoing)
+
+    return _wrap_method(JoinSession, "tell", tell)
 
 
 def _skip_receive_check(error_text: str) -> Joiner:
@@ -160,6 +164,7 @@ def _open_any_service(original: Wrapper, instance: JoinSession, service: str) ->
     return original(service)
 
 
+# Each table maps a mutant's name to (description of the bug, implementation).
 _HOSTS = {
     "other-confirm": ("its CONFIRM is not the standard's", _flip_last_bit(HostPairingAttempt, "_check_proof")),
     "unbound-key": (
@@ -173,8 +178,8 @@ _HOSTS = {
         _wrap_method(HostPairingAttempt, "_check_proof", _trust_any_guest),
     ),
     "free-guesses": ("it does not count wrong codes", _freeze_counter("tries")),
-    "late-guesses": ("it goes on when the tries are used up", _open_as_if(tries=1)),
-    "second-guest": ("a used code stays valid", _open_as_if(guest=None)),
+    "late-guesses": ("it goes on when the tries are used up", _check_invitation_as_if(tries=1)),
+    "second-guest": ("a used code stays valid", _check_invitation_as_if(guest=None)),
     "ageless": (
         "a code never expires",
         _wrap_method(Invitation, "is_open", lambda original, instance, now_s: original(0)),

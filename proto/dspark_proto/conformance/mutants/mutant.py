@@ -1,4 +1,4 @@
-"""The description of one mutant, with which the conformance suite tests itself."""
+"""Defines `Mutant`, a protocol implementation with a planted bug, with which the conformance suite tests itself."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -8,10 +8,13 @@ from ..as_codec import Codec
 from ..peers import PeerMachine
 from ..record import Role
 
+MutantTable = tuple[tuple[str, str, Callable[[], Any]], ...]
+"""Mutants as (name, description of the bug, factory)."""
+
 
 @dataclass(frozen=True)
 class Mutant:
-    """A protocol implementation with one planted bug, which at least one conformance case must detect."""
+    """A mutant and what it needs to run. At least one conformance case must detect its bug."""
 
     name: str
     role: Role
@@ -24,7 +27,7 @@ class Mutant:
     reads_taps: bool = True
     """Whether its connections carry the target's hidden states (taps), rather than only token ids."""
     final_norm: bool = False
-    """Whether they carry the hidden state after the target's final norm, as for an MTP head."""
+    """Whether its connections carry the hidden state after the target's final norm, as for an MTP head."""
     family: str = ""
     """The family of cases that exercises its bug, if it is a `Joiner`."""
 

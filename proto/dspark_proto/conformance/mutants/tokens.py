@@ -26,16 +26,29 @@ from ...philox import DrawKey
 from ...registry import BodyKind, Dtype, ErrorCode, WireVersion
 from ..drafted_rows import DraftedRow, filler
 from ..facts import drafter_parameters, reference_facts, verifier_parameters
-from ..filters import Filter, FilteredPeer, drop_if, edit_fields, edit_step_items, on_message, reencode, slot_of
+from ..filters import (
+    Filter,
+    FilteredPeer,
+    drop_if,
+    edit_fields,
+    edit_step_items,
+    on_message,
+    reencode,
+    set_fields,
+    slot_of,
+)
+from ..forge import TYPE_BYTE
 from ..record import Role
 from ..reference_drafter import ReferenceDrafter
 from ..reference_verifier import ReferenceVerifier
-from .mutant import Mutant
+from ..testees import MachineFactory
+from .mutant import Mutant, MutantTable
 
 V2_0 = int(WireVersion.V2_0)
 V2_1 = int(WireVersion.V2_1)
 _FACTS = reference_facts(reads_taps=False)
 _TAP_FIELDS = slice(5, 8)
+"""The tap layers, dtype and width among the compatibility fields of a HELLO."""
 _IDLE_NS = 40_000_000
 
 
@@ -47,12 +60,12 @@ def _with_bodies(frame: Frame, shapes: list[tuple[BodyKind, Dtype, int, int]], b
     return bytes(encode_frame(replace(message, bodies=descriptors), frame.prefix.key, bodies))
 
 
-def _repair_tap_fields(when: Callable[[list[Any]], bool]) -> Filter:
-    """Return a filter that makes a HELLO compatible if `when` holds for its tap layers, dtype and width."""
+def _repair_tap_fields(when: Callable[[list[int], int, int], object]) -> Filter:
+    """Return a filter that makes a HELLO compatible if `when(layers, dtype, width)` holds for its taps."""
 
     def change(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
         values: Any = decode_canonical(hello.compat)
-        if hello.wire_versions != (V2_1,) or not when(values[_TAP_FIELDS]):
+        if hello.wire_versions != (V2_1,) or not when(*values[_TAP_FIELDS]):
             return {}
         compat = _FACTS.compatibility.encoded()
         return {"compat": compat, "compat_hash": sha256(compat).digest()}
@@ -84,8 +97,8 @@ def skip_vocabulary_check(kind: type[Context | Step]) -> Filter:
 
     def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
         connection = peer.inner.connection
-        if connection.negotiated is not None and len(raw) > 6:
-            vocab_limit = 2**32 if raw[6] == kind.TYPE else _FACTS.compatibility.vocab_size
+        if connection.negotiated is not None and len(raw) > TYPE_BYTE:
+            vocab_limit = 2**32 if raw[TYPE_BYTE] == kind.TYPE else _FACTS.compatibility.vocab_size
             connection.negotiated = replace(connection.negotiated, vocab_size=vocab_limit)
         return [raw]
 
@@ -123,25 +136,26 @@ def clear_scope(peer: FilteredPeer, message: Open | Reset) -> dict[str, Any]:
 class _FullFillers(ReferenceDrafter):
     """A drafter whose fillers have whole distributions instead of one-hot ones."""
 
-    def _rows(self, item: StepItem, policy: Any) -> list[DraftedRow]:
-        correct_rows = super()._rows(item, policy)
+    def _rows(self, item: StepItem, settings: Any) -> list[DraftedRow]:
+        correct_rows = super()._rows(item, settings)
         return [
-            replace(self._row(item, policy, index), confidence=row.confidence) for index, row in enumerate(correct_rows)
+            replace(self._row(item, settings, index), confidence=row.confidence)
+            for index, row in enumerate(correct_rows)
         ]
 
 
 class DraftAfterFiller(ReferenceDrafter):
     """A drafter whose last row is always a real draft, even after a filler."""
 
-    def _rows(self, item: StepItem, policy: Any) -> list[DraftedRow]:
-        return [*super()._rows(item, policy)[:-1], self._row(item, policy, item.depth - 1)]
+    def _rows(self, item: StepItem, settings: Any) -> list[DraftedRow]:
+        return [*super()._rows(item, settings)[:-1], self._row(item, settings, item.depth - 1)]
 
 
 class FillersAfterSampling(ReferenceDrafter):
     """A drafter that stops at the first sampled token other than the argmax. That biases its drafts."""
 
-    def _rows(self, item: StepItem, policy: Any) -> list[DraftedRow]:
-        rows = super()._rows(item, policy)
+    def _rows(self, item: StepItem, settings: Any) -> list[DraftedRow]:
+        rows = super()._rows(item, settings)
         is_argmax = [row.counts[row.ids.index(row.token)] == max(row.counts) for row in rows]
         return [row if all(is_argmax[: index + 1]) else filler(0) for index, row in enumerate(rows)]
 
@@ -168,10 +182,10 @@ def zero_token_ids(when: Callable[[FilteredPeer, StepItem], bool]) -> Filter:
         step = frame.message
         assert isinstance(step, Step)
         items_with_rows = (item for item in step.items if item.tap_rows)
-        bodies = [
-            bytes(len(body) if descriptor.kind is BodyKind.TOKENS and when(peer, next(items_with_rows)) else body)
-            for descriptor, body in zip(step.bodies, frame.bodies, strict=True)
-        ]
+        bodies = []
+        for descriptor, body in zip(step.bodies, frame.bodies, strict=True):
+            is_zeroed = descriptor.kind is BodyKind.TOKENS and when(peer, next(items_with_rows))
+            bodies.append(bytes(len(body)) if is_zeroed else bytes(body))
         return _with_bodies(frame, [body.shape[:4] for body in step.bodies], bodies) if bodies else None
 
     return on_message(Step, edit)
@@ -198,24 +212,25 @@ def fall_back_to_2_0(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
 
 def _grant_unlimited_credit(peer: FilteredPeer, frame: Frame) -> list[bytes]:
     assert isinstance(frame.message, Accept)
-    return [reencode(frame), bytes(encode_frame(Pong(frame.message.epoch, 0, 0, 2**40)))]
+    credit_update = Pong(frame.message.epoch, nonce=0, load_permille=0, credit_limit=2**40)
+    return [reencode(frame), bytes(encode_frame(credit_update))]
 
 
 def drop_reply_with_filler(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
-    """Drop a ROW whose last draft has a confidence of 0."""
+    """Drop a ROW whose last draft has a confidence of 0. The confidence is the last four bytes of the records."""
     return [] if frame.bodies and not any(frame.bodies[0][-4:]) else None
 
 
-def _make_drafter(
-    incoming: Filter | None = None, outgoing: Filter | None = None, reads_taps: bool = False
-) -> FilteredPeer:
-    return FilteredPeer(
-        ReferenceDrafter(drafter_parameters(reference_facts(reads_taps=reads_taps))), incoming, outgoing
-    )
+def _drafter(incoming: Filter | None = None, outgoing: Filter | None = None) -> MachineFactory:
+    return lambda: FilteredPeer(ReferenceDrafter(drafter_parameters(_FACTS)), incoming, outgoing)
 
 
-def _make_verifier(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
-    return FilteredPeer(ReferenceVerifier(verifier_parameters(_FACTS)), incoming, outgoing)
+def _taps_drafter(incoming: Filter | None = None, outgoing: Filter | None = None) -> MachineFactory:
+    return lambda: FilteredPeer(ReferenceDrafter(drafter_parameters(reference_facts())), incoming, outgoing)
+
+
+def _verifier(incoming: Filter | None = None, outgoing: Filter | None = None) -> MachineFactory:
+    return lambda: FilteredPeer(ReferenceVerifier(verifier_parameters(_FACTS)), incoming, outgoing)
 
 
 def is_long(step: Step) -> bool:
@@ -225,117 +240,72 @@ def is_long(step: Step) -> bool:
 
 def override_versions(*versions: int) -> Filter:
     """Return a filter that makes every HELLO offer these wire versions."""
-    return edit_fields(Hello, lambda peer, message: {"wire_versions": versions})
+    return set_fields(Hello, wire_versions=versions)
 
 
-MutantTable = tuple[tuple[str, str, Callable[[], Any]], ...]
+def _prefer_2_0(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
+    return {"wire_versions": (V2_0,)} if hello.wire_versions == (V2_0, V2_1) else {}
+
+
+def _report_no_taps_as_bad_field(peer: FilteredPeer, reject: Reject) -> dict[str, Any]:
+    return {"code": ErrorCode.BAD_FIELD} if reject.field == "tap_layers" and not reject.verifier_value else {}
+
+
+def _report_no_taps_as_incompatible(peer: FilteredPeer, reject: Reject) -> dict[str, Any]:
+    return {"code": ErrorCode.INCOMPATIBLE} if reject.field.endswith(".tap_layers") else {}
+
 
 _DRAFTERS: MutantTable = (
-    (
-        "row-bytes",
-        "counts a token id as taps",
-        partial(_make_drafter, None, edit_fields(Accept, lambda peer, message: {"tap_row_bytes": 4})),
-    ),
-    ("any-version", "drafts without taps in any version", partial(_make_drafter, override_versions(V2_1))),
-    (
-        "mute",
-        "leaves its own value out of REJECT",
-        partial(_make_drafter, None, edit_fields(Reject, lambda peer, message: {"drafter_value": ""})),
-    ),
+    ("row-bytes", "counts a token id as taps", _drafter(outgoing=set_fields(Accept, tap_row_bytes=4))),
+    ("any-version", "drafts without taps in any version", _drafter(override_versions(V2_1))),
+    ("mute", "leaves its own value out of REJECT", _drafter(outgoing=set_fields(Reject, drafter_value=""))),
     (
         "first-version",
         "knows only the first version",
-        partial(_make_drafter, edit_fields(Hello, lambda peer, message: {"wire_versions": message.wire_versions[:1]})),
+        _drafter(edit_fields(Hello, lambda peer, message: {"wire_versions": message.wire_versions[:1]})),
     ),
     (
         "any-taps",
         "accepts a verifier with taps",
-        partial(_make_drafter, _repair_tap_fields(lambda taps: taps[0] and taps[2])),
+        _drafter(_repair_tap_fields(lambda layers, dtype, width: layers and width)),
     ),
     (
         "any-form",
         "accepts any width without layers",
-        partial(_make_drafter, _repair_tap_fields(lambda taps: taps[2] and not taps[0])),
+        _drafter(_repair_tap_fields(lambda layers, dtype, width: width and not layers)),
     ),
-    ("short-steps", "drops a STEP with over 32 new positions", partial(_make_drafter, drop_if(Step, is_long))),
-    (
-        "one-body",
-        "accepts only one body in a STEP",
-        partial(_make_drafter, drop_if(Step, lambda step: len(step.bodies) > 1)),
-    ),
-    (
-        "context-kind",
-        "treats TAPS of CONTEXT as token ids",
-        partial(_make_drafter, on_message(Context, _relabel_as_tokens)),
-    ),
-    ("step-kind", "treats TAPS of STEP as token ids", partial(_make_drafter, on_message(Step, _relabel_as_tokens))),
-    ("context-range", "accepts any id in CONTEXT", partial(_make_drafter, skip_vocabulary_check(Context))),
-    ("step-range", "accepts any id in STEP", partial(_make_drafter, skip_vocabulary_check(Step))),
-    ("adopts", "adopts the digest after rounds without drafts", partial(_make_drafter, edit_step_items(forget_digest))),
-    (
-        "forgets-drafts",
-        "does not compare tokens with its drafts",
-        partial(_make_drafter, edit_step_items(forget_drafts)),
-    ),
-    (
-        "retry-by-fields",
-        "does not compare the tokens of a retry",
-        partial(_make_drafter, on_message(Step, _match_retry_by_items)),
-    ),
-    ("open-unscoped", "ignores the scope of OPEN", partial(_make_drafter, edit_fields(Open, clear_scope))),
-    ("reset-unscoped", "ignores the scope of RESET", partial(_make_drafter, edit_fields(Reset, clear_scope))),
+    ("short-steps", "drops a STEP with over 32 new positions", _drafter(drop_if(Step, is_long))),
+    ("one-body", "accepts only one body in a STEP", _drafter(drop_if(Step, lambda step: len(step.bodies) > 1))),
+    ("context-kind", "treats TAPS of CONTEXT as token ids", _drafter(on_message(Context, _relabel_as_tokens))),
+    ("step-kind", "treats TAPS of STEP as token ids", _drafter(on_message(Step, _relabel_as_tokens))),
+    ("context-range", "accepts any id in CONTEXT", _drafter(skip_vocabulary_check(Context))),
+    ("step-range", "accepts any id in STEP", _drafter(skip_vocabulary_check(Step))),
+    ("adopts", "adopts the digest after rounds without drafts", _drafter(edit_step_items(forget_digest))),
+    ("forgets-drafts", "does not compare tokens with its drafts", _drafter(edit_step_items(forget_drafts))),
+    ("retry-by-fields", "does not compare the tokens of a retry", _drafter(on_message(Step, _match_retry_by_items))),
+    ("open-unscoped", "ignores the scope of OPEN", _drafter(edit_fields(Open, clear_scope))),
+    ("reset-unscoped", "ignores the scope of RESET", _drafter(edit_fields(Reset, clear_scope))),
     ("full-fillers", "sends fillers of several entries", partial(_FullFillers, drafter_parameters(_FACTS))),
     ("holes", "sends a draft after a filler", partial(DraftAfterFiller, drafter_parameters(_FACTS))),
     ("late-fillers", "chooses fillers by the draw", partial(FillersAfterSampling, drafter_parameters(_FACTS))),
 )
 
 _DRAFTERS_WITH_TAPS: MutantTable = (
-    (
-        "lowest-version",
-        "takes 2.0 where both list 2.1",
-        partial(
-            _make_drafter,
-            edit_fields(
-                Hello, lambda peer, message: {"wire_versions": (V2_0,)} if message.wire_versions == (V2_0, V2_1) else {}
-            ),
-            None,
-            True,
-        ),
-    ),
+    ("lowest-version", "takes 2.0 where both list 2.1", _taps_drafter(edit_fields(Hello, _prefer_2_0))),
     (
         "body-by-version",
         "accepts tokens instead of taps in 2.1",
-        partial(_make_drafter, on_message(Context, _replace_tokens_with_taps), None, True),
+        _taps_drafter(on_message(Context, _replace_tokens_with_taps)),
     ),
     (
         "old-limits",
         "reports an empty list of taps as BAD_FIELD in 2.1",
-        partial(
-            _make_drafter,
-            None,
-            edit_fields(
-                Reject,
-                lambda peer, message: (
-                    {"code": ErrorCode.BAD_FIELD}
-                    if message.field == "tap_layers" and not message.verifier_value
-                    else {}
-                ),
-            ),
-            True,
-        ),
+        _taps_drafter(outgoing=edit_fields(Reject, _report_no_taps_as_bad_field)),
     ),
     (
         "new-limits",
         "reports an empty list of taps as INCOMPATIBLE in 2.0",
-        partial(
-            _make_drafter,
-            None,
-            edit_fields(
-                Reject,
-                lambda peer, message: {"code": ErrorCode.INCOMPATIBLE} if message.field.endswith(".tap_layers") else {},
-            ),
-            True,
-        ),
+        _taps_drafter(outgoing=edit_fields(Reject, _report_no_taps_as_incompatible)),
     ),
     (
         "stale-ahead",
@@ -345,44 +315,31 @@ _DRAFTERS_WITH_TAPS: MutantTable = (
 )
 
 _VERIFIERS: MutantTable = (
-    ("lists-2-0", "lists 2.0 without taps", partial(_make_verifier, None, override_versions(V2_0, V2_1))),
+    ("lists-2-0", "lists 2.0 without taps", _verifier(outgoing=override_versions(V2_0, V2_1))),
     (
         "falls-back",
         "asks for 2.0 after a refusal",
-        partial(_make_verifier, on_message(Reject, remember_rejection), edit_fields(Hello, fall_back_to_2_0)),
+        _verifier(on_message(Reject, remember_rejection), edit_fields(Hello, fall_back_to_2_0)),
     ),
-    (
-        "any-row-bytes",
-        "ignores tap row bytes",
-        partial(_make_verifier, edit_fields(Accept, lambda peer, message: {"tap_row_bytes": 0})),
-    ),
-    (
-        "any-version",
-        "accepts ACCEPT of 2.0",
-        partial(_make_verifier, edit_fields(Accept, lambda peer, message: {"wire_version": V2_1})),
-    ),
+    ("any-row-bytes", "ignores tap row bytes", _verifier(set_fields(Accept, tap_row_bytes=0))),
+    ("any-version", "accepts ACCEPT of 2.0", _verifier(set_fields(Accept, wire_version=V2_1))),
     (
         "long-zeros",
         "loses the tokens of long rounds",
-        partial(_make_verifier, None, zero_token_ids(lambda peer, item: item.tap_rows > 5)),
+        _verifier(outgoing=zero_token_ids(lambda peer, item: item.tap_rows > 5)),
     ),
     (
         "gap",
         "loses the tokens of a second round without drafts",
-        partial(_make_verifier, None, zero_token_ids(follows_two_unused_replies)),
+        _verifier(outgoing=zero_token_ids(follows_two_unused_replies)),
     ),
-    ("reset-unscoped", "names no scope in RESET", partial(_make_verifier, None, edit_fields(Reset, clear_scope))),
-    (
-        "free-credit",
-        "needs no credit for token ids",
-        partial(_make_verifier, on_message(Accept, _grant_unlimited_credit)),
-    ),
-    ("no-fillers", "refuses confidence 0", partial(_make_verifier, on_message(Row, drop_reply_with_filler))),
+    ("reset-unscoped", "names no scope in RESET", _verifier(outgoing=edit_fields(Reset, clear_scope))),
+    ("free-credit", "needs no credit for token ids", _verifier(on_message(Accept, _grant_unlimited_credit))),
+    ("no-fillers", "refuses confidence 0", _verifier(on_message(Row, drop_reply_with_filler))),
 )
 
 
 def token_mutants() -> list[Mutant]:
-    """Return the mutants of this module."""
     mutants = [Mutant(f"drafter-{name}", Role.DRAFTER, bug, make) for name, bug, make in _DRAFTERS_WITH_TAPS]
     for role, table in ((Role.DRAFTER, _DRAFTERS), (Role.VERIFIER, _VERIFIERS)):
         mutants += [Mutant(f"{role}-tokens-{name}", role, bug, make, reads_taps=False) for name, bug, make in table]

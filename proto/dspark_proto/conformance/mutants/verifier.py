@@ -4,14 +4,14 @@ Most are filters around a correct reference verifier. An `_INCOMING` filter that
 missing check. A filter that forges an ERROR simulates an overreaction. An `_OUTGOING` filter corrupts what is sent.
 
 A verifier asks for drafts with STEP, which has one item per request (session), and also commits the previous round. The
-drafter replies with ROW frames, which hold the drafts and their distributions, and then with COMPLETION. A frame's key
-is its slot, the slot's generation and the round. Bytes 4 to 7 of its header (the prefix) are the major version, the
-minor version, the message type and the flags.
+drafter replies with ROW frames, which hold the drafts and their distributions, and then with COMPLETION. A frame's
+header is its *prefix*, which holds its key: the slot, the slot's generation and the round.
 """
 
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from struct import unpack_from
 from typing import Any
 
 from ...checksums import body_checksum
@@ -22,7 +22,7 @@ from ...limits import NO_COMMIT, SLOT_NONE
 from ...messages import Completion, Drain, ErrorMessage, Open, Ping, Pong, Reset, Row, Step, StepItem
 from ...negotiation import accept_message, negotiate
 from ...prefix import Key
-from ...registry import ErrorCode, MessageType, Scope, SupportPolicy
+from ...registry import Checksum, ErrorCode, MessageType, Scope, SupportPolicy
 from ...rows import ReplyLayout
 from ...states import SlotState
 from .. import repairs
@@ -33,28 +33,33 @@ from ..filters import (
     VOCAB_SIZE,
     Filter,
     FilteredPeer,
+    FilterTable,
     drop_if,
     edit_fields,
     edit_step_items,
     has_type,
+    key_of_item,
+    make_filtered_verifier,
+    make_reference_verifier,
     on_message,
     reencode,
     repairing,
+    rounds_in_flight,
+    set_fields,
     try_decode,
 )
-from ..forge import changed, field_of
+from ..forge import FLAGS_BYTE, MAJOR_BYTE, MINOR_BYTE, TYPE_BYTE, prefix_field, with_fields
 from ..record import Role
 from ..reference_verifier import ReferenceVerifier
 from . import verifier_rare, verifier_terms
 from .mutant import Mutant
 
+_SLOT_COUNT = 4
+"""The number of slots of the reference verifier."""
+_REPLY_TYPES = (MessageType.ROW, MessageType.COMPLETION)
 
-def _make_reference() -> ReferenceVerifier:
-    """Return a verifier without any bug."""
-    return ReferenceVerifier(verifier_parameters(reference_facts()))
 
-
-def _next_step(item: StepItem) -> bytes:
+def _encode_next_step(item: StepItem) -> bytes:
     """Encode a STEP for the round after `item`, at the same position and without a commit."""
     next_item = replace(
         item, round=item.round + 1, tap_first=item.anchor_position, tap_rows=0, taps=b"", accepted_count=NO_COMMIT
@@ -63,13 +68,13 @@ def _next_step(item: StepItem) -> bytes:
 
 
 class _PatchedVerifier(ReferenceVerifier):
-    """A verifier with the one changed behaviour that `bug` selects."""
+    """A verifier with the one changed behaviour that `bug` selects. `verifier_mutants` describes each bug."""
 
     def __init__(self, bug: str) -> None:
         self._bug = bug
         super().__init__(verifier_parameters(reference_facts()))
         self.checks_rows = self._bug != "rows"
-        self._followed_up: set[Key] = set()
+        self._rounds_with_early_step: set[Key] = set()
         if self._bug == "lease":
             self.connection._leases.drop = lambda slot: None  # type: ignore[method-assign]
 
@@ -83,18 +88,22 @@ class _PatchedVerifier(ReferenceVerifier):
         """Return an extra STEP for each round that has been in flight for a third of its deadline."""
         frames = []
         for slot in self.connection._slots:
-            if slot.state is SlotState.AWAITING and slot.item is not None and slot.key not in self._followed_up:
+            if (
+                slot.state is SlotState.AWAITING
+                and slot.item is not None
+                and slot.key not in self._rounds_with_early_step
+            ):
                 terms = self.connection.negotiated
                 assert terms is not None
                 if slot.deadline_ns - now_ns < terms.step_deadline_ms * NS_PER_MS * 2 // 3:
-                    self._followed_up.add(slot.key)
-                    frames.append(_next_step(slot.item))
+                    self._rounds_with_early_step.add(slot.key)
+                    frames.append(_encode_next_step(slot.item))
         return frames
 
-    def _judge(self, proposal: ProposalReady) -> None:
+    def _verify(self, proposal: ProposalReady) -> None:
         if self._bug == "release":
             proposal.lease.retain()
-        super()._judge(proposal)
+        super()._verify(proposal)
 
     def start(self, now_ns: int) -> list[bytes]:
         if self._bug == "generations":
@@ -106,34 +115,25 @@ class _PatchedVerifier(ReferenceVerifier):
         return super().start(now_ns)
 
 
-def _rounds_in_flight(peer: FilteredPeer) -> dict[int, Any]:
-    """Return the STEP items that await a reply, by slot."""
-    slots = peer.inner.connection._slots
-    return {slot.index: slot.item for slot in slots if slot.state.value == "awaiting" and slot.item is not None}
-
-
-def _item_of(peer: FilteredPeer, frame: Frame) -> Any:
-    return _rounds_in_flight(peer).get(frame.prefix.slot)
+def _item_in_flight(peer: FilteredPeer, frame: Frame) -> Any:
+    return rounds_in_flight(peer).get(frame.prefix.slot)
 
 
 def _match_by_slot(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Give a reply the key of its slot's current round, whatever generation and round it names."""
-    if not repairs.has_valid_prefix(raw) or raw[6] not in (MessageType.ROW, MessageType.COMPLETION):
+    if not repairs.has_valid_prefix(raw) or raw[TYPE_BYTE] not in _REPLY_TYPES:
         return [raw]
-    item = _rounds_in_flight(peer).get(field_of(raw, "slot"))
-    return [raw] if item is None else [repairs.with_key(raw, Key(item.slot, item.generation, item.round))]
+    item = rounds_in_flight(peer).get(prefix_field(raw, "slot"))
+    return [raw] if item is None else [repairs.with_key(raw, key_of_item(item))]
 
 
 def _wrap_slot(peer: FilteredPeer, raw: bytes) -> list[bytes]:
-    """Redirect a reply for a slot that is out of range to that slot modulo 4."""
-    if (
-        not repairs.has_valid_prefix(raw)
-        or raw[6] not in (MessageType.ROW, MessageType.COMPLETION)
-        or not 4 <= field_of(raw, "slot") < SLOT_NONE
-    ):
+    """Redirect a reply for a slot that is out of range to that slot modulo the number of slots."""
+    if not repairs.has_valid_prefix(raw) or raw[TYPE_BYTE] not in _REPLY_TYPES:
         return [raw]
-    item = _rounds_in_flight(peer).get(field_of(raw, "slot") % 4)
-    return [raw] if item is None else [repairs.with_key(raw, Key(item.slot, item.generation, item.round))]
+    slot = prefix_field(raw, "slot")
+    item = rounds_in_flight(peer).get(slot % _SLOT_COUNT) if _SLOT_COUNT <= slot < SLOT_NONE else None
+    return [raw] if item is None else [repairs.with_key(raw, key_of_item(item))]
 
 
 def _match_by_session(peer: FilteredPeer, raw: bytes) -> list[bytes]:
@@ -141,17 +141,17 @@ def _match_by_session(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     frame = try_decode(raw)
     if frame is None or frame.prefix.slot != SLOT_NONE or not isinstance(frame.message, Row | Completion):
         return [raw]
-    rounds = [item for item in _rounds_in_flight(peer).values() if item.session == frame.message.session]
-    return [reencode(frame, key=Key(item.slot, item.generation, item.round)) for item in rounds] or [raw]
+    rounds = [item for item in rounds_in_flight(peer).values() if item.session == frame.message.session]
+    return [reencode(frame, key=key_of_item(item)) for item in rounds] or [raw]
 
 
 def _repair_epoch_and_session(peer: FilteredPeer, frame: Frame) -> bytes | None:
     """Overwrite a reply's epoch and session with the expected ones."""
     terms = peer.inner.connection.negotiated
-    item = _item_of(peer, frame)
+    item = _item_in_flight(peer, frame)
     if terms is None or item is None:
         return None
-    return reencode(frame, changed(frame.message, epoch=terms.peer_epoch, session=item.session))
+    return reencode(frame, with_fields(frame.message, epoch=terms.peer_epoch, session=item.session))
 
 
 def _drop_interleaved_rows(peer: FilteredPeer, raw: bytes) -> list[bytes]:
@@ -159,13 +159,11 @@ def _drop_interleaved_rows(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     frame = try_decode(raw)
     if frame is None or not isinstance(frame.message, Row | Completion):
         return [raw]
-    item = _item_of(peer, frame)
-    if item is None or Key(item.slot, item.generation, item.round) != frame.prefix.key:
+    item = _item_in_flight(peer, frame)
+    if item is None or key_of_item(item) != frame.prefix.key:
         return [raw]
     incomplete_key = peer.memory.get("reply")
-    keys_in_flight = {
-        Key(other_item.slot, other_item.generation, other_item.round) for other_item in _rounds_in_flight(peer).values()
-    }
+    keys_in_flight = {key_of_item(other_item) for other_item in rounds_in_flight(peer).values()}
     if isinstance(frame.message, Row) and incomplete_key in keys_in_flight and incomplete_key != frame.prefix.key:
         return []
     peer.memory["reply"] = frame.prefix.key if isinstance(frame.message, Row) else None
@@ -176,7 +174,7 @@ class _SinglePollVerifier(FilteredPeer):
     """A verifier that uses only the ROWs that arrive in the same poll as their COMPLETION."""
 
     def __init__(self) -> None:
-        super().__init__(_make_reference(), self._hold_rows)
+        super().__init__(make_reference_verifier(), self._hold_rows)
 
     @staticmethod
     def _hold_rows(peer: FilteredPeer, raw: bytes) -> list[bytes]:
@@ -194,9 +192,9 @@ class _SinglePollVerifier(FilteredPeer):
 
 def _make_overcommitting_verifier() -> FilteredPeer:
     """Return a verifier with three rounds in flight, whatever limit the drafter has set."""
-    inner = _make_reference()
+    inner = make_reference_verifier()
     inner.session_count_wanted = 3
-    return FilteredPeer(inner, edit_fields(Accept, lambda peer, message: {"max_in_flight": 4}))
+    return FilteredPeer(inner, set_fields(Accept, max_in_flight=4))
 
 
 def _remember_rows(peer: FilteredPeer, raw: bytes) -> list[bytes]:
@@ -222,7 +220,7 @@ def _repair_completion(change: Callable[[FilteredPeer, Frame], dict[str, Any]]) 
 
 
 def _expected_echoes(peer: FilteredPeer, frame: Frame) -> dict[str, Any]:
-    item = _item_of(peer, frame)
+    item = _item_in_flight(peer, frame)
     if item is None:
         return {}
     return {
@@ -264,19 +262,19 @@ def _repair_rows(clamp: bool) -> Filter:
         row = frame.message
         if row.row_count != row.depth or row.support == 0:
             return [raw]
-        layout = ReplyLayout(row.depth, row.support, 1000)
+        layout = ReplyLayout(row.depth, row.support, VOCAB_SIZE)
         data = bytearray(b"".join(bytes(body) for body in frame.bodies))
         if len(data) != layout.total_bytes:
             return [raw]
         original_bytes = bytes(data)
-        block = EditableReply(data, layout, 1000)
+        block = EditableReply(data, layout, VOCAB_SIZE)
         if clamp:
             _clamp_records(block)
-        block.seal()
+        block.recompute_crcs()
         if bytes(data) == original_bytes:
             return [raw]
         peer.memory["block"] = data
-        return [repairs.redescribed(_encode_with_bodies(frame, data, layout))]
+        return [repairs.fix_body_checksums(_encode_with_bodies(frame, data, layout))]
 
     return apply
 
@@ -287,16 +285,14 @@ def _encode_with_bodies(frame: Frame, data: bytearray, layout: ReplyLayout) -> b
     return bytes(encode_frame(frame.message, frame.prefix.key, parts))
 
 
-def _clamp_records(block: Any) -> None:
+def _clamp_records(block: EditableReply) -> None:
+    """Force each row's token, number of entries and confidence into their valid ranges."""
     for row in range(block.layout.depth):
-        start = row * 16
-        token = int.from_bytes(block.data[start : start + 4], "little", signed=True)
-        entries = int.from_bytes(block.data[start + 4 : start + 8], "little")
-        confidence = int.from_bytes(block.data[start + 12 : start + 16], "little")
+        token, entries, _crc, confidence = unpack_from("<iIII", block.data, row * 16)
         entry_ids = [block.id(row, column) for column in range(min(2, block.layout.support))]
-        block.token(row, token if 0 <= token < 1000 else entry_ids[0])
-        block.entries(row, entries if 1 <= entries <= block.layout.support else len(entry_ids))
-        block.confidence(row, min(confidence, 2**24))
+        block.set_token(row, token if 0 <= token < VOCAB_SIZE else entry_ids[0])
+        block.set_entry_count(row, entries if 1 <= entries <= block.layout.support else len(entry_ids))
+        block.set_confidence(row, min(confidence, 2**24))
 
 
 def _sort_rows(peer: FilteredPeer, raw: bytes) -> list[bytes]:
@@ -316,20 +312,20 @@ def _sort_rows(peer: FilteredPeer, raw: bytes) -> list[bytes]:
 def _reuse_old_rows(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Supply the last complete ROW again when a COMPLETION arrives without a ROW."""
     frame = try_decode(raw)
-    if frame is None or frame.prefix.slot >= 4:
+    if frame is None or frame.prefix.slot >= _SLOT_COUNT:
         return [raw]
     if isinstance(frame.message, Row) and frame.message.row_count == frame.message.depth:
         peer.memory["last"] = frame
-        peer.memory["row of"] = frame.prefix.key
-    item = _item_of(peer, frame)
-    lacks_row = isinstance(frame.message, Completion) and peer.memory.get("row of") != frame.prefix.key
+        peer.memory["last row key"] = frame.prefix.key
+    item = _item_in_flight(peer, frame)
+    lacks_row = isinstance(frame.message, Completion) and peer.memory.get("last row key") != frame.prefix.key
     if not lacks_row or item is None or "last" not in peer.memory or frame.message.status:  # type: ignore[attr-defined]
         return [raw]
     last_row: Frame = peer.memory["last"]
     terms = peer.inner.connection.negotiated
-    row = changed(last_row.message, session=item.session)
+    row = with_fields(last_row.message, session=item.session)
     checksum = body_checksum(terms.checksum, b"".join(bytes(body) for body in last_row.bodies))
-    completion = changed(frame.message, reply_checksum=checksum)
+    completion = with_fields(frame.message, reply_checksum=checksum)
     return [reencode(last_row, row, frame.prefix.key), reencode(frame, completion)]
 
 
@@ -341,7 +337,7 @@ def _fail_on_duplicate(kind: type[Row] | type[Completion]) -> Filter:
         if frame is None or not isinstance(frame.message, kind):
             return [raw]
         seen_frames = peer.memory.setdefault("seen", set())
-        if raw in seen_frames and frame.prefix.slot < 4:
+        if raw in seen_frames and frame.prefix.slot < _SLOT_COUNT:
             slot = peer.inner.connection._slots[frame.prefix.slot]
             error = ErrorMessage(ErrorCode.DUPLICATE, Scope.SLOT, 0, "x")
             return [bytes(encode_frame(error, Key(slot.index, slot.generation, max(slot.round, 0))))]
@@ -366,8 +362,8 @@ def _repair_accept(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     correct = accept_message(parameters, hello, negotiate(parameters, hello))
     is_stale = (frame.message.serial, frame.message.verifier_epoch) != (hello.serial, hello.epoch)
     has_lower_limits = any(
-        getattr(frame.message, n) < getattr(correct, n)
-        for n in ("max_slots", "max_depth", "max_support", "max_in_flight")
+        getattr(frame.message, name) < getattr(correct, name)
+        for name in ("max_slots", "max_depth", "max_support", "max_in_flight")
     )
     keep = is_stale or has_lower_limits or frame.message.checksum_kind is not correct.checksum_kind
     return [raw] if keep else [reencode(frame, replace(correct, heartbeat_ms=min(frame.message.heartbeat_ms, 1000)))]
@@ -410,8 +406,8 @@ def _narrow_error_scope(peer: FilteredPeer, error: ErrorMessage) -> dict[str, An
 
 def _repair_error_key(peer: FilteredPeer, frame: Frame) -> bytes | None:
     """Give an ERROR the key of its slot's current round, whatever generation it names."""
-    item = _item_of(peer, frame)
-    return reencode(frame, key=Key(item.slot, item.generation, item.round)) if item is not None else None
+    item = _item_in_flight(peer, frame)
+    return reencode(frame, key=key_of_item(item)) if item is not None else None
 
 
 def _fail_rounds_if(is_bad: Callable[[bytes], bool]) -> Filter:
@@ -421,26 +417,29 @@ def _fail_rounds_if(is_bad: Callable[[bytes], bool]) -> Filter:
         if not is_bad(raw):
             return [raw]
         error = ErrorMessage(ErrorCode.BAD_FIELD, Scope.ROUND, 0, "x")
-        items_in_flight = _rounds_in_flight(peer).values()
-        return [bytes(encode_frame(error, Key(item.slot, item.generation, item.round))) for item in items_in_flight]
+        items_in_flight = rounds_in_flight(peer).values()
+        return [bytes(encode_frame(error, key_of_item(item))) for item in items_in_flight]
 
     return apply
 
 
 def _has_bad_control(raw: bytes) -> bool:
-    return (
-        repairs.has_valid_prefix(raw)
-        and raw[6]
-        in {
-            MessageType.HELLO,
-            MessageType.ACCEPT,
-            MessageType.OPEN,
-            MessageType.PONG,
-            MessageType.PING,
-            MessageType.STATS,
-        }
-        and try_decode(raw) is None
-    )
+    kinds = {
+        MessageType.HELLO,
+        MessageType.ACCEPT,
+        MessageType.OPEN,
+        MessageType.PONG,
+        MessageType.PING,
+        MessageType.STATS,
+    }
+    return repairs.has_valid_prefix(raw) and raw[TYPE_BYTE] in kinds and try_decode(raw) is None
+
+
+def _has_bad_prefix_field(raw: bytes) -> bool:
+    if not repairs.has_valid_prefix(raw):
+        return False
+    is_too_long = prefix_field(raw, "control_length") > 4096 or prefix_field(raw, "body_length") > 2**26
+    return raw[FLAGS_BYTE] > 0 or raw[TYPE_BYTE] > MessageType.STATS or is_too_long
 
 
 def _send_extra_step(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
@@ -450,22 +449,20 @@ def _send_extra_step(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
     count = peer.memory["count"] = peer.memory.get("count", 0) + 1
     if count != 1 or len(step.items) != 1:
         return None
-    return [reencode(frame), _next_step(step.items[0])]
+    return [reencode(frame), _encode_next_step(step.items[0])]
 
 
 def _answer_error(peer: FilteredPeer, raw: bytes) -> list[bytes]:
-    if has_type(raw, MessageType.ERROR) and repairs.has_valid_prefix(raw):
+    if repairs.is_of_type(raw, MessageType.ERROR):
         peer.inject.append(bytes(encode_frame(ErrorMessage(ErrorCode.UNEXPECTED_MESSAGE, Scope.FRAME, 0, "ERROR"))))
     return [raw]
 
 
 def _commit_unused_round(peer: FilteredPeer, item: Any) -> dict[str, Any]:
     """Make a STEP commit the previous round, even if its reply was not used."""
-    return (
-        {"accepted_count": 0, "commit_token": item.anchor_token}
-        if item.accepted_count == NO_COMMIT and item.round > 1
-        else {}
-    )
+    if item.accepted_count != NO_COMMIT or item.round <= 1:
+        return {}
+    return {"accepted_count": 0, "commit_token": item.anchor_token}
 
 
 def _open_before_accept(peer: FilteredPeer, raw: bytes) -> list[bytes]:
@@ -476,28 +473,24 @@ def _open_before_accept(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     return [raw]
 
 
-def _drop_partial_row(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
-    row = frame.message
-    assert isinstance(row, Row)
-    return [] if row.row_count < row.depth else None
-
-
-_FilterMutant = tuple[str, str, Filter]
-
-_INCOMING: tuple[_FilterMutant, ...] = (
-    ("no-prefix-crc", "does not compare the prefix crc", repairing(repairs.prefix_crc)),
-    ("flags", "ignores flags", repairing(repairs.no_flags)),
-    ("any-major", "does not compare the major version", repairing(repairs.any_major)),
-    ("size", "ignores missing and trailing bytes", repairing(repairs.exact_size)),
-    ("no-control-crc", "does not compare the control crc", repairing(repairs.control_crc)),
-    ("padding", "does not look at padding", repairing(repairs.padding)),
-    ("no-body-checksum", "does not compare body checksums", repairing(repairs.redescribed)),
-    ("any-checksum-kind", "accepts bodies under any checksum", repairing(lambda frame: repairs.redescribed(frame, 2))),
-    ("clamps", "clamps fields into their ranges", repairing(repairs.clamped)),
+_INCOMING: FilterTable = (
+    ("no-prefix-crc", "does not compare the prefix crc", repairing(repairs.fix_prefix_crc)),
+    ("flags", "ignores flags", repairing(repairs.clear_flags)),
+    ("any-major", "does not compare the major version", repairing(repairs.fix_major_version)),
+    ("size", "ignores missing and trailing bytes", repairing(repairs.fix_frame_size)),
+    ("no-control-crc", "does not compare the control crc", repairing(repairs.fix_control_crc)),
+    ("padding", "does not look at padding", repairing(repairs.clear_padding)),
+    ("no-body-checksum", "does not compare body checksums", repairing(repairs.fix_body_checksums)),
+    (
+        "any-checksum-kind",
+        "accepts bodies under any checksum",
+        repairing(lambda frame: repairs.fix_body_checksums(frame, Checksum.XXH3_64)),
+    ),
+    ("clamps", "clamps fields into their ranges", repairing(repairs.clamp_fields)),
     (
         "refuses-minor",
         "drops other minor versions",
-        lambda peer, frame: [] if repairs.has_valid_prefix(frame) and frame[5] else [frame],
+        lambda peer, frame: [] if repairs.has_valid_prefix(frame) and frame[MINOR_BYTE] else [frame],
     ),
     ("by-slot", "matches replies by slot only", _match_by_slot),
     ("any-slot", "takes slots modulo their number", _wrap_slot),
@@ -516,7 +509,7 @@ _INCOMING: tuple[_FilterMutant, ...] = (
     ("no-row-ranges", "clamps the fields of records", _repair_rows(clamp=True)),
     ("sorts-rows", "puts rows into order", _sort_rows),
     ("old-rows", "uses older rows where some are missing", _reuse_old_rows),
-    ("whole-rows", "accepts one ROW only", on_message(Row, _drop_partial_row)),
+    ("whole-rows", "accepts one ROW only", drop_if(Row, lambda row: row.row_count < row.depth)),
     ("row-once", "ends a generation for a ROW twice", _fail_on_duplicate(Row)),
     ("completion-once", "ends a generation for a COMPLETION twice", _fail_on_duplicate(Completion)),
     ("no-status", "goes on after a failed round", edit_fields(Completion, _hide_failure)),
@@ -541,12 +534,8 @@ _INCOMING: tuple[_FilterMutant, ...] = (
     ("own-terms", "ignores what the drafter agreed to", edit_fields(Accept, _ignore_negotiated_limits)),
     ("stale-accept", "does not compare what ACCEPT echoes", edit_fields(Accept, _repair_handshake_echo)),
     ("stale-reject", "does not compare what REJECT echoes", edit_fields(Reject, _repair_handshake_echo)),
-    ("xxh3-only", "always sends XXH3-64", edit_fields(Accept, lambda peer, message: {"checksum_kind": 2})),
-    (
-        "more-credit",
-        "sends more context than granted",
-        edit_fields(Accept, lambda peer, message: {"context_credit_rows": 64}),
-    ),
+    ("xxh3-only", "always sends XXH3-64", set_fields(Accept, checksum_kind=2)),
+    ("more-credit", "sends more context than granted", set_fields(Accept, context_credit_rows=64)),
     ("foreign-credit", "accepts credit of any epoch", edit_fields(Pong, _repair_epoch)),
     ("foreign-ping", "answers PINGs of any epoch", edit_fields(Ping, _repair_epoch)),
     ("foreign-drain", "drains for any epoch", edit_fields(Drain, _repair_epoch)),
@@ -558,23 +547,9 @@ _INCOMING: tuple[_FilterMutant, ...] = (
     (
         "junk-prefix",
         "ends rounds for a bad prefix",
-        _fail_rounds_if(lambda frame: not repairs.has_valid_prefix(frame) or frame[4] != 2),
+        _fail_rounds_if(lambda frame: not repairs.has_valid_prefix(frame) or frame[MAJOR_BYTE] != 2),
     ),
-    (
-        "junk-fields",
-        "ends rounds for bad fields",
-        _fail_rounds_if(
-            lambda frame: (
-                repairs.has_valid_prefix(frame)
-                and (
-                    frame[7] > 0
-                    or frame[6] > MessageType.STATS
-                    or field_of(frame, "control_length") > 4096
-                    or field_of(frame, "body_length") > 2**26
-                )
-            )
-        ),
-    ),
+    ("junk-fields", "ends rounds for bad fields", _fail_rounds_if(_has_bad_prefix_field)),
     ("junk-control", "ends rounds for bad control", _fail_rounds_if(_has_bad_control)),
     (
         "unasked-stats",
@@ -584,19 +559,15 @@ _INCOMING: tuple[_FilterMutant, ...] = (
     ("early", "opens sessions before ACCEPT", _open_before_accept),
 )
 
-_OUTGOING: tuple[_FilterMutant, ...] = (
+_OUTGOING: FilterTable = (
     (
         "small-nonce",
         "answers small nonces with the next",
         edit_fields(Pong, lambda peer, message: {"nonce": message.nonce + 1} if 0 < message.nonce < 100 else {}),
     ),
-    (
-        "wrong-hash",
-        "sends another compatibility hash",
-        edit_fields(Hello, lambda peer, message: {"compat_hash": bytes(32)}),
-    ),
-    ("same-serial", "has one serial for every HELLO", edit_fields(Hello, lambda peer, message: {"serial": 1})),
-    ("no-crc32c", "does not offer CRC32C", edit_fields(Hello, lambda peer, message: {"checksums": 2})),
+    ("wrong-hash", "sends another compatibility hash", set_fields(Hello, compat_hash=bytes(32))),
+    ("same-serial", "has one serial for every HELLO", set_fields(Hello, serial=1)),
+    ("no-crc32c", "does not offer CRC32C", set_fields(Hello, checksums=2)),
     (
         "wrong-nonce",
         "answers PING with the next nonce",
@@ -631,36 +602,18 @@ _OUTGOING: tuple[_FilterMutant, ...] = (
 )
 
 
-def _make_filtered(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
-    return FilteredPeer(_make_reference(), incoming, outgoing)
-
-
 def _make_trusting_verifier() -> FilteredPeer:
-    def keep(peer: FilteredPeer, raw: bytes) -> list[bytes]:
-        frame = try_decode(raw)
-        if frame is not None and isinstance(frame.message, Hello):
-            _remember_hello(peer, frame)
-        return [raw]
-
-    return FilteredPeer(_make_reference(), _repair_accept, keep)
+    return FilteredPeer(make_reference_verifier(), _repair_accept, on_message(Hello, _remember_hello))
 
 
 def verifier_mutants() -> list[Mutant]:
     """Return the mutants of this module and of all `verifier_*` modules."""
-    mutants = [
-        Mutant(f"verifier-{name}", Role.VERIFIER, bug, partial(_make_filtered, incoming=change))
-        for name, bug, change in _INCOMING
-    ]
-    mutants += [
-        Mutant(f"verifier-{name}", Role.VERIFIER, bug, partial(_make_filtered, outgoing=change))
-        for name, bug, change in _OUTGOING
-    ]
     factories: list[tuple[str, str, Callable[[], Any]]] = [
         ("believing", "does not validate ACCEPT", _make_trusting_verifier),
         (
             "no-nonce-0",
             "does not answer PING 0",
-            partial(_make_filtered, incoming=drop_if(Ping, lambda ping: ping.nonce == 0)),
+            partial(make_filtered_verifier, incoming=drop_if(Ping, lambda ping: ping.nonce == 0)),
         ),
         ("any-row", "samples from rows that are no distribution", partial(_PatchedVerifier, "rows")),
         ("no-deadlines", "waits for ever", partial(_PatchedVerifier, "deadlines")),
@@ -671,8 +624,10 @@ def verifier_mutants() -> list[Mutant]:
         ("impatient", "sends a new round before the last is answered", partial(_PatchedVerifier, "impatient")),
         ("old-generations", "starts generations again after a reconnect", partial(_PatchedVerifier, "generations")),
     ]
-    without_secret = (*factories, *verifier_terms.MUTANTS, *verifier_rare.MUTANTS)
-    mutants += [Mutant(f"verifier-{name}", Role.VERIFIER, bug, make) for name, bug, make in without_secret]
+    incoming = [(name, bug, partial(make_filtered_verifier, incoming=change)) for name, bug, change in _INCOMING]
+    outgoing = [(name, bug, partial(make_filtered_verifier, outgoing=change)) for name, bug, change in _OUTGOING]
+    without_secret = (*incoming, *outgoing, *factories, *verifier_terms.MUTANTS, *verifier_rare.MUTANTS)
+    mutants = [Mutant(f"verifier-{name}", Role.VERIFIER, bug, make) for name, bug, make in without_secret]
     with_secret = verifier_terms.MUTANTS_WITH_SECRET
     return mutants + [
         Mutant(f"verifier-{name}", Role.VERIFIER, bug, make, secret=True) for name, bug, make in with_secret

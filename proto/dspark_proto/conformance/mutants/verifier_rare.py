@@ -1,8 +1,8 @@
 """Verifiers whose one planted bug shows only in an unusual situation, which the conformance suite must create.
 
 Examples are scarce credit (the flow control for context positions), an ERROR during a round, and a frame that is
-repeated, early or late. Most mutants filter the frames of a correct verifier. A filter returns the frames that go on,
-and an edit for `on_message` may return None to change nothing.
+repeated, early or late. Most mutants filter the frames of a correct verifier (`peer.inner`). A filter returns the
+frames that replace the given frame, and an edit for `on_message` may return None to change nothing.
 
 A verifier asks for drafts with STEP, and the drafter replies with ROW and COMPLETION. A frame's key is its slot, the
 slot's generation and the round. An ERROR's scope says how much it ends, from one frame to the whole connection.
@@ -25,23 +25,34 @@ from ...registry import Cause, ErrorCode, MessageType, Scope
 from ...states import SlotState, VerifierState
 from ..clock import NS_PER_MS
 from ..facts import reference_facts, verifier_parameters
-from ..filters import Filter, FilteredPeer, edit_fields, edit_step_items, has_type, on_message, reencode, try_decode
-from ..reference_verifier import PROMPT, ReferenceVerifier
-from .drafter_rare import SmallBuffer
+from ..filters import (
+    Filter,
+    FilteredPeer,
+    edit_fields,
+    edit_step_items,
+    has_type,
+    key_of_item,
+    make_filtered_verifier,
+    make_reference_verifier,
+    on_message,
+    reencode,
+    rounds_in_flight,
+    try_decode,
+)
+from ..reference_verifier import PROMPT_ROWS, ReferenceVerifier
+from .drafter_rare import SmallBufferPeer
+from .mutant import MutantTable
 
 _LATE_ROUND = 7
+"""The round of a session from which the tensor-parallel mutants misbehave."""
 _QUEUE_FRAMES = 100
 """The number of frames that the mutant with a short queue can receive in one poll."""
 
 
-def _key(item: StepItem) -> Key:
-    return Key(item.slot, item.generation, item.round)
-
-
-def _rounds_in_flight(peer: FilteredPeer) -> dict[int, StepItem]:
-    """Return the STEP items that await a reply, by slot."""
-    slots = peer.inner.connection._slots
-    return {slot.index: slot.item for slot in slots if slot.state is SlotState.AWAITING and slot.item is not None}
+def _item_of_same_generation(peer: FilteredPeer, frame: Frame) -> StepItem | None:
+    """Return the STEP item in flight that has the frame's slot and generation, whatever its round."""
+    item = rounds_in_flight(peer).get(frame.prefix.slot)
+    return item if item is not None and item.generation == frame.prefix.generation else None
 
 
 def _encode_error(key: Key, scope: Scope, code: ErrorCode = ErrorCode.CONTEXT_GAP) -> bytes:
@@ -49,7 +60,7 @@ def _encode_error(key: Key, scope: Scope, code: ErrorCode = ErrorCode.CONTEXT_GA
 
 
 class _PatchedVerifier(ReferenceVerifier):
-    """A verifier with the one changed behaviour that `bug` selects."""
+    """A verifier with the one changed behaviour that `bug` names in `MUTANTS`."""
 
     def __init__(self, bug: str) -> None:
         self._bug = bug
@@ -73,11 +84,9 @@ class _PatchedVerifier(ReferenceVerifier):
     def _early_timeout_ns(self) -> int:
         """Return the time at which the drafter counts as silent, after only one and a half heartbeats."""
         unanswered_since_ns = self.connection._liveness.unanswered_ns
-        return (
-            2**64
-            if unanswered_since_ns is None
-            else unanswered_since_ns + self.connection._liveness._heartbeat_ns() * 3 // 2
-        )
+        if unanswered_since_ns is None:
+            return 2**64  # never
+        return unanswered_since_ns + self.connection._liveness._heartbeat_ns() * 3 // 2
 
     def expire(self, now_ns: int) -> list[bytes]:
         if self._bug == "half-deadline":
@@ -91,10 +100,10 @@ class _PatchedVerifier(ReferenceVerifier):
                 self._halved_keys.add(slot.key)
                 slot.deadline_ns -= terms.step_deadline_ms * NS_PER_MS // 2
 
-    def _on(self, event: VerifierEvent, now_ns: int) -> list[memoryview]:
+    def _on_event(self, event: VerifierEvent, now_ns: int) -> list[memoryview]:
         if self._bug == "refunds" and isinstance(event, SlotFailed | StepFailed):
-            self.connection._credit.rows_sent = max(0, self.connection._credit.rows_sent - PROMPT)
-        frames = super()._on(event, now_ns)
+            self.connection._credit.rows_sent = max(0, self.connection._credit.rows_sent - PROMPT_ROWS)
+        frames = super()._on_event(event, now_ns)
         if self._bug == "each-resets" and frames and isinstance(event, StepTimedOut | SlotFailed):
             frames.append(self.connection.reset(event.slot, Cause.ROUND_TIMED_OUT))
         if self._bug == "one-deadline" and isinstance(event, StepTimedOut):
@@ -102,18 +111,18 @@ class _PatchedVerifier(ReferenceVerifier):
                 frames.append(self.connection.reset(session.slot, Cause.ROUND_TIMED_OUT))
                 session.tokens = []
                 session.prompted = False
-                session.accepted = None
+                session.pending_commit = None
         return frames
 
-    def _judge(self, proposal: ProposalReady) -> None:
+    def _verify(self, proposal: ProposalReady) -> None:
         terms = self.connection.negotiated
         if self._bug == "no-zero":
             proposal = replace(proposal, tokens=tuple(token for token in proposal.tokens if token))
         if self._bug == "no-last" and terms is not None and terms.vocab_size - 1 in proposal.tokens:
             proposal.lease.release()
-            self._go_on_alone(proposal.slot)
+            self._advance_without_drafts(proposal.slot)
             return
-        super()._judge(proposal)
+        super()._verify(proposal)
 
 
 # Credit
@@ -187,17 +196,19 @@ def _fail_all_on_corruption(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     corrupt = _find_corrupt_completion(peer, raw)
     if corrupt is None:
         return [raw]
-    return [raw, *(_encode_error(_key(item), Scope.ROUND) for item in _rounds_in_flight(peer).values())]
+    return [raw, *(_encode_error(key_of_item(item), Scope.ROUND) for item in rounds_in_flight(peer).values())]
 
 
 def _complete_on_error(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Replace an ERROR that ends a round with a valid COMPLETION, so that the round's rows are used."""
     frame = try_decode(raw)
-    if frame is not None and isinstance(frame.message, Row):
+    if frame is None:
+        return [raw]
+    if isinstance(frame.message, Row):
         peer.memory[frame.prefix.key] = frame
-    row_frame = None if frame is None else peer.memory.get(frame.prefix.key)
-    ends_round = frame is not None and isinstance(frame.message, ErrorMessage) and frame.message.scope is Scope.ROUND
-    item = None if frame is None else _rounds_in_flight(peer).get(frame.prefix.slot)
+    row_frame = peer.memory.get(frame.prefix.key)
+    ends_round = isinstance(frame.message, ErrorMessage) and frame.message.scope is Scope.ROUND
+    item = rounds_in_flight(peer).get(frame.prefix.slot)
     if not ends_round or row_frame is None or item is None:
         return [raw]
     block = b"".join(bytes(body) for body in row_frame.bodies)
@@ -209,12 +220,11 @@ def _complete_on_error(peer: FilteredPeer, raw: bytes) -> list[bytes]:
 def _apply_stale_failure(peer: FilteredPeer, frame: Frame) -> bytes | None:
     """End a slot's generation for a failed COMPLETION of another round than the current one."""
     completion = frame.message
-    item = _rounds_in_flight(peer).get(frame.prefix.slot)
+    item = _item_of_same_generation(peer, frame)
     assert isinstance(completion, Completion)
-    is_other_round = (
-        item is not None and item.generation == frame.prefix.generation and item.round != frame.prefix.round
-    )
-    return _encode_error(_key(item), Scope.SLOT) if completion.status and is_other_round and item is not None else None
+    if not completion.status or item is None or item.round == frame.prefix.round:
+        return None
+    return _encode_error(key_of_item(item), Scope.SLOT)
 
 
 def _drop_while_draining(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
@@ -225,7 +235,7 @@ class _LastWins(FilteredPeer):
     """A verifier that uses the last of several replies that arrive in one poll."""
 
     def __init__(self) -> None:
-        super().__init__(_make_reference(), self._hold_reply)
+        super().__init__(make_reference_verifier(), self._hold_reply)
         self._replies: dict[Key, list[bytes]] = {}
 
     def _hold_reply(self, peer: FilteredPeer, raw: bytes) -> list[bytes]:
@@ -241,9 +251,8 @@ class _LastWins(FilteredPeer):
         replies = self._replies
         self._replies = {}
         frames = [frame for reply in replies.values() for frame in reply]
-        return self._filter_outgoing(
-            [answer for frame in frames for answer in self.inner.receive(frame, now_ns)]
-        ) + super().expire(now_ns)
+        answers = [answer for frame in frames for answer in self.inner.receive(frame, now_ns)]
+        return self._filter_outgoing(answers) + super().expire(now_ns)
 
 
 def _commit_after(kind: type[Hello] | type[Reset]) -> Filter:
@@ -271,11 +280,10 @@ def _match_round_modulo_4(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     frame = try_decode(raw)
     if frame is None or not isinstance(frame.message, Row | Completion):
         return [raw]
-    item = _rounds_in_flight(peer).get(frame.prefix.slot)
-    matches = (
-        item is not None and item.generation == frame.prefix.generation and not (item.round - frame.prefix.round) % 4
-    )
-    return [reencode(frame, key=_key(item))] if matches and item is not None else [raw]
+    item = _item_of_same_generation(peer, frame)
+    if item is None or item.round % 4 != frame.prefix.round % 4:
+        return [raw]
+    return [reencode(frame, key=key_of_item(item))]
 
 
 # Errors
@@ -284,10 +292,9 @@ def _match_round_modulo_4(peer: FilteredPeer, raw: bytes) -> list[bytes]:
 def _apply_to_current_round(peer: FilteredPeer, frame: Frame) -> bytes | None:
     """Redirect an ERROR of scope ROUND to its slot's current round, whichever round it names."""
     error = frame.message
-    item = _rounds_in_flight(peer).get(frame.prefix.slot)
+    item = _item_of_same_generation(peer, frame)
     assert isinstance(error, ErrorMessage)
-    applies = item is not None and item.generation == frame.prefix.generation and error.scope is Scope.ROUND
-    return reencode(frame, key=_key(item)) if applies and item is not None else None
+    return reencode(frame, key=key_of_item(item)) if item is not None and error.scope is Scope.ROUND else None
 
 
 def _match_error_by_session(keyless: bool) -> Filter:
@@ -304,8 +311,8 @@ def _match_error_by_session(keyless: bool) -> Filter:
         free = slot < len(slots) and slots[slot].state is SlotState.FREE
         if error.scope is Scope.CONNECTION or not (slot == SLOT_NONE if keyless else free):
             return None
-        rounds = [item for item in _rounds_in_flight(peer).values() if item.session == error.session]
-        return reencode(frame, key=_key(rounds[0])) if rounds else None
+        rounds = [item for item in rounds_in_flight(peer).values() if item.session == error.session]
+        return reencode(frame, key=key_of_item(rounds[0])) if rounds else None
 
     return on_message(ErrorMessage, edit)
 
@@ -325,12 +332,12 @@ def _narrow_round_scope(peer: FilteredPeer, error: ErrorMessage) -> dict[str, An
 def _apply_to_all_rounds(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
     """Copy an ERROR about one round to all rounds in flight."""
     error = frame.message
-    items_in_flight = _rounds_in_flight(peer)
+    items_in_flight = rounds_in_flight(peer)
     assert isinstance(error, ErrorMessage)
     item = items_in_flight.get(frame.prefix.slot)
-    if item is None or error.scope not in (Scope.SLOT, Scope.ROUND) or _key(item) != frame.prefix.key:
+    if item is None or error.scope not in (Scope.SLOT, Scope.ROUND) or key_of_item(item) != frame.prefix.key:
         return None
-    return [reencode(frame, key=_key(other_item)) for other_item in items_in_flight.values()]
+    return [reencode(frame, key=key_of_item(other_item)) for other_item in items_in_flight.values()]
 
 
 # Connections
@@ -345,11 +352,8 @@ def _resend_step(peer: FilteredPeer, raw: bytes) -> list[bytes]:
 
 def _step_before_accept(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Send a STEP when a COMPLETION arrives before ACCEPT."""
-    if (
-        has_type(raw, MessageType.COMPLETION)
-        and peer.inner.connection.state is VerifierState.HELLO_SENT
-        and "step" in peer.memory
-    ):
+    awaits_accept = peer.inner.connection.state is VerifierState.HELLO_SENT
+    if awaits_accept and has_type(raw, MessageType.COMPLETION) and "step" in peer.memory:
         peer.inject.append(peer.memory.pop("step"))
     return [raw]
 
@@ -382,14 +386,14 @@ def _answer_late_challenge(peer: FilteredPeer, frame: Frame) -> None:
 def _cancel_reconnect(peer: FilteredPeer, frame: Frame) -> None:
     """Cancel the next HELLO when an ERROR arrives for a connection that is already lost."""
     if peer.inner.connection.state is VerifierState.LOST:
-        peer.inner._hello_again_ns = None
+        peer.inner._next_hello_ns = None
 
 
 class _PongsOnly(FilteredPeer):
     """A verifier whose liveness timer is restarted only by PONG."""
 
     def __init__(self) -> None:
-        super().__init__(_make_reference())
+        super().__init__(make_reference_verifier())
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
         """Handle a frame, but count only a PONG as a sign of life."""
@@ -401,8 +405,7 @@ class _PongsOnly(FilteredPeer):
         return frames
 
 
-# Tensor parallelism. A verifier's ranks must act as one peer. These mutants behave as if a second rank also sent
-# messages, from the seventh round of a session on.
+# Tensor parallelism. A verifier's ranks must act as one peer. These mutants act as if a second rank also sent messages.
 
 
 def _duplicate_hello(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
@@ -438,33 +441,25 @@ def _duplicate_commit(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
         new_items.append(replace(item, accepted_count=NO_COMMIT, commit_token=0) if moves_commit else item)
         if moves_commit:
             position = previous_item.anchor_position + item.accepted_count + 1
-            tokens = peer.inner._session(item.slot).tokens[:position]
+            tokens = peer.inner._session_in_slot(item.slot).tokens[:position]
             message = Commit(item.session, item.accepted_count, item.commit_token, position, prefix_digest(tokens))
-            commits += [bytes(encode_frame(message, _key(previous_item)))] * 2
+            commits += [bytes(encode_frame(message, key_of_item(previous_item)))] * 2
     return [*commits, reencode(frame, replace(step, items=tuple(new_items)))] if commits else None
 
 
-def _make_reference() -> ReferenceVerifier:
-    return ReferenceVerifier(verifier_parameters(reference_facts()))
-
-
-def _make_filtered(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
-    return FilteredPeer(_make_reference(), incoming, outgoing)
-
-
 def _with_incoming(change: Filter) -> Callable[[], Any]:
-    return partial(_make_filtered, incoming=change)
+    return partial(make_filtered_verifier, incoming=change)
 
 
 def _with_outgoing(change: Filter) -> Callable[[], Any]:
-    return partial(_make_filtered, outgoing=change)
+    return partial(make_filtered_verifier, outgoing=change)
 
 
 def _with_remembered_step(change: Filter) -> Callable[[], Any]:
-    return partial(_make_filtered, incoming=change, outgoing=on_message(Step, _remember_step))
+    return partial(make_filtered_verifier, incoming=change, outgoing=on_message(Step, _remember_step))
 
 
-MUTANTS: tuple[tuple[str, str, Callable[[], Any]], ...] = (
+MUTANTS: MutantTable = (
     ("refunds", "gives itself the credit of refused rows back", partial(_PatchedVerifier, "refunds")),
     ("old-credit", "keeps the credit of an older connection", partial(_PatchedVerifier, "old-credit")),
     ("rows-for-ever", "counts the rows of older connections", partial(_PatchedVerifier, "rows-for-ever")),
@@ -551,7 +546,7 @@ MUTANTS: tuple[tuple[str, str, Callable[[], Any]], ...] = (
     (
         "short-queue",
         f"loses frames beyond {_QUEUE_FRAMES} at once",
-        partial(SmallBuffer, _make_reference, _QUEUE_FRAMES),
+        partial(SmallBufferPeer, make_reference_verifier, _QUEUE_FRAMES),
     ),
     ("each-greets", "says HELLO from each rank", _with_outgoing(on_message(Step, _duplicate_hello))),
     ("each-asks", "asks for a round from each rank", _with_outgoing(on_message(Step, _duplicate_step))),

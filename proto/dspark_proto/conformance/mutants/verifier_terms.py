@@ -1,7 +1,7 @@
 """Verifiers with one planted bug each in what the handshake negotiates, which the conformance suite must detect.
 
 - Authentication: after a CHALLENGE, the verifier repeats its HELLO with an HMAC of a shared secret (its proof). The
-  drafter's ACCEPT carries a proof in return (its seal).
+  drafter's ACCEPT is *sealed* with a proof in return.
 - The wire version: version 1 is for greedy requests, and its replies hold only token ids.
 - Dense rows, which are draft distributions over the whole vocabulary.
 
@@ -22,13 +22,27 @@ from ...negotiation import Negotiated
 from ...registry import ErrorCode, Representation, WireVersion
 from ...states import VerifierState
 from ..facts import REFERENCE_SECRET, reference_facts, verifier_parameters
-from ..filters import Filter, FilteredPeer, edit_fields, edit_step_items, on_message, reencode, try_decode
+from ..filters import (
+    Filter,
+    FilteredPeer,
+    drop_if,
+    edit_fields,
+    edit_step_items,
+    make_filtered_verifier,
+    make_reference_verifier,
+    on_message,
+    reencode,
+    set_fields,
+    try_decode,
+)
 from ..reference_verifier import ReferenceVerifier
-from .drafter_rare import SmallBuffer
+from ..testees import MachineFactory
+from .drafter_rare import SmallBufferPeer
+from .mutant import MutantTable
 
 
 class _FaultyAuthentication(Authentication):
-    """Accepts invalid proofs, in the way that `kind` selects. `seen` holds the valid proofs of earlier handshakes."""
+    """Accepts invalid proofs, as `kind` names in `_PROOF_BUGS`. `seen` holds the valid proofs of earlier handshakes."""
 
     kind = ""
     seen: list[bytes]
@@ -187,27 +201,16 @@ def _offer_v2_reply_size(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
     return {"reply_bytes": hello.max_depth * v2_bytes_per_draft} if WireVersion.V1_0 in hello.wire_versions else {}
 
 
-def _drop_partial_dense_row(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
-    """Drop a dense ROW that holds only a part of its reply."""
-    row = frame.message
-    assert isinstance(row, Row)
-    is_partial = row.representation is Representation.DENSE and row.row_count < row.depth
-    return [] if is_partial else None
-
-
-def _drop_dense_row(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
-    """Drop every dense ROW."""
-    row = frame.message
-    assert isinstance(row, Row)
-    return [] if row.representation is Representation.DENSE else None
+def _is_dense(row: Row) -> bool:
+    return row.representation is Representation.DENSE
 
 
 def _overcount_accepted(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
     """Count one accepted draft too many, from the seventh round of a session on."""
     drafts_per_round = 5
-    return (
-        {"accepted_count": item.accepted_count + 1} if item.round > 6 and item.accepted_count < drafts_per_round else {}
-    )
+    if item.round <= 6 or item.accepted_count >= drafts_per_round:
+        return {}
+    return {"accepted_count": item.accepted_count + 1}
 
 
 def _lower_credit(peer: FilteredPeer, frame: Frame) -> None:
@@ -231,16 +234,12 @@ def _drop_context_after_reset(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     return [] if refills_reset_slot else [raw]
 
 
-def _make_filtered(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
-    return FilteredPeer(_make_reference(), incoming, outgoing)
+def _verifier(incoming: Filter | None = None, outgoing: Filter | None = None) -> MachineFactory:
+    return lambda: make_filtered_verifier(incoming, outgoing)
 
 
-def _make_reference() -> ReferenceVerifier:
-    return ReferenceVerifier(verifier_parameters(reference_facts()))
-
-
-def _make_filtered_with_secret(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
-    return FilteredPeer(_make_authenticating(), incoming, outgoing)
+def _verifier_with_secret(incoming: Filter | None = None, outgoing: Filter | None = None) -> MachineFactory:
+    return lambda: FilteredPeer(_make_authenticating(), incoming, outgoing)
 
 
 _PROOF_BUGS = (
@@ -254,7 +253,7 @@ _PROOF_BUGS = (
     ("same-nonce", "has one nonce for every HELLO"),
 )
 
-MUTANTS_WITH_SECRET: tuple[tuple[str, str, Callable[[], Any]], ...] = (
+MUTANTS_WITH_SECRET: MutantTable = (
     *((name, bug, partial(_make_authenticating, name)) for name, bug in _PROOF_BUGS),
     (
         "optional-seal",
@@ -265,87 +264,66 @@ MUTANTS_WITH_SECRET: tuple[tuple[str, str, Callable[[], Any]], ...] = (
     (
         "answers-twice",
         "answers every CHALLENGE",
-        partial(_make_filtered_with_secret, incoming=on_message(Challenge, _allow_second_challenge)),
+        _verifier_with_secret(incoming=on_message(Challenge, _allow_second_challenge)),
     ),
     (
         "stale-challenge",
         "does not compare what CHALLENGE echoes",
-        partial(_make_filtered_with_secret, incoming=edit_fields(Challenge, _repair_serial)),
+        _verifier_with_secret(incoming=edit_fields(Challenge, _repair_serial)),
     ),
     (
         "one-proof",
         "has one proof for every HELLO",
-        partial(_make_filtered_with_secret, outgoing=edit_fields(Hello, _reuse_first_proof)),
+        _verifier_with_secret(outgoing=edit_fields(Hello, _reuse_first_proof)),
     ),
     (
         "second-thoughts",
         "proves another HELLO than the challenged one",
-        partial(_make_filtered_with_secret, outgoing=_change_challenged_hello),
+        _verifier_with_secret(outgoing=_change_challenged_hello),
     ),
     (
         "gives-up",
         "gives up after AUTH_FAILED",
-        partial(
-            _make_filtered_with_secret,
+        _verifier_with_secret(
             on_message(Reject, _remember_auth_failure),
             on_message(Hello, _drop_after_auth_failure),
         ),
     ),
 )
 
-MUTANTS: tuple[tuple[str, str, Callable[[], Any]], ...] = (
+MUTANTS: MutantTable = (
     (
         "answers-anyway",
         "answers a CHALLENGE without a secret",
-        partial(_make_filtered, incoming=on_message(Challenge, _answer_without_secret)),
+        _verifier(incoming=on_message(Challenge, _answer_without_secret)),
     ),
-    (
-        "strips-seals",
-        "ignores a proof in ACCEPT",
-        partial(_make_filtered, incoming=edit_fields(Accept, lambda peer, message: {"auth": b""})),
-    ),
-    (
-        "any-version",
-        "does not compare the version of ACCEPT",
-        partial(_make_filtered, incoming=edit_fields(Accept, _repair_version)),
-    ),
+    ("strips-seals", "ignores a proof in ACCEPT", _verifier(incoming=set_fields(Accept, auth=b""))),
+    ("any-version", "does not compare the version of ACCEPT", _verifier(incoming=edit_fields(Accept, _repair_version))),
     (
         "v1-capabilities",
         "ignores capabilities in version 1",
-        partial(_make_filtered, incoming=edit_fields(Accept, _clear_v1_capabilities)),
+        _verifier(incoming=edit_fields(Accept, _clear_v1_capabilities)),
     ),
-    (
-        "v1-eager",
-        "asks for version 1 after any refusal",
-        partial(_make_filtered, incoming=edit_fields(Reject, _blame_version)),
-    ),
+    ("v1-eager", "asks for version 1 after any refusal", _verifier(incoming=edit_fields(Reject, _blame_version))),
     ("v1-for-ever", "stays with version 1", _Downgraded),
-    (
-        "v1-sampled",
-        "asks for sampled drafts in version 1",
-        partial(_make_filtered, outgoing=edit_fields(Open, _add_v1_temperature)),
-    ),
+    ("v1-sampled", "asks for sampled drafts in version 1", _verifier(outgoing=edit_fields(Open, _add_v1_temperature))),
     (
         "v1-sizes",
         "offers reply bytes of version 2 in version 1",
-        partial(_make_filtered, outgoing=edit_fields(Hello, _offer_v2_reply_size)),
+        _verifier(outgoing=edit_fields(Hello, _offer_v2_reply_size)),
     ),
     (
         "miscounts",
         "counts accepted drafts one too many after a while",
-        partial(_make_filtered, outgoing=edit_step_items(_overcount_accepted)),
+        _verifier(outgoing=edit_step_items(_overcount_accepted)),
     ),
-    ("credit-falls", "accepts any total of credit", partial(_make_filtered, incoming=on_message(Pong, _lower_credit))),
-    ("bare-resets", "sends no context after RESET", partial(_make_filtered, outgoing=_drop_context_after_reset)),
-    ("small-buffer", "loses frames that arrive at once", partial(SmallBuffer, _make_reference)),
+    ("credit-falls", "accepts any total of credit", _verifier(incoming=on_message(Pong, _lower_credit))),
+    ("bare-resets", "sends no context after RESET", _verifier(outgoing=_drop_context_after_reset)),
+    ("small-buffer", "loses frames that arrive at once", partial(SmallBufferPeer, make_reference_verifier)),
     (
         "dense-in-one",
         "accepts dense rows in one ROW only",
-        partial(_make_filtered, incoming=on_message(Row, _drop_partial_dense_row)),
+        _verifier(incoming=drop_if(Row, lambda row: _is_dense(row) and row.row_count < row.depth)),
     ),
-    (
-        "dense-never",
-        "asks for dense rows and takes none",
-        partial(_make_filtered, incoming=on_message(Row, _drop_dense_row)),
-    ),
+    ("dense-never", "asks for dense rows and takes none", _verifier(incoming=drop_if(Row, _is_dense))),
 )
