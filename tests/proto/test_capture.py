@@ -27,7 +27,7 @@ from dspark_proto.capture import (
     read_frames,
 )
 from dspark_proto.capture.anchors import ANCHORS
-from dspark_proto.capture.checks import LADDER, FrameCheckVerdict
+from dspark_proto.capture.checks import CHECK_ORDER, FrameCheckVerdict
 from dspark_proto.capture.records import ENTRY_BYTES, HEADER_BYTES, NOTE_BYTES_MAX
 from dspark_proto.checksums import body_checksum, crc32c
 from dspark_proto.limits import FRAME_BYTES_MAX
@@ -220,7 +220,7 @@ def test_the_first_failed_check_is_the_codecs_refusal(vector: dict[str, Any]) ->
     assert (found.fault.code, found.fault.where) == (caught.value.code, caught.value.where)
     verdicts = [check.verdict for check in found.checks]
     at = verdicts.index(FrameCheckVerdict.FAILED)
-    assert found.checks[at].rung.code is caught.value.code
+    assert found.checks[at].rule.code is caught.value.code
     assert set(verdicts[:at]) <= {FrameCheckVerdict.PASSED}
     assert set(verdicts[at + 1 :]) <= {FrameCheckVerdict.NOT_REACHED}
     text = "\n".join(explain_frame(frame))
@@ -240,8 +240,8 @@ def test_good_frames_are_explained_with_their_fields(vector: dict[str, Any]) -> 
     lines = explain_frame(frame, all_checks=True)
     text = "\n".join(lines)
     assert lines[0].startswith(vector["type"])
-    assert lines[-1] == f"  checks   {len(LADDER)} of {len(LADDER)} passed"
-    assert all(rung.anchor in text for rung in LADDER)
+    assert lines[-1] == f"  checks   {len(CHECK_ORDER)} of {len(CHECK_ORDER)} passed"
+    assert all(rule.anchor in text for rule in CHECK_ORDER)
     for field in decode_frame(frame).message.LAYOUT:
         assert field.name == "bodies" or field.name in text
     assert text.isascii()
@@ -300,7 +300,7 @@ def test_refusals_are_traced_to_requirements() -> None:
 def test_every_code_has_anchors_that_the_specification_has() -> None:
     specification = (PROTO / "SPEC.md").read_text()
     assert ANCHORS.keys() == set(ErrorCode)
-    for anchor in {one for anchors in ANCHORS.values() for one in anchors} | {rung.anchor for rung in LADDER}:
+    for anchor in {one for anchors in ANCHORS.values() for one in anchors} | {rule.anchor for rule in CHECK_ORDER}:
         assert f"{{#{anchor}}}" in specification, anchor
 
 

@@ -1,9 +1,8 @@
 """Records, explains and replays the traffic between a verifier and a drafter, and injects faults into it.
 
-A *capture* is a `.dspcap` file of frames, which ``CaptureWriter`` and ``CaptureReader`` handle. ``RecordingClient`` and
-``RecordingServer`` record any transport. ``explain_frame`` and ``explain_capture`` describe frames, ``replay`` compares
-a drafter's answers with captured answers, and ``Middle`` is a proxy that injects faults. The protocol's core does not
-depend on this package.
+A *capture* is a `.dspcap` file of frames, which `CaptureWriter` and `CaptureReader` handle. `RecordingClient` and
+`RecordingServer` record any transport. `explain_frame` and `explain_capture` describe frames, `replay` compares a
+drafter's answers with captured answers, and `Middle` is a proxy that injects faults.
 """
 
 from .answers import Answer, AnswerBuilder, Difference, compare

@@ -1,22 +1,22 @@
 """Assembles a drafter's answers from captured frames, and compares two answers to the same request, for replay.
 
 An *answer* is an ACCEPT, REJECT, PONG, STATS or ERROR, or a *reply* with drafts: its ROW frames and the COMPLETION.
-Unsolicited frames (credit updates, PING, DRAIN) and invalid frames are no answers, and nothing is repaired.
+Unsolicited frames (credit updates, PING, DRAIN) and invalid frames are ignored.
 
-SPEC.md requires that echoed fields and sizes are equal. Epochs, times, load and text may differ. The drafts and their
-distributions depend on the model, so they are reported separately. An *anchor* is the id of a requirement.
+SPEC.md requires that sizes, and the fields that echo the request, are equal. Process ids, times, load and text may
+differ. The drafts and their distributions depend on the model, so they are reported separately.
 """
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from ..hello import Accept, Reject
 from ..messages import STATUS_OK, Completion, ErrorMessage, Message, Pong, Row, Stats
-from ..prefix import Key
+from ..prefix import Key, Prefix
 from ..registry import MessageType
 from .anchors import ANCHORS
-from .checks import Examination, examine
+from .checks import examine
 
 _ECHOED_FIELDS: Final[dict[type[Message], tuple[tuple[str, str], ...]]] = {
     Accept: (
@@ -39,7 +39,7 @@ _ECHOED_FIELDS: Final[dict[type[Message], tuple[tuple[str, str], ...]]] = {
         ("prefix_digest", "REQ-CMP-2"),
     ),
 }
-"""The fields that must be equal in two answers to the same request, each with its requirement."""
+"""The fields that must be equal in two answers to the same request, each with its requirement's id in SPEC.md."""
 
 _ROW_FIELDS: Final = ("session", "depth", "support", "representation")
 _RESOURCE_FIELDS: Final = ("slots_open", "rounds_unresolved", "credit_outstanding_rows")
@@ -48,18 +48,15 @@ _RESOURCE_FIELDS: Final = ("slots_open", "rounds_unresolved", "credit_outstandin
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """One answer.
+    """One answer of a drafter."""
 
-    ``last`` is its final message, and ``rows`` and ``bodies`` are the contents of a reply's ROW frames.
-    """
-
-    name: str
-    key: Key
-    nonce: int
+    name: str  # the message's type, or "reply"
+    key: Key  # slot, generation and round
+    nonce: int  # 0 except in a PONG
     frames: tuple[bytes, ...] = field(repr=False)
-    last: Message
+    last: Message  # the only message, or a reply's COMPLETION
     rows: tuple[Row, ...] = ()
-    bodies: tuple[tuple[bytes, ...], ...] = field(default=(), repr=False)
+    bodies: tuple[tuple[bytes, ...], ...] = field(default=(), repr=False)  # the binary arrays of each ROW
 
     @property
     def identity(self) -> tuple[str, Key, int]:
@@ -77,11 +74,17 @@ class Answer:
         return f"reply to slot {self.key.slot} generation {self.key.generation} round {self.key.round}"
 
 
+class _RowFrame(NamedTuple):
+    frame: bytes
+    row: Row
+    bodies: tuple[bytes, ...]
+
+
 class AnswerBuilder:
     """Turns the frames of one direction into answers."""
 
     def __init__(self) -> None:
-        self._row_frames_by_key: dict[Key, list[tuple[bytes, Row, tuple[bytes, ...]]]] = {}
+        self._row_frames_by_key: dict[Key, list[_RowFrame]] = {}
 
     def take(self, frame: bytes) -> Answer | None:
         """Add a frame, and return the answer that it completes, if any."""
@@ -91,38 +94,34 @@ class AnswerBuilder:
         if examination.fault is not None or message is None or prefix is None:
             return None
         if isinstance(message, Row):
-            part = frame, message, tuple(bytes(body) for body in examination.bodies)
-            self._row_frames_by_key.setdefault(prefix.key, []).append(part)
+            row_frame = _RowFrame(frame, message, tuple(bytes(body) for body in examination.bodies))
+            self._row_frames_by_key.setdefault(prefix.key, []).append(row_frame)
             return None
         if isinstance(message, Completion):
-            return self._reply(frame, prefix.key, message)
-        return _single_frame_answer(frame, examination)
+            return self._finish_reply(frame, prefix.key, message)
+        return _single_frame_answer(frame, prefix, message)
 
-    def _reply(self, frame: bytes, key: Key, completion: Completion) -> Answer:
-        parts = self._row_frames_by_key.pop(key, [])
-        frames = tuple(part for part, _, _ in parts)
-        rows = tuple(row for _, row, _ in parts)
-        bodies = tuple(body for _, _, body in parts)
-        return Answer("reply", key, 0, (*frames, frame), completion, rows, bodies)
+    def _finish_reply(self, frame: bytes, key: Key, completion: Completion) -> Answer:
+        row_frames = self._row_frames_by_key.pop(key, [])
+        frames = (*(row_frame.frame for row_frame in row_frames), frame)
+        rows = tuple(row_frame.row for row_frame in row_frames)
+        bodies = tuple(row_frame.bodies for row_frame in row_frames)
+        return Answer("reply", key, nonce=0, frames=frames, last=completion, rows=rows, bodies=bodies)
 
 
-def _single_frame_answer(frame: bytes, examination: Examination) -> Answer | None:
-    message = examination.message
-    prefix = examination.prefix
-    assert prefix is not None
-    if isinstance(message, Pong) and message.nonce:
+def _single_frame_answer(frame: bytes, prefix: Prefix, message: Message) -> Answer | None:
+    if isinstance(message, Pong) and message.nonce:  # a PONG with nonce 0 is an unsolicited credit update
         return Answer("PONG", prefix.key, message.nonce, (frame,), message)
     if isinstance(message, Stats) and not message.is_report:
         return None
     if prefix.type in (MessageType.ACCEPT, MessageType.REJECT, MessageType.STATS, MessageType.ERROR):
-        assert message is not None
-        return Answer(prefix.type.name, prefix.key, 0, (frame,), message)
+        return Answer(prefix.type.name, prefix.key, nonce=0, frames=(frame,), last=message)
     return None
 
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A difference between two answers. ``anchor`` is the broken requirement, or empty for an allowed difference."""
+    """A difference between two answers. ``anchor`` is the broken requirement's id, or "" if it is allowed."""
 
     answer: str
     what: str
@@ -130,7 +129,6 @@ class Difference:
 
     @property
     def is_fault(self) -> bool:
-        """Whether a requirement is broken."""
         return bool(self.anchor)
 
     def __str__(self) -> str:
@@ -171,9 +169,8 @@ def _compare_stats(name: str, expected: Stats, actual: Message) -> Iterator[Diff
         expected_value = getattr(expected, attribute)
         actual_value = getattr(actual, attribute)
         if expected_value != actual_value:
-            yield Difference(
-                name, f"{attribute} was {expected_value}, is {actual_value}", "" if expected_value else "REQ-STA-1"
-            )
+            anchor = "" if expected_value else "REQ-STA-1"  # it is a leak only if the capture shows nothing held
+            yield Difference(name, f"{attribute} was {expected_value}, is {actual_value}", anchor)
 
 
 def _compare_rows(name: str, expected: Answer, actual: Answer, same_rows: bool) -> Iterator[Difference]:

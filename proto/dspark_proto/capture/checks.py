@@ -1,8 +1,8 @@
 """Lists the checks that a receiver makes on a wire frame, and reports at which of them a given frame fails.
 
 A frame has a *prefix* (its header), a *control* (the fields, in msgpack) and *bodies*, which are checked in this order
-(SPEC.md 4). The real codec makes the checks, and this module only maps its error to the list. So a debugging tool
-cannot disagree with a connection. Nothing after the first fault is decoded.
+(SPEC.md 4). The real codec makes the checks, and this module only finds its error in the list `CHECK_ORDER`. So a
+debugging tool cannot disagree with a real receiver. Nothing after the first fault is decoded.
 """
 
 from dataclasses import dataclass, field
@@ -22,7 +22,7 @@ _PREFIX: Final = Struct("<4sBBBBIHHQQIIII")
 
 
 class FramePart(StrEnum):
-    """Part of a frame that a check looks at."""
+    """The part of a frame that a check reads."""
 
     PREFIX = "prefix"
     CONTROL = "control"
@@ -38,34 +38,36 @@ class FrameCheckVerdict(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Rung:
-    """One step of ``LADDER``: what must hold, the id of its requirement (``anchor``), and the codec's error code."""
+class CheckRule:
+    """One check: what must hold, the id of its requirement in SPEC.md (``anchor``), and the codec's error code."""
 
     title: str
     anchor: str
-    stage: FramePart
+    part: FramePart
     code: ErrorCode
     where: str = ""
-    """The ``where`` of the codec's error, if that is needed to tell two checks with the same code apart."""
+    """The field that the codec's error names, if that is needed to tell two checks with the same code apart."""
 
 
-LADDER: Final = (
-    Rung("48 bytes are there", "REQ-PFX-1", FramePart.PREFIX, ErrorCode.WRONG_SIZE, "prefix"),
-    Rung("magic is DSPK", "REQ-PFX-2", FramePart.PREFIX, ErrorCode.BAD_MAGIC),
-    Rung("prefix crc", "REQ-PFX-3", FramePart.PREFIX, ErrorCode.BAD_PREFIX_CRC),
-    Rung("major version is 2", "REQ-PFX-4", FramePart.PREFIX, ErrorCode.BAD_VERSION),
-    Rung("type is registered", "REQ-PFX-5", FramePart.PREFIX, ErrorCode.UNKNOWN_TYPE),
-    Rung("flags and reserved are 0", "REQ-PFX-6", FramePart.PREFIX, ErrorCode.RESERVED_NOT_ZERO),
-    Rung("lengths and counts are within limits", "REQ-PFX-7", FramePart.PREFIX, ErrorCode.LIMIT_EXCEEDED),
-    Rung("body length fits the body count", "REQ-PFX-8", FramePart.PREFIX, ErrorCode.WRONG_SIZE, "prefix.body_length"),
-    Rung("the frame has the length that its prefix says", "REQ-FRM-1", FramePart.CONTROL, ErrorCode.WRONG_SIZE),
-    Rung("control crc", "REQ-CRC-2", FramePart.CONTROL, ErrorCode.BAD_CONTROL_CRC),
-    Rung("control is canonical", "REQ-CAN-1", FramePart.CONTROL, ErrorCode.NONCANONICAL),
-    Rung("fields have their types and ranges", "REQ-CAN-4", FramePart.CONTROL, ErrorCode.BAD_FIELD),
-    Rung("padding after control is zero", "REQ-FRM-3", FramePart.CONTROL, ErrorCode.BAD_PADDING),
-    Rung("descriptors describe the bodies", "REQ-FRM-4", FramePart.CONTROL, ErrorCode.BAD_DESCRIPTOR),
-    Rung("padding after bodies is zero", "REQ-FRM-3", FramePart.BODIES, ErrorCode.BAD_PADDING),
-    Rung("body checksums", "REQ-CRC-3", FramePart.BODIES, ErrorCode.BAD_BODY_CHECKSUM),
+CHECK_ORDER: Final = (
+    CheckRule("48 bytes are there", "REQ-PFX-1", FramePart.PREFIX, ErrorCode.WRONG_SIZE, "prefix"),
+    CheckRule("magic is DSPK", "REQ-PFX-2", FramePart.PREFIX, ErrorCode.BAD_MAGIC),
+    CheckRule("prefix crc", "REQ-PFX-3", FramePart.PREFIX, ErrorCode.BAD_PREFIX_CRC),
+    CheckRule("major version is 2", "REQ-PFX-4", FramePart.PREFIX, ErrorCode.BAD_VERSION),
+    CheckRule("type is registered", "REQ-PFX-5", FramePart.PREFIX, ErrorCode.UNKNOWN_TYPE),
+    CheckRule("flags and reserved are 0", "REQ-PFX-6", FramePart.PREFIX, ErrorCode.RESERVED_NOT_ZERO),
+    CheckRule("lengths and counts are within limits", "REQ-PFX-7", FramePart.PREFIX, ErrorCode.LIMIT_EXCEEDED),
+    CheckRule(
+        "body length fits the body count", "REQ-PFX-8", FramePart.PREFIX, ErrorCode.WRONG_SIZE, "prefix.body_length"
+    ),
+    CheckRule("the frame has the length that its prefix says", "REQ-FRM-1", FramePart.CONTROL, ErrorCode.WRONG_SIZE),
+    CheckRule("control crc", "REQ-CRC-2", FramePart.CONTROL, ErrorCode.BAD_CONTROL_CRC),
+    CheckRule("control is canonical", "REQ-CAN-1", FramePart.CONTROL, ErrorCode.NONCANONICAL),
+    CheckRule("fields have their types and ranges", "REQ-CAN-4", FramePart.CONTROL, ErrorCode.BAD_FIELD),
+    CheckRule("padding after control is zero", "REQ-FRM-3", FramePart.CONTROL, ErrorCode.BAD_PADDING),
+    CheckRule("descriptors describe the bodies", "REQ-FRM-4", FramePart.CONTROL, ErrorCode.BAD_DESCRIPTOR),
+    CheckRule("padding after bodies is zero", "REQ-FRM-3", FramePart.BODIES, ErrorCode.BAD_PADDING),
+    CheckRule("body checksums", "REQ-CRC-3", FramePart.BODIES, ErrorCode.BAD_BODY_CHECKSUM),
 )
 """All checks, in the order in which a receiver makes them."""
 
@@ -74,13 +76,13 @@ LADDER: Final = (
 class FrameCheck:
     """One check and its outcome."""
 
-    rung: Rung
+    rule: CheckRule
     verdict: FrameCheckVerdict
 
 
 @dataclass(frozen=True, slots=True)
 class FrameFault:
-    """A frame's first fault: the codec's error code and field, the scope that it ends, and the broken requirement."""
+    """A frame's first fault: the codec's error code and field, what a receiver discards, and the broken requirement."""
 
     code: ErrorCode
     where: str
@@ -106,22 +108,19 @@ def examine(frame: Buffer) -> Examination:
     prefix: Prefix | None = None
     message: Message | None = None
     bodies: list[memoryview] = []
-    stage = FramePart.PREFIX
+    part = FramePart.PREFIX
     try:
         prefix = read_prefix(view)
-        stage = FramePart.CONTROL
+        part = FramePart.CONTROL
         message = decode_control(prefix, view)
-        stage = FramePart.BODIES
-        padded_bodies = body_views(prefix, message, view)
-        bodies.extend(
-            check_body(*descriptor_and_body)
-            for descriptor_and_body in zip(descriptors_of(message), padded_bodies, strict=True)
-        )
+        part = FramePart.BODIES
+        for descriptor, padded_body in zip(descriptors_of(message), body_views(prefix, message, view), strict=True):
+            bodies.append(check_body(descriptor, padded_body))
     except RemoteProtocolError as error:
-        rung = _rung_of(stage, error)
-        fault = FrameFault(error.code, error.where, error.scope, rung.anchor)
-        return Examination(len(view), prefix, message, (), fault, _verdicts(rung))
-    return Examination(len(view), prefix, message, tuple(bodies), None, _verdicts(None))
+        rule = _rule_of(part, error)
+        fault = FrameFault(error.code, error.where, error.scope, rule.anchor)
+        return Examination(len(view), prefix, message, bodies=(), fault=fault, checks=_verdicts(rule))
+    return Examination(len(view), prefix, message, tuple(bodies), fault=None, checks=_verdicts(failed_rule=None))
 
 
 def unchecked_fields(frame: Buffer) -> dict[str, int | str]:
@@ -148,20 +147,20 @@ def unchecked_fields(frame: Buffer) -> dict[str, int | str]:
     return dict(zip(names, (magic.hex(), *numbers), strict=True))
 
 
-def _rung_of(stage: FramePart, error: RemoteProtocolError) -> Rung:
-    for rung in LADDER:
-        if (rung.stage, rung.code) == (stage, error.code) and rung.where in ("", error.where):
-            return rung
+def _rule_of(part: FramePart, error: RemoteProtocolError) -> CheckRule:
+    for rule in CHECK_ORDER:
+        if (rule.part, rule.code) == (part, error.code) and rule.where in ("", error.where):
+            return rule
     raise AssertionError(f"the codec has a check without a rung: {error}")
 
 
-def _verdicts(failed_rung: Rung | None) -> tuple[FrameCheck, ...]:
-    if failed_rung is None:
-        return tuple(FrameCheck(rung, FrameCheckVerdict.PASSED) for rung in LADDER)
-    failed_index = LADDER.index(failed_rung)
+def _verdicts(failed_rule: CheckRule | None) -> tuple[FrameCheck, ...]:
+    if failed_rule is None:
+        return tuple(FrameCheck(rule, FrameCheckVerdict.PASSED) for rule in CHECK_ORDER)
+    failed_index = CHECK_ORDER.index(failed_rule)
     outcomes = (
         [FrameCheckVerdict.PASSED] * failed_index
         + [FrameCheckVerdict.FAILED]
-        + [FrameCheckVerdict.NOT_REACHED] * (len(LADDER) - failed_index - 1)
+        + [FrameCheckVerdict.NOT_REACHED] * (len(CHECK_ORDER) - failed_index - 1)
     )
-    return tuple(map(FrameCheck, LADDER, outcomes, strict=True))
+    return tuple(map(FrameCheck, CHECK_ORDER, outcomes, strict=True))

@@ -1,8 +1,7 @@
 """Describes the contents of a wire frame in words, for `dspark conformance explain`.
 
-It lists the message's fields, and summarises each binary *body* in a line. A reply has one *row* per draft: a *record*
-with the token, and its distribution as *counts* that must add up to 2^24 (be *dyadic*). ``remarks`` reports invalid
-rows, and explains refusals.
+It lists the message's fields, and summarises each binary array (a *body*) in a line. A reply has one *row* per draft:
+the drafted token, and its distribution as integer *counts* that must add up to 2^24.
 
 Only frames that have passed `checks.examine` come here, so their text is printable ASCII. Connection state is not
 checked.
@@ -40,14 +39,14 @@ def field_lines(message: Message) -> Iterator[str]:
             continue
         if isinstance(value, tuple) and value and isinstance(value[0], Record):
             for index, record in enumerate(value):
-                yield f"{field.name}[{index}]: " + ", ".join(_pairs(record))
+                yield f"{field.name}[{index}]: " + ", ".join(_format_fields(record))
         else:
-            yield f"{field.name} = {shown(value)}"
+            yield f"{field.name} = {_format_value(value)}"
     if isinstance(message, Hello):
         yield from _compat_lines(message)
 
 
-def shown(value: object) -> str:
+def _format_value(value: object) -> str:
     """Format a field's value: an enum with its name and id, bytes in hex, and anything else with `repr`."""
     if isinstance(value, IntEnum):
         return f"{value.name} ({int(value)})"
@@ -56,18 +55,19 @@ def shown(value: object) -> str:
     return repr(value)
 
 
-def _pairs(record: Record) -> Iterator[str]:
+def _format_fields(record: Record) -> Iterator[str]:
     for field in record.LAYOUT:
-        yield f"{field.name} {shown(getattr(record, field.name))}"
+        yield f"{field.name} {_format_value(getattr(record, field.name))}"
 
 
 def _compat_lines(hello: Hello) -> Iterator[str]:
+    """Yield a line for each of the model identities that a HELLO carries in its field `compat`."""
     try:
         compatibility = compatibility_of(hello)
     except RemoteProtocolError as error:
         yield f"compat is not readable: {error.code.name} at {error.where}"
         return
-    yield from (f"compat.{pair}" for pair in _pairs(compatibility))
+    yield from (f"compat.{pair}" for pair in _format_fields(compatibility))
     if compatibility.reads_final_norm:
         yield f"tap {FINAL_NORM} is the one behind the final norm: token ids travel beside the taps"
 
@@ -82,12 +82,13 @@ def body_lines(message: Message, bodies: tuple[memoryview, ...]) -> Iterator[str
         if descriptor.kind is BodyKind.TOKENS:
             line += f", first {[value for (value,) in iter_unpack(_INT32_FORMAT, body[: _MAX_SHOWN_VALUES * 4])]}"
         yield line
-    layout = _layout(message, bodies) if isinstance(message, Row) else None
-    if isinstance(message, Row) and layout is not None and _record_fault(layout, bodies) is None:
-        yield from _row_lines(message.first_row, layout, bodies)
+    if isinstance(message, Row):
+        layout = _row_layout(message, bodies)
+        if layout is not None and _record_fault(layout, bodies) is None:
+            yield from _row_lines(message.first_row, layout, bodies)
 
 
-def _layout(row: Row, bodies: tuple[memoryview, ...]) -> ReplyLayout | None:
+def _row_layout(row: Row, bodies: tuple[memoryview, ...]) -> ReplyLayout | None:
     """Return the layout of a ROW's bodies, or None if their sizes do not fit its rows."""
     tokens_only = row.representation is Representation.TOKENS
     row_width = len(bodies[-1]) // (row.row_count * ENTRY_BYTES) if bodies else 0
@@ -110,19 +111,19 @@ def _row_lines(first_row: int, layout: ReplyLayout, bodies: tuple[memoryview, ..
 
 
 def remarks(message: Message, bodies: tuple[memoryview, ...]) -> Iterator[str]:
-    """Yield what a receiver would refuse beyond the frame's form, and the meaning of any refusal in the frame."""
+    """Yield the faults in a well-formed frame's values, and the meaning of any error that the frame reports."""
     if isinstance(message, Row):
         yield from _row_remarks(message, bodies)
     elif isinstance(message, ErrorMessage):
         yield f"refusal {in_words(message.code)}, ends the {message.scope.name}"
     elif isinstance(message, Completion) and message.status != STATUS_OK:
-        yield f"the draft failed: {_status_words(message.status)}"
+        yield f"the draft failed: {_describe_status(message.status)}"
     elif isinstance(message, Step) and len({item.slot for item in message.items}) != len(message.items):
         yield "two items of one slot (REQ-STP-3)"
 
 
 def _row_remarks(row: Row, bodies: tuple[memoryview, ...]) -> Iterator[str]:
-    layout = _layout(row, bodies)
+    layout = _row_layout(row, bodies)
     if layout is None:
         yield f"the bodies are not those of {row.row_count} rows: {in_words(ErrorCode.BAD_DESCRIPTOR)}"
         return
@@ -143,6 +144,6 @@ def _record_fault(layout: ReplyLayout, bodies: tuple[memoryview, ...]) -> ErrorC
     return None
 
 
-def _status_words(status: int) -> str:
+def _describe_status(status: int) -> str:
     is_registered = status in ANCHORS
     return in_words(ErrorCode(status)) if is_registered else f"status {status}, which is not registered"

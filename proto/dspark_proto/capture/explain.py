@@ -1,9 +1,9 @@
 """Explains a wire frame, or a *capture* (a recorded file of frames), in plain English.
 
-The parts come in the order in which a receiver checks them: the *prefix* (header), the *control* (fields), the bodies,
-and then remarks on their meaning. Nothing after the first fault is decoded. The fault is shown with its error code, how
-much it ends, and the requirement of SPEC.md that it breaks. Any bytes can be explained, and the output is printable
-ASCII.
+The parts come in the order in which a receiver checks them: the *prefix* (header), the *control* (fields), the binary
+bodies, and then remarks on their meaning. Nothing after the first fault is decoded. The fault is shown with its error
+code, what a receiver would discard, and the requirement of SPEC.md that it breaks. Any bytes can be explained, and the
+output is printable ASCII.
 """
 
 from collections import Counter
@@ -65,7 +65,7 @@ def _check_lines(examination: Examination, all_checks: bool) -> list[str]:
     lines = []
     if all_checks:
         lines = [
-            f"  check    {check.verdict.value:11} {check.rung.title} ({check.rung.anchor})"
+            f"  check    {check.verdict.value:11} {check.rule.title} ({check.rule.anchor})"
             for check in examination.checks
         ]
     if examination.fault is None:
@@ -102,12 +102,9 @@ def _describe_link(entry: Entry) -> str:
 
 def _entry_lines(entry: Entry, all_checks: bool) -> list[str]:
     if entry.kind is EntryKind.NOTE:
-        return ["note: " + "".join(c if c.isascii() and c.isprintable() else "?" for c in _text(entry))]
+        text = entry.content.decode("ascii", "replace")
+        return ["note: " + "".join(char if char.isascii() and char.isprintable() else "?" for char in text)]
     return explain_frame(entry.content, all_checks)
-
-
-def _text(entry: Entry) -> str:
-    return entry.content.decode("ascii", "replace")
 
 
 def _category(entry: Entry) -> str:

@@ -2,9 +2,10 @@
 
 A rule is `ACTION,key=value,...`. The actions and their keys are:
 
-- `delay` by `ms`; `drop`; `duplicate` into `copies`; `truncate` to `keep` bytes.
+- `delay` by `ms`; `drop`; `duplicate` into `copies`; `truncate` to `keep` bytes, or to a random length.
 - `reorder`, so that `behind` later frames overtake the frame.
-- `corrupt` one bit in the part `where` (prefix, control, body or any). `fix=1` recomputes the checksums afterwards.
+- `corrupt` one bit in the part `where`: prefix (the header), control (the fields), body or any. With `fix=1`, the
+  checksums are recomputed afterwards.
 
 Other keys select the frames: `dir` (`up` is towards the drafter), `type`, `slot`, `conn` (the connection's number),
 only the `nth` match, `every` n-th match, or with probability `p`. Randomness comes from one seeded generator, so a run
@@ -26,14 +27,14 @@ from ..registry import MessageType
 from .checks import Examination
 from .records import Direction
 
-_CONTROL_CRC_AT: Final = 40
-_PREFIX_CRC_AT: Final = 44
+_CONTROL_CRC_OFFSET: Final = 40
+_PREFIX_CRC_OFFSET: Final = 44
 _MAGIC_BYTES: Final = 4
 _NS_PER_MS: Final = 1_000_000
 
 
 class RuleError(ValueError):
-    """A rule cannot be read; the message says what to write instead."""
+    """A rule is malformed. The message says what to write instead."""
 
 
 class FaultAction(StrEnum):
@@ -54,7 +55,7 @@ _INTEGER_KEYS: Final = ("slot", "conn", "nth", "every", "ms", "copies", "behind"
 
 @dataclass(slots=True)
 class Rule:
-    """A rule, and the number of matching frames that it has ``seen``. A selector of None matches every frame."""
+    """A parsed rule, whose fields are the keys above. A selector of None matches every frame."""
 
     action: FaultAction
     direction: Direction | None = None
@@ -70,9 +71,9 @@ class Rule:
     where: str = "any"
     fix: int = 0
     keep: int | None = None
-    seen: int = field(default=0, init=False)
+    match_count: int = field(default=0, init=False)
 
-    def chooses(self, examination: Examination, direction: Direction, connection: int, random: Random) -> bool:
+    def selects(self, examination: Examination, direction: Direction, connection: int, random: Random) -> bool:
         """Return whether the rule selects this frame, and count the frame if it matches."""
         prefix = examination.prefix
         matches = (
@@ -83,10 +84,10 @@ class Rule:
         )
         if not matches:
             return False
-        self.seen += 1
-        if self.nth is not None and self.seen != self.nth:
+        self.match_count += 1
+        if self.nth is not None and self.match_count != self.nth:
             return False
-        if self.every is not None and self.seen % self.every:
+        if self.every is not None and self.match_count % self.every:
             return False
         return self.p >= 1.0 or random.random() < self.p
 
@@ -132,15 +133,12 @@ def _parse_integer(value: str, minimum: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class FrameDelivery:
-    """The result of a rule: the ``frames`` to deliver, after ``delay_ns`` or ``behind`` that many later frames.
-
-    ``what`` describes the fault for the log.
-    """
+    """The frames to deliver in place of one frame, and when."""
 
     frames: tuple[bytes, ...]
-    what: str = ""
+    what: str = ""  # describes the fault for the log
     delay_ns: int = 0
-    behind: int = 0
+    behind: int = 0  # the number of later frames that overtake them
 
 
 def apply(rule: Rule, frame: bytes, examination: Examination, random: Random) -> FrameDelivery | None:
@@ -161,14 +159,16 @@ def apply(rule: Rule, frame: bytes, examination: Examination, random: Random) ->
 
 
 def _truncate(rule: Rule, frame: bytes, random: Random) -> FrameDelivery | None:
-    keep = random.randrange(len(frame)) if rule.keep is None and frame else rule.keep or 0
+    keep = rule.keep
+    if keep is None:
+        keep = random.randrange(len(frame)) if frame else 0
     if keep >= len(frame):
         return None
     return FrameDelivery((frame[:keep],), f"cut from {len(frame)} to {keep} bytes")
 
 
 def _corrupt(rule: Rule, frame: bytes, examination: Examination, random: Random) -> FrameDelivery | None:
-    parts = _parts(frame, examination)
+    parts = _flippable_offsets(frame, examination)
     names = [name for name, offsets in parts.items() if offsets and rule.where in ("any", name)]
     if not names:
         return None
@@ -184,21 +184,21 @@ def _corrupt(rule: Rule, frame: bytes, examination: Examination, random: Random)
     return FrameDelivery((bytes(damaged),), text)
 
 
-def _parts(frame: bytes, examination: Examination) -> dict[str, range]:
-    """Return the bytes that may be flipped, by part. A flip in the magic, CRCs or padding would hide all else."""
+def _flippable_offsets(frame: bytes, examination: Examination) -> dict[str, range]:
+    """Return the offsets that may be flipped, by part. A flip in the magic, CRCs or padding would hide all else."""
     prefix = examination.prefix
     if prefix is None or examination.fault is not None:
         return {"frame": range(len(frame))}
     parts = {
-        "prefix": range(_MAGIC_BYTES, _CONTROL_CRC_AT),
+        "prefix": range(_MAGIC_BYTES, _CONTROL_CRC_OFFSET),
         "control": range(PREFIX_BYTES, PREFIX_BYTES + prefix.control_bytes),
     }
-    largest = max(_body_ranges(examination), key=len, default=range(0))
-    return parts | {"body": largest}
+    largest_body = max(_body_ranges(examination), key=len, default=range(0))
+    return parts | {"body": largest_body}
 
 
 def _body_ranges(examination: Examination) -> list[range]:
-    """Return where each body lies in the frame, without its padding."""
+    """Return the offsets of each body in the frame, without its padding."""
     assert examination.prefix is not None
     start = examination.prefix.frame_bytes - examination.prefix.body_bytes
     ranges = []
@@ -215,8 +215,8 @@ def _with_fixed_checksums(damaged: bytearray, examination: Examination, part: st
     if part == "body":
         return _with_new_descriptors(damaged, examination, prefix.key)
     control = damaged[PREFIX_BYTES : PREFIX_BYTES + prefix.control_bytes]
-    pack_into("<I", damaged, _CONTROL_CRC_AT, crc32c(bytes(control)))
-    pack_into("<I", damaged, _PREFIX_CRC_AT, crc32c(bytes(damaged[:_PREFIX_CRC_AT])))
+    pack_into("<I", damaged, _CONTROL_CRC_OFFSET, crc32c(bytes(control)))
+    pack_into("<I", damaged, _PREFIX_CRC_OFFSET, crc32c(bytes(damaged[:_PREFIX_CRC_OFFSET])))
     return damaged
 
 
@@ -233,7 +233,7 @@ def _with_new_descriptors(damaged: bytearray, examination: Examination, key: Key
     return bytearray(encode_frame(repaired, key, bodies))
 
 
-def subject(examination: Examination) -> str:
+def describe_frame(examination: Examination) -> str:
     """Describe a frame in a few words, for the fault log."""
     if examination.prefix is None:
         return f"an unusable frame of {examination.length} bytes"

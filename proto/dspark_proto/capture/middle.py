@@ -19,11 +19,11 @@ from typing import Final
 
 from ..transports.base import ClientTransport, ServerTransport
 from .checks import examine
-from .faults import FrameDelivery, Rule, apply, subject
+from .faults import FrameDelivery, Rule, apply, describe_frame
 from .records import Direction, TransportKind
 from .writer import CaptureWriter
 
-LANE_FRAMES_MAX: Final = 1024
+QUEUE_FRAMES_MAX: Final = 1024
 CONNECTIONS_MAX: Final = 256
 UNDELIVERABLE_AFTER_NS: Final = 2_000_000_000
 HELD_BACK_NS: Final = 50_000_000
@@ -56,29 +56,29 @@ class _QueuedFrame:
 
 
 @dataclass(slots=True)
-class _DirectionQueue:
-    """One direction of a connection: the ``queue`` of frames to deliver, and frames set ``aside`` for reordering."""
+class _Backlog:
+    """One direction of a connection: the ``queue`` of frames to deliver, and the frames ``held_back`` to reorder."""
 
     queue: deque[_QueuedFrame] = field(default_factory=deque)
-    aside: list[_QueuedFrame] = field(default_factory=list)
+    held_back: list[_QueuedFrame] = field(default_factory=list)
 
 
 @dataclass(slots=True)
 class _Connection:
+    """A verifier, which is ``peer`` to the listening side, and its own ``client`` connection to the drafter."""
+
     number: int
     peer: bytes
     client: ClientTransport
-    lanes: dict[Direction, _DirectionQueue] = field(
-        default_factory=lambda: {way: _DirectionQueue() for way in Direction}
-    )
+    backlogs: dict[Direction, _Backlog] = field(default_factory=lambda: {way: _Backlog() for way in Direction})
 
 
 class Middle:
-    """Listens on ``server`` and calls ``connect`` for the drafter's side of every new verifier.
+    """The proxy. It listens on ``server``, and calls ``connect`` to reach the drafter for every new verifier.
 
-    ``faults`` counts what was injected; ``passed`` and ``undeliverable`` count frames. ``log`` gets a
-    :class:`Fault` as it happens. ``writer`` records the frames, labelled with ``transport``. ``seed`` makes the rules'
-    random choices repeatable, and ``clock`` returns nanoseconds.
+    ``log`` gets each :class:`Fault` as it happens. ``writer`` records the frames, labelled with ``transport``. ``seed``
+    makes the rules' random choices repeatable, and ``clock`` returns nanoseconds. The attributes ``faults``,
+    ``passed`` and ``undeliverable`` are counters.
     """
 
     def __init__(
@@ -111,7 +111,7 @@ class Middle:
     def turn(self, timeout_ms: int = 1) -> None:
         """Poll both sides once, waiting up to ``timeout_ms`` for a verifier's frame, and deliver what is due."""
         for arrived in self._server.poll(timeout_ms):
-            connection = self._connection(arrived.peer)
+            connection = self._get_or_connect(arrived.peer)
             if connection is None:
                 self.undeliverable += 1
             else:
@@ -129,7 +129,7 @@ class Middle:
         self._connections.clear()
         self._server.close()
 
-    def _connection(self, peer: bytes) -> _Connection | None:
+    def _get_or_connect(self, peer: bytes) -> _Connection | None:
         connection = self._connections.get(peer)
         if connection is None and len(self._connections) < CONNECTIONS_MAX:
             connection = _Connection(len(self._connections), peer, self._connect())
@@ -137,31 +137,30 @@ class Middle:
         return connection
 
     def _enqueue(self, connection: _Connection, direction: Direction, frame: bytes) -> None:
-        outcome = self._apply_rules(connection, direction, frame)
-        lane = connection.lanes[direction]
-        due_ns = self._clock() + outcome.delay_ns
-        for outgoing_frame in outcome.frames:
-            if len(lane.queue) + len(lane.aside) >= LANE_FRAMES_MAX:
+        delivery = self._apply_rules(connection, direction, frame)
+        backlog = connection.backlogs[direction]
+        due_ns = self._clock() + delivery.delay_ns
+        for outgoing_frame in delivery.frames:
+            if len(backlog.queue) + len(backlog.held_back) >= QUEUE_FRAMES_MAX:
                 self.undeliverable += 1
-            elif outcome.behind:
-                lane.aside.append(_QueuedFrame(outgoing_frame, due_ns + HELD_BACK_NS, outcome.behind))
+            elif delivery.behind:
+                backlog.held_back.append(_QueuedFrame(outgoing_frame, due_ns + HELD_BACK_NS, delivery.behind))
             else:
-                lane.queue.append(_QueuedFrame(outgoing_frame, due_ns))
+                backlog.queue.append(_QueuedFrame(outgoing_frame, due_ns))
 
     def _apply_rules(self, connection: _Connection, direction: Direction, frame: bytes) -> FrameDelivery:
         examination = examine(frame)
         for rule in self._rules:
-            if not rule.chooses(examination, direction, connection.number, self._random):
+            if not rule.selects(examination, direction, connection.number, self._random):
                 continue
-            outcome = apply(rule, frame, examination, self._random)
-            if outcome is not None:
+            delivery = apply(rule, frame, examination, self._random)
+            if delivery is not None:
                 self.faults += 1
+                action = rule.action.value
                 self._report(
-                    Fault(
-                        self.faults, direction, connection.number, rule.action.value, subject(examination), outcome.what
-                    )
+                    Fault(self.faults, direction, connection.number, action, describe_frame(examination), delivery.what)
                 )
-                return outcome
+                return delivery
         return FrameDelivery((frame,))
 
     def _report(self, fault: Fault) -> None:
@@ -171,26 +170,26 @@ class Middle:
 
     def _deliver(self, connection: _Connection, direction: Direction) -> None:
         """Send the frames that are due, in order. A failed send is retried for `UNDELIVERABLE_AFTER_NS`."""
-        lane = connection.lanes[direction]
+        backlog = connection.backlogs[direction]
         now_ns = self._clock()
-        self._release(lane, 0, now_ns)
-        while lane.queue and lane.queue[0].due_ns <= now_ns:
-            waiting = lane.queue[0]
-            if not self._send(connection, direction, waiting.frame):
-                if now_ns - waiting.due_ns < UNDELIVERABLE_AFTER_NS:
+        self._release_held_back(backlog, overtaking_count=0, now_ns=now_ns)
+        while backlog.queue and backlog.queue[0].due_ns <= now_ns:
+            queued = backlog.queue[0]
+            if not self._send(connection, direction, queued.frame):
+                if now_ns - queued.due_ns < UNDELIVERABLE_AFTER_NS:
                     return
                 self.undeliverable += 1
-            lane.queue.popleft()
-            self._release(lane, 1, now_ns)
+            backlog.queue.popleft()
+            self._release_held_back(backlog, overtaking_count=1, now_ns=now_ns)
 
     @staticmethod
-    def _release(lane: _DirectionQueue, overtaking_count: int, now_ns: int) -> None:
+    def _release_held_back(backlog: _Backlog, overtaking_count: int, now_ns: int) -> None:
         """Release the held-back frames that have been overtaken often enough, or have waited long enough."""
-        for waiting in reversed(list(lane.aside)):
-            waiting.behind -= overtaking_count
-            if waiting.behind <= 0 or waiting.due_ns <= now_ns:
-                lane.aside.remove(waiting)
-                lane.queue.appendleft(_QueuedFrame(waiting.frame, now_ns))
+        for queued in reversed(list(backlog.held_back)):
+            queued.behind -= overtaking_count
+            if queued.behind <= 0 or queued.due_ns <= now_ns:
+                backlog.held_back.remove(queued)
+                backlog.queue.appendleft(_QueuedFrame(queued.frame, now_ns))
 
     def _send(self, connection: _Connection, direction: Direction, frame: bytes) -> bool:
         if direction is Direction.UP:

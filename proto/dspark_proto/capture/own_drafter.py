@@ -1,8 +1,8 @@
 """An in-memory drafter that serves the drafts of a *capture* (a recorded connection), to replay it without a network.
 
-It runs this package's real `DrafterConnection` with the captured drafter's handshake parameters. It answers each STEP
-with the rows that the capture holds for that slot, generation and round, so every answer can have the same bytes again.
-A STEP stays unanswered if its captured reply is missing or malformed. It implements ``replay.ReplayTarget``.
+It runs this package's real `DrafterConnection` with the captured drafter's handshake parameters. It answers each
+request for drafts (a STEP item) with the drafts that the capture holds for that slot, generation and round. So every
+answer can have the same bytes again. An item stays unanswered if its captured reply is missing or malformed.
 """
 
 from collections.abc import Iterable
@@ -24,14 +24,14 @@ from .records import CaptureError, Direction, Entry, EntryKind
 
 
 class OwnDrafter:
-    """A :class:`DrafterConnection` that plays the drafter of ``entries`` (one connection of a capture).
+    """A `ReplayTarget` that plays the drafter of ``entries``, which are one connection of a capture.
 
     Raises :class:`CaptureError` when the capture has no HELLO with an ACCEPT.
     """
 
     def __init__(self, entries: Iterable[Entry]) -> None:
         frames = [entry for entry in entries if entry.kind is EntryKind.FRAME]
-        self._drafter = DrafterConnection(_parameters(frames))
+        self._drafter = DrafterConnection(_captured_parameters(frames))
         self._replies: dict[Key, Answer] = {}
         builder = AnswerBuilder()
         for entry in frames:
@@ -56,45 +56,45 @@ class OwnDrafter:
         self._outbox += [bytes(answer_frame) for answer_frame in (*answers, *self._drafter.frames_to_send())]
 
     def receive(self, timeout_ms: int) -> list[bytes]:
-        """Return the queued answers, without waiting."""
         frames = self._outbox
         self._outbox = []
         return frames
 
     def _propose(self, item: StepItem) -> list[memoryview]:
+        """Return the frames that answer ``item`` with its captured drafts, or none if they are unusable."""
         answer = self._replies.get(Key(item.slot, item.generation, item.round))
         if answer is None:
             return []
         completion = answer.last
         assert isinstance(completion, Completion)
         if completion.status != STATUS_OK:
-            return self._drafter.fail(item, _failure(completion.status))
-        layout = _layout(answer)
+            return self._drafter.fail(item, _failure_code(completion.status))
+        layout = _reply_layout(answer)
         if layout is None:
             return []
         try:
             records = check_reply(memoryview(b"".join(answer.content)), layout, VOCAB_MAX)
         except RemoteProtocolError:
             return []
-        ids, q = _arrays(answer, layout, records.tokens)
+        ids, q = _ids_and_probabilities(answer, layout, records.tokens)
         return self._drafter.reply(
             item, records.tokens, records.entries, ids, q, completion.draft_us, records.confidences
         )
 
 
-def _arrays(answer: Answer, layout: ReplyLayout, tokens: tuple[int, ...]) -> tuple[Buffer, Buffer]:
+def _ids_and_probabilities(answer: Answer, layout: ReplyLayout, tokens: tuple[int, ...]) -> tuple[Buffer, Buffer]:
     """Return the token ids and probabilities of a reply's rows. Version 1 sends none, and implies one-hot rows."""
     if layout.tokens_only:
         return implied_entries(tokens)
-    _, *ids, q = answer.content
+    _records, *ids, q = answer.content  # dense rows have no ids
     return b"".join(ids), q
 
 
-def _failure(status: int) -> ErrorCode:
+def _failure_code(status: int) -> ErrorCode:
     return ErrorCode(status) if status in list(ErrorCode) else ErrorCode.DRAFT_FAILED
 
 
-def _layout(answer: Answer) -> ReplyLayout | None:
+def _reply_layout(answer: Answer) -> ReplyLayout | None:
     """Return the layout of a whole reply, or None if its ROW frames are incomplete or inconsistent."""
     if not answer.rows or not answer.content:
         return None
@@ -106,13 +106,13 @@ def _layout(answer: Answer) -> ReplyLayout | None:
     return layout if [len(part) for part in answer.content] == sizes else None
 
 
-def _versions(accept: Accept) -> tuple[WireVersion, ...]:
+def _negotiated_versions(accept: Accept) -> tuple[WireVersion, ...]:
     if accept.wire_version not in list(WireVersion):
         raise CaptureError(f"the capture is of wire version {version_text(accept.wire_version)}")
     return (WireVersion(accept.wire_version),)
 
 
-def _parameters(frames: list[Entry]) -> HelloParameters:
+def _captured_parameters(frames: list[Entry]) -> HelloParameters:
     """Return the captured drafter's handshake parameters, from the first ACCEPT and the last HELLO before it."""
     hello: Hello | None = None
     for entry in frames:
@@ -122,17 +122,17 @@ def _parameters(frames: list[Entry]) -> HelloParameters:
         elif isinstance(message, Accept) and hello is not None:
             return HelloParameters(
                 compatibility_of(hello),
-                message.epoch,
-                message.max_slots,
-                message.max_depth,
-                message.max_support,
-                message.max_in_flight,
-                message.context_credit_rows,
-                message.heartbeat_ms,
-                message.step_deadline_ms,
-                1 << (message.checksum_kind - 1),
-                bool(message.capabilities & Capability.DENSE_ROWS.mask),
-                _versions(message),
+                epoch=message.epoch,
+                max_slots=message.max_slots,
+                max_depth=message.max_depth,
+                max_support=message.max_support,
+                max_in_flight=message.max_in_flight,
+                context_credit_rows=message.context_credit_rows,
+                heartbeat_ms=message.heartbeat_ms,
+                step_deadline_ms=message.step_deadline_ms,
+                checksums=1 << (message.checksum_kind - 1),  # a mask with only the negotiated algorithm
+                dense_rows=bool(message.capabilities & Capability.DENSE_ROWS.mask),
+                versions=_negotiated_versions(message),
                 bare_tokens=bool(message.capabilities & Capability.BARE_TOKENS.mask),
             )
     raise CaptureError("the capture has no HELLO that was accepted; it must be recorded from the start")

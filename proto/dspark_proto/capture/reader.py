@@ -42,19 +42,18 @@ class CaptureReader:
 
     def __iter__(self) -> Iterator[Entry]:
         while not self.ending:
-            entry = self._next()
+            entry = self._read_entry()
             if entry is None:
                 return
             yield entry
 
-    def _next(self) -> Entry | None:
+    def _read_entry(self) -> Entry | None:
         """Read the next record. Return None at the end of the file, or after setting ``ending`` for a bad record."""
         record_offset = self._file.tell()
         remaining_bytes = self._file_bytes - record_offset
         if remaining_bytes < ENTRY_BYTES:
-            self.ending = (
-                f"a torn record of {remaining_bytes} bytes at offset {record_offset}" if remaining_bytes else ""
-            )
+            if remaining_bytes:
+                self.ending = f"a torn record of {remaining_bytes} bytes at offset {record_offset}"
             return None
         try:
             head = read_entry_head(self._file.read(ENTRY_BYTES))
@@ -71,7 +70,6 @@ class CaptureReader:
         return Entry(head.kind, head.direction, head.transport, head.t_ns, head.connection, content)
 
     def close(self) -> None:
-        """Close the file."""
         self._file.close()
 
     def __enter__(self) -> Self:

@@ -1,8 +1,7 @@
 """Transport wrappers that write every frame between a verifier and a drafter into a capture file.
 
 A sent frame is recorded once the wrapped transport has taken it, and a received frame before it is handed on. So the
-capture has the order that this process saw. Nothing is changed, delayed or checked. `transports.base` defines the
-interfaces ``ClientTransport`` and ``ServerTransport``.
+capture has the order that this process saw. Nothing is changed, delayed or checked.
 """
 
 from collections.abc import Sequence
@@ -15,7 +14,7 @@ from .writer import CaptureWriter
 
 
 class RecordingClient:
-    """Records the verifier's transport ``inner``, under the number ``connection``."""
+    """A verifier's `ClientTransport` that records the frames of ``inner``, under the number ``connection``."""
 
     def __init__(
         self, inner: ClientTransport, writer: CaptureWriter, transport: TransportKind, connection: int = 0
@@ -43,7 +42,6 @@ class RecordingClient:
         return sent
 
     def poll(self, timeout_ms: int) -> Sequence[Received]:
-        """Record and return the frames that have arrived."""
         frames = self._inner.poll(timeout_ms)
         for frame in frames:
             frame_bytes = bytes(frame) if isinstance(frame, PlacedFrame) else frame
@@ -56,7 +54,7 @@ class RecordingClient:
 
 
 class RecordingServer:
-    """Records a drafter's transport ``inner``. ``connections`` numbers the peers in the order of their first frame."""
+    """A drafter's `ServerTransport` that records the frames of ``inner``. It numbers the peers as they appear."""
 
     def __init__(self, inner: ServerTransport, writer: CaptureWriter, transport: TransportKind) -> None:
         self._inner = inner
@@ -66,7 +64,6 @@ class RecordingServer:
 
     @property
     def endpoint(self) -> str:
-        """The inner transport's address."""
         return self._inner.endpoint
 
     def send(self, peer: bytes, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
@@ -78,7 +75,6 @@ class RecordingServer:
         return sent
 
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
-        """Record and return the frames that have arrived."""
         peer_frames = self._inner.poll(timeout_ms)
         for peer_frame in peer_frames:
             self._writer.frame(

@@ -118,14 +118,14 @@ def read_header(head: bytes) -> tuple[int, int]:
     """Validate a header, and return the description's length and checksum. Raises :class:`CaptureError`."""
     if len(head) != HEADER_BYTES or not head.startswith(MAGIC):
         raise CaptureError("not a capture: the file does not begin with DSPCAP")
-    _, version, reserved, length, text_crc, head_crc = _HEADER.unpack(head)
+    _, version, reserved, length, description_crc, head_crc = _HEADER.unpack(head)
     if head_crc != crc32c(head[:-_CRC_BYTES]):
         raise CaptureError("the header of the capture is damaged")
     if version != VERSION or reserved:
         raise CaptureError(f"capture version {version}; this tool reads version {VERSION}")
     if not 0 < length <= CONTROL_BYTES_MAX:
         raise CaptureError(f"the description claims {length} bytes; at most {CONTROL_BYTES_MAX} are allowed")
-    return length, text_crc
+    return length, description_crc
 
 
 def read_description(text: bytes, expected_crc: int) -> Description:
@@ -144,9 +144,8 @@ def write_entry(
     """Encode a record with its content. Raises :class:`CaptureError` if a value is too large."""
     if not (0 <= t_ns <= U64_MAX and 0 <= connection <= U32_MAX and len(content) <= _max_content_bytes(kind)):
         raise CaptureError(f"{len(content)} bytes at {t_ns} ns on connection {connection} do not fit into a record")
-    head = _ENTRY.pack(_ENTRY_MAGIC, kind, direction, transport, 0, t_ns, connection, len(content), crc32c(content), 0)[
-        :-_CRC_BYTES
-    ]
+    fields = (_ENTRY_MAGIC, kind, direction, transport, 0, t_ns, connection, len(content), crc32c(content), 0)
+    head = _ENTRY.pack(*fields)[:-_CRC_BYTES]
     return b"".join((head, crc32c(head).to_bytes(_CRC_BYTES, "little"), content))
 
 

@@ -1,9 +1,9 @@
 """Sends the verifier's frames of a *capture* (a recorded connection) to a drafter again, and compares the answers.
 
-The frames do not identify the drafter's process, so they can be sent unchanged, to an address or to `OwnDrafter`. A
-frame is sent once all answers that precede it in the capture have arrived or timed out. A STEP that repeats an earlier
-STEP must get the bytes of the first reply again (REQ-STP-7), whatever the capture holds. `answers` compares everything
-else.
+The verifier's frames do not depend on the drafter's process, so they can be sent unchanged, to a live drafter or to
+`OwnDrafter`. A frame is sent once all answers that precede it in the capture have arrived or timed out. The module
+`answers` compares them. In addition, a retry (a repeated STEP) must get the bytes of its first reply again (REQ-STP-7),
+whatever the capture holds.
 """
 
 import time
@@ -21,7 +21,7 @@ from .checks import examine
 from .records import Direction, Entry, EntryKind
 
 _POLL_MS: Final = 10
-_LINGER_MS: Final = 50
+_FINAL_WAIT_MS: Final = 50
 Identity = tuple[str, Key, int]
 """What matches an answer to its request: its message name, its slot, generation and round, and a PONG's nonce."""
 
@@ -44,12 +44,11 @@ class LiveDrafter:
         self._connect_ms = connect_ms
 
     def send(self, frame: bytes) -> None:
-        """Send ``frame``. Raises ``ConnectionError`` when nobody takes it in time."""
+        """Send ``frame``. Raises ``ConnectionError`` if the drafter does not take it in time."""
         if not self._client.send([frame], self._connect_ms):
             raise ConnectionError("no drafter took the frame in time")
 
     def receive(self, timeout_ms: int) -> list[bytes]:
-        """Return the frames that have arrived."""
         return [bytes(frame) for frame in self._client.poll(timeout_ms)]
 
 
@@ -69,7 +68,7 @@ class Report:
 
     @property
     def faults(self) -> list[Difference]:
-        """Differences that break a requirement."""
+        """The differences that break a requirement."""
         return [difference for difference in self.differences if difference.is_fault]
 
 
@@ -94,8 +93,8 @@ def replay(entries: Iterable[Entry], target: ReplayTarget, timeout_ms: int = 200
 def connection_entries(entries: Sequence[Entry], connection: int | None = None) -> list[Entry]:
     """Return the entries of ``connection``, which defaults to the connection of the first frame."""
     frames = [entry for entry in entries if entry.kind is EntryKind.FRAME]
-    chosen = frames[0].connection if connection is None and frames else connection
-    return [entry for entry in entries if entry.connection == chosen]
+    chosen_connection = frames[0].connection if connection is None and frames else connection
+    return [entry for entry in entries if entry.connection == chosen_connection]
 
 
 class _Run:
@@ -108,7 +107,7 @@ class _Run:
         self._builder = AnswerBuilder()
         self._unmatched: dict[Identity, list[Answer]] = defaultdict(list)
         self._first_replies: dict[Key, Answer] = {}
-        self._steps: Counter[bytes] = Counter()
+        self._step_frame_counts: Counter[bytes] = Counter()
         self._retry_counts: Counter[Key] = Counter()
         self.report = Report()
 
@@ -120,14 +119,15 @@ class _Run:
         self._collect(0)
 
     def _note_retry(self, frame: bytes) -> None:
+        """Record the rounds that a repeated STEP asks for again. A HELLO starts a new connection, without history."""
         message = examine(frame).message
         if isinstance(message, Hello):
             self._first_replies.clear()
-            self._steps.clear()
+            self._step_frame_counts.clear()
         elif isinstance(message, Step):
-            if self._steps[frame]:
+            if self._step_frame_counts[frame]:
                 self._retry_counts.update(Key(item.slot, item.generation, item.round) for item in message.items)
-            self._steps[frame] += 1
+            self._step_frame_counts[frame] += 1
 
     def expect(self, expected: Answer) -> None:
         """Wait for the answer to the same request as ``expected``, and compare the two."""
@@ -148,7 +148,7 @@ class _Run:
 
     def finish(self) -> None:
         """Report the answers that are not in the capture. Only an ERROR or a REJECT counts as a fault."""
-        self._collect(_LINGER_MS)
+        self._collect(_FINAL_WAIT_MS)
         for answers in self._unmatched.values():
             for answer in answers:
                 self._add_difference(Difference(str(answer), "is not in the capture", _broken_requirement(answer)))
@@ -164,10 +164,10 @@ class _Run:
         """Check that the reply to a repeated STEP is the first reply again, byte for byte."""
         if answer.name != "reply":
             return
-        first = self._first_replies.setdefault(answer.key, answer)
-        if first is not answer and self._retry_counts[answer.key]:
+        first_reply = self._first_replies.setdefault(answer.key, answer)
+        if first_reply is not answer and self._retry_counts[answer.key]:
             self.report.retries += 1
-            if first.frames != answer.frames:
+            if first_reply.frames != answer.frames:
                 self._add_difference(Difference(str(answer), "the retry got other bytes", "REQ-STP-7"))
 
     def _add_difference(self, difference: Difference) -> None:

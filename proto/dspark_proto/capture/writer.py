@@ -1,8 +1,7 @@
 """Writes a *capture*, a `.dspcap` file of the frames between a verifier and a drafter. `records` defines its format.
 
-The file must be new, and only its owner can read it, because frames hold what people typed. Each record is appended
-unbuffered, so a kill tears at most the last record. Beyond ``max_bytes``, records are only counted in ``dropped``. A
-writer is not thread-safe.
+The file must be new, and only its owner can read it, because frames hold users' prompts. Each record is appended
+unbuffered, so killing the process damages at most the last record. A writer is not thread-safe.
 """
 
 import os
@@ -14,23 +13,16 @@ from typing import Final, Self
 
 from .. import system
 from ..buffers import Buffer
-from .records import (
-    NOTE_BYTES_MAX,
-    Description,
-    Direction,
-    EntryKind,
-    TransportKind,
-    write_entry,
-    write_header,
-)
+from .records import NOTE_BYTES_MAX, Description, Direction, EntryKind, TransportKind, write_entry, write_header
 
 CAPTURE_BYTES_MAX: Final = 2**30
 
 
 class CaptureWriter:
-    """A new capture at ``path``. ``clock`` gives monotonic nanoseconds; times are relative to the creation.
+    """Creates a capture at ``path``. ``tool`` and ``comment`` go into its header, and ``clock`` gives nanoseconds.
 
-    Raises ``FileExistsError`` when the file exists, :class:`CaptureError` when ``description`` is too long.
+    ``entries`` counts the written records. Records beyond ``max_bytes`` are only counted, in ``dropped``.
+    Raises ``FileExistsError`` if the file exists.
     """
 
     def __init__(
@@ -51,7 +43,7 @@ class CaptureWriter:
         self._append(header)
 
     def frame(self, direction: Direction, transport: TransportKind, connection: int, frame: Buffer) -> None:
-        """Record ``frame`` as it passed, whether or not it is a valid one."""
+        """Record ``frame``, whether or not it is valid."""
         self._record(EntryKind.FRAME, direction, transport, connection, frame)
 
     def note(self, direction: Direction, transport: TransportKind, connection: int, text: str) -> None:

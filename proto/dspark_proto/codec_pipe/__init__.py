@@ -1,7 +1,8 @@
-"""The codec pipe: a codec in any language is held to the golden vectors over stdin and stdout, without a network.
+"""Tests a codec of the wire protocol, in any language, by exchanging JSON messages over its stdin and stdout.
 
-``python -m dspark_proto.codec_pipe.testee`` is the reference testee, ``run_vectors`` the runner. The contract is in
-``messages``; it is the first thing to get green when a peer is written (docs/guides/implement-a-peer.md).
+`run_vectors` starts the codec, and checks it against the *golden vectors*, which are known inputs and outputs.
+`messages` defines the format of this *codec pipe*, and ``python -m dspark_proto.codec_pipe.testee`` is a codec that
+passes. It is the first test for a new implementation (docs/guides/implement-a-peer.md).
 """
 
 from .answers import Answer, answer

@@ -1,21 +1,22 @@
-"""The reference side of the *codec pipe*, which tests a codec of the wire protocol over its stdin and stdout.
+"""Answers the requests of a codec test with this package's codec. A codec in another language must answer alike.
 
-This module answers each request with this package's codec. A codec in another language must answer in the same way.
+`dspark conformance codec` sends the requests as JSON to a codec's stdin. The table lists each operation's arguments,
+and the fields in the `value` of its answer.
 
 | op | request | value |
 |---|---|---|
-| decode | hex of a frame | type, key [slot, generation, round], control, bodies_hex; canonical_hex: the frame again |
-| encode | type, key, control, bodies_hex | none; canonical_hex: the frame |
+| decode | hex of a frame | type, key [slot, generation, round], control, bodies_hex |
+| encode | type, key, control, bodies_hex | none |
 | digest | tokens, start_hex | digest_hex |
 | checksum | kind (CRC32C or XXH3_64), hex | checksum_hex, 8 bytes |
 | validate_row | hex of a whole reply, depth, support, vocab_size | tokens, entries, confidences |
 | state_step | table (verifier, drafter or slot), state, action | state |
 | prove | role (verifier or drafter), secret, binding, both nonces, control of hello and accept: all _hex | proof_hex |
 
-A frame's *control* is its fields, and a *row* is one draft's distribution (SPEC.md 4 and 7.5). ``validate_row`` answers
-NOT_DYADIC, a code that never travels on the wire, for a well-formed row that is no distribution. ``state_step`` answers
-REFUSED for an action that the state does not allow. An unknown operation is ``unsupported``, and a wrong argument is
-``BAD_REQUEST``. No request ends the process.
+``decode`` and ``encode`` also answer with ``canonical_hex``, the encoded frame. A frame's *control* is its fields, and
+a *row* is one draft's distribution (SPEC.md 4 and 7.5). ``validate_row`` answers NOT_DYADIC for a row whose
+probabilities are not multiples of 2^-24 that add up to 1. ``state_step`` answers REFUSED for an action that the state
+does not allow. An unknown operation is ``unsupported``, and a wrong argument is ``BAD_REQUEST``.
 """
 
 from collections.abc import Callable
@@ -106,7 +107,7 @@ def _validate_row(request: Object) -> Answer:
     support = request["support"]
     if not 1 <= request["depth"] <= DEPTH_MAX or not 0 <= support <= SUPPORT_MAX:
         raise ValueError("depth or support")
-    layout = ReplyLayout(request["depth"], support, 0 if support else vocab_size)
+    layout = ReplyLayout(request["depth"], support, 0 if support else vocab_size)  # support 0 means dense rows
     if len(block) != layout.total_bytes:
         return _error_answer("WRONG_SIZE", Scope.FRAME)
     records = check_reply(memoryview(block), layout, vocab_size)
@@ -125,6 +126,7 @@ def _state_step(request: Object) -> Answer:
 
 
 def _prove(request: Object) -> Answer:
+    """Compute the HMAC with which a verifier or a drafter proves the shared secret in the handshake."""
     controls = {name: bytes.fromhex(request[f"{name}_hex"]) for name in ("hello", "accept")}
     secret, binding, verifier_nonce, drafter_nonce = (
         bytes.fromhex(request[f"{name}_hex"]) for name in ("secret", "binding", "verifier_nonce", "drafter_nonce")

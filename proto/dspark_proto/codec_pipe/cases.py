@@ -1,8 +1,8 @@
 """Turns the wire protocol's *golden vectors*, JSON files of known inputs and outputs, into requests for a codec.
 
-Each file is a *suite*, and `_SUITES` maps it to operations of `answers`. The expected answers come from the files
-alone, except that an error's *scope* (how much it ends) comes from the registry. An unknown suite is an error, so that
-no file is skipped silently.
+Each file is a *suite*, and `_SUITES` maps it to the operations that `answers` lists. The expected answers come from the
+files, except that an error's *scope* (what a receiver discards) comes from the registry. An unknown suite is an error,
+so that no file is skipped silently.
 """
 
 import json
@@ -17,6 +17,7 @@ from .messages import Object
 
 SCHEMA_NAME: Final = "schema.json"
 _LOCAL_SCOPES: Final = {NOT_DYADIC: Scope.ROUND, REFUSED: Scope.FRAME}
+"""The scopes of the error codes that exist only in this test, and so are not in the registry."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,40 +50,42 @@ def _frame_cases(vector: Any) -> Iterator[PipeCase]:
     value = {name: vector[name] for name in ("type", "key", "control", "bodies_hex")}
     frame_hex = vector["frame_hex"]
     decoded = {"ok": True, "value": value, "canonical_hex": frame_hex}
-    yield _case(vector, "/decode", {"op": "decode", "hex": frame_hex}, decoded)
-    yield _case(vector, "/encode", {"op": "encode", **value}, {"ok": True, "canonical_hex": frame_hex})
+    yield _make_case(vector, "/decode", {"op": "decode", "hex": frame_hex}, decoded)
+    yield _make_case(vector, "/encode", {"op": "encode", **value}, {"ok": True, "canonical_hex": frame_hex})
 
 
 def _refusal_cases(vector: Any) -> Iterator[PipeCase]:
-    yield _case(vector, "", {"op": "decode", "hex": vector["frame_hex"]}, _error_answer(vector["error"]))
+    yield _make_case(vector, "", {"op": "decode", "hex": vector["frame_hex"]}, _error_answer(vector["error"]))
 
 
-def _digests(vector: Any) -> Iterator[PipeCase]:
+def _digest_cases(vector: Any) -> Iterator[PipeCase]:
     expected = {"ok": True, "value": {"digest_hex": vector["digest_hex"]}}
-    yield _case(vector, "", {"op": "digest", "tokens": vector["tokens"]}, expected)
+    yield _make_case(vector, "", {"op": "digest", "tokens": vector["tokens"]}, expected)
 
 
 def _checksum_cases(vector: Any) -> Iterator[PipeCase]:
     for kind in Checksum:
         name = kind.name.lower()
         expected = {"ok": True, "value": {"checksum_hex": vector[f"{name}_hex"]}}
-        yield _case(vector, f"/{name}", {"op": "checksum", "kind": kind.name, "hex": vector["data_hex"]}, expected)
+        yield _make_case(vector, f"/{name}", {"op": "checksum", "kind": kind.name, "hex": vector["data_hex"]}, expected)
 
 
-def _rows(vector: Any) -> Iterator[PipeCase]:
+def _row_cases(vector: Any) -> Iterator[PipeCase]:
     request = {name: vector[name] for name in ("depth", "support", "vocab_size")}
-    yield _case(vector, "", {"op": "validate_row", "hex": vector["block_hex"], **request}, _expected_answer(vector))
+    yield _make_case(
+        vector, "", {"op": "validate_row", "hex": vector["block_hex"], **request}, _expected_answer(vector)
+    )
 
 
 def _state_cases(vector: Any) -> Iterator[PipeCase]:
     request = {name: vector[name] for name in ("table", "state", "action")}
-    yield _case(vector, "", {"op": "state_step", **request}, _expected_answer(vector))
+    yield _make_case(vector, "", {"op": "state_step", **request}, _expected_answer(vector))
 
 
 def _auth_cases(vector: Any) -> Iterator[PipeCase]:
     names = ("role", "secret_hex", "binding_hex", "verifier_nonce_hex", "drafter_nonce_hex", "hello_hex", "accept_hex")
     expected = {"ok": True, "value": {"proof_hex": vector["proof_hex"]}}
-    yield _case(vector, "", {"op": "prove", **{name: vector[name] for name in names}}, expected)
+    yield _make_case(vector, "", {"op": "prove", **{name: vector[name] for name in names}}, expected)
 
 
 def _expected_answer(vector: Any) -> Object:
@@ -95,7 +98,7 @@ def _error_answer(code: str) -> Object:
     return {"error_code": code, "scope": scope.name}
 
 
-def _case(vector: Any, suffix: str, request: Object, expected: Object) -> PipeCase:
+def _make_case(vector: Any, suffix: str, request: Object, expected: Object) -> PipeCase:
     return PipeCase(vector["id"] + suffix, vector["requirement"], request, expected, vector.get("hunts", ""))
 
 
@@ -104,9 +107,9 @@ _SUITES: Final[dict[str, Callable[[Any], Iterator[PipeCase]]]] = {
     "without_taps": _frame_cases,
     "final_norm": _frame_cases,
     "refusals": _refusal_cases,
-    "digests": _digests,
+    "digests": _digest_cases,
     "checksums": _checksum_cases,
-    "rows": _rows,
+    "rows": _row_cases,
     "states": _state_cases,
     "auth": _auth_cases,
     "join": lambda _: iter(()),  # a codec need not know the join protocol

@@ -1,4 +1,4 @@
-"""Where the golden vectors are: beside this package in a source checkout, inside it once it is installed."""
+"""Finds the *golden vectors*, the JSON files of known inputs and outputs against which a codec is tested."""
 
 from pathlib import Path
 from typing import Final
@@ -7,6 +7,6 @@ _PACKAGE: Final = Path(__file__).resolve().parents[1]
 
 
 def vectors_directory() -> Path:
-    """The folder of the golden vectors that belong to this version of the package."""
+    """Return the vectors' folder, which is inside an installed package, and beside it in a source checkout."""
     installed = _PACKAGE / "vectors"
     return installed if installed.is_dir() else _PACKAGE.parent / "vectors"

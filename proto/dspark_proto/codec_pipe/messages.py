@@ -1,4 +1,4 @@
-"""Frames the messages of the *codec pipe*, which tests a codec of the wire protocol over its stdin and stdout.
+"""Encodes and decodes the messages with which `dspark conformance codec` tests a codec over its stdin and stdout.
 
 A message is a little-endian u32 length, and then one JSON object in UTF-8. A request is ``{"op": ..., ...}``, as
 `answers` lists them. An answer is one of:
@@ -26,11 +26,11 @@ class PipeError(ValueError):
 
 def write_message(stream: BinaryIO, message: Object) -> None:
     """Write one message and flush. Raises :class:`PipeError` when it is too long."""
-    stream.write(framed(message))
+    stream.write(encode_message(message))
     stream.flush()
 
 
-def framed(message: Object) -> bytes:
+def encode_message(message: Object) -> bytes:
     """Encode one message. Raises :class:`PipeError` if it is too long."""
     data = json.dumps(message, separators=(",", ":")).encode()
     if len(data) > MESSAGE_BYTES_MAX:
@@ -38,7 +38,7 @@ def framed(message: Object) -> bytes:
     return len(data).to_bytes(LENGTH_BYTES, "little") + data
 
 
-def message_bytes(length: bytes) -> int:
+def decode_length(length: bytes) -> int:
     """Decode a message's length from its first four bytes. Raises :class:`PipeError` above the limit."""
     body_bytes = int.from_bytes(length, "little")
     if body_bytes > MESSAGE_BYTES_MAX:
@@ -46,7 +46,7 @@ def message_bytes(length: bytes) -> int:
     return body_bytes
 
 
-def parsed(data: bytes) -> Object:
+def parse_message(data: bytes) -> Object:
     """Parse a message's JSON object. Raises :class:`PipeError`."""
     try:
         message = json.loads(data)
@@ -62,8 +62,8 @@ def read_message(stream: BinaryIO) -> Object | None:
     length_prefix = stream.read(LENGTH_BYTES)
     if not length_prefix:
         return None
-    body_bytes = message_bytes(length_prefix) if len(length_prefix) == LENGTH_BYTES else 0
+    body_bytes = decode_length(length_prefix) if len(length_prefix) == LENGTH_BYTES else 0
     data = stream.read(body_bytes)
     if len(length_prefix) < LENGTH_BYTES or len(data) < body_bytes:
         raise PipeError("the stream ends inside a message")
-    return parsed(data)
+    return parse_message(data)

@@ -16,7 +16,7 @@ from enum import StrEnum
 from types import TracebackType
 from typing import Final, Self
 
-from .messages import LENGTH_BYTES, Object, PipeError, framed, message_bytes, parsed
+from .messages import LENGTH_BYTES, Object, PipeError, decode_length, encode_message, parse_message
 
 UNSUPPORTED_EXIT: Final = 127
 """The exit code with which a testee says that it supports none of the operations."""
@@ -42,9 +42,9 @@ class TesteeError(Exception):
 
 
 class PipeProcess:
-    """A testee that is started when it is first asked. ``command`` is run without a shell.
+    """The testee's process, which the first call of ``ask`` starts. ``command`` is run without a shell.
 
-    Raises ``OSError`` from ``ask`` when the command cannot be started.
+    ``ask`` raises ``OSError`` if the command cannot be started.
     """
 
     def __init__(self, command: Sequence[str]) -> None:
@@ -54,14 +54,14 @@ class PipeProcess:
 
     def ask(self, request: Object, timeout_s: float) -> Object:
         """Send ``request``, and return the answer. Raises :class:`TesteeError` after stopping the process."""
-        self._stderr.seek(0)  # the testee shares this offset
+        self._stderr.seek(0)  # the child inherits this file, and so writes at the same offset
         self._stderr.truncate()
         try:
-            process = self._running()
+            process = self._ensure_started()
             deadline = time.monotonic() + timeout_s
-            self._write(process, framed(request), deadline)
-            length = message_bytes(self._read(process, LENGTH_BYTES, deadline))
-            return parsed(self._read(process, length, deadline))
+            self._write(process, encode_message(request), deadline)
+            length = decode_length(self._read(process, LENGTH_BYTES, deadline))
+            return parse_message(self._read(process, length, deadline))
         except PipeError as error:
             self.stop()
             raise TesteeError(CodecPipeFailure.NONSENSE, str(error)) from error
@@ -69,7 +69,7 @@ class PipeProcess:
             self.stop()
             raise
 
-    def _running(self) -> subprocess.Popen[bytes]:
+    def _ensure_started(self) -> subprocess.Popen[bytes]:
         if self._process is None:
             self._process = subprocess.Popen(
                 self._command,

@@ -15,11 +15,12 @@ from .cases import PipeCase, load_cases
 from .messages import Object
 from .process import CodecPipeFailure, PipeProcess, TesteeError
 
-SILENT_REQUESTS_MAX: Final = 3
-SECOND_WAIT: Final = 4
-"""The factor on the timeout for a second attempt, since a busy machine may have caused the first timeout."""
+UNANSWERED_IN_A_ROW_MAX: Final = 3
+RETRY_TIMEOUT_FACTOR: Final = 4
+"""A request that times out is retried with this much more time, since a busy machine may have caused the timeout."""
 _MAX_VALUE_CHARS: Final = 160
 """The most characters of a value in a failure message."""
+_UNSUPPORTED_DETAIL: Final = "the testee does not know the operation"
 
 
 class Verdict(StrEnum):
@@ -56,8 +57,8 @@ class Judgement:
         text = f"{self.case.id} {self.verdict.value}"
         if self.verdict is Verdict.PASSED:
             return text
-        hunts = f"; such a peer {self.case.hunts}" if self.case.hunts and self.verdict is Verdict.FAILED else ""
-        return f"{text} ({self.case.requirement}): {self.detail}{hunts}"
+        bug_hint = f"; such a peer {self.case.hunts}" if self.case.hunts and self.verdict is Verdict.FAILED else ""
+        return f"{text} ({self.case.requirement}): {self.detail}{bug_hint}"
 
 
 def run_vectors(command: Sequence[str], directory: Path, timeout_s: float = 5.0) -> list[Judgement]:
@@ -79,17 +80,13 @@ def judge(command: Sequence[str], cases: Iterable[PipeCase], timeout_s: float) -
                 continue
             judgement = _ask(testee, case, timeout_s)
             if judgement.verdict is Verdict.TIMEOUT and not unanswered_in_a_row:
-                judgement = _ask(testee, case, SECOND_WAIT * timeout_s)
+                judgement = _ask(testee, case, RETRY_TIMEOUT_FACTOR * timeout_s)
             yield replace(judgement, stderr=testee.stderr())
-            unanswered_in_a_row = (
-                unanswered_in_a_row + 1 if judgement.verdict in (Verdict.TIMEOUT, Verdict.CRASHED) else 0
-            )
-            exited = judgement.verdict is Verdict.UNSUPPORTED and judgement.detail != _UNSUPPORTED_DETAIL
-            if exited or unanswered_in_a_row >= SILENT_REQUESTS_MAX:
+            was_unanswered = judgement.verdict in (Verdict.TIMEOUT, Verdict.CRASHED)
+            unanswered_in_a_row = unanswered_in_a_row + 1 if was_unanswered else 0
+            exited_as_unsupported = judgement.verdict is Verdict.UNSUPPORTED and judgement.detail != _UNSUPPORTED_DETAIL
+            if exited_as_unsupported or unanswered_in_a_row >= UNANSWERED_IN_A_ROW_MAX:
                 fatal_judgement = judgement
-
-
-_UNSUPPORTED_DETAIL: Final = "the testee does not know the operation"
 
 
 def _ask(testee: PipeProcess, case: PipeCase, timeout_s: float) -> Judgement:
@@ -106,20 +103,22 @@ def _ask(testee: PipeProcess, case: PipeCase, timeout_s: float) -> Judgement:
 def differences(expected: Object, answer: Object) -> str:
     """Describe the first expected key that ``answer`` gets wrong, or return an empty string."""
     for name, value in expected.items():
-        if name not in answer or not _same(value, answer[name]):
+        if name not in answer or not _matches(value, answer[name]):
             got = _truncated_repr(answer[name]) if name in answer else _truncated_repr(answer)
             return f"{name} should be {_truncated_repr(value)}, the answer was {got}"
     return ""
 
 
-def _same(expected: Any, actual: Any) -> bool:
+def _matches(expected: Any, actual: Any) -> bool:
     """Compare values with their types, so that neither 1.0 nor true passes for 1."""
     if type(expected) is not type(actual):
         return False
     if isinstance(expected, dict):
-        return expected.keys() <= actual.keys() and all(_same(value, actual[name]) for name, value in expected.items())
+        return expected.keys() <= actual.keys() and all(
+            _matches(value, actual[name]) for name, value in expected.items()
+        )
     if isinstance(expected, list):
-        return len(expected) == len(actual) and all(map(_same, expected, actual, strict=True))
+        return len(expected) == len(actual) and all(map(_matches, expected, actual, strict=True))
     return bool(expected == actual)
 
 

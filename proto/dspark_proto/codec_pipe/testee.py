@@ -1,8 +1,8 @@
-"""The reference testee: `python -m dspark_proto.codec_pipe.testee` answers on stdout what stdin asks.
+"""Runs this package's codec as a program that `dspark conformance codec` can test. It is the model for other codecs.
 
-A testee in another language is this loop and the operations that it knows; it may answer ``{"unsupported": true}`` to
-the rest, and it exits with 127 when it supports nothing that was asked for at the start. Stdout carries answers only.
-Ends with 0 at the end of its input, with 2 after bytes that are no message.
+It reads JSON requests from stdin, and writes nothing but their answers to stdout. A codec in another language needs
+this loop and the operations that it knows. It may answer ``{"unsupported": true}`` to the rest, or exit with 127 if it
+supports none. This program exits with 0 at the end of its input, and with 2 after a malformed message.
 """
 
 import sys
