@@ -1,11 +1,9 @@
-"""Frames of proto/SPEC.md in plain Python: how to write a codec that shares no code with this package.
+"""An example codec for the frames of proto/SPEC.md (sections 4 and 5), which shares no code with dspark.
 
-Sections 4 and 5 of the specification: prefix, control and bodies, each checked before the next one is looked at; the
-first fault decides. Ids and codes come from the registry, which is data. Used by `plain_peer`; run by itself it
-answers the codec pipe: `dspark conformance codec "python proto/examples/plain_codec.py"`.
+A frame is a 48-byte header (the *prefix*), the message's fields in msgpack (the *control*), and binary *bodies*. They
+are checked in this order, and the first fault gives the error. The ids and error codes come from `registry.toml`.
+`plain_peer` uses this module. To test it alone, run `dspark conformance codec "python proto/examples/plain_codec.py"`.
 """
-
-from __future__ import annotations
 
 import json
 import struct
@@ -21,12 +19,14 @@ REGISTRY = tomllib.loads((Path(__file__).parents[1] / "registry.toml").read_text
 TYPES = {row["name"]: row["id"] for row in REGISTRY["message"]}
 NAMES = {number: name for name, number in TYPES.items()}
 CODES = {row["name"]: row["code"] for row in REGISTRY["error"]}
-NO_KEY = (2**32 - 1, 0, 0)
+NO_KEY = (2**32 - 1, 0, 0)  # the (slot, generation, round) of a frame that belongs to no slot
 PREFIX = struct.Struct("<4sBBBBIHHQQIIII")
+CRC32C, XXH3_64 = range(1, 3)  # the checksum algorithms
+BODY_SIZE = 4  # an index: a body's descriptor is [kind, dtype, rows, entries, size, checksum algorithm, checksum]
 
 
 class Refused(Exception):
-    """A received frame breaks a rule; the text is the code's name."""
+    """A received frame breaks a rule. The exception's text is the name of the error code."""
 
 
 def require(holds, code):
@@ -35,7 +35,7 @@ def require(holds, code):
         raise Refused(code)
 
 
-# Field checks: `text` says whether a decoded value is valid, and the other functions build such a check.
+# Each of these functions but `is_text` builds a check, which returns whether a decoded value is valid.
 
 
 def uint(high, low=0):
@@ -50,20 +50,24 @@ def binary(low, high=None):
     return lambda value: type(value) is bytes and low <= len(value) <= (high or low)
 
 
-def text(value):
+def is_text(value):
     return type(value) is str and len(value) <= 96 and value.isascii() and (value == "" or value.isprintable())
 
 
-def many(low, high, check):
+def list_of(low, high, check):
     return lambda value: type(value) is list and low <= len(value) <= high and all(map(check, value))
 
 
 def record(*checks):
+    """Check a list with one value for each of `checks`."""
     return lambda value: (
-        type(value) is list and len(value) == len(checks) and all(c(one) for c, one in zip(checks, value, strict=True))
+        type(value) is list
+        and len(value) == len(checks)
+        and all(check(item) for check, item in zip(checks, value, strict=True))
     )
 
 
+# The valid fields of each message, in the order in which SPEC.md lists them.
 U8 = uint(2**8 - 1)
 U16 = uint(2**16 - 1)
 U32 = uint(2**32 - 1)
@@ -76,9 +80,10 @@ HASH = binary(32)
 DIGEST = binary(8)
 CODE = one_of("error")
 CAUSE = one_of("cause")
+# slots, depth, support, rounds in flight, credit rows, heartbeat, step deadline
 CAPACITIES = uint(1024, 1), uint(32, 1), uint(256, 1), uint(1024, 2), uint(2**24, 1), MS, MS
 BODY = record(one_of("body"), one_of("dtype"), uint(4096), uint(2**26), uint(2**26), one_of("checksum"), DIGEST)
-BODIES = many(0, 32, BODY)
+BODIES = list_of(0, 32, BODY)
 ITEM = record(
     SESSION,
     uint(1023),
@@ -98,10 +103,10 @@ ITEM = record(
 COMPAT = {
     "vocab_size": uint(2**31 - 1, 1),
     "token_map_hash": HASH,
-    "draft_identity": text,
-    "target_identity": text,
+    "draft_identity": is_text,
+    "target_identity": is_text,
     "tokenizer_hash": HASH,
-    "tap_layers": many(0, 16, U16),
+    "tap_layers": list_of(0, 16, U16),
     "tap_dtype": uint(2, 1),
     "tap_width": uint(65536),
     "draft_layout": one_of("draft_layout"),
@@ -114,16 +119,16 @@ COMPAT = {
 }
 FIELDS = {
     "HELLO": record(
-        many(1, 8, U16), HASH, binary(1, 1024), EPOCH, U32, *CAPACITIES, uint(2**16 - 1, 1), U32, U64, binary(0, 64)
+        list_of(1, 8, U16), HASH, binary(1, 1024), EPOCH, U32, *CAPACITIES, uint(2**16 - 1, 1), U32, U64, binary(0, 64)
     ),
     "ACCEPT": record(U16, HASH, EPOCH, EPOCH, U32, *CAPACITIES, one_of("checksum"), U32, U32, U64, binary(0, 32)),
-    "REJECT": record(EPOCH, EPOCH, U32, CODE, text, text, text),
+    "REJECT": record(EPOCH, EPOCH, U32, CODE, is_text, is_text, is_text),
     "CHALLENGE": record(EPOCH, EPOCH, U32, HASH),
     "OPEN": record(
         SESSION, U64, uint(100_000_000), one_of("support"), one_of("lane"), U8, POSITION, DIGEST, U32, U32, U32
     ),
     "CONTEXT": record(SESSION, POSITION, uint(4096, 1), BODIES),
-    "STEP": record(many(1, 32, ITEM), BODIES),
+    "STEP": record(list_of(1, 32, ITEM), BODIES),
     "ROW": record(SESSION, EPOCH, uint(31), uint(32, 1), uint(32, 1), uint(256), one_of("representation"), BODIES),
     "COMPLETION": record(SESSION, EPOCH, POSITION, U32, DIGEST, U8, uint(32), U32, DIGEST, U32),
     "COMMIT": record(SESSION, uint(32), TOKEN, POSITION, DIGEST),
@@ -133,8 +138,8 @@ FIELDS = {
     "PING": record(EPOCH, U64),
     "PONG": record(EPOCH, U64, uint(1000), U64),
     "DRAIN": record(EPOCH, MS),
-    "ERROR": record(CODE, one_of("scope"), SESSION, text),
-    "STATS": record(EPOCH, uint(1), uint(1024), uint(1024), uint(1024), U64, many(0, 128, record(CODE, U64))),
+    "ERROR": record(CODE, one_of("scope"), SESSION, is_text),
+    "STATS": record(EPOCH, uint(1), uint(1024), uint(1024), uint(1024), U64, list_of(0, 128, record(CODE, U64))),
 }
 
 
@@ -152,19 +157,20 @@ def unpack(data):
         values = msgpack.unpackb(data, max_array_len=128, max_map_len=0, max_ext_len=0)
     except Exception:
         raise Refused("NONCANONICAL") from None
-    require(type(values) is list and plain(values, 3) and pack(values) == data, "NONCANONICAL")
+    require(type(values) is list and has_only_allowed_types(values, 3) and pack(values) == data, "NONCANONICAL")
     return values
 
 
-def plain(values, depth):
-    """Whether all values are integers, byte strings, texts, or lists of such, at most `depth` lists deep."""
+def has_only_allowed_types(values, depth):
+    """Return whether all values are integers, byte strings, texts, or lists of such, at most `depth` lists deep."""
     return depth > 0 and all(
-        plain(one, depth - 1) if type(one) is list else type(one) in (int, bytes, str) for one in values
+        has_only_allowed_types(item, depth - 1) if type(item) is list else type(item) in (int, bytes, str)
+        for item in values
     )
 
 
 def checksum(kind, data):
-    return (xxhash.xxh3_64_intdigest(data) if kind == 2 else crc32c(data)).to_bytes(8, "little")
+    return (xxhash.xxh3_64_intdigest(data) if kind == XXH3_64 else crc32c(data)).to_bytes(8, "little")
 
 
 def encode(name, key, control, bodies=()):
@@ -179,39 +185,39 @@ def encode(name, key, control, bodies=()):
 
 
 def read_prefix(frame):
-    """Section 4.1: the name of the message, its key, and what the later checks need."""
+    """Check the prefix (section 4.1). Return the message's name, its key, and the fields that later checks need."""
     require(len(frame) >= 48, "WRONG_SIZE")
-    magic, major, _, kind, flags, length, count, reserved, size, generation, slot, round_, control_crc, prefix_crc = (
-        PREFIX.unpack_from(frame)
-    )
+    fields = PREFIX.unpack_from(frame)
+    magic, major, _, kind, flags, control_bytes, body_count, reserved, body_bytes = fields[:9]
+    generation, slot, round_, control_crc, prefix_crc = fields[9:]
     require(magic == b"DSPK", "BAD_MAGIC")
     require(prefix_crc == crc32c(frame[:44]), "BAD_PREFIX_CRC")
     require(major == 2, "BAD_VERSION")
     require(kind in NAMES, "UNKNOWN_TYPE")
     require(not flags and not reserved, "RESERVED_NOT_ZERO")
-    require(0 < length <= 4096 and count <= 32 and size <= 2**26, "LIMIT_EXCEEDED")
-    require(size % 64 == 0 and bool(size) == bool(count), "WRONG_SIZE")
-    return NAMES[kind], (slot, generation, round_), (length, count, size, control_crc)
+    require(0 < control_bytes <= 4096 and body_count <= 32 and body_bytes <= 2**26, "LIMIT_EXCEEDED")
+    require(body_bytes % 64 == 0 and bool(body_bytes) == bool(body_count), "WRONG_SIZE")
+    return NAMES[kind], (slot, generation, round_), (control_bytes, body_count, body_bytes, control_crc)
 
 
 def read_control(frame, name, prefix_fields):
     """Check and return the fields of the message `name`. `prefix_fields` is `read_prefix`'s last result."""
-    length, count, size, control_crc = prefix_fields
-    require(len(frame) == aligned(48 + length) + size, "WRONG_SIZE")
-    packed = frame[48 : 48 + length]
+    control_bytes, body_count, body_bytes, control_crc = prefix_fields
+    require(len(frame) == aligned(48 + control_bytes) + body_bytes, "WRONG_SIZE")
+    packed = frame[48 : 48 + control_bytes]
     require(crc32c(packed) == control_crc, "BAD_CONTROL_CRC")
     control = unpack(packed)
     require(FIELDS[name](control), "BAD_FIELD")
-    require(name != "STEP" or len({item[1] for item in control[0]}) == len(control[0]), "BAD_FIELD")
-    require(not any(frame[48 + length : aligned(48 + length)]), "BAD_PADDING")
-    sizes = [body[4] for body in control[-1]] if name in ("CONTEXT", "STEP", "ROW") else []
-    require(len(sizes) == count and sum(map(aligned, sizes)) == size, "BAD_DESCRIPTOR")
+    require(name != "STEP" or len({slot for _, slot, *_ in control[0]}) == len(control[0]), "BAD_FIELD")
+    require(not any(frame[48 + control_bytes : aligned(48 + control_bytes)]), "BAD_PADDING")
+    sizes = [body[BODY_SIZE] for body in control[-1]] if name in ("CONTEXT", "STEP", "ROW") else []
+    require(len(sizes) == body_count and sum(map(aligned, sizes)) == body_bytes, "BAD_DESCRIPTOR")
     return control
 
 
 def read_bodies(frame, descriptors):
-    """Yields each body of the descriptors when it is asked for, so that its shape is checked before its bytes."""
-    start = len(frame) - sum(aligned(descriptor[4]) for descriptor in descriptors)
+    """Check and yield the bodies that `descriptors` describe, which are at the end of `frame`."""
+    start = len(frame) - sum(aligned(descriptor[BODY_SIZE]) for descriptor in descriptors)
     for *_, size, kind, expected in descriptors:
         body = frame[start : start + size]
         end = start + aligned(size)
@@ -222,33 +228,34 @@ def read_bodies(frame, descriptors):
 
 
 def decode(frame):
-    """A whole frame: (name, key, control, bodies). Raises `Refused`."""
+    """Decode a whole frame to (name, key, control, bodies). Raises `Refused`."""
     name, key, prefix_fields = read_prefix(frame)
     control = read_control(frame, name, prefix_fields)
-    return name, key, control, list(read_bodies(frame, control[-1] if prefix_fields[1] else []))
+    _, body_count, _, _ = prefix_fields
+    return name, key, control, list(read_bodies(frame, control[-1] if body_count else []))
 
 
-def extend(digest, tokens):
-    """The prefix digest (7.3) of a longer prefix."""
+def extend_digest(digest, tokens):
+    """Return the running hash of a text (section 7.3) after it has grown by `tokens`."""
     for token in tokens:
-        digest = checksum(2, digest + struct.pack("<I", token))
+        digest = checksum(XXH3_64, digest + struct.pack("<I", token))
     return digest
 
 
 def as_json(value):
     if type(value) is bytes:
         return {"hex": value.hex()}
-    return [as_json(one) for one in value] if type(value) is list else value
+    return [as_json(item) for item in value] if type(value) is list else value
 
 
 def from_json(value):
     if type(value) is dict:
         return bytes.fromhex(value["hex"])
-    return [from_json(one) for one in value] if type(value) is list else value
+    return [from_json(item) for item in value] if type(value) is list else value
 
 
 def answer(request):
-    """Return the reply to one request of the codec pipe (docs/guides/implement-a-peer.md, step 2)."""
+    """Return the reply to one request of `dspark conformance codec` (docs/guides/implement-a-peer.md, step 2)."""
     data = bytes.fromhex(request.get("hex", ""))
     operation = request["op"]
     if operation == "decode":
@@ -263,12 +270,12 @@ def answer(request):
         kind = {row["name"]: row["id"] for row in REGISTRY["checksum"]}[request["kind"]]
         return {"ok": True, "value": {"checksum_hex": checksum(kind, data).hex()}}
     if operation == "digest":
-        digest = extend(bytes.fromhex(request.get("start_hex", "00" * 8)), request["tokens"])
+        digest = extend_digest(bytes.fromhex(request.get("start_hex", "00" * 8)), request["tokens"])
         return {"ok": True, "value": {"digest_hex": digest.hex()}}
     return {"unsupported": True}
 
 
-def pipe(source, sink):
+def serve_requests(source, sink):
     """Answer requests until `source` ends. Each request and each reply is a length (u32) followed by JSON."""
     while len(length := source.read(4)) == 4:
         try:
@@ -282,4 +289,4 @@ def pipe(source, sink):
 
 
 if __name__ == "__main__":
-    pipe(sys.stdin.buffer, sys.stdout.buffer)
+    serve_requests(sys.stdin.buffer, sys.stdout.buffer)
