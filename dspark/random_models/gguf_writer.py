@@ -19,7 +19,7 @@ from dspark.models.files.stored_tensor import block_sizes
 from dspark.models.text.gguf_vocabulary import GgufTokenizer
 
 _UINT64_ARRAYS = ("ple.layer_multipliers", "ple.head_offsets", "ple.head_vocab_sizes")
-"""The constants of an n-gram hash, which llama.cpp takes only in this type."""
+"""The keys of Qwen4's n-gram hash, which llama.cpp accepts only as arrays of uint64."""
 
 
 @contextmanager
@@ -32,8 +32,8 @@ def new_gguf(
 ) -> Iterator[gguf.GGUFWriter]:
     """Open a GGUF to which the caller adds tensors and keys, and write it when the block ends.
 
-    `sizes` holds the keys that begin with the architecture's name, without that prefix. If the caller uses `announce`,
-    only the header is written. `split` holds the writer's options for a model of several files.
+    `sizes` holds the keys that begin with the architecture's name, without that prefix. If the caller declares tensors
+    with `announce`, only the header is written. `split` holds the writer's options for a model of several files.
     """
     with closing(gguf.GGUFWriter(path, architecture, **split)) as writer:  # type: ignore[arg-type]
         for key, value in (sizes or {}).items():
@@ -45,8 +45,9 @@ def new_gguf(
         yield writer
         writer.write_header_to_file()
         writer.write_kv_data_to_file()
-        if any(info.tensor is None for info in writer.tensors[0].values()):
-            writer.write_ti_data_to_file()
+        has_announced_tensors = any(info.tensor is None for info in writer.tensors[0].values())
+        if has_announced_tensors:
+            writer.write_ti_data_to_file()  # the tensors' names and shapes, without their data
         else:
             writer.write_tensors_to_file()
 

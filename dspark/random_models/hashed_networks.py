@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 import numpy as np
-from gguf import GGMLQuantizationType as Kind
+from gguf import GGMLQuantizationType as Format
 
 from dspark.models.config import DecoderConfig
 from dspark.models.families import from_hf
@@ -58,40 +58,41 @@ FAMILY_FIELDS: dict[str, dict[str, Any]] = {
     "GptOss": _WINDOW | {"num_local_experts": 3, "num_experts_per_tok": 2, "rope_scaling": _YARN, "swiglu_limit": 1.0},
     "MuseGlimmer": _WINDOW | {"post_norm_eps": 0.5, "final_logit_softcapping": 3.0},
 }
-"""What each family's config.json has besides the sizes, by its architecture without the task, such as `ForCausalLM`."""
+"""The fields of each family's config.json besides the sizes. The key is the architecture without `ForCausalLM`."""
 
+# Random bytes are a valid quantised block, except that its scales could be huge or NaN. So for each format, this table
+# has the offsets of the bytes that hold the scales' exponents, and a small value for those bytes.
 _SCALE_BYTES: dict[int, tuple[tuple[int, ...], int]] = {
-    Kind.Q8_0: ((1,), 0x14),
-    Kind.Q4_0: ((1,), 0x24),
-    Kind.Q4_1: ((1, 3), 0x20),
-    Kind.Q5_0: ((1,), 0x20),
-    Kind.Q5_1: ((1, 3), 0x1C),
-    Kind.Q2_K: ((81, 83), 0x1C),
-    Kind.Q3_K: ((109,), 0x18),
-    Kind.Q4_K: ((1, 3), 0x0C),
-    Kind.Q5_K: ((1, 3), 0x08),
-    Kind.Q6_K: ((209,), 0x04),
-    Kind.IQ4_NL: ((1,), 0x14),
-    Kind.IQ4_XS: ((1,), 0x04),
-    Kind.IQ3_S: ((1,), 0x10),
-    Kind.IQ3_XXS: ((1,), 0x10),
-    Kind.IQ2_S: ((1,), 0x14),
-    Kind.IQ2_XS: ((1,), 0x14),
-    Kind.IQ2_XXS: ((1,), 0x14),
-    Kind.IQ1_S: ((1,), 0x20),
-    Kind.IQ1_M: ((55,), 0x20),
-    Kind.TQ1_0: ((53,), 0x2C),
-    Kind.TQ2_0: ((65,), 0x2C),
-    Kind.MXFP4: ((0,), 0x78),
-    Kind.NVFP4: ((0, 1, 2, 3), 0x10),
+    Format.Q8_0: ((1,), 0x14),
+    Format.Q4_0: ((1,), 0x24),
+    Format.Q4_1: ((1, 3), 0x20),
+    Format.Q5_0: ((1,), 0x20),
+    Format.Q5_1: ((1, 3), 0x1C),
+    Format.Q2_K: ((81, 83), 0x1C),
+    Format.Q3_K: ((109,), 0x18),
+    Format.Q4_K: ((1, 3), 0x0C),
+    Format.Q5_K: ((1, 3), 0x08),
+    Format.Q6_K: ((209,), 0x04),
+    Format.IQ4_NL: ((1,), 0x14),
+    Format.IQ4_XS: ((1,), 0x04),
+    Format.IQ3_S: ((1,), 0x10),
+    Format.IQ3_XXS: ((1,), 0x10),
+    Format.IQ2_S: ((1,), 0x14),
+    Format.IQ2_XS: ((1,), 0x14),
+    Format.IQ2_XXS: ((1,), 0x14),
+    Format.IQ1_S: ((1,), 0x20),
+    Format.IQ1_M: ((55,), 0x20),
+    Format.TQ1_0: ((53,), 0x2C),
+    Format.TQ2_0: ((65,), 0x2C),
+    Format.MXFP4: ((0,), 0x78),
+    Format.NVFP4: ((0, 1, 2, 3), 0x10),
     NewerFormat.Q2_0: ((1,), 0x2C),
     NewerFormat.PQ2_0: ((1,), 0x2C),
     NewerFormat.PTQ1_0: ((27,), 0x2C),
 }
-"""The offsets of the scales' exponent bytes in a block of each quantised format, and a small value for them."""
 QUANTIZED_FORMATS = tuple(_SCALE_BYTES)
 _FLOAT_MATRICES = ("mlp.router", "conv1d", "in_proj_a", "in_proj_b", "mixer.inject")
-"""The small matrices that files keep in floats."""
+"""The small matrices that model files do not quantise."""
 
 
 def make_config(family: str, width: int) -> DecoderConfig:
@@ -111,7 +112,7 @@ def make_config(family: str, width: int) -> DecoderConfig:
     fields |= FAMILY_FIELDS[family]
     if family == "MuseGlimmer":  # it exists only inside a multimodal model
         fields = {"architectures": [f"{family}ForConditionalGeneration"], "text_config": fields}
-    # With so few spare positions, a ring buffer wraps several times in a short text.
+    # With so few spare positions, a sliding window's ring buffer wraps several times in a short text.
     return replace(from_hf(fields), ring_spare_tokens=72)
 
 
@@ -120,17 +121,17 @@ def make_tensors(config: DecoderConfig, matrix_format: int) -> dict[str, StoredT
     tensors = {}
     for name, shape in target_shapes(config).items():
         is_large = len(shape) == 2 and not name.removesuffix(".weight").endswith(_FLOAT_MATRICES)
-        tensors[name] = _make_tensor(name, shape, matrix_format if is_large else Kind.F32)
+        tensors[name] = _make_tensor(name, shape, matrix_format if is_large else Format.F32)
     return tensors
 
 
 def make_ngram_table(config: DecoderConfig) -> NgramTable | None:
-    """Return the table that a config with `ngrams` needs."""
+    """Return the n-gram embedding table, or None if the config has none."""
     if (ngrams := config.ngrams) is None:
         return None
     multipliers = [1_000_003 + 2 * index for index in range(ngrams.size)]
     constants = NgramHash(multipliers, head_rows=[61] * ngrams.heads, head_offsets=[0] * ngrams.heads)
-    return NgramTable(ngrams, constants, [_make_tensor("n-grams", (61, ngrams.head_dim), Kind.F32)])
+    return NgramTable(ngrams, constants, [_make_tensor("n-grams", (61, ngrams.head_dim), Format.F32)])
 
 
 def _make_tensor(name: str, shape: tuple[int, ...], tensor_format: int) -> StoredTensor:
@@ -145,8 +146,8 @@ def _make_blocks(name: str, weight_count: int, tensor_format: int) -> np.ndarray
     block_weights, block_bytes = block_sizes(tensor_format)
     blocks = _hash_bytes(name, weight_count // block_weights * block_bytes).reshape(-1, block_bytes).copy()
     offsets, exponent = _SCALE_BYTES[tensor_format]
-    # Random signs keep the weights' mean near zero. FP4's scales have none.
-    random_bits = 0x01 if tensor_format in (Kind.MXFP4, Kind.NVFP4) else 0x81
+    # Random signs (0x80) keep the weights' mean near zero. FP4's scales have no sign.
+    random_bits = 0x01 if tensor_format in (Format.MXFP4, Format.NVFP4) else 0x81
     blocks[:, offsets] = blocks[:, offsets] & random_bits | exponent
     return blocks
 
@@ -163,9 +164,9 @@ def _make_floats(name: str, count: int) -> np.ndarray:
 
 
 def _encode_floats(values: np.ndarray, tensor_format: int) -> np.ndarray:
-    if tensor_format == Kind.BF16:
+    if tensor_format == Format.BF16:
         return (values.view(np.uint32) >> 16).astype(np.uint16)
-    return values.astype(np.float16 if tensor_format == Kind.F16 else np.float32)
+    return values.astype(np.float16 if tensor_format == Format.F16 else np.float32)
 
 
 def _hash_bytes(name: str, count: int) -> np.ndarray:

@@ -1,8 +1,8 @@
 """The tensor shapes and GGUF metadata of published models, which `random_gguf` fills with random weights.
 
 Such a file measures a large model's speed without its download. The names are those of llama.cpp's converter: `ssm` is
-Gated DeltaNet, `nextn` the MTP head, and `exps` and `shexp` the routed and shared experts. Qwen4 adds `hc` for the
-*mixers* of its hyper-connections, an `indexer` for sparse attention, and `ple` for its n-gram table.
+Gated DeltaNet, `nextn` the MTP head, and `exps` and `shexp` the routed and shared experts. Qwen4 adds an `indexer` for
+sparse attention, `ple` for its n-gram table, and `hc` for its *mixers*, which combine several residual streams.
 
 To add a model, write a function that gives the tensors of one layer, and add a line to `MODELS`.
 """
@@ -46,7 +46,7 @@ class PublishedModelSizes:
         hidden = self.metadata["embedding_length"]
         tensor_shapes: Shapes = {"token_embd.weight": (self.vocab, hidden)}
         if "hyper_connection.count" in self.metadata:
-            tensor_shapes |= _last_mixer(self.metadata, "output_hc")
+            tensor_shapes |= _read_only_mixer(self.metadata, "output_hc")
         else:
             tensor_shapes["output_norm.weight"] = (hidden,)
         if not self.tied:
@@ -78,7 +78,9 @@ def _attention(sizes: Metadata) -> Shapes:
     }
 
 
-def _mlp(sizes: Metadata, width_key: str = "feed_forward_length", suffix: str = "", *experts: int) -> Shapes:
+def _mlp(sizes: Metadata, width_key: str = "feed_forward_length", suffix: str = "", expert_count: int = 0) -> Shapes:
+    """Return an MLP's tensors. With `expert_count`, each tensor stacks that many experts."""
+    experts = (expert_count,) if expert_count else ()
     up = (*experts, sizes[width_key], sizes["embedding_length"])
     down = (*experts, sizes["embedding_length"], sizes[width_key])
     return {f"ffn_gate{suffix}.weight": up, f"ffn_up{suffix}.weight": up, f"ffn_down{suffix}.weight": down}
@@ -128,10 +130,7 @@ def _gpt_oss_layer(sizes: Metadata, _number: int) -> Shapes:
 
 
 def _qwen3_5_layer(sizes: Metadata, number: int) -> Shapes:
-    """Return a layer's tensors.
-
-    The delta rule's inputs are separate, as in published files, because ik_llama.cpp cannot read fused ones.
-    """
+    """Return a layer's tensors. Gated DeltaNet's projections are unfused, as published and as ik_llama.cpp needs."""
     hidden = sizes["embedding_length"]
     is_mtp_head = number == sizes["block_count"] - 1
     shapes = _norms(sizes, "attn_norm", "post_attention_norm")
@@ -143,10 +142,16 @@ def _qwen3_5_layer(sizes: Metadata, number: int) -> Shapes:
     if is_mtp_head:
         shapes |= _norms(sizes, "nextn.enorm", "nextn.hnorm", "nextn.shared_head_norm")
         shapes["nextn.eh_proj.weight"] = (hidden, 2 * hidden)
-    elif (number + 1) % sizes["full_attention_interval"]:
+    elif (number + 1) % sizes["full_attention_interval"] != 0:
         return shapes | _delta_net(sizes)
-    shapes |= _attention(sizes)
-    return shapes | {"attn_q.weight": (2 * shapes["attn_q.weight"][0], hidden)}
+    return shapes | _gated_attention(sizes)
+
+
+def _gated_attention(sizes: Metadata) -> Shapes:
+    """Return the tensors of an attention whose query projection also computes an output gate."""
+    shapes = _attention(sizes)
+    query_width, hidden = shapes["attn_q.weight"]
+    return shapes | {"attn_q.weight": (2 * query_width, hidden)}
 
 
 def _delta_net(sizes: Metadata) -> Shapes:
@@ -176,7 +181,7 @@ def _qwen4_layer(sizes: Metadata, number: int) -> Shapes:
     shapes |= _experts(sizes) | _mlp(sizes, "expert_shared_feed_forward_length", "_shexp")
     shapes |= _norms(sizes, "ffn_gate_inp_shexp")
     if is_mtp_head:
-        shapes |= _norms(sizes, "nextn.enorm") | _last_mixer(sizes, "nextn.hc_head")
+        shapes |= _norms(sizes, "nextn.enorm") | _read_only_mixer(sizes, "nextn.hc_head")
         shapes["nextn.hnorm.weight"] = (streams_width,)
         shapes["nextn.eh_proj.weight"] = (hidden, 2 * hidden)
     if number in sizes["ple.layers"]:
@@ -185,15 +190,14 @@ def _qwen4_layer(sizes: Metadata, number: int) -> Shapes:
         shapes["ple_value.weight"] = (hidden, hidden)
         shapes["ple_conv1d.weight"] = (streams_width, sizes["ple.conv_kernel"])
     if is_mtp_head or (number + 1) % sizes["full_attention_interval"] == 0:
-        shapes |= _attention(sizes) | _indexer(sizes)
-        return shapes | {"attn_q.weight": (2 * shapes["attn_q.weight"][0], hidden)}
+        return shapes | _gated_attention(sizes) | _indexer(sizes)
     shapes |= _delta_net(sizes)
     for joined, parts in (("attn_qkv_gate", ("attn_qkv", "attn_gate")), ("ssm_beta_alpha", ("ssm_beta", "ssm_alpha"))):
         shapes[f"{joined}.weight"] = (sum(shapes.pop(f"{part}.weight")[0] for part in parts), hidden)
     return shapes
 
 
-def _last_mixer(sizes: Metadata, name: str) -> Shapes:
+def _read_only_mixer(sizes: Metadata, name: str) -> Shapes:
     """Return the tensors of a mixer that only reads the residual streams."""
     streams_width = sizes["hyper_connection.count"] * sizes["embedding_length"]
     rank = sizes["hyper_connection.low_rank"]
@@ -206,7 +210,7 @@ def _last_mixer(sizes: Metadata, name: str) -> Shapes:
 
 def _mixer(sizes: Metadata, name: str) -> Shapes:
     """Return the tensors of a sublayer's mixer, which also has a write gate for each stream."""
-    shapes = _last_mixer(sizes, name)
+    shapes = _read_only_mixer(sizes, name)
     rank, streams_width = shapes.pop(f"{name}_down.weight")
     return shapes | {f"{name}_down_inject.weight": (rank + sizes["hyper_connection.count"], streams_width)}
 
@@ -223,7 +227,7 @@ def _indexer(sizes: Metadata) -> Shapes:
 
 
 def ngram_heads(min_rows: int) -> Metadata:
-    """Return the GGUF keys that divide an n-gram table among its heads, which get the primes from `min_rows` on."""
+    """Return the GGUF keys that divide an n-gram table among its heads. Their sizes are the primes from `min_rows`."""
     primes = (number for number in count(max(2, min_rows)) if _is_prime(number))
     head_rows = list(islice(primes, _NGRAM_HEADS))
     return {"ple.head_vocab_sizes": head_rows, "ple.head_offsets": [0, *accumulate(head_rows[:-1])]}

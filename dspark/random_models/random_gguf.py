@@ -8,14 +8,12 @@ Each tensor gets the format that `llama-quantize` would give it. The tokenizer a
 `embedded` (SmolLM2-135M), and made-up words fill the vocabulary to its real size. Qwen3-30B-A3B takes 18.6 GB in
 Q4_K_M, and 32.5 GB in Q8_0.
 
-The name `qwen3.5-4b` gives the sizes of Qwen3.5-4B with its MTP head: 2.8 GB in Q4_K_M, and 4.6 GB in Q8_0. Its
-template opens a reasoning block as Qwen's does. The random head's drafts show what a round costs, and are hardly ever
-accepted.
+Qwen3.5-4B takes 2.8 GB and 4.6 GB. Its chat template opens a reasoning block as Qwen's does. Its MTP head is random
+too, so its drafts show what a round costs, but are hardly ever accepted.
 
-The name `qwen4-35b-a3b` gives the widths of Qwen4-35B-A3B, with its MTP head and its n-gram table. They come from other
-engines' sources, and the rotary base is a guess. The table takes 14 GB in Q4_K_M, and `--ngram-rows` shrinks it. A
-token still reads 16 rows of a smaller table, but that table soon lies in the page cache, so the measurement then says
-nothing about reads from disk. ik_llama.cpp does not load this file.
+The sizes of `qwen4-35b-a3b` come from other engines' sources, and its rotary base is a guess. ik_llama.cpp does not
+load that file. Its n-gram table takes 14 GB in Q4_K_M, and `--ngram-rows` shrinks it. A token still reads 16 rows of a
+smaller table, but that table is soon in the page cache, so the measurement then says nothing about reads from disk.
 """
 
 import math
@@ -41,6 +39,7 @@ from dspark.random_models.published_sizes import MODELS, NGRAM_TABLE, Metadata, 
 from dspark.random_models.random_blocks import RandomBlocks
 
 MIXES = {"Q4_K_M": gguf.LlamaFileType.MOSTLY_Q4_K_M, "Q8_0": gguf.LlamaFileType.MOSTLY_Q8_0}
+"""The quantisation presets of `llama-quantize`, each of which is a mix of formats."""
 _RESIDUAL_WRITER_NAMES = (".attn_output", ".ssm_out", ".ffn_down", ".ple_value")
 """The matrices whose outputs are added to the residual stream."""
 _FP32_NAME_PARTS = ("ffn_gate_inp", "ssm_conv1d", ".bias")
@@ -55,11 +54,10 @@ _RARE_TOKEN_SCALE = 0.25
 """The factor on the embedding and LM head rows of special and non-ASCII tokens. It keeps them out of greedy answers,
 because servers treat them differently."""
 _REPORT_EVERY_BYTES = 1e9
-"""The bytes that are written between two progress messages."""
 
 
 def named(name: str, layers: int | None, ngram_rows: int | None = None) -> PublishedModelSizes:
-    """Return one of `MODELS`, or its first layers. Raises UserError.
+    """Return the sizes of the model `name` in `MODELS`, cut to its first `layers` if given. Raises UserError.
 
     `ngram_rows` shrinks the n-gram table to about that many rows for each of its heads.
     """
@@ -100,23 +98,18 @@ def formats(model: PublishedModelSizes, mix: str) -> dict[str, Format]:
         raise UserError(f"--mix {mix}: use {' or '.join(MIXES)}")
     shapes = model.shapes()
     matrices = [name for name, shape in shapes.items() if len(shape) > 1 and not _contains_any(name, _FP32_NAME_PARTS)]
-    tensor_formats = dict.fromkeys(shapes, Format.F32) | dict.fromkeys(
-        matrices, Format.Q8_0 if mix == "Q8_0" else Format.Q4_K
-    )
-    if mix == "Q4_K_M":
+    base_format = Format.Q8_0 if mix == "Q8_0" else Format.Q4_K
+    tensor_formats = dict.fromkeys(shapes, Format.F32) | dict.fromkeys(matrices, base_format)
+    if mix == "Q4_K_M":  # the most sensitive tensors get more bits
         tensor_formats["token_embd.weight" if model.tied else "output.weight"] = Format.Q6_K
         for name_parts in (("attn_v", "attn_qkv"), (".ffn_down",), ("hc_ffn_down",)):
-            tensor_formats |= dict.fromkeys(
-                _select_q6_k_tensors([name for name in matrices if _contains_any(name, name_parts)]), Format.Q6_K
-            )
-    tensor_formats |= {
-        name: _SMALL_BLOCK_FALLBACKS.get(tensor_format, tensor_format)
-        for name, tensor_format in tensor_formats.items()
-        if shapes[name][-1] % 256
-    }
-    tensor_formats |= {
-        name: tensor_format for part, tensor_format in _16_BIT_FORMATS.items() for name in matrices if part in name
-    }
+            candidates = [name for name in matrices if _contains_any(name, name_parts)]
+            tensor_formats |= dict.fromkeys(_select_q6_k_tensors(candidates), Format.Q6_K)
+    for name, shape in shapes.items():
+        if shape[-1] % 256:
+            tensor_formats[name] = _SMALL_BLOCK_FALLBACKS.get(tensor_formats[name], tensor_formats[name])
+    for name_part, tensor_format in _16_BIT_FORMATS.items():
+        tensor_formats |= {name: tensor_format for name in matrices if name_part in name}
     if model.architecture == "gpt-oss":  # as it was trained
         tensor_formats |= dict.fromkeys((name for name in matrices if "_exps" in name), Format.MXFP4)
     return tensor_formats
@@ -145,7 +138,7 @@ def write(
     """Write the model atomically. Raises UserError, and then leaves no file.
 
     A `hollow` model is a sparse file, with holes in place of the matrices. `vocabulary` has the first tokens. By
-    default they are the embedded target's, which give realistic token counts.
+    default they are SmolLM2's, which give realistic token counts.
     """
     tensor_formats = formats(model, mix)
     shapes = model.shapes()
@@ -173,11 +166,9 @@ def write(
                         continue
                     for piece in random_tensor(blocks, name, tensor_formats[name], shape, model, tokenizer):
                         out.write(piece.data)
+                    reports_so_far = written_bytes // _REPORT_EVERY_BYTES
                     written_bytes += tensor_bytes[name]
-                    if (
-                        written_bytes // _REPORT_EVERY_BYTES
-                        > (written_bytes - tensor_bytes[name]) // _REPORT_EVERY_BYTES
-                    ):
+                    if written_bytes // _REPORT_EVERY_BYTES > reports_so_far:
                         log(f"{written_bytes / 1e9:.1f} of {total_bytes / 1e9:.1f} GB")
     except OSError as error:
         raise UserError(f"--output {file}: {error.strerror}: name a file in a directory that can be written") from None
@@ -206,9 +197,8 @@ def random_tensor(
     row_scales = np.full(math.prod(shape[:-1]), scale, np.float32)
     if name in ("token_embd.weight", "output.weight"):
         texts = zip(tokenizer.tokens, tokenizer.token_types, strict=True)
-        row_scales[
-            [token_type != gguf.TokenType.NORMAL or not text.lstrip("\u0120").isascii() for text, token_type in texts]
-        ] *= _RARE_TOKEN_SCALE
+        is_rare = [kind != gguf.TokenType.NORMAL or not text.lstrip("\u0120").isascii() for text, kind in texts]
+        row_scales[is_rare] *= _RARE_TOKEN_SCALE
     return blocks.matrix(tensor_format, row_scales, shape[-1])
 
 

@@ -1,7 +1,7 @@
 """Writes a checkpoint with the tensors and sizes of DeepSeek-V4's built-in drafter, and random weights.
 
 It lets `dspark doctor` and tests run the drafter without a download. The configs here are those of V4-Flash and
-V4.1-Flash, and small versions of both. The drafter has three layers (`STAGES`). *Codes* are FP8 or FP4 values.
+V4.1-Flash, and small versions of both. The drafter has three layers (`STAGES`). *Codes* are raw FP8 or FP4 values.
 """
 
 import json
@@ -82,7 +82,10 @@ _RMS_OF_CODES = {"FP8": 100.0, "FP4": 2.9}
 
 
 def write(directory: Path, fields: Mapping[str, Any], log: Callable[[str], None]) -> None:
-    """Write five shards, as published, into a new or empty directory. Raises UserError, and then leaves no file."""
+    """Write the checkpoint of the config `fields` as five shards, into a new or empty directory.
+
+    Raises UserError, and then leaves no file.
+    """
     expected_tensors = tensors.table(config.from_json(fields, STAGES))
     prefixes = [tensors.EMBEDDING, tensors.HEAD, *(f"mtp.{stage}." for stage in range(STAGES))]
     needed_bytes = sum(size_in_file(name, entry) for name, entry in expected_tensors.items())
@@ -108,9 +111,10 @@ def write(directory: Path, fields: Mapping[str, Any], log: Callable[[str], None]
         (directory / "tiktoken.model").write_text("IQ== 0\n")  # the drafter only hashes the vocabulary
         (directory / "config.json").write_text(json.dumps(fields, indent=1))
     except BaseException as error:
-        for path in directory.iterdir() if directory.is_dir() else ():
-            if path.name in (*shards, INDEX, "tiktoken.model", "config.json"):
-                path.unlink()
+        if directory.is_dir():
+            for path in directory.iterdir():
+                if path.name in (*shards, INDEX, "tiktoken.model", "config.json"):
+                    path.unlink()
         if isinstance(error, OSError):
             raise UserError(f"cannot write the checkpoint to {directory}: {error}") from None
         raise
@@ -126,7 +130,8 @@ def _random_tensors(name: str, entry: tensors.ExpectedV4Tensor, random: np.rando
     """Return a random tensor with any scales. A matrix preserves its input's magnitude, and a norm is near 1."""
     (dtype, shape), *scales = tensors.in_file(name, entry).values()
     magnitude = 1 / math.sqrt(entry.shape[1]) if len(entry.shape) == 2 else 0.01
-    pool = _code_pool(entry.format) if scales else _float_pool(entry.format, magnitude, 1.0 if "norm" in name else 0.0)
+    mean = 1.0 if "norm" in name else 0.0
+    pool = _code_pool(entry.format) if scales else _float_pool(entry.format, magnitude, mean)
     start = random.integers(_POOL_LENGTH)
     count = math.prod(shape)
     data = pool[start : start + count]
@@ -146,7 +151,7 @@ def _code_pool(code_format: str) -> np.ndarray:
     """Return a pool of random codes, repeated three times so that an expert's matrix is a view and takes no memory."""
     codes = np.random.default_rng(1).integers(0, 256, _POOL_LENGTH, np.uint8)
     if code_format == "FP8":
-        codes[codes & 127 == 127] = 0  # NaN
+        codes[codes & 127 == 127] = 0  # these codes are NaN
     return np.tile(codes, 3)
 
 

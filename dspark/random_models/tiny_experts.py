@@ -1,4 +1,4 @@
-"""Tiny random decoders that together have all the arithmetic of the MoE and recurrent families."""
+"""Defines tiny random models for `dspark doctor`, which together use every operation of the MoE and hybrid families."""
 
 from dataclasses import replace
 
@@ -8,20 +8,31 @@ from torch import Tensor
 from dspark.models.config import DecoderConfig, DeltaNet, MoeConfig
 from dspark.models.shapes import target_shapes
 
-_PLAIN = DecoderConfig(96, 64, 2, 2, 1, 16, 32, 1e-5, 64, False)
+_PLAIN = DecoderConfig(
+    vocab_size=96,
+    hidden_size=64,
+    layers=2,
+    heads=2,
+    kv_heads=1,
+    head_dim=16,
+    intermediate_size=32,
+    rms_eps=1e-5,
+    max_context=64,
+    tied_embeddings=False,
+)
 LIKE_GPT_OSS = replace(
     _PLAIN,
-    experts=MoeConfig(6, 2, 32, biases=True, limit=1.0),
+    experts=MoeConfig(count=6, active=2, width=32, biases=True, limit=1.0),
     intermediate_size=0,
     windows=(7, 0),
     qkv_bias=True,
     output_bias=True,
     sinks=True,
 )
-LIKE_QWEN = replace(_PLAIN, experts=MoeConfig(6, 2, 32, softmax_of_all=True, shared_gate=True))
+LIKE_QWEN = replace(_PLAIN, experts=MoeConfig(count=6, active=2, width=32, softmax_of_all=True, shared_gate=True))
 LIKE_GEMMA_4 = replace(
     _PLAIN,
-    experts=MoeConfig(4, 2, 32, own_norms=True),
+    experts=MoeConfig(count=4, active=2, width=32, own_norms=True),
     gelu=True,
     layers=3,
     windows=(7, 0, 7),
@@ -38,9 +49,8 @@ LIKE_GEMMA_4 = replace(
 )
 MODELS = {"gpt-oss": LIKE_GPT_OSS, "Qwen": LIKE_QWEN, "Gemma 4": LIKE_GEMMA_4}
 """The MoE models, by the family that each resembles."""
-LIKE_QWEN_3_5 = replace(
-    _PLAIN, layers=3, delta_net=DeltaNet((0, 2), 2, 4, 16, 32, 4), attention_gate=True, rotary_dim=4, qk_norm=True
-)
+_DELTA_NET = DeltaNet(layers=(0, 2), key_heads=2, value_heads=4, key_dim=16, value_dim=32, convolution=4)
+LIKE_QWEN_3_5 = replace(_PLAIN, layers=3, delta_net=_DELTA_NET, attention_gate=True, rotary_dim=4, qk_norm=True)
 
 
 def random_weights(config: DecoderConfig) -> dict[str, Tensor]:
@@ -49,6 +59,7 @@ def random_weights(config: DecoderConfig) -> dict[str, Tensor]:
     weights = {}
     for name, shape in target_shapes(config).items():
         if ".experts." in name and len(shape) == 2 and config.experts and config.experts.biases:
+            # An MXFP4 block is an exponent byte, which must be small, and 32 weights in 16 bytes.
             blocks = torch.randint(256, (shape[0], shape[1] // 32, 17), generator=random, dtype=torch.uint8)
             blocks[..., 0] = 122 + blocks[..., 0] % 2
             weights[name] = blocks

@@ -1,6 +1,6 @@
 """Writes tiny random GGUFs of architectures that only llama.cpp computes, for checks and tests of that engine.
 
-The architectures cover the ways in which llama.cpp rolls back rejected drafts.
+The architectures differ in how llama.cpp removes rejected drafts from their KV cache or recurrent state.
 """
 
 from collections.abc import Callable, Sequence
@@ -34,7 +34,7 @@ TEMPLATE = (
 )
 VOCAB = 256 + len(MERGES) + len(CONTROL) + len(USER_DEFINED)
 UNROUNDED = ("--cache-type-k", "f32", "--cache-type-v", "f32", "--flash-attn", "off")
-"""The options with which batching moves logits by only about 1e-6, too little to change a tiny model's text."""
+"""The llama.cpp options with which batching changes logits by only about 1e-6, too little to change the text."""
 Shapes = dict[str, tuple[int, ...]]
 
 
@@ -50,9 +50,9 @@ def write_gguf(
 ) -> str:
     """Write a model, and return the name of its file or first part.
 
-    `noise` is added to the weights of `seed`, which makes a draft model. `pre` names the pre-tokenizer: only llama.cpp
-    knows `falcon`, while dspark also knows `gpt-2`. `change` may edit the writer and the tensors. `parts` is the
-    number of files to split the model into.
+    `noise` is added to the weights of `seed`, which gives a similar model to draft with. `pre` names the pre-tokenizer:
+    only llama.cpp knows `falcon`, while dspark also knows `gpt-2`. `change` may edit the writer and the tensors.
+    `parts` is the number of files to split the model into.
     """
     shapes, metadata = _LAYOUTS[architecture]()
     weight_random = np.random.default_rng(seed)
@@ -105,7 +105,8 @@ _MLP: Shapes = {
 }
 
 
-def _model(layers: Sequence[Shapes], norm: str = "output_norm", head: bool = True) -> Shapes:
+def _model_shapes(layers: Sequence[Shapes], norm: str = "output_norm", head: bool = True) -> Shapes:
+    """Return the shapes of a whole model. `norm` names its final norm, and `head` adds an untied LM head."""
     shapes: Shapes = {"token_embd.weight": (VOCAB, HIDDEN), f"{norm}.weight": (HIDDEN,)}
     for index, layer in enumerate(layers):
         shapes |= {f"blk.{index}.{name}": shape for name, shape in {"attn_norm.weight": (HIDDEN,), **layer}.items()}
@@ -115,7 +116,7 @@ def _model(layers: Sequence[Shapes], norm: str = "output_norm", head: bool = Tru
 def _gemma2() -> tuple[Shapes, dict[str, Any]]:
     norms: Shapes = dict.fromkeys(("post_attention_norm.weight", "post_ffw_norm.weight"), (HIDDEN,))
     metadata = {"attention.head_count": HEADS, "attention.head_count_kv": KV_HEADS, "attention.sliding_window": WINDOW}
-    return _model([_ATTENTION | _MLP | norms] * LAYERS, head=False), metadata | {"feed_forward_length": WIDTH}
+    return _model_shapes([_ATTENTION | _MLP | norms] * LAYERS, head=False), metadata | {"feed_forward_length": WIDTH}
 
 
 def _olmo2() -> tuple[Shapes, dict[str, Any]]:
@@ -136,7 +137,7 @@ def _lfm2() -> tuple[Shapes, dict[str, Any]]:
         "shortconv.out_proj.weight": (HIDDEN, HIDDEN),
     }
     metadata = {"attention.head_count": HEADS, "attention.head_count_kv": [0, KV_HEADS] * 2, "shortconv.l_cache": 3}
-    return _model([convolution, attention] * 2, "token_embd_norm"), metadata | {"feed_forward_length": WIDTH}
+    return _model_shapes([convolution, attention] * 2, "token_embd_norm"), metadata | {"feed_forward_length": WIDTH}
 
 
 def _mamba() -> tuple[Shapes, dict[str, Any]]:
@@ -160,7 +161,7 @@ def _mamba() -> tuple[Shapes, dict[str, Any]]:
         "ssm.state_size": state_size,
         "ssm.time_step_rank": rank,
     }
-    return _model([layer] * LAYERS), metadata | {"feed_forward_length": 0, "attention.head_count": 0}
+    return _model_shapes([layer] * LAYERS), metadata | {"feed_forward_length": 0, "attention.head_count": 0}
 
 
 _LAYOUTS = {"gemma2": _gemma2, "olmo2": _olmo2, "lfm2": _lfm2, "mamba": _mamba}

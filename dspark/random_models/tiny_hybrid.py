@@ -12,7 +12,7 @@ from typing import Any
 
 import gguf
 import numpy as np
-from gguf import GGMLQuantizationType as Kind
+from gguf import GGMLQuantizationType as Format
 from tokenizers import pre_tokenizers
 
 from dspark.models.files import safetensors_file
@@ -102,7 +102,7 @@ def text_config(*, experts: bool = False, **changes: Any) -> dict[str, Any]:
 
 
 def tensors(config: Mapping[str, Any], *, mtp: bool = True, seed: int = 0) -> dict[str, np.ndarray]:
-    """Return fp32 weights, named as inside the multimodal wrapper. The target's weights do not depend on `mtp`."""
+    """Return fp32 weights, with the names of the multimodal checkpoint. `mtp` adds the MTP head's weights."""
     hidden_size = config["hidden_size"]
     prefix = "model.language_model"
     shapes: Shapes = {
@@ -112,23 +112,20 @@ def tensors(config: Mapping[str, Any], *, mtp: bool = True, seed: int = 0) -> di
     if not config["tie_word_embeddings"]:
         shapes["lm_head.weight"] = (config["vocab_size"], hidden_size)
     for number, layer_type in enumerate(config["layer_types"]):
-        layer = _layer(
-            config, _delta_net(config) if layer_type == "linear_attention" else _attention(config), fused=True
-        )
+        mixer = _delta_net(config) if layer_type == "linear_attention" else _attention(config)
+        layer = _layer(config, mixer, fused=True)
         shapes |= {f"{prefix}.layers.{number}.{name}": shape for name, shape in layer.items()}
-    if mtp:
+    if mtp:  # last, so that the target's random weights do not depend on it
         layer = _layer(config, _attention(config), fused=False)
-        shapes |= {f"mtp.layers.0.{name}": shape for name, shape in layer.items()} | {
-            "mtp.fc.weight": (hidden_size, 2 * hidden_size)
-        }
-        shapes |= {
-            f"mtp.{name}.weight": (hidden_size,) for name in ("norm", "pre_fc_norm_embedding", "pre_fc_norm_hidden")
-        }
+        shapes |= {f"mtp.layers.0.{name}": shape for name, shape in layer.items()}
+        shapes["mtp.fc.weight"] = (hidden_size, 2 * hidden_size)
+        for name in ("norm", "pre_fc_norm_embedding", "pre_fc_norm_hidden"):
+            shapes[f"mtp.{name}.weight"] = (hidden_size,)
     random = np.random.default_rng(seed)
-    return {name: _values(name, shape, random).astype(np.float32) for name, shape in shapes.items()}
+    return {name: _random_weights(name, shape, random).astype(np.float32) for name, shape in shapes.items()}
 
 
-def _values(name: str, shape: tuple[int, ...], random: np.random.Generator) -> np.ndarray:
+def _random_weights(name: str, shape: tuple[int, ...], random: np.random.Generator) -> np.ndarray:
     if name.endswith("A_log"):
         return random.permutation(np.linspace(-5, 0, shape[0]))
     # Logits have a spread of about three: a few likely tokens, none certain.
@@ -221,7 +218,7 @@ def write(
 
 
 def _in_bf16(values: np.ndarray) -> StoredTensor:
-    return StoredTensor(int(Kind.BF16), gguf.quantize(values, Kind.BF16).view(np.uint8), values.shape)
+    return StoredTensor(int(Format.BF16), gguf.quantize(values, Format.BF16).view(np.uint8), values.shape)
 
 
 def _write_tokenizer(directory: Path, vocab_size: int) -> None:

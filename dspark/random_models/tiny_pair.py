@@ -2,7 +2,7 @@
 
 The models are real networks, but so small that their exact distributions can be computed, and compared with what
 speculative decoding samples. Each drafter is built to be right often but not always, so that both acceptance and
-rejection occur. A *packable* model has the sizes that dspark's packed (CPU) engine needs.
+rejection occur. A *packable* model has the sizes that dspark's CPU engine needs to repack its weights.
 """
 
 import json
@@ -38,8 +38,8 @@ LETTERS = (64, 65, 66)
 """The ids of a, b and c."""
 PACKABLE_SIZES: dict[str, Any] = {"head_dim": 32}
 PACKABLE_SCALE = 0.04
-_PRINTABLE = 94
-"""The first ids are the visible characters of ASCII."""
+_PRINTABLE_TOKENS = 94
+"""The first token ids are this many visible characters of ASCII."""
 
 
 def hf_config(architecture: str = "LlamaForCausalLM", **changes: object) -> dict[str, object]:
@@ -73,32 +73,34 @@ def target_weights(config: DecoderConfig, seed: int = 0, scale: float = 0.08) ->
     def matrix(rows: int, columns: int) -> Tensor:
         return torch.randn(rows, columns, generator=generator) * scale
 
-    c = config
+    def norm(size: int) -> Tensor:
+        return 1 + 0.1 * torch.randn(size, generator=generator)
+
+    hidden_size = config.hidden_size
+    head_dim = config.head_dim
     weights = {
-        "model.embed_tokens.weight": torch.randn(c.vocab_size, c.hidden_size, generator=generator) * 0.5,
-        "model.norm.weight": 1 + 0.1 * torch.randn(c.hidden_size, generator=generator),
+        "model.embed_tokens.weight": torch.randn(config.vocab_size, hidden_size, generator=generator) * 0.5,
+        "model.norm.weight": norm(hidden_size),
     }
-    for i in range(c.layers):
-        prefix = f"model.layers.{i}."
+    for layer in range(config.layers):
+        prefix = f"model.layers.{layer}."
         weights |= {
-            prefix + "input_layernorm.weight": 1 + 0.1 * torch.randn(c.hidden_size, generator=generator),
-            prefix + "post_attention_layernorm.weight": 1 + 0.1 * torch.randn(c.hidden_size, generator=generator),
-            prefix + "self_attn.q_proj.weight": matrix(c.heads * c.head_dim, c.hidden_size),
-            prefix + "self_attn.k_proj.weight": matrix(c.kv_heads * c.head_dim, c.hidden_size),
-            prefix + "self_attn.v_proj.weight": matrix(c.kv_heads * c.head_dim, c.hidden_size),
-            prefix + "self_attn.o_proj.weight": matrix(c.hidden_size, c.heads * c.head_dim),
-            prefix + "mlp.gate_proj.weight": matrix(c.intermediate_size, c.hidden_size),
-            prefix + "mlp.up_proj.weight": matrix(c.intermediate_size, c.hidden_size),
-            prefix + "mlp.down_proj.weight": matrix(c.hidden_size, c.intermediate_size),
+            prefix + "input_layernorm.weight": norm(hidden_size),
+            prefix + "post_attention_layernorm.weight": norm(hidden_size),
+            prefix + "self_attn.q_proj.weight": matrix(config.heads * head_dim, hidden_size),
+            prefix + "self_attn.k_proj.weight": matrix(config.kv_heads * head_dim, hidden_size),
+            prefix + "self_attn.v_proj.weight": matrix(config.kv_heads * head_dim, hidden_size),
+            prefix + "self_attn.o_proj.weight": matrix(hidden_size, config.heads * head_dim),
+            prefix + "mlp.gate_proj.weight": matrix(config.intermediate_size, hidden_size),
+            prefix + "mlp.up_proj.weight": matrix(config.intermediate_size, hidden_size),
+            prefix + "mlp.down_proj.weight": matrix(hidden_size, config.intermediate_size),
         }
-        if c.qk_norm:
-            weights |= {
-                prefix + "self_attn.q_norm.weight": 1 + 0.1 * torch.randn(c.head_dim, generator=generator),
-                prefix + "self_attn.k_norm.weight": 1 + 0.1 * torch.randn(c.head_dim, generator=generator),
-            }
-    if not c.tied_embeddings:
+        if config.qk_norm:
+            weights[prefix + "self_attn.q_norm.weight"] = norm(head_dim)
+            weights[prefix + "self_attn.k_norm.weight"] = norm(head_dim)
+    if not config.tied_embeddings:
         # Logits with a spread of about three: a few likely tokens, none certain.
-        weights["lm_head.weight"] = torch.randn(c.vocab_size, c.hidden_size, generator=generator) * 0.4
+        weights["lm_head.weight"] = torch.randn(config.vocab_size, hidden_size, generator=generator) * 0.4
     return weights
 
 
@@ -129,7 +131,7 @@ def write_target(directory: Path, seed: int = 0, scale: float = 0.08, **changes:
 
 
 def write_packable_target(directory: Path) -> Path:
-    """Write a target that the packed engine can run with its drafter, as it runs users' models."""
+    """Write a target whose sizes suit dspark's CPU engine, so that it runs there as users' models do."""
     return write_target(directory, scale=PACKABLE_SCALE, **PACKABLE_SIZES)
 
 
@@ -144,14 +146,15 @@ def write_sibling(directory: Path, target: Path, seed: int = 1) -> Path:
 
 
 def write_stranger(directory: Path, target: Path, seed: int = 1) -> Path:
-    """Write a sibling with another tokenizer: its bytes have other ids, and some pairs of bytes are one token."""
+    """Write a draft model with another tokenizer: its bytes have other ids, and some pairs of bytes are one token."""
     write_sibling(directory, target, seed)
     weights = load_file(directory / "model.safetensors")
     letters = sorted(pre_tokenizers.ByteLevel.alphabet())
     embedding = weights["model.embed_tokens.weight"]
     lm_head = weights["lm_head.weight"]
+    # The spare token ids become merges: a byte, and the printable byte that the model most likely predicts after it.
     first_byte_ids = range(LETTERS[0], LETTERS[0] + len(lm_head) - len(letters) - len(SPECIALS))
-    pairs = [(first, int((lm_head[:_PRINTABLE] @ embedding[first]).argmax())) for first in first_byte_ids]
+    pairs = [(first, int((lm_head[:_PRINTABLE_TOKENS] @ embedding[first]).argmax())) for first in first_byte_ids]
     # A merged token has the LM head row of its first byte, and the embedding of its last byte.
     first_and_last_ids = [*((byte, byte) for byte in reversed(range(len(letters)))), *pairs]
     first_and_last_ids += [(special, special) for special in range(len(letters), len(letters) + len(SPECIALS))]

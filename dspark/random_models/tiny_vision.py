@@ -1,7 +1,7 @@
 """Writes tiny random vision models for checks and tests: image encoders, and the targets that go with them.
 
-An encoder is an *mmproj* GGUF, which llama.cpp's libmtmd runs. It has the architecture of SmolVLM (Idefics3), which
-cuts an image into square *tiles*, or of Qwen3.5.
+An encoder is a GGUF file (llama.cpp calls it *mmproj*). It has the architecture of SmolVLM (Idefics3), which cuts an
+image into square *tiles*, or of Qwen3.5.
 """
 
 from pathlib import Path
@@ -35,7 +35,7 @@ def write_idefics_target(path: Path) -> str:
 
 
 def write_packable_idefics_target(path: Path) -> Path:
-    """Write the Llama of `tiny_pair.write_packable_target` as a GGUF with Idefics3's tokens. This imports torch."""
+    """Write a tiny Llama for dspark's CPU engine, as a GGUF with Idefics3's tokens. This imports torch."""
     from dspark.random_models import tiny_pair
 
     config = from_hf(tiny_pair.hf_config(**tiny_pair.PACKABLE_SIZES))
@@ -43,7 +43,9 @@ def write_packable_idefics_target(path: Path) -> Path:
     controls = [*tiny_pair.SPECIALS, *markers]
     controls += [f"<|extra{number}|>" for number in range(config.vocab_size - 256 - len(controls) - 1)]
     extra_tokens = {TokenType.CONTROL: controls, TokenType.NORMAL: [line_breaks]}
-    vocabulary = byte_vocabulary(extra_tokens, ["Ċ Ċ"], "gpt-2", 256, 257, tiny_pair.CHAT_TEMPLATE)
+    vocabulary = byte_vocabulary(
+        extra_tokens, merges=["Ċ Ċ"], pre="gpt-2", bos=256, eos=257, chat=tiny_pair.CHAT_TEMPLATE
+    )
     sizes = {
         "context_length": config.max_context,
         "embedding_length": config.hidden_size,
@@ -67,7 +69,7 @@ def write_packable_idefics_target(path: Path) -> Path:
 def write_mmproj(
     path: Path, projector: str = "idefics3", *, width: int = 64, seed: int = 0, title: str | None = None
 ) -> Path:
-    """Write the encoder of SmolVLM (`idefics3`) or of Qwen3.5 (`qwen3vl_merger`), for a target of this width."""
+    """Write the encoder of SmolVLM (`idefics3`) or Qwen3.5 (`qwen3vl_merger`). `width` is the target's hidden size."""
     block_shapes: Shapes = {
         "attn_out": (HIDDEN, HIDDEN),
         "ffn_up": (2 * HIDDEN, HIDDEN),

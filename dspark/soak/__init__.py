@@ -1,1 +1,1 @@
-"""`dspark soak`: keeps a running deployment under load, and judges its memory and acceptance."""
+"""`dspark soak`: keeps a running server under load, and checks for memory leaks and a falling acceptance rate."""

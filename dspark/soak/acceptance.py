@@ -1,6 +1,7 @@
-"""Detects falling acceptance, by comparing the acceptance rate of first drafts in a run's first and last thirds.
+"""Detects a falling acceptance rate in a soak test, by comparing the run's first third with its last third.
 
-Later drafts are left out because their number follows the depth, and so the machine's load.
+Only the first draft token of each proposal counts. The number of later drafts depends on the adaptive speculation
+depth, and so on the machine's load.
 """
 
 import math
@@ -10,13 +11,13 @@ from typing import NamedTuple
 from dspark.bench.endpoint_view import MetricsReading
 
 PROPOSALS_MIN = 100
-SIGMAS = 4.0
-FADE_SHARE = 0.05
-"""Acceptance has fallen if the last third is below the first by this share, and by `SIGMAS` standard errors."""
+MIN_DROP_STANDARD_ERRORS = 4.0
+MIN_RELATIVE_DROP = 0.05
+"""A drop counts only if it exceeds both minima."""
 
 
 class DraftTotals(NamedTuple):
-    """The total of proposals at one time, and of those whose first draft was accepted."""
+    """The running totals of proposals, and of the proposals whose first draft was accepted."""
 
     proposals: float
     accepted: float
@@ -36,18 +37,19 @@ def acceptance(start: DraftTotals, end: DraftTotals) -> float | None:
 
 
 def thirds(totals: Sequence[DraftTotals]) -> tuple[tuple[DraftTotals, DraftTotals], tuple[DraftTotals, DraftTotals]]:
-    """The ends of the first third and of the last."""
+    """Return the (start, end) readings of the first third, and those of the last third."""
     third = len(totals) // 3
     return (totals[0], totals[third]), (totals[-1 - third], totals[-1])
 
 
 def fading(totals: Sequence[DraftTotals], remedy: str) -> list[str]:
-    """Return a problem if acceptance has fallen. `remedy` is the advice for a run with too few proposals."""
-    spans = thirds(totals)
-    counts = [end.proposals - start.proposals for start, end in spans]
-    first, last = (acceptance(*span) for span in spans)
-    if first is None or last is None or min(counts) < PROPOSALS_MIN:
+    """Return a list with a message if the acceptance rate has fallen. `remedy` is the advice for too few proposals."""
+    periods = thirds(totals)
+    proposal_counts = [end.proposals - start.proposals for start, end in periods]
+    first_rate, last_rate = (acceptance(start, end) for start, end in periods)
+    if first_rate is None or last_rate is None or min(proposal_counts) < PROPOSALS_MIN:
         return [f"too few drafts to judge acceptance: {remedy}"]
-    if first - last > max(FADE_SHARE * first, SIGMAS * math.sqrt(sum(0.25 / count for count in counts))):
-        return [f"acceptance fell from {first:.1%} in the first third to {last:.1%} in the last"]
+    standard_error = math.sqrt(sum(0.25 / count for count in proposal_counts))  # 0.25 bounds p * (1 - p)
+    if first_rate - last_rate > max(MIN_RELATIVE_DROP * first_rate, MIN_DROP_STANDARD_ERRORS * standard_error):
+        return [f"acceptance fell from {first_rate:.1%} in the first third to {last_rate:.1%} in the last"]
     return []

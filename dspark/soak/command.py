@@ -1,4 +1,4 @@
-"""`dspark soak`: options and output."""
+"""Declares `dspark soak`, a long load test of a running server. `load` runs the test, and `report` judges it."""
 
 import json
 import time
@@ -11,7 +11,6 @@ from dspark.app.options import common
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
     app.command()(soak)
 
 
@@ -43,9 +42,9 @@ def soak(
 
     access = ServerAccess(url, key_to_send(api_key_file)) if api_key_file else local_keys.find_access(url)
     directory = report or Path("runs") / time.strftime("soak-%Y%m%d-%H%M%S")
-    plan = load.SoakOptions(
+    options = load.SoakOptions(
         access.url, worker_url or [], 3600 * hours, concurrency, max_tokens, access.api_key, directory
     )
-    result = load.run(plan, lambda text: typer.echo(text, err=True))
+    result = load.run(options, lambda text: typer.echo(text, err=True))
     typer.echo(json.dumps(result, indent=1) if as_json else soak_report.as_text(result))
     raise typer.Exit(0 if result["ok"] else 1)

@@ -1,8 +1,7 @@
 """Runs `dspark soak`, a long test for memory leaks and falling draft acceptance in a running server.
 
-Client threads keep the server under a steady load, while the metrics of the server and of its *workers* (the drafter's
-processes) are sampled. Every client repeats the same cycle of prompts, so acceptance has no reason to change. Nothing
-is kept per request.
+Client threads keep the server under a steady load, while the metrics of the server and of its workers are sampled.
+Every client repeats the same cycle of prompts, so acceptance has no reason to change. Nothing is kept per request.
 """
 
 import itertools
@@ -36,11 +35,9 @@ PROMPTS = (
     "List five things to see in an old harbour town.",
     "Repeat after me: one, two, three, one, two, three, one, two, three.",
 )
-SAMPLES = 60
-SAMPLE_MAX_S = 60.0
-"""A run takes `SAMPLES` samples, or more if they would be further apart than this."""
-SILENCE_S = 120.0
-"""The timeout of an HTTP request."""
+MIN_SAMPLES = 60
+MAX_SAMPLE_INTERVAL_S = 60.0
+HTTP_TIMEOUT_S = 120.0
 RETRY_S = 1.0
 _RESIDENT_METRIC = "process_resident_memory_bytes"
 _REQUEST_ERRORS = (OSError, HTTPException, ValueError, LookupError)
@@ -63,7 +60,7 @@ def _fetch(url: str, path: str, api_key: str | None, body: object = None) -> str
     headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
     route_url = http_client.to_base_url(url) + path
     try:
-        with http_client.request(route_url, body, headers=headers, timeout_s=SILENCE_S) as response:
+        with http_client.request(route_url, body, headers=headers, timeout_s=HTTP_TIMEOUT_S) as response:
             if response.status >= 300:
                 raise OSError(f"{response.status} {response.read(200).decode(errors='replace')}")
             return response.read().decode()
@@ -72,15 +69,20 @@ def _fetch(url: str, path: str, api_key: str | None, body: object = None) -> str
 
 
 def _read_memory_kib(metrics: MetricsReading) -> int:
-    """Return a process's anonymous memory, or the resident size of a release that exports nothing better."""
+    """Return a process's anonymous memory, or its resident size if it is an older release without that metric."""
     return int(metrics.total(anonymous_memory.METRIC) or metrics.total(_RESIDENT_METRIC)) // 1024
+
+
+def _raised_alarms(metrics: MetricsReading) -> list[str]:
+    """Return the label of each nonzero series of the metric `alarm`."""
+    return [name.split('"')[1] for name, value in metrics.series.items() if value and name.startswith("alarm{")]
 
 
 class Soak:
     """The clients and the sampler. Raises one of `_REQUEST_ERRORS` when the endpoint does not answer."""
 
     def __init__(self, options: SoakOptions) -> None:
-        self._plan = options
+        self._options = options
         self._model = json.loads(_fetch(options.url, "/v1/models", options.api_key))["data"][0]["id"]
         self._started = time.monotonic()
         self._lock = threading.Lock()
@@ -94,16 +96,16 @@ class Soak:
             return dict(self._failures)
 
     def ask(self, number: int) -> None:
-        """Send the streamed chat request of this running number. Cycles of prompts alternate greedy and sampled."""
+        """Send the streamed chat request with this number. Passes through `PROMPTS` alternate greedy and sampled."""
         cycle, index = divmod(number, len(PROMPTS))
         body = {
             "model": self._model,
             "messages": [{"role": "user", "content": PROMPTS[index]}],
             "temperature": 0.7 * (cycle % 2),
-            "max_tokens": self._plan.max_tokens,
+            "max_tokens": self._options.max_tokens,
             "stream": True,
         }
-        stream = _fetch(self._plan.url, "/v1/chat/completions", self._plan.api_key, body)
+        stream = _fetch(self._options.url, "/v1/chat/completions", self._options.api_key, body)
         *chunks, last_event = http_client.read_event_data(stream.encode().splitlines())
         if last_event != http_client.END_OF_STREAM or "error" in json.loads(chunks[-1]):
             raise ValueError("a stream was cut off, or ended with an error")
@@ -112,7 +114,7 @@ class Soak:
 
     def sample(self) -> SoakSample:
         """Read every process's metrics."""
-        options = self._plan
+        options = self._options
         server_metrics = MetricsReading.parse(_fetch(options.url, "/metrics", options.api_key))
         metrics_by_url = {options.url: server_metrics} | {
             url: MetricsReading.parse(_fetch(url, "/metrics", None)) for url in options.worker_urls
@@ -124,22 +126,18 @@ class Soak:
             rss_kib={url: int(metrics.total(_RESIDENT_METRIC)) // 1024 for url, metrics in metrics_by_url.items()},
             memory_kib={url: _read_memory_kib(metrics) for url, metrics in metrics_by_url.items()},
             started={url: metrics.total("process_start_time_seconds") for url, metrics in metrics_by_url.items()},
-            alarms=[
-                name.split('"')[1]
-                for name, value in server_metrics.series.items()
-                if value and name.startswith("alarm{")
-            ],
+            alarms=_raised_alarms(server_metrics),
         )
 
     def samples(self) -> Iterator[SoakSample]:
         """Run the load, and sample until the time is over."""
         stop_event = threading.Event()
-        for client in range(self._plan.concurrency):
-            threading.Thread(target=self._keep_asking, args=(client, stop_event), daemon=True).start()
-        deadline_s = time.monotonic() + self._plan.seconds
+        for client in range(self._options.concurrency):
+            threading.Thread(target=self._run_client, args=(client, stop_event), daemon=True).start()
+        deadline_s = time.monotonic() + self._options.seconds
         try:
             while time.monotonic() < deadline_s:
-                time.sleep(min(SAMPLE_MAX_S, self._plan.seconds / SAMPLES))
+                time.sleep(min(MAX_SAMPLE_INTERVAL_S, self._options.seconds / MIN_SAMPLES))
                 try:
                     yield self.sample()
                 except _REQUEST_ERRORS as error:
@@ -147,7 +145,7 @@ class Soak:
         finally:
             stop_event.set()
 
-    def _keep_asking(self, first_number: int, stop_event: threading.Event) -> None:
+    def _run_client(self, first_number: int, stop_event: threading.Event) -> None:
         for number in itertools.takewhile(lambda _: not stop_event.is_set(), itertools.count(first_number)):
             try:
                 self.ask(number)

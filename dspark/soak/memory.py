@@ -1,7 +1,7 @@
 """Detects a memory leak in a soak test, from samples of each process's anonymous memory.
 
-A restarted process counts as a new process. Its warm-up is ignored, because caches are paged in as requests reach into
-them. The warm-up lasts `WARM_UP_S`, or a third of the process's life if that is longer. Growth is the least-squares
+A restarted process counts as a new process. Its warm-up is ignored, because its caches are paged in only as requests
+use them. The warm-up lasts `WARM_UP_S`, or a third of the process's life if that is longer. Growth is the least-squares
 slope of the later samples, times their duration. It must stay below `BOUND_MIB`, or `BOUND_SHARE` of the process's size
 if that is more. A process with less than `SHORTEST_S` after its warm-up is shown, but not checked.
 """
@@ -41,16 +41,16 @@ class MemoryTable:
     samples: dict[tuple[str, int], list[tuple[float, int]]] = field(default_factory=dict)
 
     def add(self, name: str, pid: int, at_s: float, kib: int) -> None:
-        """Take a sample; 0 KiB is a process that is gone."""
+        """Add a sample. A size of 0 means that the process is gone, and is ignored."""
         if kib:
             self.samples.setdefault((name, pid), []).append((at_s, kib))
 
     def rows(self) -> list[MemoryRow]:
-        """One row for each process."""
-        return [_row(name, pid, samples) for (name, pid), samples in sorted(self.samples.items())]
+        """Return the memory trend of each process."""
+        return [_fit_trend(name, pid, samples) for (name, pid), samples in sorted(self.samples.items())]
 
 
-def _row(name: str, pid: int, samples: list[tuple[float, int]]) -> MemoryRow:
+def _fit_trend(name: str, pid: int, samples: list[tuple[float, int]]) -> MemoryRow:
     start_s = samples[0][0]
     end_s = samples[-1][0]
     warm_up_s = max(WARM_UP_S, (end_s - start_s) / 3)

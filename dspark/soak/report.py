@@ -11,7 +11,7 @@ from typing import Any
 from dspark.soak.acceptance import DraftTotals, acceptance, fading
 from dspark.soak.memory import MemoryTable
 
-POINTS = 24
+MAX_PLOT_POINTS = 24
 HARMLESS_ALARMS = {"drafts_resting", "certificate_ending"}
 """The server's alarms that are no failure: speculation is paused, or a TLS certificate expires soon."""
 _BARS = "▁▂▃▄▅▆▇█"
@@ -19,20 +19,15 @@ _BARS = "▁▂▃▄▅▆▇█"
 
 @dataclass(frozen=True, slots=True)
 class SoakSample:
-    """The totals at one time.
-
-    A proposal is one request's drafts in one step, and `accepted` counts proposals whose first draft was accepted.
-    The sizes and the start times are keyed by each process's URL.
-    Only `memory_kib` is judged, because the resident size can hide a leak.
-    """
+    """The server's running totals at one time. Each dict is keyed by the URL of a process."""
 
     at_s: float
     requests: int
-    proposals: float
-    accepted: float
-    rss_kib: dict[str, int]
-    memory_kib: dict[str, int]
-    started: dict[str, float]
+    proposals: float  # a proposal is one request's drafts in one step
+    accepted: float  # the proposals whose first draft was accepted
+    rss_kib: dict[str, int]  # not judged, because the resident size can hide a leak
+    memory_kib: dict[str, int]  # anonymous memory
+    started: dict[str, float]  # the start time, which reveals a restart
     alarms: list[str]
 
     @property
@@ -43,16 +38,15 @@ class SoakSample:
 def evaluate(samples: Sequence[SoakSample], failures: Mapping[str, int]) -> dict[str, Any]:
     """Judge a run, and return the result object. `failures` counts the failed requests by their error message.
 
-    Each time series in the result's `lines` has at most `POINTS` values, evenly spread over the run.
+    Each time series in the result's `lines` has at most `MAX_PLOT_POINTS` values, evenly spread over the run.
     """
     alarms = sorted({name for sample in samples for name in sample.alarms})
     problems = [f"{count} times: {error}" for error, count in failures.items()]
     problems += [f"alarm {name} was raised" for name in alarms if name not in HARMLESS_ALARMS]
     problems += _memory_problems(samples)
     problems += fading([sample.drafts for sample in samples], "run longer, or serve with --fixed-depth")
-    plotted_samples = [
-        samples[index] for index in sorted({step * (len(samples) - 1) // POINTS for step in range(POINTS + 1)})
-    ]
+    plotted_indexes = sorted({step * (len(samples) - 1) // MAX_PLOT_POINTS for step in range(MAX_PLOT_POINTS + 1)})
+    plotted_samples = [samples[index] for index in plotted_indexes]
     lines = {"acceptance": [acceptance(start.drafts, end.drafts) for start, end in pairwise(plotted_samples)]}
     lines |= {
         f"MiB of {url}": [plotted_sample.memory_kib[url] / 1024 for plotted_sample in plotted_samples[1:]]
@@ -73,7 +67,7 @@ def _memory_problems(samples: Sequence[SoakSample]) -> Iterator[str]:
     for url in samples[0].memory_kib:
         table = MemoryTable()
         for sample in samples:
-            table.add(url, 0, sample.at_s, sample.memory_kib[url])
+            table.add(url, pid=0, at_s=sample.at_s, kib=sample.memory_kib[url])  # `started` detects restarts
         row = next(iter(table.rows()), None)
         if len({sample.started[url] for sample in samples}) > 1:
             yield f"{url} was restarted"
