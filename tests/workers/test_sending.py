@@ -11,7 +11,7 @@ import pytest
 from dspark_proto import Buffer, Lane, MessageType, ProposalReady, SupportPolicy, decode_frame
 from dspark_proto.reply_frames import ReplyFrames
 from dspark_proto.transports.base import PeerFrame
-from dspark_workers.idle_work import STEP_FOLLOWS_NS
+from dspark_workers.idle_work import PREFILL_DELAY_NS
 from dspark_workers.server import run_step
 from dspark_workers.worker import Worker
 from tests.conftest import TinyPair
@@ -244,7 +244,7 @@ def test_a_prompt_is_left_alone_while_its_step_may_follow(parts: Parts, monkeypa
     monkeypatch.setattr(server, "poll", Mock(return_value=[]))
     assert idle.pending
     run_step(spark.worker, server, 200)
-    now.return_value += STEP_FOLLOWS_NS - 1
+    now.return_value += PREFILL_DELAY_NS - 1
     idle.on_context(now())  # a steady stream of rows must not put the work off for good
     run_step(spark.worker, server, 200)
     assert idle.pending

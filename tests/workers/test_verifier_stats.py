@@ -59,6 +59,6 @@ def test_a_cut_shows_where_the_verifiers_token_is_the_next_draft():
     for _ in range(50):
         rates.record([1, 2, 3, 4], committed=[1, 2, 3])
         rates.record([1, 2, 3, 4], committed=[1, 9])
-    assert max(rates.after(0), rates.after(1)) < 0.01
-    assert rates.after(2) > 0.9
-    assert rates.after(3) == PRIOR_CUT_RATE
+    assert max(rates.rate_after(0), rates.rate_after(1)) < 0.01
+    assert rates.rate_after(2) > 0.9
+    assert rates.rate_after(3) == PRIOR_CUT_RATE

@@ -342,7 +342,7 @@ def test_a_disconnected_verifiers_slots_go_to_its_successor_at_once(parts: Parts
     """An engine that loads again within seconds would otherwise get no drafts for its first requests."""
     worker = parts.worker(slots=1)
     with closing(open_server("plain+tcp://127.0.0.1:0")) as server, closing(open_client(server.endpoint)) as client:
-        worker.follow(server)
+        worker.attach_transport(server)
         hello = VerifierConnection(parts.parameters()).hello(1)
         wait_until(lambda: client.poll(1) or client.send([hello]))
         (arrival,) = wait_until(lambda: server.poll(10))
@@ -444,7 +444,7 @@ def test_a_reset_forgets_the_text(parts: Parts) -> None:
     lease = worker.peers[spark.name].leases[0]
     histories = worker._chains.drafter._histories
     assert histories[lease.state_slot].tokens[-1] == 7  # the anchor
-    assert lease.drafted[1]
+    assert lease.last_drafts
     spark.tell(spark.connection.reset(0, Cause.ROUND_TIMED_OUT))
     assert histories[lease.state_slot].tokens.tolist() == []
-    assert lease.drafted == (0, [])
+    assert (lease.first_draft_position, lease.last_drafts) == (0, [])

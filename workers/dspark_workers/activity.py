@@ -1,7 +1,6 @@
 """Reports a draft worker's current load, for the status line of its terminal or of its parent process.
 
-A *verifier* is a server that gets drafts from the worker, and a *lease* is one of its requests there. A thread reads
-the worker's counters once a second, so drafting pays nothing for it.
+A thread reads the worker's counters once a second, so the report adds no work to the drafting loop.
 """
 
 import os
@@ -20,7 +19,7 @@ if TYPE_CHECKING:
 
 TO_PARENT = "DSPARK_WORKER_TELLS_PARENT"
 """The environment variable that makes a worker report its activity to its parent."""
-READINGS = 4
+SPEED_WINDOW_READINGS = 4
 """The number of readings that the speed is averaged over. A slow target has less than one round per second."""
 
 
@@ -45,9 +44,9 @@ class WorkerActivity(NamedTuple):
         # During prefill, and while speculation is paused, an answer grows without this worker.
         speed = f"{self.tokens_per_s:.1f} tokens/s" if self.tokens_per_s else "no drafts asked for"
         noun = "requests" if self.requests > 1 else "request"
-        requests = f"{self.requests} {noun}, {speed}"
+        load = f"{self.requests} {noun}, {speed}" if self.requests else "idle"
         accepted = f", {self.accepted:,} draft tokens accepted" if self.accepted else ""
-        return f"drafting for {verifier_text}: {requests if self.requests else 'idle'}{accepted}"
+        return f"drafting for {verifier_text}: {load}{accepted}"
 
 
 class ActivityMeter:
@@ -56,7 +55,7 @@ class ActivityMeter:
     def __init__(self, worker: Worker, now_ns: Callable[[], int] = time.monotonic_ns) -> None:
         self._worker = worker
         self._now_ns = now_ns
-        self._readings = deque([(now_ns(), worker.counters.answer_tokens)], maxlen=READINGS)
+        self._readings = deque([(now_ns(), worker.counters.answer_tokens)], maxlen=SPEED_WINDOW_READINGS)
 
     def read(self) -> WorkerActivity:
         counters = self._worker.counters
@@ -66,22 +65,22 @@ class ActivityMeter:
         peers = [
             peer
             for peer in self._worker.peers.copy().values()
-            if (terms := peer.connection.negotiated) is not None
+            if (negotiated := peer.connection.negotiated) is not None
             and not peer.is_probe
-            and now_ns - peer.heard_ns <= SILENT_HEARTBEATS * terms.heartbeat_ms * NANOSECONDS_PER_MS
+            and now_ns - peer.heard_ns <= SILENT_HEARTBEATS * negotiated.heartbeat_ms * NANOSECONDS_PER_MS
         ]
         requests = sum(len(peer.leases) for peer in peers)
         tokens = counters.answer_tokens
         oldest_ns, oldest_tokens = self._readings[0]
         if not requests:
-            self._readings.clear()  # a pause is no part of the next answer's speed
+            self._readings.clear()  # idle time must not lower the next answer's speed
         self._readings.append((now_ns, tokens))
         tokens_per_s = (tokens - oldest_tokens) * 1e9 / max(1, now_ns - oldest_ns)
         hosts = sorted({peer.host for peer in peers})
         return WorkerActivity(hosts, requests, tokens_per_s, counters.accepted_tokens)
 
 
-def shown(worker: Worker) -> AbstractContextManager[None]:
+def show_activity(worker: Worker) -> AbstractContextManager[None]:
     """Return a context manager that reports the worker's activity, on the terminal or to the parent process."""
     meter = ActivityMeter(worker)
 

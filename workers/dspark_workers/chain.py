@@ -1,9 +1,9 @@
 """Samples a round's draft tokens one after the other, each from the distribution that is sent to the verifier.
 
 A *chain* is one request's last committed token (the *anchor*) and the drafts after it. A *row* is a draft's
-distribution, in integer *counts* that add up to 2^24. Its random number follows from the request's `Keys`, so whoever
-has the row and the keys can repeat the draw. Only rejection sampling (the `ratio` mode) needs the rows. The other modes
-get a one-hot row of the drafted token, which is valid whatever distribution the token came from.
+distribution, in integer *counts* that add up to 2^24. Its random number is derived from the request's `Keys`, so the
+verifier can repeat the draw. Only rejection sampling (the `ratio` mode) needs the rows. The other modes get a one-hot
+row of the drafted token, which is valid whatever distribution the token came from.
 
 A draft's *confidence* is the estimated probability that it is accepted. It is fixed before the draw, as is whether the
 chain ends there, because the verifier may stop a round based on it (`dspark.sampling.stopping_rules`).
@@ -32,10 +32,10 @@ from dspark.sampling.philox import Domain, Keys
 from dspark_proto import CONFIDENCE_MAX, SupportPolicy
 
 NEARLY_CERTAIN_COUNT = 0.85 * MASS
-"""The count from which a token is accepted as often without a draw as with one."""
+"""The draft probability, as a count, above which taking the top token is accepted as often as sampling."""
 USUAL_CONFIDENCE = 0.75
 """The confidence assumed for the positions after a draw, when a chain's length is fixed in advance."""
-ALTERNATIVES = 12
+ALTERNATIVES_TOP_K = 12
 """The number of top tokens among which working ahead looks for the verifier's correction of a draft."""
 
 
@@ -53,7 +53,7 @@ class DraftedToken(NamedTuple):
 
     @property
     def confidence(self) -> float:
-        return _confidence(self.confidence_logit) / CONFIDENCE_MAX
+        return _confidence_from_logit(self.confidence_logit) / CONFIDENCE_MAX
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,27 +69,22 @@ class WorkerProposal:
 class ProposalBuilder:
     """A proposal under construction. It continues `chain`, whose last token is at `anchor_position`.
 
-    `drawn` counts the drafts without padding, and `max_drafts` bounds it. `survival` is the probability that all of
-    them are accepted, and the chain ends once that is below the drafter's `stop_below`. `error` is what ended the
-    draft, such as a NaN confidence or logits that give no distribution. `answer` is set if n-gram matches from earlier
-    answers (`--remember-answers`) are mixed in.
-
-    While the worker works ahead, `history` records all drafts. After a right guess, the proposal begins with the
-    `prepared` drafts, or is drawn from the `prepared_outputs`, whose keys are values of `chain.tokens`.
+    The chain ends at `max_drafts`, or once `survival` is below the drafter's `stop_below`. It is then padded.
     """
 
     chain: DraftChain
     anchor_position: int
     keys: Keys
     max_drafts: float = inf
-    answer: AnswerInProgress | None = None
+    answer: AnswerInProgress | None = None  # set if n-gram matches from earlier answers are mixed into the logits
     proposal: WorkerProposal = field(init=False)
-    drawn: int = 0
-    survival: float = 1.0
-    error: Exception | None = None
-    prepared: Sequence[DraftedToken] = ()
-    prepared_outputs: Mapping[tuple[int, ...], DraftOutput] = field(default_factory=dict)
-    history: list[DraftedToken] = field(default_factory=list)
+    drawn: int = 0  # the number of drafts so far, without padding
+    survival: float = 1.0  # the probability that all those drafts are accepted
+    error: Exception | None = None  # why drafting failed, such as a NaN confidence or invalid logits
+    # The fields below serve working ahead. After a right guess, one of the first two is set.
+    prepared: Sequence[DraftedToken] = ()  # finished drafts, with which the proposal begins
+    prepared_outputs: Mapping[tuple[int, ...], DraftOutput] = field(default_factory=dict)  # keyed by `chain.tokens`
+    history: list[DraftedToken] = field(default_factory=list)  # all drafts, from which the next guesses are made
 
     def __post_init__(self) -> None:
         tokens: list[int] = []
@@ -108,12 +103,12 @@ class ProposalBuilder:
         self.proposal.confidences.append(confidence)
 
     def random_word(self, index: int) -> int:
-        """Return the 24 random bits that draw this draft of the chain."""
+        """Return the 24 random bits with which draft number `index` of the chain is sampled."""
         return self.keys.draw24(Domain.PROPOSAL, self.anchor_position + 1 + index)
 
     def add_drawn(self, token: int, row: ProposalRow | None, confidence_logit: float | None, stop_below: float) -> None:
         """Add a drawn token, and end the chain if it should stop here."""
-        confidence = _confidence(confidence_logit)
+        confidence = _confidence_from_logit(confidence_logit)
         self.add(token, row, confidence)
         self.drawn += 1
         self.survival *= confidence / CONFIDENCE_MAX
@@ -131,10 +126,10 @@ class ProposalBuilder:
     def expected_length(self, confidence_logit: float | None, stop_below: float) -> int:
         """Return the chain's length, if the next draft has this confidence and later drafts `USUAL_CONFIDENCE`."""
         length = self.drawn + 1
-        survival = self.survival * _confidence(confidence_logit) / CONFIDENCE_MAX
+        survival = self.survival * _confidence_from_logit(confidence_logit) / CONFIDENCE_MAX
         while length < self.chain.depth and survival >= stop_below:
-            length = length + 1
-            survival = survival * USUAL_CONFIDENCE
+            length += 1
+            survival *= USUAL_CONFIDENCE
         return length
 
     def pad(self) -> None:
@@ -164,7 +159,7 @@ class ChainSampler:
         step_library.park_threads()  # the reply wakes a verifier, which may share these cores
 
     def _use_prepared_outputs(self, draft: ProposalBuilder) -> None:
-        """Draft without passes up to the first draw. After it, a saved pass would reveal what was drawn."""
+        """Draft from prepared logits, but only up to the first random draw: the latency must not depend on that."""
         while draft.needs_tokens and not draft.chain.work_is_fixed:
             output = draft.prepared_outputs.get(tuple(draft.chain.tokens))
             if output is None:
@@ -208,7 +203,7 @@ class ChainSampler:
         """Add a token to `draft` from the drafter's `output` after it, or end it if there is no output."""
         try:
             self._draw(draft, self.mix_remembered_answers(draft.answer, draft.chain, output))
-        except Exception as error:  # the other drafts of the batch go on
+        except Exception as error:  # one failure must not stop the other drafts of the batch
             draft.error = error
 
     def _draw(self, draft: ProposalBuilder, output: DraftOutput | None) -> None:
@@ -239,16 +234,17 @@ class ChainSampler:
             draft.history.append(DraftedToken(token, row, output.confidence_logit, alternatives))
 
     def _try_fix_length(self, draft: ProposalBuilder, row: ProposalRow, confidence_logit: float | None) -> bool:
-        """Fix the chain's length in `ratio` mode, so that it may draw from `row`. Return False to postpone that.
+        """Fix the chain's length, which `ratio` mode requires before a random draw. Return whether it was fixed.
 
-        A chain that may end early postpones it as long as that costs nothing. If the duration of the drafter's passes
-        depends on their tokens, it is postponed until the last draft.
+        If it was not, the caller takes the likeliest token instead. That happens only before the last draft, and if
+        the drafter's latency depends on its tokens, or if the chain may end early and the token is nearly certain.
         """
         drafter = self.drafter
         length = draft.expected_length(confidence_logit, drafter.stop_below)
-        if length > draft.drawn + 1 and (
-            not drafter.even_passes or (drafter.stop_below and row.counts.max() >= NEARLY_CERTAIN_COUNT)
-        ):
+        is_last_draft = length == draft.drawn + 1
+        if not is_last_draft and not drafter.even_passes:
+            return False
+        if not is_last_draft and drafter.stop_below and row.counts.max() >= NEARLY_CERTAIN_COUNT:
             return False
         draft.max_drafts = length
         draft.chain.work_is_fixed = True
@@ -267,12 +263,12 @@ def _list_alternatives(logits: Logits | None, ids: Int32s, drafted_token: int) -
     """Return the top tokens other than `drafted_token`, each with its share of their total probability."""
     if logits is None:
         return {}
-    indices = top_indices(logits, ALTERNATIVES)
+    indices = top_indices(logits, ALTERNATIVES_TOP_K)
     indices = indices[ids[indices] != drafted_token]
     weights = np.exp(logits[indices] - logits[indices].max(initial=-np.inf))
     return dict(zip(ids[indices].tolist(), (weights / weights.sum()).tolist(), strict=True))
 
 
-def _confidence(confidence_logit: float | None) -> int:
+def _confidence_from_logit(confidence_logit: float | None) -> int:
     """Convert log-odds to a probability in units of 1 / `CONFIDENCE_MAX`. None stands for certainty."""
     return CONFIDENCE_MAX if confidence_logit is None else round(CONFIDENCE_MAX * (1 + tanh(confidence_logit / 2)) / 2)

@@ -1,7 +1,7 @@
 """Samples all draft tokens of a request in one call of `native/chain.c`, with the same results as `ChainSampler`.
 
-This serves a packed drafter with phrases. The loop in Python serves the other drafters on CPUs, and dense or very wide
-rows.
+It serves drafters on the CPU whose logits the C code can compute (`CompiledDrafter`). A *chain* is a request's last
+committed token and the drafts after it. A *row* is the distribution that one draft is sampled from.
 """
 
 from collections.abc import Sequence
@@ -16,10 +16,7 @@ from dspark_workers.chain import ChainSampler, ProposalBuilder, WorkerProposal
 
 
 class CompiledSampler(ChainSampler):
-    """The sampler for a `CompiledDrafter`.
-
-    A chain that the C code declines falls back to Python, which samples it or reports the error.
-    """
+    """Samples in C. A chain that the C code declines, such as one with dense or very wide rows, is left to Python."""
 
     def __init__(self, drafter: CompiledDrafter, vocab_size: int, recall: AnswerRecall | None = None) -> None:
         super().__init__(drafter, vocab_size, recall)
@@ -33,7 +30,7 @@ class CompiledSampler(ChainSampler):
     def _sample_natively(self, draft: ProposalBuilder) -> bool:
         """Sample the whole chain in one call. Return False, with `draft` unchanged, if the C code declines it."""
         chain = draft.chain
-        policy = draft.chain.policy
+        policy = chain.policy
         philox_inputs = draft.keys.inputs(Domain.PROPOSAL, draft.anchor_position + 1)
         shape = (chain.depth, policy.entries)
         temperature = policy.temperature or 1.0  # a greedy row has one entry, so any temperature will do

@@ -18,9 +18,8 @@ Batches are powers of two up to 32, or up to 8 with dense distributions, and a l
 are powers of two from 1,024 on, and widths are 1, 64, 256 or the whole vocabulary. For the same logits, the GPU gets
 the same integers as a CPU.
 
-A DSpark, DFlash or DeepSeek-V4 drafter looks for repetitions only in the last 4,096 tokens. With several ranks, only
-its draws run in graphs, and the ranks merge their best logits from GPU to GPU. A draft model's chain is cut by
-`--stop-below` afterwards, unless the request is sampled without a seed.
+Limits on a GPU: prompt lookup in a DSpark, DFlash or DeepSeek-V4 drafter searches only the last 4,096 tokens. With
+several ranks, only the sampling runs in graphs. `--stop-below` cuts a chain after its passes, and not in `ratio` mode.
 """
 
 import time
@@ -56,7 +55,7 @@ DISTRIBUTION_COLUMN = 3
 A dense distribution has only the counts, and at a width of 1 there is none.
 """
 
-# The values of a result's status. The first two are the False and True of a test for valid logits.
+# The values of a result's status. The first two are `int(has_valid_logits)`.
 INVALID_LOGITS = 0
 SAMPLED = 1
 FORCED = 2  # the drafter named the token itself, so its draft probability is 1
@@ -69,8 +68,8 @@ class DeviceSampler:
     """Samples the drafts of a batch on a GPU.
 
     `max_support` is the largest top-k of a sparse draft distribution. `recall` mixes n-gram matches from earlier
-    answers into the logits, at the cost of a second upload. `eager_because` says why the drafter runs without CUDA
-    graphs, if it does.
+    answers into the logits, at the cost of a second upload. `eager_because` is the reason why the drafter runs without
+    CUDA graphs, or None.
     """
 
     def __init__(self, drafter: DeviceDrafter, max_support: int, recall: AnswerRecall | None = None) -> None:
@@ -97,10 +96,7 @@ class DeviceSampler:
         self.eager_because = failure or drafter.eager_because
 
     def _capture(self) -> str | None:
-        """Capture and check all graphs, before any slot is open.
-
-        Return why they cannot be used, or None if they can.
-        """
+        """Capture and check all graphs, before any slot is open. Return why they cannot be used, or None."""
         # The eager rounds run before any graph holds memory. Their errors are not caught, since real rounds would fail
         # too.
         eager_results = {shape: self._run_dummy_round(shape, "eager", seed=1) for shape in self._shapes()}
@@ -123,8 +119,10 @@ class DeviceSampler:
         for draft, ready in zip(drafts, self._drafter.ready([draft.chain for draft in drafts]), strict=True):
             if not ready:
                 draft.pad()
+            elif draft.needs_tokens and self._width([draft]) == self._vocab_size:
+                dense_drafts.append(draft)
             elif draft.needs_tokens:
-                (dense_drafts if self._width([draft]) == self._vocab_size else sparse_drafts).append(draft)
+                sparse_drafts.append(draft)
         for group in filter(None, (sparse_drafts, dense_drafts)):
             width = self._width(group)
             max_batch = self._batch_sizes(width)[-1]
@@ -196,8 +194,7 @@ class DeviceSampler:
             self._recall.stage(drafts, batch)
         results = self._run(GpuRoundShape(batch, span, width), max(draft.chain.depth for draft in drafts))
         for index, draft in enumerate(drafts):
-            valid_drafts = self._drafter.record_drafts(draft.chain, results[:, index, TOKEN_COLUMN].tolist())
-            draft.max_drafts = valid_drafts
+            draft.max_drafts = self._drafter.record_drafts(draft.chain, results[:, index, TOKEN_COLUMN].tolist())
             try:
                 self._unpack_results(draft, results[:, index], width)
             except Exception as error:  # the others still get their drafts
@@ -248,14 +245,14 @@ class DeviceSampler:
             drawn_indices = device_rows.draw(
                 indices, counts, records[:, RANDOM_COLUMN:].index_select(1, buffers.position)[:, 0]
             )
-            is_dense = shape.width == self._vocab_size
-            distribution = (
-                [torch.empty_like(counts).scatter_(1, indices, counts)] if is_dense else [self._ids[indices], counts]
-            )
+            if shape.width == self._vocab_size:
+                distribution = [torch.empty_like(counts).scatter_(1, indices, counts)]
+            else:
+                distribution = [self._ids[indices], counts]
         chosen_tokens = self._ids[drawn_indices].where(forced_tokens < 0, forced_tokens)
         tokens = buffers.previous[:batch].copy_(chosen_tokens)  # the next pass reads its inputs from this buffer
         if self._recall:
-            self._recall.follow(tokens)
+            self._recall.update_on_path(tokens)
         has_valid_logits = device_rows.define_rows(logits)
         statuses = has_valid_logits.long().where(forced_tokens < 0, FORCED)
         scalars = torch.stack([tokens, statuses, buffers.confidence_logits[:batch].view(torch.int32).long()], dim=1)
@@ -278,15 +275,10 @@ class DeviceSampler:
             if ids_only or status == FORCED:
                 draft.add_drawn(token, None, confidence_logit, self._drafter.stop_below)
                 continue
-            ids, counts = (
-                (self._drafter.draft_ids, distribution)
-                if width == self._vocab_size
-                else (distribution[:width], distribution[width:])
-            )
+            if width == self._vocab_size:
+                ids, counts = self._drafter.draft_ids, distribution
+            else:
+                ids, counts = distribution[:width], distribution[width:]
             nonzero = counts.nonzero()
-            draft.add_drawn(
-                token,
-                ProposalRow(ids[nonzero], counts[nonzero].astype(np.int64)),
-                confidence_logit,
-                self._drafter.stop_below,
-            )
+            row = ProposalRow(ids[nonzero], counts[nonzero].astype(np.int64))
+            draft.add_drawn(token, row, confidence_logit, self._drafter.stop_below)

@@ -30,7 +30,7 @@ PATH_TOKEN, LOGIT_INDICES, BOOSTS, MASSES = range(4)
 class DeviceRecall:
     """Mixes remembered answers into the draft logits on the device.
 
-    `begin`, `mix` and `follow` may be captured as CUDA graphs. `draft_ids` maps each logit to the target's token id.
+    `begin`, `mix` and `update_on_path` may run in CUDA graphs. `draft_ids` maps each logit to the target's token id.
     """
 
     def __init__(self, recall: AnswerRecall, buffers: RoundBuffers, draft_ids: NDArray[np.int32]) -> None:
@@ -39,14 +39,14 @@ class DeviceRecall:
         self._ids = draft_ids
         max_batch = buffers.batches[-1]
         self._pinned_tables = torch.zeros(max_batch, buffers.depth, 4, MAX_CANDIDATES, pin_memory=True)
-        self._host = self._pinned_tables.numpy()
+        self._host_tables = self._pinned_tables.numpy()
         self._tables = torch.zeros_like(self._pinned_tables, device=buffers.device)
         self._on_path = torch.ones(max_batch, dtype=torch.bool, device=buffers.device)
 
     def stage(self, drafts: Sequence[ProposalBuilder], batch: int) -> None:
         """Look up each request's path, and write its tables into pinned memory."""
-        self._host[:batch] = 0
-        for tables, draft in zip(self._host, drafts, strict=False):
+        self._host_tables[:batch] = 0
+        for tables, draft in zip(self._host_tables, drafts, strict=False):
             if draft.answer is None:
                 continue
             path = self._recall.path(
@@ -54,17 +54,16 @@ class DeviceRecall:
             )
             path_tables = tables[: len(path)]
             indices = self._ids.searchsorted(path["tokens"]).clip(max=len(self._ids) - 1)
-            logit_mask = self._ids[indices] == path["tokens"]
+            in_vocab_mask = self._ids[indices] == path["tokens"]
             path_tables[:, PATH_TOKEN, 0] = path["likeliest"]
             path_tables[:, LOGIT_INDICES] = indices
-            path_tables[:, BOOSTS] = path["boosts"] * logit_mask
-            path_tables[:, MASSES] = path["masses"] * logit_mask
+            path_tables[:, BOOSTS] = path["boosts"] * in_vocab_mask
+            path_tables[:, MASSES] = path["masses"] * in_vocab_mask
 
     def stage_dummy_inputs(self, batch: int, random: np.random.Generator) -> None:
-        self._host[:batch] = random.random(self._host[:batch].shape)
-        self._host[:batch, :, LOGIT_INDICES] = random.integers(
-            0, len(self._ids), self._host[:batch, :, LOGIT_INDICES].shape
-        )
+        self._host_tables[:batch] = random.random(self._host_tables[:batch].shape)
+        indices = self._host_tables[:batch, :, LOGIT_INDICES]
+        indices[:] = random.integers(0, len(self._ids), indices.shape)
 
     def upload(self, batch: int) -> None:
         self._tables[:batch].copy_(self._pinned_tables[:batch], non_blocking=True)
@@ -77,11 +76,11 @@ class DeviceRecall:
         """Apply the current position's tables to the logits and the confidences, in place."""
         logits = self._buffers.logits[:batch]
         confidence_logits = self._buffers.confidence_logits[:batch]
-        table = self._table(batch)
+        table = self._current_tables(batch)
         applies = self._on_path[:batch] & (self._buffers.forced_tokens[:batch] < 0)
         candidate_mask = (table[:, MASSES] > 0) & applies[:, None]
         indices = table[:, LOGIT_INDICES].long()
-        has_confidence = confidence_logits != torch.inf
+        has_confidence = confidence_logits != torch.inf  # infinity means that the drafter gives no estimate
         max_logits = logits.amax(1, keepdim=True)
         # The drafter's confidence serves as the probability of its top token, which saves a softmax.
         confidence = (
@@ -101,9 +100,10 @@ class DeviceRecall:
         )
         confidence_logits.copy_(log_odds.where(has_confidence & candidate_mask.any(1), confidence_logits))
 
-    def follow(self, tokens: Tensor) -> None:
+    def update_on_path(self, tokens: Tensor) -> None:
         """Record which requests are still on their remembered path after drawing `tokens`."""
-        self._on_path[: len(tokens)].logical_and_(tokens == self._table(len(tokens))[:, PATH_TOKEN, 0].long())
+        path_tokens = self._current_tables(len(tokens))[:, PATH_TOKEN, 0].long()
+        self._on_path[: len(tokens)].logical_and_(tokens == path_tokens)
 
-    def _table(self, batch: int) -> Tensor:
+    def _current_tables(self, batch: int) -> Tensor:
         return self._tables[:batch].index_select(1, self._buffers.position)[:, 0]

@@ -1,13 +1,12 @@
-"""Decides whether a draft model runs in 5 bits, and whether it gets a shortlist.
+"""Decides whether to quantise a draft model to 5 bits, and whether to cut its LM head to a *shortlist* of token ids.
 
-Each shortens a pass, and lowers the acceptance length by a few percent. That pays only where drafting is a large enough
-share of a round.
+Each shortens the draft model's forward pass, and lowers the acceptance length by a few percent. That is a net gain only
+where drafting takes a large enough share of a round.
 
-- 5-bit weights need the server's own worker that does not work ahead, a model in bf16 with the target's tokenizer, and
-  a target that is at most about 16 times as large.
+- 5-bit weights are for a worker that the server has started and always waits for. The draft model must be in bf16, and
+  have the target's tokenizer. The target may be at most about 16 times as large.
 - A shortlist of the first 65,536 ids is used if the rest of the LM head has at least 1 % as many weights as the target,
   as with Qwen3-0.6B for Qwen3-4B or 8B.
-- Guesses need a single request, and a dense model with neither a recurrent state nor a short sliding window.
 """
 
 from math import prod
@@ -33,10 +32,10 @@ def gains_from_shortlist(engine: ModelEngine, target: TargetOutline) -> bool:
 
 
 def gains_from_five_bits(spec: ModelSpec, engine: ModelEngine, target: TargetOutline) -> bool:
-    """Return whether a target that waits for this draft model gets faster if that has 5 bits."""
+    """Return whether 5-bit weights for this draft model speed up a target that waits for its drafts."""
     if engine.name != "packed" or engine.options.ranks > 1:
         return False
-    # Translated drafts lose as much acceptance as they save time.
+    # With another tokenizer, the lower acceptance cancels the time that is saved.
     if not spec.has_tokens_of(target, token_table.of_target(target).digest):
         return False
     matrices = [tensor for _, tensor in engine.source.stored() if len(tensor.shape) == 2]

@@ -1,7 +1,7 @@
 """Serves a draft worker's /health, /ready, /metrics and /version, from threads beside the drafting loop.
 
-They read the worker's counters on request, so drafting pays nothing for them. A *verifier* is a server that gets drafts
-from the worker, a *step* is one of its requests for drafts, and an *epoch* is a process's random id.
+The threads read the worker's counters on request, so they add no work to the drafting loop. A *step* is a verifier's
+request for drafts, and an *epoch* is a process's random id.
 """
 
 import json
@@ -29,8 +29,8 @@ from dspark_workers.worker import Worker
 logger = logging.getLogger(__name__)
 
 CLIENTS_MAX = 32
-_PREFIX = "dspark:worker_"
-_COUNTERS = {
+_METRIC_PREFIX = "dspark:worker_"
+_HELP_BY_COUNTER = {
     "rounds": "Proposals sent",
     "drafted_tokens": "Tokens in proposals",
     "judged_tokens": "Draft tokens whose verification result a verifier has reported",
@@ -85,28 +85,30 @@ class WorkerHealth:
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current metrics, as a Prometheus collector does."""
-        yield GaugeMetricFamily(_PREFIX + "ready", "1 while the worker accepts verifiers", self.status == "ready")
-        yield GaugeMetricFamily(_PREFIX + "slots", "Requests that it can draft for at once", self._slots)
+        yield GaugeMetricFamily(
+            _METRIC_PREFIX + "ready", "1 while the worker accepts verifiers", self.status == "ready"
+        )
+        yield GaugeMetricFamily(_METRIC_PREFIX + "slots", "Requests that it can draft for at once", self._slots)
         if self.worker is None:
             return
         counters = self.worker.counters
-        verifiers = _verifiers(self.worker)
-        yield GaugeMetricFamily(_PREFIX + "verifiers", "Verifiers that are connected", len(verifiers))
+        verifiers = _describe_verifiers(self.worker)
+        yield GaugeMetricFamily(_METRIC_PREFIX + "verifiers", "Verifiers that are connected", len(verifiers))
         slots_by_host: Counter[str] = Counter()
         for verifier in verifiers:
             slots_by_host[verifier["host"]] += verifier["slots"]
         slots_used = GaugeMetricFamily(
-            _PREFIX + "slots_used", "Slots taken, by the verifier's host", labels=["verifier"]
+            _METRIC_PREFIX + "slots_used", "Slots taken, by the verifier's host", labels=["verifier"]
         )
         for host, count in slots_by_host.items():
             slots_used.add_metric([host], count)
-        refusals = CounterMetricFamily(_PREFIX + "refusals", "Handshakes refused, by cause", labels=["cause"])
+        refusals = CounterMetricFamily(_METRIC_PREFIX + "refusals", "Handshakes refused, by cause", labels=["cause"])
         for cause, count in (dict.fromkeys(_USUAL_REFUSALS, 0) | dict(counters.refusals)).items():
             refusals.add_metric([cause], count)
         yield from (slots_used, refusals)
-        yield CounterMetricFamily(_PREFIX + "draft_seconds", "Time spent drafting", counters.draft_ns / 1e9)
-        for name, text in _COUNTERS.items():
-            yield CounterMetricFamily(_PREFIX + name, text, getattr(counters, name))
+        yield CounterMetricFamily(_METRIC_PREFIX + "draft_seconds", "Time spent drafting", counters.draft_ns / 1e9)
+        for name, text in _HELP_BY_COUNTER.items():
+            yield CounterMetricFamily(_METRIC_PREFIX + name, text, getattr(counters, name))
 
     def _version_details(self) -> dict[str, object]:
         details: dict[str, object] = {"version": __version__, "slots": self._slots, "alarms": self.alarms.raised}
@@ -119,21 +121,21 @@ class WorkerHealth:
             "drafter": names.drafter,
             "epoch": f"{parameters.epoch:016x}",
             "wire_versions": [version.text for version in parameters.versions],
-            "verifiers": _verifiers(self.worker),
+            "verifiers": _describe_verifiers(self.worker),
         }
 
 
-def _verifiers(worker: Worker) -> list[dict[str, Any]]:
+def _describe_verifiers(worker: Worker) -> list[dict[str, Any]]:
     # The drafting loop changes these dictionaries concurrently. Copying one is atomic under the GIL.
     return [
         {
             "host": peer.host,
-            "epoch": f"{terms.peer_epoch:016x}",
-            "wire_version": terms.version.text,
+            "epoch": f"{negotiated.peer_epoch:016x}",
+            "wire_version": negotiated.version.text,
             "slots": sum(lease.state_slot is not None for lease in peer.leases.copy().values()),
         }
         for peer in worker.peers.copy().values()
-        if (terms := peer.connection.negotiated) is not None and not peer.is_probe
+        if (negotiated := peer.connection.negotiated) is not None and not peer.is_probe
     ]
 
 

@@ -29,15 +29,14 @@ WorkAhead = Literal["auto", "on", "off"]
 """When to work ahead. `auto` does so only for remote verifiers: on shared cores it would slow the target's pass."""
 MAX_AHEAD_REQUESTS = 2
 """The largest batch to work ahead for. One miss delays the whole batch, so larger ones would rarely gain."""
-STEP_FOLLOWS_NS = 2_000_000
-"""The delay before a prompt is prefilled, because a STEP follows right after its last tokens.
+PREFILL_DELAY_NS = 2_000_000
+"""The delay before a prompt is prefilled. The verifier sends a STEP right after a prompt's last tokens.
 
-Prefilling at once would take the cores from a local verifier that has yet to send that STEP, and the first token to its
-client.
+Prefilling at once would take the cores from a local verifier before it has sent that STEP and its first output token.
 """
-REPLY_LEAVES_NS = 1_000_000
+PAUSE_AFTER_REPLY_NS = 1_000_000
 """The pause between a reply and working ahead. The threads that send the reply would otherwise wait for a core."""
-MIN_VERIFICATION_FOR_PAUSE_NS = 20 * REPLY_LEAVES_NS
+MIN_VERIFICATION_FOR_PAUSE_NS = 20 * PAUSE_AFTER_REPLY_NS
 """The shortest verification that is worth that pause."""
 
 
@@ -59,18 +58,20 @@ class IdleWork:
         self._ahead = ahead if sampler else "off"
         self._times = VerificationTimes()
         self._cut_rates = CutRates()
-        self._guessing_leases: list[WorkerLease] = []  # the leases that work ahead, in turns
+        self._guessing_leases: list[WorkerLease] = []  # served round-robin
         self._due_ns = 0
 
     def on_context(self, now_ns: int) -> None:
         """Schedule the prefill of context that has just arrived."""
         if not self.pending:
             self.pending = True
-            self._due_ns = now_ns + STEP_FOLLOWS_NS
+            self._due_ns = now_ns + PREFILL_DELAY_NS
 
     def wait_ms(self, now_ns: int, max_wait_ms: int) -> int:
         """Return how long the worker may sleep before the next slice, which is 0 when that is due."""
-        return min(max_wait_ms, max(0, math.ceil((self._due_ns - now_ns) / 1e6))) if self.pending else max_wait_ms
+        if not self.pending:
+            return max_wait_ms
+        return min(max_wait_ms, max(0, math.ceil((self._due_ns - now_ns) / 1e6)))
 
     def is_due(self, now_ns: int) -> bool:
         return self.pending and now_ns >= self._due_ns
@@ -82,13 +83,13 @@ class IdleWork:
         return self._ahead == "on" or is_remote_host(peer.host)
 
     def on_reply(self, lease: WorkerLease, draft: ProposalBuilder) -> None:
-        """Begin to work ahead of the round that has just been answered, if its chain was marked for that."""
+        """Start working ahead of the round that was just answered, if the worker has set its `chain.remember`."""
         if self._sampler and draft.chain.remember and draft.drawn:
             lease.guesses = begin_guesses(self._sampler, draft, self._cut_rates)
             self._guessing_leases = [*(other for other in self._guessing_leases if other is not lease), lease]
             self._times.record_reply(self.clock_ns())
             if self._times.last_verification_ns >= MIN_VERIFICATION_FOR_PAUSE_NS:
-                self._due_ns = time.monotonic_ns() + REPLY_LEAVES_NS
+                self._due_ns = time.monotonic_ns() + PAUSE_AFTER_REPLY_NS
         # A request without drafts may still have a prompt to prefill.
         self.pending |= draft.chain.remember or not draft.drawn
 
@@ -111,7 +112,7 @@ class IdleWork:
             self._counters.ahead_misses += 1
 
     def advance(self) -> None:
-        """Run one slice."""
+        """Run one slice of prefill or, if no prefill is left, one pass of working ahead."""
         try:
             self.pending = self._drafter.catch_up() or self._advance_guesses()
         except Exception:

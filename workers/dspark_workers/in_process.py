@@ -1,9 +1,8 @@
 """Draft workers that run inside the verifier's process, in place of a child process or another machine.
 
-That suits a drafter that shares the target's memory, and a run for a single answer, which then saves starting a
-process. Such a worker exchanges the same frames as any other, so the verifier checks its drafts in the same way. It has
-no thread, and runs a step when the verifier polls for a reply. It therefore never competes with the target, whose
-device and threads it uses.
+That suits a drafter that shares the target's memory. It also saves a one-shot run the start of a process. Such a worker
+exchanges the same frames as any other, so the verifier checks its drafts in the same way. It has no thread, and runs a
+step when the verifier polls for a reply. So it can use the target's device and threads without competing for them.
 """
 
 import weakref
@@ -22,11 +21,11 @@ from dspark_workers import server
 from dspark_workers.worker import Worker
 
 LocateRequest = Callable[[int], tuple[int, int] | None]
-"""A function from a request's session id to its slot in the target's KV cache and its number of committed tokens."""
+"""A function from a request's id to its slot in the target's KV cache and its number of committed tokens."""
 
 
 class InProcessWorker:
-    """The base of both workers, which implements the verifier's `LocalDrafter`. It lives as long as the target."""
+    """The base of both workers below. It implements the verifier's `LocalDrafter`, and lives as long as the target."""
 
     endpoints = (IN_PROCESS,)
     is_ready = True
@@ -39,7 +38,7 @@ class InProcessWorker:
         """Load whatever needs the loaded `target`. Raises UserError if that fails."""
 
     def security_of(self, endpoint: str) -> Security:
-        """Return no protection, because the link never leaves this process."""
+        """Return settings without authentication or encryption, because the link never leaves this process."""
         return Security()
 
     def start(self) -> None:
@@ -54,7 +53,7 @@ class InProcessWorker:
 
     def _run_step(self) -> None:
         if (worker := self._worker) is not None:
-            server.run_step(worker, self._server, 0)
+            server.run_step(worker, self._server, timeout_ms=0)
 
 
 class IndependentWorker(InProcessWorker):
@@ -80,13 +79,14 @@ class ColocatedWorker(InProcessWorker):
 
     def load(self, target: Target, cache: Any, locate_request: LocateRequest) -> None:
         def locate(state_slot: int) -> tuple[int, int] | None:
+            """Apply `locate_request` to the request that holds the drafter's slot `state_slot`."""
             leases = (lease for peer in peers.values() for lease in peer.leases.values())
             return next((locate_request(lease.session) for lease in leases if lease.state_slot == state_slot), None)
 
         colocated_target = ColocatedTarget(target, cache, locate)
         register_cleanup = partial(weakref.finalize, self)
         self._worker = server.build_beside(self._settings, self._target, self._spec, colocated_target, register_cleanup)
-        peers = self._worker.peers
+        peers = self._worker.peers  # `locate` must not hold `self`, or the cleanup would never run
 
 
 class _Client:

@@ -12,16 +12,14 @@ from collections.abc import Callable
 import numpy as np
 
 from dspark.drafters.kind import ContextError
-from dspark_proto import (
-    Buffer,
-)
+from dspark_proto import Buffer
 from dspark_workers.peers import VerifierPeer, WorkerLease
 from dspark_workers.report import WorkerCounters, logger
 from dspark_workers.slots import DraftSlots
 
 _TAP_DTYPE = np.dtype("<u2")
 STALE_NS = 5_000_000_000
-"""The silence after which another verifier can evict a verifier's state slots. Each pings every second."""
+"""A verifier that is silent this long may lose its state slots to others. A live verifier pings every second."""
 
 
 class WorkerLeases:
@@ -56,12 +54,13 @@ class WorkerLeases:
         lease = peer.leases.get(slot)
         return None if lease is None else lease.state_slot
 
-    def place(self, peer: VerifierPeer, slot: int, context_start: int, start_digest: bytes, now_ns: int) -> None:
+    def open_context(self, peer: VerifierPeer, slot: int, context_start: int, start_digest: bytes, now_ns: int) -> None:
         """Give the lease an empty state slot. If there is none, its steps are refused until the next RESET."""
         lease = peer.leases.get(slot)
         if lease is None:
             return
-        lease.drafted = (0, [])
+        lease.first_draft_position = 0
+        lease.last_drafts = []
         lease.guesses = None  # drafts that were computed ahead belong to the old context
         if lease.state_slot is None:
             if not self.free:
@@ -77,9 +76,9 @@ class WorkerLeases:
                 self.vacate(lease)
 
     def extend(
-        self, peer: VerifierPeer, slot: int, first: int, rows: int, taps: Buffer, token_ids: Buffer | None
+        self, peer: VerifierPeer, slot: int, first_position: int, rows: int, taps: Buffer, token_ids: Buffer | None
     ) -> bool:
-        """Append `rows` committed positions to a request's context, from position `first` on.
+        """Append `rows` committed positions to a request's context, from `first_position` on.
 
         `taps` are the target's hidden states in bf16. Return False if the lease has no state slot, or has lost it
         because the context could not be extended.
@@ -93,8 +92,8 @@ class WorkerLeases:
         try:
             tap_rows = np.frombuffer(taps, _TAP_DTYPE).reshape(rows, -1) if taps else np.empty((rows, 0), np.uint16)
             if token_ids:
-                self._state.add_tokens(lease.state_slot, first, np.frombuffer(token_ids, dtype="<i4").tolist())
-            self._state.extend(lease.state_slot, first, tap_rows)
+                self._state.add_tokens(lease.state_slot, first_position, np.frombuffer(token_ids, dtype="<i4").tolist())
+            self._state.extend(lease.state_slot, first_position, tap_rows)
         except ContextError as error:
             logger.warning("verifier %s: %s", peer.host, error)
         except Exception:  # a failing request must not affect the others
@@ -106,15 +105,14 @@ class WorkerLeases:
         return False
 
     def commit(self, peer: VerifierPeer, slot: int, accepted: int) -> bool:
-        """Commit the first `accepted` drafts of the last round, whose ids a STEP with taps does not repeat.
+        """Commit the first `accepted` drafts of the last round, whose ids the verifier does not send back.
 
         Return False if the state slot had to be given up, as `extend` does.
         """
         lease = peer.leases.get(slot)
         if lease is not None and lease.state_slot is not None:
-            first_position, drafts = lease.drafted
             try:
-                self._state.add_tokens(lease.state_slot, first_position, drafts[:accepted])
+                self._state.add_tokens(lease.state_slot, lease.first_draft_position, lease.last_drafts[:accepted])
             except Exception:
                 logger.exception("verifier %s: a context could not be extended", peer.host)
                 self.vacate(lease)
@@ -150,7 +148,7 @@ class WorkerLeases:
     def _is_absent(self, peer: VerifierPeer, now_ns: int) -> bool:
         """Return whether the verifier has been silent for `STALE_NS`, or its connection has ended.
 
-        Even a verifier that closes its slots can leave some behind: after a failed reply, its last frames stay unread.
+        An orderly exit can leave slots behind too: once a reply has failed, the verifier's last frames stay unread.
         """
         return now_ns - peer.heard_ns >= STALE_NS or not self.is_connected(peer.name)
 

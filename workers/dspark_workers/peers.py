@@ -10,31 +10,27 @@ from dspark_workers.ahead.guesses import Guesses
 
 @dataclass(slots=True)
 class WorkerLease:
-    """The request in a live wire slot: how it drafts, and which state slot it owns.
-
-    `state_slot` is None if none was free or the context failed. Steps are then refused until a RESET tries again.
-    `drafted` holds the last round's first position and its drafts. `guesses` is the work ahead, valid until the context
-    changes. `answer` is set if the worker remembers answers and the verifier has named a scope.
-    """
+    """One request of a verifier: its sampling settings, and its slot in the drafter's KV cache."""
 
     policy: DraftPolicy
     seed: int
-    choice: int
-    session: int = 0
-    state_slot: int | None = None
-    drafted: tuple[int, list[int]] = (0, [])
-    drawn: int = 0  # the number of drafts in `drafted` that are not padding
-    guesses: Guesses | None = None
-    answer: AnswerInProgress | None = None
+    choice: int  # the index among the `n` completions of one prompt
+    session: int = 0  # the verifier's id of the request
+    state_slot: int | None = None  # None if no slot was free or the context failed; a RESET message tries again
+    first_draft_position: int = 0  # the position of `last_drafts[0]`, or 0 before the first round
+    last_drafts: list[int] = field(default_factory=list)  # the last round's draft tokens, with padding
+    drawn: int = 0  # the number of `last_drafts` that are not padding
+    guesses: Guesses | None = None  # drafts prepared for the next round, which are valid until the context changes
+    answer: AnswerInProgress | None = None  # set if the worker may remember this answer (`--remember-answers`)
 
 
 @dataclass(slots=True)
 class VerifierPeer:
-    """One verifier: its connection, its leases by wire slot, and when it was heard last."""
+    """One verifier: its connection, its leases by its own slot numbers, and the time of its last frame."""
 
     name: bytes
     connection: DrafterConnection
     heard_ns: int
     leases: dict[int, WorkerLease] = field(default_factory=dict)
     host: str = "local"
-    is_probe: bool = False  # `dspark check`
+    is_probe: bool = False  # whether this is a test connection of `dspark check`

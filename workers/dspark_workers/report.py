@@ -57,10 +57,10 @@ class WorkerCounters:
     remembered_answers: int = 0
     refusals: Counter[str] = field(default_factory=Counter)
 
-    def stepped(self, lease: WorkerLease, item: StepItem) -> None:
+    def record_step(self, lease: WorkerLease, item: StepItem) -> None:
         """Count the new tokens and the accepted drafts that a step reports for the previous round."""
-        if first_draft_position := lease.drafted[0]:
-            self.answer_tokens += max(0, item.anchor_position + 1 - first_draft_position)
+        if lease.first_draft_position:
+            self.answer_tokens += max(0, item.anchor_position + 1 - lease.first_draft_position)
             if item.accepted_count != NO_COMMIT:
                 self.judged_tokens += max(lease.drawn, item.accepted_count)
                 self.accepted_tokens += item.accepted_count
@@ -81,28 +81,29 @@ class VerifierLog:
         self._latest_peer_by_host: dict[str, VerifierPeer] = {}  # the connection of each host that was accepted last
 
     def follow(self, server: ServerTransport) -> None:
-        """Learn hosts and refused keys from the transport, if it is one on a network."""
+        """Have a network transport report each frame's host, and the keys that it refuses."""
         if isinstance(server, KnowsHosts):
             self.origin = server.origin
             server.on_refusal = self.transport_refused
 
     def joined(self, peer: VerifierPeer, hello: Hello | None) -> None:
         """Log that a verifier's HELLO was accepted."""
+        # A probe marks itself by the limits in its HELLO.
         peer.is_probe |= hello is not None and (hello.max_slots, hello.max_in_flight) == PROBE_OFFER
         if not peer.is_probe:
             self._latest_peer_by_host[peer.host] = peer
-        _log_event(self.routine_level, peer, "joined", "accepted", "joined")
+        _log_event(self.routine_level, peer, event="joined", cause="accepted", text="joined")
 
     def refused(
         self, peer: VerifierPeer, code: ErrorCode, mismatch: Mismatch | None = None, hello: Hello | None = None
     ) -> str:
-        """Log that a verifier's HELLO was refused, and return the remark for the REJECT.
+        """Log that a verifier's HELLO was refused, and return the explanation to send in the REJECT message.
 
         `dspark check` provokes refusals to learn the models' identities, so its refusals are not counted.
         """
         known_mismatch = mismatch or Mismatch("", "", "")
         reject_remark = ""
-        peer_target = ""
+        peer_target_identity = ""
         target_name = ""
         peer.is_probe |= (known_mismatch.field, known_mismatch.peer) == ("vocab_size", str(PROBE_VOCABULARY))
         # Both refusals come only after authentication, so a stranger learns no model's name.
@@ -112,18 +113,23 @@ class VerifierLog:
                 # A probe's version may be refused before its vocabulary.
                 peer.is_probe |= offered_compatibility.vocab_size == PROBE_VOCABULARY
                 reject_remark = remark(peer.connection.parameters.compatibility, offered_compatibility, self.names)
-                peer_target = offered_compatibility.target_identity
+                peer_target_identity = offered_compatibility.target_identity
                 target_name = introduced(offered_compatibility)
-        if target_name:
-            if self._target_names.get(peer_target) == target_name:
+        if target_name:  # after a refusal, a verifier sends another HELLO only to tell its target's name
+            if self._target_names.get(peer_target_identity) == target_name:
                 return reject_remark
             if len(self._target_names) >= MAX_TARGET_NAMES:
                 self._target_names.clear()
-            self._target_names[peer_target] = target_name
+            self._target_names[peer_target_identity] = target_name
         if not (peer.is_probe or target_name):
             self._counters.refusals[code.counter] += 1
         reason = explain_to_worker(
-            code, known_mismatch, self.names, reject_remark, peer_target, self._target_names.get(peer_target, "")
+            code,
+            known_mismatch,
+            self.names,
+            reject_remark,
+            peer_target_identity,
+            self._target_names.get(peer_target_identity, ""),
         )
         _log_event(logging.WARNING, peer, "refused", code.counter, f"was refused: {reason}")
         return reject_remark
@@ -142,10 +148,10 @@ class VerifierLog:
             _log_event(
                 logging.WARNING, peer, "lost", "silent", f"has fallen silent; {len(peer.leases)} slots are free again"
             )
-        # If the verifier has restarted, this line is a minute late, and would read as if the new process had gone.
         else:
-            is_back = not is_latest and peer.host in self._latest_peer_by_host
-            _log_event(logging.DEBUG if is_back else logging.INFO, peer, "lost", "silent", "has left")
+            # If the verifier has restarted, this line is a minute late, and would read as if the new process had gone.
+            has_reconnected = not is_latest and peer.host in self._latest_peer_by_host
+            _log_event(logging.DEBUG if has_reconnected else logging.INFO, peer, "lost", "silent", "has left")
 
 
 def _log_event(level: int, peer: VerifierPeer, event: str, cause: str, text: str) -> None:

@@ -1,7 +1,7 @@
 """The draft worker's process (`dspark worker`): loads the drafter, listens for verifiers, and runs the drafting loop.
 
-A *verifier* is a server that runs the target model, and a *lease* is one of its requests here. A drafter's *kind* is
-the module that loads it, and its *spec* is what its config says. The target's *outline* is its config without weights.
+A *lease* is one request of a verifier on this worker. A drafter's *kind* is the module that loads it, and its *spec* is
+what its config says. The target's *outline* is a stub of the target: its sizes, digests, embedding and LM head.
 
 SIGTERM *drains* the worker: verifiers are told, and running steps are answered. A second SIGTERM ends it at once. The
 loop sleeps in the socket, so an idle worker costs nothing.
@@ -63,19 +63,16 @@ logger = logging.getLogger(__name__)
 IDLE_POLL_MS = 200
 DRAIN_MS = 3000
 """How long verifiers have to finish rounds and move their leases."""
-FAREWELL_MS = 250
-"""How long a worker without leases lingers.
-
-Closing would drop an unread DRAIN, and the exit would look like a crash.
-"""
+IDLE_DRAIN_MS = 250
+"""How long a draining worker without leases waits, so that its DRAIN message arrives and its exit looks orderly."""
 MAX_SUPPORT = 256
 """The most entries in a sparse draft distribution."""
-STEP_TOKENS = 256
-"""The KV cache tokens that each slot gets beyond the plan, for the step by which a verifier may be ahead."""
+SPARE_TOKENS_PER_SLOT = 256
+"""The KV cache tokens that each slot gets beyond the memory plan, because a verifier may be one step ahead."""
 PORT_MAX = 65535
 
 AtExit = Callable[[Callable[[], None]], object]
-NO_SHORTLIST = (
+NO_SHORTLIST_MESSAGE = (
     "is no MTP head that dspark computes itself, nor a draft model on one rank of the engine packed, and only those "
     "have one: leave it out"
 )
@@ -92,7 +89,7 @@ class WorkerSettings:
     - `copy` enables prompt lookup, and `work_ahead` drafting during the verification.
     - `stop_below` ends a chain of drafts once it is less likely than this to be accepted in full.
     - `draft_shortlist` limits the LM head to this many token ids, and `draft_reach` is the draft context window.
-    - `draft_turns` is what a draft model's chat template writes around turns, which a joined worker is told.
+    - `draft_turns` holds the turn markers of a draft model's chat template. Only `dspark join` sets it.
     - `remember_answers` drafts from earlier answers too. An `answers_folder` implies it.
     - `allow_v1` also serves verifiers of wire version 1, which take greedy drafts without distributions.
     - `group` holds the ranks of a sharded drafter.
@@ -138,11 +135,8 @@ def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, DrafterKind, 
         location = settings.drafter.as_posix()  # a name on the hub must keep its slash on Windows
     location = mtp.name_of(settings.target) if location == mtp.METHOD else location
     kind = kind_of(location)
-    if (
-        kind is mtp
-        and settings.draft_shortlist is None
-        and on_llama_cpp.should_run_mtp(location, settings.engine_options)
-    ):
+    may_use_llama_cpp = kind is mtp and settings.draft_shortlist is None
+    if may_use_llama_cpp and on_llama_cpp.should_run_mtp(location, settings.engine_options):
         kind = on_llama_cpp
     if 0 < (settings.draft_reach or 0) < MIN_DRAFT_WINDOW:
         raise UserError(
@@ -151,9 +145,9 @@ def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, DrafterKind, 
     spec = with_draft_window(kind.read(location, target.config), settings.draft_reach)
     if isinstance(spec, GraphSpec):
         spec.check_runs_in_worker()
-    loading = _loading(settings, spec)
+    loading = _make_load_settings(settings, spec)
     if settings.draft_shortlist is not None and not _has_shortlist(kind, spec, loading):
-        raise UserError(f"--draft-shortlist: {spec.location} {NO_SHORTLIST}")
+        raise UserError(f"--draft-shortlist: {spec.location} {NO_SHORTLIST_MESSAGE}")
     return target, kind, spec, loading
 
 
@@ -161,7 +155,7 @@ def _has_shortlist(kind: DrafterKind, spec: DrafterSpec, loading: LoadSettings) 
     return takes_shortlist(spec.engine(loading.options)) if isinstance(spec, ModelSpec) else kind is mtp
 
 
-def _loading(settings: WorkerSettings, spec: DrafterSpec) -> LoadSettings:
+def _make_load_settings(settings: WorkerSettings, spec: DrafterSpec) -> LoadSettings:
     """Convert the worker's settings to the settings with which its drafter is loaded."""
     length = min(
         given_or(settings.max_context, spec.max_context), spec.max_context, spec.draft_window or spec.max_context
@@ -191,9 +185,8 @@ def _block_size(spec: DrafterSpec, requested_size: int | None) -> int | None:
         return None if drafts_in_passes(spec) else spec.default_depth
     if drafts_in_passes(spec):
         drafter_description = "an MTP head" if spec.tap_width else "a draft model"
-        drafter_description = (
-            f"llama.cpp's {spec.graph.form.value}" if isinstance(spec, GraphSpec) else drafter_description
-        )
+        if isinstance(spec, GraphSpec):
+            drafter_description = f"llama.cpp's {spec.graph.form.value}"
         raise UserError(
             f"--draft-block-size {requested_size}: {spec.location} is {drafter_description}, which has no block: "
             "leave it out"
@@ -210,7 +203,7 @@ def _block_size(spec: DrafterSpec, requested_size: int | None) -> int | None:
 def plan_drafter(
     spec: DrafterSpec, loading: LoadSettings, *, chooses_context: bool, device_count: int = 1, total: bool = False
 ) -> MemoryPlan:
-    """Plan the drafter's memory, or raise UserError. `device_count` and `total` are passed to `memory_for`."""
+    """Plan the drafter's memory, or raise UserError. With `chooses_context`, the plan picks the context length."""
     footprint = spec.footprint(loading.options)
     min_pool_tokens = 1 if chooses_context else loading.length
     request = MemoryRequest(
@@ -235,13 +228,12 @@ def follow(settings: WorkerSettings) -> None:
 def build(settings: WorkerSettings, at_exit: AtExit = lambda close: None) -> Worker:
     """Load the drafter and return its worker, or raise UserError. `at_exit` registers clean-up callbacks."""
     target, kind, spec, loading = find_drafter(settings)
-    option = replace(loading.options, role="draft model").needs_llama
-    if option and not isinstance(spec, ModelSpec | GraphSpec):
-        logger.warning("%s has no effect: llama.cpp computes GGUFs only, and not %s", option, spec.location)
+    llama_cpp_option = replace(loading.options, role="draft model").needs_llama
+    if llama_cpp_option and not isinstance(spec, ModelSpec | GraphSpec):
+        logger.warning("%s has no effect: llama.cpp computes GGUFs only, and not %s", llama_cpp_option, spec.location)
     plan = plan_drafter(spec, loading, chooses_context=settings.max_context is AUTO)
-    # A verifier with the same pool may exceed it by one step of each request.
     has_pool = plan.shape.is_pool_shared and spec.footprint(loading.options).has_kv_pool
-    pool = plan.shape.kv_cache_tokens + loading.slots * STEP_TOKENS if has_pool else None
+    pool = plan.shape.kv_cache_tokens + loading.slots * SPARE_TOKENS_PER_SLOT if has_pool else None
     context = plan.context
     loading = replace(loading, length=plan.shape.max_context, pool=pool)
     if plan.gpu_layers and plan.gpu_layers.is_planned:
@@ -258,17 +250,17 @@ def build(settings: WorkerSettings, at_exit: AtExit = lambda close: None) -> Wor
         logger.info(
             "drafting for the target %s; %s", target.name, context_description.replace("the model", "the drafter")
         )
-    return _worker(settings, target, kind, spec, loading, at_exit)
+    return _load_worker(settings, target, kind, spec, loading, at_exit)
 
 
 def _choose_savings(
     settings: WorkerSettings, target: TargetOutline, spec: ModelSpec, loading: LoadSettings
 ) -> LoadSettings:
-    """Return the settings with the shortlist and the precision that make this draft model's target fastest."""
+    """Return the settings with the shortlist and the precision that give the target the largest speedup."""
     engine = spec.engine(loading.options)
     if loading.shortlist is None and not gains_from_shortlist(engine, target):
         loading = replace(loading, shortlist=0)
-    is_paired = settings.draft_turns is not None  # then its host chooses the precision
+    is_paired = settings.draft_turns is not None  # then the server that it has joined chooses the precision
     target_waits = settings.parent_pid is not None and not is_paired and not loading.work_ahead
     if target_waits and gains_from_five_bits(spec, engine, target):
         return replace(loading, engine_options=replace(loading.engine_options, draft_quantization=FIVE_BITS))
@@ -280,13 +272,13 @@ def build_beside(
 ) -> Worker:
     """Build a worker inside a verifier's process, which has already planned the memory and downloaded the files."""
     if settings.draft_shortlist is not None:
-        raise UserError(f"--draft-shortlist: {spec.location} {NO_SHORTLIST}")
-    loading = replace(_loading(settings, spec), beside=beside)
-    loading = replace(loading, pool=loading.pool and loading.pool + loading.slots * STEP_TOKENS)
-    return _worker(settings, target, on_llama_cpp, spec, loading, at_exit)
+        raise UserError(f"--draft-shortlist: {spec.location} {NO_SHORTLIST_MESSAGE}")
+    loading = replace(_make_load_settings(settings, spec), beside=beside)
+    loading = replace(loading, pool=loading.pool and loading.pool + loading.slots * SPARE_TOKENS_PER_SLOT)
+    return _load_worker(settings, target, on_llama_cpp, spec, loading, at_exit)
 
 
-def _worker(
+def _load_worker(
     settings: WorkerSettings,
     target: TargetOutline,
     kind: DrafterKind,
@@ -367,7 +359,7 @@ def serve(settings: WorkerSettings, on_ready: Callable[[str], None]) -> None:
         ExitStack() as files,
     ):
         worker = build(settings, files.callback)
-        with garbage.freeze_existing_objects(), activity.shown(worker):
+        with garbage.freeze_existing_objects(), activity.show_activity(worker):
             _run(worker, settings, health, on_ready)
 
 
@@ -377,12 +369,14 @@ def _run(worker: Worker, settings: WorkerSettings, health: WorkerHealth, on_read
 
     def ask_to_stop(signal_number: int, _frame: object) -> None:
         if not system.is_duplicate_signal(signal_number):
-            (abort if stop.is_set() else stop).set()
+            if stop.is_set():
+                abort.set()
+            stop.set()
 
     signal.signal(signal.SIGTERM, ask_to_stop)
     signal.signal(signal.SIGINT, ask_to_stop)
     server = _listen(settings)
-    worker.follow(server)
+    worker.attach_transport(server)
     health.worker = worker
     device = device_health.DeviceWatch(settings.device)
     try:
@@ -431,9 +425,9 @@ def run_step(worker: Worker, server: ServerTransport, timeout_ms: int) -> None:
     """
     unreachable: set[bytes] = set()
     worker.receive(server.poll(worker.idle.wait_ms(time.monotonic_ns(), timeout_ms)), time.monotonic_ns())
-    for _pause in worker.drafting():
+    for _pause in worker.draft_with_pauses():
         _send(worker, server, unreachable)
-    _send(worker, server, unreachable)  # the verifier waits for this, and for no timer
+    _send(worker, server, unreachable)  # the verifier waits for these replies, so send them before the timers run
     worker.expire(time.monotonic_ns())
     _send(worker, server, unreachable)
     if worker.idle.is_due(time.monotonic_ns()):
@@ -456,7 +450,7 @@ def _drain(worker: Worker, server: ServerTransport, abort: threading.Event) -> N
     began_s = time.monotonic()
     run_step(worker, server, 0)
     while worker.peers and not abort.is_set():
-        patience_ms = DRAIN_MS if any(peer.leases for peer in worker.peers.values()) else FAREWELL_MS
+        patience_ms = DRAIN_MS if any(peer.leases for peer in worker.peers.values()) else IDLE_DRAIN_MS
         if time.monotonic() - began_s >= patience_ms / 1000:
             break
         run_step(worker, server, 20)

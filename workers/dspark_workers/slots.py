@@ -1,7 +1,7 @@
 """Tracks the context in each of the drafter's slots, and the sliding window of it that the drafter reads.
 
-A *slot* holds one request. *Taps* are the target's hidden states, one row per position. The *opening* is a text's first
-few positions, which stay in every window like attention sinks. A *digest* is a hash of the tokens before a context.
+A *slot* holds one request. *Taps* are the target's hidden states, one row per position. A text's first few positions
+(`window.opening`) stay in every window, as attention sinks. A *digest* is a hash of the tokens before a context.
 
 State is keyed by slot, never by batch row, and is cleared by `open`. The protocol has already dropped stale frames.
 
@@ -24,25 +24,20 @@ LONGEST_TEXT = 1 << 21
 
 @dataclass(slots=True)
 class _Context:
-    """The extent of one slot's context.
+    """The extent of one slot's context. All positions but `origin` are relative to `origin`."""
 
-    `origin` is its first position on the wire, and the other positions are relative to it. `start` is where the window
-    begins, and `end` where the context ends. Positions before `taps_start` came without taps, because an MTP head had
-    them cached. `peak_tokens` is the largest number of positions that the context has had in memory.
-    """
-
-    origin: int = 0
-    start: int = 0
-    taps_start: int = 0
+    origin: int = 0  # the context's first position in the request's text
+    window_start: int = 0
+    taps_start: int = 0  # earlier positions came without taps, because an MTP head had them cached
     end: int = 0
-    peak_tokens: int = 0
+    peak_tokens: int = 0  # the largest number of positions that the context has had in memory
 
 
 class DraftSlots:
-    """The drafter's `slots` contexts, each with capacity for `length` positions. Callers use the wire's positions.
+    """The drafter's `slots` contexts, each with capacity for `length` positions. Positions are those of the text.
 
-    `window` has that size, and by default slides by half. If `reads_tokens` is set, positions without taps count
-    towards the window; otherwise it skips them. `pool` bounds the positions of all windows together.
+    `window` has that size, and by default slides by half of it. Positions without taps count towards the window only
+    if `reads_tokens` is set. `pool` bounds the positions of all windows together.
     """
 
     def __init__(
@@ -63,14 +58,15 @@ class DraftSlots:
         self._reads_tokens = reads_tokens
         self._reads_taps = reads_taps
         self._contexts = [_Context() for _ in range(slots)]
-        self._pool = pool
-        self._kept: dict[int, Taps] = {}  # by slot, the taps with which its next window will begin
+        self._pool_tokens = pool
+        self._saved_taps_by_slot: dict[int, Taps] = {}  # the taps with which the next window will begin
 
     def open(self, slot: int, start: int = 0, start_digest: bytes = b"") -> None:
-        """Forget whatever the slot held; its context begins at position `start`, after tokens of this digest."""
+        """Clear the slot for a context that begins at position `start`. `start_digest` hashes the tokens before it."""
         self._contexts[slot] = _Context(start)
         # A draft model's KV entries do not depend on `start`, which moves with each further image of a chat.
-        self._drafter.open(slot, (start if self._reads_taps else 0, start_digest))
+        prefix_cache_key = (start if self._reads_taps else 0, start_digest)
+        self._drafter.open(slot, prefix_cache_key)
 
     def close(self, slot: int) -> None:
         self._contexts[slot].peak_tokens = 0
@@ -79,68 +75,66 @@ class DraftSlots:
     def context_end(self, slot: int) -> int:
         return self._contexts[slot].origin + self._contexts[slot].end
 
-    def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
-        """Record committed tokens from position `first` on.
+    def add_tokens(self, slot: int, first_position: int, tokens: Sequence[int]) -> None:
+        """Record committed tokens from `first_position` on. Call this before an `extend` that moves the window."""
+        self._drafter.add_tokens(slot, first_position - self._contexts[slot].origin, tokens)
 
-        They must arrive before an `extend` that moves the window.
-        """
-        self._drafter.add_tokens(slot, first - self._contexts[slot].origin, tokens)
-
-    def extend(self, slot: int, first: int, taps: Taps) -> None:
-        """Append the taps of the positions from `first` on, which may have width 0. Raises ContextError."""
-        if first != self.context_end(slot):
-            raise AssertionError(f"context of slot {slot} ends at {self.context_end(slot)}, rows start at {first}")
+    def extend(self, slot: int, first_position: int, taps: Taps) -> None:
+        """Append taps from `first_position` on, and slide the window. They may have width 0. Raises ContextError."""
+        if first_position != (expected := self.context_end(slot)):
+            raise AssertionError(f"context of slot {slot} ends at {expected}, rows start at {first_position}")
         context = self._contexts[slot]
         window = self._window
-        first = context.end
+        first = context.end  # from here on, positions are relative to the context's origin
         end = context.end + len(taps)
         if end > LONGEST_TEXT:
             raise ContextError(f"a request has more than {LONGEST_TEXT:,} tokens, and goes on without drafts")
-        start = context.start + window.start(end - context.start)
-        if self._pool is not None and (growth := end - start - context.peak_tokens) > 0:
-            if sum(slot_context.peak_tokens for slot_context in self._contexts) + growth > self._pool:
+        start = context.window_start + window.start(end - context.window_start)
+        if self._pool_tokens is not None and (growth := end - start - context.peak_tokens) > 0:
+            if sum(slot_context.peak_tokens for slot_context in self._contexts) + growth > self._pool_tokens:
                 raise ContextError(
-                    f"the contexts of all requests would outgrow {self._pool:,} positions, so one goes without drafts "
-                    "until there is room: give more --kv-cache-tokens, or a --draft-reach"
+                    f"the contexts of all requests would outgrow {self._pool_tokens:,} positions, so one goes "
+                    "without drafts until there is room: give more --kv-cache-tokens, or a --draft-reach"
                 )
             context.peak_tokens += growth
-        if taps.shape[1]:
-            self._save_opening_taps(slot, first - context.start, taps)
-            if start > context.start:
-                first, taps = self._move_with_taps(slot, max(start, context.taps_start), taps)
+        if taps.shape[1] > 0:
+            self._save_opening_taps(slot, first - context.window_start, taps)
+            if start > context.window_start:
+                first, taps = self._move_window_with_taps(slot, max(start, context.taps_start), taps)
             self._drafter.add_taps(slot, first, taps)
-            self._save_overlap_taps(slot, first - context.start, taps)
+            self._save_overlap_taps(slot, first - context.window_start, taps)
         elif self._reads_tokens:
             # There are no taps, but the drafter can use the tokens of these positions.
-            self._move(slot, start)
-            context.taps_start, first = end, max(first, start)
+            self._move_window(slot, start)
+            context.taps_start = end
+            first = max(first, start)
             self._drafter.add_taps(slot, first, taps[: end - first])
         else:
-            # The drafter cannot use positions without taps, so the window skips them and keeps only the opening.
-            opening = min(window.opening, first - context.start)
-            self._move(slot, end - opening)
+            # The drafter cannot use positions without taps, so the window skips them and keeps only the sinks.
+            opening = min(window.opening, first - context.window_start)
+            self._move_window(slot, end - opening)
             if opening:
-                self._drafter.add_taps(slot, end - opening, self._kept[slot][:opening])
+                self._drafter.add_taps(slot, end - opening, self._saved_taps_by_slot[slot][:opening])
         context.end = end
 
-    def _move(self, slot: int, start: int) -> None:
-        if start > self._contexts[slot].start:
+    def _move_window(self, slot: int, start: int) -> None:
+        if start > self._contexts[slot].window_start:
             self._drafter.move(slot, start)
-            self._contexts[slot].start = start
+            self._contexts[slot].window_start = start
 
-    def _move_with_taps(self, slot: int, start: int, taps: Taps) -> tuple[int, Taps]:
+    def _move_window_with_taps(self, slot: int, start: int, taps: Taps) -> tuple[int, Taps]:
         """Move the window, and return its start and all its taps, which end with the new `taps`."""
         context = self._contexts[slot]
         opening = self._window.opening
         saved_taps = self._saved_taps(slot, taps)
-        next_start = context.start + self._window.step
+        next_start = context.window_start + self._window.step
         overlap_taps = saved_taps[start + opening - next_start : max(0, context.end - next_start)]
         parts = saved_taps[:opening], overlap_taps, taps[max(0, start + opening - context.end) :]
-        self._move(slot, start)
+        self._move_window(slot, start)
         return start, np.concatenate(parts)
 
     def _save_opening_taps(self, slot: int, row: int, taps: Taps) -> None:
-        """Save the taps of the text's opening, which every window keeps. `taps` begin at index `row` of the window."""
+        """Save the taps of the attention sinks, which every window keeps. `taps` begin at index `row` of the window."""
         if (count := min(self._window.opening - row, len(taps))) > 0:
             self._saved_taps(slot, taps)[row : row + count] = taps[:count]
 
@@ -152,6 +146,6 @@ class DraftSlots:
 
     def _saved_taps(self, slot: int, taps: Taps) -> Taps:
         """Return the slot's buffer of saved taps. The first call allocates it with the width and type of `taps`."""
-        if slot not in self._kept:
-            self._kept[slot] = np.empty_like(taps, shape=(self._window.kept, taps.shape[1]))
-        return self._kept[slot]
+        if slot not in self._saved_taps_by_slot:
+            self._saved_taps_by_slot[slot] = np.empty_like(taps, shape=(self._window.kept, taps.shape[1]))
+        return self._saved_taps_by_slot[slot]

@@ -1,12 +1,12 @@
 """The draft worker: turns the wire protocol's events into drafts.
 
-`Worker` owns the drafter's state and one `DrafterConnection` per *verifier*, which is a server that runs the target. A
-verifier asks for drafts with a *step*, and gets a *proposal*: the drafts with their distributions. A *lease* is one of
-its requests here, and holds a *state slot* of the drafter's KV cache. All verifiers share those slots.
+`Worker` owns the drafter's state and one `DrafterConnection` per verifier. A verifier asks for drafts with a *step*,
+and gets a *proposal*: the drafts with their distributions. A *lease* is one of its requests here, and holds a
+*state slot* of the drafter's KV cache. All verifiers share those slots.
 
 `server.serve` drives the worker over sockets, and tests drive it in memory. Each iteration takes all frames that have
 arrived, extends the contexts, drafts the pending steps of all verifiers as one batch, and replies. Outgoing frames wait
-in the outbox until the iteration ends, or until they are so large that `drafting` pauses.
+in the outbox until the iteration ends, or until they are so large that drafting pauses.
 
 - Every step is answered, with a proposal or a failure.
 - A request that fails or finds no state slot affects no other request, and no frame can end the worker.
@@ -80,38 +80,38 @@ class Worker:
         `window` is the drafter's sliding context window, and `pool` bounds the positions of all contexts together.
         `ahead` says when to draft during a verification. `answers` stores earlier answers, to draft from them too.
         """
-        self._vocab = parameters.compatibility.vocab_size
-        self._recall = AnswerRecall(answers, self._vocab) if answers else None
+        self._vocab_size = parameters.compatibility.vocab_size
+        self._recall = AnswerRecall(answers, self._vocab_size) if answers else None
         self.parameters = parameters
         self.counters = WorkerCounters()
         self.log = VerifierLog(self.counters)
         self.peers: dict[bytes, VerifierPeer] = {}
-        self._chains = sampler_for(drafter, self._vocab, parameters.max_support, self._recall)
+        self._chains = sampler_for(drafter, self._vocab_size, parameters.max_support, self._recall)
         ahead_sampler = self._chains if drafter.works_ahead and type(self._chains) is ChainSampler else None
         self.idle = IdleWork(drafter, ahead_sampler, self.counters, ahead)
         reads_tokens = parameters.compatibility.reads_tokens
         reads_taps = parameters.compatibility.reads_taps
         state = DraftSlots(drafter, slots, length, window, reads_tokens=reads_tokens, reads_taps=reads_taps, pool=pool)
         self._leases = WorkerLeases(state, self.peers, self.counters)
-        self._pending: list[tuple[VerifierPeer, StepItem, WorkerLease, ProposalBuilder]] = []
+        self._pending_steps: list[tuple[VerifierPeer, StepItem, WorkerLease, ProposalBuilder]] = []
         self._started_ns = 0
         self._draining = False
         self._outbox: list[tuple[bytes, list[memoryview]]] = []
         self._outbox_bytes = 0
         depth = parameters.max_depth
         support = parameters.max_support
-        width = max(support, self._vocab) if parameters.dense_rows else support
-        # Flat, so that any [depth, width] of a reply is one contiguous view: replies allocate nothing.
-        self._ids = np.zeros(depth * support, dtype=np.int32)
-        self._q = np.zeros(depth * width, dtype=np.float32)
-        self._entries = np.zeros(depth, dtype=np.int32)
+        width = max(support, self._vocab_size) if parameters.dense_rows else support
+        # Reused for every reply. They are flat, so that any [depth, width] is a contiguous view.
+        self._reply_ids = np.zeros(depth * support, dtype=np.int32)
+        self._reply_q = np.zeros(depth * width, dtype=np.float32)
+        self._reply_entry_counts = np.zeros(depth, dtype=np.int32)
 
     @property
     def free_slots(self) -> int:
         """The number of free slots in the drafter's KV cache."""
         return len(self._leases.free)
 
-    def follow(self, server: ServerTransport) -> None:
+    def attach_transport(self, server: ServerTransport) -> None:
         """Let the transport report the verifiers' addresses and disconnects."""
         self.log.follow(server)
         if isinstance(server, KnowsConnections):
@@ -145,17 +145,17 @@ class Worker:
 
     def draft_pending(self) -> None:
         """Draft every step that has arrived, as one batch, and queue the replies."""
-        for _pause in self.drafting():
+        for _pause in self.draft_with_pauses():
             pass
 
-    def drafting(self) -> Iterator[None]:
+    def draft_with_pauses(self) -> Iterator[None]:
         """Draft as `draft_pending` does, but yield whenever the outbox is large enough to be worth sending.
 
         If the caller sends it then, the transfer of large replies overlaps with encoding the remaining replies.
         """
-        pending = self._pending
-        self._pending = []
-        live_steps = [
+        pending = self._pending_steps
+        self._pending_steps = []
+        live_steps = [  # a later frame may have closed a step's lease, or taken its state slot
             (peer, item, draft)
             for peer, item, lease, draft in pending
             if peer.leases.get(item.slot) is lease and lease.state_slot == draft.chain.slot
@@ -208,12 +208,13 @@ class Worker:
     # -- drafting ----------------------------------------------------------------------------------------------
 
     def _answer(self, peer: VerifierPeer, item: StepItem, draft: ProposalBuilder) -> Iterator[None]:
-        """Reply to one step, yielding as `drafting` does. An error fails only this step, and is never repaired."""
+        """Reply to one step, yielding as `draft_with_pauses` does. An error fails only this step."""
         is_large = False
         try:
             if draft.error is not None:
                 raise draft.error
-            peer.leases[item.slot].drafted = (item.anchor_position + 1, draft.proposal.tokens)
+            peer.leases[item.slot].first_draft_position = item.anchor_position + 1
+            peer.leases[item.slot].last_drafts = draft.proposal.tokens
             for frame in self._reply(peer, item, draft.proposal):
                 self._send(peer, (frame,))
                 # Once part of a reply is sent, send the rest at once too: the verifier needs its COMPLETION.
@@ -255,17 +256,17 @@ class Worker:
         if support == 1 and type(rows) is CertainRows:
             return rows.on_wire()
         depth = len(rows)
-        ids = self._ids[: depth * support].reshape(depth, support)
-        q = self._q[: depth * support].reshape(depth, support)
-        entries = self._entries[:depth]
+        ids = self._reply_ids[: depth * support].reshape(depth, support)
+        q = self._reply_q[: depth * support].reshape(depth, support)
+        entries = self._reply_entry_counts[:depth]
         pack_rows(rows, support, ids, q, entries)
         return entries.tolist(), ids.data.cast("B"), q.data.cast("B")
 
     def _pack_dense(self, rows: Sequence[ProposalRow]) -> tuple[list[int], Buffer, Buffer]:
         """Return the entry counts, empty token ids and draft probabilities q of a dense reply."""
-        q = self._q[: len(rows) * self._vocab].reshape(len(rows), self._vocab)
-        pack_dense_rows(rows, self._vocab, q)
-        return [self._vocab] * len(rows), b"", q.data.cast("B")
+        q = self._reply_q[: len(rows) * self._vocab_size].reshape(len(rows), self._vocab_size)
+        pack_dense_rows(rows, self._vocab_size, q)
+        return [self._vocab_size] * len(rows), b"", q.data.cast("B")
 
     # -- events ------------------------------------------------------------------------------------------------
 
@@ -273,24 +274,24 @@ class Worker:
         """Handle one event. Commits and peer errors need no action, and the connection counts them."""
         match event:
             case StepArrived():
-                self._take_steps(peer, event.items)
+                self._queue_steps(peer, event.items)
             case ContextArrived():
                 peer.connection.context_consumed(event.credit_rows)
                 self._leases.extend(peer, event.slot, event.first_position, event.rows, event.taps, event.token_ids)
                 self.idle.on_context(now_ns)
                 if (lease := peer.leases.get(event.slot)) and lease.answer and event.token_ids:
-                    lease.answer.record(event.first_position, _ids(event.token_ids))
+                    lease.answer.record(event.first_position, _decode_ids(event.token_ids))
             case HelloReceived():
-                self._greet(peer, event, now_ns)
+                self._answer_hello(peer, event, now_ns)
             case SlotOpened():
                 self._leases.release(peer, event.slot)
                 policy = DraftPolicy(event.draft_temperature_micro / MICRO, int(event.support), event.lane)
                 lease = peer.leases[event.slot] = WorkerLease(policy, event.seed, event.choice, event.session)
                 if self._recall and (scope := on_wire.scope_of(event)) is not None:
                     lease.answer = self._recall.new_answer(scope)
-                self._leases.place(peer, event.slot, event.context_start, event.start_digest, now_ns)
+                self._leases.open_context(peer, event.slot, event.context_start, event.start_digest, now_ns)
             case SlotReset():
-                self._leases.place(peer, event.slot, event.context_start, event.start_digest, now_ns)
+                self._leases.open_context(peer, event.slot, event.context_start, event.start_digest, now_ns)
             case SlotCancelled() if event.slot in peer.leases:
                 # The lease stays, and may be reset. Until then, other leases can use its state slot.
                 self._leases.vacate(peer.leases[event.slot])
@@ -303,7 +304,7 @@ class Worker:
                 self.log.lost(peer)
                 self._leases.forget(peer)
 
-    def _greet(self, peer: VerifierPeer, event: HelloReceived, now_ns: int) -> None:
+    def _answer_hello(self, peer: VerifierPeer, event: HelloReceived, now_ns: int) -> None:
         self._leases.release_all(peer)
         if self._draining:
             self.log.refused(peer, ErrorCode.DRAINING)
@@ -315,8 +316,8 @@ class Worker:
             remark = self.log.refused(peer, event.code, event.mismatch, event.hello)
             self._send(peer, [peer.connection.reject(remark=remark)])
 
-    def _take_steps(self, peer: VerifierPeer, items: Sequence[StepItem]) -> None:
-        if not self._pending:
+    def _queue_steps(self, peer: VerifierPeer, items: Sequence[StepItem]) -> None:
+        if not self._pending_steps:
             self._started_ns = time.perf_counter_ns()
         for item in items:
             state_slot = self._leases.state_slot(peer, item.slot)
@@ -330,14 +331,14 @@ class Worker:
             if extended and (
                 item.accepted_count == NO_COMMIT or self._leases.commit(peer, item.slot, item.accepted_count)
             ):
-                self.counters.stepped(lease, item)
+                self.counters.record_step(lease, item)
                 _record_committed_tokens(lease, item)
-                self._pending.append((peer, item, lease, draft))
+                self._pending_steps.append((peer, item, lease, draft))
             else:
                 self._refuse(peer, item)
 
 
-def _ids(tokens: Buffer) -> list[int]:
+def _decode_ids(tokens: Buffer) -> list[int]:
     return cast("list[int]", np.frombuffer(tokens, "<i4").tolist())
 
 
@@ -347,9 +348,9 @@ def _record_committed_tokens(lease: WorkerLease, item: StepItem) -> None:
         return
     answer.begins_at(item.anchor_position)
     if item.token_ids:
-        answer.record(item.tap_first, _ids(item.token_ids))
+        answer.record(item.tap_first, _decode_ids(item.token_ids))
     elif item.accepted_count != NO_COMMIT:
-        answer.record(lease.drafted[0], lease.drafted[1][: item.accepted_count])
+        answer.record(lease.first_draft_position, lease.last_drafts[: item.accepted_count])
     answer.record(item.anchor_position, (item.anchor_token,))
 
 

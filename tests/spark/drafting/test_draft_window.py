@@ -266,7 +266,7 @@ def test_the_opening_stays_in_the_window_of_a_block_drafter(block):
     def read_first_taps(prompt_tokens):
         rig = build_server(block)
         rig.answer(TEXT[:prompt_tokens], max_tokens=4)
-        (taps,) = rig.wire.worker._leases._state._kept.values()
+        (taps,) = rig.wire.worker._leases._state._saved_taps_by_slot.values()
         return taps[:OPENING]
 
     assert (read_first_taps(500) == read_first_taps(40)).all()

@@ -32,7 +32,7 @@ def served(request, monkeypatch):
     target = str(request.getfixturevalue(target).target) if target else str(where).removeprefix("mtp:")
     caches, make = [], PackedCache.__init__
     monkeypatch.setattr(PackedCache, "__init__", lambda self, *a, **k: caches.append(self) or make(self, *a, **k))
-    monkeypatch.setattr(server, "STEP_TOKENS", 0)
+    monkeypatch.setattr(server, "SPARE_TOKENS_PER_SLOT", 0)
 
     def build(pool):
         sizes = {"slots": SLOTS, "max_context": LENGTH, "kv_cache_tokens": pool, "draft_reach": 0, "stop_below": 0.0}

@@ -2,7 +2,8 @@
 
 An *outcome* is the accepted prefix of the drafts, followed by the verifier's own token, and a *guess* is an outcome
 that is being prepared for. A chain's *survival* is the probability that all its drafts are accepted. Drafting normally
-stops once that is below `stop_below`. A pass is valued by the forward passes that it is expected to save later.
+stops once that is below `stop_below`. The *value* of a draft is the number of forward passes that it is expected to
+save in the next round.
 
 Nothing here reads a random number of the next round. Each prepared draft is sent as a distribution with all its mass on
 that token. So a reply is exact under every acceptance rule, however far the work has got when the verifier's next
@@ -20,24 +21,24 @@ from dspark_workers.chain import ChainSampler, DraftedToken, ProposalBuilder
 
 
 class GreedyGuesses(Guesses):
-    """Grows a tree of predictions, best first. Guesses that lie on one path share its predictions."""
+    """Grows a tree of predictions, best first. Guesses with a common prefix share that prefix's predictions."""
 
     def __init__(self, sampler: ChainSampler, sent: ProposalBuilder, cut_rates: CutRates) -> None:
         super().__init__(sampler, sent, cut_rates)
         self._tree_drafter = tree_drafter_of(sampler.drafter)
         # The next draft after each sequence of tokens, or None where the drafter has none. Drafts that were sent but
-        # not verified can be sent again. They then declare no distribution, since another round's numbers drew them.
+        # not verified can be sent again. Their distribution (`row`) is dropped, since an earlier round drew them.
         self._predictions: dict[Tokens, DraftedToken | None] = {
             self._sent_tokens[: 1 + depth]: drafted._replace(row=None) for depth, drafted in enumerate(sent.history)
         }
         self._guesses: list[Guess] | None = None
-        self._next_batch = {self._sent_tokens: FIRST_PASS_VALUE}
+        self._next_batch = {self._sent_tokens: FIRST_PASS_VALUE}  # the inputs of the next pass, with their values
 
     def estimate_saved_passes(self) -> float:
         return sum(self._next_batch.values())
 
     def advance(self, fitting_passes: int) -> None:
-        """Run one pass. It needs no plan for the `fitting_passes`, because the work may end after any of them."""
+        """Run one pass. `fitting_passes` is ignored, because greedy drafts are usable after any number of passes."""
         if self._guesses is None:
             bonus = self._predict_bonus_token()
             self._predictions[self._sent_tokens] = bonus
@@ -49,10 +50,10 @@ class GreedyGuesses(Guesses):
     def hand_over(self, outcome: Tokens, draft: ProposalBuilder) -> None:
         draft.prepared = list(self._iter_ready_drafts(outcome))[: draft.chain.depth]
         depth = len(draft.prepared)
-        if 0 < depth < len(self._probabilities_verified):
+        if 0 < depth < len(self._verify_probabilities):
             survival = prod(drafted.confidence for drafted in draft.prepared)
-            # Further drafts would make the verifier wait, which pays only if they are likely to be used.
-            if survival * self._probabilities_verified[depth] < self._sampler.drafter.stop_below:
+            # Further drafts would make the verifier wait, so allow them only if they are likely to be accepted.
+            if survival * self._verify_probabilities[depth] < self._sampler.drafter.stop_below:
                 draft.max_drafts = depth
 
     def _iter_ready_drafts(self, tokens: Tokens) -> Iterator[DraftedToken]:
@@ -62,14 +63,14 @@ class GreedyGuesses(Guesses):
             tokens = (*tokens, drafted.token)
 
     def _choose_batch(self, guesses: list[Guess]) -> dict[Tokens, float]:
-        """Return the texts whose next drafts are worth most, with their values and the best first."""
+        """Return the token sequences whose next drafts have the highest values, best first, with those values."""
         value_by_text = defaultdict[Tokens, float](float)
         for guess in guesses:
             ready_drafts = list(self._iter_ready_drafts(guess.outcome))
             guess.depth = len(ready_drafts)
             guess.survival = prod(drafted.confidence for drafted in ready_drafts)
             text = (*guess.outcome, *(drafted.token for drafted in ready_drafts))
-            if text not in self._predictions and (value := self._value_next_draft(guess)):
+            if text not in self._predictions and (value := self._estimate_next_draft_value(guess)):
                 value_by_text[text] += value
         if max(value_by_text.values(), default=0.0) < MIN_SAVED_PASSES:
             return {}

@@ -1,4 +1,4 @@
-"""Lists the likely outcomes of a round of verification, and values the drafts that could be prepared for each.
+"""Lists the likely outcomes of a round of verification, and estimates the gain of preparing drafts for each.
 
 This is the base of *working ahead*: while the target verifies the drafts that were sent, the drafter prepares the next
 round, until the verifier asks for it with a STEP. An *outcome* is the *anchor* (the last committed token), the accepted
@@ -19,11 +19,11 @@ from dspark_workers.ahead.verifier_stats import CutRates
 from dspark_workers.chain import ChainSampler, DraftedToken, ProposalBuilder
 
 MIN_SAVED_PASSES = 0.025
-"""The least value of a pass's best draft, in saved passes. Further passes would take energy, and gain less than 1 %."""
+"""A pass runs only if its best draft is expected to save this many passes. Below that, the speedup is under 1 %."""
 FIRST_PASS_VALUE = 0.25
-"""The assumed value of the pass over the sent drafts. It prepares nothing itself, but all guesses need it."""
+"""The saved passes credited to the pass over the sent drafts. It prepares nothing itself, but all guesses need it."""
 WORTHLESS_SURVIVAL_SHARE = 0.25
-"""The share of `stop_below` at which a further draft is no longer worth the verifier's time, even if it is free."""
+"""At a survival of this fraction of `stop_below`, a further draft is not worth verifying, even if drafting is free."""
 
 type Tokens = tuple[int, ...]
 """Tokens after a request's committed context. They begin with the anchor of the round that is being verified."""
@@ -31,7 +31,7 @@ type Tokens = tuple[int, ...]
 
 @dataclass(slots=True)
 class Guess:
-    """An `outcome` with its `probability`. Its `depth` drafts are all accepted with probability `survival`."""
+    """A possible `outcome`. The `depth` drafts prepared after it are all accepted with probability `survival`."""
 
     outcome: Tokens
     probability: float
@@ -47,9 +47,9 @@ class Guesses(ABC):
         self._sampler = sampler
         self._cut_rates = cut_rates
         self._sent_tokens = tuple(sent.chain.tokens[: 1 + sent.drawn])
-        # By index in a chain, the probability that the verifier takes that draft.
-        self._probabilities_verified = list(
-            accumulate((1 - cut_rates.after(depth) for depth in range(sent.chain.depth)), mul)
+        # Entry i is the probability that the verifier does not cut a chain before its draft i.
+        self._verify_probabilities = list(
+            accumulate((1 - cut_rates.rate_after(depth) for depth in range(sent.chain.depth)), mul)
         )
 
     @abstractmethod
@@ -78,7 +78,7 @@ class Guesses(ABC):
     def _list_guesses(self, bonus: DraftedToken | None) -> Iterator[Guess]:
         """Yield the outcomes to which the drafter's predictions give a probability.
 
-        The verifier's token is either an alternative to a draft, or the draft itself where the verifier took no more.
+        The verifier's token is an alternative to a rejected draft, or equals the draft at which the chain was cut.
         """
         reach_probability = 1.0
         for depth, drafted in enumerate([*self.sent.history, bonus]):
@@ -87,11 +87,11 @@ class Guesses(ABC):
             accepted_tokens = self._sent_tokens[: 1 + depth]
             for token, share in drafted.alternatives.items():
                 yield Guess((*accepted_tokens, token), reach_probability * (1 - drafted.confidence) * share)
-            cut_rate = 1.0 if drafted is bonus else self._cut_rates.after(depth)
+            cut_rate = 1.0 if drafted is bonus else self._cut_rates.rate_after(depth)
             yield Guess((*accepted_tokens, drafted.token), reach_probability * drafted.confidence * cut_rate)
             reach_probability *= drafted.confidence * (1 - cut_rate)
 
-    def _value_next_draft(self, guess: Guess) -> float:
+    def _estimate_next_draft_value(self, guess: Guess) -> float:
         """Return the expected number of passes that one more draft for `guess` is worth.
 
         While the survival is above `stop_below`, the draft would otherwise be made while the verifier waits, so it
@@ -101,6 +101,6 @@ class Guesses(ABC):
             return 0.0
         worth = 1.0
         if stop_below := self._sampler.drafter.stop_below:
-            survival_ratio = guess.survival * self._probabilities_verified[guess.depth] / stop_below
+            survival_ratio = guess.survival * self._verify_probabilities[guess.depth] / stop_below
             worth = min(1.0, (survival_ratio - WORTHLESS_SURVIVAL_SHARE) / (1 - WORTHLESS_SURVIVAL_SHARE))
         return guess.probability * max(0.0, worth)

@@ -1,7 +1,8 @@
-"""Prepares a `ratio` round up to its first draw, where `sampled_guesses` cannot draw in advance.
+"""Computes the next round's draft logits in advance, for rejection sampling where `sampled_guesses` cannot be used.
 
-Greedy drafts would be accepted less often than drawn ones. So only logits are kept, and the round is drafted from them
-as from new ones. It still waits for the passes after its first draw. Nothing here reads a random number.
+The work runs while the target verifies the current round. A *guess* is a possible result (*outcome*) of that
+verification. Greedy drafts would be accepted less often than sampled drafts, so only the logits are kept, and the next
+round samples from them. The passes after its first random draw still run then. Nothing here reads a random number.
 """
 
 from copy import deepcopy
@@ -17,7 +18,7 @@ NEARLY_CERTAIN_CONFIDENCE = 0.8
 
 
 class LogitGuesses(GreedyGuesses):
-    """Follows each guess while its drafts are nearly certain, and keeps the drafter's outputs on the way."""
+    """Extends each guess greedily while its drafts are nearly certain, and keeps the drafter's output at each token."""
 
     def __init__(self, sampler: ChainSampler, sent: ProposalBuilder, cut_rates: CutRates) -> None:
         super().__init__(sampler, sent, cut_rates)
@@ -39,4 +40,4 @@ class LogitGuesses(GreedyGuesses):
         # The next pass overwrites the drafter's arrays.
         self._outputs[text] = deepcopy(output)
         if drafted.confidence < NEARLY_CERTAIN_CONFIDENCE:
-            self._predictions[text] = None
+            self._predictions[text] = None  # the round will sample here, so the guess cannot be extended

@@ -32,7 +32,7 @@ def can_draw_ahead(drafter: HostDrafter, sent: ProposalBuilder) -> bool:
     """Return whether `SampledGuesses` can prepare the round after `sent`.
 
     The drafter must run token trees, in passes whose time does not depend on their tokens (`even_passes`). Some
-    verifiers number a round by its position. The keys of a wrong guess could then be a later round's.
+    verifiers number a round by its position. A later round could then reuse the random numbers of a wrong guess.
     """
     is_numbered_by_position = sent.keys.round == sent.anchor_position
     has_fixed_work = drafter.even_passes and tree_drafter_of(drafter) is not None
@@ -47,15 +47,15 @@ class SampledGuesses(Guesses):
         tree_drafter = tree_drafter_of(sampler.drafter)
         assert tree_drafter is not None
         self._tree_drafter = tree_drafter
-        self._needs_full_depth = not sampler.drafter.stop_below
+        self._needs_full_depth = not sampler.drafter.stop_below  # a threshold of 0 means that chains never end early
         self._is_planned = False
         self._batches: deque[list[Tokens]] = deque()  # the outcomes that advance in each remaining pass
-        self._drafts: dict[Tokens, ProposalBuilder] = {}
+        self._proposal_by_outcome: dict[Tokens, ProposalBuilder] = {}
 
     def estimate_saved_passes(self) -> float:
         if not self._is_planned:
             return FIRST_PASS_VALUE
-        return inf if self._batches else 0.0  # the plan has already weighed these passes against the time
+        return inf if self._batches else 0.0  # planned passes always run, since the plan has allowed for their time
 
     def advance(self, fitting_passes: int) -> None:
         if self._is_planned:
@@ -64,7 +64,7 @@ class SampledGuesses(Guesses):
             self._plan(min(fitting_passes - 1, MAX_PLANNED_PASSES))
 
     def hand_over(self, outcome: Tokens, draft: ProposalBuilder) -> None:
-        guessed_proposal = self._drafts.get(outcome)
+        guessed_proposal = self._proposal_by_outcome.get(outcome)
         if guessed_proposal is None or guessed_proposal.keys != draft.keys:
             return
         if self._needs_full_depth and guessed_proposal.chain.depth < draft.chain.depth:
@@ -88,27 +88,24 @@ class SampledGuesses(Guesses):
             return
         guesses = list(self._list_guesses(bonus))
         for _ in range(passes):
-            worthwhile = filter(self._value_next_draft, guesses)
-            batch = nlargest(self._tree_drafter.branches_per_pass, worthwhile, key=self._value_next_draft)
-            if not batch or self._value_next_draft(batch[0]) < MIN_SAVED_PASSES:
+            worthwhile = filter(self._estimate_next_draft_value, guesses)
+            batch = nlargest(self._tree_drafter.branches_per_pass, worthwhile, key=self._estimate_next_draft_value)
+            if not batch or self._estimate_next_draft_value(batch[0]) < MIN_SAVED_PASSES:
                 break
             for guess in batch:
                 guess.depth += 1
                 guess.survival *= USUAL_CONFIDENCE
             self._batches.append([guess.outcome for guess in batch])
-        self._drafts = {guess.outcome: self._begin_round(guess) for guess in guesses if guess.depth}
+        self._proposal_by_outcome = {guess.outcome: self._begin_round(guess) for guess in guesses if guess.depth}
 
     def _begin_round(self, guess: Guess) -> ProposalBuilder:
-        """Return the round that would follow a guess. If the verifier skips its number, that only causes a miss."""
-        sent_proposal = self.sent
+        """Return an empty proposal for the round after `guess`. A verifier that skips a round number causes a miss."""
         chain = replace(self._make_chain(guess.outcome), depth=guess.depth, work_is_fixed=True)
-        keys = replace(sent_proposal.keys, round=(sent_proposal.keys.round + 1) % 2**32)
-        return ProposalBuilder(
-            chain, sent_proposal.anchor_position + len(guess.outcome) - 1, keys, answer=sent_proposal.answer
-        )
+        keys = replace(self.sent.keys, round=(self.sent.keys.round + 1) % 2**32)
+        return ProposalBuilder(chain, self.sent.anchor_position + len(guess.outcome) - 1, keys, answer=self.sent.answer)
 
     def _draw_batch(self) -> None:
-        drafts = [self._drafts[outcome] for outcome in self._batches.popleft()]
+        drafts = [self._proposal_by_outcome[outcome] for outcome in self._batches.popleft()]
         if drafts := [draft for draft in drafts if draft.needs_tokens]:
             for index, output in self._tree_drafter.branch_logits([draft.chain for draft in drafts]):
                 self._sampler.draw_next(drafts[index], output)

@@ -21,7 +21,7 @@ PRIOR_CUT_RATE = 0.05
 PRIOR_WEIGHT = 2.0
 """The number of observations that `PRIOR_CUT_RATE` counts as."""
 DECAY_PER_ROUND = 0.99
-"""The weight that an observation keeps after a round. It lets a depth that was given up be tried again."""
+"""The weight that an observation keeps after a round. The decay lets a depth that was often cut be tried again."""
 
 
 class VerificationTimes:
@@ -31,7 +31,8 @@ class VerificationTimes:
         self._verifications_ns: deque[int] = deque(maxlen=RECENT_SAMPLES)
         self._passes_ns: deque[int] = deque(maxlen=RECENT_SAMPLES)
         self._replied_ns: int | None = None
-        self._last_pass_ns = (0, 0)  # its start and its end
+        self._last_pass_started_ns = 0
+        self._last_pass_ended_ns = 0
         self._rounds_without_pass = 0
 
     @property
@@ -42,7 +43,7 @@ class VerificationTimes:
         """Note that the worker has sent its drafts, which begins a verification."""
         self._replied_ns = now_ns
         self._rounds_without_pass += 1
-        if self._rounds_without_pass > RECENT_SAMPLES:  # or passes that were slow once would never be timed again
+        if self._rounds_without_pass > RECENT_SAMPLES:  # otherwise one slow period would stop working ahead for good
             self._passes_ns.clear()
 
     def record_step(self, now_ns: int) -> None:
@@ -50,16 +51,16 @@ class VerificationTimes:
         if self._replied_ns is None:
             return
         arrived_ns = now_ns
-        started_ns, ended_ns = self._last_pass_ns
-        if started_ns >= self._replied_ns and now_ns - ended_ns < NEGLIGIBLE_WAIT_NS:
-            # The STEP came during that pass. Taking its end would make such a pass look harmless the next time.
-            arrived_ns = (started_ns + ended_ns) // 2
+        if self._last_pass_started_ns >= self._replied_ns and now_ns - self._last_pass_ended_ns < NEGLIGIBLE_WAIT_NS:
+            # The STEP arrived during the last pass, so assume its middle. Its end would hide the delay that it caused.
+            arrived_ns = (self._last_pass_started_ns + self._last_pass_ended_ns) // 2
         self._verifications_ns.append(arrived_ns - self._replied_ns)
         self._replied_ns = None
 
     def record_pass(self, started_ns: int, ended_ns: int) -> None:
         self._passes_ns.append(ended_ns - started_ns)
-        self._last_pass_ns = (started_ns, ended_ns)
+        self._last_pass_started_ns = started_ns
+        self._last_pass_ended_ns = ended_ns
         self._rounds_without_pass = 0
 
     def is_pass_worthwhile(self, saved_passes: float, now_ns: int) -> bool:
@@ -72,7 +73,7 @@ class VerificationTimes:
         return expected_wait_ns <= max(saved_passes * pass_ns, NEGLIGIBLE_WAIT_NS)
 
     def count_fitting_passes(self, now_ns: int) -> int:
-        """Return how many more passes would have ended before the STEP in three of four recent rounds."""
+        """Return how many more passes fit before the STEP, judging by the lower quartile of recent verifications."""
         if not (self._verifications_ns and self._passes_ns):
             return DEFAULT_PASSES
         left_ns = _quantile(self._list_times_left_ns(now_ns), 0.25)
@@ -84,12 +85,12 @@ class VerificationTimes:
         return [verification_ns - elapsed_ns for verification_ns in self._verifications_ns]
 
     def _estimate_pass_ns(self) -> int:
-        # The median would be too low for a translating drafter, which answers some calls from its cache.
+        # The median would be too low for a drafter with another tokenizer, which answers some calls from its cache.
         return max(1, _quantile(self._passes_ns, 0.75))
 
 
 class CutRates:
-    """Estimates how often the verifier cuts a chain at each depth, because verifying more would not pay.
+    """Estimates how often the verifier cuts a chain at each depth, which means that it verifies no later draft.
 
     A cut shows when the verifier's own token equals the next draft, which it would otherwise have accepted.
     """
@@ -109,8 +110,8 @@ class CutRates:
             if depth == len(committed) - 1:
                 self._cuts[depth] += 1
 
-    def after(self, depth: int) -> float:
-        """Return the probability that the verifier takes no further draft after it has taken `depth`."""
+    def rate_after(self, depth: int) -> float:
+        """Return the probability that the verifier cuts a chain after `depth` drafts, if it has accepted those."""
         return (self._cuts[depth] + PRIOR_WEIGHT * PRIOR_CUT_RATE) / (self._observations[depth] + PRIOR_WEIGHT)
 
 
