@@ -19,7 +19,7 @@ pytestmark = pytest.mark.system
 @pytest.fixture
 def scribed(parts, monkeypatch):
     """Its worker keeps no earlier text, so every tap travels."""
-    monkeypatch.setattr(KeptTexts, "note", lambda self, lease: None)
+    monkeypatch.setattr(KeptTexts, "record_finished", lambda self, lease: None)
     return with_scribe(parts, width=128)
 
 

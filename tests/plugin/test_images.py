@@ -58,7 +58,7 @@ def test_another_image_gets_no_tap_of_the_first_not_even_its_first_row(parts, mo
 
 
 def test_an_mtp_head_tells_images_apart_by_valid_ids_within_one_scope(parts, monkeypatch):
-    monkeypatch.setattr(KeptTexts, "note", lambda self, lease: None)
+    monkeypatch.setattr(KeptTexts, "record_finished", lambda self, lease: None)
     scribed, rounds = with_scribe(parts, width=128)
     runner = Runner(scribed)
     prefill(runner, FIRST_TURN, [OLD_IMAGE])

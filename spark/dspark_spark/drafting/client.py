@@ -39,7 +39,7 @@ _NO_TAPS: Taps = np.empty((0, 0), np.uint16)
 class Ask(NamedTuple):
     """A request for up to `depth` drafts after the lease's last token.
 
-    `accepted` is the number of drafts of its last proposal that were committed, or None if it had none. `round` keys
+    `accepted` is the number of drafts of its last proposal that were committed, or None if it had none. `round` seeds
     the worker's draws, so it must grow from one ask to the next. It defaults to the anchor's position.
     """
 
@@ -61,11 +61,11 @@ class PendingRound:
 class DraftClient:
     """The client through which an engine gets drafts from its workers.
 
-    `audit_rate` is the fraction of the worker's random draws that are repeated here to check them.
-    `store` is None for a drafter without taps, and so is the attribute `taps`.
-    `window` is the longest context that a worker takes. `KeptContexts` explains `skips_unread`.
-    The attribute `reads_tokens` says that the drafter gets every token, instead of taps or in addition to them, and may
-    send fewer drafts than were asked for.
+    - `link` is the connection to one worker, or a pool of workers.
+    - `store` holds the taps. It is None for a drafter without taps, and so is the attribute `taps`.
+    - `window` is the longest context that a worker accepts.
+    - `audit_rate` is the fraction of the worker's random draws that are repeated here to check them.
+    - `skips_unread` stores no taps of the prompt positions that the drafter does not read.
     """
 
     def __init__(
@@ -80,6 +80,7 @@ class DraftClient:
     ) -> None:
         self.drafter = drafter
         self.link = link
+        # A draft model or an MTP head gets every token id, and may send fewer drafts than were asked for.
         self.reads_tokens = store is None or FINAL_NORM in drafter.config.target_layer_ids
         spec = drafter.config
         self.taps = None
@@ -93,10 +94,10 @@ class DraftClient:
                 scoped=self.reads_tokens,
                 skips_unread=skips_unread,
             )
-        self._resumes = self.reads_tokens and store is not None and positions_read(spec) is None
+        self._worker_caches_taps = self.reads_tokens and store is not None and positions_read(spec) is None
         self.contexts = self.taps or TokenContexts(window)
         self.reader = ReplyReader(link, drafter.config.vocab_size, audit_rate, fillers=self.reads_tokens)
-        self.last_session = 0
+        self.last_session = 0  # the protocol's id of the latest request
         self._deferred_taps: dict[int, list[bytes]] = {}
         self._held_back_slots: set[int] = set()
 
@@ -120,21 +121,21 @@ class DraftClient:
         appends what it commits. `temperature` and the signed 64-bit `seed` apply to the worker's draws. `computed` is
         the number of positions that the engine took from its prefix cache.
 
-        `salt` stands for whatever the taps depend on besides the tokens, such as an adapter. A worker shares a cached
-        prefix only between requests with the same `salt` and `owner`, whereas stored taps have no owner. With
-        `held_back`, no worker learns of the request until something is sent for it.
+        `salt` is whatever the taps depend on besides the tokens, such as a LoRA adapter. A worker shares a cached
+        prefix only between requests with the same `salt` and `owner`. The taps that are stored here ignore `owner`.
+        With `held_back`, the request is opened on a worker only when something is first sent for it.
 
         For a prompt with images, `salt` comes from `images.add_images_to_salt`. A drafter without taps reads `tokens`
         only from `text_start` on, so the caller can move the image tokens before that position to hide them.
         """
         self.last_session += 1
-        # The match and greedy lanes use only the drafted token, so their distributions have a single entry.
+        # The match and greedy modes use only the drafted token, so their distributions have a single entry.
         support = self.drafter.support(temperature) if lane is Lane.RATIO else 1
         lease = DraftLease(slot, self.last_session, seed, lane, support, temperature, _NO_TAPS, tokens)
-        lease.may_resume = self._resumes
+        lease.may_resume = self._worker_caches_taps
         if self.taps is None:
             lease.text_start = text_start
-            self.contexts.begin(lease, computed, (limit_salt(salt, 0), owner))
+            self.contexts.begin(lease, computed, (limit_salt(salt, end=0), owner))
         else:
             self.taps.begin(lease, computed, salt, owner)
         self._held_back_slots.add(slot)
@@ -158,7 +159,7 @@ class DraftClient:
         return self.link.depth_limit(lease)
 
     def context(self, lease: DraftLease, *taps: Taps, send: bool = False) -> None:
-        """Copy the taps of the next committed positions.
+        """Add the taps of the next committed positions to the request's context. They are copied.
 
         They are sent with the next ask. With `send` they go at once, so that the worker prefills one chunk of a prompt
         while the engine computes the next.
@@ -183,7 +184,7 @@ class DraftClient:
         This copies the taps twice, but is still cheaper for a small model, since the store runs once for several steps.
         """
         parts = self._deferred_taps.setdefault(lease.slot, [])
-        parts.append(taps.tobytes())  # `copy` would hand the interpreter lock to the endpoint's thread
+        parts.append(taps.tobytes())  # unlike `ndarray.copy`, this does not release the GIL to the HTTP thread
         if len(parts) == BLOCK:
             self._flush_deferred(lease)
 
@@ -221,7 +222,8 @@ class DraftClient:
             round_number = position if round_ is None else round_
             depth = min(depth, self.link.depth_limit(lease))
             asked[lease.slot] = DraftRequest(lease, round_number, anchor, position, depth, accepted, anchor)
-        return PendingRound(asked, reasons, self.link.step(list(asked.values())) if asked else None)
+        replies = self.link.step(list(asked.values())) if asked else None
+        return PendingRound(asked, reasons, replies)
 
     def collect(self, pending: PendingRound, *, rows: bool = True, tables: bool = False) -> RoundProposals:
         """Wait for the replies, at most until the round's deadline, then validate and audit them.

@@ -53,11 +53,12 @@ def connect(
 
     `workers` lists addresses, or is a workers file that is watched for changes. `worker_context` is the workers'
     `--max-context`. With `cache_taps`, taps are kept for hits in the engine's prefix cache, within `tap_memory_gib`.
-    An engine that must take this memory earlier passes a `store` from `new_tap_store` in place of those two.
+    An engine that must allocate this memory earlier passes a `store` from `new_tap_store` instead.
     """
     if store is None and drafter.config.tap_width:
         store = new_tap_store(tap_memory_gib, drafter, slots, cache_taps)
-    maker = MemberMaker(target, target.tokenizer(), drafter, security, min(slots, SLOTS_MAX), deadline_ms, False)
+    link_slots = min(slots, SLOTS_MAX)
+    maker = MemberMaker(target, target.tokenizer(), drafter, security, link_slots, deadline_ms, allow_v1=False)
     link, watch = open_links(maker, workers)
     try:
         if watch is not None:
@@ -92,18 +93,18 @@ def tap_positions(gib: float, drafter: ResolvedDrafter, slots: int) -> int:
 
 
 def open_links(maker: MemberMaker, workers: Sequence[str] | Path) -> tuple[DraftLink | DraftPool, WorkersWatch | None]:
-    """Return the pool of the workers, or a lone worker's link, and the unstarted watch of their file, if any.
+    """Return a pool (or a link, for a single worker), and the workers file's watcher, which the caller starts.
 
     Raises UserError for a file, address, secret or key that cannot be used.
     """
     if not isinstance(workers, Path):
         with _errors_naming_option("--worker"):
-            return _link_or_pool(_members(maker, workers)), None
+            return _link_or_pool(_make_members(maker, workers)), None
     path = workers
-    raw = workers_file.read(workers)
+    content = workers_file.read(path)
     option = f"--workers-file {path}:"
     with _errors_naming_option(option):
-        members = _members_by_line(maker, workers_file.parse(raw, path), known={})
+        members = _members_by_line(maker, workers_file.parse(content, path), known={})
         pool = DraftPool(list(members.values()))
 
     def apply(new_lines: Sequence[WorkerLine]) -> None:
@@ -119,7 +120,7 @@ def open_links(maker: MemberMaker, workers: Sequence[str] | Path) -> tuple[Draft
         if trouble is not None:
             logger.warning("%s (nothing was changed)", trouble)
 
-    return pool, WorkersWatch(path, raw, apply, report)
+    return pool, WorkersWatch(path, content, apply, report)
 
 
 def open_with_local_drafter(
@@ -131,7 +132,7 @@ def open_with_local_drafter(
     """Open the links of `dspark serve`, which may have both a local drafter and remote ones.
 
     `named` holds the addresses given with `--worker`. `joined` returns the paired machines, and is None if no machine
-    can join. Without other machines there is nothing to choose, so rounds do not pay for a choice.
+    can join. Without other machines there is nothing to choose, so no `DrafterChoice` is set up.
     """
 
     def member_at(endpoint: str) -> PoolMember:
@@ -144,10 +145,10 @@ def open_with_local_drafter(
         return _link_or_pool([replace(member_at(endpoint), place="own") for endpoint in local_drafter.endpoints]), None
     pool = DraftPool([], choice=DrafterChoice(has_local=local_drafter is not None, in_passes=maker.drafter.in_passes))
     with _errors_naming_option("--worker"):
-        return pool, MemberSync(pool, local_drafter, _members(maker, named), joined or tuple, member_at)
+        return pool, MemberSync(pool, local_drafter, _make_members(maker, named), joined or (lambda: ()), member_at)
 
 
-def _members(maker: MemberMaker, addresses: Sequence[str]) -> list[PoolMember]:
+def _make_members(maker: MemberMaker, addresses: Sequence[str]) -> list[PoolMember]:
     if len(set(addresses)) < len(addresses):
         raise UserError("--worker: an address is there twice: name every worker once")
     return maker.make([WorkerLine(address) for address in addresses])
@@ -158,7 +159,7 @@ def _members_by_line(
 ) -> dict[WorkerLine, PoolMember]:
     """Return a member for each line of a workers file, and make only those that are not `known`.
 
-    A known line's drafter may have been deleted since. Reading it again would refuse the edits that replace it.
+    A known line is not checked again: its drafter may have been deleted, which must not block edits to the file.
     """
     return {line: known.get(line) or maker.make([line])[0] for line in lines}
 

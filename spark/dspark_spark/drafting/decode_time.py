@@ -1,4 +1,4 @@
-"""The two sums whose ratio is the estimated speed over no drafts. `dspark_spark.engine.speedup` estimates them."""
+"""Decode time with and without speculation, whose ratio is the speedup. `dspark_spark.engine.speedup` estimates it."""
 
 from typing import NamedTuple
 
@@ -17,7 +17,7 @@ class DecodeTime(NamedTuple):
 
     @property
     def speedup(self) -> float | None:
-        """The speed over no drafts, or None while too little has been decoded."""
+        """The speedup over decoding without drafts, or None while too little has been decoded."""
         return round(self.without_drafts_s / self.spent_s, 3) if self.spent_s >= MIN_DECODE_S else None
 
 

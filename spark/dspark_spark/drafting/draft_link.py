@@ -1,17 +1,17 @@
 """The verifier's link to one draft worker: it opens leases, sends context, collects proposals, and reconnects.
 
-The *verifier* is the server with the target model. A *lease* is one request's claim on a slot of a draft worker. Its
-*context* is its tokens and its *taps*, the target's hidden states that the drafter reads. A *round* asks for its next
-draft tokens (a *proposal*) with a STEP. Words in capitals are messages of `proto/SPEC.md`.
+A *lease* is one request's claim on a slot of a draft worker. Its *context* is its tokens and its *taps*, the target's
+hidden states that the drafter reads. A *round* asks for its next draft tokens (a *proposal*) with a STEP. Words in
+capitals are messages of `proto/SPEC.md`.
 
 The link is *up* once the worker has sent ACCEPT. Otherwise it is *down*, and retries HELLO with a backoff. Silence, a
-connection error, a full socket or a frame that the local protocol check refuses bring it down. The engine then decodes
+connection error, a full socket or an outgoing frame that violates the protocol bring it down. The engine then decodes
 without drafts, from the same step on. After a new handshake, every lease is reopened, and its context is sent again
 from the taps that the engine kept. A draining worker finishes its rounds in flight, and is then released.
 
-`VerifierConnection` enforces the protocol, and the link decides what to send and when. The link's parts in `link/` are
-named after the connection's: `handshake`, `slot_table`, `rounds`, `credit` and `liveness`. They send through `channel`,
-and `dispatch` passes them the incoming events.
+`VerifierConnection` enforces the protocol, and the link decides what to send and when. The link's parts are in `link/`:
+`handshake`, `slot_table`, `rounds`, `credit` (flow control) and `liveness`. They send through `channel`, and `dispatch`
+passes them the incoming events.
 
 Invariants:
 - Only `collect` and `advance` block, and at most until the round's deadline.
@@ -25,12 +25,7 @@ from collections.abc import Callable, Sequence
 
 from dspark.process.access.refusals import ModelNames
 from dspark.sampling.philox import Keys
-from dspark_proto import (
-    Cause,
-    HelloParameters,
-    ProposalReady,
-    VerifierConnection,
-)
+from dspark_proto import Cause, HelloParameters, ProposalReady, VerifierConnection
 from dspark_proto.limits import NANOSECONDS_PER_MS
 from dspark_proto.transports.base import ClientTransport, ProxyLostError
 from dspark_spark.drafting.drafter_label import label_drafter
@@ -38,7 +33,7 @@ from dspark_spark.drafting.leases import NS, DraftLease, DraftRequest, DraftRoun
 from dspark_spark.drafting.link.channel import LinkChannel
 from dspark_spark.drafting.link.credit import CreditWatch
 from dspark_spark.drafting.link.dispatch import LinkEventDispatcher
-from dspark_spark.drafting.link.guard import contained
+from dspark_spark.drafting.link.guard import restart_link_on_error
 from dspark_spark.drafting.link.handshake import QUARANTINE_MAX_S, LinkHandshake, pause_ns
 from dspark_spark.drafting.link.liveness import PROBE_MS, LinkLiveness
 from dspark_spark.drafting.link.records import LinkCounts
@@ -48,7 +43,7 @@ from dspark_spark.drafting.link.slot_table import LinkSlotTable
 
 logger = logging.getLogger(__name__)
 
-READS_MAX = 64
+MAX_READS_PER_STEP = 64
 """The limit on transport reads per step. A large reply takes several, and must not time out once it has arrived."""
 WAIT_UP_POLL_S = 0.005
 
@@ -56,7 +51,7 @@ WAIT_UP_POLL_S = 0.005
 class DraftLink:
     """The `DraftSource` for a single worker: a `VerifierConnection` over a transport, which is ZeroMQ by default."""
 
-    choice = None
+    choice = None  # with a single worker, there is no drafter to choose
 
     def __init__(
         self,
@@ -73,11 +68,11 @@ class DraftLink:
         """Create the link. `now_ns` is the clock of every deadline and pause, which a simulation replaces.
 
         `connect` opens a transport after a failure, and also at the start if there is no `client`. `quarantine` holds
-        the epochs of worker processes that sent invalid content. The links of a pool share it, and also `counts`.
+        the ids (epochs) of worker processes that sent invalid drafts. The links of a pool share it, and also `counts`.
         """
         self.address = endpoint
         self.has_worker = True
-        """Whether the worker exists. Greeting a drafter that has not loaded would report a wrong error."""
+        """False while a local worker still loads. No HELLO is sent then, since its failure would be a false alarm."""
         self.load_error: str | None = None
         """Why the worker will never exist, as a message for the user."""
         counts = counts or LinkCounts()
@@ -87,15 +82,9 @@ class DraftLink:
         self.respeculations = counts.respeculations
         self._connection = VerifierConnection(parameters)
         connect = connect or (lambda: client or _open_zeromq(endpoint))
+        label = label_drafter(names.drafter, parameters.compatibility.draft_identity) if names and names.drafter else ""
         self._channel = channel = LinkChannel(
-            endpoint,
-            self._connection,
-            client or connect(),
-            connect,
-            now_ns,
-            lambda cause: self._events.down(cause),
-            counts,
-            label_drafter(names.drafter, parameters.compatibility.draft_identity) if names and names.drafter else "",
+            endpoint, self._connection, client or connect(), connect, now_ns, self._bring_down, counts, label
         )
         self._handshake = LinkHandshake(channel, set() if quarantine is None else quarantine, names)
         self.journal = channel.journal
@@ -109,6 +98,9 @@ class DraftLink:
             channel, self._handshake, self._credit, self._slots, self._rounds, self._liveness
         )
         self.round_trip_probes = (RoundTripProbe(channel, self._events.receive, self.fail),)
+
+    def _bring_down(self, cause: str) -> None:
+        self._events.down(cause)
 
     @property
     def up(self) -> bool:
@@ -156,7 +148,7 @@ class DraftLink:
         return (self.health.totals.fill_in(status),)
 
     @property
-    def held(self) -> int:
+    def lease_count(self) -> int:
         """The number of leases on this link, whether open or waiting to be opened."""
         return len(self._slots.leases)
 
@@ -176,31 +168,31 @@ class DraftLink:
 
     def pump(self) -> None:
         """Process incoming frames and timers, release a draining worker, and reconnect when due. Never blocks."""
-        self.listen()
-        self.tend()
+        self.process_incoming()
+        self.recover()
 
-    @contained(None)
-    def listen(self) -> None:
+    @restart_link_on_error(otherwise=None)
+    def process_incoming(self) -> None:
         """Run the first half of `pump`: process incoming frames and timers, and release a draining worker."""
         if not self.has_worker:
             return
-        for _ in range(READS_MAX):
-            if not self._events.receive(0):
+        for _ in range(MAX_READS_PER_STEP):
+            if not self._events.receive(timeout_ms=0):
                 break
         self._events.expire()
         self._rounds.expire(self._channel.now_ns())
         self._credit.check()
-        leaves_ns = self._handshake.leaves_ns
-        if leaves_ns is not None and not self._rounds.awaited:
+        drain_deadline_ns = self._handshake.drain_deadline_ns
+        if drain_deadline_ns is not None and not self._rounds.awaited:
             for lease in self._slots.leases.values():  # a draining worker exits once all its slots are closed
                 self._slots.close(lease, Cause.SHUTDOWN)
-            self._handshake.leave(leaves_ns)
+            self._handshake.leave(drain_deadline_ns)
 
-    @contained(None)
-    def tend(self) -> None:
+    @restart_link_on_error(otherwise=None)
+    def recover(self) -> None:
         """Run the second half of `pump`: reset lost slots, open waiting leases, and reconnect."""
         now = self._channel.now_ns()
-        self._channel.take_client()
+        self._channel.adopt_reopened_transport()
         self._revive(now)
         self._liveness.refresh_load(now)
         self._slots.open_waiting()
@@ -209,11 +201,11 @@ class DraftLink:
         if now >= self._handshake.next_hello_ns and not self._channel.is_reopening():
             self._handshake.say_hello(now)
 
-    @contained(None)
+    @restart_link_on_error(otherwise=None)
     def retire(self) -> None:
-        """Treat the worker as draining: rounds in flight finish, and then `listen` closes its slots."""
-        if self._channel.up and self._handshake.leaves_ns is None:
-            self._handshake.leaves_ns = self._channel.now_ns()
+        """Treat the worker as draining: rounds in flight finish, and then `pump` closes its slots."""
+        if self._channel.up and self._handshake.drain_deadline_ns is None:
+            self._handshake.drain_deadline_ns = self._channel.now_ns()
 
     def fail(self, error: Exception) -> None:
         """Handle a lost proxy or an unexpected exception: restart the link with a new transport after a pause."""
@@ -229,7 +221,7 @@ class DraftLink:
                 logger.error("the link to %s failed and starts over", self.address, exc_info=error)
             self._events.down("link_failed")
         self._channel.last_error = f"the link to {self.address} failed and starts over: {reason}"
-        self._channel.give_up_client(pause_s)
+        self._channel.reopen_transport(pause_s)
         self.health.failures += 1
 
     def close(self) -> None:
@@ -244,18 +236,18 @@ class DraftLink:
         """Return whether the negotiated wire version can serve this lease."""
         return self._slots.takes(lease)
 
-    @contained(None)
+    @restart_link_on_error(otherwise=None)
     def lease(self, lease: DraftLease) -> None:
         """Add a request's lease. It is opened on the worker as soon as the link is up."""
         self._slots.add(lease)
 
-    @contained(None)
+    @restart_link_on_error(otherwise=None)
     def release(self, lease: DraftLease) -> None:
         """Close the lease of a finished request, and stop waiting for its proposal."""
         self._rounds.forget(lease.slot)
         self._slots.remove(lease)
 
-    @contained(None)
+    @restart_link_on_error(otherwise=None)
     def feed(self, lease: DraftLease) -> None:
         """Send context rows before the first STEP, during prefill or after a reconnect, as far as credit allows.
 
@@ -263,16 +255,16 @@ class DraftLink:
         """
         self._credit.feed(lease)
 
-    @contained(False)
+    @restart_link_on_error(otherwise=False)
     def can_draft(self, lease: DraftLease) -> bool:
         """Return whether the worker holds this lease, and will have its whole context with the next STEP."""
-        if not (self._channel.up and lease.open) or lease.lost or self._handshake.leaves_ns is not None:
+        if not (self._channel.up and lease.open) or lease.lost or self._handshake.drain_deadline_ns is not None:
             return False
         if self._channel.now_ns() < lease.ready_ns:
             return False
         return self._credit.send(lease, keep=self._connection.parameters.max_depth + 1)
 
-    @contained(None)
+    @restart_link_on_error(otherwise=None)
     def _revive(self, now: int) -> None:
         self._slots.revive(now)
 
@@ -283,7 +275,7 @@ class DraftLink:
         negotiated = self._connection.negotiated
         return negotiated.max_depth if self._channel.up and negotiated else 0
 
-    @contained("worker_down")
+    @restart_link_on_error(otherwise="worker_down")
     def refusal(self, lease: DraftLease, asked: Sequence[DraftLease]) -> str:
         """Return why this lease cannot join the `asked` leases in a STEP now, or "" if it can.
 
@@ -292,7 +284,8 @@ class DraftLink:
         if not self._channel.up:
             return "worker_down"
         if not self.can_draft(lease):
-            return "seeding" if self._credit.allowance == 0 and lease.open and not lease.lost else "no_lease"
+            is_paced = self._credit.paced_rows_left == 0 and lease.open and not lease.lost
+            return "seeding" if is_paced else "no_lease"  # "seeding" means that its context is still being sent
         staging = self._connection.staging
         return "" if staging is not None and staging.has_free(len(asked) + 1) else "in_flight_limit"
 
@@ -301,13 +294,13 @@ class DraftLink:
 
         `shared` is a round that other links serve too. It is returned with these requests added.
         """
-        round_ = shared or DraftRound(0, set())
+        round_ = shared or DraftRound(until_ns=0, waiting=set())
         self._ask(requests, round_)
         if not self._channel.up:
             self._rounds.discard_all("send_failed")
         return round_
 
-    @contained(None)
+    @restart_link_on_error(otherwise=None)
     def _ask(self, requests: Sequence[DraftRequest], round_: DraftRound) -> None:
         self._rounds.ask(requests, round_)
 
@@ -326,11 +319,12 @@ class DraftLink:
         self._revive(self._channel.now_ns())
         return round_.ready
 
-    @contained(None)
+    @restart_link_on_error(otherwise=None)
     def advance(self, round_: DraftRound, limit_ms: int) -> None:
         """Wait for frames of a round and process them, for at most `limit_ms` and not past the round's deadline."""
         now = self._channel.now_ns()
-        self._events.receive(self._liveness.wait_ms(min(round_.until_ns, now + limit_ms * NANOSECONDS_PER_MS), now))
+        until_ns = min(round_.until_ns, now + limit_ms * NANOSECONDS_PER_MS)
+        self._events.receive(self._liveness.wait_ms(until_ns, now))
         if not round_.waiting:
             return  # the engine is waiting, so leave the timers to the next `pump`
         self._events.expire()
@@ -349,8 +343,8 @@ class DraftLink:
         """Quarantine the lease's worker process, which sent content that passes every checksum but is wrong.
 
         `cause` is "invalid_row" for an invalid distribution, or "audit_failed" for a token that was not drawn from its
-        distribution. A routine fallback would make discards depend on the drafted values, so the link stays down until
-        a process with another epoch answers.
+        distribution. Merely discarding such replies would let the drafted values decide which are verified, and
+        bias the output. So the link stays down until another worker process answers.
         """
         epoch = self._rounds.asked_epochs[lease.slot]
         assert epoch is not None

@@ -7,10 +7,10 @@ Placement:
 
 - A new lease goes to the least loaded healthy worker, and stays there. A worker is healthy if it has accepted the
   handshake and answers its rounds.
-- Among equally loaded workers, different drafters take turns. So a canary gets requests even if they come singly.
+- Among equally loaded workers, drafter checkpoints take turns, so a canary checkpoint gets requests even at low load.
 - With a `choice` between local and remote drafters, leases go to the chosen workers, and move when the choice changes.
-- Each worker reports its load from all verifiers with every heartbeat, and gets no new lease while it is full. The
-  balance is less even if a worker has more `--slots` than the verifier, which then overrates its share of that load.
+- Each worker reports its load from all verifiers with every heartbeat, and gets no new lease while it is full. If a
+  worker has more `--slots` than the verifier, the verifier overestimates its own load there, and balances less evenly.
 
 Failover:
 
@@ -23,11 +23,10 @@ Failover:
 - `set_members` changes the workers at run time. A removed worker finishes its rounds, hands its leases over, and is
   closed.
 
-No RNG key is used twice, whichever workers take part. A draft's key is (seed, reset count, round, choice, position,
-domain). The reset count starts at 0 again at another worker, so only the round tells workers apart. The engine advances
-a request's round in every step that the request takes part in, and `DraftLink` refuses to ask for a round that any
-worker was asked for (`DraftLease.asked_round`). Within a STEP, each position is drawn once. In the match mode, draws
-are keyed by position alone, but they only guess the target's sample and decide nothing.
+No random number is used twice, whichever workers take part. A draft's RNG key includes the round number, and
+`DraftLink` never asks any worker for the same round of a request twice (`DraftLease.asked_round`). The key's reset
+count would not suffice, since it restarts at 0 on another worker. In the `match` mode, draws are keyed by position
+alone, which is safe because drafts never decide a token there.
 
 Invariants:
 
@@ -54,9 +53,9 @@ from dspark_spark.drafting.link.records import LinkCounts
 from dspark_spark.drafting.link.round_trip import RoundTripProbe
 from dspark_spark.drafting.pool_members import PoolMember, PoolWorker, WorkerAssignment
 
-SLICE_MS = 2
+POLL_SLICE_MS = 2
 """How long `collect` waits at one link before it turns to the next, while several workers owe a reply."""
-MOVE_LOSSES = 2
+LOST_ROUNDS_BEFORE_MOVE = 2
 """The number of lost rounds in a row after which a lease moves to another worker."""
 SEED_S = 10.0
 """How long a worker may take to receive a lease's context, before the lease moves to another worker."""
@@ -79,22 +78,21 @@ class DraftPool:
         self.failovers = counts.failovers
         self.proxy_restarts = counts.proxy_restarts
         self.respeculations = counts.respeculations
-        self.trouble: str | None = None
+        self.trouble: str | None = None  # an error that the pool's owner reports, such as an invalid workers file
         self.choice = choice
         self.shown: tuple[WorkerStatus, ...] = ()
         self._now_ns = now_ns
         self._quarantine: set[int] = set()
-        self._workers: list[PoolWorker] = []
+        self._workers: list[PoolWorker] = []  # the members, and removed workers that still finish their rounds
         self._seats: dict[int, WorkerAssignment] = {}
         """Each lease's assignment to a worker (its *seat*), by the engine's slot."""
         self._last_link_by_slot: dict[int, DraftLink] = {}
-        self._placements = itertools.count(1)
-        self._last_placement: dict[str, int] = {}
-        """The number of the last lease that went to each drafter."""
-        self._removed_workers_drops: Counter[str] = Counter()
-        self._wanted: list[PoolWorker] = []
+        self._placement_numbers = itertools.count(1)
+        self._last_placement_by_drafter: dict[str, int] = {}
+        self._dropped_frames_of_removed_workers: Counter[str] = Counter()
+        self._wanted: list[PoolWorker] = []  # the result of the last `set_members`
         self._members_lock = threading.Lock()
-        self._changes: queue.SimpleQueue[list[PoolWorker]] = queue.SimpleQueue()
+        self._queued_member_lists: queue.SimpleQueue[list[PoolWorker]] = queue.SimpleQueue()
         self.set_members(members)
         self._apply_member_changes()
         self._publish_status()
@@ -108,16 +106,16 @@ class DraftPool:
             new_workers: list[PoolWorker] = []
             try:
                 for member in members:
-                    new_workers.append(workers_by_key.get(member.key) or self._worker(member))
+                    new_workers.append(workers_by_key.get(member.key) or self._open_worker(member))
             except Exception:
                 for worker in new_workers:
                     if worker.member.key not in workers_by_key:
                         worker.link.close()
                 raise
             self._wanted = new_workers
-            self._changes.put(new_workers)
+            self._queued_member_lists.put(new_workers)
 
-    def _worker(self, member: PoolMember) -> PoolWorker:
+    def _open_worker(self, member: PoolMember) -> PoolWorker:
         return PoolWorker(member, member.link(self._now_ns, self._quarantine, self._counts))
 
     def wait_up(self, timeout_s: float) -> bool:
@@ -138,10 +136,11 @@ class DraftPool:
     def workers(self) -> tuple[WorkerStatus, ...]:
         """The status of all workers, with current totals, so that a finished request is already counted."""
         by_worker = self._counts.by_worker
-        return tuple(
-            totals.fill_in(status) if (totals := by_worker.get((status.address, status.drafter))) else status
-            for status in (self.shown if self.choice is None else self.choice.statuses(self.shown))
-        )
+        statuses = []
+        for status in self.shown if self.choice is None else self.choice.statuses(self.shown):
+            totals = by_worker.get((status.address, status.drafter))
+            statuses.append(totals.fill_in(status) if totals else status)
+        return tuple(statuses)
 
     @property
     def round_trip_probes(self) -> list[RoundTripProbe]:
@@ -164,7 +163,7 @@ class DraftPool:
     @property
     def drops(self) -> Counter[str]:
         """Frames dropped by cause since start."""
-        total = Counter(self._removed_workers_drops)
+        total = Counter(self._dropped_frames_of_removed_workers)
         for worker in self._workers:
             total.update(worker.link.drops)
         return total
@@ -177,10 +176,10 @@ class DraftPool:
     # -- the step ----------------------------------------------------------------------------------------------
 
     def pump(self) -> None:
-        """Take what has arrived on every link, expire what is overdue, move leases, reconnect. Never blocks."""
+        """Process every link's frames and timers, move leases between workers, and reconnect. Never blocks."""
         self._apply_member_changes()
         for worker in self._workers:
-            worker.link.listen()
+            worker.link.process_incoming()
         now = self._now_ns()
         for worker in self._workers:
             worker.update_backoff(now)
@@ -191,20 +190,19 @@ class DraftPool:
         self._assign_waiting_leases(now)
         self._close_removed_workers()
         for worker in self._workers:
-            worker.link.tend()
+            worker.link.recover()
         self._publish_status()
 
     def close(self) -> None:
-        """Give every lease back and close the sockets."""
+        """Release every lease, and close the sockets."""
         self._apply_member_changes()
         for worker in self._workers:
             worker.link.close()
         self._seats.clear()
 
     def _apply_member_changes(self) -> None:
-        """Apply the changes that `set_members` has queued."""
-        while not self._changes.empty():
-            new_workers = self._changes.get()
+        while not self._queued_member_lists.empty():
+            new_workers = self._queued_member_lists.get()
             for worker in self._workers:
                 worker.leaving = worker.leaving or worker not in new_workers
             self._workers += [worker for worker in new_workers if worker not in self._workers]
@@ -213,11 +211,11 @@ class DraftPool:
         """Close the links of workers that are no members any more and whose rounds are over."""
         for worker in [candidate for candidate in self._workers if candidate.leaving]:
             worker.link.retire()
-            if worker.link.held:
+            if worker.link.lease_count:
                 continue
             self._workers.remove(worker)
             worker.link.journal.removed()
-            self._removed_workers_drops.update(worker.link.drops)
+            self._dropped_frames_of_removed_workers.update(worker.link.drops)
             worker.link.close()
 
     def _publish_status(self) -> None:
@@ -227,7 +225,7 @@ class DraftPool:
     # -- leases ------------------------------------------------------------------------------------------------
 
     def lease(self, lease: DraftLease) -> None:
-        """Take a lease for a request: at the least loaded worker now, or as soon as one has room."""
+        """Assign a request's lease to the least loaded worker, now or as soon as one has room."""
         assignment = self._seats[lease.slot] = WorkerAssignment(lease)
         self._assign_worker(assignment, self._now_ns())
 
@@ -238,7 +236,7 @@ class DraftPool:
             assignment.worker.link.release(lease)
 
     def feed(self, lease: DraftLease) -> None:
-        """Send context rows ahead of the first STEP, as far as credit goes."""
+        """Send the lease's context ahead of its first STEP, as far as flow control allows."""
         worker = self._seats[lease.slot].worker
         if worker is not None:
             worker.link.feed(lease)
@@ -260,13 +258,12 @@ class DraftPool:
         worker = assignment.worker
         if worker is None:
             return "no_lease" if self.up else "worker_down"
-        reason = worker.link.refusal(
-            lease, [other_lease for other_lease in asked if self._seats[other_lease.slot].worker is worker]
-        )
+        asked_of_same_worker = [other for other in asked if self._seats[other.slot].worker is worker]
+        reason = worker.link.refusal(lease, asked_of_same_worker)
         if reason != "no_lease":
-            assignment.idle_ns = None
-        elif assignment.idle_ns is None:
-            assignment.idle_ns = self._now_ns()
+            assignment.unready_since_ns = None
+        elif assignment.unready_since_ns is None:
+            assignment.unready_since_ns = self._now_ns()
         return reason
 
     def _vacate_seats(self, now: int) -> None:
@@ -275,16 +272,16 @@ class DraftPool:
             worker = assignment.worker
             if worker is None or worker.link.awaits(assignment.lease):
                 continue
-            cause = self._reason_to_go(assignment, worker, now)
+            cause = self._find_move_cause(assignment, worker, now)
             if cause:
                 worker.link.release(assignment.lease)
                 assignment.worker = None
-                assignment.cause = cause
+                assignment.move_cause = cause
                 if cause in ("late", "refused"):
                     assignment.lease.worker_lost(now)
 
-    def _reason_to_go(self, assignment: WorkerAssignment, worker: PoolWorker, now: int) -> str:
-        """Why the lease must leave its worker; empty when it stays."""
+    def _find_move_cause(self, assignment: WorkerAssignment, worker: PoolWorker, now: int) -> str:
+        """Return why the lease must leave its worker, as a label for the failover metric, or "" if it stays."""
         state = worker.state(now)
         if state in ("draining", "quarantined"):
             return state
@@ -293,18 +290,19 @@ class DraftPool:
         lease = assignment.lease
         if not lease.open and not worker.link.free_slots and self._least_loaded(lease, now, worker):
             return "refused"
-        if (
-            assignment.is_outdated
-            and not worker.is_used
-            and (next_worker := self._least_loaded(lease, now, worker))
-            and next_worker.is_used
-        ):
-            return "chosen"
-        keeps_losing_rounds = lease.lost and lease.losses >= MOVE_LOSSES and now >= assignment.move_ns
-        lacks_context_too_long = assignment.idle_ns is not None and now - assignment.idle_ns >= SEED_S * NS
+        if assignment.is_outdated and not worker.is_used:
+            next_worker = self._least_loaded(lease, now, worker)
+            if next_worker and next_worker.is_used:
+                return "chosen"
+        keeps_losing_rounds = (
+            lease.lost and lease.losses >= LOST_ROUNDS_BEFORE_MOVE and now >= assignment.earliest_move_ns
+        )
+        lacks_context_too_long = (
+            assignment.unready_since_ns is not None and now - assignment.unready_since_ns >= SEED_S * NS
+        )
         if not (keeps_losing_rounds or lacks_context_too_long) or self._least_loaded(lease, now, worker) is None:
             return ""
-        assignment.move_ns = now + lease.pause_ns()
+        assignment.earliest_move_ns = now + lease.pause_ns()
         return "late" if lacks_context_too_long or worker.late_rounds else "refused"
 
     def _assign_waiting_leases(self, now: int) -> None:
@@ -312,28 +310,24 @@ class DraftPool:
         placed_tokens = 0
         for assignment in self._seats.values():
             context_tokens = assignment.lease.known - assignment.lease.start
-            if (
-                assignment.worker is None
-                and (placed_tokens == 0 or placed_tokens + context_tokens <= SEED_ROWS)
-                and self._assign_worker(assignment, now)
-            ):
+            fits_this_step = placed_tokens == 0 or placed_tokens + context_tokens <= SEED_ROWS
+            if assignment.worker is None and fits_this_step and self._assign_worker(assignment, now):
                 placed_tokens += max(1, context_tokens)
 
     def _assign_worker(self, assignment: WorkerAssignment, now: int) -> bool:
-        worker = self._least_loaded(
-            assignment.lease, now, assignment.last if assignment.cause in ("late", "refused") else None
-        )
+        excluded = assignment.last_worker if assignment.move_cause in ("late", "refused") else None
+        worker = self._least_loaded(assignment.lease, now, excluded)
         if worker is None:
             return False
-        if assignment.last not in (None, worker):
-            self.failovers[assignment.cause] += 1
-        assignment.worker = assignment.last = worker
+        if assignment.last_worker not in (None, worker):
+            self.failovers[assignment.move_cause] += 1
+        assignment.worker = assignment.last_worker = worker
         worker.link.lease(assignment.lease)
-        self._last_placement[worker.member.drafter] = next(self._placements)
-        if assignment.cause == "chosen":  # it goes on without drafts, and does not wait for the drafter's prefill
+        self._last_placement_by_drafter[worker.member.drafter] = next(self._placement_numbers)
+        if assignment.move_cause == "chosen":  # decode without drafts during the new worker's prefill
             assignment.lease.ready_ns = now + assignment.lease.prefill_grace_ns()
-        assignment.cause = ""
-        assignment.idle_ns = None
+        assignment.move_cause = ""
+        assignment.unready_since_ns = None
         assignment.is_outdated = False
         return True
 
@@ -341,7 +335,7 @@ class DraftPool:
         """Return the least loaded worker that can take the lease, and among equals with one drafter the fastest."""
 
         def rank(worker: PoolWorker) -> tuple[float, ...]:
-            last_placement = self._last_placement.get(worker.member.drafter, 0)
+            last_placement = self._last_placement_by_drafter.get(worker.member.drafter, 0)
             return not worker.is_used, worker.load, last_placement, worker.expected_wait
 
         candidates = [worker for worker in self._workers if worker is not excluded and worker.can_take(lease, now)]
@@ -351,7 +345,7 @@ class DraftPool:
 
     def step(self, requests: Sequence[DraftRequest]) -> DraftRound:
         """Send each worker a STEP for its requests, and return their common round. `refusal` must allow each one."""
-        round_ = DraftRound(0, set())
+        round_ = DraftRound(until_ns=0, waiting=set())
         groups: dict[DraftLink, list[DraftRequest]] = {}
         for request in requests:
             assignment = self._seats[request.lease.slot]
@@ -363,17 +357,17 @@ class DraftPool:
         return round_
 
     def collect(self, round_: DraftRound) -> dict[int, ProposalReady]:
-        """Proposals by slot, once every awaited slot has answered or its deadline is over.
+        """Return the proposals by slot, once every awaited slot has answered or its deadline has passed.
 
-        All links must answer, so it is no loss to look at one after the other in slices.
+        All links must answer, so polling them in turn adds no delay.
         """
         while waiting := [worker.link for worker in self._workers if worker.link.serves(round_)]:
             for link in waiting:
-                link.advance(round_, PROBE_MS if len(waiting) == 1 else SLICE_MS)
+                link.advance(round_, PROBE_MS if len(waiting) == 1 else POLL_SLICE_MS)
         return round_.ready
 
     def proposal_keys(self, request: DraftRequest) -> Keys:
-        """The key under which the worker draws what the request's last STEP asked for."""
+        """Return the RNG keys with which the worker draws the drafts of the request's last STEP."""
         return self._last_link_by_slot[request.lease.slot].proposal_keys(request)
 
     def invalid(self, lease: DraftLease, reason: str, cause: str = "invalid_row") -> None:

@@ -5,11 +5,11 @@ their tokens and a *salt*, as with vLLM's `cache_salt`: in the server, and in th
 have the same placeholder tokens. So two things tell images apart:
 
 - `ImageSalt` keys each block of the verifier's tap store by the images that begin before the block's end.
-- `write_placeholders` replaces an image's first placeholders by ids that depend on its content. They lie in the
-  vocabulary, so any worker takes them.
+- `write_placeholders` replaces an image's first placeholders by ids that depend on its content. They are valid
+  token ids, so any worker accepts them.
 
 A drafter that reads only tokens would learn nothing from placeholders, so it gets the text without them. Its context
-then begins at a later position, so that the answer has the target's positions, which key the random numbers.
+then begins at a later position, so that the answer's positions equal the target's. The random draws depend on them.
 """
 
 import hashlib
@@ -60,10 +60,10 @@ def write_placeholders(
     vocab_size: int,
     excluded_ids: Collection[int] = (),
 ) -> None:
-    """Write the ids that a drafter gets beside an image's taps to these `positions`. None is among `excluded_ids`.
+    """Overwrite an image's `positions` in `tokens` with the ids that a drafter gets. No id is among `excluded_ids`.
 
-    The image begins with ids that identify it. The rest repeats the token before it, which in most models marks the
-    start of an image, and so cannot be mistaken for text.
+    The first ids are derived from the image's `digest`. The other positions repeat the token before the image, which in
+    most models is a start-of-image marker, and so cannot be mistaken for text.
     """
     ids = _derive_ids(digest, vocab_size, excluded_ids)
     has_marker = positions[0] > 0 and tokens[positions[0] - 1] not in excluded_ids
@@ -84,7 +84,7 @@ def _derive_ids(digest: bytes, vocab_size: int, excluded_ids: Collection[int]) -
 
 
 class ShiftedTokens(Sequence[int]):
-    """A view of a growing list of tokens, in which the list begins at the position `shift`, after zeros."""
+    """A view of a growing list of tokens, left-padded with `shift` zeros."""
 
     def __init__(self, tokens: list[int], shift: int) -> None:
         self._tokens = tokens

@@ -8,17 +8,17 @@ A request's positions fall into these intervals. The drafting package and its te
     |--opening--|------unread------|-----missed-----|-------held-------|-----pending-----|
                                    |<-------------------- needed ----------------------->|
 
-- **opening**: the first tokens, which a block drafter reads however long the text is. It is empty for other drafters.
-- **unread**: what the drafter has no use for. These taps are not sent.
-- **needed**: what the drafter reads of the text as it was when the request began.
+- **opening**: the attention sinks, which a drafter such as DSpark reads however long the text is. It may be empty.
+- **unread**: positions outside the drafter's attention. These taps are not sent.
+- **needed**: the positions that the drafter reads, as of the start of the request.
 - **missed**: needed taps that are gone, because they were not cached with a prefix or the store was full. They can
   lower acceptance, but never change the output. Usually there are none.
 - **held**: the taps that are in the store for this request. A context has no gaps, so this is all that a worker can be
   given besides the opening.
 - **pending**: tokens whose taps the target has not delivered yet. After the prefill, that is only the last token.
 
-While a prefill is still in the unread positions, `lease.start` and `lease.known` lie before `needed_start`. During
-decoding, `lease.start` follows the drafter, and leaves `needed_start` behind.
+Early in a prefill, `lease.start` and `lease.known` may still be below `needed_start`. During decoding, `lease.start`
+advances with the drafter's window, past `needed_start`.
 
 Three limits decide where the needed positions begin:
 
@@ -57,7 +57,7 @@ class _Context:
     has_lost_taps: bool = False
     """Whether a full store has evicted some of its taps. That is logged once."""
     block_hash: bytes = EMPTY_DIGEST
-    """The unscoped digest of the tokens up to the end of its last full block."""
+    """The hash of the tokens up to the end of its last full block. Unlike `lease.digest`, it has no scope."""
 
 
 class KeptContexts:
@@ -65,16 +65,14 @@ class KeptContexts:
 
     The store needs at least two blocks per running request, plus those of its opening.
 
-    `worker_limit`, `tail` and `draft_window` are None if there is no such limit. A drafter with a tail or a draft
-    window bounds its context itself, so `worker_limit` then applies only to a worker that fails on a longer text.
+    `worker_limit`, `tail` and `draft_window` are None if there is no such limit. With a tail or a draft window,
+    `worker_limit` applies only to old workers, which cannot slide their context.
 
     With `skips_unread`, the unread taps of a prompt are not even cached. That suits an engine that recomputes whatever
     `count_cached_tokens` does not report.
 
-    With `scoped`, the digests on the wire start from a scope, which wire 2.0 lacks. The hashes of the store's blocks
-    never do, since requests of two scopes can have the same taps.
-
-    `positions` counts cached positions whose taps were "restored" or "missed", and those "dropped" from a full store.
+    With `scoped`, the token digests that a worker gets are seeded with a *scope*, which isolates its prefix cache like
+    vLLM's `cache_salt`. The store's block hashes never are, since requests of two scopes can share taps.
     """
 
     def __init__(
@@ -89,7 +87,7 @@ class KeptContexts:
     ) -> None:
         self.store = store
         self.opening_end = draft_window.opening if draft_window else 0
-        self.positions: Counter[str] = Counter()
+        self.positions: Counter[str] = Counter()  # cached positions whose taps were "restored", "missed" or "dropped"
         self._tail = tail
         self._draft_window = draft_window
         self._worker_limit = worker_limit
@@ -97,7 +95,7 @@ class KeptContexts:
             # The held positions exceed the draft window by at most a block, so they never reach the limit.
             self._worker_limit = None
         self._skips_unread = skips_unread
-        self._scope = Scopes() if scoped else None
+        self._make_scope = Scopes() if scoped else None
         self._contexts: dict[int, _Context] = {}
 
     # The taps of cached prefixes
@@ -148,7 +146,7 @@ class KeptContexts:
         self._contexts[lease.slot] = context
         lease.taps = context.held
         lease.opening = context.opening
-        scope = self._scope((limit_salt(salt, 0), owner)) if self._scope else EMPTY_DIGEST
+        scope = self._make_scope((limit_salt(salt, end=0), owner)) if self._make_scope else EMPTY_DIGEST
         lease.scope = lease.start_digest = lease.digest = scope
         context.needed_start = self._find_needed_start(len(lease.tokens))
         self._apply_worker_limit(context)
@@ -187,7 +185,7 @@ class KeptContexts:
         end = lease.known + count
         context.held.drop(len(context.held.blocks))
         context.held.first_block = end // BLOCK
-        if self._scope:
+        if self._make_scope:
             completed_blocks = lease.tokens[lease.known // BLOCK * BLOCK : end // BLOCK * BLOCK]
             context.block_hash = prefix_digest(completed_blocks, context.block_hash)
         lease.start_digest = lease.digest = prefix_digest(lease.tokens[lease.known : end], lease.digest)
@@ -210,14 +208,14 @@ class KeptContexts:
     # Where the intervals begin
 
     def _find_needed_start(self, token_count: int) -> int:
-        """Return the start of the first block that the drafter reads of a text, apart from the opening."""
+        """Return the first position that the drafter reads, apart from the opening, rounded down to a block."""
         end = token_count - 1  # the last token is the anchor, which has no taps yet
         window_start = self._draft_window.first(end) if self._draft_window else 0
         tail_start = end - self._tail if self._tail else 0
         return max(window_start, tail_start) // BLOCK * BLOCK
 
     def _apply_worker_limit(self, context: _Context) -> None:
-        """Move `needed_start` on if the needed positions exceed the worker limit.
+        """Advance `needed_start` if the needed positions exceed the worker limit.
 
         It moves by half the limit, since the worker has to prefill the remaining positions again after every move.
         """
@@ -227,17 +225,17 @@ class KeptContexts:
         token_count = len(lease.tokens)
         if self._worker_limit is not None and token_count - context.needed_start > self._worker_limit:
             context.needed_start = (token_count - self._worker_limit // 2) // BLOCK * BLOCK
-            lease.restart = True
+            lease.needs_restart = True
 
     def _release_before(self, context: _Context, block_index: int) -> None:
-        """Move `lease.start` on to this block of the text, and release the blocks before it."""
+        """Advance `lease.start` to this block of the text, and release the blocks before it."""
         lease = context.lease
         new_start = block_index * BLOCK
         if new_start > lease.start:
             context.held.drop(block_index - context.held.first_block)
             lease.start_digest = prefix_digest(lease.tokens[lease.start : new_start], lease.start_digest)
             if lease.start < context.needed_start:
-                lease.restart = True
+                lease.needs_restart = True
             lease.start = new_start
 
     # Blocks
@@ -269,7 +267,7 @@ class KeptContexts:
         """Hash the block that ends at `lease.known`, and cache it unless its first taps were skipped or missed."""
         lease = context.lease
         block_start = lease.known - BLOCK
-        if self._scope:
+        if self._make_scope:
             context.block_hash = prefix_digest(lease.tokens[block_start : lease.known], context.block_hash)
         else:
             context.block_hash = lease.digest
@@ -290,7 +288,7 @@ class KeptContexts:
         full_blocks, partial_rows = divmod(hit_end, BLOCK)
         # Entry i of both lists covers the first i blocks. The hashes include the block in which the hit ends.
         hashes = _digest_prefixes(lease.tokens[: hit_end + BLOCK - 1])
-        wire_digests = _digest_prefixes(lease.tokens[:hit_end], lease.start_digest) if self._scope else hashes
+        wire_digests = _digest_prefixes(lease.tokens[:hit_end], lease.start_digest) if self._make_scope else hashes
         context.block_hash = hashes[full_blocks]
 
         def find(index: int) -> int | None:
@@ -323,8 +321,9 @@ class KeptContexts:
             self.extend(lease, self.store.rows[partial_block * BLOCK :][:partial_rows])
 
     def _allocate_block(self) -> int:
-        """Allocate a block. A full store evicts the longest context's oldest, which its worker usually has already."""
+        """Allocate a block. If the store is full, evict the longest context's oldest block."""
         while (block := self.store.take()) is None:
+            # The worker usually has that block already, so losing it rarely matters.
             longest = max(self._contexts.values(), key=lambda context: len(context.held.blocks))
             if len(longest.held.blocks) < 2:
                 raise ValueError(f"the tap store needs {2 * BLOCK} positions for each running request")

@@ -5,8 +5,8 @@
 - A *round* asks for draft tokens after the *anchor*, the last committed token. Its message is called STEP.
 
 A round is *lost* if it is late or fails. The worker's slot must then be reset, and get the whole context again.
-After the first loss, that happens at once. After later losses there are two equal pauses: before the slot is reopened,
-and before drafts are asked for.
+After the first loss, that happens at once. After further losses, the link backs off before it resets the slot, and
+again before it asks for drafts.
 """
 
 from array import array
@@ -19,14 +19,15 @@ from dspark_proto import EMPTY_DIGEST, Lane, ProposalReady
 from dspark_spark.drafting.decode_time import NO_DECODE_TIME, DecodeTime
 
 LOSS_PAUSE_S = 0.2
-"""The pause after a lease's second loss in a row. It about doubles with each further loss, up to the maximum."""
+"""The backoff after a lease's second lost round in a row. It about doubles with each further loss."""
 LOSS_PAUSE_MAX_S = 2.0
 LONG_CONTEXT = 512
 """The context length from which a lost slot backs off longer, since its worker has to prefill it again."""
 TOKENS_PER_PAUSE = 128
-"""The context tokens that a worker is assumed to prefill in `LOSS_PAUSE_S`. At most `MAX_PAUSES` are granted."""
+"""The context tokens that a worker is assumed to prefill in `LOSS_PAUSE_S`."""
 MAX_PAUSES = 16
-NS = 1_000_000_000
+"""The largest factor by which a long context multiplies a backoff."""
+NS = 1_000_000_000  # nanoseconds per second
 
 WorkerState = Literal["connecting", "up", "late", "draining", "quarantined", "away", "ended", "refused"]
 """The state of a worker, as operators see it.
@@ -41,17 +42,16 @@ WorkerPlace = Literal["own", "remote"]
 
 @dataclass(slots=True)
 class WorkerTotals:
-    """What a worker has done with one drafter, which the engine counts. The totals outlast the worker's links."""
+    """The draft token counts of one worker and drafter checkpoint. They survive reconnects."""
 
     address: str
     place: WorkerPlace = "remote"
-    drafter: str = ""
-    """The result of `label_drafter`."""
+    drafter: str = ""  # the checkpoint's label in metrics
     drafted: int = 0
     verified: int = 0
     accepted: int = 0
     decode_time: DecodeTime = NO_DECODE_TIME
-    """Its requests' shares of the steps for which it was asked."""
+    """The decode time of its requests, over the steps in which they asked it for drafts."""
 
     def fill_in(self, status: WorkerStatus) -> WorkerStatus:
         """Return `status` with the present totals."""
@@ -75,9 +75,7 @@ class TapRows(Protocol):
 class DraftLease:
     """One request's claim on a worker, with the context that any worker needs to draft for it.
 
-    `kept_contexts` draws the intervals that `opening_rows`, `start` and `known` bound.
-
-    The link maintains the fields from `resumed` on, except `answer_scope`.
+    The engine maintains the fields up to `needs_restart`, and `answer_scope`. The link maintains the others.
     """
 
     slot: int
@@ -99,66 +97,65 @@ class DraftLease:
     tokens: Sequence[int]
     """The request's list of committed tokens, which has at least `known` of them."""
     known: int = 0
-    """The end of the held positions, where the pending ones begin."""
+    """The end of the context: the first position whose taps the target has not delivered yet."""
     digest: bytes = EMPTY_DIGEST
-    """The digest of the tokens before `known`, starting from `scope`."""
+    """The hash of the tokens before `known`, seeded with `scope`. The worker checks its context against it."""
     start: int = 0
-    """The first held position, at which a worker's context begins."""
+    """The start of the context: the first position whose taps are still stored."""
     start_digest: bytes = EMPTY_DIGEST
-    """The digest of the tokens before `start`, starting from `scope`."""
+    """The hash of the tokens before `start`, seeded with `scope`."""
     scope: bytes = EMPTY_DIGEST
-    """The digest from which all others start. A worker shares cached prefixes only within a scope."""
+    """The seed of those hashes, like vLLM's `cache_salt`. A worker shares cached prefixes only within a scope."""
     text_start: int = 0
-    """The position at which the text begins for a drafter without taps. Earlier tokens are neither sent nor digested.
-    """
+    """The first position that a drafter without taps reads. Earlier tokens are neither sent nor hashed."""
     opening: TapRows | None = None
-    """The taps of the first `opening_rows` positions, which the drafter reads however late `start` is."""
+    """The taps of the first `opening_rows` positions: attention sinks, which the drafter reads even before `start`."""
     opening_rows: int = 0
     may_resume: bool = False
     """Whether taps may be omitted for positions that the worker still has in its KV cache."""
-    restart: bool = False
+    needs_restart: bool = False
     """Whether the worker must restart the context at `start`."""
-    resumed: int = 0
-    """The number of positions whose taps were omitted."""
-    drafted_at: int = 0
+    worker_cached_tokens: int = 0
+    """The number of leading positions whose taps were omitted for that reason."""
+    last_drafted_anchor: int = 0
     """The position of the last anchor that got drafts."""
     open: bool = False
     """Whether the worker holds the slot."""
     is_length_limited: bool = False
-    """Whether its worker fails at the end of its context, as those up to 0.4.0 do. Later ones slide a window."""
+    """Whether the worker fails when its context is full, as releases up to 0.4.0 do, instead of sliding a window."""
     lost: bool = False
-    """Whether the worker's state of the slot is void after a lost round. A reset is then due at `retry_ns`."""
+    """Whether the worker's copy of the context is invalid after a lost round. A reset is then due at `retry_ns`."""
     losses: int = 0
     """The number of consecutive losses."""
     retry_ns: int = 0
     ready_ns: int = 0
     """The earliest time for the next STEP."""
     replied: bool = False
-    """Whether the next STEP may commit the outcome of the last round."""
-    misfit: bool = False
+    """Whether the worker answered the last round, so that the next STEP may report how many drafts were accepted."""
+    is_unsupported: bool = False
     """Whether the worker's protocol version cannot serve this lease's sampling settings."""
-    wire: int | None = None
-    """The slot on the worker's connection, if the link has assigned one."""
+    wire_slot: int | None = None
+    """The slot number on the worker's connection, if the link has assigned one."""
     asked_round: int = -1
     """The last round that any worker was asked to draft."""
     asked_ns: int | None = None
     """The time at which the oldest unanswered round was requested."""
     lost_ns: int | None = None
-    """The time since which a lost worker has left the request without proposals."""
+    """The time at which the request lost its worker, or None once it gets proposals again."""
     answer_scope: int | None = None
-    """The scope within which a worker may remember the answer. None forbids that."""
+    """The group of requests that may get drafts from this answer (`--remember-answers`), or None for no request."""
     worker: WorkerTotals | None = None
     """The worker that was asked last."""
     steps: int = 0
     """The number of STEPs since that worker opened the lease."""
 
-    def open_slot(self) -> int:
+    def require_wire_slot(self) -> int:
         """Return the slot number on the connection. The lease must be open."""
-        assert self.wire is not None
-        return self.wire
+        assert self.wire_slot is not None
+        return self.wire_slot
 
     def raw_taps(self, first: int, end: int | None = None) -> memoryview | bytes:
-        """The bytes of the taps from position `first` to `end`, by default to the last known one."""
+        """Return the bytes of the taps from position `first` to `end`, by default to the last known one."""
         taps = self.opening if first < self.start and self.opening is not None else self.taps
         rows = taps[first : self.known if end is None else end]
         return rows.data.cast("B") if rows.size else b""
@@ -183,8 +180,9 @@ class DraftLease:
 
     def pause_ns(self) -> int:
         """Return the backoff before the slot is used again: 0 after one loss, and then growing exponentially."""
-        pauses = min((self.known - self.start) / TOKENS_PER_PAUSE, MAX_PAUSES) if self.is_too_long else 1
-        return int(NS * pauses * min(LOSS_PAUSE_MAX_S, LOSS_PAUSE_S * (2 ** min(16, max(0, self.losses - 1)) - 1)))
+        length_factor = min((self.known - self.start) / TOKENS_PER_PAUSE, MAX_PAUSES) if self.is_too_long else 1
+        doublings = min(16, max(0, self.losses - 1))
+        return int(NS * length_factor * min(LOSS_PAUSE_MAX_S, LOSS_PAUSE_S * (2**doublings - 1)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,7 +204,7 @@ class DraftRequest:
 
 @dataclass(slots=True, eq=False)
 class DraftRound:
-    """What one `step` asked for: slots still awaited, proposals by slot, and the monotonic time of its deadline."""
+    """A round in flight: its deadline on the monotonic clock, the slots still awaited, and the proposals by slot."""
 
     until_ns: int
     waiting: set[int]

@@ -42,7 +42,7 @@ class InProcessDrafter(Protocol):
     def load(self, target: Target, cache: Any, locate_request: Callable[[int], tuple[int, int] | None]) -> None:
         """Load the drafter before the engine starts, or raise UserError.
 
-        `locate_request` is `Scheduler.locate_session`.
+        `locate_request` maps a request's id to its slot in the KV cache and its number of committed tokens.
         """
 
 
@@ -50,8 +50,8 @@ class InProcessDrafter(Protocol):
 class MemberMaker:
     """Creates pool members from shared settings. `slots` is the engine's count, and `deadline_ms` limits a round."""
 
-    source: TargetOutline
-    tokenizer: ChatTokenizer | bytes
+    source: TargetOutline  # the target model
+    tokenizer: ChatTokenizer | bytes  # the target's tokenizer, or its hash
     drafter: ResolvedDrafter
     security: Security
     slots: int
@@ -82,14 +82,11 @@ class MemberMaker:
             versions=spoken_versions(compatibility, drafter=False, allow_v1=self.allow_v1),
             authentication=None if in_process_drafter else self._authentication(line.address),
         )
-        connect = (
-            in_process_drafter.connect
-            if in_process_drafter
-            else partial(open_isolated_client, line.address, self.security)
-        )
-        return PoolMember(
-            line.address, parameters, self.deadline_ms, connect, config.location.as_posix(), self.source.name
-        )
+        connect: Callable[[], ClientTransport] = partial(open_isolated_client, line.address, self.security)
+        if in_process_drafter:
+            connect = in_process_drafter.connect
+        location = config.location.as_posix()
+        return PoolMember(line.address, parameters, self.deadline_ms, connect, location, self.source.name)
 
     def _checked_config(self, line: WorkerLine) -> DrafterSpec:
         """Return the configuration of the checkpoint that this worker serves. Errors name the offending line."""
@@ -100,6 +97,7 @@ class MemberMaker:
             raise UserError(f"{line.where} {error}") from None
 
     def _other_config(self, directory: Path) -> DrafterSpec:
+        """Read another checkpoint's config. Raises UserError unless it reads the same taps as `drafter`."""
         config = kind_of(str(directory)).read(str(directory), self.source.config)
         tapped_layers = self.drafter.config.target_layer_ids
         if config.target_layer_ids != tapped_layers:

@@ -28,7 +28,8 @@ class PoolMember:
 
     `address` names it, also in metrics. `parameters` is the HELLO for the checkpoint that it serves, and `drafter`
     labels that checkpoint, for example by its directory. The same address with another `drafter` is another member.
-    `connect` opens the transport. `target` is the target's name, for messages. `is_attended` is passed to `LinkLog`.
+    `connect` opens the transport. `target` is the target's name, for messages.
+    `is_attended` is set if other code logs the worker's exit.
     """
 
     address: str
@@ -42,7 +43,6 @@ class PoolMember:
 
     @property
     def key(self) -> tuple[str, str]:
-        """The identity of a member."""
         return self.address, self.drafter
 
     def link(
@@ -97,7 +97,7 @@ class PoolWorker:
     @property
     def load(self) -> float:
         """The share of the worker's slots that is in use, by this pool and by other verifiers."""
-        return self.link.held / max(1, self.link.capacity) + self.link.health.others_load
+        return self.link.lease_count / max(1, self.link.capacity) + self.link.health.others_load
 
     def state(self, now: int) -> WorkerState:
         state = self.link.state
@@ -106,22 +106,17 @@ class PoolWorker:
         return "late" if state == "up" and now < self.backoff_until_ns else state
 
     def status(self, now: int) -> WorkerStatus:
-        return self.link.health.status(self.state(now), self.link.held, self.link.last_error)
+        return self.link.health.status(self.state(now), self.link.lease_count, self.link.last_error)
 
 
 @dataclass(slots=True, eq=False)
 class WorkerAssignment:
-    """The assignment of a request to a worker.
-
-    `worker` drafts for it now, and is None while it waits for a free slot. `last` is the previous worker, and `cause`
-    why the request left it. `idle_ns` is the time since which its worker has not been ready for a STEP. Its own losses
-    do not move it before `move_ns`. `is_outdated` says that the pool's choice has changed since it was placed.
-    """
+    """The assignment of a request to a worker."""
 
     lease: DraftLease
-    worker: PoolWorker | None = None
-    last: PoolWorker | None = None
-    cause: str = ""
-    idle_ns: int | None = None
-    move_ns: int = 0
-    is_outdated: bool = False
+    worker: PoolWorker | None = None  # None while the request waits for a free slot
+    last_worker: PoolWorker | None = None
+    move_cause: str = ""  # why the request has left `last_worker`
+    unready_since_ns: int | None = None  # since when the worker has not been ready for a STEP of this request
+    earliest_move_ns: int = 0  # lost rounds do not move the request again before this time
+    is_outdated: bool = False  # whether the pool's choice has changed since the request was placed

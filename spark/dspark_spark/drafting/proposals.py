@@ -17,7 +17,9 @@ from dspark.sampling.dyadic import CertainRows, Float32s, Int32s, ProposalRow, R
 from dspark.sampling.philox import Keys
 from dspark_proto import CONFIDENCE_MAX, ProposalReady, SupportPolicy
 
-_IDS, _Q = np.dtype("<i4"), np.dtype("<f4")  # made once: parsing a dtype is slower than checking a row
+# These are made once, because parsing a dtype is slower than checking a row.
+_IDS_DTYPE = np.dtype("<i4")
+_Q_DTYPE = np.dtype("<f4")
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +27,7 @@ class Proposal:
     """Draft tokens, as target ids, and the distribution that each was drawn from.
 
     `confidences` are the drafter's estimates in [0, 1], made before each draw, or 1 where it has none. `from_lookup`
-    marks a lookup draft, which the verifier made without any worker.
+    marks drafts from prompt lookup, which the verifier made without any worker.
     """
 
     tokens: list[int]
@@ -53,7 +55,7 @@ class RowTable:
     q: Float32s
 
     @classmethod
-    def of(cls, replies: dict[int, ProposalReady]) -> RowTable:
+    def from_replies(cls, replies: dict[int, ProposalReady]) -> RowTable:
         """Concatenate `replies`, which are keyed by slot and must all have the same support."""
         starts: dict[int, int] = {}
         tokens: list[int] = []
@@ -66,11 +68,9 @@ class RowTable:
             entries += reply.entries
             ids += reply.ids
             q += reply.q
-        ids_and_q = (
-            np.frombuffer(ids, "<i4").reshape(len(tokens), -1),
-            np.frombuffer(q, "<f4").reshape(len(tokens), -1),
-        )
-        return cls(starts, np.array(tokens, np.int32), np.array(entries, np.int32), *ids_and_q)
+        id_rows = np.frombuffer(ids, _IDS_DTYPE).reshape(len(tokens), -1)
+        q_rows = np.frombuffer(q, _Q_DTYPE).reshape(len(tokens), -1)
+        return cls(starts, np.array(tokens, np.int32), np.array(entries, np.int32), id_rows, q_rows)
 
     def widened(self, support: int) -> tuple[Int32s, Float32s]:
         """Return ids and q as [rows, support], ready for a scatter: the padding repeats each row's first entry."""
@@ -85,7 +85,7 @@ def read_proposal(event: ProposalReady, vocab: int) -> Proposal:
     """Validate a whole reply in one pass. Raises RowError. The caller must still release the reply's buffer."""
     rows = _dense_rows(event, vocab) if event.support == SupportPolicy.DENSE else _sparse_rows(event, vocab)
     confidences = tuple([units / CONFIDENCE_MAX for units in event.confidences])
-    return Proposal(list(event.tokens), rows, confidences, False)
+    return Proposal(list(event.tokens), rows, confidences)
 
 
 def read_tokens(event: ProposalReady, vocab: int) -> Proposal:
@@ -94,7 +94,7 @@ def read_tokens(event: ProposalReady, vocab: int) -> Proposal:
     for token in tokens:
         if not 0 <= token < vocab:
             raise RowError(RowFault.ID_RANGE, "tokens")
-    return Proposal(tokens, [], (), False)
+    return Proposal(tokens, rows=[])
 
 
 def _dense_rows(event: ProposalReady, vocab: int) -> list[ProposalRow]:
@@ -112,8 +112,8 @@ def _sparse_rows(event: ProposalReady, vocab: int) -> Sequence[ProposalRow]:
     return validate_reply(
         np.array(event.tokens, dtype=np.int32),
         np.array(event.entries, dtype=np.int32),
-        np.ndarray(shape, _IDS, event.ids),
-        np.ndarray(shape, _Q, event.q),
+        np.ndarray(shape, _IDS_DTYPE, event.ids),
+        np.ndarray(shape, _Q_DTYPE, event.q),
         vocab,
         event.depth,
         event.support,

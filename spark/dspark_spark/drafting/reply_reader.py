@@ -42,7 +42,7 @@ class ReplyReader:
     """
 
     def __init__(self, link: DraftSource, vocab: int, audit_rate: float, *, fillers: bool = False) -> None:
-        self._fillers = fillers
+        self._drops_fillers = fillers
         self._link = link
         self._vocab = vocab
         self._audits_all = audit_rate == 1
@@ -56,10 +56,10 @@ class ReplyReader:
         *,
         rows: bool = True,
     ) -> RoundProposals:
-        """Take every reply out of `ready`, and release its buffer. Without `rows`, q is not looked at.
+        """Take every reply out of `ready`, validate it, and release its buffer. Without `rows`, q is ignored.
 
-        With `keep_fillers`, a proposal that has any draft keeps its requested length. A filler's row is the
-        distribution that it came from, so verifying it is exact.
+        With `keep_fillers`, a proposal that has any real draft keeps its padding. Verifying a filler is exact, because
+        its row gives it probability 1.
         """
         result = RoundProposals()
         slowest_us = 0
@@ -75,15 +75,16 @@ class ReplyReader:
                 self._link.invalid(request.lease, str(error))
             else:
                 keeps_length = keep_fillers and reply.confidences[0] > 0
-                if self._fillers and not keeps_length and 0 in reply.confidences:
+                if self._drops_fillers and not keeps_length and 0 in reply.confidences:
                     proposal = proposal.cut(reply.confidences.index(0))
-                if not (rows and proposal.tokens) or self._passes_audit(request, proposal, result):
+                needs_audit = rows and proposal.tokens
+                if not needs_audit or self._passes_audit(request, proposal, result):
                     result.proposals[slot] = proposal
                     result.confidences[slot] = reply.confidences
             finally:
                 reply.lease.release()
         result.drafter_s = slowest_us / 1e6
-        if not self._audits_all:  # a worker that was found out may also have lied in draws that were not audited
+        if not self._audits_all:  # a worker that failed one audit may have sent other bad draws that were skipped
             for slot in [slot for slot in result.proposals if self._link.distrusts(asked[slot].lease)]:
                 del result.proposals[slot]
         return result
@@ -94,7 +95,7 @@ class ReplyReader:
         for slot in asked:
             if (reply := ready.get(slot)) is not None:
                 by_support.setdefault(reply.support, {})[slot] = reply
-        tables = [RowTable.of(replies) for replies in by_support.values()]
+        tables = [RowTable.from_replies(replies) for replies in by_support.values()]
         are_tables_valid = all(self._is_table_valid(table, asked, ready) for table in tables)
         result = self.read(asked, ready, rows=not are_tables_valid)
         result.tables = tables
@@ -108,13 +109,13 @@ class ReplyReader:
         for slot, start in table.starts.items():
             request = asked[slot]
             confidences = ready[slot].confidences
-            draft_count = confidences.index(0) if self._fillers and 0 in confidences else len(confidences)
+            draft_count = confidences.index(0) if self._drops_fillers and 0 in confidences else len(confidences)
             rng_inputs = self._link.proposal_keys(request).inputs(Domain.PROPOSAL, request.anchor_position + 1)
             chains.append((start, draft_count, rng_inputs))
         return all_sound(table.tokens, table.entries, table.ids, table.q, self._vocab, chains)
 
     def _passes_audit(self, request: DraftRequest, proposal: Proposal, result: RoundProposals) -> bool:
-        """Whether the audited tokens are the draws of their rows."""
+        """Repeat the worker's draws, and return whether they give the same tokens. Quarantine the worker if not."""
         if type(proposal.rows) is CertainRows:  # each row has one token, already compared with the draft
             result.audits_passed += self._audits.wants_of(len(proposal.tokens))
             return True

@@ -1,7 +1,8 @@
-"""Where the digests of a request begin, for drafters that keep what they have computed for a text.
+"""Derives the *scope* that isolates a request in a draft worker's prefix cache, like vLLM's `cache_salt`.
 
-A worker then shares prefixes only as the engine does, and never between two verifiers: else the time of a first draft
-would tell one client what another has asked.
+A scope seeds the request's token hashes, and is a keyed hash of its salt. So a worker shares prefixes only between
+requests with the same salt, and never between two verifiers. Otherwise the latency of a first draft would tell one
+client what another has asked.
 """
 
 import hashlib
@@ -16,5 +17,5 @@ class Scopes:
         self._key = secrets.token_bytes(16)
 
     def __call__(self, salt: Hashable) -> bytes:
-        """The digest before position 0."""
+        """Return the scope for `salt`. It is the same for equal salts, but differs between `Scopes` objects."""
         return hashlib.blake2b(repr(salt).encode(), key=self._key, digest_size=DIGEST_BYTES).digest()

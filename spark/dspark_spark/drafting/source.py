@@ -23,7 +23,7 @@ class DraftSource(Protocol):
 
     - `discards` counts requested proposals that never became ready, by cause.
     - `failovers` counts moves of a lease to another worker, by cause.
-    - `proxy_restarts` counts lost UCX proxy processes, by cause.
+    - `proxy_restarts` counts lost helper processes of the RDMA transport, by cause.
     - `respeculations` holds, for each request whose worker was lost, the seconds until its next proposal.
     """
 
@@ -38,7 +38,7 @@ class DraftSource(Protocol):
 
     @property
     def reconnects(self) -> int:
-        """How often a link was lost and came back, since start."""
+        """The number of times that the connection (*link*) to a worker was lost and came back."""
 
     @property
     def generation_bumps(self) -> int:
@@ -54,7 +54,7 @@ class DraftSource(Protocol):
 
     @property
     def workers(self) -> tuple[WorkerStatus, ...]:
-        """All workers; may be read from any thread."""
+        """The status of all workers. Any thread may read it."""
 
     @property
     def choice(self) -> DrafterChoice | None:
@@ -66,19 +66,19 @@ class DraftSource(Protocol):
 
     @property
     def drops(self) -> Mapping[str, int]:
-        """Frames dropped by cause since start."""
+        """The counts of incoming frames that were dropped, by cause."""
 
     def pump(self) -> None:
-        """Take what has arrived, let timers run, reconnect when it is time. Never blocks."""
+        """Process incoming frames and timers, and reconnect when due. Never blocks."""
 
     def close(self) -> None:
-        """Give every lease back and close the sockets."""
+        """Release every lease, and close the sockets."""
 
     def wait_up(self, timeout_s: float) -> bool:
         """Wait, from another thread than the engine's, until a worker has accepted."""
 
     def lease(self, lease: DraftLease) -> None:
-        """Take a lease for a request; a worker opens it as soon as one can."""
+        """Register a request's lease. It is opened on a worker as soon as one has room."""
 
     def release(self, lease: DraftLease) -> None:
         """Free the lease of a request that has ended."""
@@ -96,7 +96,7 @@ class DraftSource(Protocol):
         """Return why this lease cannot join the `asked` leases in a STEP, or "" if it can."""
 
     def step(self, requests: Sequence[DraftRequest]) -> DraftRound:
-        """Ask for all requests' proposals; `refusal` must have been empty for each."""
+        """Send a STEP for these requests, without waiting. `refusal` must have returned "" for each."""
 
     def collect(self, round_: DraftRound) -> dict[int, ProposalReady]:
         """Return the proposals by slot, once all have arrived or the round's deadline has passed."""

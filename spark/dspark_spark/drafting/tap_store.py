@@ -4,8 +4,7 @@ Taps are kept after they have been sent, so that another worker can take a reque
 request has ended, because a hit in the engine's prefix cache computes none. A full block's key is the digest of all
 tokens up to its end, so requests with the same prefix share it.
 
-All blocks lie in one mapping, whose size is the budget. The system supplies its pages as they are first written, or all
-at once in `make_resident`.
+All blocks are in one anonymous mmap. The OS commits its pages on first write, or all at once in `make_resident`.
 """
 
 from collections import OrderedDict
@@ -29,18 +28,18 @@ class TapStore:
         self.rows: Taps = np.frombuffer(memory, np.uint16).reshape(-1, width)
         self.cache_limit = cached_positions // BLOCK
         self._free = list(reversed(range(self.blocks)))
-        self._holders = [0] * self.blocks
-        self._by_key: dict[Hashable, int] = {}
-        self._keys: dict[int, Hashable] = {}
-        self._idle: OrderedDict[int, None] = OrderedDict()  # cached and not held, least recently used first
+        self._ref_counts = [0] * self.blocks
+        self._block_by_key: dict[Hashable, int] = {}
+        self._key_by_block: dict[int, Hashable] = {}
+        self._evictable: OrderedDict[int, None] = OrderedDict()  # cached and not held, least recently used first
 
     @property
     def cached_bytes(self) -> int:
-        return len(self._idle) * self.rows[:BLOCK].nbytes
+        return len(self._evictable) * self.rows[:BLOCK].nbytes
 
     @property
     def held_bytes(self) -> int:
-        return (self.blocks - len(self._free) - len(self._idle)) * self.rows[:BLOCK].nbytes
+        return (self.blocks - len(self._free) - len(self._evictable)) * self.rows[:BLOCK].nbytes
 
     def make_resident(self) -> None:
         """Write to every page, so that the store's memory no longer counts as free. Call this before any other use."""
@@ -49,55 +48,55 @@ class TapStore:
     def take(self) -> int | None:
         """Allocate a block to write to. Return None if running requests hold them all."""
         if not self._free:
-            if not self._idle:
+            if not self._evictable:
                 return None
             self._evict()
         block = self._free.pop()
-        self._holders[block] = 1
+        self._ref_counts[block] = 1
         return block
 
     def cache(self, block: int, key: Hashable) -> None:
         """Cache a full block under `key`, replacing an older block of that key."""
         if not self.cache_limit:
             return
-        older_block = self._by_key.get(key)
+        older_block = self._block_by_key.get(key)
         if older_block is not None:
-            del self._keys[older_block]
-            if older_block in self._idle:
-                del self._idle[older_block]
+            del self._key_by_block[older_block]
+            if older_block in self._evictable:
+                del self._evictable[older_block]
                 self._free.append(older_block)
-        self._by_key[key] = block
-        self._keys[block] = key
+        self._block_by_key[key] = block
+        self._key_by_block[block] = key
 
     def find(self, key: Hashable) -> int | None:
-        return self._by_key.get(key)
+        return self._block_by_key.get(key)
 
     def hold(self, block: int) -> None:
         """Add a reference to `block`, which protects it from eviction."""
-        self._holders[block] += 1
-        self._idle.pop(block, None)
+        self._ref_counts[block] += 1
+        self._evictable.pop(block, None)
 
     def release(self, block: int) -> None:
         """Drop a reference to `block`. After the last reference, it is freed unless it is cached under a key."""
-        self._holders[block] -= 1
-        if self._holders[block]:
+        self._ref_counts[block] -= 1
+        if self._ref_counts[block]:
             return
-        if block not in self._keys:
+        if block not in self._key_by_block:
             self._free.append(block)
             return
-        self._idle[block] = None
-        if len(self._idle) > self.cache_limit:
+        self._evictable[block] = None
+        if len(self._evictable) > self.cache_limit:
             self._evict()
 
     def discard(self, key: Hashable) -> None:
         """Evict the block of this key now, unless a request holds it."""
-        if (block := self.find(key)) is not None and block in self._idle:
-            self._idle.move_to_end(block, last=False)
+        if (block := self.find(key)) is not None and block in self._evictable:
+            self._evictable.move_to_end(block, last=False)
             self._evict()
 
     def _evict(self) -> None:
-        block, _ = self._idle.popitem(last=False)
-        del self._by_key[self._keys.pop(block)]
+        block, _ = self._evictable.popitem(last=False)
+        del self._block_by_key[self._key_by_block.pop(block)]
         self._free.append(block)
 
 
@@ -123,7 +122,7 @@ class PagedTaps:
         return rows.take([blocks[i // BLOCK] * BLOCK + i % BLOCK for i in range(offset, offset + count)], axis=0)
 
     def drop(self, count: int) -> None:
-        """Release the first blocks. The earliest is evicted first: a context can begin late, but can have no gap."""
+        """Release the first `count` blocks. Earlier blocks are evicted first, since a context may start late."""
         for block in self.blocks[:count]:
             self._store.release(block)
         del self.blocks[:count]

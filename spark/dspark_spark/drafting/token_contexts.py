@@ -1,6 +1,7 @@
-"""The contexts for a drafter that reads no taps. They are the requests' tokens, so nothing is stored or lost.
+"""Tracks the context of each request for a drafter that reads only tokens, such as a draft model.
 
-Of the intervals that `kept_contexts` draws, such a context has no opening and no missed positions.
+This is the counterpart of `KeptContexts`, which stores the target's hidden states (*taps*), and has the same methods.
+A request's context is its tokens from `lease.start` to `lease.known`. Only those bounds and their hashes are updated.
 """
 
 from collections.abc import Hashable
@@ -12,21 +13,18 @@ from dspark_spark.drafting.scopes import Scopes
 
 
 class TokenContexts:
-    """Tracks token-only contexts.
-
-    `worker_limit` is the longest context that a worker takes for a request, or None for no limit. A link ignores it for
-    a worker that takes texts of any length.
-    """
+    """Tracks token-only contexts. `worker_limit` is the longest context that a worker accepts, or None for no limit."""
 
     def __init__(self, worker_limit: int | None = None) -> None:
         self._worker_limit = worker_limit
-        self._scope = Scopes()
+        self._make_scope = Scopes()
 
     def begin(self, lease: DraftLease, computed: int, salt: Hashable) -> None:
-        lease.scope = lease.start_digest = lease.digest = self._scope(salt)
+        """Start an empty context. `computed` is ignored, since the engine's prefix cache hides no tokens."""
+        lease.scope = lease.start_digest = lease.digest = self._make_scope(salt)
         lease.start = lease.known = lease.text_start
         self._apply_worker_limit(lease)
-        lease.restart = False  # no worker has it yet
+        lease.needs_restart = False  # no worker has it yet
 
     def extend(self, lease: DraftLease, *taps: Taps) -> None:
         """Extend the context to all tokens but the last, whatever the engine has computed of them."""
@@ -36,6 +34,7 @@ class TokenContexts:
         self._apply_worker_limit(lease)
 
     def is_needed(self, lease: DraftLease) -> bool:
+        """Return True, because the worker has use for a context of tokens from its first position on."""
         return True
 
     def _apply_worker_limit(self, lease: DraftLease) -> None:
@@ -45,7 +44,7 @@ class TokenContexts:
             start = len(tokens) - self._worker_limit // 2
             lease.start_digest = prefix_digest(tokens[lease.start : start], lease.start_digest)
             lease.start = start
-            lease.restart = True
+            lease.needs_restart = True
             if lease.known < start:
                 lease.known = start
                 lease.digest = lease.start_digest

@@ -40,14 +40,14 @@ class WorkerLine:
 
     def __post_init__(self) -> None:
         try:
-            if self.address != IN_PROCESS:  # a verifier without such a worker refuses it when it makes the member
+            if self.address != IN_PROCESS:  # `MemberMaker` rejects this address if there is no in-process worker
                 check_peer(self.address)
         except TransportError as error:
             raise UserError(f"{self.where} {error}") from None
 
 
 def read(path: Path) -> bytes:
-    """The file's bytes. Raises UserError when it cannot be read or is too large."""
+    """Return the file's bytes. Raises UserError when it cannot be read or is too large."""
     try:
         raw = settings_files.read(path, is_watched=True).content
     except OSError as error:
@@ -58,7 +58,7 @@ def read(path: Path) -> bytes:
 
 
 def parse(raw: bytes, path: Path) -> tuple[WorkerLine, ...]:
-    """The workers of a file, in order. Raises UserError that names the line and the remedy."""
+    """Return the workers of a file, in order. Raises UserError that names the line and the remedy."""
     try:
         lines = entries(raw, path, COMMENT_ANYWHERE)
     except TextFileError as error:
@@ -115,9 +115,9 @@ class WorkersWatch:
 
     def _run(self) -> None:
         while not self._stop.wait(self._period_s):
-            self.look()
+            self.poll_once()
 
-    def look(self) -> None:
+    def poll_once(self) -> None:
         """Read the file. If this read agrees with the previous read and is new, apply it or report its error."""
         try:
             content_or_error: bytes | str = read(self._path)

@@ -421,7 +421,7 @@ def test_a_reply_that_is_there_is_read_whole_before_its_deadline_is_looked_at(
 
     def collect_late(self: DraftLink, round_: DraftRound) -> Any:
         round_.until_ns = 0
-        self.listen()
+        self.process_incoming()
         return round_.ready
 
     verified = reader.last.stats.verified
@@ -463,7 +463,7 @@ def test_more_engine_slots_than_the_worker_has(parts: Parts) -> None:
     assert not any(d.from_draft[0] for r in readers[2:] for d in r.deltas)
     waited = rig.labelled("target_only_steps_total")["no_lease"]
     rig.turns(2)
-    assert {lease.slot: lease.wire for lease in rig.link._slots.leases.values()} == {2: 0, 3: 1}
+    assert {lease.slot: lease.wire_slot for lease in rig.link._slots.leases.values()} == {2: 0, 3: 1}
     rig.finish(*readers)
     assert all(r.last.stats.accepted > 0 for r in readers)
     assert rig.labelled("target_only_steps_total")["no_lease"] <= waited + 2

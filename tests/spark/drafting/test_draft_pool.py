@@ -49,7 +49,8 @@ def test_shares_follow_capacity(parts: Parts) -> None:
     rig = build_pool_rig(parts, workers, settings=settings)
     readers = start(rig, 8, max_tokens=20)
     assert rig.leases() == [2, 6]
-    assert {lease.wire for lease in rig.link_of(0)._slots.leases.values()} == {0, 1}  # not the engine's slot numbers
+    # These are not the engine's slot numbers.
+    assert {lease.wire_slot for lease in rig.link_of(0)._slots.leases.values()} == {0, 1}
     rig.finish(*readers)
     assert all(reader.last.stats.accepted > 0 for reader in readers)
     rig.check_idle()
@@ -330,7 +331,7 @@ def test_groups_that_are_late_together_are_late_once_each(parts: Parts) -> None:
     assert [rig.pool.refusal(r.lease, []) for r in requests] == [""] * 4
     rounds = [rig.pool.step(requests[0::2]), rig.pool.step(requests[1::2])]
     CLOCK.advance(0.03)
-    rig.link_of(0).listen()
+    rig.link_of(0).process_incoming()
     assert [len(round_.waiting) for round_ in rounds] == [0, 0]
     assert rig.link_of(0).health.late_rounds == 2
     assert [rig.pool.collect(round_) for round_ in rounds] == [{}, {}]

@@ -50,7 +50,7 @@ def test_a_transport_is_opened_again_once_that_works() -> None:
 
     reopening = ReopeningTransport(connect, 0.001)
     assert (reopening.send([b""]), reopening.poll(0)) == (False, ())
-    while (opened := reopening.taken()) is None:
+    while (opened := reopening.take_opened()) is None:
         pass
     assert opened is client
     assert reopening.trouble == "not yet"
@@ -70,4 +70,4 @@ def test_a_transport_that_nobody_wants_any_more_is_closed() -> None:
     may_open.set()
     reopening._thread.join(10)
     assert client.closed
-    assert reopening.taken() is None
+    assert reopening.take_opened() is None

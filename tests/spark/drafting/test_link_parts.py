@@ -56,9 +56,9 @@ def bench():
 
 def test_the_channel_ends_the_link_when_a_frame_cannot_be_made_or_sent(bench):
     channel = bench.channel
-    assert not channel.tell(channel.connection.close, 0)
+    assert not channel.build_and_send(channel.connection.close, 0)
     bench.reachable = False
-    assert not channel.tell(channel.connection.stats)
+    assert not channel.build_and_send(channel.connection.stats)
     assert bench.downs == ["refused_locally", "send_failed"]
 
 
@@ -87,10 +87,10 @@ def test_credit_that_stays_away_ends_the_link_with_twice_the_patience_each_time(
 
 def test_the_slot_table_gives_a_freed_slot_to_a_waiting_lease(bench):
     leases = [bench.lease(slot) for slot in (5, 6, 7)]
-    assert [lease.wire for lease in leases] == [0, 1, None]
+    assert [lease.wire_slot for lease in leases] == [0, 1, None]
     bench.slots.remove(leases[0])
     bench.slots.open_waiting()
-    assert [lease.wire for lease in leases] == [None, 1, 0]
+    assert [lease.wire_slot for lease in leases] == [None, 1, 0]
     assert bench.sent == ["OPEN", "OPEN", "CLOSE", "OPEN"]
 
 

@@ -151,7 +151,7 @@ def test_no_draw_is_repeated_under_a_used_key_whatever_workers_take_part(
         elif fault % 4 == 2:
             for link in (rig.link_of(0), rig.link_of(1)):
                 for lease in link._slots.leases.values():
-                    link._slots.lose(lease.wire or 0)
+                    link._slots.lose(lease.wire_slot or 0)
         else:
             rig.wires[0].connected = rig.wires[1].connected = True
     for wire in rig.wires:

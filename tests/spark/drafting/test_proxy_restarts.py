@@ -18,7 +18,7 @@ def test_restarts_back_off_and_each_is_logged_and_counted_once(monkeypatch, capl
     client = Mock(["send", "poll", "close"])
     client.poll.side_effect = ProxyLostError("hung", "the UCX proxy was silent")
     pauses_s = []
-    monkeypatch.setattr(LinkChannel, "give_up_client", lambda channel, pause_s: pauses_s.append(pause_s))
+    monkeypatch.setattr(LinkChannel, "reopen_transport", lambda channel, pause_s: pauses_s.append(pause_s))
     pool = DraftPool([PoolMember("ucx://127.0.0.1:1", SPARSE.parameters(epoch=1, slots=1), 1000, lambda: client)])
     metrics = ServerMetrics(1)
     reporter = LinkReporter(metrics)

@@ -90,11 +90,11 @@ def told(tmp_path: Path) -> Told:
 
 
 def test_a_change_is_applied_once(told: Told, tmp_path: Path) -> None:
-    told.watch.look()
+    told.watch.poll_once()
     assert told.applied == []
     (tmp_path / "workers").write_text("tcp://a:1\ntcp://b:2\n")
     for _ in range(4):
-        told.watch.look()
+        told.watch.poll_once()
     assert told.applied == [["tcp://a:1", "tcp://b:2"]]
     assert told.reported == []
 
@@ -104,13 +104,13 @@ def test_a_file_that_is_being_written_is_left_alone(told: Told, tmp_path: Path) 
     path = tmp_path / "workers"
     for text in ("", "tcp:", "tcp://a:1\ntcp://b:2\n"):
         path.write_text(text)
-        told.watch.look()
+        told.watch.poll_once()
     path.unlink()
-    told.watch.look()
+    told.watch.poll_once()
     assert (told.applied, told.reported) == ([], [])
     path.write_text("tcp://b:2\n")
-    told.watch.look()
-    told.watch.look()
+    told.watch.poll_once()
+    told.watch.poll_once()
     assert (told.applied, told.reported) == ([["tcp://b:2"]], [])
 
 
@@ -118,17 +118,17 @@ def test_a_file_that_makes_no_sense_changes_nothing_and_is_reported_once(told: T
     path = tmp_path / "workers"
     path.write_text("tcp://a:1\nrubbish!\n")
     for _ in range(3):
-        told.watch.look()
+        told.watch.poll_once()
     assert told.applied == []
     assert len(told.reported) == 1
     assert "line 2" in (told.reported[0] or "")
     path.unlink()
     for _ in range(3):
-        told.watch.look()
+        told.watch.poll_once()
     assert "No such file" in (told.reported[1] or "")
     path.write_text("tcp://b:2\n")
     for _ in range(3):
-        told.watch.look()
+        told.watch.poll_once()
     assert told.applied == [["tcp://b:2"]]
     assert told.reported[2:] == [None]
 
@@ -137,7 +137,7 @@ def test_what_cannot_be_applied_is_reported(told: Told, tmp_path: Path) -> None:
     told.refusal = "tcp://b:2: no such library"
     (tmp_path / "workers").write_text("tcp://b:2\n")
     for _ in range(4):
-        told.watch.look()
+        told.watch.poll_once()
     assert told.reported == ["tcp://b:2: no such library"]
 
 
@@ -217,8 +217,8 @@ def test_an_edit_reaches_the_pool_and_a_bad_one_is_shown(tiny_pair: TinyPair, tm
 
     def after(text: str) -> list[str]:
         path.write_text(text)
-        watch.look()
-        watch.look()
+        watch.poll_once()
+        watch.poll_once()
         pool.pump()
         return [status.address for status in pool.workers]
 
@@ -263,8 +263,8 @@ def test_an_edit_holds_after_the_checkpoint_of_an_unchanged_line_was_deleted(
 
     def edit(text: str) -> list[str]:
         path.write_text(text)
-        spark.watch.look()
-        spark.watch.look()
+        spark.watch.poll_once()
+        spark.watch.poll_once()
         pool.pump()
         return [status.address for status in pool.workers]
 

@@ -21,14 +21,13 @@ class DrafterChoice:
 
     Another thread may set two fields:
 
-    - `outside` maps addresses to the status of machines that are not in the pool, or that report more than the pool's
-      link knows.
+    - `machine_statuses` holds the status that each machine reports, by address. It covers machines outside the pool.
     - `freed_bytes` is the memory freed by stopping the local drafter, while it is stopped.
     """
 
     def __init__(self, *, has_local: bool, in_passes: bool) -> None:
         self.rules = ChoiceRules(has_local=has_local, in_passes=in_passes)
-        self.outside: Mapping[str, WorkerStatus] = {}
+        self.machine_statuses: Mapping[str, WorkerStatus] = {}
         self.freed_bytes: int | None = None
 
     def apply(self, workers: Sequence[PoolWorker], now_ns: int) -> bool:
@@ -37,19 +36,19 @@ class DrafterChoice:
         leaving = []
         for worker in workers:
             if worker.state(now_ns) in ("up", "late"):
-                round_trips_ms[_name(worker.link.health.totals)] = self._round_trip_ms(worker)
+                round_trips_ms[_drafter_name(worker.link.health.totals)] = self._round_trip_ms(worker)
             elif worker.link.state == "draining":
                 leaving.append(worker.member.address)
         has_changed = self.rules.update(now_ns / NS, round_trips_ms, leaving)
         for worker in workers:
-            name = _name(worker.link.health.totals)
+            name = _drafter_name(worker.link.health.totals)
             worker.is_used = name in self.rules.used
             worker.expected_wait = self.rules.rank(name)
         return has_changed
 
     def _round_trip_ms(self, worker: PoolWorker) -> float | None:
         """Return the round-trip time. Prefer a paired machine's, which is measured even while the engine is busy."""
-        machine_status = self.outside.get(worker.member.address)
+        machine_status = self.machine_statuses.get(worker.member.address)
         return (machine_status and machine_status.round_trip_ms) or worker.link.health.round_trip_ms
 
     def record_wait(
@@ -64,25 +63,25 @@ class DrafterChoice:
             # over would never be measured.
             asked = [lease for lease in asked if lease.asked_ns is not None] or asked
         if is_lost or all(lease.steps > 1 for lease in asked):
-            drafters = {_name(lease.worker) for lease in asked if lease.worker is not None}
+            drafters = {_drafter_name(lease.worker) for lease in asked if lease.worker is not None}
             self.rules.record_wait(drafters, wait_s, target_s, depth, is_lost=is_lost)
 
     def record_step(self, leases: Sequence[DraftLease], sample: StepSample) -> None:
         """Pass a finished step of the requests with these leases to `ChoiceRules.record_step`."""
-        self.rules.record_step({_name(lease.worker) for lease in leases if lease.worker is not None}, sample)
+        self.rules.record_step({_drafter_name(lease.worker) for lease in leases if lease.worker is not None}, sample)
 
     def change_target(self) -> None:
-        """Measure all drafters again, because a machine has begun or ceased to compute a part of the target."""
+        """Measure all drafters again, because a machine has started or stopped computing a part of the target."""
         self.rules.change_target()
 
     def statuses(self, members: Sequence[WorkerStatus]) -> tuple[WorkerStatus, ...]:
         """Return the status of every known worker, with why it is or is not used. Any thread may call this."""
-        outside = dict(self.outside)
-        statuses = [
-            replace(status, round_trip_ms=outside.pop(status.address, status).round_trip_ms or status.round_trip_ms)
-            for status in members
-        ]
-        statuses += outside.values()
+        reported = dict(self.machine_statuses)
+        statuses = []
+        for status in members:
+            round_trip_ms = reported.pop(status.address, status).round_trip_ms or status.round_trip_ms
+            statuses.append(replace(status, round_trip_ms=round_trip_ms))
+        statuses += reported.values()  # the machines that are not in the pool
         return tuple(sorted(map(self._with_explanation, statuses), key=lambda status: (status.place, status.address)))
 
     def _with_explanation(self, status: WorkerStatus) -> WorkerStatus:
@@ -112,5 +111,5 @@ def _describe_reading(reading: SpeedupReading) -> str | None:
     return None
 
 
-def _name(worker: WorkerTotals) -> str:
+def _drafter_name(worker: WorkerTotals) -> str:
     return LOCAL if worker.place == "own" else worker.address

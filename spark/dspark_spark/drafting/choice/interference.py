@@ -34,11 +34,11 @@ def estimate_slowdown(remote: StepLog, local: StepLog) -> NoisyEstimate:
     for kind, time_s in local_passes:
         times_by_kind[kind].append(time_s)
     usual_s = {kind: median(times_s) for kind, times_s in times_by_kind.items()}
-    remote_blocks = _list_block_slowness(_list_passes(remote), usual_s)
-    local_blocks = _list_block_slowness(local_passes, usual_s)
+    remote_blocks = _log_slowdown_per_block(_list_passes(remote), usual_s)
+    local_blocks = _log_slowdown_per_block(local_passes, usual_s)
     if min(len(remote_blocks), len(local_blocks)) < MIN_BLOCKS:
         return NO_SLOWDOWN
-    # Medians ignore the seconds in which the host hashes a model or stops its drafter. Faster passes are only drift.
+    # The median ignores one-off load, such as hashing a model. A ratio below 1 can only be drift, so it counts as 1.
     slowdown = max(1.0, exp(np.median(remote_blocks)))
     return NoisyEstimate(slowdown, hypot(_standard_error(remote_blocks), _standard_error(local_blocks)))
 
@@ -48,7 +48,7 @@ def _list_passes(log: StepLog) -> list[tuple[PassKind, float]]:
     return [((requests, batch, context // CONTEXT_BUCKET_TOKENS), time_s) for requests, batch, context, time_s in rows]
 
 
-def _list_block_slowness(passes: list[tuple[PassKind, float]], usual_s: dict[PassKind, float]) -> Floats:
+def _log_slowdown_per_block(passes: list[tuple[PassKind, float]], usual_s: dict[PassKind, float]) -> Floats:
     """Return the median of log(pass time / usual pass time) for each block of comparable steps."""
     ratios = [time_s / usual_s[kind] for kind, time_s in passes if kind in usual_s]
     in_whole_blocks = ratios[len(ratios) % BLOCK_STEPS :]
@@ -57,4 +57,5 @@ def _list_block_slowness(passes: list[tuple[PassKind, float]], usual_s: dict[Pas
 
 
 def _standard_error(values: Floats) -> float:
+    """Estimate the standard error from the median absolute deviation (MAD), which ignores outliers."""
     return STANDARD_DEVIATIONS_PER_MAD * float(np.median(np.abs(values - np.median(values)))) / sqrt(len(values))

@@ -21,7 +21,7 @@ from dspark_spark.drafting.pool_members import PoolMember
 
 logger = logging.getLogger(__name__)
 
-PERIOD_S = 0.25
+SYNC_PERIOD_S = 0.25
 
 
 class LocalDrafter(Protocol):
@@ -51,7 +51,7 @@ class DraftingMachine:
     row: WorkerStatus
     endpoint: str | None = None
     joined_for_speed: bool = False
-    """Whether it has offered to compute a part of the target. It then drafts only if that costs no speed."""
+    """Whether it joined with `--compute`, to add speed and not to free memory. It then drafts only at no slowdown."""
     on_verdict: Callable[[str | None], None] | None = None
     """Called at every sync with the reason why the machine is not used, or with None if it is used."""
 
@@ -59,8 +59,8 @@ class DraftingMachine:
 class MemberSync:
     """The background thread that updates a pool's members.
 
-    `named` are the members that are always present. `joined` returns the paired machines. `member_at` creates a member
-    for an endpoint on this machine.
+    `named` are the workers given with `--worker`, which are always members. `joined` returns the paired machines.
+    `member_at` creates a member for an endpoint on this machine.
     """
 
     def __init__(
@@ -96,12 +96,12 @@ class MemberSync:
             self._thread.join()
 
     def _run(self) -> None:
-        while not self._stop.wait(PERIOD_S):
+        while not self._stop.wait(SYNC_PERIOD_S):
             try:
                 self.sync()
             except Exception:  # for example, the system cannot start another process now
                 logger.exception("the drafters could not be changed")
-                self._stop.wait(100 * PERIOD_S)
+                self._stop.wait(100 * SYNC_PERIOD_S)
 
     def sync(self) -> None:
         """Start or stop the local drafter as the rules ask, and update the pool's members."""
@@ -111,7 +111,7 @@ class MemberSync:
             for machine in machines
             if machine.endpoint is not None
         }
-        self._choice.outside = {machine.row.address: machine.row for machine in machines}
+        self._choice.machine_statuses = {machine.row.address: machine.row for machine in machines}
         self._choice.rules.joined_for_speed = frozenset(
             machine.row.address for machine in machines if machine.joined_for_speed
         )
@@ -157,4 +157,4 @@ class MemberSync:
         ]
 
     def _is_member(self, address: str) -> bool:
-        return address in self._members_by_address or any(row.address == address for row in self._pool.shown)
+        return address in self._members_by_address or any(status.address == address for status in self._pool.shown)

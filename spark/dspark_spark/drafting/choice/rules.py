@@ -1,6 +1,6 @@
 """Decides whether the local drafter or remote machines draft, and whether the local drafter may be stopped.
 
-A remote drafter frees the server's memory and cores, but a slow machine or network costs more than that gains.
+A remote drafter frees the server's memory and cores, but a slow machine or network can make decoding slower.
 A *round* is one request for draft tokens, and a *step* is one forward pass of the target.
 
 A remote machine goes through these phases:
@@ -18,14 +18,14 @@ when a trial is about to fail against a stale measurement.
 
 Three rules prevent flapping:
 
-- Hysteresis: passing a trial takes a speedup of 0.95, and staying takes 0.9. A machine that offers to compute needs
-  0.99 for both.
+- Hysteresis: passing a trial takes a speedup of 0.95, and staying takes 0.9. A machine that joined with `--compute`
+  needs 0.99 for both.
 - A machine that is set aside gets a new trial after 10 minutes, or sooner if its link improves. That backoff doubles up
   to 4 hours.
 - A restarted local drafter stays up for at least 30 s. That minimum doubles up to an hour.
 
-The choice is lossless, because it sees only finished steps, and applies only to future rounds, which draw with fresh
-keys. A round in flight stays with its worker and is verified as usual (`draft_pool`).
+The choice cannot bias the output: it sees only finished steps, and applies only to future rounds, which use new random
+numbers. A round in flight stays with its worker and is verified as usual (`draft_pool`).
 
 This module reads no clock, starts nothing and never waits. The engine thread owns it; others may read its fields.
 """
@@ -44,7 +44,7 @@ from dspark_spark.drafting.choice.waits import (
     DraftWait,
     RecentWaits,
     estimate_wait_speedup,
-    mean_share,
+    mean_relative_wait,
 )
 
 logger = logging.getLogger(__name__)
@@ -53,28 +53,28 @@ logger.addHandler(logging.NullHandler())  # the simulator sets up no log
 LOCAL = ""
 """The drafter name that stands for all local workers. A remote drafter's name is its address."""
 MIN_TRIAL_SPEEDUP = 0.95
-"""The speedup over the local drafter that passes a trial. A few percent are a fair price for the freed memory."""
+"""The speedup over the local drafter that passes a trial. The freed memory is worth a few percent."""
 MIN_KEPT_SPEEDUP = 0.90
 """The speedup below which a kept machine gets a new trial."""
 MIN_COMPUTE_GUEST_SPEEDUP = 0.99
-"""Replaces both thresholds for a machine that has joined to add speed, where freed memory excuses no loss."""
+"""Both thresholds for a machine that joined with `--compute`. Its purpose is speed, so no slowdown is acceptable."""
 MAX_HIDDEN_WAIT_SHARE = 1 / 3
 """The share of the local drafter's wait that a remote drafter can hide by drafting while the target verifies.
 
-A machine that has joined to add speed gets no trial if its round trip is longer, since the trial would cost speed.
+A machine that joined with `--compute` gets no trial if its round trip is longer, since the trial would cost speed.
 """
 TRIAL_ROUNDS = 12
 """The number of rounds in a measurement, and between two reviews of a kept machine."""
 BASELINE_STEPS = 192
 """The number of the local drafter's steps that measure its speed to about 2 %."""
 STEPS_BEFORE_BASELINE = UPDATE_STEPS
-"""The number of remote steps before the baseline. A machine that has just joined is seen to draft at once."""
+"""The number of remote steps before the baseline, so that the user sees a new machine draft at once."""
 MAX_DRAFTLESS_STEPS = 16
 """The number of steps without drafts that end a measurement early. Over a very bad link, speculation soon pauses."""
-LAST_ROUNDS = 3
+DRAFTLESS_REVIEW_ROUNDS = 3
 """The number of recent rounds by which a kept machine is reviewed after `MAX_DRAFTLESS_STEPS`."""
-FRESH_ROUNDS = 64
-"""The number of remote rounds for which a measurement of the local drafter is fresh enough to reject a machine."""
+MAX_LOCAL_AGE_ROUNDS = 64
+"""The number of remote rounds after which a measurement of the local drafter is too stale to reject a machine."""
 LOST_ROUND_PENALTY = 0.5
 """The cost of an unanswered round beyond its wait, in target passes: the drafts that would have been accepted."""
 FAR_ROUND_TRIP_MS = 20.0
@@ -93,19 +93,16 @@ EARLY_RETRY_FACTOR = 20
 
 @dataclass(slots=True)
 class MachineRecord:
-    """A remote machine's measurements and verdict.
-
-    `set_aside_at_s` is when it was last set aside, `pause_s` for how long, and `round_trip_ms` its round trip then.
-    """
+    """A remote machine's measurements and verdict."""
 
     verdict: Literal["untried", "kept", "aside"] = "untried"
     waits: RecentWaits = field(default_factory=RecentWaits)
     meter: SpeedupMeter = field(default_factory=SpeedupMeter)
     rejection_reason: str | None = None
     set_aside_at_s: float = 0.0
-    pause_s: float = 0.0
-    round_trip_ms: float | None = None
-    was_away: bool = False
+    retry_after_s: float = 0.0  # how long it stays set aside
+    round_trip_ms: float | None = None  # at the time when it was set aside
+    was_away: bool = False  # whether it has been disconnected since then
 
 
 class ChoiceRules:
@@ -117,7 +114,8 @@ class ChoiceRules:
     """
 
     def __init__(self, *, has_local: bool, in_passes: bool) -> None:
-        self.wants_local = self._has_local = has_local
+        self.wants_local = has_local
+        self._has_local = has_local
         self.used: frozenset[str] = frozenset([LOCAL])
         self.trial: str | None = None
         self.records: dict[str, MachineRecord] = {}
@@ -127,16 +125,16 @@ class ChoiceRules:
         self.on_change: Callable[[], None] = lambda: None
         self._in_passes = in_passes
         self._local_steps = StepLog()
-        self._baseline_steps = 0  # the steps in `_local_steps` that are not neutral
+        self._baseline_steps = 0  # the steps in `_local_steps` whose speed depended on the drafter
         self._remote_steps = 0
         self._local_waits = RecentWaits()
-        self._target_s = 0.0  # moving average of the target's time per step
-        self._remote_seen_s = 0.0
-        self._local_changed_s = 0.0
+        self._mean_target_s = 0.0  # moving average of the target's time per step
+        self._remote_seen_at_s = 0.0
+        self._local_toggled_at_s = 0.0
         self._min_uptime_s = 0.0
-        self._local_age_rounds = 0
+        self._local_age_rounds = 0  # the remote rounds since the local drafter last drafted
         self._draftless_steps = 0
-        self._rounds = 0  # since the choice last changed
+        self._rounds_since_change = 0
 
     def record_wait(self, drafters: set[str], wait_s: float, target_s: float, depth: int, *, is_lost: bool) -> None:
         """Record that a step waited `wait_s` for `drafters`, and spent `target_s` in the target.
@@ -150,22 +148,22 @@ class ChoiceRules:
         wait = DraftWait(wait_s / target_s + penalty, passes)
         self.ranking.record(drafters, wait)
         self._draftless_steps = 0
-        self._rounds += 1
-        self._target_s += (target_s - self._target_s) / TRIAL_ROUNDS if self._target_s else target_s
-        if LOCAL in drafters and self._local_age_rounds > FRESH_ROUNDS:
+        self._rounds_since_change += 1
+        self._mean_target_s += (target_s - self._mean_target_s) / TRIAL_ROUNDS if self._mean_target_s else target_s
+        if LOCAL in drafters and self._local_age_rounds > MAX_LOCAL_AGE_ROUNDS:
             self._local_waits.clear()
         self._local_age_rounds = 0 if LOCAL in drafters else self._local_age_rounds + 1
         for name in drafters:
-            waits = self._waits(name)
+            waits = self._waits_of(name)
             waits.seen.append(wait)
             waits.is_measured |= len(waits.seen) >= TRIAL_ROUNDS
-            if name != LOCAL and self._rounds % TRIAL_ROUNDS == 0:
-                self._review_kept(name, 0)
+            if name != LOCAL and self._rounds_since_change % TRIAL_ROUNDS == 0:
+                self._review_kept(name, first_wait_index=0)
 
     def record_step(self, drafters: set[str], sample: StepSample) -> None:
-        """Record a finished step for the speedup. `drafters` were last asked for its requests, and may be empty."""
+        """Record a finished step for the speedup. `drafters` last drafted for the step's requests, and may be empty."""
         drafters = drafters or set(self.used)
-        is_switching = self._rounds == 0 or not drafters <= self.used
+        is_switching = self._rounds_since_change == 0 or not drafters <= self.used
         if is_switching or sample.target_s <= 0:
             return
         if LOCAL in drafters:
@@ -187,7 +185,7 @@ class ChoiceRules:
         self._local_steps = StepLog()
         self._baseline_steps = 0
         self._remote_steps = 0
-        self._target_s = 0.0
+        self._mean_target_s = 0.0
 
     def rank(self, name: str) -> float:
         """Return a sort key: lower for a faster drafter, and 0 if the next request should measure the drafter."""
@@ -201,13 +199,13 @@ class ChoiceRules:
     def record_draftless_step(self) -> None:
         """Record a step that asked for no drafts, because speculation is paused or the worker is not ready."""
         self._draftless_steps += 1
-        if self._draftless_steps != MAX_DRAFTLESS_STEPS or self._rounds <= 1:
+        if self._draftless_steps != MAX_DRAFTLESS_STEPS or self._rounds_since_change <= 1:
             return
         for name in self.used:
-            waits = self._waits(name)
+            waits = self._waits_of(name)
             waits.is_measured = len(waits.seen) > 1
             if name != LOCAL:
-                self._review_kept(name, -LAST_ROUNDS)
+                self._review_kept(name, first_wait_index=-DRAFTLESS_REVIEW_ROUNDS)
 
     def update(self, now_s: float, up: Mapping[str, float | None], leaving: Sequence[str] = ()) -> bool:
         """Update the choice, and return whether `used` has changed.
@@ -215,8 +213,10 @@ class ChoiceRules:
         `up` maps the drafters that are available to their round-trip times in milliseconds. `leaving` lists the
         machines that have announced that they are shutting down.
         """
-        previous_choice = self.used, self.trial
+        previous_used = self.used
+        previous_trial = self.trial
         remotes = {name: self._record_of(name) for name in up if name != LOCAL}
+        # Revise earlier verdicts.
         for name, record in self.records.items():
             if name not in up:
                 record.was_away = True
@@ -227,6 +227,7 @@ class ChoiceRules:
                 record.meter.restart()
             elif record.verdict == "kept":
                 self._review_speedup(name, now_s, up[name])
+        # Start or finish a trial.
         if self.trial not in remotes or not remotes[self.trial].waits.seen:
             self.trial = next(
                 (name for name, record in remotes.items() if self._try_begin_trial(name, record, up)), None
@@ -249,10 +250,10 @@ class ChoiceRules:
             self.used = frozenset([LOCAL])
         else:
             self.used = self._choose_used(kept_machines, frozenset(up), needs_local=needs_local)
-        if previous_choice != (self.used, self.trial):
-            self._draftless_steps = self._rounds = 0
+        if self.used != previous_used or self.trial != previous_trial:
+            self._draftless_steps = self._rounds_since_change = 0
             self.on_change()
-        return previous_choice[0] != self.used
+        return self.used != previous_used
 
     def _choose_used(self, kept: frozenset[str], up: frozenset[str], *, needs_local: bool) -> frozenset[str]:
         if self.trial is not None:
@@ -265,7 +266,7 @@ class ChoiceRules:
             return up  # any machine is better than none until the local drafter is up
         return frozenset([LOCAL])
 
-    def _waits(self, name: str) -> RecentWaits:
+    def _waits_of(self, name: str) -> RecentWaits:
         return self._local_waits if name == LOCAL else self._record_of(name).waits
 
     def _record_of(self, name: str) -> MachineRecord:
@@ -275,7 +276,7 @@ class ChoiceRules:
 
     @property
     def _is_local_fresh(self) -> bool:
-        return self._local_waits.is_measured and self._local_age_rounds <= FRESH_ROUNDS
+        return self._local_waits.is_measured and self._local_age_rounds <= MAX_LOCAL_AGE_ROUNDS
 
     def _try_begin_trial(self, name: str, record: MachineRecord, up: Mapping[str, float | None]) -> bool:
         """Begin the machine's trial and return True, unless its round trip alone makes it clearly slower."""
@@ -287,8 +288,8 @@ class ChoiceRules:
         if may_need_no_trial and LOCAL in up and not self._local_waits.is_measured:
             return False
         if round_trip_ms is not None and self._is_local_fresh:
-            wait_ms = 1e3 * self._target_s * mean_share(self._local_waits.seen)
-            target_ms = 1e3 * self._target_s
+            wait_ms = 1e3 * self._mean_target_s * mean_relative_wait(self._local_waits.seen)
+            target_ms = 1e3 * self._mean_target_s
             is_clearly_slower = (target_ms + wait_ms) / (target_ms + round_trip_ms) < MIN_TRIAL_SPEEDUP
             if is_clearly_slower or (must_add_speed and round_trip_ms > MAX_HIDDEN_WAIT_SHARE * wait_ms):
                 why = f"a round trip to it takes {round_trip_ms:.3g} ms, and the local drafter only {wait_ms:.3g} ms"
@@ -314,8 +315,8 @@ class ChoiceRules:
                 "%s drafts from now on: its gain is being measured", name, extra=logs.event("chosen", worker=name)
             )
         elif self._is_local_fresh or any(self.records[other].verdict == "kept" for other in up if other != LOCAL):
-            remote_ms = 1e3 * self._target_s * mean_share(record.waits.seen)
-            local_ms = 1e3 * self._target_s * mean_share(self._local_waits.seen)
+            remote_ms = 1e3 * self._mean_target_s * mean_relative_wait(record.waits.seen)
+            local_ms = 1e3 * self._mean_target_s * mean_relative_wait(self._local_waits.seen)
             why = f"its drafts cost a round {remote_ms:.1f} ms, and the local drafter's {local_ms:.1f} ms"
             _set_aside(name, record, why, now_s, up[name])
             record.meter.restart()  # its speedup dates from before it became slow
@@ -351,40 +352,38 @@ class ChoiceRules:
     ) -> None:
         """Decide whether the local drafter should run. A trial may need it, and a kept machine makes it redundant."""
         if has_remotes:
-            self._remote_seen_s = now_s
+            self._remote_seen_at_s = now_s
         last_leaving = None if has_remotes else next((name for name in leaving if name in self.used), None)
         if self.wants_local:
-            if is_redundant and self.trial is None and now_s - self._local_changed_s >= self._min_uptime_s:
+            if is_redundant and self.trial is None and now_s - self._local_toggled_at_s >= self._min_uptime_s:
                 self.wants_local = False
-                self._local_changed_s = now_s
-        elif self._has_local and (is_needed or last_leaving or now_s - self._remote_seen_s > LOCAL_RESTART_AFTER_S):
-            was_calm = now_s - self._local_changed_s >= LONGEST_UPTIME_S
-            self._min_uptime_s = (
-                FIRST_UPTIME_S if was_calm else min(LONGEST_UPTIME_S, max(FIRST_UPTIME_S, 2 * self._min_uptime_s))
-            )
+                self._local_toggled_at_s = now_s
+        elif self._has_local and (is_needed or last_leaving or now_s - self._remote_seen_at_s > LOCAL_RESTART_AFTER_S):
+            was_calm = now_s - self._local_toggled_at_s >= LONGEST_UPTIME_S
+            doubled_uptime_s = min(LONGEST_UPTIME_S, max(FIRST_UPTIME_S, 2 * self._min_uptime_s))
+            self._min_uptime_s = FIRST_UPTIME_S if was_calm else doubled_uptime_s
             self.wants_local = True
-            self._local_changed_s = now_s
-            why = (
-                f"{self.trial} may be slower"
-                if is_needed
-                else f"no other machine has been of use for {LOCAL_RESTART_AFTER_S:g} s"
-            )
-            why = f"{last_leaving} is leaving" if last_leaving else why
+            self._local_toggled_at_s = now_s
+            if last_leaving:
+                why = f"{last_leaving} is leaving"
+            elif is_needed:
+                why = f"{self.trial} may be slower"
+            else:
+                why = f"no other machine has been of use for {LOCAL_RESTART_AFTER_S:g} s"
             logger.info("restarting the local drafter, because %s", why, extra=logs.event("own_started"))
 
 
 def _is_retry_due(record: MachineRecord, now_s: float, round_trip_ms: float | None) -> bool:
     has_halved = round_trip_ms is not None and 2 * round_trip_ms < (record.round_trip_ms or 0)
-    return now_s - record.set_aside_at_s >= record.pause_s / (
-        EARLY_RETRY_FACTOR if has_halved or record.was_away else 1
-    )
+    divisor = EARLY_RETRY_FACTOR if has_halved or record.was_away else 1
+    return now_s - record.set_aside_at_s >= record.retry_after_s / divisor
 
 
 def _set_aside(name: str, record: MachineRecord, why: str, now_s: float, round_trip_ms: float | None) -> None:
     record.verdict = "aside"
     record.set_aside_at_s = now_s
     record.round_trip_ms = round_trip_ms
-    record.pause_s = min(LONGEST_RETRY_S, max(RETRY_S, 2 * record.pause_s))
+    record.retry_after_s = min(LONGEST_RETRY_S, max(RETRY_S, 2 * record.retry_after_s))
     record.was_away = False
     round_trip_note = "" if round_trip_ms is None else f" (a round trip takes {round_trip_ms:.3g} ms)"
     _record_rejection(name, record, why + round_trip_note)

@@ -1,8 +1,8 @@
 """Tracks a remote drafter's speedup over the local drafter, and logs it once it is precise.
 
-The speedup covers the machine's last 1,024 steps, including steps without its drafts. It is known only at a concurrency
-that both drafters have served, within a power of two. A *step* is one decode pass of the target, and the *baseline* is
-the local drafter's steps.
+The speedup covers the remote machine's last 1,024 steps, including steps without its drafts. A *step* is one decode
+pass of the target. The *baseline* is a sample of steps with the local drafter. Only steps whose batch sizes agree
+within a power of two are compared.
 """
 
 import logging
@@ -21,7 +21,7 @@ MAX_ANNOUNCED_ERROR = 0.035
 MAX_SHOWN_ERROR = 0.045
 """The error up to which an announced speedup stays in the status, so that it does not flicker."""
 REANNOUNCE_CHANGE = 0.07
-"""The change in speedup that is announced again. The pause between two announcements doubles."""
+"""The speedup is logged again if it has changed by more than this, and the number of steps has doubled."""
 
 
 class SpeedupReading(NamedTuple):
@@ -55,7 +55,7 @@ class SpeedupMeter:
         self._steps.append(sample)
         if self._steps.count % UPDATE_STEPS:
             return
-        if self._steps.count <= throughput.WINDOW_STEPS:  # later steps are too far from the baseline
+        if self._steps.count <= throughput.WINDOW_STEPS:  # later steps are too long after the baseline to compare
             self._slowdown = interference.estimate_slowdown(self._steps, local_steps)
         over_local = throughput.estimate_speedup(self._steps, local_steps)
         if over_local is not None:
@@ -68,10 +68,8 @@ class SpeedupMeter:
         self.reading = SpeedupReading(over_local, speedup)
 
     def _announce(self, name: str, speedup: float) -> None:
-        if (
-            abs(speedup - self._announced_speedup) > REANNOUNCE_CHANGE
-            and self._steps.count >= 2 * self._announced_at_step
-        ):
+        has_changed = abs(speedup - self._announced_speedup) > REANNOUNCE_CHANGE
+        if has_changed and self._steps.count >= 2 * self._announced_at_step:
             text = "with %s drafting, answers are %.2f times as fast as with the local drafter"
             logger.info(text, name, speedup, extra=logs.event("gain", worker=name))
             self._announced_speedup = speedup

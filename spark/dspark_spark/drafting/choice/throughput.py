@@ -6,8 +6,8 @@ their speeds is therefore off by about 0.15. Both sources of that noise are remo
 - **The text.** How often a draft model is wrong depends on the text, and not on where or how deep it drafts. So the
   observed rejections, and the rejections that the confidences predict, serve as control variates. A regression over the
   reference drafter's steps gives its time per token on a text as hard as the other drafter's.
-- **The machine.** A step's time is divided by the slowness of the target's passes around it. That cancels drift and the
-  length of the context, but keeps the cost of verifying more drafts.
+- **The machine.** A step's time is normalised by the speed of the target's passes around it. That cancels drift in the
+  machine's speed and the effect of context length, but keeps the cost of verifying more drafts.
 
 A *step* is one decode pass of the target. A *confidence* is the drafter's estimate that a draft token will be accepted.
 
@@ -111,7 +111,7 @@ def _remove_drift(first: Steps, second: Steps) -> tuple[Steps, Steps]:
     The logarithm of the target's time is fitted as a term for the batch size plus a term for the block of steps.
     """
     steps = np.concatenate([first, second])
-    # The indices run away from the seam in both directions, so that no block has steps of both series.
+    # Index 0 is the start of `second`, so that no block has steps of both series.
     blocks = np.arange(-len(first), len(second)) // DRIFT_BLOCK_STEPS
     blocks -= blocks[0]
     sizes = steps["batch_tokens"].astype(np.int64)
@@ -132,6 +132,7 @@ def _group_means(values: Floats, groups: NDArray[np.int64]) -> Floats:
 
 
 def _compare(subject: Steps, reference: Steps) -> NoisyEstimate | None:
+    """Return the speedup of `subject` over `reference` at the subject's rejection rates, or None if it is too noisy."""
     total_s = subject["step_s"].sum()
     subject = subject[subject["is_neutral"] == 0]
     reference = reference[reference["is_neutral"] == 0]

@@ -2,9 +2,9 @@
 
 With the same model, local and remote drafts are equally good, so only the waits differ.
 
-The speedup that waits suggest is optimistic, because it charges the local drafter for as many draft tokens per round as
-the remote drafter has made. So it can rule a machine out, but is never shown. `throughput` measures the real speedup,
-over hundreds of steps.
+A speedup that is estimated from waits is optimistic, because it assumes that the local drafter would draft as many
+tokens per round as the remote drafter did. So it is used only to reject a machine. `throughput` measures the real
+speedup, over hundreds of steps.
 
 A wait is measured relative to the target's time in the same step, which cancels drift in this machine's speed.
 """
@@ -18,14 +18,14 @@ WINDOW_ROUNDS = 64
 RANKING_LIFE_ROUNDS = 8192
 """The number of other drafters' rounds after which a slower drafter is measured again, since it may have recovered."""
 STANDARD_ERRORS = 2.0
-"""The half-width of a confidence interval, in standard errors. A remote drafter gets the benefit of that doubt."""
+"""The half-width of a confidence interval, in standard errors. A remote drafter is judged by the upper end."""
 
 
 class DraftWait(NamedTuple):
-    """A round's wait as a `share` of the target's time, and the number of sequential draft `passes` in it."""
+    """The target's wait for the drafts of one round."""
 
-    share: float
-    passes: int
+    relative_wait: float  # as a fraction of the target's own time in that step
+    passes: int  # the drafter's sequential forward passes
 
 
 class WaitSpeedup(NamedTuple):
@@ -48,7 +48,7 @@ class RecentWaits:
 
 
 class _AverageWait(NamedTuple):
-    share_per_pass: float
+    wait_per_pass: float
     samples: int
     last_round: int
 
@@ -71,39 +71,39 @@ class DrafterRanking:
         (name,) = drafters
         previous = self._fresh_average(name)
         samples = min(previous.samples + 1, self._window_rounds)
-        change = (wait.share / wait.passes - previous.share_per_pass) / samples
+        change = (wait.relative_wait / wait.passes - previous.wait_per_pass) / samples
         self._rounds += 1
-        self._averages[name] = _AverageWait(previous.share_per_pass + change, samples, self._rounds)
+        self._averages[name] = _AverageWait(previous.wait_per_pass + change, samples, self._rounds)
 
     def expected_wait(self, name: str) -> float:
         """Return a drafter's wait per pass. It is 0 for an unmeasured drafter, so that the next request measures it."""
-        return self._fresh_average(name).share_per_pass
+        return self._fresh_average(name).wait_per_pass
 
     def _fresh_average(self, name: str) -> _AverageWait:
         average = self._averages.get(name, _UNMEASURED)
         return average if self._rounds - average.last_round <= RANKING_LIFE_ROUNDS else _UNMEASURED
 
 
-def mean_share(waits: Sequence[DraftWait]) -> float:
+def mean_relative_wait(waits: Sequence[DraftWait]) -> float:
     """Return the mean wait, as a fraction of the target's time per step."""
-    return fsum(wait.share for wait in waits) / len(waits)
+    return fsum(wait.relative_wait for wait in waits) / len(waits)
 
 
 def estimate_wait_speedup(local: Sequence[DraftWait], remote: Sequence[DraftWait]) -> WaitSpeedup:
     """Estimate the speedup of `remote` over `local` at the remote's draft length. Each needs at least two waits."""
     local_passes = sum(wait.passes for wait in local) / len(local)
     remote_passes = sum(wait.passes for wait in remote) / len(remote)
-    share_per_pass = mean_share(local) / local_passes
+    wait_per_pass = mean_relative_wait(local) / local_passes
     error = sqrt(
-        _variance(remote, share_per_pass) + _variance(local, share_per_pass) * (remote_passes / local_passes) ** 2
+        _variance(remote, wait_per_pass) + _variance(local, wait_per_pass) * (remote_passes / local_passes) ** 2
     )
-    local_step = 1 + share_per_pass * remote_passes
-    remote_step = 1 + mean_share(remote)
+    local_step = 1 + wait_per_pass * remote_passes
+    remote_step = 1 + mean_relative_wait(remote)
     return WaitSpeedup(local_step / remote_step, local_step / max(1.0, remote_step - STANDARD_ERRORS * error))
 
 
-def _variance(waits: Sequence[DraftWait], share_per_pass: float) -> float:
-    """Return the variance of the mean wait, after subtracting `share_per_pass` for each pass."""
-    residuals = [wait.share - share_per_pass * wait.passes for wait in waits]
+def _variance(waits: Sequence[DraftWait], wait_per_pass: float) -> float:
+    """Return the variance of the mean wait, after subtracting `wait_per_pass` for each pass."""
+    residuals = [wait.relative_wait - wait_per_pass * wait.passes for wait in waits]
     mean = fsum(residuals) / len(residuals)
     return fsum((residual - mean) ** 2 for residual in residuals) / (len(residuals) - 1) / len(residuals)

@@ -11,10 +11,7 @@ verifier and worker never diverge unnoticed.
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from dspark_proto import (
-    LocalProtocolError,
-    VerifierConnection,
-)
+from dspark_proto import LocalProtocolError, VerifierConnection
 from dspark_proto.transports.base import NOBODY_LISTENS, ClientTransport, HasBacklog, Knocks
 from dspark_spark.drafting.leases import WorkerTotals
 from dspark_spark.drafting.link.guard import ReopeningTransport
@@ -32,7 +29,7 @@ _BULK_WAIT_MS = 5
 class LinkChannel:
     """Sends a link's frames, and replaces a failed transport through `connect`.
 
-    `up` is true while the worker's ACCEPT holds. `down(cause)` brings the whole link down.
+    `up` says whether the link is up. The callback `down(cause)` brings the whole link down.
     """
 
     def __init__(
@@ -57,7 +54,7 @@ class LinkChannel:
         self.health = LinkHealth(totals)
         self.journal = LinkLog(address, now_ns)
         self._connect = connect
-        self._took_last_chunk = True
+        self._backlog_drained_in_time = True
         self._set_transport(client)
 
     def send(self, frames: Sequence[memoryview]) -> bool:
@@ -68,14 +65,15 @@ class LinkChannel:
         self.down("send_failed")
         return False
 
-    def takes_bulk(self) -> bool:
-        """Return whether more context may be sent now. Wait briefly only if the worker took the last chunk in time."""
+    def can_send_bulk(self) -> bool:
+        """Return whether more context may be sent. Wait briefly for the send queue, unless it was stuck last time."""
         if self._backlog is None:
             return True
-        self._took_last_chunk = self._backlog.drains_to(BULK_BYTES, _BULK_WAIT_MS if self._took_last_chunk else 0)
-        return self._took_last_chunk
+        wait_ms = _BULK_WAIT_MS if self._backlog_drained_in_time else 0
+        self._backlog_drained_in_time = self._backlog.drains_to(BULK_BYTES, wait_ms)
+        return self._backlog_drained_in_time
 
-    def tell(self, make: Callable[..., memoryview], *arguments: object) -> bool:
+    def build_and_send(self, make: Callable[..., memoryview], *arguments: object) -> bool:
         """Build a frame with `make`, and send it. If either fails, bring the link down and return False."""
         try:
             frame = make(*arguments)
@@ -84,7 +82,7 @@ class LinkChannel:
         return self.send([frame])
 
     def refused(self, error: LocalProtocolError) -> bool:
-        """Bring the link down after the local protocol check refused a frame, instead of failing the engine."""
+        """Bring the link down because an outgoing frame would violate the protocol. Always return False."""
         self.last_error = f"the link started over: {error}"
         self.down("refused_locally")
         return False
@@ -102,10 +100,10 @@ class LinkChannel:
         return trouble
 
     def is_reopening(self) -> bool:
-        """Return whether a new transport is on its way. A HELLO would fail, and the log would blame the network."""
+        """Return whether a new transport is being opened. A HELLO would fail, and the log would blame the network."""
         return isinstance(self.client, ReopeningTransport) and self.client.trouble is None
 
-    def give_up_client(self, pause_s: float) -> None:
+    def reopen_transport(self, pause_s: float) -> None:
         """Close a failed transport, and open a new transport in the background after `pause_s`."""
         if isinstance(self.client, ReopeningTransport):
             return
@@ -113,9 +111,9 @@ class LinkChannel:
             self.client.close()
         self._set_transport(ReopeningTransport(self._connect, pause_s))
 
-    def take_client(self) -> None:
+    def adopt_reopened_transport(self) -> None:
         """Switch to the reopened transport, if it is ready."""
-        opened = self.client.taken() if isinstance(self.client, ReopeningTransport) else None
+        opened = self.client.take_opened() if isinstance(self.client, ReopeningTransport) else None
         if opened is not None:
             self._set_transport(opened)
 
@@ -123,4 +121,5 @@ class LinkChannel:
         client.place = self.connection.place
         self.client: ClientTransport = client
         self._backlog = client if isinstance(client, HasBacklog) else None
+        # `knock` wakes the peer ahead of a frame, on transports that can.
         self.knock = client.knock if isinstance(client, Knocks) else lambda: None

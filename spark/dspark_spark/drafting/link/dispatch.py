@@ -60,15 +60,15 @@ class LinkEventDispatcher:
         for frame in frames:
             for event in self._channel.connection.receive(frame, self._channel.now_ns()):
                 self._on(event)
-        self._flush()
+        self._send_queued_frames()
         return bool(frames)
 
     def expire(self) -> None:
         """Let the connection's timers run."""
         for event in self._channel.connection.expire(self._channel.now_ns()):
             self._on(event)
-        self._flush()
-        self._liveness.note_ping()
+        self._send_queued_frames()
+        self._liveness.record_ping()
 
     def down(self, cause: str) -> None:
         """Bring the link down, and discard all awaited proposals. This is harmless if it is already down."""
@@ -77,16 +77,16 @@ class LinkEventDispatcher:
         self._credit.reset()
         self._slots.vacate_all()
 
-    def _accepted(self) -> None:
+    def _handle_accept(self) -> None:
         if not self._handshake.accepted():
             return
         if self._channel.epoch() != self._last_epoch:  # a new process is not blamed for the old one's slowness
             self._last_epoch = self._channel.epoch()
-            self._channel.health.late_rounds = self._credit.starvations = 0
+            self._channel.health.late_rounds = self._credit.starvation_restarts = 0
         self._channel.health.others_load = 0.0
         self._slots.open_waiting()
 
-    def _flush(self) -> None:
+    def _send_queued_frames(self) -> None:
         frames = self._channel.connection.frames_to_send()
         if frames and self._channel.up:
             self._channel.send(frames)
@@ -98,9 +98,9 @@ class LinkEventDispatcher:
             case ProposalReady():
                 if self._rounds.take(event):
                     self._handshake.answered = True
-                    self._slots.note_reply(event.slot)
+                    self._slots.record_reply(event.slot)
             case Accepted():
-                self._accepted()
+                self._handle_accept()
             case Rejected():
                 self._handshake.rejected(event)
             case StepFailed() | SlotFailed() if event.code is ErrorCode.SLOT_BUSY:
@@ -118,7 +118,7 @@ class LinkEventDispatcher:
             case SlotFailed():
                 self._slots.lose(event.slot)
             case PongReceived():
-                self._liveness.take_pong(event.nonce, event.load_permille)
+                self._liveness.record_pong(event.nonce, event.load_permille)
             case CreditGranted():
                 self._credit.granted(event.rows)
             case PeerSilent():
@@ -126,4 +126,4 @@ class LinkEventDispatcher:
             case PeerError() if event.scope is Scope.CONNECTION:
                 self.down("peer_error")
             case Draining():
-                self._handshake.leaves_ns = self._channel.now_ns() + event.deadline_ms * NANOSECONDS_PER_MS
+                self._handshake.drain_deadline_ns = self._channel.now_ns() + event.deadline_ms * NANOSECONDS_PER_MS

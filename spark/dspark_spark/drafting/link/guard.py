@@ -1,8 +1,8 @@
-"""Confines an unexpected exception to the connection (*link*) of one draft worker, so that the engine goes on.
+"""Confines an unexpected exception to the connection (*link*) of one draft worker, so that the engine survives.
 
-`contained` guards the methods of a `DraftLink`. An exception takes that link down. It closes its transport and opens
-another one (`ReopeningTransport`) with backoff. A lost UCX proxy is replaced in this way too. Other known failures are
-handled where they occur.
+`restart_link_on_error` decorates the methods of a `DraftLink`. After an exception, the link goes down, closes its
+transport and opens another one (`ReopeningTransport`) with backoff. The helper process of the RDMA transport (the UCX
+proxy) is restarted in this way too. Other known failures are handled where they occur.
 """
 
 import queue
@@ -25,16 +25,16 @@ class GuardedLink(Protocol):
         """End the link because of `error`."""
 
 
-type Call[Link, **Given, Result] = Callable[Concatenate[Link, Given], Result]
+type Method[Link, **Params, Result] = Callable[Concatenate[Link, Params], Result]
 
 
-def contained[Link: GuardedLink, **Given, Result](
+def restart_link_on_error[Link: GuardedLink, **Params, Result](
     otherwise: Result,
-) -> Callable[[Call[Link, Given, Result]], Call[Link, Given, Result]]:
+) -> Callable[[Method[Link, Params, Result]], Method[Link, Params, Result]]:
     """Return a decorator for a link's method. After an exception it fails the link, and returns `otherwise`."""
 
-    def guard(method: Call[Link, Given, Result]) -> Call[Link, Given, Result]:
-        def guarded(link: Link, /, *arguments: Given.args, **keywords: Given.kwargs) -> Result:
+    def guard(method: Method[Link, Params, Result]) -> Method[Link, Params, Result]:
+        def guarded(link: Link, /, *arguments: Params.args, **keywords: Params.kwargs) -> Result:
             try:
                 return method(link, *arguments, **keywords)
             except Exception as error:  # no error of a link may reach the engine
@@ -50,7 +50,7 @@ def contained[Link: GuardedLink, **Given, Result](
 class ReopeningTransport:
     """A stand-in `ClientTransport` without a peer, while a thread opens the real transport.
 
-    Opening may block, since a host name can take seconds to resolve. `taken` returns the result.
+    Opening may block, since a host name can take seconds to resolve. `take_opened` returns the result.
     """
 
     place: Place | None = None
@@ -59,7 +59,7 @@ class ReopeningTransport:
         self.trouble: str | None = None
         self._connect = connect
         self._pause_s = pause_s
-        self._over = threading.Event()
+        self._closed = threading.Event()
         self._opened: queue.SimpleQueue[ClientTransport] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._open, name="dspark-link", daemon=True)
         self._thread.start()
@@ -72,7 +72,7 @@ class ReopeningTransport:
         """Return no frames, since there is no connection."""
         return ()
 
-    def taken(self) -> ClientTransport | None:
+    def take_opened(self) -> ClientTransport | None:
         """Return the new transport, which the caller then owns, or None if it is not open yet."""
         try:
             return self._opened.get_nowait()
@@ -81,19 +81,19 @@ class ReopeningTransport:
 
     def close(self) -> None:
         """Stop trying, and close any transport that was opened and not taken."""
-        self._over.set()
-        opened = self.taken()
+        self._closed.set()
+        opened = self.take_opened()
         if opened is not None:
             opened.close()
 
     def _open(self) -> None:
-        while not self._over.wait(self._pause_s):
+        while not self._closed.wait(self._pause_s):
             try:
                 self._opened.put(self._connect())
-            except Exception as error:  # a file that is gone, a name that is unknown: it may come back
+            except Exception as error:  # such as a missing key file or an unknown host name, which may be temporary
                 self.trouble = str(error)
                 self._pause_s = min(PAUSE_MAX_S, 2 * self._pause_s)
                 continue
-            if self._over.is_set():
+            if self._closed.is_set():
                 self.close()
             return

@@ -11,12 +11,10 @@ and each quarantined process.
 from collections.abc import Sequence
 
 from dspark.process.access.refusals import NO_ANSWER, NO_CONNECTION, ModelNames, explain, introduction, is_about_keys
-from dspark_proto import (
-    ErrorCode,
-    Rejected,
-)
+from dspark_proto import ErrorCode, Rejected
 from dspark_spark.drafting.leases import NS, WorkerState
 from dspark_spark.drafting.link.channel import LinkChannel
+from dspark_spark.drafting.link.records import HandshakeFacts
 
 RETRY_S = 0.5
 RETRY_MAX_S = 2.0
@@ -38,34 +36,41 @@ class LinkHandshake:
         self._channel = channel
         self.quarantine = quarantine
         self.next_hello_ns = 0
-        self.leaves_ns: int | None = None  # while the worker drains: when to look for its successor
+        self.drain_deadline_ns: int | None = None  # set while the worker shuts down; the link reconnects then
         self.answered = True  # whether the worker has answered a round since its ACCEPT
-        self._version = 0
-        self._hellos_unanswered = self._connections_without_reply = self._quarantines = self._silent_hellos = 0
-        self._was_up = self._has_left = self._was_last_hello_sent = self._introducing = self._is_refused = False
+        self._version_index = 0  # the protocol version to offer, as an index into `parameters.versions`
+        self._hellos_unanswered = 0
+        self._connections_without_reply = 0
+        self._quarantines = 0
+        self._silent_hellos = 0  # unanswered HELLOs in a row that were all sent, or could all not be sent
+        self._was_last_hello_sent = False
+        self._was_up = False
+        self._has_drained = False  # whether the worker has finished draining
+        self._introducing = False  # whether the last HELLO only told the target's name, so that a REJECT is expected
+        self._is_refused = False
 
     @property
     def state(self) -> WorkerState:
         """The worker's state. It is never `late`, which depends on the pool's backoff."""
         if self._channel.up:
-            return "up" if self.leaves_ns is None else "draining"
-        if self._has_left and self._channel.now_ns() < self.next_hello_ns:
+            return "up" if self.drain_deadline_ns is None else "draining"
+        if self._has_drained and self._channel.now_ns() < self.next_hello_ns:
             return "draining"
         if self._channel.epoch() in self.quarantine:
             return "quarantined"
         return "refused" if self._is_refused else "connecting"
 
     def say_hello(self, now: int) -> None:
-        """Send HELLO and plan the next one, after a pause: each HELLO makes the answer to the one before it stale."""
-        version = self._channel.connection.parameters.versions[self._version]
+        """Send HELLO, and schedule a retry. The retry waits, because a new HELLO invalidates the answer to this one."""
+        version = self._channel.connection.parameters.versions[self._version_index]
         is_sent = self._channel.client.send([self._channel.connection.hello(now, version)])
         self.next_hello_ns = now + pause_ns(self._hellos_unanswered, RETRY_MAX_S)
         if is_sent:
             self._hellos_unanswered += 1
-        self._introducing = self._has_left = False
-        self._note_trouble(is_sent)
+        self._introducing = self._has_drained = False
+        self._report_silence(is_sent)
 
-    def _note_trouble(self, is_sent: bool) -> None:
+    def _report_silence(self, is_sent: bool) -> None:
         """Report why the worker is silent, except after the first HELLO that was sent, whose answer may yet come."""
         self._silent_hellos = self._silent_hellos + 1 if is_sent == self._was_last_hello_sent else 1
         self._was_last_hello_sent = is_sent
@@ -78,7 +83,7 @@ class LinkHandshake:
             self._channel.journal.unreachable(trouble)
 
     def prove(self, frames: Sequence[memoryview]) -> None:
-        """Send the answer to a CHALLENGE, and put off the next HELLO, which would void it."""
+        """Send the answer to an authentication CHALLENGE, and delay the next HELLO, which would invalidate it."""
         self._channel.client.send(frames)
         self.next_hello_ns = self._channel.now_ns() + int(RETRY_MAX_S * NS)
 
@@ -89,15 +94,13 @@ class LinkHandshake:
         reason = explain(event.code, event.field, event.local, event.peer, self._names)
         self._channel.last_error = f"the worker refused: {reason}"
         self._silent_hellos = 0
-        next_version_index = self._version + 1
-        if event.code is ErrorCode.BAD_VERSION and next_version_index < len(
-            self._channel.connection.parameters.versions
-        ):
-            self._version = next_version_index
+        has_other_version = self._version_index + 1 < len(self._channel.connection.parameters.versions)
+        if event.code is ErrorCode.BAD_VERSION and has_other_version:
+            self._version_index += 1
             self.next_hello_ns = 0
         else:
             self._introduce(event)
-            self._version = 0
+            self._version_index = 0
             self._is_refused = event.code is not ErrorCode.DRAINING
             self._channel.journal.refused(event.code.counter, reason)
 
@@ -105,26 +108,27 @@ class LinkHandshake:
         """Send the name of this verifier's target to a worker that has another target, for the worker's log."""
         connection = self._channel.connection
         if offer := introduction(connection.parameters.compatibility, event.local, self._names):
-            version = connection.parameters.versions[self._version]
+            version = connection.parameters.versions[self._version_index]
             self._introducing = True
             self._channel.client.send([connection.hello(self._channel.now_ns(), version, offer)])
 
     def accepted(self) -> bool:
         """Bring the channel up, unless the worker process is quarantined. Return whether it is up."""
-        self._version = self._silent_hellos = 0
+        self._version_index = self._silent_hellos = 0
         self._is_refused = False
         if self._channel.epoch() in self.quarantine:
             return False
         self._channel.up = True
         self._channel.last_error = None
-        if (terms := self._channel.connection.negotiated) is not None:
-            self._channel.health.far_end = terms.version.text, terms.max_slots, f"{terms.peer_epoch:016x}"
-            self._channel.journal.joined(terms)
+        if (negotiated := self._channel.connection.negotiated) is not None:
+            epoch = f"{negotiated.peer_epoch:016x}"
+            self._channel.health.handshake = HandshakeFacts(negotiated.version.text, negotiated.max_slots, epoch)
+            self._channel.journal.joined(negotiated)
         if self._was_up:
             self._channel.counts.reconnects += 1
         self._was_up = True
-        self.leaves_ns = None
-        self._has_left = False
+        self.drain_deadline_ns = None
+        self._has_drained = False
         self.answered = False
         self._hellos_unanswered = 0
         return True
@@ -138,18 +142,18 @@ class LinkHandshake:
             channel.last_error = channel.last_error or f"the link to {channel.address} went down: {cause}"
             channel.journal.ended(cause)
         channel.up = False
-        self.leaves_ns = None
-        self._channel.health.far_end = (None, None, None)
+        self.drain_deadline_ns = None
+        channel.health.handshake = HandshakeFacts()
         self._silent_hellos = 0
 
     def leave(self, until_ns: int) -> None:
-        """End the link to a worker that drains, and look for its successor from `until_ns` on."""
+        """End the link to a draining worker, and try to reconnect from `until_ns` on."""
         self._channel.down("draining")
         self.next_hello_ns = until_ns
-        self._has_left = True
+        self._has_drained = True
 
     def distrust(self, epoch: int, reason: str) -> None:
-        """Quarantine a worker process, and end the link unless its successor is there already."""
+        """Quarantine a worker process, and end the link unless a new process has already replaced it."""
         self.quarantine.add(epoch)
         channel = self._channel
         if epoch != channel.epoch():

@@ -17,7 +17,7 @@ logger.addHandler(logging.NullHandler())
 
 REMIND_S = 300
 """The time after which an unchanged connection error is logged again."""
-LOSSES = {
+EXPLANATION_BY_LOSS_CAUSE = {
     "send_failed": "the connection is closed or full",
     "silent": "it missed three heartbeats, so it is stopped or cut off",
     "step_deadline": "a round outlived its deadline",
@@ -26,13 +26,12 @@ LOSSES = {
     "refused_locally": "the two ends disagree about a slot",
     "link_failed": "the link raised an exception",
 }
-"""The explanation for each cause of a lost link."""
 
 
 class LinkLog:
     """The log of one link.
 
-    `is_attended` says that the code that started or paired the worker reports its departure, and knows the cause.
+    `is_attended` is set for a worker that this server has started or paired. Other code logs its exit, with the cause.
     """
 
     def __init__(self, address: str, now_ns: Callable[[], int]) -> None:
@@ -44,20 +43,22 @@ class LinkLog:
         self.is_attended = False
         self.is_local = False
 
-    def joined(self, terms: Negotiated) -> None:
-        """Log that the worker has accepted the handshake, with the negotiated `terms`."""
-        offer = f"wire {terms.version.text}, {terms.max_slots} slots, depth {terms.max_depth}"
+    def joined(self, negotiated: Negotiated) -> None:
+        """Log that the worker has accepted the handshake."""
+        offer = f"wire {negotiated.version.text}, {negotiated.max_slots} slots, depth {negotiated.max_depth}"
         if self._epoch is None and self.is_local:
             # Every `dspark serve` prints this line, and its user never chose the address or the wire version.
             # It avoids the word "ready", which scripts search for to find the line with the server's URL.
             fields = logs.event("joined", worker=self._address, cause="accepted")
-            logger.info("the local drafter has started: up to %d draft tokens per step", terms.max_depth, extra=fields)
+            logger.info(
+                "the local drafter has started: up to %d draft tokens per step", negotiated.max_depth, extra=fields
+            )
         elif self._epoch is None:
             self._log(logging.INFO, "joined", "accepted", f"joined: {offer}")
         else:
-            cause = "reconnected" if terms.peer_epoch == self._epoch else "restarted"
+            cause = "reconnected" if negotiated.peer_epoch == self._epoch else "restarted"
             self._log(logging.INFO, "back", cause, f"is back after {self._down_s():.1f} s, {cause}: {offer}")
-        self._epoch = terms.peer_epoch
+        self._epoch = negotiated.peer_epoch
         self._last_connection_error = ""
 
     def ended(self, cause: str) -> None:
@@ -65,8 +66,8 @@ class LinkLog:
         self._down_ns = self._now_ns()
         if cause == "draining":
             self._log(logging.INFO, "drained", cause, "is drained: its rounds are finished and its slots given back")
-        elif cause in LOSSES:
-            self._log(logging.WARNING, "lost", cause, f"is lost: {LOSSES[cause]}")
+        elif cause in EXPLANATION_BY_LOSS_CAUSE:
+            self._log(logging.WARNING, "lost", cause, f"is lost: {EXPLANATION_BY_LOSS_CAUSE[cause]}")
 
     def proxy_lost(self, cause: str, explanation: str, pause_s: float) -> None:
         """Log that the link's proxy process is gone, and when the next one starts."""
@@ -103,7 +104,7 @@ class LinkLog:
         self._log(logging.ERROR, "quarantined", cause, f"is quarantined until it restarts: {reason}")
 
     def _log_connection_error(self, event: str, cause: str, text: str) -> None:
-        """Log an error that every retry meets again: when it is new, and then every `REMIND_S`."""
+        """Log an error that repeats with every retry: when it is new, and then every `REMIND_S`."""
         is_new = text != self._last_connection_error
         if is_new or self._now_ns() - self._logged_ns >= REMIND_S * NS:
             self._last_connection_error = text

@@ -15,18 +15,18 @@ from dspark_proto.limits import NANOSECONDS_PER_MS
 from dspark_spark.drafting.link.channel import LinkChannel
 from dspark_spark.drafting.link.slot_table import LinkSlotTable
 
-PROBE_MS = 50
+PROBE_MS = 50  # the interval between PINGs while the engine waits
 PINGS_KEPT = 64
 """The number of latest PINGs to which a PONG can still be matched."""
 FULL_PERMILLE = 1000
 
 
 class _Ping(NamedTuple):
-    """A PING, with this link's share of the worker and its `LinkSlotTable.net_opens` when the PING left."""
+    """A PING, and the state of this link when it was sent."""
 
     nonce: int
-    own_share: float
-    net_opens: int
+    own_share: float  # the share of the worker's slots that this link held
+    open_balance: int  # slots opened minus slots freed, from `LinkSlotTable`
 
 
 class LinkLiveness:
@@ -35,8 +35,8 @@ class LinkLiveness:
     def __init__(self, channel: LinkChannel, slots: LinkSlotTable) -> None:
         self._channel = channel
         self._slots = slots
-        self._pings = deque([_Ping(0, 0.0, 0)], PINGS_KEPT)
-        self.probed_ns = 0  # when the last STEP or probe left
+        self._pings = deque([_Ping(nonce=0, own_share=0.0, open_balance=0)], maxlen=PINGS_KEPT)
+        self.probed_ns = 0  # when the last STEP or probe was sent
 
     def answered(self) -> None:
         """Reset the counts of failures, because the worker has answered a round."""
@@ -55,23 +55,23 @@ class LinkLiveness:
             self._ping(now)
 
     def _ping(self, now: int) -> None:
-        self._channel.tell(self._channel.connection.ping, now)
-        self.note_ping()
+        self._channel.build_and_send(self._channel.connection.ping, now)
+        self.record_ping()
 
-    def note_ping(self) -> None:
-        """Record this link's share of the worker if a PING has just left, since its PONG will count that share."""
+    def record_ping(self) -> None:
+        """Record this link's share of the worker if a PING was just sent, since its PONG will count that share."""
         nonce = self._channel.connection.ping_nonce
         if nonce != self._pings[-1].nonce:
             own_share = len(self._slots.by_wire) / max(1, self._slots.capacity)
-            self._pings.append(_Ping(nonce, own_share, self._slots.net_opens))
+            self._pings.append(_Ping(nonce, own_share, self._slots.open_balance))
 
-    def take_pong(self, nonce: int, load_permille: int) -> None:
+    def record_pong(self, nonce: int, load_permille: int) -> None:
         """Record the other verifiers' load: the reported load, less this link's share at the matching PING."""
         self._channel.health.pong_nonce = nonce
         for ping in reversed(self._pings):
             if ping.nonce == nonce:
                 self._channel.health.others_load = max(0.0, load_permille / FULL_PERMILLE - ping.own_share)
-                self._slots.full_at_net_opens = ping.net_opens if load_permille == FULL_PERMILLE else None
+                self._slots.open_balance_when_full = ping.open_balance if load_permille == FULL_PERMILLE else None
                 return
 
     def wait_ms(self, until_ns: int, now_ns: int) -> int:

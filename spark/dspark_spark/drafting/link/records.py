@@ -1,24 +1,30 @@
-"""What the parts of a link write down for others to read: counts for the metrics, and the health of its worker."""
+"""The counters and the health record of a link, which is the verifier's connection to one draft worker."""
 
 from collections import Counter
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from dspark_spark.drafting.leases import WorkerState, WorkerStatus, WorkerTotals
 
-FarEnd = tuple[str | None, int | None, str | None]
-"""`wire_version`, `slots` and `epoch` of a `WorkerStatus`."""
+
+class HandshakeFacts(NamedTuple):
+    """What the handshake told about a worker. All fields are None while the link is down."""
+
+    wire_version: str | None = None
+    slots: int | None = None
+    epoch: str | None = None  # the random id of the worker's process
 
 
 @dataclass(slots=True)
 class LinkCounts:
-    """Totals that `DraftSource` describes. The links of a pool share one, which outlives those that leave."""
+    """The counters behind the drafting metrics. The links of a pool share one instance."""
 
-    discards: Counter[str] = field(default_factory=Counter)
-    failovers: Counter[str] = field(default_factory=Counter)
-    proxy_restarts: Counter[str] = field(default_factory=Counter)
-    respeculations: list[float] = field(default_factory=list)
+    discards: Counter[str] = field(default_factory=Counter)  # requested drafts that never arrived, by cause
+    failovers: Counter[str] = field(default_factory=Counter)  # moves of a request to another worker, by cause
+    proxy_restarts: Counter[str] = field(default_factory=Counter)  # lost helper processes of the RDMA transport
+    respeculations: list[float] = field(default_factory=list)  # seconds from losing a worker to the next drafts
     reconnects: int = 0
-    generation_bumps: int = 0
+    generation_bumps: int = 0  # how often a request's state on a worker was discarded
     sent_bytes: int = 0
     by_worker: dict[tuple[str, str], WorkerTotals] = field(default_factory=dict)
     """The totals by a worker's address and the label of its drafter."""
@@ -26,26 +32,25 @@ class LinkCounts:
 
 @dataclass(slots=True)
 class LinkHealth:
-    """How one worker does; a pool compares its workers by it."""
+    """The load and recent failures of one worker, by which a pool compares its workers."""
 
     totals: WorkerTotals
-    far_end: FarEnd = (None, None, None)
-    others_load: float = 0.0  # share of the worker that other verifiers held at its last PONG, 0 to 1
-    failures: int = 0  # lost proxies and unexpected exceptions, since the worker answered a round
-    late_rounds: int = 0  # in a row, over all leases, since this worker process answered one
-    pong_nonce: int = 0  # of the last one
+    handshake: HandshakeFacts = field(default_factory=HandshakeFacts)
+    others_load: float = 0.0  # the share of its slots that other verifiers held at its last heartbeat reply (PONG)
+    failures: int = 0  # transport crashes and unexpected exceptions since the worker last answered a round
+    late_rounds: int = 0  # missed deadlines since this worker process last answered a round
+    pong_nonce: int = 0  # identifies the last PONG
     round_trip_ms: float | None = None
 
     def status(self, state: WorkerState, leases: int, last_error: str | None) -> WorkerStatus:
         """Return the worker's status without its totals, which `WorkerTotals.fill_in` adds when they are read."""
-        totals = self.totals
         return WorkerStatus(
-            totals.address,
+            self.totals.address,
             state,
             leases,
             last_error,
-            *self.far_end,
-            place=totals.place,
-            round_trip_ms=self.round_trip_ms if self.far_end[0] else None,
-            drafter=totals.drafter,
+            *self.handshake,
+            place=self.totals.place,
+            round_trip_ms=self.round_trip_ms if self.handshake.wire_version else None,
+            drafter=self.totals.drafter,
         )

@@ -1,6 +1,6 @@
-"""Measures a link's round-trip time while the engine is idle.
+"""Measures the round-trip time to a draft worker while the engine is idle, with a PING and its reply, the PONG.
 
-Heartbeats cannot do that, because their PONG stays unread until the engine has finished a sleep or a forward pass.
+The regular heartbeats cannot do that: their PONG stays unread until the engine has finished a sleep or a forward pass.
 """
 
 from collections import deque
@@ -9,14 +9,14 @@ from collections.abc import Callable
 from dspark_proto.limits import NANOSECONDS_PER_MS
 from dspark_spark.drafting.leases import NS
 from dspark_spark.drafting.link.channel import LinkChannel
-from dspark_spark.drafting.link.guard import contained
+from dspark_spark.drafting.link.guard import restart_link_on_error
 
-EVERY_S = 3
-LONGEST_S = 0.5
+PROBE_INTERVAL_S = 3
+PONG_TIMEOUT_S = 0.5
 """The longest wait for a PONG. The other links are not polled meanwhile."""
-SLICE_MS = 1
+POLL_SLICE_MS = 1
 """The longest time that a measurement delays a new request."""
-KEPT = 3
+RECENT_SAMPLES = 3
 """The number of samples whose minimum is reported. The others may have waited for a busy worker or for a core."""
 
 
@@ -29,26 +29,27 @@ class RoundTripProbe:
         self._channel = channel
         self._receive = receive
         self._fail = fail
-        self._times: deque[float] = deque(maxlen=KEPT)
+        self._samples_ms: deque[float] = deque(maxlen=RECENT_SAMPLES)
         self._due_ns = 0
 
     def fail(self, error: Exception) -> None:
         self._fail(error)
 
-    @contained(True)
+    @restart_link_on_error(otherwise=True)
     def take(self, is_idle: Callable[[], bool]) -> bool:
-        """Send a PING and wait for its PONG, for as long as the engine has nothing else to do; False if none is due."""
+        """Take a measurement if one is due, and return whether it was. Give up as soon as the engine has work."""
         channel = self._channel
         health = self._channel.health
-        if not channel.up or (began := channel.now_ns()) < self._due_ns or health.totals.place == "own":
+        is_local_worker = health.totals.place == "own"
+        if not channel.up or (began_ns := channel.now_ns()) < self._due_ns or is_local_worker:
             return False
-        self._due_ns = began + EVERY_S * NS
-        channel.tell(channel.connection.ping, began)
+        self._due_ns = began_ns + PROBE_INTERVAL_S * NS
+        channel.build_and_send(channel.connection.ping, began_ns)
         nonce = channel.connection.ping_nonce
-        while channel.up and is_idle() and channel.now_ns() - began < LONGEST_S * NS:
-            self._receive(SLICE_MS)
+        while channel.up and is_idle() and channel.now_ns() - began_ns < PONG_TIMEOUT_S * NS:
+            self._receive(POLL_SLICE_MS)
             if health.pong_nonce == nonce:
-                self._times.append(round((channel.now_ns() - began) / NANOSECONDS_PER_MS, 2))
-                health.round_trip_ms = min(self._times)
+                self._samples_ms.append(round((channel.now_ns() - began_ns) / NANOSECONDS_PER_MS, 2))
+                health.round_trip_ms = min(self._samples_ms)
                 break
         return True

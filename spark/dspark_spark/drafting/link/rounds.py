@@ -2,7 +2,7 @@
 
 A *link* is the connection to one draft worker, and a *lease* is a request's claim on a slot there. In a *round*, a STEP
 message asks for the next draft tokens of several leases, and each gets a *proposal* in reply. A lease has one slot
-number in the engine, and another on the `wire`.
+number in the engine (`slot`), and another on the connection (`wire_slot`).
 
 Invariants:
 - Every awaited proposal either becomes ready, or counts once in `discards`.
@@ -14,10 +14,7 @@ arrive for that round have the old number, and are dropped.
 
 from collections.abc import Sequence
 
-from dspark_proto import (
-    ProposalReady,
-    StepItem,
-)
+from dspark_proto import ProposalReady, StepItem
 from dspark_proto.limits import NANOSECONDS_PER_MS, NO_COMMIT
 from dspark_proto.memory import aligned_memory
 from dspark_proto.verifier import step_room
@@ -49,11 +46,11 @@ class LinkRounds:
         now = self._channel.now_ns()
         round_.until_ns = max(round_.until_ns, now + self._deadline_ms * NANOSECONDS_PER_MS)
         self._liveness.probed_ns = now
-        unsent_requests = [request for request in requests if self._await(request, round_)]
-        while unsent_requests and self._channel.up and (terms := self._channel.connection.negotiated) is not None:
-            items = [self._item(request) for request in unsent_requests[: terms.step_items]]
-            unsent_requests = unsent_requests[terms.step_items :]
-            self._channel.tell(self._channel.connection.step, items, now, self._memory_for(items))
+        unsent_requests = [request for request in requests if self._start_awaiting(request, round_)]
+        while unsent_requests and self._channel.up and (negotiated := self._channel.connection.negotiated) is not None:
+            items = [self._item(request) for request in unsent_requests[: negotiated.step_items]]
+            unsent_requests = unsent_requests[negotiated.step_items :]
+            self._channel.build_and_send(self._channel.connection.step, items, now, self._memory_for(items))
 
     def serves(self, round_: DraftRound) -> bool:
         """Return whether the round is waiting for this worker."""
@@ -64,22 +61,22 @@ class LinkRounds:
         lease = self._slots.by_wire.get(event.slot)
         round_ = None if lease is None else self.forget(lease.slot)
         if lease is None or round_ is None:
-            event.lease.release()
+            event.lease.release()  # this lease is the reply's buffer, and not a `DraftLease`
             return False
         round_.ready[lease.slot] = event
         lease.losses = 0
         lease.replied = True
-        if event.confidences[0]:
-            lease.drafted_at = event.anchor_position
+        if event.confidences[0]:  # a reply without drafts is all padding, at confidence 0
+            lease.last_drafted_anchor = event.anchor_position
         self._liveness.answered()
         if lease.lost_ns is not None:
             self._channel.counts.respeculations.append((self._channel.now_ns() - lease.lost_ns) / NS)
         lease.asked_ns = lease.lost_ns = None
         return True
 
-    def discard(self, wire: int, cause: str) -> None:
-        """Stop awaiting the proposal of a wire slot, and count it as discarded."""
-        lease = self._slots.by_wire.get(wire)
+    def discard(self, wire_slot: int, cause: str) -> None:
+        """Stop awaiting the proposal of a wire_slot slot, and count it as discarded."""
+        lease = self._slots.by_wire.get(wire_slot)
         if lease is not None and self.forget(lease.slot) is not None:
             self._channel.counts.discards[cause] += 1
 
@@ -89,9 +86,9 @@ class LinkRounds:
             self.forget(slot)
             self._channel.counts.discards[cause] += 1
 
-    def count_late(self, wire: int) -> None:
-        """Count the wire slot's round as late. A round counts once, however many requests it has."""
-        lease = self._slots.by_wire.get(wire)
+    def count_late(self, wire_slot: int) -> None:
+        """Count the wire_slot slot's round as late. A round counts once, however many requests it has."""
+        lease = self._slots.by_wire.get(wire_slot)
         round_ = None if lease is None else self.awaited.get(lease.slot)
         if round_ is not None and round_ not in self._late_rounds_counted:
             self._late_rounds_counted.add(round_)
@@ -99,10 +96,10 @@ class LinkRounds:
             self._channel.journal.late(self._deadline_ms)
 
     def expire(self, now: int) -> None:
-        """Bring the link down if a round is still awaited after its deadline, and after the connection's timers ran."""
+        """Bring the link down if a round is still awaited after its deadline. Run the connection's timers first."""
         if any(now >= round_.until_ns for round_ in self.awaited.values()):
-            for wire in self._slots.by_wire:
-                self.count_late(wire)
+            for wire_slot in self._slots.by_wire:
+                self.count_late(wire_slot)
             self._channel.down("step_deadline")
 
     def forget(self, slot: int) -> DraftRound | None:
@@ -114,7 +111,7 @@ class LinkRounds:
             self._late_rounds_counted.clear()
         return round_
 
-    def _await(self, request: DraftRequest, round_: DraftRound) -> bool:
+    def _start_awaiting(self, request: DraftRequest, round_: DraftRound) -> bool:
         """Await the request's proposal. Return False if any worker was asked for this round: its RNG keys are spent."""
         lease = request.lease
         if request.round <= lease.asked_round:
@@ -132,7 +129,7 @@ class LinkRounds:
     def _item(self, request: DraftRequest) -> StepItem:
         lease = request.lease
         connection = self._channel.connection
-        wire_slot = lease.open_slot()
+        wire_slot = lease.require_wire_slot()
         context_end = connection.context_end(wire_slot)
         self.resets[lease.slot] = connection.reset_count(wire_slot)
         self.asked_epochs[lease.slot] = self._channel.epoch()
@@ -158,7 +155,7 @@ class LinkRounds:
         )
 
     def _memory_for(self, items: Sequence[StepItem]) -> memoryview:
-        """Return the buffer for a STEP frame. All rounds share it, since a send is done with it on return."""
+        """Return the buffer for a STEP frame. All rounds share it, since a send does not keep a reference."""
         size_bytes = step_room(items)
         if len(self._step_memory) < size_bytes:
             self._step_memory = aligned_memory(2 * size_bytes)

@@ -13,11 +13,7 @@ Other verifiers may share the worker. While its PONG reports it as full, no leas
 """
 
 from dspark.drafters.answers import on_wire
-from dspark_proto import (
-    Cause,
-    LocalProtocolError,
-    SupportPolicy,
-)
+from dspark_proto import Cause, LocalProtocolError, SupportPolicy
 from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.drafting.link.channel import LinkChannel
 from dspark_spark.drafting.link.credit import CreditWatch
@@ -36,13 +32,13 @@ class LinkSlotTable:
         self._credit = credit
         self.leases: dict[int, DraftLease] = {}
         self.by_wire: dict[int, DraftLease] = {}
-        self.net_opens = 0
-        """The leases opened so far, less those whose close has certainly given a slot back to the worker."""
-        self.full_at_net_opens: int | None = None
-        """The value of `net_opens` at which the worker was full, or None if its last PONG reported room."""
+        self.open_balance = 0
+        """Slots opened minus slots certainly freed. A close is certain to free one only if the worker has served it."""
+        self.open_balance_when_full: int | None = None
+        """The value of `open_balance` at which the worker was full, or None if its last PONG reported room."""
         self.is_load_outdated = False
         """Whether a close may have made room at a full worker, which only another PONG can tell."""
-        self._served_wires: set[int] = set()
+        self._served_wire_slots: set[int] = set()
 
     @property
     def capacity(self) -> int:
@@ -53,25 +49,25 @@ class LinkSlotTable:
     @property
     def is_worker_full(self) -> bool:
         """Whether the worker has reported that it is full, and this link has made no room there since."""
-        return self.full_at_net_opens is not None and self.net_opens >= self.full_at_net_opens
+        return self.open_balance_when_full is not None and self.open_balance >= self.open_balance_when_full
 
     @property
     def free_slots(self) -> int:
-        """Further requests that the worker takes now."""
-        if self._handshake.leaves_ns is not None or self.is_worker_full:
+        """The number of further requests that the worker accepts now."""
+        if self._handshake.drain_deadline_ns is not None or self.is_worker_full:
             return 0
         return self.capacity - len(self.by_wire)
 
     def takes(self, lease: DraftLease) -> bool:
         """Return whether the negotiated protocol version can serve the lease's sampling settings."""
-        terms = self._channel.connection.negotiated
-        if not self._channel.up or terms is None:
+        negotiated = self._channel.connection.negotiated
+        if not self._channel.up or negotiated is None:
             return False
         temperature_micro = round(lease.temperature * MICRO)
-        return terms.takes(SupportPolicy(lease.support)) and terms.takes_lane(lease.lane, temperature_micro)
+        return negotiated.takes(SupportPolicy(lease.support)) and negotiated.takes_lane(lease.lane, temperature_micro)
 
     def add(self, lease: DraftLease) -> None:
-        """Take a lease for a request; it is opened at the worker as soon as the link is up."""
+        """Add a request's lease. It is opened on the worker as soon as the link is up."""
         self.leases[lease.slot] = lease
         lease.ready_ns = 0
         self._open(lease)
@@ -80,32 +76,32 @@ class LinkSlotTable:
         """Close and forget the lease of a request that has ended."""
         self.leases.pop(lease.slot, None)
         if lease.open and not lease.lost and self._can_resume_from_cache(lease):
-            self._credit.kept.note(lease)
+            self._credit.worker_cache.record_finished(lease)
         self.close(lease, Cause.FINISHED)
 
     def open_waiting(self) -> None:
         """Open the leases that have no slot, as far as there is room."""
         if self.free_slots and len(self.by_wire) < len(self.leases):
-            for lease in [lease for lease in self.leases.values() if lease.wire is None]:
+            for lease in [lease for lease in self.leases.values() if lease.wire_slot is None]:
                 self._open(lease)
 
     def close(self, lease: DraftLease, cause: Cause) -> None:
-        """Give the lease's slot back; another lease may take it at once, in its next generation."""
+        """Close the lease's slot on the worker. Another lease may take the slot at once."""
         if lease.open and self._channel.up:
-            self._channel.tell(self._channel.connection.close, lease.wire, cause)
-            if lease.wire in self._served_wires:
-                self.net_opens -= 1
+            self._channel.build_and_send(self._channel.connection.close, lease.wire_slot, cause)
+            if lease.wire_slot in self._served_wire_slots:
+                self.open_balance -= 1
             elif self.is_worker_full:
                 self.is_load_outdated = True
         self._vacate(lease)
 
-    def note_reply(self, wire: int) -> None:
+    def record_reply(self, wire_slot: int) -> None:
         """Record that the worker has answered a round of this slot, and so holds its context."""
-        self._served_wires.add(wire)
+        self._served_wire_slots.add(wire_slot)
 
-    def lose(self, wire: int) -> None:
+    def lose(self, wire_slot: int) -> None:
         """Mark a slot as lost. `revive` resets it when its pause is over."""
-        lease = self.by_wire.get(wire)
+        lease = self.by_wire.get(wire_slot)
         if lease is None:
             return
         self._channel.counts.generation_bumps += 1
@@ -125,21 +121,21 @@ class LinkSlotTable:
     def vacate_all(self) -> None:
         """Free all slots after the connection has ended. The leases wait for the next connection."""
         self._channel.counts.generation_bumps += len(self.by_wire)
-        self.full_at_net_opens = None
+        self.open_balance_when_full = None
         self.is_load_outdated = False
         for lease in self.leases.values():
-            if lease.wire is not None:
+            if lease.wire_slot is not None:
                 lease.worker_lost(self._channel.now_ns())
             self._vacate(lease)
             lease.losses = lease.ready_ns = 0
 
     def _open(self, lease: DraftLease) -> None:
         """Open the lease in the worker's lowest free slot, if there is one, and begin to send its context."""
-        if not self.free_slots or lease.misfit:
+        if not self.free_slots or lease.is_unsupported:
             return
         wire_slot = next(slot for slot in range(self.capacity) if slot not in self.by_wire)
-        lease.replied = lease.restart = False
-        lease.resumed = lease.drafted_at = lease.steps = 0
+        lease.replied = lease.needs_restart = False
+        lease.worker_cached_tokens = lease.last_drafted_anchor = lease.steps = 0
         start, start_digest = self._credit.origin(lease)
         try:
             frame = self._channel.connection.open(
@@ -154,38 +150,40 @@ class LinkSlotTable:
                 **on_wire.fields_of(lease.answer_scope),
             )
         except LocalProtocolError as error:
-            # The worker negotiated less than this lease needs (support, lane): the request stays target-only.
+            # The worker does not support this lease's sampling settings, so the request decodes without drafts.
             self._channel.last_error = str(error)
-            lease.misfit = True
+            lease.is_unsupported = True
             return
-        lease.wire = wire_slot
+        lease.wire_slot = wire_slot
         self.by_wire[wire_slot] = lease
-        self.net_opens += 1
+        self.open_balance += 1
         lease.open = True
-        terms = self._channel.connection.negotiated
-        lease.is_length_limited = terms is not None and not terms.bare_tokens
+        negotiated = self._channel.connection.negotiated
+        lease.is_length_limited = negotiated is not None and not negotiated.bare_tokens
         if self._can_resume_from_cache(lease):
-            lease.resumed = self._credit.kept.take(lease, free_slots=self.capacity - len(self.by_wire))
+            lease.worker_cached_tokens = self._credit.worker_cache.claim_prefix(
+                lease, free_slots=self.capacity - len(self.by_wire)
+            )
         if self._channel.send([frame]):
             self._credit.feed(lease)
 
     def _can_resume_from_cache(self, lease: DraftLease) -> bool:
-        terms = self._channel.connection.negotiated
-        return lease.may_resume and not lease.start and terms is not None and terms.bare_tokens
+        negotiated = self._channel.connection.negotiated
+        return lease.may_resume and not lease.start and negotiated is not None and negotiated.bare_tokens
 
     def _vacate(self, lease: DraftLease) -> None:
-        if lease.wire is not None:
-            del self.by_wire[lease.wire]
-            self._served_wires.discard(lease.wire)
-        lease.wire = None
-        lease.open = lease.lost = lease.replied = lease.misfit = False
+        if lease.wire_slot is not None:
+            del self.by_wire[lease.wire_slot]
+            self._served_wire_slots.discard(lease.wire_slot)
+        lease.wire_slot = None
+        lease.open = lease.lost = lease.replied = lease.is_unsupported = False
 
     def _renew(self, lease: DraftLease) -> None:
         """RESET the slot. After a second loss OPEN it anew: a worker that missed the first OPEN ignores RESET.
 
         A lease that a full worker has never served may have found no room. It is closed, and waits for room.
         """
-        may_lack_room = self.is_worker_full and lease.wire not in self._served_wires
+        may_lack_room = self.is_worker_full and lease.wire_slot not in self._served_wire_slots
         if lease.losses < 2 and not may_lack_room:
             if self._credit.restart(lease, Cause.ROUND_TIMED_OUT):
                 self._credit.feed(lease)
