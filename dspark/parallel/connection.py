@@ -23,7 +23,7 @@ _HEADER = struct.Struct("<4sQQ")
 MESSAGE = b"dsrm"
 ARRAY = b"dsra"
 WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
-"""The errors by which a non-blocking socket asks to be called again."""
+"""The errors of a non-blocking socket that is not ready."""
 DECODE_ERRORS = (msgspec.DecodeError, UnicodeError, RecursionError)
 """The errors of msgspec for a bad message. The last comes from deep nesting, also in a field that is skipped."""
 MAX_LINE_CHARACTERS = 4096
@@ -59,7 +59,7 @@ class RankConnection:
         self.on_receive: Callable[[], None] = lambda: None
         """The callback that runs whenever some bytes have arrived."""
         self.is_wait_excused: Callable[[], bool] = lambda: False
-        """Whether the last second of a transfer's wait is exempt from `timeout_s`, as when no request is waiting."""
+        """Called after each second of waiting. If it returns True, that second does not count towards `timeout_s`."""
         self._header = memoryview(bytearray(_HEADER.size))
         self._unsent: deque[bytes | memoryview] = deque()
         self._selector: selectors.BaseSelector | None = None
@@ -68,7 +68,7 @@ class RankConnection:
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def make_duplex(self, selector: selectors.BaseSelector, timeout_s: float) -> None:
-        """Keep sending while receiving from now on. The connection waits with `selector`, and will close it."""
+        """Make the socket non-blocking, so that it can send while it receives. The connection owns `selector`."""
         self.socket.setblocking(False)
         selector.register(self.socket, self._events)
         self._selector = selector
@@ -132,10 +132,10 @@ class RankConnection:
         self._read(into)
 
     def interrupt(self) -> None:
-        """Wake a thread that waits here; it gets an error."""
+        """Shut the socket down, so that a thread that waits on it gets an error."""
         with suppress(OSError):
             if isinstance(self.socket, ssl.SSLSocket):
-                # Its own method first drops the TLS layer, after which another thread would send in the clear.
+                # `SSLSocket.shutdown` first drops the TLS layer, after which another thread would send in the clear.
                 socket.socket.shutdown(self.socket, socket.SHUT_RDWR)
             else:
                 self.socket.shutdown(socket.SHUT_RDWR)
@@ -185,6 +185,7 @@ class RankConnection:
     def _select(
         self, events: int, timeout_s: float, stay_awake_s: float = 0, is_excused: Callable[[], bool] = lambda: False
     ) -> bool:
+        """Return whether `events` occur within the timeout. Spin first, then poll while yielding, and then sleep."""
         selector = self._selector
         assert selector is not None
         try:
@@ -202,7 +203,7 @@ class RankConnection:
                     return True
                 if not is_excused():
                     timeout_s -= _WAIT_SLICE_S
-            # A process that was itself stopped looks once more before it blames its peer.
+            # Poll once more after the timeout, which may have expired only because this process was suspended.
             return bool(selector.select(timeout_s) or selector.select(0))
         except ValueError, KeyError:  # another thread has closed the selector
             raise ConnectionError("the connection was closed") from None

@@ -35,7 +35,9 @@ class RankEncryption:
 
     def __init__(self, rank: int, secret: bytes, *, encrypts: bool) -> None:
         self._is_leader = rank == 0
-        self._protection: Protection = "none" if not secret else "encrypted" if encrypts else "authenticated"
+        self._protection: Protection = "none"
+        if secret:
+            self._protection = "encrypted" if encrypts else "authenticated"
         self._context: ssl.SSLContext | None = None
         if self._protection == "encrypted":
             self._context = tls_context(secret, "tls ranks", is_server=self._is_leader)
@@ -48,7 +50,7 @@ class RankEncryption:
         try:
             connection = RankConnection(connected)
             connection.send(_Statement(self._protection))
-            self._compare(connection.receive(Decoder(_Statement)).protection)
+            self._require_same_protection(connection.receive(Decoder(_Statement)).protection)
             if self._context is None:
                 return connection
             return RankConnection(self._context.wrap_socket(connected, server_side=self._is_leader))
@@ -58,7 +60,7 @@ class RankEncryption:
                 raise UserError(OTHER_SECRET) from None
             raise
 
-    def _compare(self, peer_protection: Protection) -> None:
+    def _require_same_protection(self, peer_protection: Protection) -> None:
         if peer_protection != self._protection:
             peer_name = "the other rank" if self._is_leader else "rank 0"
             raise UserError(

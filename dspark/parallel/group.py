@@ -86,12 +86,12 @@ class RankGroup:
         self.compact = compact
         self.weights = weights
         self.traffic = CollectiveTraffic()
-        self.step = 0
+        self.step = 0  # the number of the current plan
         self.leaving = False
         self.on_start: Callable[[], None] = lambda: None
         self.on_idle: Callable[[], None] = lambda: None  # within `plans`, after each second without a plan
         self.on_torch_collective: Callable[[], None] = lambda: None  # before each collective of gloo or NCCL
-        self.on_excused_wait: Callable[[], None] = lambda: None  # each second in which `excuse_silence` holds
+        self.on_excused_wait: Callable[[], None] = lambda: None  # whenever `excuse_silence` returns True
         self.is_idle: Callable[[], bool] = lambda: membership.rank > 0
         """Whether no client waits for this rank. Only rank 0 has clients, so it alone enforces the step deadline."""
         self.connections = membership.work
@@ -114,8 +114,10 @@ class RankGroup:
 
         Raises UserError if shm fails, or if gloo or NCCL would connect hosts on a network that is not private.
         """
-        route = self.connections[0].socket
-        is_local = self._vote(route.getsockname()[0] == route.getpeername()[0])
+        peer_socket = self.connections[0].socket
+        is_local = self._vote(
+            peer_socket.getsockname()[0] == peer_socket.getpeername()[0]
+        )  # whether all ranks are on one host
         if backend == "shm" or (is_local and backend != "tcp"):
             self._shared = shared_memory.open_on_all(self.epoch, self.rank, self.size, self.step_deadline_s, self._vote)
         if backend == "shm" and self._shared is None:
@@ -126,7 +128,8 @@ class RankGroup:
         if backend == "auto":
             # Ranks on one host need no torch, so a full /dev/shm must not make them ask for it.
             prefers_tcp = self.size == 2 or not allows_unencrypted or (is_local and not packages.has("torch"))
-            cpu_backend = "shm" if self._shared else "tcp" if prefers_tcp else "gloo"
+            socket_backend = "tcp" if prefers_tcp else "gloo"
+            cpu_backend = "shm" if self._shared else socket_backend
             backend = "nccl" if device.startswith("cuda") else cpu_backend
         self.backend = backend
         if backend in ("gloo", "nccl"):
@@ -137,29 +140,30 @@ class RankGroup:
                 )
             from dspark.parallel.torch_backend import TorchBackend
 
-            self._vote(True)  # importing torch can take longer than a step may
+            def broadcast_int(value: int) -> int:
+                return int(self.broadcast(np.array([value]), source=0)[0])
+
+            self._vote(True)  # a barrier with the load deadline, since importing torch can outlast the step deadline
             with self.together():
-                self._torch = TorchBackend(
-                    backend, self.rank, self.size, route, lambda n: int(self.broadcast(np.array([n]), 0)[0]), device
-                )
+                self._torch = TorchBackend(backend, self.rank, self.size, peer_socket, broadcast_int, device)
                 self._torch.set_deadline(self.step_deadline_s)
 
             def gather(parts: memoryview) -> None:
                 assert self._torch is not None
-                self._on_torch(self._torch.gather, np.frombuffer(parts, np.uint8))
+                self._run_torch_collective(self._torch.gather, np.frombuffer(parts, np.uint8))
 
             self._native_gather = NativeCallback(gather, self.size, self.together)
 
     def start(self) -> None:
         """Wait until all ranks have loaded. From here on the step deadline holds."""
-        self._vote(True)
+        self._vote(True)  # a barrier
         self.heartbeats.expect_within(self.step_deadline_s)
         for connection in self.connections:
             connection.timeout_s = self.step_deadline_s
         self.on_start()
 
     def excuse_silence(self, rank: int) -> bool:
-        """Return whether an exchange waits for this rank beyond the step deadline, as long as the heartbeats allow."""
+        """Return whether the step deadline is suspended: `rank` is unreachable, but no request is waiting for it."""
         is_excused = self.heartbeats.idle_silence_s > 0 and self.heartbeats.is_silent(rank) and self.is_idle()
         if is_excused:
             self.on_excused_wait()
@@ -230,14 +234,12 @@ class RankGroup:
         """Raise GroupBrokenError if the group has ended."""
         if self._shared is not None and (state := self._shared.state).status:
             timeout_reason = f"did not answer within {self.step_deadline_s:g} s"
-            self._break(
-                state.at_fault,
-                timeout_reason if state.status == shared_memory.LATE else f"diverged in step {self.step}",
-            )
+            is_late = state.status == shared_memory.LATE
+            self._break(state.at_fault, timeout_reason if is_late else f"diverged in step {self.step}")
         if self.heartbeats.reason is not None:
             raise GroupBrokenError(self.heartbeats.reason)
 
-    # Collectives: `sampling.collectives.SamplingRankGroup` and `shares.NetworkRanks`.
+    # Collectives. Those in shared memory are C functions, which return nonzero on failure.
 
     def all_gather[Array: NDArray[Any]](self, values: Array) -> Array:
         parts = np.empty((self.size, *values.shape), values.dtype)
@@ -255,7 +257,7 @@ class RankGroup:
 
     def sum_tensor(self, part: Tensor) -> Tensor:
         if self._torch is not None:
-            return self._on_torch(self._torch.sum, part.contiguous())
+            return self._run_torch_collective(self._torch.sum, part.contiguous())
         total = part.float().cpu().contiguous()
         if self._shared is None:
             first, *others = self.all_gather(total.numpy())
@@ -273,13 +275,13 @@ class RankGroup:
         return part.new_tensor(sum(others, first))
 
     def native_collectives(self) -> tuple[int, int, int]:
-        """Return the addresses of `gather`, `post` and `context` of a `rank_group` (step.h)."""
+        """Return the addresses of `gather`, `post` and `context` for the C struct `rank_group`. 0 is NULL."""
         if self._shared is not None and self._torch is None:
             return address_of(self._shared.gather), 0, self._shared.address
         can_post = self.size == 2 and self._torch is None
         return self._native_gather.address, self._native_post.address if can_post else 0, 0
 
-    def _on_torch[Result](self, collective: Callable[[Any], Result], values: object) -> Result:
+    def _run_torch_collective[Result](self, collective: Callable[[Any], Result], values: object) -> Result:
         self.on_torch_collective()
         began_s = self.system.now_s()
         if self._leading and self.backend == "nccl":  # the call only queues its work: the plan waits for it later
@@ -303,7 +305,9 @@ class RankGroup:
             if rank != self.rank:
                 connection = self.connections[0 if self.rank else rank - 1]
                 self._transfer(connection, connection.receive_array, view)
-        for connection in () if self.rank else self.connections:
+        if self.rank:
+            return
+        for connection in self.connections:
             for rank, view in enumerate(views):
                 if rank != connection.peer:
                     self._transfer(connection, connection.send_array, view)
@@ -348,6 +352,7 @@ class RankGroup:
     def _transfer[Result](
         self, connection: RankConnection, transfer: Callable[[Any, int], Result], argument: object
     ) -> Result:
+        """Call `transfer(argument, step)`, a method of `connection`, and end the group if it fails."""
         try:
             return transfer(argument, self.step)
         except OSError as error:

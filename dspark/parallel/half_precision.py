@@ -1,6 +1,6 @@
-"""The 16-bit format of the compact exchange on torch: each token's values in fp16, and a power of two to scale them.
+"""Encodes the partial sums of a tensor-parallel all-reduce in 16 bits: fp16, with a power-of-two scale for each token.
 
-Plain fp16 would overflow on the largest activations of some models. A token's bits do not depend on other tokens.
+Plain fp16 would overflow on the largest activations of some models. A scale per token keeps results batch-invariant.
 """
 
 import numpy as np
@@ -13,7 +13,7 @@ _PEAK_EXPONENT = 15
 def encode(values: NDArray[np.float32]) -> NDArray[np.float16]:
     """Turn [..., hidden] into [..., hidden + 1], where the last number is the exponent of the scale."""
     exponents = np.frexp(np.abs(values).max(axis=-1, keepdims=True))[1] - _PEAK_EXPONENT
-    with np.errstate(over="ignore"):  # only beside a value that is not finite already
+    with np.errstate(over="ignore"):  # only a token that already has inf or NaN can overflow
         return np.concatenate([np.ldexp(values, -exponents), exponents], axis=-1, dtype=np.float16)
 
 

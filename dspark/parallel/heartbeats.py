@@ -17,7 +17,7 @@ STOPPED = "rank 0 was stopped"
 """The only reason for a group's end that is no failure."""
 _BEAT_INTERVAL_S = 0.2
 _SILENT_AFTER_S = 5 * _BEAT_INTERVAL_S
-_MAX_TURN_S = 1.0
+_MAX_ITERATION_S = 1.0
 """The longest iteration of the watching loop. Any more time is taken as a pause of this process, not as silence."""
 _REASON_WAIT_S = 0.5
 """The time for which a rank whose transfer has timed out waits to learn why the group ends."""
@@ -33,7 +33,7 @@ class Heartbeats:
     def __init__(self, membership: Membership, silence_s: float, system: RankSystem) -> None:
         self.silence_s = silence_s
         self.idle_silence_s = 0.0
-        """A longer silence that the group tolerates. Whoever waits for a rank must then enforce a separate deadline."""
+        """Replaces `silence_s` if it is longer. A thread that waits for a rank must then enforce its own deadline."""
         self.draining = False
         """Whether rank 0 is finishing its last requests. The other ranks learn it from the next heartbeat."""
         self._system = system
@@ -49,18 +49,18 @@ class Heartbeats:
         self._listeners: list[Callable[[str], None]] = []
         self._lock = threading.Lock()
         self._socket_lock = threading.Lock()  # any thread may send the reason, and a TLS socket is not thread-safe
-        self._heard: dict[int, float] = {}
+        self._heard: dict[int, float] = {}  # the time of each peer's last heartbeat
         self._began_s = system.now_s()
         self.expect_within(silence_s)
         for connection in self._connections:
             connection.socket.setblocking(False)
-        self._join = system.spawn(self._watch, "dspark-heartbeats")
+        self._join_thread = system.spawn(self._watch, "dspark-heartbeats")
 
     def name(self, rank: int) -> str:
         return f"rank {rank} on {self._hosts[rank]}"
 
     def expect_within(self, silence_s: float) -> None:
-        """Count silence from now, up to this limit."""
+        """Set the silence that ends the group, and restart every peer's timer."""
         self._heard = {connection.peer: self._system.now_s() for connection in self._connections}
         self.silence_s = silence_s
 
@@ -85,7 +85,7 @@ class Heartbeats:
         listener(reason)
 
     def end(self, reason: str, rank_at_fault: int | None = None) -> None:
-        """End the group on all ranks. The first reason stands."""
+        """End the group on all ranks. Only the first call has an effect."""
         reason = printable_line(reason)
         with self._lock:
             if self.reason is not None:
@@ -103,13 +103,13 @@ class Heartbeats:
 
     def close(self) -> None:
         """Wait for the thread, and close the connections. Call `end` first."""
-        self._join()
+        self._join_thread()
         for connection in self._connections:
             connection.socket.close()
 
     def _send(self, data: bytes) -> None:
         for connection in self._connections:
-            with self._socket_lock, suppress(OSError):  # reading finds out what is wrong
+            with self._socket_lock, suppress(OSError):  # `_read` detects a broken connection
                 connection.socket.send(data)
 
     def _watch(self) -> None:
@@ -120,10 +120,10 @@ class Heartbeats:
                 selector.register(connection.socket, selectors.EVENT_READ, (connection, bytearray()))
             while self.reason is None:
                 # Read the clock before the sockets, so a rank that was itself paused sees the waiting heartbeats.
-                turn_start_s = now_s
+                previous_s = now_s
                 now_s = self._system.now_s()
-                if now_s - turn_start_s > _MAX_TURN_S:
-                    self._discount_pause(now_s - turn_start_s - _MAX_TURN_S, now_s)
+                if now_s - previous_s > _MAX_ITERATION_S:
+                    self._discount_pause(now_s - previous_s - _MAX_ITERATION_S, now_s)
                 if now_s >= next_beat_s:
                     self._send(_DRAINING_BEAT if self.draining else _BEAT)
                     next_beat_s = now_s + _BEAT_INTERVAL_S
@@ -140,12 +140,13 @@ class Heartbeats:
                     )
 
     def _discount_pause(self, pause_s: float, now_s: float) -> None:
-        """Blame nobody for this process's pause. After Ctrl-Z and `fg`, the other ranks have been stopped as well."""
+        """Do not count this process's pause as silence. Ctrl-Z stops the other ranks as well."""
         heard = self._heard  # `expect_within` may replace it meanwhile
         for rank, heard_s in heard.items():
             heard[rank] = min(heard_s + pause_s, now_s)
 
     def _read(self, connection: RankConnection, line: bytearray) -> None:
+        """Read a peer's heartbeats. Other bytes are its reason to end the group, and are collected in `line`."""
         try:
             with self._socket_lock:
                 data = connection.socket.recv(1 << 16)

@@ -76,7 +76,8 @@ class MessageLink[Message]:
                 while self._outbox:
                     self._sent_count += 1
                     connection.post(self._outbox.popleft(), self._sent_count)
-                events = selectors.EVENT_READ | (selectors.EVENT_WRITE if connection.advance() else 0)
+                has_unsent_bytes = connection.advance()
+                events = selectors.EVENT_READ | (selectors.EVENT_WRITE if has_unsent_bytes else 0)
                 if connection.await_frame(timeout_s=0):
                     self._receive()
                     continue

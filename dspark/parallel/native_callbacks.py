@@ -1,4 +1,4 @@
-"""Lets the compiled pass call a collective that is written in Python, which has the TLS sockets and torch."""
+"""Lets the forward pass in C call a tensor-parallel collective in Python, where the TLS sockets and torch are."""
 
 import ctypes
 from collections.abc import Callable
@@ -10,10 +10,11 @@ from dspark.native import step_library
 
 
 class NativeCallback:
-    """A `gather` or `post` of a `rank_group` (step.h), whose `address` is valid as long as this object lives.
+    """Wraps `collective` as a C function pointer, whose `address` is valid as long as this object lives.
 
-    `collective` gets the parts of all `size` ranks. No exception can cross C, so one is raised within `guard`, which
-    must end the group. The pass then stops, and its caller learns the reason from the group.
+    `collective` gets a buffer with one equal part for each of the `size` ranks. An exception cannot propagate through
+    C. So it is re-raised inside the context manager `guard`, which records it and ends the rank group. The function
+    then returns 1 instead of 0, which stops the forward pass.
     """
 
     def __init__(
@@ -22,7 +23,7 @@ class NativeCallback:
         def call(_context: int, address: int, part_bytes: int) -> int:
             try:
                 collective(_view_of(address, size * part_bytes))
-            except BaseException as error:  # also Ctrl-C, after which the pass must not go on with stale parts
+            except BaseException as error:  # also Ctrl-C, after which the pass must not continue with stale parts
                 with suppress(Exception), guard():
                     raise error if isinstance(error, Exception) else InterruptedError(type(error).__name__) from None
                 return 1
@@ -39,5 +40,5 @@ def address_of(function: Any) -> int:
 
 @lru_cache(maxsize=64)
 def _view_of(address: int, length: int) -> memoryview:
-    """Return a view of memory that it does not own. Every layer of a pass asks for the same few."""
+    """Return a view of C memory. It is cached, because every layer passes the same few buffers."""
     return memoryview((ctypes.c_char * length).from_address(address)).cast("B")

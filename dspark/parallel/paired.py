@@ -3,7 +3,7 @@
 *Paired machines* are a server and the machines that run `dspark join` for it. Here they share one model as ranks.
 The group owns the sockets, and all its traffic goes through them, so it needs no `RankGroup.connect`.
 
-Networks at home have outages, and a new group would have to compute all cached chats again. So a group that has loaded
+Networks at home have outages, and a new group would lose the whole KV cache. So a group that has loaded
 tolerates `COMPUTING_SILENCE_S` without heartbeats while no request waits for the silent machine. Once a request waits,
 the shorter `step_deadline_s` applies.
 """
@@ -22,7 +22,7 @@ from dspark_proto.join.session import COMPUTING_SILENCE_S
 _MAX_PLAN_BYTES = 1 << 28
 """The largest work description that rank 0 may send. It is lower here, since the machines have different owners."""
 _STAY_AWAKE_S = 0.02
-"""The time for which a tensor-parallel rank's core stays awake in an exchange. Sleeping there slows a pass down."""
+"""How long a tensor-parallel rank polls in an all-reduce before it sleeps. Waking up would slow the pass down."""
 
 
 def form_ranks(
@@ -41,13 +41,13 @@ def form_ranks(
     `work` and `heartbeats` are the sockets to the other rank, `hosts` the ranks' host names, and `epoch` the group's
     random id. `weights` gives the relative size of each rank's shard.
     """
-    membership = _list_members(rank, [(work, heartbeats)], hosts, epoch)
-    silence_s = _allow_silence_s(step_deadline_s)
+    membership = _make_membership(rank, [(work, heartbeats)], hosts, epoch)
+    silence_s = _max_load_silence_s(step_deadline_s)
     group = RankGroup(
         membership, load_deadline_s, step_deadline_s, compact=True, weights=weights, load_silence_s=silence_s
     )
     group.max_plan_bytes = _MAX_PLAN_BYTES
-    group.on_start = partial(_outlast_idle_silence, group.heartbeats)
+    group.on_start = partial(_tolerate_idle_silence, group.heartbeats)
     (connection,) = membership.work
     connection.stay_awake_s = _STAY_AWAKE_S
     connection.is_wait_excused = partial(group.excuse_silence, connection.peer)
@@ -68,27 +68,27 @@ def form_stages(
     `sockets` has a (work, heartbeats) pair for each peer. Rank 0's peers are all other ranks in order. Every other
     rank's only peer is rank 0.
     """
-    membership = _list_members(rank, sockets, hosts, epoch)
-    group = RankGroup(membership, load_deadline_s, step_deadline_s, load_silence_s=_allow_silence_s(step_deadline_s))
+    membership = _make_membership(rank, sockets, hosts, epoch)
+    group = RankGroup(membership, load_deadline_s, step_deadline_s, load_silence_s=_max_load_silence_s(step_deadline_s))
     group.max_plan_bytes = _MAX_PLAN_BYTES
-    group.on_start = partial(_outlast_idle_silence, group.heartbeats)
+    group.on_start = partial(_tolerate_idle_silence, group.heartbeats)
     return group
 
 
-def _outlast_idle_silence(heartbeats: Heartbeats) -> None:
+def _tolerate_idle_silence(heartbeats: Heartbeats) -> None:
     heartbeats.idle_silence_s = COMPUTING_SILENCE_S
 
 
-def _allow_silence_s(step_deadline_s: float) -> float:
+def _max_load_silence_s(step_deadline_s: float) -> float:
     """Return the silence after which a loading rank counts as frozen.
 
     A server's requests wait during this load, so the load deadline would be too long. The step deadline is too short,
-    since a load may hold Python's lock for seconds.
+    since a load may hold the GIL for seconds.
     """
     return max(step_deadline_s, progress.read_deadline_s())
 
 
-def _list_members(
+def _make_membership(
     rank: int, sockets: Sequence[tuple[socket.socket, socket.socket]], hosts: Sequence[str], epoch: str
 ) -> Membership:
     peers = [0] if rank else range(1, len(hosts))

@@ -27,7 +27,7 @@ from dspark.parallel.encryption import OTHER_SECRET, RankEncryption
 
 logger = logging.getLogger(__name__)
 
-_GREETING_S = 5.0
+_HANDSHAKE_TIMEOUT_S = 5.0
 _POLL_S = 0.02
 _RETRY_S = 0.1
 
@@ -89,7 +89,9 @@ class _Answer(msgspec.Struct):
 
 
 _Arrived = dict[tuple[int, bool], tuple[RankConnection, _Hello]]
-"""The admitted connections, by their rank and by whether they are for heartbeats."""
+"""The admitted connections with their `_Hello`, keyed by (rank, `for_heartbeats`)."""
+_FOR_WORK = False
+_FOR_HEARTBEATS = True
 
 
 def listen(address: str, port: int) -> socket.socket:
@@ -140,9 +142,7 @@ def gather(listener: socket.socket, me: RankInfo, check: Callable[[], None] = la
     other_ranks = range(1, me.size)
     listener.settimeout(_POLL_S)
     try:
-        while missing_ranks := [
-            str(rank) for rank in other_ranks if (rank, False) not in arrived or (rank, True) not in arrived
-        ]:
+        while missing_ranks := [str(rank) for rank in other_ranks if not _has_both_connections(rank, arrived)]:
             check()
             if time.monotonic() > give_up_at_s:
                 raise GroupBrokenError(
@@ -163,16 +163,18 @@ def gather(listener: socket.socket, me: RankInfo, check: Callable[[], None] = la
         raise
     finally:
         listener.close()
-    hosts = [socket.gethostname(), *(arrived[rank, False][1].host for rank in other_ranks)]
+    hellos = {hello.rank: hello for _, hello in arrived.values() if not hello.for_heartbeats}
+    hosts = [socket.gethostname(), *(hellos[rank].host for rank in other_ranks)]
     for connection, hello in arrived.values():
         with suppress(OSError):  # the heartbeats will report it
-            connection.send(_Answer(_proof(me, 0, hello.nonce), hosts))
-    return Membership(
-        0,
-        epoch,
-        hosts,
-        *([arrived[rank, for_heartbeats][0] for rank in other_ranks] for for_heartbeats in (False, True)),
-    )
+            connection.send(_Answer(_proof(me, prover=0, nonce=hello.nonce), hosts))
+    work = [arrived[rank, _FOR_WORK][0] for rank in other_ranks]
+    heartbeats = [arrived[rank, _FOR_HEARTBEATS][0] for rank in other_ranks]
+    return Membership(0, epoch, hosts, work, heartbeats)
+
+
+def _has_both_connections(rank: int, arrived: _Arrived) -> bool:
+    return (rank, _FOR_WORK) in arrived and (rank, _FOR_HEARTBEATS) in arrived
 
 
 def _greet(
@@ -183,9 +185,10 @@ def _greet(
     me: RankInfo,
     greeted: queue.SimpleQueue[tuple[RankConnection, _Hello]],
 ) -> None:
+    """Challenge a new connection, and put it into `greeted` if it proves that it knows the secret."""
     nonce = secrets.token_bytes(16)
     try:
-        accepted.settimeout(_GREETING_S)
+        accepted.settimeout(_HANDSHAKE_TIMEOUT_S)
         connection = encryption.protect(accepted)
     except UserError as error:
         logger.warning("a rank at %s was turned away: %s", host, error)
@@ -207,17 +210,17 @@ def _greet(
 
 
 def _admit(connection: RankConnection, hello: _Hello, arrived: _Arrived, me: RankInfo) -> None:
+    """Add an authenticated connection to `arrived`. Raises UserError if the rank's facts differ from rank 0's."""
     for stale_key in [key for key, (admitted_connection, _) in arrived.items() if _has_left(admitted_connection)]:
         arrived.pop(stale_key)[0].socket.close()
     key = hello.rank, hello.for_heartbeats
     if key in arrived:
         holder_host = arrived[key][1].host
-        _refuse(
-            connection, UserError(f"--node-rank: {holder_host} is rank {hello.rank} already: give each node its own")
-        )
+        error = UserError(f"--node-rank: {holder_host} is rank {hello.rank} already: give each node its own")
+        _refuse(connection, error)
         return
     arrived[key] = connection, hello
-    if (hello.rank, not hello.for_heartbeats) not in arrived:
+    if not _has_both_connections(hello.rank, arrived):
         return  # a rank reads its answer only once it has both connections
     for name, value in me.facts.items():
         if hello.facts.get(name) != value:
@@ -236,7 +239,7 @@ def _has_left(connection: RankConnection) -> bool:
     except OSError as error:
         return not isinstance(error, WOULD_BLOCK)
     finally:
-        connection.socket.settimeout(_GREETING_S)
+        connection.socket.settimeout(_HANDSHAKE_TIMEOUT_S)
 
 
 def _refuse(connection: RankConnection, error: Exception) -> None:
@@ -269,8 +272,8 @@ def _apply(address: str, port: int, encryption: RankEncryption, me: RankInfo, gi
     nonce = secrets.token_bytes(16)
     connections = []
     with ExitStack() as opened:
-        for for_heartbeats in (False, True):
-            connection = encryption.protect(socket.create_connection((address, port), _GREETING_S))
+        for for_heartbeats in (_FOR_WORK, _FOR_HEARTBEATS):
+            connection = encryption.protect(socket.create_connection((address, port), _HANDSHAKE_TIMEOUT_S))
             opened.enter_context(connection.socket)
             challenge = connection.receive(Decoder(_Challenge))
             proof = _proof(me, me.rank, challenge.nonce)

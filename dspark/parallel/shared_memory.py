@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 ENDED = 1  # the group has ended
 LATE = 2  # a rank has missed the deadline
 DIVERGED = 3  # a rank is in another collective
-_UNUSABLE_FOLDER = (
+_UNUSABLE_FOLDER_WARNING = (
     "the ranks cannot share memory through %s (%s), and sockets are slower: "
     "make room there, as with Docker's --shm-size"
 )
@@ -45,7 +45,8 @@ class SharedMemory:
         if native is None:
             raise OSError("the compiled library is missing")
         length = native.dspark_exchange_bytes(size)
-        with open(os.open(path, os.O_RDWR | (0 if rank else os.O_CREAT | os.O_EXCL), 0o600), "r+b") as file:
+        flags = os.O_RDWR | os.O_CREAT | os.O_EXCL if rank == 0 else os.O_RDWR
+        with open(os.open(path, flags, 0o600), "r+b") as file:
             if rank == 0:
                 file.write(bytes(length))  # a full /dev/shm must fail here, not as a SIGBUS in some step
                 file.flush()
@@ -75,9 +76,9 @@ def open_on_all(
                 try:
                     shared = SharedMemory(path, rank, size, deadline_s)
                 except OSError as error:
-                    if rank == 0 and error.strerror:  # the system has refused, and not a missing library
-                        logger.warning(_UNUSABLE_FOLDER, path.parent, error.strerror)
-            if vote(shared is not None):
+                    if rank == 0 and error.strerror:  # only an error of the OS has `strerror`
+                        logger.warning(_UNUSABLE_FOLDER_WARNING, path.parent, error.strerror)
+            if vote(shared is not None):  # in the first phase, this is only a barrier
                 return shared
         return None
     finally:

@@ -1,4 +1,4 @@
-"""What a group asks of the operating system besides its connections: the time, a thread, and ways to wait."""
+"""The clock, threads and synchronisation that parallel ranks use, as an interface that tests can replace."""
 
 import selectors
 import socket
@@ -10,7 +10,7 @@ from typing import Protocol
 
 
 class Flag(Protocol):
-    """What is used of `threading.Event`."""
+    """The needed subset of `threading.Event`."""
 
     def set(self) -> None: ...
 
@@ -20,7 +20,7 @@ class Flag(Protocol):
 
 
 class Condition(Protocol):
-    """What is used of `threading.Condition`. Its lock is reentrant."""
+    """The needed subset of `threading.Condition`. Its lock is reentrant."""
 
     def __enter__(self) -> object: ...
 

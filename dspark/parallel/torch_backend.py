@@ -18,8 +18,7 @@ from dspark.parallel import rendezvous
 
 dist: Any = torch.distributed  # which classes it has depends on the build
 
-_CONNECT = timedelta(seconds=60)
-"""The timeout for setting up the store and the process group."""
+_CONNECT = timedelta(seconds=60)  # the timeout for setting up the store and the process group
 
 
 def torchrun_port(address: str, port: int, own: int | None, deadline_s: float) -> int:
@@ -50,10 +49,11 @@ class TorchBackend:
             port = from_leader(listener.getsockname()[1])
             store = dist.TCPStore(local_ip, port, size, True, _CONNECT, master_listen_fd=listener.detach())
         else:
-            store = dist.TCPStore(peer_ip, from_leader(0), size, False, _CONNECT)
+            port = from_leader(0)  # the argument is ignored here
+            store = dist.TCPStore(peer_ip, port, size, False, _CONNECT)
         if name == "nccl":
             # Else NCCL's watchdog ends the process at an error, before the group can name the rank and form anew.
-            # torchrun sets the variable too. The deadline is kept by `Heartbeats.computing`.
+            # torchrun sets the variable too. The heartbeat thread enforces the deadline instead.
             os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"
             torch.cuda.set_device(torch.empty(0, device=device).device)
             self._group = dist.ProcessGroupNCCL(store, rank, size, dist.ProcessGroupNCCL.Options())

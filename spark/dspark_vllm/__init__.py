@@ -1,6 +1,6 @@
 """The vLLM plugin: the speculative method `dspark_remote`, in which vLLM verifies what dspark's workers draft.
 
-`dspark_record` is vLLM's own drafter with a recording, against which a worker can be checked. Only `config`,
+The method `dspark_record` records vLLM's own drafter, so that a worker can be checked against it. Only `config`,
 `speculator` and `own_drafter` import vLLM, and vLLM imports them only when a method is chosen.
 
 There is no such plugin for SGLang. Going by the source of SGLang 1.0.1, one would have to do this:
@@ -9,7 +9,7 @@ There is no such plugin for SGLang. Going by the source of SGLang 1.0.1, one wou
   reserved, so it needs another.
 - Implement a `BaseSpecWorker`. Unlike vLLM's speculator, that class owns the whole step, so it also runs the target and
   accepts the drafts.
-- Get taps through `set_dflash_layers_to_capture`, pass q as dense `draft_probs`, and broadcast the drafts from rank 0.
+- Get hidden states through `set_dflash_layers_to_capture`, pass dense `draft_probs`, and broadcast rank 0's drafts.
 """
 
 import logging
@@ -18,7 +18,7 @@ METHOD = "dspark_remote"
 
 
 def register() -> None:
-    """The entry point. It runs in every vLLM process beside which dspark is installed, so it never raises."""
+    """Register both methods. vLLM calls this entry point in every process, used or not, so it never raises."""
     try:
         from vllm.v1.worker.gpu.spec_decode.speculator_config import register_speculative_method
     except ImportError:

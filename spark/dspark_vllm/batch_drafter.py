@@ -6,13 +6,9 @@ request's slot and context on a worker. A request without drafts gets *fillers*,
 vLLM calls from one thread, and only while it has work. Another thread keeps the links alive meanwhile, and a lock makes
 them take turns. An exception for one request ends that request's drafting and nothing else.
 
-A prompt with more than 256 positions' taps to send gets fillers until they have arrived, so that it delays neither its
+A prompt with taps for more than 256 positions gets fillers until the worker has them all, so that it delays neither its
 own first token nor other requests. After a prefix hit or a preemption, the taps come from the tap memory. If they are
 gone, the drafter's context begins after the cached part. A draft model gets all tokens instead.
-
-The latency metric's stage `vllm_host` is the time in which vLLM schedules, prepares and launches its next step.
-Asynchronous scheduling cannot hide that while the plugin waits for drafts on the host. It is counted only after a step
-that waited for drafts, and only if one of that step's requests goes on, which leaves out an idle server's time.
 """
 
 import logging
@@ -30,7 +26,7 @@ from dspark_spark.drafting.reply_reader import RoundProposals
 from dspark_spark.monitoring.metrics import RoundRecord, ServerMetrics
 from dspark_spark.monitoring.tally import LinkReporter, StepTally
 from dspark_vllm.confidences import handed_over
-from dspark_vllm.images import take_in_images
+from dspark_vllm.images import apply_images
 from dspark_vllm.load import LoadPause
 from dspark_vllm.requests import PrefixOwners, TrackedRequest, VllmStepResults, new_request
 
@@ -47,11 +43,11 @@ class BatchDrafter:
     """Gets drafts for vLLM's running batch.
 
     - `running` is vLLM's own table of slots by request id.
-    - `history` returns a slot's tokens between two positions.
+    - `history(slot, start, end)` returns a request's tokens between two positions.
     - With `rows`, proposals carry their draft distributions.
-    - `largest` is the largest batch that vLLM wants drafts for.
-    - `shared_from` is the shortest prefix hit, in tokens, that is known to come from another request.
-    - `tell_up` is told whether a worker is up, whenever that may have changed.
+    - `max_drafted_batch` is the largest batch that vLLM wants drafts for.
+    - `min_shared_hit_tokens` is the shortest prefix cache hit that is known to come from another request.
+    - `on_availability` is called with whether any worker is up, whenever that may have changed.
     """
 
     def __init__(
@@ -62,20 +58,20 @@ class BatchDrafter:
         history: Callable[[int, int, int], list[int]],
         *,
         rows: bool,
-        largest: float = math.inf,
-        shared_from: float = 1,
-        tell_up: Callable[[bool], None] = lambda up: None,
+        max_drafted_batch: float = math.inf,
+        min_shared_hit_tokens: float = 1,
+        on_availability: Callable[[bool], None] = lambda up: None,
     ) -> None:
         self.failures = 0
         self._client = client
         self._metrics = metrics
         self._running = running
-        self._rows = rows
+        self._needs_distributions = rows
         self._history = history
-        self._pause = LoadPause(largest)
-        self._tell_up = tell_up
+        self._pause = LoadPause(max_drafted_batch)
+        self._on_availability = on_availability
         self._requests: dict[int, TrackedRequest] = {}
-        self._owners = PrefixOwners(shared_from)
+        self._owners = PrefixOwners(min_shared_hit_tokens)
         self._tally = StepTally()
         self._reporter = LinkReporter(metrics)
         self._verdicts: list[tuple[int, int, int]] = []  # per proposal: drafts made, tokens kept, drafts rejected
@@ -89,13 +85,14 @@ class BatchDrafter:
         """Start tracking a new or resumed request in `slot`. `data` is vLLM's `NewRequestData`."""
         with self._lock, self._catching_failures():
             self._remove(slot)
-            if (request := new_request(data, self._rows, self._client.drafter.draft_temperature)) is None:
+            request = new_request(data, self._needs_distributions, self._client.drafter.draft_temperature)
+            if request is None:
                 return
             vocab_size = self._client.drafter.config.vocab_size
-            take_in_images(request, data.mm_features, vocab_size, reads_taps=self._client.taps is not None)
+            apply_images(request, data.mm_features, vocab_size, reads_taps=self._client.taps is not None)
             self._requests[slot] = request
             if self._client.reads_tokens:  # such a drafter may keep what it has computed for a prefix
-                request.owner = self._owners.of(data)
+                request.owner = self._owners.find_owner(data)
             if self._client.taps is None and not self._pause.is_paused:  # the worker prefills meanwhile
                 self._remove_preempted()
                 self._client.link.pump()
@@ -109,65 +106,65 @@ class BatchDrafter:
         self.publish()
 
     def slots_of(self, ids: Collection[str]) -> set[int]:
-        """Return the slots that these requests have."""
         return {slot for slot, request in self._requests.items() if request.id in ids}
 
-    def pauses_for(self, requests: int) -> bool:
-        """Return whether speculation pauses at this batch size. A pause ends all contexts, which cannot have gaps."""
+    def update_pause(self, requests: int) -> bool:
+        """Return whether speculation pauses at this batch size. A pause ends all leases, as their taps get a gap."""
         was_paused = self._pause.is_paused
-        if not self._pause.during(requests):
+        if not self._pause.update(requests):
             return False
         with self._lock:
             self._tally.target_only["load"] += requests
-            for request in () if was_paused else self._requests.values():
-                self._end_lease(request)
+            if not was_paused:
+                for request in self._requests.values():
+                    self._end_lease(request)
         return True
 
-    def step(self, computed: VllmStepResults, depth: int, left_out: Collection[int] = ()) -> RoundProposals:
+    def step(self, results: VllmStepResults, depth: int, left_out: Collection[int] = ()) -> RoundProposals:
         """Process a step's results, except for the slots `left_out`, and wait for up to `depth` drafts per request."""
         with self._lock:
             started_s = time.perf_counter()
             client = self._client
             link = self._client.link
             if preempted_slots := self._find_preempted():
-                self._cache_last_taps(computed, preempted_slots.difference(left_out))
+                self._cache_last_taps(results, preempted_slots.difference(left_out))
                 self._remove_preempted()
             link.pace(None if client.taps is None else TAPS_BEFORE_ROUND)
             link.pump()
-            asks, chunks = self._prepare_asks(computed, depth, left_out)
+            asks, prefill_chunks = self._prepare_asks(results, depth, left_out)
             pending = client.ask(asks)
             sent_s = time.perf_counter()
-            answers = client.collect(pending, rows=False, tables=self._rows)
-            tally = self._tally
+            replies = client.collect(pending, rows=False, tables=self._needs_distributions)
+            tally = self._tally  # `target_only` counts the requests that decode without drafts, by cause
             for slot, draft_request in pending.asked.items():
-                if (proposal := answers.proposals.get(slot)) is None:
+                if (proposal := replies.proposals.get(slot)) is None:
                     tally.asked(draft_request.depth)
                     tally.target_only["discarded"] += 1
                 elif proposal.tokens:
                     self._requests[slot].drafts = proposal.tokens
                 else:  # a draft model is still prefilling, so nothing will be verified
                     tally.asked(0)
-            tally.audits_passed += answers.audits_passed
-            tally.audits_failed += answers.audits_failed
+            tally.audits_passed += replies.audits_passed
+            tally.audits_failed += replies.audits_failed
             if pending.asked:
-                link_s = max(0.0, time.perf_counter() - sent_s - answers.drafter_s)
-                self._metrics.record_stages({"send": sent_s - started_s, "drafter": answers.drafter_s, "link": link_s})
-            if chunks or pending.reasons:
+                link_s = max(0.0, time.perf_counter() - sent_s - replies.drafter_s)
+                self._metrics.record_stages({"send": sent_s - started_s, "drafter": replies.drafter_s, "link": link_s})
+            if prefill_chunks or pending.reasons:
                 tally.target_only.update(pending.reasons.values())
-                self._send_after_round(chunks, pending.reasons)
-            self._tell_up(link.up)
-            return answers
+                self._send_after_round(prefill_chunks, pending.reasons)
+            self._on_availability(link.up)
+            return replies
 
-    def confidences(self, answers: RoundProposals, slot: int) -> list[float]:
+    def confidences(self, replies: RoundProposals, slot: int) -> list[float]:
         """Return the confidences that vLLM gets for a proposal of the last step."""
-        return handed_over(answers.confidences[slot], self._requests[slot].seeded)
+        return handed_over(replies.confidences[slot], self._requests[slot].seeded)
 
     def record_host_time(self, seconds: float) -> None:
-        """Note how long vLLM took from the plugin's last drafts to its next call."""
+        """Record vLLM's time from the last drafts to its next call. Async scheduling cannot hide it here."""
         self._metrics.record_stages({"vllm_host": seconds})
 
     def publish(self) -> None:
-        """Update the metrics. Steps only take notes, since every microsecond that they spend idles the GPUs."""
+        """Update the metrics. `step` only tallies, since the GPUs are idle while it runs."""
         with self._lock, self._catching_failures():
             tally = self._tally
             self._tally = StepTally()
@@ -184,10 +181,7 @@ class BatchDrafter:
             self._reporter.publish(link)
 
     def failed(self) -> None:
-        """Count the exception that is being handled.
-
-        Only the 1st, 2nd, 4th, ... is logged, since an exception may come in every step.
-        """
+        """Count the current exception. Only the 1st, 2nd, 4th, ... is logged, since it may recur in every step."""
         self.failures += 1
         self._metrics.record_round(RoundRecord(target_only={"plugin_error": 1}))
         if self.failures.bit_count() == 1:
@@ -202,7 +196,7 @@ class BatchDrafter:
             while not stop.wait(HEARTBEAT_POLL_S):
                 with self._lock, self._catching_failures():
                     self._client.link.pump()
-                    self._tell_up(self.up)
+                    self._on_availability(self.up)
                     watch(self._client.link.workers)
                 self.publish()
 
@@ -213,7 +207,7 @@ class BatchDrafter:
         finally:
             stop.set()
             thread.join()
-            self._tell_up(True)  # the next engine of this process begins without an outage
+            self._on_availability(True)  # the next engine of this process begins without an outage
 
     def _prepare_asks(
         self, step_results: VllmStepResults, depth: int, left_out: Collection[int]
@@ -243,7 +237,7 @@ class BatchDrafter:
                 self.failed()
                 self._remove(slot)
                 continue
-            tokens_left = request.longest - len(request.tokens.ids)
+            tokens_left = request.max_length - len(request.tokens.ids)
             if not sampled_count:
                 chunks.append((lease, end - start))
             elif depth and tokens_left > 1:
@@ -253,7 +247,9 @@ class BatchDrafter:
         return asks, chunks
 
     def _target_only_cause(self, requests: int) -> str:
-        return "load" if requests > self._pause.largest else "budget" if self.up else "worker_down"
+        if requests > self._pause.max_drafted_batch:
+            return "load"
+        return "budget" if self.up else "worker_down"
 
     def _send_after_round(self, chunks: Sequence[tuple[DraftLease, int]], reasons: Mapping[int, str]) -> None:
         """Send pending context. A prefill chunk may go whole, since the worker has time during the next chunk."""
@@ -272,7 +268,7 @@ class BatchDrafter:
         if (drafts := request.drafts) is None:
             return None
         if first_position != len(request.tokens.ids) - 1:
-            self._cancel(request)
+            self._discard_unverified_drafts(request)
             return None
         request.drafts = None
         accepted = len(kept_ids) - 1
@@ -282,6 +278,7 @@ class BatchDrafter:
     def _advance(
         self, request: TrackedRequest, slot: int, first_position: int, kept_ids: list[int], anchor: int | None
     ) -> DraftLease:
+        """Add a step's tokens to the request, and return its lease. `anchor` is the newly sampled token, if any."""
         tokens = request.tokens.ids
         lease = request.lease
         if first_position > len(tokens):  # after a pause
@@ -290,7 +287,7 @@ class BatchDrafter:
         if anchor is not None:
             del tokens[first_position + len(kept_ids) :]
             tokens.append(anchor)
-        # vLLM goes back, for instance after a failed KV transfer. It may then take back tokens that a worker has.
+        # vLLM may recompute positions, as after a failed KV transfer. The worker's context is then out of date.
         if lease is None or first_position != request.computed or lease.known >= len(tokens):
             self._end_lease(request)
             request.computed = first_position
@@ -340,13 +337,13 @@ class BatchDrafter:
             self._end_lease(request)
 
     def _end_lease(self, request: TrackedRequest) -> None:
-        self._cancel(request)
+        self._discard_unverified_drafts(request)
         lease = request.lease
         request.lease = None
         if lease is not None:
             self._client.end(lease)
 
-    def _cancel(self, request: TrackedRequest) -> None:
+    def _discard_unverified_drafts(self, request: TrackedRequest) -> None:
         drafts = request.drafts
         request.drafts = None
         if drafts is not None:

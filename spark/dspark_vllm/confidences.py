@@ -1,4 +1,4 @@
-"""What vLLM's adaptive verification learns of a proposal. `dspark prove` runs this beside a model of vLLM's rule."""
+"""Gives vLLM's adaptive verification the *confidence* of each draft: the estimated probability that it is accepted."""
 
 from collections.abc import Sequence
 
@@ -8,9 +8,9 @@ SEEDED_CONFIDENCE = 0.75
 
 
 def handed_over(units: Sequence[int], seeded: bool) -> list[float]:
-    """Convert the worker's confidences, each fixed before its draft was drawn, to probabilities for vLLM.
+    """Convert a worker's confidences, in `units` of 1 / `CONFIDENCE_MAX`, to probabilities for vLLM.
 
-    Requests of one seed draw with the same numbers and compete for the same rows. The later confidences of one would
-    then decide whether the other's first draft is verified, by its value.
+    A `seeded` request gets a constant instead. Requests with the same seed draw the same drafts, and compete for vLLM's
+    verification budget. One request's later confidences would reveal the other's first draft, and so bias the output.
     """
-    return [SEEDED_CONFIDENCE if seeded else one / CONFIDENCE_MAX for one in units]
+    return [SEEDED_CONFIDENCE if seeded else value / CONFIDENCE_MAX for value in units]

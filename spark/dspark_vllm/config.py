@@ -19,7 +19,7 @@ from vllm.v1.worker.gpu.spec_decode.speculator_config import SpeculatorConfig
 
 from dspark_vllm import METHOD, load, metrics_relay, outage, versions
 from dspark_vllm.pair import find_pair
-from dspark_vllm.recorder import file_of
+from dspark_vllm.recorder import recording_path
 from dspark_vllm.tap_plan import declare_tail
 
 logger = logging.getLogger(__name__)
@@ -53,21 +53,20 @@ class RemoteConfig(SpeculatorConfig):
         drafter = pair.drafter
         spec.num_speculative_tokens = drafter.depth  # recurrent layers also reserve states for this many drafts
         if spec.num_speculative_tokens_per_batch_size is None:
-            depth_schedule = load.schedule(
-                pair.options.slots, load.batches_at_once(spec.target_parallel_config), drafter.depth
-            )
+            batches = load.count_concurrent_batches(spec.target_parallel_config)
+            depth_schedule = load.make_schedule(pair.options.slots, batches, drafter.depth)
             spec.num_speculative_tokens_per_batch_size = depth_schedule
             logger.info(
                 "batches of up to %d requests get drafts, and larger ones run without: for more, raise the workers' "
                 '--slots and "worker_slots"',
-                load.largest_drafted(depth_schedule),
+                load.find_max_drafted_batch(depth_schedule),
             )
         # vLLM reads the layers to tap from the draft model's configuration.
         draft_config = spec.draft_model_config = copy.copy(spec.target_model_config)
         draft_config.hf_config = copy.deepcopy(draft_config.hf_config)
         draft_config.hf_config.eagle_aux_hidden_state_layer_ids = pair.aux_layers
         declare_tail(draft_config.hf_config, drafter.config)
-        metrics_relay.collect_here()
+        metrics_relay.collect_in_this_process()
 
     @property
     def uses_aux_hidden_states(self) -> bool:
@@ -85,5 +84,5 @@ class RecordConfig(DSparkSpeculatorConfig):
         versions.check(vllm.__version__)
         versions.check_target(vllm.__version__, spec.target_model_config.architectures)
         versions.warn_of_lossy_sampler(spec.rejection_sample_method)
-        file_of(spec.speculator_options)
+        recording_path(spec.speculator_options)  # only validates the option
         super().configure(spec)

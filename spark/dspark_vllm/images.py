@@ -1,8 +1,8 @@
-"""Prepares a vLLM request with images for its drafter, as `dspark_spark.drafting.images` describes.
+"""Rewrites the prompt of a vLLM request with images for its drafter, which gets neither pixels nor embeddings.
 
-Audio and video are treated as images, since they too are placeholder tokens with an identifier.
-
-Each block of the tap memory is keyed by the images that begin before its end, so a new image keeps earlier taps valid.
+All images have the same placeholder tokens. A drafter that reads *taps*, the target's hidden states, gets placeholders
+and a cache *salt* that depend on each image's content, so that no cache confuses two images. A drafter that reads only
+tokens gets the text without the placeholders. Audio and video are treated as images.
 """
 
 import hashlib
@@ -15,18 +15,20 @@ from dspark_spark.drafting.images import add_images_to_salt, write_placeholders
 from dspark_vllm.requests import TrackedRequest
 
 
-def take_in_images(request: TrackedRequest, features: Iterable[Any], vocab_size: int, *, reads_taps: bool) -> None:
+def apply_images(request: TrackedRequest, features: Iterable[Any], vocab_size: int, *, reads_taps: bool) -> None:
     """Rewrite the request's tokens and salt for its `features`, which are vLLM's `MultiModalFeatureSpec`s."""
     tokens = request.tokens.ids
     if reads_taps:
-        images = sorted((positions, _digest(one)) for one in features if (positions := _list_embedded_positions(one)))
+        all_images = [(_list_embedded_positions(feature), feature) for feature in features]
+        images = sorted((positions, _digest(feature)) for positions, feature in all_images if positions)
         request.salt = add_images_to_salt(request.salt, ((positions[0], digest) for positions, digest in images))
         for positions, digest in images:
             write_placeholders(tokens, positions, digest, vocab_size)
-    elif hidden := {position for feature in features for position in _list_positions(feature)}:
-        text = [token for position, token in enumerate(tokens) if position not in hidden]
-        request.text_start = len(hidden)
-        tokens[:] = array("i", [0] * len(hidden) + text)
+    elif image_positions := {position for feature in features for position in _list_positions(feature)}:
+        text = [token for position, token in enumerate(tokens) if position not in image_positions]
+        # Left-pad the text, so that the answer keeps its positions. The drafter skips the padding.
+        request.text_start = len(image_positions)
+        tokens[:] = array("i", [0] * len(image_positions) + text)
 
 
 def _list_positions(feature: Any) -> range:

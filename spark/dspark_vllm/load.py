@@ -32,21 +32,21 @@ The last entry applies to all larger batches too.
 """
 
 
-def batches_at_once(parallel: Any) -> int:
+def count_concurrent_batches(parallel: Any) -> int:
     """Return how many concurrent batches share the workers. `parallel` is vLLM's `ParallelConfig`."""
     return int(parallel.data_parallel_size * parallel.pipeline_parallel_size)
 
 
-def schedule(worker_slots: int, batches: int, depth: int) -> Schedule:
+def make_schedule(worker_slots: int, batches: int, depth: int) -> Schedule:
     """Return a schedule with `depth` drafts for batches that fit their share of the slots, and none for larger ones."""
     max_drafted_batch = max(1, worker_slots // batches)
     return [(1, max_drafted_batch, depth), (max_drafted_batch + 1, max_drafted_batch + 1, 0)]
 
 
-def largest_drafted(plan: Schedule | None) -> float:
+def find_max_drafted_batch(schedule: Schedule | None) -> float:
     """Return the largest batch that gets drafts, or infinity if every batch does."""
     max_drafted_batch = math.inf
-    for min_batch, _, depth in sorted(plan or (), reverse=True):
+    for min_batch, _, depth in sorted(schedule or (), reverse=True):
         if depth:
             break
         max_drafted_batch = min_batch - 1
@@ -56,26 +56,26 @@ def largest_drafted(plan: Schedule | None) -> float:
 class LoadPause:
     """Decides when the plugin skips steps entirely, since whatever it does for one request delays the others."""
 
-    def __init__(self, largest: float) -> None:
-        self.largest = largest
+    def __init__(self, max_drafted_batch: float) -> None:
+        self.max_drafted_batch = max_drafted_batch
         self.is_paused = False
 
-    def during(self, requests: int) -> bool:
+    def update(self, requests: int) -> bool:
         """Return whether the plugin pauses during a step with this many requests."""
-        self.is_paused = requests > self.largest * (RESUME_AT if self.is_paused else PAUSE_ABOVE)
+        self.is_paused = requests > self.max_drafted_batch * (RESUME_AT if self.is_paused else PAUSE_ABOVE)
         return self.is_paused
 
 
 class SlotCapacityCheck:
     """Warns if the workers' slots differ from what the schedule assumes, which is fixed before they connect."""
 
-    def __init__(self, largest: float, max_num_seqs: int, batches: int) -> None:
-        self._max_drafted_batch = int(min(largest, max_num_seqs))
+    def __init__(self, max_drafted_batch: float, max_num_seqs: int, batches: int) -> None:
+        self._max_drafted_batch = int(min(max_drafted_batch, max_num_seqs))
         self._max_num_seqs = max_num_seqs
         self._batches = batches
         self._last_slot_count = 0
 
-    def look(self, workers: Sequence[WorkerStatus]) -> None:
+    def check(self, workers: Sequence[WorkerStatus]) -> None:
         """Compare the slots of the workers that are up with the schedule, whenever their total has changed."""
         slots = sum(worker.slots or 0 for worker in workers if worker.state in ("up", "late"))
         if slots in (0, self._last_slot_count):

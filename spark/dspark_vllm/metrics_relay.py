@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 DIRECTORY = "DSPARK_VLLM_METRICS"
 """The environment variable that holds the private directory's path."""
-SCRAPE_S = 2.0
+SCRAPE_TIMEOUT_S = 2.0
 _DRAFTING_PREFIXES = (
     "spec_decode",
     "proposal",
@@ -84,7 +84,7 @@ class DraftingSeries(Collector):
 
 
 class RelayedSeries(Collector):
-    """The series of all engines that answer in a directory."""
+    """Collects the series of all engines that have a socket in `directory`, which is named after the engine's index."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -93,22 +93,24 @@ class RelayedSeries(Collector):
         families: dict[str, Metric] = {}
         for path in sorted(self._directory.glob("[0-9]*")):
             for family in _scrape(path):
-                if families.setdefault(family.name, family) is not family:
+                if family.name in families:
                     families[family.name].samples += family.samples
+                else:
+                    families[family.name] = family
         return families.values()
 
 
 def _scrape(path: Path) -> list[Metric]:
     try:
         with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as stream:
-            connection.settimeout(SCRAPE_S)
+            connection.settimeout(SCRAPE_TIMEOUT_S)
             connection.connect(str(path))
             return list(text_string_to_metric_families(stream.read().decode()))
-    except OSError, ValueError:  # an engine that is gone must not take vLLM's own series with it
+    except OSError, ValueError:  # an engine that is gone must not fail the scrape of vLLM's own series
         return []
 
 
-def collect_here() -> None:
+def collect_in_this_process() -> None:
     """Create the directory and collect the engines' series in this process, unless a parent process does."""
     if DIRECTORY not in os.environ:
         directory = os.environ[DIRECTORY] = tempfile.mkdtemp(prefix="dspark-")
@@ -117,7 +119,7 @@ def collect_here() -> None:
 
 
 @contextmanager
-def offered(series: DraftingSeries, options: PluginOptions) -> Iterator[None]:
+def serve_series(series: DraftingSeries, options: PluginOptions) -> Iterator[None]:
     """Serve the series to the front end, and over HTTP on `metrics_port` plus the engine's index, if that is set.
 
     Raises UserError if that port cannot be bound.

@@ -1,7 +1,7 @@
 """Parses and validates `speculator_options`, the plugin's part of vLLM's `--speculative-config`.
 
-They say which of dspark's draft workers to use, and how to protect the link to them. An option that `dspark spark`
-(dspark's own verifier) has too carries the same name there.
+They say which of dspark's draft workers to use, and how to protect the link to them. Most have the same name as an
+option of dspark's own server.
 """
 
 import difflib
@@ -63,13 +63,11 @@ class PluginOptions(BaseModel):
 
     @property
     def security(self) -> Security:
-        secret_key = self.curve_secret_key
-        peers = self.curve_server_key
-        ca = self.tls_ca
-        certificate = self.tls_certificate
-        key = self.tls_key
-        curve = CurveFiles(secret_key, peers) if secret_key and peers else None
-        tls = TlsFiles(ca, certificate, key) if ca and certificate and key else None
+        curve = tls = None
+        if self.curve_secret_key and self.curve_server_key:
+            curve = CurveFiles(self.curve_secret_key, self.curve_server_key)
+        if self.tls_ca and self.tls_certificate and self.tls_key:
+            tls = TlsFiles(self.tls_ca, self.tls_certificate, self.tls_key)
         return Security(self.secret_file, curve, tls, self.private_network)
 
     def check_files(self) -> None:
@@ -92,7 +90,7 @@ class PluginOptions(BaseModel):
             except (TransportError, OSError) as error:
                 raise UserError(f"speculator_options.{name}: {error}") from None
         if self.workers_file is not None:
-            with field_names():
+            with naming_fields_in_errors():
                 workers_file.parse(workers_file.read(self.workers_file), self.workers_file)
 
 
@@ -106,11 +104,8 @@ def parse(raw: Mapping[str, Any] | None) -> PluginOptions:
         reason = first_problem["msg"]
         if first_problem["type"] == "extra_forbidden":
             close_names = difflib.get_close_matches(name, PluginOptions.model_fields, 1)
-            reason = (
-                f"unknown: did you mean {close_names[0]}?"
-                if close_names
-                else f"unknown: use {', '.join(PluginOptions.model_fields)}"
-            )
+            hint = f"did you mean {close_names[0]}?" if close_names else f"use {', '.join(PluginOptions.model_fields)}"
+            reason = f"unknown: {hint}"
         raise UserError(f"speculator_options.{name}: {reason}") from None
     if bool(options.workers) == bool(options.workers_file):
         raise UserError('speculator_options: give either "workers": ["HOST:PORT"] or "workers_file": "PATH"')
@@ -131,13 +126,15 @@ def parse(raw: Mapping[str, Any] | None) -> PluginOptions:
 
 
 @contextmanager
-def field_names() -> Iterator[None]:
+def naming_fields_in_errors() -> Iterator[None]:
     """Reword a UserError that begins with a command-line option, so that it names the field of the same name."""
     try:
         yield
     except UserError as error:
         match = re.match(r"(?:--)?([\w-]+)(.*)", str(error), re.DOTALL)
-        name = "" if match is None else {"worker": "workers"}.get(match[1], match[1].replace("-", "_"))
-        if match is None or name not in PluginOptions.model_fields:
+        if match is None:
+            raise
+        name = "workers" if match[1] == "worker" else match[1].replace("-", "_")
+        if name not in PluginOptions.model_fields:
             raise
         raise UserError(f"speculator_options.{name}{match[2]}") from None

@@ -51,9 +51,9 @@ class OutageFlag:
 
 
 def _patches_apply(vllm_config: Any) -> bool:
-    """Return whether the patches apply.
+    """Return whether this is `dspark_remote` with a schedule of drafts by batch size.
 
-    They need a schedule of drafts by batch size. Without one, engines that run in lockstep would disagree.
+    Without such a schedule, data-parallel engines that run in lockstep could disagree on the number of drafts.
     """
     spec = vllm_config.speculative_config
     return spec is not None and spec.custom_method == METHOD and bool(spec.num_speculative_tokens_per_batch_size)
@@ -96,8 +96,8 @@ def _patch_graphs(config: Any) -> None:
     get_query_lengths = config.get_decode_cudagraph_query_lens
 
     @wraps(get_query_lengths)
-    def with_single_rows(self: Any, *arguments: Any, **keywords: Any) -> Any:
+    def with_query_length_one(self: Any, *arguments: Any, **keywords: Any) -> Any:
         query_lengths = get_query_lengths(self, *arguments, **keywords)
         return query_lengths | {1: self.scheduler_config.max_num_seqs} if _patches_apply(self) else query_lengths
 
-    config.get_decode_cudagraph_query_lens = with_single_rows
+    config.get_decode_cudagraph_query_lens = with_query_length_one

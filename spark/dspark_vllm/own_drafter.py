@@ -1,4 +1,4 @@
-"""The method `dspark_record`: vLLM's own DSpark drafter, unchanged, with a `Recorder` on its first rank."""
+"""The method `dspark_record`: runs vLLM's own DSpark drafter unchanged, and records its inputs and drafts on rank 0."""
 
 from functools import partial
 from typing import Any
@@ -8,7 +8,7 @@ from vllm.distributed import get_tp_group
 from vllm.v1.worker.gpu.spec_decode.dspark.speculator import DSparkSpeculator
 from vllm.v1.worker.gpu.spec_decode.eagle.eagle3_utils import get_eagle3_aux_layers_from_config
 
-from dspark_vllm.recorder import Recorder, file_of
+from dspark_vllm.recorder import Recorder, recording_path
 
 
 class RecordedSpeculator(DSparkSpeculator):
@@ -16,25 +16,27 @@ class RecordedSpeculator(DSparkSpeculator):
         super().__init__(vllm_config, device)
         spec = vllm_config.speculative_config
         self._recorder = None
-        # By vLLM's own reading of the drafter, so that a replay also shows if dspark taps other layers.
-        self._tapped = [layer - 1 for layer in get_eagle3_aux_layers_from_config(spec)]
+        # vLLM chooses the layers, so a replay also shows if dspark would read others. It counts the embedding as 0.
+        self._aux_layers = [layer - 1 for layer in get_eagle3_aux_layers_from_config(spec)]
         if get_tp_group().rank_in_group == 0 and vllm_config.parallel_config.data_parallel_index == 0:
-            path = file_of(spec.speculator_options)
-            self._recorder = Recorder(path, device, uneven=spec.enable_adaptive_verification)
+            path = recording_path(spec.speculator_options)
+            self._recorder = Recorder(path, device, adaptive=spec.enable_adaptive_verification)
 
     def add_request(self, req_index: int, new_req_data: Any) -> None:
         super().add_request(req_index, new_req_data)
         if self._recorder is not None:
             self._recorder.add(req_index, new_req_data)
 
-    def propose(self, *arguments: Any, **named: Any) -> torch.Tensor:
-        draft = partial(super().propose, *arguments, **named)
-        if self._recorder is None or named.get("dummy_run"):
+    def propose(self, *args: Any, **kwargs: Any) -> torch.Tensor:
+        draft = partial(super().propose, *args, **kwargs)
+        if self._recorder is None or kwargs.get("dummy_run"):
             drafts: torch.Tensor = draft()
             return drafts
-        batch, _, _, _, taps, sampled, rejected, anchors, *_ = arguments
-        depth = named.get("num_speculative_tokens")
-        return self._recorder.step(batch, self._tapped, taps, sampled, rejected, anchors, depth=depth, draft=draft)
+        batch, _attn_metadata, _slot_mappings, _hidden_states, aux_states, sampled, rejected, anchors, *_ = args
+        depth = kwargs.get("num_speculative_tokens")
+        return self._recorder.step(
+            batch, self._aux_layers, aux_states, sampled, rejected, anchors, depth=depth, draft=draft
+        )
 
     def shutdown(self) -> None:
         if self._recorder is not None:

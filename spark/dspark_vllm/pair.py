@@ -15,7 +15,7 @@ from dspark.models.segments import FINAL_NORM
 from dspark.startup.drafter_choice import default_drafter
 from dspark.startup.speculative import PROMPT_LOOKUP_METHODS, ResolvedDrafter, SpeculativeConfig, resolve
 from dspark.targets.outline import TargetOutline, open_outline
-from dspark_vllm.options import PluginOptions, field_names, parse
+from dspark_vllm.options import PluginOptions, naming_fields_in_errors, parse
 
 _NO_DRAFTER_REMEDY = (
     '"drafter" in speculator_options (prompt lookup needs no worker: it is vLLM\'s own "method": "ngram")'
@@ -37,24 +37,23 @@ class PluginModelPair:
         return [layer + 1 for layer in self.drafter.config.target_layer_ids if layer != FINAL_NORM]
 
     def taps(self, aux: Sequence[Tensor] | None, normed: Tensor) -> Sequence[Tensor]:
-        """Select the drafter's taps from a step's outputs.
-
-        `normed` is the LM head's input, which vLLM always passes.
-        """
-        return (*(aux or ()), normed) if FINAL_NORM in self.drafter.config.target_layer_ids else aux or ()
+        """Select the drafter's taps from vLLM's auxiliary hidden states `aux`, and the LM head's input `normed`."""
+        if FINAL_NORM in self.drafter.config.target_layer_ids:
+            return (*(aux or ()), normed)
+        return aux or ()
 
 
 def find_pair(spec: Any, say: Callable[[str], None] = lambda line: None) -> PluginModelPair:
     """Resolve vLLM's `SpeculativeConfig`. Raises UserError for options or a drafter that do not fit.
 
-    Where none is named, the drafter is the one that `dspark worker` chooses, and `say` is told which.
+    If no drafter is named, the default of `dspark worker` is used, and logged through `say`.
     """
     options = parse(spec.speculator_options)
     model = spec.target_model_config
     if options.drafter and spec.model and options.drafter != spec.model:
         raise UserError('speculator_options.drafter and "model" name two drafters: leave one out')
     target_name, revision = (options.target, None) if options.target else (model.model, model.revision)
-    with field_names():
+    with naming_fields_in_errors():
         target = open_outline(target_name, options.digest_whole_files, revision)
         drafter_location = (
             options.drafter or spec.model or default_drafter(target_name, _NO_DRAFTER_REMEDY, say, revision, target)

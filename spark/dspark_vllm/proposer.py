@@ -31,14 +31,11 @@ _FLOAT_ONE_BITS = int(np.float32(1).view(np.int32))
 
 
 class _DeferredChunks(NamedTuple):
-    """A downloaded step that is only partly processed.
+    """A downloaded step whose prefill chunks have yet to be processed."""
 
-    `rounds` are the slots that decode, which are done. `chunks` are the slots of prefill chunks, which are not.
-    """
-
-    computed: VllmStepResults
-    rounds: set[int]
-    chunks: set[int]
+    results: VllmStepResults
+    processed_slots: set[int]
+    chunk_slots: set[int]
 
 
 class Proposer:
@@ -48,8 +45,8 @@ class Proposer:
     only tokens. `support` is the number of entries per distribution. `draft_window` and `unified_memory` are passed to
     `StepDownload`. With `adaptive`, vLLM chooses the drafts to verify by `confidences`, which are 0 for fillers.
 
-    For each draft, the broadcast message holds its token, the ids and the float bits of its q, and the bits of its
-    confidence.
+    The broadcast message has one int32 row per draft: [token, `support` ids of q, their probabilities, confidence].
+    Floats are stored as their bits. Parts that vLLM does not take are omitted.
     """
 
     def __init__(
@@ -69,14 +66,14 @@ class Proposer:
         self._depth = depth
         self._device = device
         self._broadcast = broadcast
-        self._q = None if logits is None else SparseLogits(logits, support)
+        self._sparse_logits = None if logits is None else SparseLogits(logits, support)
         self._support = support = 0 if logits is None else support
-        self._download = StepDownload(device, draft_window, uneven=adaptive, unified_memory=unified_memory)
+        self._download = StepDownload(device, draft_window, adaptive=adaptive, unified_memory=unified_memory)
         self._deferred: _DeferredChunks | None = None
         self._drafted_slots: set[int] = set()  # the last step's slots, if the host waited for that step
-        self._returned_s = 0.0
+        self._returned_s = 0.0  # when `propose` last returned drafts
         self.confidences = torch.zeros(slots, depth, dtype=torch.float32, device=device) if adaptive else None
-        filler_words = [0] * (1 + support) + [_FLOAT_ONE_BITS] * support
+        filler_words = [0] * (1 + support) + [_FLOAT_ONE_BITS] * support  # each entry repeats token 0 at probability 1
         if adaptive:
             filler_words.append(0)
         filler = torch.tensor(filler_words, dtype=torch.int32, device="cpu")
@@ -84,26 +81,26 @@ class Proposer:
         self._filler_on_device = filler.to(device)
         shape = (slots, depth, len(filler))
         pinned = self._download.copies
-        self._outgoing = torch.zeros(shape, dtype=torch.int32, device="cpu", pin_memory=pinned)
-        self._outgoing_rows = self._outgoing.numpy().reshape(slots * depth, -1)
-        self._message = self._outgoing.to(device)
+        self._host_message = torch.zeros(shape, dtype=torch.int32, device="cpu", pin_memory=pinned)
+        self._host_message_rows = self._host_message.numpy().reshape(slots * depth, -1)
+        self._device_message = self._host_message.to(device)
 
     def add(self, slot: int, data: Any) -> None:
         """Start drafting for a new or resumed request in `slot`. `data` is vLLM's `NewRequestData`."""
         if self.drafter is not None:
-            self._catch_up_on(self.drafter, {slot})
+            self._catch_up_if_affected(self.drafter, {slot})
             self._drafted_slots.discard(slot)
             self.drafter.add(slot, data)
 
     def finish(self, ids: Collection[str]) -> None:
         """Release the requests with these ids, after processing any work that was deferred for them."""
         if self.drafter is not None:
-            self._catch_up_on(self.drafter, self.drafter.slots_of(ids))
+            self._catch_up_if_affected(self.drafter, self.drafter.slots_of(ids))
             self.drafter.finish(ids)
 
     def dummy_run(self, taps: Sequence[Tensor]) -> None:
         """Allocate a step's memory during the dummy run, by whose peak vLLM sizes its KV cache."""
-        self._download.dummy_run(taps, len(self._message))
+        self._download.dummy_run(taps, len(self._device_message))
 
     def fillers(self, requests: int) -> Tensor:
         return torch.zeros(requests, self._depth, dtype=torch.int64, device=self._device)
@@ -120,8 +117,7 @@ class Proposer:
     ) -> Tensor:
         """Return drafts [requests, depth] for vLLM's `InputBatch`. `last_sampled` and `temperature` are by slot.
 
-        The host waits for the device only if a request can get drafts. Any other step is processed during the next
-        step.
+        The host waits for the device only if a request can get drafts. Otherwise the next call processes this step.
         """
         request_count = batch.num_reqs
         drafter = self.drafter
@@ -132,7 +128,7 @@ class Proposer:
             try:
                 self._record_host_time(drafter, batch)
                 self._catch_up(drafter)
-                if not drafter.pauses_for(request_count):
+                if not drafter.update_pause(request_count):
                     download.start(batch, taps, sampled, rejected, last_sampled)
                     if not download.copies or (depth and drafter.up and not _has_only_chunks(batch)):
                         self._draft(drafter, batch, depth)
@@ -141,7 +137,7 @@ class Proposer:
                 drafter.failed()
         if not depth:  # all ranks know the depth, and vLLM reads neither these drafts nor their q
             return self.fillers(request_count)
-        drafts = self._share_drafts(batch, temperature, has_drafted)
+        drafts = self._broadcast_drafts(batch, temperature, has_drafted)
         self._returned_s = time.perf_counter()
         return drafts
 
@@ -151,40 +147,40 @@ class Proposer:
         chunk_slots = _deferrable_chunks(batch, step_results) if self._download.copies else set()
         if chunk_slots:
             self._deferred = _DeferredChunks(step_results, set(step_results.slots) - chunk_slots, chunk_slots)
-        self._write(step_results.slots, drafter, drafter.step(step_results, depth, left_out=chunk_slots))
+        self._write_message(step_results.slots, drafter, drafter.step(step_results, depth, left_out=chunk_slots))
         if depth:
             self._drafted_slots = {
                 slot for slot, count in zip(step_results.slots, step_results.sampled, strict=False) if count
             }
 
-    def _share_drafts(self, batch: Any, temperature: Tensor, drafted: bool) -> Tensor:
+    def _broadcast_drafts(self, batch: Any, temperature: Tensor, drafted: bool) -> Tensor:
         """Broadcast rank 0's drafts, or fillers unless it has `drafted`, and return them in vLLM's form."""
         request_count = batch.num_reqs
-        message = self._message[:request_count]
+        message = self._device_message[:request_count]
         if self.drafter is not None and not drafted:
             message.copy_(self._filler_on_device)
         elif drafted and self._download.copies:
-            message.copy_(self._outgoing[:request_count], non_blocking=True)
+            message.copy_(self._host_message[:request_count], non_blocking=True)
         self._broadcast(message)
         if self.confidences is not None:
             self.confidences[:request_count].copy_(message[..., -1].view(torch.float32))
             message = message[..., :-1]
-        if self._q is None:
+        if self._sparse_logits is None:
             return message.squeeze(2).long()
         tokens, ids, q = torch.split(message, [1, self._support, self._support], dim=2)
-        self._q.replace(batch.idx_mapping.long(), ids, q.view(torch.float32), temperature)
+        self._sparse_logits.replace(batch.idx_mapping.long(), ids, q.view(torch.float32), temperature)
         return tokens.squeeze(2).long()
 
     def _record_host_time(self, drafter: BatchDrafter, batch: Any) -> None:
-        """Record the time since the last call, if a request goes on from there. Otherwise vLLM may have been idle."""
+        """Record vLLM's host time since the last drafts, unless it may have been idle: no request has continued."""
         drafted_slots = self._drafted_slots
         self._drafted_slots = set()
         if drafted_slots and not drafted_slots.isdisjoint(batch.idx_mapping_np.tolist()):
             drafter.record_host_time(time.perf_counter() - self._returned_s)
 
-    def _catch_up_on(self, drafter: BatchDrafter, slots: set[int]) -> None:
-        """Catch up only if these slots have deferred work, because vLLM has not launched its next step yet."""
-        pending_slots = self._deferred.chunks if self._deferred else self._download.pending_slots
+    def _catch_up_if_affected(self, drafter: BatchDrafter, slots: set[int]) -> None:
+        """Process deferred work now only if it concerns these slots, since the GPUs are idle at this point."""
+        pending_slots = self._deferred.chunk_slots if self._deferred else self._download.pending_slots
         if not slots.isdisjoint(pending_slots):
             self._catch_up(drafter)
 
@@ -194,18 +190,18 @@ class Proposer:
         self._deferred = None
         try:
             if deferred is not None:
-                drafter.step(deferred.computed, 0, left_out=deferred.rounds)
-            elif self._download.under_way:
-                drafter.step(self._download.finish(), 0)
+                drafter.step(deferred.results, depth=0, left_out=deferred.processed_slots)
+            elif self._download.is_pending:
+                drafter.step(self._download.finish(), depth=0)
         except Exception:
             drafter.failed()
 
-    def _write(self, slots: Sequence[int], drafter: BatchDrafter, answers: RoundProposals) -> None:
+    def _write_message(self, slots: Sequence[int], drafter: BatchDrafter, replies: RoundProposals) -> None:
         """Write the proposals into the outgoing message, in the order of `slots`, with fillers for missing drafts."""
         depth = self._depth
         support = self._support
-        proposals = answers.proposals
-        rows = self._outgoing_rows[: len(slots) * depth]
+        proposals = replies.proposals
+        rows = self._host_message_rows[: len(slots) * depth]
         tokens = [0] * (len(slots) * depth)
         first_row_by_slot = dict(zip(slots, range(0, len(rows), depth), strict=True))
         for slot, proposal in proposals.items():
@@ -216,9 +212,9 @@ class Proposer:
         if self.confidences is not None:
             column = rows[:, -1].view(np.float32)
             for slot in proposals:
-                confidences = drafter.confidences(answers, slot)
+                confidences = drafter.confidences(replies, slot)
                 column[first_row_by_slot[slot] : first_row_by_slot[slot] + len(confidences)] = confidences
-        for table in answers.tables:
+        for table in replies.tables:
             source_rows: list[int] = []
             message_rows: list[int] = []
             for slot, start in table.starts.items():
@@ -226,9 +222,8 @@ class Proposer:
                 source_rows += range(start, start + draft_count)
                 message_rows += range(first_row_by_slot[slot], first_row_by_slot[slot] + draft_count)
             ids, q = table.widened(support)
-            rows[message_rows, 1 : 1 + 2 * support] = np.concatenate([ids, q.view(np.int32)], axis=1).take(
-                source_rows, axis=0
-            )
+            table_rows = np.concatenate([ids, q.view(np.int32)], axis=1)
+            rows[message_rows, 1 : 1 + 2 * support] = table_rows.take(source_rows, axis=0)
 
 
 def _has_only_chunks(batch: Any) -> bool:

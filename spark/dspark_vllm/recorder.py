@@ -28,14 +28,14 @@ MAX_ROUNDS = 1000
 
 
 @dataclass(slots=True)
-class _FollowedRequest:
+class _RequestProgress:
     """A request that is being recorded: its `number` in the file, and the tokens that vLLM has `computed` for it."""
 
     number: int
     computed: int = 0
 
 
-def file_of(options: Mapping[str, Any] | None) -> Path:
+def recording_path(options: Mapping[str, Any] | None) -> Path:
     """Return the recording's path from `speculator_options`. Raises UserError."""
     if not options or list(options) != ["file"] or not isinstance(options["file"], str) or not options["file"]:
         raise UserError('dspark_record takes one option: give "speculator_options": {"file": "PATH"}')
@@ -43,50 +43,49 @@ def file_of(options: Mapping[str, Any] | None) -> Path:
 
 
 class Recorder:
-    """Records vLLM's steps. Raises UserError if the file cannot be created.
+    """Records vLLM's steps. `adaptive` is vLLM's adaptive verification. Raises UserError for an unusable path."""
 
-    `uneven` says that vLLM verifies adaptively, which `StepDownload` must know.
-    """
-
-    def __init__(self, path: Path, device: torch.device, *, uneven: bool = False) -> None:
+    def __init__(self, path: Path, device: torch.device, *, adaptive: bool = False) -> None:
         try:
             self._writer: recording.RecordingWriter | None = recording.RecordingWriter(path)
         except OSError as error:
             raise UserError(f"speculator_options.file {path}: {error.strerror}: name a new file") from None
         self._path = path
-        self._download = StepDownload(device, uneven=uneven)
-        self._followed: dict[int, _FollowedRequest] = {}
-        self._requests = self._rounds = 0
+        self._download = StepDownload(device, adaptive=adaptive)
+        self._progress_by_slot: dict[int, _RequestProgress] = {}
+        self._request_count = 0
+        self._round_count = 0
         self._has_header = False
         logger.warning("recording to %s: it will hold users' prompts and answers, so guard and delete it", path)
 
     def add(self, slot: int, data: Any) -> None:
-        """Follow a new greedy request. Sampled drafts cannot be compared, and a prefix cache hit brings no taps."""
-        self._followed.pop(slot, None)
+        """Start recording a request, if it is greedy and has no prefix cache hit, whose taps would be missing."""
+        self._progress_by_slot.pop(slot, None)
         if self._writer is None or data.num_computed_tokens or data.prompt_len >= LONGEST_TEXT:
             return
-        if (request := new_request(data, False, None)) is not None and not request.temperature:
-            self._followed[slot] = _FollowedRequest(self._requests)
-            self._requests += 1
+        request = new_request(data, rows=False, draft_temperature=None)
+        if request is not None and not request.temperature:  # sampled drafts cannot be compared
+            self._progress_by_slot[slot] = _RequestProgress(self._request_count)
+            self._request_count += 1
 
     def step(
         self,
         batch: Any,
         layers: Sequence[int],
         taps: Sequence[Tensor],
-        *numbers: Tensor,
+        *sampler_outputs: Tensor,
         depth: int | None,
         draft: Callable[[], Tensor],
     ) -> Tensor:
         """Run vLLM's drafter through `draft`, and record its first `depth` drafts.
 
-        `numbers` are the tensors `sampled`, `rejected` and `anchors` of `StepDownload.start`.
+        `sampler_outputs` are the tensors `sampled`, `rejected` and `anchors` of `StepDownload.start`.
         """
-        if self._writer is None or self._followed.keys().isdisjoint(batch.idx_mapping_np.tolist()):
+        if self._writer is None or self._progress_by_slot.keys().isdisjoint(batch.idx_mapping_np.tolist()):
             return draft()
-        self._download.start(batch, taps, *numbers)
+        self._download.start(batch, taps, *sampler_outputs)
         step_results = self._download.finish()
-        # A copy: the drafter may overwrite them.
+        # Copy the taps first, because the drafter may overwrite them.
         tap_rows = np.concatenate(step_results.taps(0, step_results.starts[-1]), axis=1)
         drafts = draft()
         try:
@@ -103,7 +102,7 @@ class Recorder:
         writer = self._writer
         self._writer = None
         if writer is not None:
-            logger.info("the recording %s ends with %d rounds: %s", self._path, self._rounds, why)
+            logger.info("the recording %s ends with %d rounds: %s", self._path, self._round_count, why)
             with suppress(OSError):
                 writer.close()
 
@@ -112,23 +111,22 @@ class Recorder:
     ) -> bool:
         """Write one step, and return whether the file has space for more."""
         for i, slot in enumerate(step_results.slots):
-            if (request := self._followed.get(slot)) is None:
+            if (request := self._progress_by_slot.get(slot)) is None:
                 continue
             start = step_results.starts[i]
             end = step_results.starts[i + 1] - step_results.rejected[i]
             first_position = step_results.positions[start]
             has_sampled = step_results.sampled[i] > 0
             if first_position != request.computed or first_position + end - start > LONGEST_TEXT:
-                del self._followed[slot]
+                del self._progress_by_slot[slot]
                 continue
             anchor, request_drafts = (step_results.anchors[slot], drafts[i]) if has_sampled else (NO_ANCHOR, [])
-            if not writer.add(
-                request.number, first_position, step_results.tokens[start:end], taps[start:end], anchor, request_drafts
-            ):
+            tokens = step_results.tokens[start:end]
+            if not writer.add(request.number, first_position, tokens, taps[start:end], anchor, request_drafts):
                 return False
             request.computed += end - start
             if request_drafts:
-                self._rounds += 1
-            if self._rounds == MAX_ROUNDS:
+                self._round_count += 1
+            if self._round_count == MAX_ROUNDS:
                 return False
         return True

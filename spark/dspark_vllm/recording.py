@@ -21,11 +21,10 @@ from dspark.models.segments import Taps
 
 MAGIC = b"dspark recording 1\n"
 MAX_FILE_BYTES = 256 << 20
-"""The size limit of a recording."""
 LONGEST_TEXT = 1024
 """The limit on a recorded request's tokens, which fits into any worker's context."""
 NO_ANCHOR = -1
-_FRAME = struct.Struct("<II")
+_RECORD_HEADER = struct.Struct("<II")
 """A record's length and CRC-32."""
 _STEP = struct.Struct("<5i")
 """A step's request number, first position, number of tokens, anchor, and number of drafts."""
@@ -65,7 +64,7 @@ class RecordingWriter:
         self.close = self._file.close
 
     def begin(self, header: RecordingHeader) -> None:
-        self._record(json.dumps(header._asdict()).encode())
+        self._write_record(json.dumps(header._asdict()).encode())
 
     def add(
         self, request: int, first: int, tokens: Sequence[int], taps: Taps, anchor: int, drafts: Sequence[int]
@@ -76,12 +75,14 @@ class RecordingWriter:
         `anchor` is `NO_ANCHOR` inside a prompt.
         """
         numbers = _STEP.pack(request, first, len(tokens), anchor, len(drafts))
-        return self._record(numbers + np.array([*tokens, *drafts], "<i4").tobytes() + taps.astype("<u2").tobytes())
+        return self._write_record(
+            numbers + np.array([*tokens, *drafts], "<i4").tobytes() + taps.astype("<u2").tobytes()
+        )
 
-    def _record(self, body: bytes) -> bool:
-        if self._file.tell() + _FRAME.size + len(body) > MAX_FILE_BYTES:
+    def _write_record(self, body: bytes) -> bool:
+        if self._file.tell() + _RECORD_HEADER.size + len(body) > MAX_FILE_BYTES:
             return False
-        self._file.write(_FRAME.pack(len(body), zlib.crc32(body)) + body)
+        self._file.write(_RECORD_HEADER.pack(len(body), zlib.crc32(body)) + body)
         self._file.flush()  # it can be replayed while vLLM runs, and after vLLM was killed
         return True
 
@@ -108,11 +109,14 @@ def read(path: Path) -> tuple[RecordingHeader, list[RecordedRequest]]:
 
 def _split_records(data: memoryview) -> Iterator[memoryview]:
     while data:
-        if len(data) < _FRAME.size or len(data) < _FRAME.size + (frame := _FRAME.unpack_from(data))[0]:
+        if len(data) < _RECORD_HEADER.size:
             raise ValueError("it ends within a record")
-        body = data[_FRAME.size :][: frame[0]]
-        data = data[_FRAME.size + frame[0] :]
-        if zlib.crc32(body) != frame[1]:
+        body_bytes, checksum = _RECORD_HEADER.unpack_from(data)
+        body = data[_RECORD_HEADER.size :][:body_bytes]
+        if len(body) < body_bytes:
+            raise ValueError("it ends within a record")
+        data = data[_RECORD_HEADER.size + body_bytes :]
+        if zlib.crc32(body) != checksum:
             raise ValueError("a record's checksum is wrong")
         yield body
 
@@ -120,11 +124,7 @@ def _split_records(data: memoryview) -> Iterator[memoryview]:
 def _decode_header(record: memoryview | None) -> RecordingHeader:
     """Decode the header. A file has none before vLLM's first step, and then gets a placeholder."""
     header = RecordingHeader([0], 1) if record is None else RecordingHeader(**json.loads(bytes(record)))
-    if (
-        not header.layers
-        or any(type(number) is not int for number in (*header.layers, header.width))
-        or header.width < 1
-    ):
+    if not header.layers or any(type(value) is not int for value in (*header.layers, header.width)) or header.width < 1:
         raise ValueError("its header names no taps")
     return header
 
@@ -135,24 +135,16 @@ def _decode_requests(records: Iterator[memoryview], header: RecordingHeader) -> 
         request_number, first_position, token_count, anchor, draft_count = _STEP.unpack_from(record)
         request = requests.setdefault(request_number, RecordedRequest())
         width = len(header.layers) * header.width
-        if (
-            token_count < 1
-            or draft_count < 0
-            or len(record) != _STEP.size + 4 * (token_count + draft_count) + 2 * token_count * width
-        ):
+        tap_bytes = 2 * token_count * width
+        expected_bytes = _STEP.size + 4 * (token_count + draft_count) + tap_bytes
+        if token_count < 1 or draft_count < 0 or len(record) != expected_bytes:
             raise ValueError("a record's sizes do not add up")
         ids = np.frombuffer(record, "<i4", token_count + draft_count, _STEP.size).tolist()
-        if (
-            first_position != len(request.tokens)
-            or first_position + token_count > LONGEST_TEXT
-            or min(ids) < 0
-            or (anchor < 0 and draft_count)
-        ):
+        is_contiguous = first_position == len(request.tokens) and first_position + token_count <= LONGEST_TEXT
+        if not is_contiguous or min(ids) < 0 or (anchor < 0 and draft_count):
             raise ValueError("a record does not continue its request")
         request.tokens += ids[:token_count]
-        request.taps.append(
-            np.frombuffer(record[len(record) - 2 * token_count * width :], "<u2").reshape(token_count, width)
-        )
+        request.taps.append(np.frombuffer(record[len(record) - tap_bytes :], "<u2").reshape(token_count, width))
         if draft_count:
             request.rounds.append(RecordedRound(first_position + token_count, anchor, ids[token_count:]))
     return [request for request in requests.values() if request.rounds]

@@ -22,29 +22,25 @@ MAX_DRAFT_TEMPERATURE = 4.0
 
 
 class VllmStepResults(NamedTuple):
-    """The results of one vLLM step, on the host.
+    """The results of one vLLM step, on the host. A *row* is one token of the batch."""
 
-    Request i is in `slots[i]`, and has the batch rows from `starts[i]` to `starts[i + 1]`. The last `rejected[i]` of
-    them are rejected drafts. `sampled[i]` is 0 for a prefill chunk inside a prompt.
-
-    `tokens` and `positions` are indexed by row. By slot, `anchors` holds the last sampled token, and `skipped` the
-    number of leading rows without taps. `pieces` lists the runs of rows with taps, each with its first row and each
-    layer's taps.
-    """
-
+    # By the request's index in the batch:
     slots: list[int]
-    starts: list[int]
-    sampled: list[int]
-    rejected: list[int]
+    starts: list[int]  # its first row; a last entry holds the number of rows
+    sampled: list[int]  # its number of sampled tokens, which is 0 for a prefill chunk inside a prompt
+    rejected: list[int]  # how many of its last rows are rejected drafts
+    # By row:
     tokens: list[int]
     positions: list[int]
-    anchors: list[int]
-    skipped: dict[int, int]
-    pieces: list[tuple[int, list[Taps]]]
+    # By slot:
+    anchors: list[int]  # the last sampled token
+    skipped: dict[int, int]  # the number of leading rows whose taps were not copied
+
+    tap_ranges: list[tuple[int, list[Taps]]]  # for each range of rows with taps: its first row, and each layer's taps
 
     def taps(self, start: int, end: int) -> list[Taps]:
         """Return each layer's taps for the rows from `start` to `end`, which belong to one request."""
-        for first, layers in reversed(self.pieces):
+        for first, layers in reversed(self.tap_ranges):
             if first <= start:
                 return [layer[start - first : end - first] for layer in layers]
         raise IndexError(f"row {start} has brought no taps")
@@ -65,31 +61,21 @@ class CompactTokens(Sequence[int]):
 
 @dataclass(slots=True)
 class TrackedRequest:
-    """The plugin's state of one vLLM request.
-
-    - `longest` is its maximum length in tokens.
-    - `salt` keeps its cached taps apart from the taps of equal tokens under another adapter.
-    - `computed` is the position at which its next step should begin.
-    - `seeded` says that it samples with the user's seed, so another request may have the same random numbers.
-    - `owner` comes from `PrefixOwners`, for a drafter that reads tokens.
-    - `text_start` is the first position that the drafter may read, which hides the images before it.
-    - `lease` exists from its first step on, or from the start if the drafter reads no taps.
-    - `drafts` are not yet verified.
-    """
+    """The plugin's state of one vLLM request."""
 
     id: str
     tokens: CompactTokens
-    longest: int
+    max_length: int  # in tokens, with the prompt
     lane: Lane
-    temperature: float
-    seed: int
-    salt: Hashable
-    computed: int
-    seeded: bool
-    owner: str | None = None
-    text_start: int = 0
-    lease: DraftLease | None = None
-    drafts: list[int] | None = None
+    temperature: float  # of the drafts
+    seed: int  # of the drafts
+    salt: Hashable  # keeps its cached taps apart from the taps of equal tokens under another LoRA adapter
+    computed: int  # the position at which its next step should begin
+    seeded: bool  # whether it samples with the user's seed, so that another request may have the same random numbers
+    owner: str | None = None  # requests with the same owner may share a prefix on a worker (`PrefixOwners`)
+    text_start: int = 0  # the first position that a drafter without taps reads
+    lease: DraftLease | None = None  # exists from its first step on, or from the start if the drafter reads no taps
+    drafts: list[int] | None = None  # the drafts that vLLM has yet to verify
 
 
 def new_request(data: Any, rows: bool, draft_temperature: float | None) -> TrackedRequest | None:
@@ -104,7 +90,7 @@ def new_request(data: Any, rows: bool, draft_temperature: float | None) -> Track
     return TrackedRequest(
         id=data.req_id,
         tokens=CompactTokens(data.prefill_token_ids),
-        longest=data.prompt_len + params.max_tokens,
+        max_length=data.prompt_len + params.max_tokens,
         lane=lane if params.temperature else Lane.GREEDY,
         temperature=draft_temperature,
         seed=_draft_seed(params.seed),
@@ -115,24 +101,24 @@ def new_request(data: Any, rows: bool, draft_temperature: float | None) -> Track
 
 
 class PrefixOwners:
-    """Tells which requests may share a prefix in a drafter's cache: those that share one in vLLM's.
+    """Decides which requests may share a prefix in a worker's cache: exactly those that share one in vLLM's.
 
-    vLLM does not show a speculator `cache_salt`, but a request that hits its cache begins with another's first block.
-    There is at most one entry for each of vLLM's blocks. A request has a list of blocks for each kind of layer, and
-    those of recurrent layers and of sliding windows may begin with block 0, which stands for none.
+    vLLM hides `cache_salt` from a speculator. But a request with a prefix cache hit begins with a KV block of an
+    earlier request, its *owner*, which must have had the same salt. So this class records the owner of each first
+    block. A request has one block list for each kind of layer, in which block 0 is vLLM's null block.
 
-    A hit of fewer than `shared_from` tokens lies in the request's own blocks, whose entries here are stale.
+    A hit of fewer than `min_shared_hit_tokens` is in the request's own blocks, so the request becomes their owner.
     """
 
-    def __init__(self, shared_from: float = 1) -> None:
-        self._shared_from = shared_from
+    def __init__(self, min_shared_hit_tokens: float = 1) -> None:
+        self._min_shared_hit_tokens = min_shared_hit_tokens
         self._owner_by_block: dict[int, str] = {}
 
-    def of(self, data: Any) -> str:
+    def find_owner(self, data: Any) -> str:
         """Return the id of the request that computed this request's first block. `data` is vLLM's `NewRequestData`."""
         request_id: str = data.req_id
         first_blocks = [blocks[0] for blocks in data.block_ids if blocks and blocks[0]]
-        if data.num_computed_tokens < self._shared_from:
+        if data.num_computed_tokens < self._min_shared_hit_tokens:
             self._owner_by_block |= dict.fromkeys(first_blocks, request_id)
         owners = {self._owner_by_block.get(block, request_id) for block in first_blocks}
         return owners.pop() if len(owners) == 1 else request_id

@@ -21,7 +21,7 @@ from dspark_spark.drafting.tap_store import TapStore
 from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_vllm import load, metrics_relay, versions
 from dspark_vllm.batch_drafter import BatchDrafter
-from dspark_vllm.options import field_names, parse
+from dspark_vllm.options import naming_fields_in_errors, parse
 from dspark_vllm.outage import OutageFlag
 from dspark_vllm.pair import find_pair
 from dspark_vllm.proposer import Proposer
@@ -30,8 +30,7 @@ from dspark_vllm.tap_plan import plan_taps, replayed_window, reserve_unified_mem
 
 logger = logging.getLogger(__name__)
 
-FIRST_WORKER_S = 5.0
-"""How long start-up waits for the first worker."""
+FIRST_WORKER_TIMEOUT_S = 5.0
 
 
 class RemoteSpeculator(BaseSpeculator):
@@ -49,14 +48,14 @@ class RemoteSpeculator(BaseSpeculator):
         group = get_tp_group()
         self._slots = vllm_config.scheduler_config.max_num_seqs
         depth = spec.num_speculative_tokens
-        self._max_drafted_batch = load.largest_drafted(spec.num_speculative_tokens_per_batch_size)
-        self._batches = load.batches_at_once(vllm_config.parallel_config)
-        self._engine = vllm_config.parallel_config.data_parallel_index
+        self._max_drafted_batch = load.find_max_drafted_batch(spec.num_speculative_tokens_per_batch_size)
+        self._concurrent_batches = load.count_concurrent_batches(vllm_config.parallel_config)
+        self._engine_index = vllm_config.parallel_config.data_parallel_index
         self._request_states = req_states
         self._config = vllm_config
         self._exit_stack = ExitStack()
         self._pair = find_pair(spec) if group.rank_in_group == 0 else None
-        self._store: TapStore | None = None
+        self._tap_store: TapStore | None = None
         draft_window = None
         is_unified = device.type == "cuda" and has_unified_memory(str(device))
         if self._pair is not None:
@@ -68,10 +67,10 @@ class RemoteSpeculator(BaseSpeculator):
                 replayed_tokens = replayed_window(vllm_config)
                 plan = plan_taps(drafter.config, self._slots, replayed_tokens, options.tap_memory_gib)
                 draft_window = plan.draft_window
-                with field_names():
-                    self._store = new_tap_store(plan.gib, drafter, self._slots, plan.caches)
+                with naming_fields_in_errors():
+                    self._tap_store = new_tap_store(plan.gib, drafter, self._slots, plan.caches)
                     if is_unified:
-                        reserve_unified_memory(self._store)
+                        reserve_unified_memory(self._tap_store)
         logits = None
         if spec.draft_sample_method == "probabilistic":
             vocab = vllm_config.model_config.get_vocab_size()
@@ -95,16 +94,15 @@ class RemoteSpeculator(BaseSpeculator):
         self.draft_token_confidence_probs = self._proposer.confidences
 
     def init_cudagraph_manager(self, cudagraph_mode: Any) -> None:
-        """Connect to the workers.
+        """Connect to the workers. No CUDA graph is involved.
 
-        This is vLLM's first call after loading. The handshake identifies the target by its weights, which are on disk
-        by now.
+        This hook is vLLM's first call after loading. The handshake hashes the target's weights, which must be on disk.
         """
         if self._pair is None or self._proposer.drafter is not None:
             return
         options = self._pair.options
         enter = self._exit_stack.enter_context
-        with field_names():
+        with naming_fields_in_errors():
             client = enter(
                 connect(
                     self._pair.target,
@@ -114,24 +112,27 @@ class RemoteSpeculator(BaseSpeculator):
                     security=options.security,
                     deadline_ms=options.draft_deadline_ms,
                     worker_context=options.worker_context,
-                    store=self._store,
+                    store=self._tap_store,
                     audit_rate=options.audit_rate,
                 )
             )
         metrics = ServerMetrics(client.drafter.depth)
-        enter(metrics_relay.offered(metrics_relay.DraftingSeries(metrics, client.taps, self._engine), options))
+        enter(
+            metrics_relay.serve_series(metrics_relay.DraftingSeries(metrics, client.taps, self._engine_index), options)
+        )
         drafter = self._proposer.drafter = BatchDrafter(
             client,
             metrics,
             self._request_states.req_id_to_index,
             lambda slot, start, end: self._request_states.all_token_ids.gpu[slot, start:end].tolist(),
             rows=self.draft_logits is not None,
-            largest=self._max_drafted_batch,
-            shared_from=shortest_shared_hit(self._config),  # the size of a block is known only after loading
-            tell_up=OutageFlag(self._engine).tell,
+            max_drafted_batch=self._max_drafted_batch,
+            min_shared_hit_tokens=shortest_shared_hit(self._config),  # the size of a block is known only after loading
+            on_availability=OutageFlag(self._engine_index).tell,
         )
-        enter(drafter.heartbeats(load.SlotCapacityCheck(self._max_drafted_batch, self._slots, self._batches).look))
-        if not client.link.wait_up(FIRST_WORKER_S):
+        capacity_check = load.SlotCapacityCheck(self._max_drafted_batch, self._slots, self._concurrent_batches)
+        enter(drafter.heartbeats(watch=capacity_check.check))
+        if not client.link.wait_up(FIRST_WORKER_TIMEOUT_S):
             reason = client.link.last_error or "none has answered"
             logger.warning("no dspark worker is up (%s): requests run without drafts until one is", reason)
 

@@ -1,4 +1,4 @@
-"""Decides which *taps* (the target's hidden states for a drafter) the plugin copies to the host, and their memory.
+"""Decides which *taps* (the target's hidden states for a drafter) the plugin copies to the host, and sizes the store.
 
 Some drafters read only the last positions of a context, its *tail*. Where host and GPU share their memory, as on a DGX
 Spark, every byte here is taken from vLLM's KV cache.
@@ -7,7 +7,7 @@ For DeepSeek-V4.1, vLLM computes taps only for the last 128 positions of a prefi
 others. The zeros are never copied. If a drafter needs the earlier positions, vLLM is made to compute all taps.
 
 V4.1 needs no cache of taps, because vLLM recomputes (*replays*) the last 128 tokens of a prefix hit. With
-`--no-swa-bounded-replay`, V4.1 is treated like V4.
+`--no-swa-bounded-replay`, it gets a cache like any other model.
 """
 
 import logging
@@ -22,8 +22,8 @@ from dspark_spark.drafting.tap_store import BLOCK, TapStore
 
 logger = logging.getLogger(__name__)
 
-USUAL_GIB = 4.0
-TAIL_CACHE_GIB = 0.5
+DEFAULT_GIB = 4.0
+TAIL_CACHE_GIB = 0.5  # the memory for cached tails, beyond those of running requests
 HIT_MARGIN_TOKENS = 1024
 """The positions that are kept before a prompt's tail, so that a hit on a shorter prefix still finds its own tail."""
 _REPLAYING_MODEL_TYPE = "deepseek_v41"
@@ -42,14 +42,14 @@ class TapPlan(NamedTuple):
 
 
 def plan_taps(drafter: DrafterSpec, slots: int, replayed: int, gib: float | None) -> TapPlan:
-    """Plan the tap memory. `replayed` comes from `replayed_window`, and `gib` is the user's limit, if any."""
+    """Plan the tap memory. vLLM recomputes the last `replayed` tokens of a hit. `gib` is the user's limit."""
     if (tail := positions_read(drafter)) is None:
-        return TapPlan(None, gib or USUAL_GIB, True)
+        return TapPlan(draft_window=None, gib=gib or DEFAULT_GIB, caches=True)
     # Beside its tail, a request holds its drafts' rows, and a partly used block at each end. A value takes 2 bytes.
     running_gib = slots * (tail + drafter.max_depth + 3 * BLOCK) * 2 * drafter.tap_width / GIB
     if tail <= replayed:
-        return TapPlan(tail, gib or running_gib, False)
-    return TapPlan(tail + HIT_MARGIN_TOKENS, gib or min(USUAL_GIB, running_gib + TAIL_CACHE_GIB), True)
+        return TapPlan(tail, gib or running_gib, caches=False)
+    return TapPlan(tail + HIT_MARGIN_TOKENS, gib or min(DEFAULT_GIB, running_gib + TAIL_CACHE_GIB), caches=True)
 
 
 def reserve_unified_memory(store: TapStore) -> None:
@@ -68,10 +68,8 @@ def reserve_unified_memory(store: TapStore) -> None:
 def replayed_window(vllm_config: Any) -> int:
     """Return how many final positions of a hit vLLM recomputes. A chunk's taps before that window may be zeros."""
     model = vllm_config.model_config.hf_config
-    replays = model.model_type == _REPLAYING_MODEL_TYPE and getattr(
-        vllm_config.cache_config, "swa_bounded_replay", False
-    )
-    return int(model.sliding_window) if replays else 0
+    is_replay_enabled = getattr(vllm_config.cache_config, "swa_bounded_replay", False)
+    return int(model.sliding_window) if model.model_type == _REPLAYING_MODEL_TYPE and is_replay_enabled else 0
 
 
 def declare_tail(hf_config: Any, drafter: DrafterSpec) -> None:

@@ -37,9 +37,9 @@ class Runner:
         parts,
         rows=False,
         device="cpu",
-        largest=math.inf,
+        max_drafted_batch=math.inf,
         dtype=torch.float32,
-        shared_from=1,
+        min_shared_hit_tokens=1,
         draft_window=None,
         cached=1024,
         adaptive=False,
@@ -73,9 +73,9 @@ class Runner:
             self.running,
             self.history,
             rows=rows,
-            largest=largest,
-            shared_from=shared_from,
-            tell_up=self.told.append,
+            max_drafted_batch=max_drafted_batch,
+            min_shared_hit_tokens=min_shared_hit_tokens,
+            on_availability=self.told.append,
         )
         self.ranks[0].drafter = self.drafter
         self.series = metrics_relay.DraftingSeries(metrics, self.client.taps, 0)

@@ -237,8 +237,10 @@ def test_the_front_end_shows_the_series_of_all_engines_that_live(runner, tmp_pat
 
     runner.add("a", 0)
     runner.step(a=40)
-    with metrics_relay.offered(runner.series, PluginOptions()):
-        with metrics_relay.offered(metrics_relay.DraftingSeries(other, runner.client.contexts, 1), PluginOptions()):
+    with metrics_relay.serve_series(runner.series, PluginOptions()):
+        with metrics_relay.serve_series(
+            metrics_relay.DraftingSeries(other, runner.client.contexts, 1), PluginOptions()
+        ):
             runner.step(a=3)
             runner.drafter.publish()
             assert accepted() == {"0": 3, "1": 0}

@@ -89,7 +89,7 @@ def test_a_preempted_request_makes_room_and_resumes(make):
 
 
 def test_a_draft_model_gets_no_prompt_during_a_rest_and_the_whole_text_after_it(make):
-    runner = make(largest=1)
+    runner = make(max_drafted_batch=1)
     for slot, name in enumerate("abc"):
         runner.add(name, slot, block=slot + 1)
     runner.step(depth=0, a=40, b=40, c=40)

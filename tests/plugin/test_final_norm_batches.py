@@ -92,7 +92,7 @@ def test_a_hit_that_is_copied_into_a_used_block_has_its_taps_and_a_scope_of_its_
         parallel_config=SimpleNamespace(decode_context_parallel_size=ranks),
     )
     parts, rounds = scribed
-    runner, scopes = Runner(parts, shared_from=shortest_shared_hit(config)), []
+    runner, scopes = Runner(parts, min_shared_hit_tokens=shortest_shared_hit(config)), []
     for name, computed in (("before", 0), ("hit", 32)):
         runner.add(name, 0, computed=computed, block=7)
         runner.step(**{name: 40 - computed})
@@ -105,7 +105,7 @@ def test_a_hit_has_an_owner_only_where_all_kinds_of_layers_agree():
     owners = PrefixOwners()
 
     def owner(name, computed, *blocks):
-        return owners.of(SimpleNamespace(req_id=name, num_computed_tokens=computed, block_ids=blocks))
+        return owners.find_owner(SimpleNamespace(req_id=name, num_computed_tokens=computed, block_ids=blocks))
 
     assert [owner("a", 0, [3], [4]), owner("b", 0, [0, 5], [6])] == ["a", "b"]
     assert [owner("c", 64, [0, 9], [4]), owner("d", 32, [3], [6]), owner("e", 64, [0, 9], [])] == ["a", "d", "e"]

@@ -60,9 +60,9 @@ def started(runner, names, depth=None, **params):
     ],
 )
 def test_vllm_is_told_to_verify_no_drafts_in_batches_that_the_workers_have_no_room_for(options, batches, largest):
-    plan = load.schedule(parse(options).slots, batches, 5)
+    plan = load.make_schedule(parse(options).slots, batches, 5)
     assert plan == [(1, largest, 5), (largest + 1, largest + 1, 0)]
-    assert load.largest_drafted(plan) == largest
+    assert load.find_max_drafted_batch(plan) == largest
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def test_vllm_is_told_to_verify_no_drafts_in_batches_that_the_workers_have_no_ro
     ],
 )
 def test_a_users_own_schedule_says_when_the_plugin_may_rest(plan, largest):
-    assert load.largest_drafted(plan) == largest
+    assert load.find_max_drafted_batch(plan) == largest
 
 
 @pytest.mark.parametrize(
@@ -92,13 +92,13 @@ def test_a_users_own_schedule_says_when_the_plugin_may_rest(plan, largest):
 def test_slots_that_differ_from_the_schedule_are_named_once(caplog, largest, most, slots, said):
     check = load.SlotCapacityCheck(largest, most, 1)
     for state in ("connecting", "up", "up", "connecting", "up"):
-        check.look([WorkerStatus("one", state, 0, None, slots=slots)])
+        check.check([WorkerStatus("one", state, 0, None, slots=slots)])
     assert len(caplog.messages) == bool(said)
     assert re.search(said, caplog.text)
 
 
 def test_under_load_a_step_costs_nothing_and_drafts_come_back_after_it(parts, gpu):
-    runner = started(Runner(parts, device="cuda", largest=1), "a")
+    runner = started(Runner(parts, device="cuda", max_drafted_batch=1), "a")
     runner.step(a=2)
     for slot, name in enumerate("bcd", 1):
         runner.add(name, slot, PROMPT[slot:])
@@ -117,7 +117,7 @@ def test_under_load_a_step_costs_nothing_and_drafts_come_back_after_it(parts, gp
 
 
 def test_a_batch_that_is_a_little_too_large_keeps_its_contexts_and_waits_for_no_step_of_its_own(parts, gpu):
-    runner, steady = started(Runner(parts, device="cuda", largest=1), "ab", 0), started(Runner(parts), "ab")
+    runner, steady = started(Runner(parts, device="cuda", max_drafted_batch=1), "ab", 0), started(Runner(parts), "ab")
     steps = counted(gpu, runner)
     for _ in range(3):
         runner.step(depth=0, a=0, b=0)

@@ -14,7 +14,7 @@ from dspark.app.cli import app
 from dspark.app.diagnostics.replay import agreement
 from dspark.errors import UserError
 from dspark_vllm import recorder, recording
-from dspark_vllm.recorder import Recorder, file_of
+from dspark_vllm.recorder import Recorder, recording_path
 from tests.lab.fake_vllm import request_data
 from tests.plugin.runner import PROMPT, Runner
 from tests.support.worker_thread import serving
@@ -95,7 +95,7 @@ def test_a_full_disk_ends_the_recording_and_not_vllm(parts, tmp_path, monkeypatc
 @pytest.mark.parametrize("options", [None, {"file": ""}, {"file": 1}, {"file": "a", "workers": "b"}])
 def test_the_recorders_option_is_named(options):
     with pytest.raises(UserError, match='"file": "PATH"'):
-        file_of(options)
+        recording_path(options)
 
 
 def test_the_same_drafter_agrees_everywhere(parts, recorded):

@@ -13,7 +13,7 @@ from dspark.startup import drafter_choice
 from dspark.startup.siblings import SiblingDraftModel
 from dspark_spark.drafting.connect import connect
 from dspark_vllm import versions
-from dspark_vllm.options import PluginOptions, field_names, parse
+from dspark_vllm.options import PluginOptions, naming_fields_in_errors, parse
 from dspark_vllm.pair import find_pair
 from tests.dspark.drafters.blocks.outside_drafters import SECOND, DFlash
 
@@ -101,7 +101,7 @@ def test_a_pair_that_does_not_fit_is_refused(tiny_pair, changes, message):
 @pytest.mark.parametrize(("gib", "message"), [(1e-6, "at least 0.001"), (1e6, "give less"), (1e12, "give less")])
 def test_tap_memory_that_cannot_work_is_refused(tiny_pair, gib, message):
     pair = find_pair(spec(tiny_pair))
-    with pytest.raises(UserError, match=f"speculator_options.tap_memory_gib .*{message}"), field_names():
+    with pytest.raises(UserError, match=f"speculator_options.tap_memory_gib .*{message}"), naming_fields_in_errors():
         connect(pair.target, pair.drafter, [], tap_memory_gib=gib).__enter__()
 
 

@@ -125,7 +125,7 @@ def test_a_hit_finds_its_tail_within_the_reach(tailed):
 def test_pinned_memory_grows_only_on_a_discrete_gpu_when_many_prompts_end(
     tailed, monkeypatch, unified_memory, expected
 ):
-    monkeypatch.setattr(download, "TAILS_BYTES", 16_384)
+    monkeypatch.setattr(download, "MAX_INITIAL_PINNED_BYTES", 16_384)
     with FakeCuda() as gpu:
         runner = Runner(tailed, device="cuda", draft_window=TAIL, unified_memory=unified_memory)
         runner.ranks[0].dummy_run([torch.zeros(200, 64, device="cuda")] * 2)

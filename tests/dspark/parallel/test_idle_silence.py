@@ -46,7 +46,7 @@ def test_the_time_in_which_this_process_was_stopped_is_nobodys_silence(clock):
 
 
 def test_an_idle_group_outlasts_two_minutes_of_silence_but_not_three(clock, monkeypatch):
-    monkeypatch.setattr("dspark.parallel.heartbeats._MAX_TURN_S", 1000)
+    monkeypatch.setattr("dspark.parallel.heartbeats._MAX_ITERATION_S", 1000)
     with group_with_a_silent_stage() as group:
         clock[0] = 125
         assert not group.heartbeats.ended.wait(0.5)
@@ -60,7 +60,7 @@ def test_a_request_gives_a_silent_stage_the_step_deadline_from_its_own_start(clo
         clock[0] += 1
 
     monkeypatch.setattr("dspark_spark.stages.relay._POLL_S", 0)
-    monkeypatch.setattr("dspark.parallel.heartbeats._MAX_TURN_S", 1000)
+    monkeypatch.setattr("dspark.parallel.heartbeats._MAX_ITERATION_S", 1000)
     with group_with_a_silent_stage() as group:
         relay = StageRelay(group)
         relay.on_wait = pass_a_second
@@ -79,7 +79,7 @@ def test_a_trial_pass_waits_for_a_silent_stage_until_a_request_arrives(clock, mo
             assert group.heartbeats.ended.wait(60)
 
     monkeypatch.setattr("dspark_spark.stages.relay._POLL_S", 0)
-    monkeypatch.setattr("dspark.parallel.heartbeats._MAX_TURN_S", 1000)
+    monkeypatch.setattr("dspark.parallel.heartbeats._MAX_ITERATION_S", 1000)
     with group_with_a_silent_stage() as group:
         relay = StageRelay(group)
         relay.on_wait = pass_a_second
@@ -101,7 +101,7 @@ def test_ranks_in_an_exchange_outlast_a_silence_until_a_request_arrives(clock, m
             return ["the connection has been shut down"]
         return []
 
-    monkeypatch.setattr("dspark.parallel.heartbeats._MAX_TURN_S", 1000)
+    monkeypatch.setattr("dspark.parallel.heartbeats._MAX_ITERATION_S", 1000)
     with socket.create_server(("127.0.0.1", 0)) as listener:  # it accepts nothing, as if it were cut off
         sockets = [socket.create_connection(listener.getsockname()) for _ in range(2)]
         deadlines = {"load_deadline_s": STEP_DEADLINE_S, "step_deadline_s": STEP_DEADLINE_S}

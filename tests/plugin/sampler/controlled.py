@@ -166,7 +166,7 @@ class ControlledSampler:
         q_logits = self.q.values if sends_q else None
         self._proposer = Proposer(slot_count, DEPTH, CPU, lambda message: None, q_logits, SUPPORT)
         self._proposer.drafter = mock.create_autospec(BatchDrafter, instance=True)
-        self._proposer.drafter.pauses_for.return_value = False
+        self._proposer.drafter.update_pause.return_value = False
         self._proposer.drafter.failed.side_effect = AssertionError("the plugin has failed")
         for case in cases:  # vLLM gives out the highest slot first, so slots and places in the batch differ
             self._requests.add_request(case.name, 1, [1], 0, 32)
