@@ -11,7 +11,7 @@ from dspark_proto.placement import PlacedFrame
 from dspark_proto.prefix import PREFIX_BYTES, Prefix, write_prefix
 from dspark_proto.registry import MessageType
 from dspark_proto.transports import frame_buffer
-from dspark_proto.transports.frame_buffer import HEAD_BYTES, PLACED_BYTES, START_BYTES, FrameBuffer
+from dspark_proto.transports.frame_buffer import MAX_READ_AHEAD_BYTES, MIN_PLACED_FRAME_BYTES, START_BYTES, FrameBuffer
 
 
 class Budget:
@@ -34,7 +34,7 @@ def feed(buffer: FrameBuffer, data: bytes, step: int) -> list[bytes]:
     frames, view = [], memoryview(data)
     while view and buffer.fault is None:
         buffer.recycle()
-        room = buffer.room()
+        room = buffer.free_space()
         assert room or buffer.fault
         count = min(step, len(room), len(view))
         room[:count] = view[:count]
@@ -72,17 +72,17 @@ def test_frames_are_whole_however_the_stream_is_cut(step: int) -> None:
     frames = [ping(1), bytes(context_frame(2 * START_BYTES)), ping(2), bytes(context_frame(64)), ping(3)]
     buffer = FrameBuffer(FRAME_BYTES_MAX, Budget())
     assert feed(buffer, b"".join(frames), step) == frames
-    assert (buffer.fault, buffer.held) == (None, 0)
+    assert (buffer.fault, buffer.buffered_bytes) == (None, 0)
 
 
 def test_frames_stay_valid_until_recycle_and_are_read_only() -> None:
     buffer = FrameBuffer(FRAME_BYTES_MAX, Budget())
-    buffer.room()[:128] = ping(1) + ping(2)
+    buffer.free_space()[:128] = ping(1) + ping(2)
     frames = buffer.add(128)
     assert [bytes(frame) for frame in frames] == [ping(1), ping(2)]
     assert all(frame.readonly for frame in frames)
     buffer.recycle()
-    buffer.room()[:64] = ping(3)
+    buffer.free_space()[:64] = ping(3)
     assert [bytes(frame) for frame in buffer.add(64)] == [ping(3)]
 
 
@@ -107,7 +107,7 @@ def test_a_small_frame_after_a_large_one_does_not_read_into_the_next_large_one()
     buffer = FrameBuffer(FRAME_BYTES_MAX, Budget())
     assert feed(buffer, large, 2**20) == [large]
     buffer.recycle()
-    assert len(buffer.room()) == HEAD_BYTES
+    assert len(buffer.free_space()) == MAX_READ_AHEAD_BYTES
 
 
 def test_growth_that_is_not_granted_ends_the_stream() -> None:
@@ -160,7 +160,7 @@ def test_a_frame_lies_where_the_kernel_copies_fast() -> None:
     addresses, left = [], len(frame)
     while left:
         buffer.recycle()
-        room = buffer.room()
+        room = buffer.free_space()
         addresses.append(ctypes.addressof(ctypes.c_char.from_buffer(room)))
         count = min(len(room), left)
         room[:count] = frame[len(frame) - left :][:count]
@@ -182,7 +182,7 @@ def body_frame(body_bytes: int, fill: int = 7, first: int = 0) -> bytes:
 
 @pytest.fixture
 def small_frames_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(frame_buffer, "PLACED_BYTES", 256)
+    monkeypatch.setattr(frame_buffer, "MIN_PLACED_FRAME_BYTES", 256)
 
 
 @pytest.mark.parametrize("first", [0, 192])
@@ -196,7 +196,7 @@ def test_a_placed_frame_may_be_cut_anywhere(first: int) -> None:
             staging = Staging(320)
             buffer = FrameBuffer(FRAME_BYTES_MAX, Budget(), staging)
             assert feed_in(buffer, [stream[:one], stream[one:two], stream[two:]]) == [ping(1), frame, ping(2)]
-            assert (buffer.fault, buffer.held, staging.is_intact) == (None, 0, True)
+            assert (buffer.fault, buffer.buffered_bytes, staging.is_intact) == (None, 0, True)
             assert len(staging.prefixes) == len(staging.memories) <= 1
             placed += len(staging.memories)
             assert all(bytes(memory) == frame[-320:] for memory in staging.memories)
@@ -213,9 +213,9 @@ def feed_in(buffer: FrameBuffer, pieces: list[bytes]) -> list[bytes]:
 
 @pytest.mark.parametrize("step", [1, 63, 64, 1000, START_BYTES, 2**20])
 def test_placed_frames_and_others_follow_each_other(step: int) -> None:
-    large = [body_frame(PLACED_BYTES, fill, first) for fill, first in ((1, 0), (3, 0), (5, 20_032), (8, 0))]
+    large = [body_frame(MIN_PLACED_FRAME_BYTES, fill, first) for fill, first in ((1, 0), (3, 0), (5, 20_032), (8, 0))]
     frames = [ping(1), large[0], large[1], ping(2), large[2], ping(3), ping(4), large[3]]
-    staging = Staging(PLACED_BYTES, refuses=(2,))
+    staging = Staging(MIN_PLACED_FRAME_BYTES, refuses=(2,))
     buffer = FrameBuffer(FRAME_BYTES_MAX, Budget(), staging)
     assert feed(buffer, b"".join(frames), step) == frames
     assert [bytes(memory)[:1] for memory in staging.memories][:1] == [b"\x01"]
@@ -224,14 +224,14 @@ def test_placed_frames_and_others_follow_each_other(step: int) -> None:
 
 
 def test_a_placed_frame_is_handed_out_in_two_parts() -> None:
-    frame = body_frame(PLACED_BYTES)
-    staging = Staging(PLACED_BYTES)
+    frame = body_frame(MIN_PLACED_FRAME_BYTES)
+    staging = Staging(MIN_PLACED_FRAME_BYTES)
     buffer = FrameBuffer(FRAME_BYTES_MAX, Budget(), staging)
     view, left = memoryview(frame), len(frame)
     placed: list[object] = []
     while left:
         buffer.recycle()
-        room = buffer.room()
+        room = buffer.free_space()
         count = min(len(room), left)
         room[:count] = view[len(frame) - left :][:count]
         left -= count
@@ -245,41 +245,41 @@ def test_a_placed_frame_is_handed_out_in_two_parts() -> None:
 
 
 def test_the_rest_of_a_placed_body_is_received_where_it_belongs_and_no_further() -> None:
-    frame = body_frame(PLACED_BYTES)
-    staging = Staging(PLACED_BYTES)
+    frame = body_frame(MIN_PLACED_FRAME_BYTES)
+    staging = Staging(MIN_PLACED_FRAME_BYTES)
     buffer = FrameBuffer(FRAME_BYTES_MAX, Budget(), staging)
-    head = len(frame) - PLACED_BYTES
-    buffer.room()[: head + 100] = frame[: head + 100]
+    head = len(frame) - MIN_PLACED_FRAME_BYTES
+    buffer.free_space()[: head + 100] = frame[: head + 100]
     assert buffer.add(head + 100) == []
-    room = buffer.room()
-    assert len(room) == PLACED_BYTES - 100
+    room = buffer.free_space()
+    assert len(room) == MIN_PLACED_FRAME_BYTES - 100
     room[:] = b"\x55" * len(room)
     assert bytes(staging.memories[0]) == frame[head : head + 100] + b"\x55" * len(room)
-    assert buffer.room() == room
+    assert buffer.free_space() == room
     assert len(staging.prefixes) == 1
 
 
 def test_nobody_is_asked_about_a_small_frame_or_before_its_prefix_is_there() -> None:
-    staging = Staging(PLACED_BYTES - 64)
+    staging = Staging(MIN_PLACED_FRAME_BYTES - 64)
     buffer = FrameBuffer(FRAME_BYTES_MAX, Budget(), staging)
-    small = bytes(context_frame(PLACED_BYTES - 256))
-    assert len(small) < PLACED_BYTES
+    small = bytes(context_frame(MIN_PLACED_FRAME_BYTES - 256))
+    assert len(small) < MIN_PLACED_FRAME_BYTES
     assert feed(buffer, small, 4096) == [small]
     assert staging.prefixes == []
-    large = body_frame(PLACED_BYTES - 64)
+    large = body_frame(MIN_PLACED_FRAME_BYTES - 64)
     feed(buffer, large[: PREFIX_BYTES - 1], 4096)
-    assert buffer.room()
+    assert buffer.free_space()
     assert staging.prefixes == []
 
 
 def test_who_is_asked_has_had_the_frames_before() -> None:
     """The place of a ROW depends on the ROW before it, which may come in the same read."""
-    staging = Staging(PLACED_BYTES)
+    staging = Staging(MIN_PLACED_FRAME_BYTES)
     buffer = FrameBuffer(FRAME_BYTES_MAX, Budget(), staging)
-    arrived = ping(1) + body_frame(PLACED_BYTES)[:1000]
-    buffer.room()[: len(arrived)] = arrived
+    arrived = ping(1) + body_frame(MIN_PLACED_FRAME_BYTES)[:1000]
+    buffer.free_space()[: len(arrived)] = arrived
     assert [bytes(frame) for frame in buffer.add(len(arrived))] == [ping(1)]
     assert staging.prefixes == []
     buffer.recycle()
-    buffer.room()
+    buffer.free_space()
     assert len(staging.prefixes) == 1

@@ -14,7 +14,7 @@ from transport_ends import KINDS, Kind, ping, receive_down, send_up
 
 from dspark_proto.transports import busy_poll as policy
 from dspark_proto.transports.bounds import LinkLimits
-from dspark_proto.transports.busy_poll import EARNED_WAITS, SLEEP_AT_ONCE, SPIN_US, BusyPoll
+from dspark_proto.transports.busy_poll import NEVER_SPIN, SHORT_WAITS_TO_SPIN, SPIN_US, BusyPoll
 
 NO_KEYS: Any = None
 """Neither transport here has keys."""
@@ -56,12 +56,12 @@ def world(monkeypatch: pytest.MonkeyPatch) -> World:
 
 
 def earn(busy_poll: BusyPoll) -> None:
-    for _ in range(EARNED_WAITS):
+    for _ in range(SHORT_WAITS_TO_SPIN):
         busy_poll.ended(SHORT_S, True)
 
 
 def test_a_spin_is_earned_by_short_waits_in_a_row(world: World) -> None:
-    for _ in range(EARNED_WAITS):
+    for _ in range(SHORT_WAITS_TO_SPIN):
         assert world.busy_poll.spin_s == 0
         assert world.wait(SHORT_S)
         assert world.looks == [1000]
@@ -79,7 +79,7 @@ def test_one_wait_that_is_no_short_one_ends_the_spinning(world: World, takes_s: 
     assert world.wait(takes_s) is found
     assert len(world.looks) > 2
     assert world.looks[-1] == pytest.approx(1000 - SPIN_US / 1000, abs=0.01)
-    for _ in range(EARNED_WAITS):
+    for _ in range(SHORT_WAITS_TO_SPIN):
         assert world.wait(SHORT_S)
         assert world.looks == [1000]
 
@@ -91,11 +91,11 @@ def test_a_wait_that_ends_with_nothing_is_no_short_one_however_short(world: Worl
 
 
 def test_what_was_there_already_says_nothing(world: World) -> None:
-    for _ in range(3 * EARNED_WAITS):
+    for _ in range(3 * SHORT_WAITS_TO_SPIN):
         assert world.wait(0)
     assert world.busy_poll.spin_s == 0
     earn(world.busy_poll)
-    for _ in range(3 * EARNED_WAITS):
+    for _ in range(3 * SHORT_WAITS_TO_SPIN):
         assert world.wait(0)
         assert world.looks == [0]
     assert world.busy_poll.spin_s == SPIN_S
@@ -104,7 +104,7 @@ def test_what_was_there_already_says_nothing(world: World) -> None:
 def test_parts_of_one_reply_earn_nothing_where_rounds_are_long(world: World) -> None:
     """40 ms for the first part, and microseconds between the others: no wait of 100 rounds spins."""
     for _ in range(100):
-        for takes_s in (0.04, *[20e-6] * (EARNED_WAITS - 1)):
+        for takes_s in (0.04, *[20e-6] * (SHORT_WAITS_TO_SPIN - 1)):
             assert world.wait(takes_s)
             assert world.looks == [1000]
 
@@ -133,7 +133,7 @@ def test_time_spun_in_vain_is_bounded_whatever_comes(world: World) -> None:
         assert len(spun) * LOOK_S <= SPIN_S + LOOK_S
         assert world.now - began <= 1.0 + WAKE_S + 2 * LOOK_S
     assert vain > 100
-    assert vain_s <= waits * SPIN_S / EARNED_WAITS
+    assert vain_s <= waits * SPIN_S / SHORT_WAITS_TO_SPIN
 
 
 @pytest.mark.parametrize("timeout_ms", [0, -1.0])
@@ -162,7 +162,7 @@ def test_a_machine_with_one_core_never_spins(monkeypatch: pytest.MonkeyPatch, co
 
 
 def test_no_spin_where_none_is_wanted() -> None:
-    for busy_poll in (BusyPoll(0), SLEEP_AT_ONCE):
+    for busy_poll in (BusyPoll(0), NEVER_SPIN):
         earn(busy_poll)
         assert busy_poll.spin_s == 0
 
@@ -202,16 +202,16 @@ def looks_of(end: Any, monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
         return counted_look
 
-    monkeypatch.setattr(end._for_frames, "_clock", clock)
+    monkeypatch.setattr(end._new_frame_poll, "_clock", clock)
     monkeypatch.setattr(f"{type(end).__module__}.time", SimpleNamespace(monotonic=clock))
     if hasattr(end, "_link"):
-        monkeypatch.setattr(end._link, "look", counted(end._link.look))
+        monkeypatch.setattr(end._link, "wait", counted(end._link.wait))
     else:
 
         class Counted:
-            poll = staticmethod(counted(end._waiting.poll))
+            poll = staticmethod(counted(end._poller.poll))
 
-        monkeypatch.setattr(end, "_waiting", Counted)
+        monkeypatch.setattr(end, "_poller", Counted)
     return seen
 
 
@@ -220,7 +220,7 @@ def test_an_end_spins_once_when_it_was_earned_and_sleeps_from_then_on(
     ends: tuple[Any, Any], which: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     end = ends[which]
-    earn(end._for_frames)
+    earn(end._new_frame_poll)
     seen = looks_of(end, monkeypatch)
     assert end.poll(0) == []
     assert [one for one in seen if one] == []
@@ -243,7 +243,7 @@ def test_frames_that_come_while_an_end_spins_are_found(ends: tuple[Any, Any], wh
     ((peer, _),) = send_up(server, client, ping(3))
     for number in range(50):
         for end in ends:
-            earn(end._for_frames)
+            earn(end._new_frame_poll)
         if which:
             assert server.send(peer, [ping(number)], 1000)
             assert receive_down(server, client, 1) == [ping(number)]
@@ -257,7 +257,7 @@ def test_the_limits_of_a_link_say_how_long_it_spins() -> None:
     server = tcp.TcpServer(limits=LinkLimits(spin_us=0))
     client = tcp.TcpClient(server.endpoint, limits=LinkLimits(spin_us=0))
     for end in (server, client):
-        for busy_poll in (end._for_frames, end._for_the_rest):
+        for busy_poll in (end._new_frame_poll, end._partial_frame_poll):
             earn(busy_poll)
             assert busy_poll.spin_s == 0
     client.close()
@@ -269,7 +269,7 @@ def test_waits_for_the_rest_of_a_frame_are_counted_apart(monkeypatch: pytest.Mon
     monkeypatch.setattr(policy.os, "cpu_count", lambda: 2)
     tcp = importlib.import_module("dspark_proto.transports.tcp")
     server = tcp.TcpServer()
-    told: dict[str, list[bool]] = {"_for_frames": [], "_for_the_rest": []}
+    told: dict[str, list[bool]] = {"_new_frame_poll": [], "_partial_frame_poll": []}
     for name, seen in told.items():
         busy_poll = getattr(server, name)
         monkeypatch.setattr(busy_poll, "ended", lambda waited_s, found, seen=seen: seen.append(found))
@@ -279,9 +279,9 @@ def test_waits_for_the_rest_of_a_frame_are_counted_apart(monkeypatch: pytest.Mon
         def poll(self, timeout_ms: float) -> list[tuple[int, int]]:
             return [(server._listener.fileno(), select.POLLIN)] if ready and ready.pop() else []
 
-    monkeypatch.setattr(server, "_waiting", Waiting())
+    monkeypatch.setattr(server, "_poller", Waiting())
     monkeypatch.setattr(tcp, "time", SimpleNamespace(monotonic=lambda: 0.0 if ready else 1.0))
     assert server.poll(5) == []
-    assert told["_for_frames"] == [True]
-    assert told["_for_the_rest"][:11] == [True] * 11
+    assert told["_new_frame_poll"] == [True]
+    assert told["_partial_frame_poll"][:11] == [True] * 11
     server.close()

@@ -253,7 +253,7 @@ def test_late_frames_of_an_ended_link_reach_nobody_and_leave_nothing(server: Any
     assert arrived[0][0] != name
     assert server.send(arrived[0][0], [ping(5)], 1000)
     assert receive_down(server, client, 1) == [ping(5)]
-    spin_until(lambda: not server.poll(10) and not server._link._stray)
+    spin_until(lambda: not server.poll(10) and not server._link._abandoned)
     assert server._link.quarantined == 0
     client.close()
 
@@ -309,7 +309,7 @@ def test_a_link_whose_messages_wait_for_more_memory_than_there_is_ends(module: A
     assert client.send([bytes(context_frame(200 * 1024))] * 5, 1000)
     spin_until(lambda: server._link._progress() or server._link._probe() or accepted_link.peer.is_broken)
     assert accepted_link.peer.waiting_bytes < 3 * limit
-    server._next_look_s = float("inf")  # the broken link is seen at once, not with the next look at all of them
+    server._next_socket_check_s = float("inf")  # the broken link is seen at once, not with the next look at all of them
     spin_until(lambda: server.poll(10) or name not in server._accepted)
     assert name not in server._accepted
     client.close()
@@ -319,10 +319,10 @@ def test_a_link_whose_messages_wait_for_more_memory_than_there_is_ends(module: A
 def test_a_look_without_a_timeout_sees_what_has_come(server: Any, module: Any) -> None:
     client = module.UcxClient(server.endpoint)
     send_up(server, client, ping(1))
-    while server._link.look(0):
+    while server._link.wait(0):
         pass
     assert client.send([ping(2)], 1000)
-    spin_until(lambda: server._link.look(0))
+    spin_until(lambda: server._link.wait(0))
     assert [bytes(one.frame) for one in server.poll(1000)] == [ping(2)]
     client.close()
 

@@ -182,7 +182,7 @@ def test_closing_ends_ucx_and_the_staging_though_the_ends_are_still_referred_to(
 
 @pytest.mark.parametrize(("cards", "pinned", "need"), [(1, 0, 128), (2, 0, 256), (1, 90, 218)])
 def test_ucx_is_not_started_where_it_would_meet_the_limit(library, monkeypatch, cards, pinned, need):
-    monkeypatch.setattr("dspark_proto.transports.ucx_link.cards_of", lambda context: cards)
+    monkeypatch.setattr("dspark_proto.transports.ucx_link.count_cards", lambda context: cards)
     monkeypatch.setattr(memlock, "pinned_bytes", lambda: pinned * MIB)
     monkeypatch.setattr(memlock, "limit_bytes", lambda: need * MIB)
     open_server("ucx://127.0.0.1:0").close()
@@ -288,13 +288,13 @@ def test_doctor_says_that_ucxx_needs_a_temporary_file(library, monkeypatch):
 def test_cards_are_counted_once_each(library):
     names = ("self/memory", "tcp/eth0:1", "rc_verbs/mlx5_0:1", "ud_mlx5/mlx5_0:1", "rc_mlx5/roceP2p1s0f0:1")
     info = "".join(f"#      resource 1  :  md 1  dev 1  flags -- {name}\n" for name in names)
-    assert library.cards_of(SimpleNamespace(info=info)) == 2
+    assert library.count_cards(SimpleNamespace(info=info)) == 2
 
 
 def test_a_ucx_that_is_too_old_is_named_and_the_package_is_not_blamed(library, monkeypatch):
-    assert "pip install" in library._why_not(ImportError("no module"))
+    assert "pip install" in library._explain_import_error(ImportError("no module"))
     monkeypatch.setattr(library, "_loaded_version", lambda file: (1, 13, 1))
-    said = library._why_not(ImportError("undefined symbol"))
+    said = library._explain_import_error(ImportError("undefined symbol"))
     assert f"{library.loaded_file()} is UCX 1.13.1, and ucxx needs 1.20 or newer" in said
     assert "pip install" not in said
-    assert sys.modules["ucxx"].__ucx_min_version__ == "{}.{}.0".format(*library.OLDEST)
+    assert sys.modules["ucxx"].__ucx_min_version__ == "{}.{}.0".format(*library.MIN_UCX_VERSION)

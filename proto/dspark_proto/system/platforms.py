@@ -5,7 +5,7 @@ import sys
 from typing import Final
 
 IS_POSIX: Final = sys.platform != "win32"
-"""Whether there are process groups, Unix sockets and shared memory. The launcher, rank groups and the lab need them."""
+"""Whether there are process groups, Unix sockets and shared memory. Clusters and parallel ranks need them."""
 IS_LINUX: Final = sys.platform == "linux"
 """Whether this is Linux, which alone has abstract sockets and lets a server listen on a port reserved for it."""
 

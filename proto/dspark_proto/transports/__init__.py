@@ -1,19 +1,17 @@
-"""Transports that carry v2 frames. ``open_client`` and ``open_server`` choose by the endpoint's scheme, and
-import only the library that it needs; the core needs none of them.
+"""The transports that carry the wire protocol's frames between a verifier and a draft worker: ZeroMQ, TCP, TLS and UCX.
 
-Every round crosses the link twice, so the link's cost adds to every step. These things keep it low:
+``open_client`` and ``open_server`` choose one by the address's scheme, and import only the library that it needs.
 
-- A round allocates no buffer. A connection takes its memory when the handshake ends, and ``reply_frames`` encodes the
-  frames of a reply once for each request and depth.
-- Buffers are aligned to 64 bytes, because receiving into unaligned memory is slower.
-- A reply is copied once, into the staging block where it is checked. ZeroMQ and UCX add one copy of their own, and the
-  UCX proxy adds another. From 64 KiB on, TCP and TLS receive the draft distribution straight into that block, if the
-  vocabulary size is a multiple of 16.
+Every decode step waits for a request and a reply on the link. These things keep that latency low:
+
+- No buffer is allocated after the handshake. Buffers are aligned to 64 bytes, which makes receiving faster.
+- A reply is copied once, into the preallocated buffer where it is validated. ZeroMQ and UCX add one copy, and UCX's
+  proxy process adds another. From 64 KiB on, TCP and TLS receive the draft distribution straight into that buffer, if
+  the vocabulary size is a multiple of 16.
 - On ``plain+ipc://``, the verifier sends a request's first four bytes early, so that the worker wakes up while the rest
   is encoded.
-- A ZeroMQ receiver sees nothing of a message until all of it has arrived. So large frames travel in messages of their
-  own, at most 16 extra messages for one send.
-- ``message_memory`` avoids page faults, and ``busy_poll`` the tens of microseconds that waking a process takes.
+- A ZeroMQ receiver sees nothing of a message until all of it has arrived, so large frames travel in separate messages.
+- ``message_memory`` avoids page faults, and ``busy_poll`` avoids the tens of microseconds that waking a process takes.
 """
 
 from .base import ClientTransport, PeerFrame, ServerTransport, TransportError

@@ -32,7 +32,7 @@ NO_GREETING: Final = (
 )
 
 NO_PATH: Final = "it answers over TCP, but nothing comes through UCX"
-"""The reason that a client reports if only UCX fails to connect."""
+"""The reason that a client reports if the RDMA library UCX fails to connect, although TCP works."""
 
 OnRefusal = Callable[[str, str, str], None]
 """A callback for a client that is refused before its HELLO. It gets the host, a one-word cause, and the remedy."""
@@ -47,7 +47,7 @@ class TransportError(Exception):
 
 
 class ProxyLostError(Exception):
-    """A client's proxy process is gone, and the client is closed. ``cause`` is one of ``CAUSES``."""
+    """The child process that runs UCX for a client is gone, and the client is closed. ``cause`` is in ``CAUSES``."""
 
     CAUSES: Final = ("exited", "hung", "corrupt")
 
@@ -118,7 +118,7 @@ class ClientTransport(Protocol):
     """The verifier's end, which is one connection to one worker."""
 
     place: Place | None
-    """A callback that returns the final buffer for a large frame's last body, which saves a copy (see ``placement``).
+    """A callback that returns where a large frame's payload belongs, so that it is received there without a copy.
 
     Set it to ``VerifierConnection.place``. A transport may ignore it. It is called during ``poll``, so all frames of
     the previous ``poll`` must have been used by then.

@@ -15,7 +15,7 @@ from .base import TransportError
 
 logger = logging.getLogger(__name__)
 
-SMALLEST_BYTES: Final = 4096
+MIN_BLOCK_BYTES: Final = 4096
 _GROWTH_BYTES: Final = 4 * 2**20
 
 
@@ -31,8 +31,8 @@ class BlockPool:
         self.ready_bytes = 0
         self._memory = memory or memoryview(system.anonymous_memory(_round_up(limit_bytes)))
         self._register = register
-        self._gaps: list[tuple[int, int]] = []
-        self._taken: dict[int, tuple[int, memoryview]] = {}
+        self._gaps: list[tuple[int, int]] = []  # the free (start, end) ranges, in order
+        self._taken: dict[int, tuple[int, memoryview]] = {}  # each block's offset and the block, by the block's `id`
 
     def reserve(self, total_bytes: int) -> None:
         """Make ``total_bytes`` ready, or as much as the limit allows. Raises TransportError."""
@@ -47,13 +47,12 @@ class BlockPool:
         block_bytes = _round_up(size)
         for gap_index, (start, end) in enumerate(self._gaps):
             if end - start >= block_bytes:
-                self._gaps[gap_index : gap_index + 1] = (
-                    [(start + block_bytes, end)] if end - start > block_bytes else []
-                )
+                remaining_gap = [(start + block_bytes, end)] if end - start > block_bytes else []
+                self._gaps[gap_index : gap_index + 1] = remaining_gap
                 block = self._memory[start : start + block_bytes]
                 self._taken[id(block)] = start, block
                 return block
-        return self.take(size, False) if may_grow and self._grow(block_bytes) else None
+        return self.take(size, may_grow=False) if may_grow and self._grow(block_bytes) else None
 
     def offset_of(self, block: memoryview) -> int:
         """Return where a block that has been taken begins in the pool's memory."""
@@ -67,7 +66,8 @@ class BlockPool:
     def _grow(self, block_bytes: int) -> bool:
         """Extend the ready range until a block of `block_bytes` bytes fits at its end. Return whether that worked."""
         start, end = self._gaps[-1] if self._gaps else (0, 0)
-        needed_ready_bytes = (start if end == self.ready_bytes else self.ready_bytes) + block_bytes
+        block_start = start if end == self.ready_bytes else self.ready_bytes  # a gap at the end counts
+        needed_ready_bytes = block_start + block_bytes
         if needed_ready_bytes > len(self._memory):
             return False
         try:
@@ -91,4 +91,4 @@ class BlockPool:
 
 
 def _round_up(size: int) -> int:
-    return -(-size // SMALLEST_BYTES) * SMALLEST_BYTES or SMALLEST_BYTES
+    return -(-size // MIN_BLOCK_BYTES) * MIN_BLOCK_BYTES or MIN_BLOCK_BYTES

@@ -1,14 +1,6 @@
-"""Bounds of the transports that keep their own queues, and counts of what ran into them.
+"""The limits of the TCP, TLS and UCX transports between a verifier and a draft worker, and counts of their violations.
 
-ZeroMQ has options of its own for the same things.
-
-Every transport allows 5 s from connecting to the handshake or first frame. ZeroMQ queues 256 messages each way for a
-slow peer. TCP, TLS and UCX queue 16 MiB beyond one frame (4 MiB at a worker on TCP), and hold at most 256 MiB of
-received data for all connections. They end a connection that is silent for 10 minutes, and a worker gives up on a peer
-that does not answer for 60 s.
-
-When eight waits in a row were shorter than 400 µs, the next one polls for up to that long before it sleeps.
-`LinkLimits.spin_us` sets the time, and 0 turns this off.
+ZeroMQ keeps its own queues, and is limited through its socket options instead.
 """
 
 from dataclasses import dataclass
@@ -20,27 +12,21 @@ from .busy_poll import SPIN_US
 
 @dataclass(frozen=True, slots=True)
 class LinkLimits:
-    """Bounds of a server and, where they apply, of a client.
-
-    ``receive_bytes_max`` covers all connections together, ``queue_bytes_max`` what waits for one slow peer
-    (beyond a single frame). A connection must bring its first whole frame within ``first_frame_ms``, and
-    another at least every ``idle_ms``. ``spin_us`` is the longest spin before a sleep, 0 for none (see ``busy_poll``).
-    ``staging_bytes`` is what UCX registers for each direction of each link, before its first frame. Its default
-    holds four dense replies of five drafts at a vocabulary of 150,000.
-    """
+    """The limits of a server and, where they apply, of a client."""
 
     frame_bytes_max: int = FRAME_BYTES_MAX
     connections_max: int = 64
-    receive_bytes_max: int = 4 * FRAME_BYTES_MAX
-    queue_bytes_max: int = 4 * 2**20
-    first_frame_ms: int = 5_000
-    idle_ms: int = 600_000
-    spin_us: int = SPIN_US
+    receive_bytes_max: int = 4 * FRAME_BYTES_MAX  # for all connections together
+    queue_bytes_max: int = 4 * 2**20  # the send queue for one slow peer, beyond a single frame
+    first_frame_ms: int = 5_000  # the timeout from connecting to the first whole frame
+    idle_ms: int = 600_000  # the timeout between later frames
+    spin_us: int = SPIN_US  # the longest busy-poll before a sleep, or 0 for none
     staging_bytes: int = 16 * 2**20
+    """What UCX registers for each direction of a link: four dense replies of five drafts at a vocabulary of 150,000."""
 
 
-ROOMY: Final = LinkLimits(queue_bytes_max=LinkLimits().staging_bytes)
-"""A client's, whose STEPs carry many MiB of a large target's taps, and UCX's, whose queue lies in its staging."""
+LARGE_QUEUE_LIMITS: Final = LinkLimits(queue_bytes_max=LinkLimits().staging_bytes)
+"""The limits for clients, which send many MiB of hidden states, and for UCX, which queues in its registered memory."""
 
 
 @dataclass(slots=True)
@@ -48,5 +34,5 @@ class LinkCounters:
     """What a server has refused or ended since it started, by cause."""
 
     too_many_connections: int = 0
-    bad_prefixes: int = 0
-    overdue: int = 0
+    bad_prefixes: int = 0  # connections that sent an invalid or oversized frame header
+    overdue: int = 0  # connections that timed out

@@ -1,14 +1,14 @@
 """Decides whether a wait for a frame begins by spinning (busy-polling) before it sleeps.
 
-A thread that sleeps is woken late, and goes on with cold caches. If the other end answers within microseconds, that is
+A thread that sleeps is woken late, and resumes with cold caches. If the other end answers within microseconds, that is
 a good part of a round of drafting. If it takes milliseconds, spinning wastes CPU time.
 
-So waits are measured, as by Linux's haltpoll governor. A wait spins only after a *streak* of ``EARNED_WAITS`` waits
-that a spin would have caught. A single longer or fruitless wait ends the streak. That keeps the short waits between the
-parts of one reply from counting when rounds take 40 ms. A poll that finds a frame already there does not count either
-way. Waits for the rest of a frame have their own :class:`BusyPoll`, since they say nothing about the next frame.
+So waits are measured, as by Linux's haltpoll governor. A wait spins only after a *streak* of ``SHORT_WAITS_TO_SPIN``
+waits that a spin would have covered. A single longer or empty wait ends the streak, so the short waits between the
+frames of one reply never add up to a streak. A poll that finds a frame already there does not count either way.
+Waits for the rest of a frame have their own :class:`BusyPoll`, since they say nothing about the next frame.
 
-- At most one spin per streak is in vain, which wastes at worst 50 us of CPU time per wait on average.
+- At most one spin per streak is wasted, which is at worst 50 us of CPU time per wait on average.
 - Each poll of ``tcp`` and ``ucx`` releases the GIL, so the process's other threads go on.
 - A timeout of 0 is a single poll, and a spin is part of the timeout.
 - A machine with one core never spins, since the other end would need that core. A process that is pinned to one of
@@ -27,10 +27,10 @@ SPIN_US: Final = 400
 A drafter that answers at once takes 150 to 350 us on loopback. A later answer gains little from a saved wake-up.
 """
 
-EARNED_WAITS: Final = 8
+SHORT_WAITS_TO_SPIN: Final = 8
 """The short waits in a row that enable spinning. One reply to a single STEP causes fewer."""
 
-_NO_SLEEP_MAX_S: Final = 5e-6
+_IMMEDIATE_WAIT_S: Final = 5e-6
 """A wait that is no longer than this has not slept, because the frame was already there."""
 
 
@@ -45,32 +45,32 @@ class BusyPoll:
     @property
     def spin_s(self) -> float:
         """How long the next wait may spin, in seconds."""
-        return self._max_spin_s if self._streak >= EARNED_WAITS else 0.0
+        return self._max_spin_s if self._streak >= SHORT_WAITS_TO_SPIN else 0.0
 
     def ended(self, waited_s: float, found: bool) -> None:
         """Record that a wait took ``waited_s``, and whether it found something."""
         if not found or waited_s > self._max_spin_s:
             self._streak = 0
-        elif waited_s > _NO_SLEEP_MAX_S:
+        elif waited_s > _IMMEDIATE_WAIT_S:
             self._streak += 1
 
-    def wait[Found](self, look: Callable[[float], Found], timeout_ms: float) -> Found:
-        """Poll with ``look(0)`` while the spin lasts, then call ``look`` once with the remaining time.
+    def wait[Found](self, poll: Callable[[float], Found], timeout_ms: float) -> Found:
+        """Poll with ``poll(0)`` while the spin lasts, then call ``poll`` once with the remaining time.
 
-        ``look(ms)`` sleeps until something arrives or the time is up, and returns something falsy for nothing.
+        ``poll(ms)`` sleeps until something arrives or the time is up, and returns something falsy for nothing.
         """
         if timeout_ms <= 0 or not self._max_spin_s:
-            return look(timeout_ms)
+            return poll(timeout_ms)
         start_s = now_s = self._clock()
         spin_end_s = start_s + min(self.spin_s, timeout_ms / 1000)
         result = None
-        while now_s < spin_end_s and not (result := look(0)):
+        while now_s < spin_end_s and not (result := poll(0)):
             now_s = self._clock()
         if not result:
-            result = look(max(0.0, timeout_ms - (now_s - start_s) * 1000))
+            result = poll(max(0.0, timeout_ms - (now_s - start_s) * 1000))
         self.ended(self._clock() - start_s, bool(result))
         return result
 
 
-SLEEP_AT_ONCE: Final = BusyPoll(0)
+NEVER_SPIN: Final = BusyPoll(0)
 """The policy of never spinning, for waits that are not part of a round, such as the wait for a connection."""

@@ -1,8 +1,8 @@
 """Sets up CURVE, ZeroMQ's encryption, between a verifier and a draft worker: key files, socket options, admission.
 
 Both ends prove that they hold their secret keys. A worker admits only the public keys in its list, and a secret key's
-file must be closed to other users. A key is 40 characters of Z85, as ZeroMQ prints it. `Renewed` holds a value that is
-rebuilt when its files change. The thread that polls the socket also answers the authentication requests.
+file must be closed to other users. A key is 40 characters of Z85, as ZeroMQ prints it. Changed key files are read
+again. The thread that polls the socket also answers the authentication requests.
 
 Spec: SPEC.md, section "ZeroMQ mapping" (RFC 26 CurveZMQ, RFC 27 ZAP).
 """
@@ -18,7 +18,7 @@ from zmq.utils import z85
 from .. import system
 from . import settings_files
 from .base import OnRefusal, TransportError
-from .renewal import Renewed
+from .renewal import AutoReloaded
 from .secret_keys import derive_key
 from .security import CurveFiles, Security, read_private
 from .text_file import SettingsLine, TextFileError, entries
@@ -27,7 +27,6 @@ _KEY_CHARACTERS: Final = 40
 _ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"
 _ZAP_VERSION: Final = b"1.0"
 _ZAP_PARTS: Final = 7
-"""The parts of a ZAP request: version, request id, domain, address, identity, mechanism and client key."""
 
 
 def serve_curve(context: zmq.Context[zmq.Socket[bytes]], socket: zmq.Socket[bytes], security: Security) -> CurveGate:
@@ -38,17 +37,17 @@ def serve_curve(context: zmq.Context[zmq.Socket[bytes]], socket: zmq.Socket[byte
     if (files := security.curve) is not None:
         secret_key = read_secret_key(files.secret_key)
         read_public_keys(files.peers)  # an empty list is a mistake at start-up, but later it revokes the last key
-        allowed_keys = Renewed([files.peers], lambda: frozenset(map(z85.decode, _listed_keys(files.peers))))
+        allowed_keys = AutoReloaded([files.peers], lambda: frozenset(map(z85.decode, _listed_keys(files.peers))))
     else:
         secret_key, verifier_key = _derive_secret_keys(security.psk() or b"")
-        allowed_keys = Renewed([], lambda: frozenset([z85.decode(zmq.curve_public(verifier_key))]))
+        allowed_keys = AutoReloaded([], lambda: frozenset([z85.decode(zmq.curve_public(verifier_key))]))
     socket.setsockopt(zmq.CURVE_SERVER, 1)
     socket.setsockopt(zmq.CURVE_SECRETKEY, secret_key)
     socket.setsockopt_string(zmq.ZAP_DOMAIN, "dspark")
     return CurveGate(context, allowed_keys)
 
 
-def connect_curve(socket: zmq.Socket[bytes], security: Security) -> Renewed[None]:
+def connect_curve(socket: zmq.Socket[bytes], security: Security) -> AutoReloaded[None]:
     """Make a socket a CURVE client before it connects, with the key files of ``security`` or else its shared secret.
 
     Calling the result's ``current`` reloads the keys if their files have changed. Raises :class:`TransportError` for
@@ -72,7 +71,7 @@ def connect_curve(socket: zmq.Socket[bytes], security: Security) -> Renewed[None
 
     if (files := security.curve) is None:
         return security.from_secret(set_keys_of_secret)
-    return Renewed([files.secret_key, files.peers], partial(set_keys_of_files, files))
+    return AutoReloaded([files.secret_key, files.peers], partial(set_keys_of_files, files))
 
 
 def _derive_secret_keys(secret: bytes) -> tuple[bytes, bytes]:
@@ -86,7 +85,7 @@ class CurveGate:
     ``socket`` becomes readable when there is something to answer. ``refused`` counts the refused requests.
     """
 
-    def __init__(self, context: zmq.Context[zmq.Socket[bytes]], allowed: Renewed[frozenset[bytes]]) -> None:
+    def __init__(self, context: zmq.Context[zmq.Socket[bytes]], allowed: AutoReloaded[frozenset[bytes]]) -> None:
         self._allowed_keys = allowed
         self.refused = 0
         self.socket: zmq.Socket[bytes] = context.socket(zmq.ROUTER)
@@ -103,23 +102,21 @@ class CurveGate:
             self.socket.send_multipart([route, empty, *self._verdict(request, on_refusal)], zmq.NOBLOCK)
 
     def _verdict(self, request: list[bytes], on_refusal: OnRefusal) -> list[bytes]:
-        is_allowed = (
-            len(request) == _ZAP_PARTS
-            and request[0] == _ZAP_VERSION
-            and request[5] == b"CURVE"
-            and request[6] in self._allowed_keys.current()
-        )
+        """Return the parts of the ZAP reply: version, request id, status code, status text, user id and metadata."""
+        is_allowed = False
+        if len(request) == _ZAP_PARTS:
+            version, _request_id, _domain, address, _identity, mechanism, key = request
+            is_allowed = version == _ZAP_VERSION and mechanism == b"CURVE" and key in self._allowed_keys.current()
         if not is_allowed:
             self.refused += 1
         if not is_allowed and len(request) == _ZAP_PARTS:
-            host = request[3].decode()
-            key = z85.encode(request[6]).decode()
-            on_refusal(host, "curve", f"its CURVE key is not listed: to admit it, add {key} to --curve-clients")
+            remedy = f"its CURVE key is not listed: to admit it, add {z85.encode(key).decode()} to --curve-clients"
+            on_refusal(address.decode(), "curve", remedy)
         status, text = (b"200", b"OK") if is_allowed else (b"400", b"key not allowed")
-        return [_ZAP_VERSION, request[1] if len(request) > 1 else b"", status, text, b"", b""]
+        request_id = request[1] if len(request) > 1 else b""
+        return [_ZAP_VERSION, request_id, status, text, b"", b""]
 
     def close(self) -> None:
-        """Stop answering."""
         self.socket.close(0)
 
 

@@ -22,34 +22,33 @@ _ATTEMPT_S: Final = 5.0
 _LOOKUP_S: Final = 0.5
 """How long an attempt waits for the resolver before it uses the name's previous addresses."""
 
-Target = tuple[int, tuple[object, ...] | str]
-"""A family and a socket address."""
+SocketAddress = tuple[int, tuple[object, ...] | str]
+"""An address family, and an address of that family as `connect` takes it."""
 
 UNREACHABLE_S: Final = 5
 """The time after which a verifier gives up a connection whose bytes are not acknowledged.
 
-The kernel would retry for a quarter of an hour, with backoff, and so resume late by half of an outage's length.
+The kernel would retransmit for 15 minutes with exponential backoff, and so notice the end of an outage late.
 """
 
 UNREACHABLE_WORKER_S: Final = 60
 """The same limit for a worker. It is longer, since a verifier reads nothing during a long forward pass."""
 
 _UNIX_BUFFER_BYTES: Final = 4 << 20
-"""A Unix socket's buffer, as large as TCP's grow by themselves, so that a prompt chunk need not wait for the worker."""
+"""A Unix socket's buffer, as large as an autotuned TCP buffer, so that a prompt chunk need not wait for the worker."""
 
 
 class _Lookup(threading.Thread):
     """Resolves a host name in the background, since a resolver can take many seconds and the caller must not stall.
 
-    ``found`` holds the addresses, and ``trouble`` says why there are none. ``late_s`` is the time from which the caller
-    stops waiting for the result.
+    ``found`` holds the addresses, and ``trouble`` says why there are none. The caller stops waiting at ``deadline_s``.
     """
 
     def __init__(self, address: Address) -> None:
         super().__init__(name="dspark-lookup", daemon=True)
-        self.found: list[Target] = []
+        self.found: list[SocketAddress] = []
         self.trouble = f"the resolver has not answered for {address.host}: check this machine's DNS"
-        self.late_s = time.monotonic() + _LOOKUP_S
+        self.deadline_s = time.monotonic() + _LOOKUP_S
         self._address = address
 
     def run(self) -> None:
@@ -71,7 +70,7 @@ class Dialer:
         self._has_name = has_name(str(address))
         if self._has_name:
             _check_host(address)
-        self._targets = [] if self._has_name else resolve(address)
+        self._socket_addresses = [] if self._has_name else resolve(address)
         self._lookup: _Lookup | None = None
         self._connecting: socket.socket | None = None
         self._next_attempt_s = 0.0
@@ -81,7 +80,7 @@ class Dialer:
     def advance(self) -> socket.socket | None:
         """Continue or start an attempt. Once the socket is connected, return it, and the caller owns it."""
         now = time.monotonic()
-        if self._connecting is None and now >= self._next_attempt_s and self._has_targets(now):
+        if self._connecting is None and now >= self._next_attempt_s and self._has_socket_addresses(now):
             self._begin_attempt(now)
         return None if self._connecting is None else self._finish_attempt(self._connecting, now)
 
@@ -113,12 +112,12 @@ class Dialer:
             time.sleep(min(timeout_ms / 1000, max(0.0, pause_s)))
 
     def close(self) -> None:
-        """Give the attempt up."""
+        """Abandon the current attempt."""
         if self._connecting is not None:
             self._connecting.close()
             self._connecting = None
 
-    def _has_targets(self, now: float) -> bool:
+    def _has_socket_addresses(self, now: float) -> bool:
         """Return whether there is an address to try. If the resolver fails or hangs, the previous addresses count."""
         if not self._has_name:
             return True
@@ -128,15 +127,15 @@ class Dialer:
             self._lookup = lookup
         if not lookup.is_alive():
             self._lookup = None
-            self._targets = lookup.found or self._targets
-        elif now < lookup.late_s:
+            self._socket_addresses = lookup.found or self._socket_addresses
+        elif now < lookup.deadline_s:
             return False
-        if not self._targets:
+        if not self._socket_addresses:
             self.retry_later(lookup.trouble)
-        return bool(self._targets)
+        return bool(self._socket_addresses)
 
     def _begin_attempt(self, now: float) -> None:
-        family, target = self._targets[self._attempts % len(self._targets)]
+        family, target = self._socket_addresses[self._attempts % len(self._socket_addresses)]
         self._attempts += 1
         self._attempt_ends_s = now + _ATTEMPT_S
         try:
@@ -184,10 +183,7 @@ def host_of(connected: socket.socket) -> str:
 
 
 def tune(connected: socket.socket, unreachable_s: int) -> None:
-    """Send small frames at once, and end a connection whose other end has been out of reach for ``unreachable_s``.
-
-    Raises OSError when the connection is gone already.
-    """
+    """Set TCP_NODELAY, and keepalive options that end the connection after ``unreachable_s``. Raises OSError."""
     if connected.family == system.UNIX:
         connected.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _UNIX_BUFFER_BYTES)
         return
@@ -204,10 +200,10 @@ def tune(connected: socket.socket, unreachable_s: int) -> None:
             system.try_set_tcp_option(connected, getattr(socket, name), value)
 
 
-def resolve(address: Address) -> list[Target]:
+def resolve(address: Address) -> list[SocketAddress]:
     """Return every address of the host. Raises OSError."""
     if address.scheme == PLAIN_IPC:
-        return [(system.UNIX, "\0" + address.host[1:])]
+        return [(system.UNIX, "\0" + address.host[1:])]  # "@name" is in the abstract namespace
     _check_host(address)
     address_infos = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
     return [(family, target) for family, _, _, _, target in address_infos]
@@ -253,7 +249,8 @@ def hides(asked: str, bound: str) -> bool:
     if is_local(bound):
         return True
     address = parse_address(bound)
-    return is_local(str(Address(address.scheme, str(resolve(address)[0][1][0]), address.port)))
+    _family, socket_address = resolve(address)[0]
+    return is_local(str(Address(address.scheme, str(socket_address[0]), address.port)))
 
 
 def listen(address: Address) -> socket.socket:

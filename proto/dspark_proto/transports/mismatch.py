@@ -52,7 +52,7 @@ def explain_secret_tls(error: OSError, *, is_server: bool) -> str:
 
 
 class MismatchFinder:
-    """Finds out, after a failed handshake, whether the worker encrypts. It probes in a thread, so decoding goes on."""
+    """Finds out, after a failed handshake, whether the worker encrypts. It probes in a thread, to block nothing."""
 
     def __init__(self, endpoint: str, security: Security) -> None:
         self._endpoint = endpoint
@@ -64,9 +64,8 @@ class MismatchFinder:
 
     def explain(self, otherwise: str) -> str | None:
         """Return the mismatch, or ``otherwise`` if there is none. Return None until the first probe has ended."""
-        if self._probe is None or (
-            not self._probe.is_alive() and time.monotonic() - self._probe_started_s > _PROBE_VALID_S
-        ):
+        is_stale = time.monotonic() - self._probe_started_s > _PROBE_VALID_S
+        if self._probe is None or (is_stale and not self._probe.is_alive()):
             self._probe_started_s = time.monotonic()
             self._probe = threading.Thread(target=self._run_probe, name="dspark-mismatch", daemon=True)
             self._probe.start()

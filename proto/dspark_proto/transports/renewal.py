@@ -9,8 +9,8 @@ from .base import TransportError
 logger = logging.getLogger(__name__)
 
 
-class Renewed[Loaded]:
-    """What ``load`` makes of ``paths``. Raises :class:`TransportError` only when the first reading fails."""
+class AutoReloaded[Loaded]:
+    """Caches the result of ``load`` until one of ``paths`` changes. Only the first load may raise TransportError."""
 
     def __init__(self, paths: Sequence[Path], load: Callable[[], Loaded]) -> None:
         self._paths = paths
@@ -37,7 +37,7 @@ class Renewed[Loaded]:
 
 
 def _stamp(path: Path) -> tuple[int, ...]:
-    """Differs after a write, a chmod, and a swap of the file or of a link to it."""
+    """Return a value that changes when the file is written, chmod-ed or replaced, even behind a symbolic link."""
     try:
         status = path.stat()
     except OSError:

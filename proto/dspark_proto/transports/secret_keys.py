@@ -1,7 +1,7 @@
 """Derives the keys of CURVE and TLS from a shared secret, so that the secret alone encrypts a link.
 
 Whoever sees a handshake can test guesses of the secret offline, so scrypt makes each guess expensive. The derived keys
-only authenticate: CURVE and TLS encrypt with ephemeral keys, so a secret that leaks later opens no recording.
+only authenticate: CURVE and TLS encrypt with ephemeral keys, so a later leak of the secret exposes no old traffic.
 Spec: SPEC.md, section "Encryption by the shared secret".
 """
 

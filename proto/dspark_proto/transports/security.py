@@ -23,7 +23,7 @@ from ..registry import ErrorCode
 from . import settings_files
 from .base import TransportError
 from .endpoint import PLAIN_TCP, TLS_TCP, UCX, ZEROMQ_TCP, is_local, scheme_of
-from .renewal import Renewed
+from .renewal import AutoReloaded
 from .text_file import plain_bytes
 
 if TYPE_CHECKING:
@@ -81,7 +81,6 @@ class Security:
 
     @property
     def has_secret(self) -> bool:
-        """Whether there is a shared secret."""
         return self.psk_file is not None or self.pinned_psk is not None
 
     def psk(self) -> bytes | None:
@@ -92,15 +91,15 @@ class Security:
         """Return these settings with the secret as it is now, whatever happens to its file. Raises as :meth:`psk`."""
         return replace(self, pinned_psk=self.psk())
 
-    def from_secret[Made](self, make: Callable[[bytes], Made]) -> Renewed[Made]:
+    def from_secret[Made](self, make: Callable[[bytes], Made]) -> AutoReloaded[Made]:
         """Return a holder of ``make(secret)`` that is rebuilt whenever the secret's file changes."""
         paths = [self.psk_file] if self.psk_file and not self.pinned_psk else []
-        return Renewed(paths, lambda: make(self.psk() or b""))
+        return AutoReloaded(paths, lambda: make(self.psk() or b""))
 
     def encrypts_with_secret(self, endpoint: str) -> bool:
         """Whether the link to ``endpoint`` is encrypted with keys that are derived from the shared secret.
 
-        The host plays no part: the two ends of a tunnel name different hosts, and must still agree.
+        The host is ignored, because the two ends of a tunnel name different hosts, and must still agree.
         """
         is_bare_tcp = endpoint.partition("://")[0] in (ZEROMQ_TCP, PLAIN_TCP) and self.curve is None
         return is_bare_tcp and self.has_secret and not self.private_network
@@ -130,12 +129,10 @@ def check_listen(endpoint: str, security: Security) -> None:
     if is_local(endpoint):
         return
     scheme = scheme_of(endpoint)
-    if not ({ZEROMQ_TCP: security.curve, TLS_TCP: security.tls}.get(scheme) or security.has_secret):
-        raise LocalProtocolError(
-            ErrorCode.AUTH_UNSUPPORTED,
-            "endpoint",
-            f"{endpoint} can be reached from other machines: {_REMEDIES[scheme]}",
-        )
+    has_keys = (scheme == ZEROMQ_TCP and security.curve) or (scheme == TLS_TCP and security.tls)
+    if not (has_keys or security.has_secret):
+        reason = f"{endpoint} can be reached from other machines: {_REMEDIES[scheme]}"
+        raise LocalProtocolError(ErrorCode.AUTH_UNSUPPORTED, "endpoint", reason)
 
 
 def check_fits(endpoint: str, security: Security) -> None:

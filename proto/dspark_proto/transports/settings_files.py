@@ -31,7 +31,7 @@ _MAX_LINK_DEPTH: Final = 40
 
 @dataclass(frozen=True, slots=True)
 class SettingsFile:
-    """The content of a file. ``exposure`` is the complaint if it is transient and other users have access to it."""
+    """The content of a file. ``exposure`` is a warning if the file is transient and other users can access it."""
 
     content: bytes = field(repr=False)
     is_regular: bool
@@ -123,7 +123,7 @@ def _is_in_memory(absolute_path: str) -> bool:
 
 
 def _names_descriptor(path: str) -> bool:
-    """Return whether an absolute path, or a symbolic link behind it, is like ``/dev/stdin``.
+    """Return whether an absolute path, or a symbolic link's target, is like ``/dev/stdin``.
 
     A pipe of Windows counts too. It must be recognised by its name, because even ``stat`` would connect to it.
     """

@@ -1,7 +1,7 @@
 """Sends and receives the wire protocol's frames on one non-blocking stream socket, plain or under TLS (SPEC.md 14).
 
-Sending goes straight from the caller's buffers to the kernel. Only what a slow peer leaves is copied, into a bounded
-queue. ``send`` waits for a peer that is reading, but not for a stalled peer. Receiving goes into a
+Sending goes straight from the caller's buffers to the kernel. Only what the kernel does not take is copied, into a
+bounded queue. ``send`` waits for a peer that is reading, but not for a stalled peer. Receiving goes into a
 :class:`FrameBuffer`. A fault of the peer, an end of the stream or a reset closes the stream, and raises nothing.
 """
 
@@ -29,8 +29,7 @@ PATIENCE_S: Final = 0.05
 _VIEWS_MAX: Final = 256
 """The most buffers per system call. The system's own limit is 1,024."""
 
-_TLS_RECORD_BYTES: Final = 16 * 1024
-"""Largest TLS record."""
+_MAX_TLS_RECORD_BYTES: Final = 16 * 1024
 
 _MAGIC: Final = (memoryview(MAGIC),)
 
@@ -48,7 +47,6 @@ class Stream:
         self.trouble: str | None = None
         """The reason why the stream closed, if the system or TLS gave one."""
         self.handshake_error: OSError | None = None
-        """What ended the handshake of TLS."""
         self.tls_refused = False
         """Whether a TLS error closed the stream. A port probe that just disconnects does not count."""
         self.is_ready = True
@@ -77,10 +75,7 @@ class Stream:
             self._magic_bytes_sent = self._write(_MAGIC)
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int) -> bool:
-        """Send or queue all of ``frames``.
-
-        Return False, and take none, if the stream is closed or its queue is full.
-        """
+        """Send or queue all of ``frames``. Return False, and take none, if the stream is closed or its queue full."""
         parts = [byte_view(frame) for frame in frames]
         if self._queue and not self.drains_to(self._queue_bytes_max - sum(map(len, parts)), timeout_ms):
             return False
@@ -112,13 +107,13 @@ class Stream:
         while parts and not self.is_closed:
             written = self._write(parts)
             if written:
-                parts = _after(parts, written)
+                parts = _drop_written(parts, written)
             elif not self.is_closed and not self._becomes_writable(deadline):
                 break
         return [] if self.is_closed else parts
 
     def _becomes_writable(self, deadline: float) -> bool:
-        """Whether the peer makes room soon."""
+        """Wait up to ``STALL_MS`` for the socket to become writable, unless the ``deadline`` has passed."""
         return time.monotonic() <= deadline and wait_for(self.socket, POLLOUT, STALL_MS)
 
     def _flush(self) -> None:
@@ -127,14 +122,14 @@ class Stream:
             if not written:
                 return
             self._queued_bytes -= written
-            unsent_parts = _after([self._queue.popleft()], written)
+            unsent_parts = _drop_written([self._queue.popleft()], written)
             self._queue.extendleft(unsent_parts)
 
     def receive(self) -> list[Received]:
         """Return the frames that are complete. This invalidates the frames of the previous call."""
         self.buffer.recycle()
         while not self.is_closed:
-            free_space = self.buffer.room()
+            free_space = self.buffer.free_space()
             bytes_read = self._read(free_space) if free_space else 0
             if bytes_read is None:
                 return []
@@ -208,13 +203,13 @@ class TlsStream(Stream):
         return self._handshake_writes or super().wants_write
 
     def advance(self) -> None:
-        """Go on with the handshake, or with the queue."""
+        """Continue the handshake, or sending what is queued."""
         if not self.is_ready and not self.is_closed:
-            self._shake_hands()
+            self._advance_handshake()
         if self.is_ready:
             self._flush()
 
-    def _shake_hands(self) -> None:
+    def _advance_handshake(self) -> None:
         self._handshake_writes = False
         try:
             self._tls.do_handshake()
@@ -228,7 +223,7 @@ class TlsStream(Stream):
             self._fail(error)
 
     def receive(self) -> list[Received]:
-        """Take what has arrived, see :meth:`Stream.receive`."""
+        """Return the complete frames, or none before the handshake has ended."""
         self.advance()
         if not self.is_ready:
             return []
@@ -238,14 +233,14 @@ class TlsStream(Stream):
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int) -> bool:
         """Send as :meth:`Stream.send` does. Small frames share a TLS record, since each record costs a system call."""
-        if len(frames) > 1 and sum(map(len, frames)) <= _TLS_RECORD_BYTES:
+        if len(frames) > 1 and sum(map(len, frames)) <= _MAX_TLS_RECORD_BYTES:
             frames = [b"".join(frames)]
         return super().send(frames, timeout_ms)
 
     def _write(self, parts: Sequence[memoryview]) -> int:
         """Write at most one TLS record, so that a write which has to be repeated has the same bytes."""
         try:
-            return self._tls.send(parts[0][:_TLS_RECORD_BYTES])
+            return self._tls.send(parts[0][:_MAX_TLS_RECORD_BYTES])
         except ssl.SSLWantWriteError, ssl.SSLWantReadError:
             return 0
         except OSError as error:
@@ -262,8 +257,8 @@ class TlsStream(Stream):
             return 0
 
 
-def _after(parts: list[memoryview], written: int) -> list[memoryview]:
-    """What is left of ``parts`` after their first ``written`` bytes."""
+def _drop_written(parts: list[memoryview], written: int) -> list[memoryview]:
+    """Return what is left of ``parts`` after their first ``written`` bytes."""
     for index, part in enumerate(parts):
         if written < len(part):
             return [part[written:], *parts[index + 1 :]]

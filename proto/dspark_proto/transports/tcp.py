@@ -4,9 +4,9 @@ A shared secret puts ``plain+tcp://`` under TLS too. ``plain+ipc://`` is a Unix 
 dial, so without a secret each end talks only to a process of its own user.
 
 There is no asyncio. The engine's thread asks for drafts and then waits in the socket, and an event loop would add two
-hand-overs to every round. Frames follow each other on the stream, and each frame's header (*prefix*) gives its length.
-They are views of the receive buffer, from which the protocol copies them once. With ``place`` set, a client receives a
-large reply directly into its final buffer. Spec: SPEC.md, section "Plain TCP mapping".
+thread switches to every round. Frames follow each other on the stream, and each frame's header (*prefix*) gives its
+length. Received frames are views of the receive buffer. With ``place`` set, a client receives a large reply directly
+into its final buffer. Spec: SPEC.md, section "Plain TCP mapping".
 
 - Nothing is allocated for a length that a prefix merely announces. A bad prefix ends its connection at once.
 - Connections, queues and receive memory are bounded.
@@ -26,21 +26,23 @@ from ..buffers import Buffer
 from ..placement import Place, Received
 from ..system import POLLIN, POLLOUT, is_same_user, poll
 from .base import OnRefusal, PeerFrame, ignore_refusal
-from .bounds import ROOMY, LinkCounters, LinkLimits
-from .busy_poll import SLEEP_AT_ONCE, BusyPoll
+from .bounds import LARGE_QUEUE_LIMITS, LinkCounters, LinkLimits
+from .busy_poll import NEVER_SPIN, BusyPoll
 from .dialer import UNREACHABLE_WORKER_S, Dialer, host_of, listen, tune
 from .endpoint import PLAIN_IPC, PLAIN_TCP, TLS_TCP, Address, parse_address
 from .frame_buffer import START_BYTES, FrameBuffer
 from .mismatch import MismatchFinder, explain_secret_tls
-from .renewal import Renewed
+from .renewal import AutoReloaded
 from .security import NO_SECURITY, Security, check_fits, check_listen
 from .stream import Stream, TlsStream
 from .tls import renewed_context
 
 _ACCEPT_BURST: Final = 16
 _READ_WRITE: Final = POLLIN | POLLOUT
-_CLOSED: Final = "the other end closed the connection: if it still runs, check that both name the same scheme"
-_OTHER_USER: Final = "another user has the other end of this socket: to allow that, give both the same --secret-file"
+_CLOSED_MESSAGE: Final = "the other end closed the connection: if it still runs, check that both name the same scheme"
+_OTHER_USER_MESSAGE: Final = (
+    "another user has the other end of this socket: to allow that, give both the same --secret-file"
+)
 _SWEEP_MS: Final = 500
 """The interval at which the connections' timeouts are checked."""
 
@@ -57,7 +59,7 @@ class TcpClient:
         self.endpoint = endpoint
         self.place: Place | None = None
         self._address = parse_address(endpoint)
-        self._limits = limits or ROOMY
+        self._limits = limits or LARGE_QUEUE_LIMITS
         self._tls = renewed_context(endpoint, security, is_server=False)
         self._trusts_own_user_only = self._address.scheme == PLAIN_IPC and not security.has_secret
         self._mismatch = MismatchFinder(endpoint, security)
@@ -67,16 +69,15 @@ class TcpClient:
         """Why the last connection ended, if it was unencrypted and got no frame. The worker may then be encrypting."""
         self._dialer = Dialer(self._address)
         self._stream: Stream | None = None
-        self._waiting = poll()
+        self._poller = poll()
         self._events = 0
-        self._for_frames = BusyPoll(self._limits.spin_us)
-        self._for_the_rest = BusyPoll(self._limits.spin_us)
-        """The busy polling for the rest of a frame that has arrived in part."""
-        self._is_shut = False
+        self._new_frame_poll = BusyPoll(self._limits.spin_us)
+        self._partial_frame_poll = BusyPoll(self._limits.spin_us)
+        self._is_closed = False
 
     @property
     def trouble(self) -> str | None:
-        """Why there is no connection, see ``ClientTransport``."""
+        """Why there is no connection, as a message for the user, or None."""
         trouble = self._dialer.trouble
         return self._mismatch.explain(trouble) if trouble and trouble == self._suspected_tls_mismatch else trouble
 
@@ -89,18 +90,18 @@ class TcpClient:
         return stream.socket.getpeercert(binary_form=True)
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
-        """Send ``frames`` in order, see ``ClientTransport``; waits up to ``timeout_ms`` for the connection."""
+        """Send ``frames`` in order, and return whether they were taken. Wait up to ``timeout_ms`` to connect."""
         if not frames:
             return True
         until = time.monotonic() + timeout_ms / 1000
-        while not self._is_shut:
+        while not self._is_closed:
             stream = self._advance()
             remaining_ms = max(0.0, (until - time.monotonic()) * 1000)
             if stream is not None and stream.is_ready:
                 return stream.send(frames, int(remaining_ms))
             if remaining_ms <= 0:
                 return False
-            self._wait(remaining_ms, SLEEP_AT_ONCE)
+            self._wait(remaining_ms, NEVER_SPIN)
         return False
 
     def knock(self) -> None:
@@ -113,28 +114,28 @@ class TcpClient:
         return self._stream is None or self._stream.drains_to(backlog_bytes, timeout_ms)
 
     def poll(self, timeout_ms: int) -> list[Received]:
-        """Frames that have arrived, see ``ClientTransport``."""
+        """Return the received frames, which are valid until the next call. Wait up to ``timeout_ms`` for the first."""
         until = time.monotonic() + timeout_ms / 1000
-        busy_poll = self._for_frames
-        while not self._is_shut:
+        busy_poll = self._new_frame_poll
+        while not self._is_closed:
             stream = self._advance()
             remaining_ms = max(0.0, (until - time.monotonic()) * 1000)
-            is_due = stream is not None and stream.has_pending
-            if (is_due or self._wait(remaining_ms, busy_poll)) and stream is not None:
+            has_tls_bytes = stream is not None and stream.has_pending
+            if (has_tls_bytes or self._wait(remaining_ms, busy_poll)) and stream is not None:
                 stream.advance()
                 frames = stream.receive()
                 if frames:
                     self._dialer.settle()
                     self._has_received_frame = True
                     return frames
-                busy_poll = self._for_the_rest
+                busy_poll = self._partial_frame_poll
             if remaining_ms <= 0:
                 break
         return []
 
     def close(self) -> None:
-        """Drop the connection; no other is made."""
-        self._is_shut = True
+        """Close the connection for good."""
+        self._is_closed = True
         self._dialer.close()
         if self._stream is not None:
             self._stream.close()
@@ -150,10 +151,10 @@ class TcpClient:
                 stream.close()
         if stream is not None and stream.is_closed:
             self._stream = None
-            end = _explain_end(stream, self._address.scheme, is_server=False)
+            reason = _explain_end(stream, self._address.scheme, is_server=False)
             is_suspect = self._address.scheme == PLAIN_TCP and self._tls is None and not self._has_received_frame
-            self._suspected_tls_mismatch = end if is_suspect else None
-            self._dialer.retry_later(end)
+            self._suspected_tls_mismatch = reason if is_suspect else None
+            self._dialer.retry_later(reason)
         return self._stream
 
     def _connect(self) -> None:
@@ -162,7 +163,7 @@ class TcpClient:
             return
         if self._trusts_own_user_only and not is_same_user(connected):
             connected.close()
-            self._dialer.retry_later(_OTHER_USER)
+            self._dialer.retry_later(_OTHER_USER_MESSAGE)
             return
         self._has_received_frame = False
         buffer = FrameBuffer(self._limits.frame_bytes_max, lambda _: True, self._body_destination)
@@ -171,7 +172,7 @@ class TcpClient:
         except OSError as error:  # the connection has already ended
             connected.close()
             self._dialer.retry_later(error.strerror)
-        self._waiting = poll()
+        self._poller = poll()
         self._events = 0
 
     def _body_destination(self, prefix: memoryview) -> memoryview | None:
@@ -184,9 +185,9 @@ class TcpClient:
             return False
         events = _READ_WRITE if self._stream.wants_write else POLLIN
         if events != self._events:
-            self._waiting.register(self._stream.socket, events)
+            self._poller.register(self._stream.socket, events)
             self._events = events
-        return bool(busy_poll.wait(self._waiting.poll, timeout_ms))
+        return bool(busy_poll.wait(self._poller.poll, timeout_ms))
 
 
 class TcpServer:
@@ -215,23 +216,21 @@ class TcpServer:
         self._listener = listen(address)
         port = 0 if address.scheme == PLAIN_IPC else self._listener.getsockname()[1]
         self._endpoint = str(Address(address.scheme, address.host, port))
-        self._waiting = poll()
-        self._waiting.register(self._listener, POLLIN)
+        self._poller = poll()
+        self._poller.register(self._listener, POLLIN)
         self._peers: dict[bytes, _Peer] = {}
         self._peers_by_descriptor: dict[int, _Peer] = {}
         self._serial = 0
         self._receive_bytes = 0
         self._next_sweep_s = 0.0
-        self._for_frames = BusyPoll(self._limits.spin_us)
-        self._for_the_rest = BusyPoll(self._limits.spin_us)
+        self._new_frame_poll = BusyPoll(self._limits.spin_us)
+        self._partial_frame_poll = BusyPoll(self._limits.spin_us)
 
     @property
     def endpoint(self) -> str:
-        """The bound address."""
         return self._endpoint
 
     def is_connected(self, peer: bytes) -> bool:
-        """Return whether the peer's connection is open, see ``KnowsConnections``."""
         return peer in self._peers
 
     def origin(self, arrival: PeerFrame) -> str:
@@ -240,7 +239,7 @@ class TcpServer:
         return "unknown" if peer is None else peer.host
 
     def send(self, peer: bytes, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
-        """Send ``frames`` to ``peer``, see ``ServerTransport``."""
+        """Send ``frames`` to ``peer`` in order, and return whether they were taken."""
         if not frames:
             return True
         connection = self._peers.get(peer)
@@ -251,17 +250,17 @@ class TcpServer:
         return is_sent
 
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
-        """Frames that have arrived, see ``ServerTransport``."""
+        """Return the received frames, which are valid until the next call. Wait up to ``timeout_ms`` for the first."""
         until = time.monotonic() + timeout_ms / 1000
-        busy_poll = self._for_frames
+        busy_poll = self._new_frame_poll
         while True:
             now = time.monotonic()
-            arrived = self._turn(max(0.0, min((until - now) * 1000, _SWEEP_MS)), busy_poll)
+            arrived = self._poll_once(max(0.0, min((until - now) * 1000, _SWEEP_MS)), busy_poll)
             # Only after reading, so that a frame that came while the caller was busy is in time.
             self._close_idle_peers(now)
             if arrived or time.monotonic() >= until:
                 return arrived
-            busy_poll = self._for_the_rest
+            busy_poll = self._partial_frame_poll
 
     def close(self) -> None:
         """Stop listening and drop every connection."""
@@ -271,11 +270,11 @@ class TcpServer:
         self._peers_by_descriptor.clear()
         self._listener.close()
 
-    def _turn(self, timeout_ms: float, busy_poll: BusyPoll) -> list[PeerFrame]:
+    def _poll_once(self, timeout_ms: float, busy_poll: BusyPoll) -> list[PeerFrame]:
         """Wait once, then serve every socket that is ready."""
         pending = [peer for peer in self._peers.values() if peer.stream.has_pending]
         arrived: list[PeerFrame] = []
-        for descriptor, _ in busy_poll.wait(self._waiting.poll, 0 if pending else timeout_ms):
+        for descriptor, _ in busy_poll.wait(self._poller.poll, 0 if pending else timeout_ms):
             peer = self._peers_by_descriptor.get(descriptor)
             if peer is None:
                 self._accept()
@@ -290,8 +289,8 @@ class TcpServer:
         stream.advance()
         frames = stream.receive()
         if frames:
-            peer.heard_s = time.monotonic()
-            peer.is_known = True
+            peer.last_frame_s = time.monotonic()
+            peer.has_sent_frame = True
         if stream.buffer.fault is not None:
             self.counters.bad_prefixes += 1
         self._update_polling(peer)
@@ -305,17 +304,17 @@ class TcpServer:
             return
         events = _READ_WRITE if peer.stream.wants_write else POLLIN
         if events != peer.events:
-            self._waiting.modify(peer.descriptor, events)
+            self._poller.modify(peer.descriptor, events)
             peer.events = events
 
     def _forget(self, peer: _Peer) -> None:
-        if peer.stream.tls_refused and not peer.is_known:
+        if peer.stream.tls_refused and not peer.has_sent_frame:
             self.on_refusal(peer.host, "tls", _explain_end(peer.stream, self._scheme, is_server=True))
         del self._peers[peer.name]
         self._receive_bytes -= peer.stream.buffer.capacity
         # A closed socket does not know its descriptor any more.
         del self._peers_by_descriptor[peer.descriptor]
-        self._waiting.unregister(peer.descriptor)
+        self._poller.unregister(peer.descriptor)
 
     def _accept(self) -> None:
         for _ in range(_ACCEPT_BURST):
@@ -324,7 +323,7 @@ class TcpServer:
             except OSError:  # none is left, one went away, or the process may open no more files
                 return
             if self._trusts_own_user_only and not is_same_user(accepted):
-                self.on_refusal(host_of(accepted), "user", _OTHER_USER)
+                self.on_refusal(host_of(accepted), "user", _OTHER_USER_MESSAGE)
                 accepted.close()
                 continue
             if len(self._peers) >= self._limits.connections_max or not self._reserve_receive_bytes(START_BYTES):
@@ -342,16 +341,11 @@ class TcpServer:
         self._serial += 1
         host = host_of(accepted)
         tune(accepted, UNREACHABLE_WORKER_S)
-        stream = _make_stream(
-            accepted,
-            FrameBuffer(self._limits.frame_bytes_max, self._reserve_receive_bytes),
-            self._limits,
-            self._tls,
-            None,
-        )
+        buffer = FrameBuffer(self._limits.frame_bytes_max, self._reserve_receive_bytes)
+        stream = _make_stream(accepted, buffer, self._limits, self._tls, host=None)
         peer = _Peer(self._serial.to_bytes(8, "big"), host, stream, stream.socket.fileno(), time.monotonic())
         self._peers[peer.name] = self._peers_by_descriptor[peer.descriptor] = peer
-        self._waiting.register(peer.descriptor, peer.events)
+        self._poller.register(peer.descriptor, peer.events)
 
     def _reserve_receive_bytes(self, size: int) -> bool:
         """Count ``size`` more bytes of receive memory as used, or return False if that would exceed the limit."""
@@ -366,8 +360,8 @@ class TcpServer:
             return
         self._next_sweep_s = now + _SWEEP_MS / 1000
         for peer in list(self._peers.values()):
-            allowed_ms = self._limits.idle_ms if peer.is_known else self._limits.first_frame_ms
-            if (now - peer.heard_s) * 1000 > allowed_ms:
+            allowed_ms = self._limits.idle_ms if peer.has_sent_frame else self._limits.first_frame_ms
+            if (now - peer.last_frame_s) * 1000 > allowed_ms:
                 self.counters.overdue += 1
                 peer.stream.close()
                 self._forget(peer)
@@ -375,17 +369,14 @@ class TcpServer:
 
 @dataclass(slots=True, eq=False)
 class _Peer:
-    """An accepted connection.
-
-    ``is_known`` is true once a whole frame has come, and ``heard_s`` is when the last did.
-    """
+    """An accepted connection."""
 
     name: bytes
     host: str
     stream: Stream
     descriptor: int
-    heard_s: float
-    is_known: bool = False
+    last_frame_s: float  # or the time of connecting, before the first frame
+    has_sent_frame: bool = False
     events: int = POLLIN
 
 
@@ -393,20 +384,17 @@ def _explain_end(stream: Stream, scheme: str, *, is_server: bool) -> str:
     """Return why a stream has closed."""
     if scheme == PLAIN_TCP and stream.handshake_error is not None:
         return explain_secret_tls(stream.handshake_error, is_server=is_server)
-    return stream.trouble or _CLOSED
+    return stream.trouble or _CLOSED_MESSAGE
 
 
 def _make_stream(
     connected: socket.socket,
     buffer: FrameBuffer,
     limits: LinkLimits,
-    tls: Renewed[ssl.SSLContext] | None,
+    tls: AutoReloaded[ssl.SSLContext] | None,
     host: str | None,
 ) -> Stream:
-    """The stream over a connected socket; ``host`` is the name that a server's certificate must have.
-
-    Raises OSError when the connection is gone already.
-    """
+    """Wrap a connected socket. ``host`` is the name in the server's certificate, and None on the server's side."""
     if tls is None:
         return Stream(connected, buffer, limits.queue_bytes_max)
     context = tls.current()

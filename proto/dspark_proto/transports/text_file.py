@@ -22,7 +22,7 @@ _CONTROL_CHARACTERS: Final = re.compile(r"[\x00-\x08\x0e-\x1f\x7f]")
 
 
 class TextFileError(ValueError):
-    """A file that is no text in UTF-8; the text names the file, the line and the remedy."""
+    """A file is not UTF-8 text. The message names the file, the line and the remedy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ def decode(raw: bytes, path: Path, *, verbatim: bool = False) -> str:
 
     ``verbatim`` removes only a mark at the beginning, since some vocabularies have that character as a token.
     """
-    if b"\0" in raw:  # valid UTF-8, but no part of a text
+    if b"\0" in raw:  # valid UTF-8, but a sign of UTF-16 or a binary file
         line = len(raw[: raw.index(b"\0") + 1].splitlines())
         raise TextFileError(f"{path}: line {line}: the file has a NUL byte, as in UTF-16: save it as UTF-8")
     try:

@@ -10,12 +10,12 @@ from typing import Final
 
 from . import settings_files
 from .base import TransportError
-from .renewal import Renewed
+from .renewal import AutoReloaded
 from .secret_keys import tls_context
 from .security import Security, TlsFiles, read_private
 
 _SAME_CA: Final = "both ends need the --tls-ca that signed the other's certificate"
-_REMEDIES: Final = {
+_REMEDY_BY_KEYWORD: Final = {
     "expired": "renew the certificate",
     "not yet valid": "check the clocks of both machines",
     "mismatch": "connect by a name or address that the worker's certificate lists in subjectAltName",
@@ -33,14 +33,15 @@ def explain(error: OSError) -> str:
         reason = f"TLS failed: {error.reason or error}"
     else:
         return error.strerror or str(error)
-    return f"{reason}: {next((text for word, text in _REMEDIES.items() if word in reason.lower()), _SAME_CA)}"
+    remedy = next((text for keyword, text in _REMEDY_BY_KEYWORD.items() if keyword in reason.lower()), _SAME_CA)
+    return f"{reason}: {remedy}"
 
 
-def renewed_context(endpoint: str, security: Security, *, is_server: bool) -> Renewed[ssl.SSLContext] | None:
+def renewed_context(endpoint: str, security: Security, *, is_server: bool) -> AutoReloaded[ssl.SSLContext] | None:
     """Return the context for ``endpoint``, which is rebuilt when its files change, or None for a link without TLS."""
     if (files := security.tls) is not None:
         make = server_context if is_server else client_context
-        return Renewed([files.ca, files.certificate, files.key], lambda: make(files))
+        return AutoReloaded([files.ca, files.certificate, files.key], lambda: make(files))
     if security.encrypts_with_secret(endpoint):
         # A worker keeps its secret until it restarts, as it must on ZeroMQ.
         keys = security.pinned() if is_server else security
@@ -49,14 +50,14 @@ def renewed_context(endpoint: str, security: Security, *, is_server: bool) -> Re
 
 
 def server_context(files: TlsFiles) -> ssl.SSLContext:
-    """The worker's context. Raises :class:`TransportError` naming the file that cannot be used."""
+    """Build the worker's context. Raises :class:`TransportError` naming the file that cannot be used."""
     context = _context(ssl.PROTOCOL_TLS_SERVER, files)
     context.num_tickets = 0  # without resumption, every connection presents its certificate
     return context
 
 
 def client_context(files: TlsFiles) -> ssl.SSLContext:
-    """The verifier's context. Raises :class:`TransportError` naming the file that cannot be used."""
+    """Build the verifier's context. Raises :class:`TransportError` naming the file that cannot be used."""
     context = _context(ssl.PROTOCOL_TLS_CLIENT, files)
     context.check_hostname = True
     return context

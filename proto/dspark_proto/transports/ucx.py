@@ -1,8 +1,9 @@
 """The transport ``ucx://host:port`` between a verifier and a draft worker, for RDMA networks.
 
 It needs the package ``ucxx``. UCX uses only the transports that the variable ``UCX_TLS`` lists, and never falls back.
-The two ends first *meet*: they exchange their UCX addresses over TCP at the endpoint's address (see ``ucx_meeting``).
-Frames then go through a `UcxLink`. Spec: SPEC.md, section "UCX mapping".
+The two ends first exchange their UCX addresses over a TCP connection, in a handshake called the `Meeting`. Frames then
+go through a `UcxLink`, which wraps the UCX library. Its `UcxPeer` is the state of one connection.
+Spec: SPEC.md, section "UCX mapping".
 
 - A link ends with its TCP connection or its UCX endpoint. Its late frames never reach another link.
 - Connections, queues and receive memory are bounded.
@@ -19,8 +20,8 @@ from typing import Final
 from ..buffers import Buffer
 from ..placement import Place
 from .base import NO_PATH, OnRefusal, PeerFrame, TransportError, ignore_refusal
-from .bounds import ROOMY, LinkCounters, LinkLimits
-from .busy_poll import SLEEP_AT_ONCE, BusyPoll
+from .bounds import LARGE_QUEUE_LIMITS, LinkCounters, LinkLimits
+from .busy_poll import NEVER_SPIN, BusyPoll
 from .dialer import UNREACHABLE_WORKER_S, Dialer, host_of, listen, tune
 from .endpoint import Address, parse_address
 from .security import NO_SECURITY, Security, check_fits, check_listen
@@ -55,26 +56,27 @@ class UcxClient:
         check_fits(endpoint, security)
         self.endpoint = endpoint
         self._dialer = Dialer(parse_address(endpoint))
-        self._limits = limits = limits or ROOMY
+        self._limits = limits = limits or LARGE_QUEUE_LIMITS
         self._link: UcxLink | None = UcxLink(limits)
-        self._for_frames = BusyPoll(limits.spin_us)
-        self._for_the_rest = BusyPoll(limits.spin_us)
+        self._new_frame_poll = BusyPoll(limits.spin_us)
+        self._partial_frame_poll = BusyPoll(limits.spin_us)
         self._meeting: Meeting | None = None
         self._peer: UcxPeer | None = None
-        self._descriptor = 0
+        self._meeting_descriptor = 0
         self._meeting_count = 0
-        self._next_look_s = 0.0
-        self._is_shut = self._is_answered = False
+        self._next_socket_check_s = 0.0
+        self._is_closed = False
+        self._is_answered = False  # whether a frame has arrived on the current connection
         self._first_send_s: float | None = None
 
     @property
     def trouble(self) -> str | None:
-        """Why there is no connection, see ``ClientTransport``."""
+        """Why there is no connection, as a message for the user, or None."""
         return self._explain_silence() or self._dialer.trouble
 
     @property
     def suspicion(self) -> str | None:
-        """The ``trouble`` to come if a new link's first frame stays unanswered, for a caller with a shorter timeout."""
+        """What ``trouble`` will say if the first frame stays unanswered, for a caller with a shorter timeout."""
         return self._explain_no_path() if self._first_send_s and not self._is_answered else None
 
     @property
@@ -88,12 +90,12 @@ class UcxClient:
         return self._link.path(self._peer) if self._link and self._peer else ""
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
-        """Send copies of ``frames`` in order, see ``ClientTransport``."""
+        """Send copies of ``frames`` in order, and return whether they were taken."""
         if not frames:
             return True
         until = time.monotonic() + timeout_ms / 1000
-        self._listen()
-        while not self._is_shut:
+        self._poll_sockets()
+        while not self._is_closed:
             peer = self._advance()
             remaining_ms = max(0.0, (until - time.monotonic()) * 1000)
             if self._link and peer and peer.endpoint is not None:
@@ -101,7 +103,7 @@ class UcxClient:
                 return self._link.send(peer, frames, int(remaining_ms))
             if remaining_ms <= 0:
                 return False
-            self._wait(remaining_ms, SLEEP_AT_ONCE)
+            self._wait(remaining_ms, NEVER_SPIN)
         return False
 
     def try_send(self, frames: Sequence[Buffer], backlog_bytes: int) -> bool:
@@ -118,17 +120,17 @@ class UcxClient:
         """Sleep until ``poll`` may have work to do or, while there is a connection, ``descriptor`` is readable."""
         if self._link:
             self._link.wake_on(descriptor)
-        self._wait(timeout_ms, SLEEP_AT_ONCE)
+        self._wait(timeout_ms, NEVER_SPIN)
 
     def drains_to(self, backlog_bytes: int, timeout_ms: int) -> bool:
         """Return whether the send queue shrinks to ``backlog_bytes`` within ``timeout_ms``."""
         return not (self._link and self._peer) or self._link.drains_to(self._peer, backlog_bytes, timeout_ms)
 
     def poll(self, timeout_ms: int) -> list[memoryview]:
-        """Frames that have arrived, see ``ClientTransport``."""
+        """Return the received frames, which are valid until the next call. Wait up to ``timeout_ms`` for the first."""
         until = time.monotonic() + timeout_ms / 1000
-        busy_poll = self._for_frames
-        while not self._is_shut:
+        busy_poll = self._new_frame_poll
+        while not self._is_closed:
             frames = [frame for _, frame in self._link.arrived()] if self._link else []
             self._is_answered |= bool(frames)
             self._advance()
@@ -137,15 +139,15 @@ class UcxClient:
                 return frames
             remaining_ms = (until - time.monotonic()) * 1000
             if remaining_ms <= 0:
-                self._listen()
+                self._poll_sockets()
                 break
             self._wait(remaining_ms, busy_poll)
-            busy_poll = self._for_the_rest
+            busy_poll = self._partial_frame_poll
         return []
 
     def close(self) -> None:
-        """End the link; no other is made."""
-        self._is_shut = True
+        """Close the connection for good."""
+        self._is_closed = True
         self._dialer.close()
         self._drop()
         self._close_link()
@@ -155,10 +157,10 @@ class UcxClient:
         if self._link and self._meeting and self._peer:
             self._advance_link(self._link, self._meeting, self._peer)
         if self._meeting is None and (connected := self._dialer.advance()) is not None:
-            self._meet(connected)
+            self._begin_meeting(connected)
         return self._peer
 
-    def _meet(self, connected: socket.socket) -> None:
+    def _begin_meeting(self, connected: socket.socket) -> None:
         try:
             link = self._link = self._link or UcxLink(self._limits)
         except TransportError as error:
@@ -166,17 +168,17 @@ class UcxClient:
             self._dialer.retry_later(str(error))
             return
         self._meeting_count += 1
-        self._descriptor = connected.fileno()
-        link.watch(self._descriptor)
+        self._meeting_descriptor = connected.fileno()
+        link.watch(self._meeting_descriptor)
         self._meeting = Meeting(connected, link.address)
         self._peer = link.attach(self._meeting.tag)
 
     def _advance_link(self, link: UcxLink, meeting: Meeting, peer: UcxPeer) -> None:
         """Finish the meeting, or end a link that is lost. A silent TCP socket is read twice a second."""
         now = time.monotonic()
-        if peer.endpoint is None or link.is_called or now >= self._next_look_s:
-            link.is_called = False
-            self._next_look_s = now + _CHECK_INTERVAL_MS / 1000
+        if peer.endpoint is None or link.needs_socket_check or now >= self._next_socket_check_s:
+            link.needs_socket_check = False
+            self._next_socket_check_s = now + _CHECK_INTERVAL_MS / 1000
             meeting.advance()
             if peer.endpoint is None and meeting.peer is not None and not meeting.is_closed:
                 link.connect(peer, meeting.peer)
@@ -184,11 +186,11 @@ class UcxClient:
         if not (meeting.is_closed or overdue or link.is_lost(peer)):
             return
         trouble = "the link's connection ended"
-        is_fruitless = meeting.peer is not None and not self._is_answered
-        if is_fruitless:
+        never_answered = meeting.peer is not None and not self._is_answered
+        if never_answered:
             trouble = (self._explain_silence() or _TURNED_AWAY) if meeting.is_closed else self._explain_no_path()
         self._drop()
-        if is_fruitless:
+        if never_answered:
             # Two UCX workers pair their endpoints by counting them. If only one end has created an endpoint this time,
             # the next attempt would be paired with that closed endpoint. A new UCX worker restarts the count.
             self._close_link()
@@ -199,13 +201,12 @@ class UcxClient:
 
     def _explain_no_path(self) -> str:
         path = self.path
-        return f"{NO_PATH}: {_RDMA_ADVICE if self._link and self._link.cards else _TCP_ADVICE}" + (
-            path and f"; this end uses {path}"
-        )
+        advice = _RDMA_ADVICE if self._link and self._link.cards else _TCP_ADVICE
+        return f"{NO_PATH}: {advice}; this end uses {path}" if path else f"{NO_PATH}: {advice}"
 
     def _drop(self) -> None:
         if self._link and self._meeting and self._peer:
-            self._link.unwatch(self._descriptor)
+            self._link.unwatch(self._meeting_descriptor)
             self._meeting.close()
             self._link.detach(self._peer)
         self._meeting = self._peer = self._first_send_s = None
@@ -216,13 +217,13 @@ class UcxClient:
             self._link.close()
         self._link = None
 
-    def _listen(self) -> None:
+    def _poll_sockets(self) -> None:
         if self._link:
-            self._link.listen()
+            self._link.poll_sockets()
 
     def _wait(self, timeout_ms: float, busy_poll: BusyPoll) -> None:
         if self._link and self._meeting:
-            busy_poll.wait(self._link.look, min(timeout_ms, _CHECK_INTERVAL_MS))
+            busy_poll.wait(self._link.wait, min(timeout_ms, _CHECK_INTERVAL_MS))
         else:
             self._dialer.wait(min(timeout_ms, _CHECK_INTERVAL_MS))
 
@@ -246,7 +247,7 @@ class UcxServer:
         address = parse_address(endpoint)
         self.on_refusal: OnRefusal = ignore_refusal
         self.counters = LinkCounters()
-        self._limits = limits or ROOMY
+        self._limits = limits or LARGE_QUEUE_LIMITS
         self._link = UcxLink(self._limits)
         self._listener = listen(address)
         self._endpoint = str(Address(address.scheme, address.host, self._listener.getsockname()[1]))
@@ -254,17 +255,15 @@ class UcxServer:
         self._accepted: dict[bytes, _AcceptedLink] = {}
         self._accepted_by_tag: dict[int, _AcceptedLink] = {}
         self._serial = 0
-        self._next_look_s = 0.0
-        self._for_frames = BusyPoll(self._limits.spin_us)
-        self._for_the_rest = BusyPoll(self._limits.spin_us)
+        self._next_socket_check_s = 0.0
+        self._new_frame_poll = BusyPoll(self._limits.spin_us)
+        self._partial_frame_poll = BusyPoll(self._limits.spin_us)
 
     @property
     def endpoint(self) -> str:
-        """The bound address."""
         return self._endpoint
 
     def is_connected(self, peer: bytes) -> bool:
-        """Return whether the peer's connection is open, see ``KnowsConnections``."""
         return peer in self._accepted
 
     def origin(self, arrival: PeerFrame) -> str:
@@ -279,30 +278,30 @@ class UcxServer:
         accepted_link = self._accepted.get(peer)
         if accepted_link is None:
             return False
-        self._link.listen()
-        if self._link.is_called:
+        self._link.poll_sockets()
+        if self._link.needs_socket_check:
             self._check_sockets(time.monotonic())
         return not self._link.is_lost(accepted_link.peer) and self._link.send(accepted_link.peer, frames, timeout_ms)
 
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
-        """Frames that have arrived, see ``ServerTransport``."""
+        """Return the received frames, which are valid until the next call. Wait up to ``timeout_ms`` for the first."""
         until = time.monotonic() + timeout_ms / 1000
-        busy_poll = self._for_frames
+        busy_poll = self._new_frame_poll
         while self._listener.fileno() >= 0:
             frames = [
                 self._record_frame(self._accepted_by_tag[peer.tag], frame) for peer, frame in self._link.arrived()
             ]
             now = time.monotonic()
-            if self._link.is_called or now >= self._next_look_s:
+            if self._link.needs_socket_check or now >= self._next_socket_check_s:
                 self._check_sockets(now)
             remaining_ms = (until - now) * 1000
             if frames:
                 return frames
             if remaining_ms <= 0:
-                self._link.listen()
+                self._link.poll_sockets()
                 return frames
-            busy_poll.wait(self._link.look, min(remaining_ms, _CHECK_INTERVAL_MS))
-            busy_poll = self._for_the_rest
+            busy_poll.wait(self._link.wait, min(remaining_ms, _CHECK_INTERVAL_MS))
+            busy_poll = self._partial_frame_poll
         return []
 
     def close(self) -> None:
@@ -315,14 +314,14 @@ class UcxServer:
         self._link.close()
 
     def _record_frame(self, accepted_link: _AcceptedLink, frame: memoryview) -> PeerFrame:
-        accepted_link.heard_s = time.monotonic()
-        accepted_link.is_known = True
+        accepted_link.last_frame_s = time.monotonic()
+        accepted_link.has_sent_frame = True
         return PeerFrame(accepted_link.name, frame)
 
     def _check_sockets(self, now: float) -> None:
         """Accept new TCP connections, advance the meetings, and check the timeouts."""
-        self._link.is_called = False
-        self._next_look_s = now + _CHECK_INTERVAL_MS / 1000
+        self._link.needs_socket_check = False
+        self._next_socket_check_s = now + _CHECK_INTERVAL_MS / 1000
         self._accept()
         for accepted_link in list(self._accepted.values()):
             self._advance_link(accepted_link)
@@ -356,27 +355,23 @@ class UcxServer:
 
     def _advance_link(self, accepted_link: _AcceptedLink) -> None:
         """Finish the meeting, or end a link that is lost or has sent no frame for too long."""
-        accepted_link.meeting.advance()
-        if (
-            accepted_link.peer.endpoint is None
-            and accepted_link.meeting.peer is not None
-            and not accepted_link.meeting.is_closed
-        ):
+        meeting = accepted_link.meeting
+        peer = accepted_link.peer
+        meeting.advance()
+        if peer.endpoint is None and meeting.peer is not None and not meeting.is_closed:
             try:
-                self._link.reserve(
-                    1 + sum(other_link.peer.endpoint is not None for other_link in self._accepted.values())
-                )
+                self._link.reserve(1 + sum(other.peer.endpoint is not None for other in self._accepted.values()))
             except TransportError as error:
-                self.on_refusal(host_of(accepted_link.meeting.socket), "memlock", str(error))
-                accepted_link.peer.is_broken = True
+                self.on_refusal(host_of(meeting.socket), "memlock", str(error))
+                peer.is_broken = True
             else:
-                self._link.connect(accepted_link.peer, accepted_link.meeting.peer)
-                if accepted_link.peer.is_broken:
-                    self.on_refusal(host_of(accepted_link.meeting.socket), "ucx", _UNREACHABLE)
-        allowed_ms = self._limits.idle_ms if accepted_link.is_known else self._limits.first_frame_ms
-        overdue = (time.monotonic() - accepted_link.heard_s) * 1000 > allowed_ms
+                self._link.connect(peer, meeting.peer)
+                if peer.is_broken:
+                    self.on_refusal(host_of(meeting.socket), "ucx", _UNREACHABLE)
+        allowed_ms = self._limits.idle_ms if accepted_link.has_sent_frame else self._limits.first_frame_ms
+        overdue = (time.monotonic() - accepted_link.last_frame_s) * 1000 > allowed_ms
         self.counters.overdue += overdue
-        if overdue or accepted_link.meeting.is_closed or self._link.is_lost(accepted_link.peer):
+        if overdue or meeting.is_closed or self._link.is_lost(peer):
             self._forget(accepted_link)
 
     def _forget(self, accepted_link: _AcceptedLink) -> None:
@@ -388,11 +383,11 @@ class UcxServer:
 
 @dataclass(slots=True, eq=False)
 class _AcceptedLink:
-    """An accepted link. ``is_known`` is true once a whole frame has come, and ``heard_s`` is when the last did."""
+    """An accepted connection. Before its first frame, ``last_frame_s`` is the time of connecting."""
 
     name: bytes
     meeting: Meeting
     descriptor: int
     peer: UcxPeer
-    heard_s: float
-    is_known: bool = False
+    last_frame_s: float
+    has_sent_frame: bool = False

@@ -3,14 +3,11 @@
 That is memory registration, the *lanes* (transport and device) of an endpoint, and the version of the loaded UCX. A
 *card* is an RDMA device, *staging* is the registered memory for frames, and *memlock* is the limit `ulimit -l`.
 Importing this module raises :class:`TransportError` if ``ucxx`` cannot be used.
-
-The settings for GPU memory that ``ucxx`` writes into the environment are removed. If ``UCX_TLS`` names TCP alone, the
-defaults are ``UCX_TCP_TX_SEG_SIZE=256k``, ``UCX_TCP_RX_SEG_SIZE=512k`` and ``UCX_RNDV_THRESH=1m``, which make large
-messages cheaper.
 """
 
 import ctypes
 import logging
+import math
 import os
 import re
 from collections.abc import Iterator
@@ -24,16 +21,16 @@ from .base import TransportError
 
 logger = logging.getLogger(__name__)
 
-OLDEST: Final = (1, 20)
+MIN_UCX_VERSION: Final = (1, 20)
 """The oldest release of UCX that ``ucxx`` runs on."""
 
 
 def loaded_file() -> str | None:
     """Return the path of the UCX library that this process has loaded, which is the wheel's or the system's."""
     maps = Path("/proc/self/maps")
-    library_match = (
-        re.search(r"/.*/libucp[^/\n]*\.so[.\d]*$", maps.read_text(), re.MULTILINE) if maps.exists() else None
-    )
+    if not maps.exists():
+        return None
+    library_match = re.search(r"/.*/libucp[^/\n]*\.so[.\d]*$", maps.read_text(), re.MULTILINE)
     return library_match[0] if library_match else None
 
 
@@ -43,20 +40,20 @@ def _loaded_version(file: str) -> tuple[int, ...]:
     return tuple(number.value for number in numbers)
 
 
-def _why_not(error: Exception) -> str:
-    if (file := loaded_file()) and (version := _loaded_version(file)) < OLDEST:
+def _explain_import_error(error: Exception) -> str:
+    if (file := loaded_file()) and (version := _loaded_version(file)) < MIN_UCX_VERSION:
         return (
-            f"ucx: {file} is UCX {'.'.join(map(str, version))}, and ucxx needs {OLDEST[0]}.{OLDEST[1]} or newer: "
-            "put such a one first in LD_LIBRARY_PATH"
+            f"ucx: {file} is UCX {'.'.join(map(str, version))}, "
+            f"and ucxx needs {MIN_UCX_VERSION[0]}.{MIN_UCX_VERSION[1]} or newer: put such a one first in LD_LIBRARY_PATH"
         )
     return f"ucxx is not usable ({error}): pip install 'ucxx-cu13>=0.53,<1'"
 
 
 @contextmanager
-def _environment_kept() -> Iterator[None]:
+def _removing_new_ucx_variables() -> Iterator[None]:
     """Remove the UCX variables that are added to the environment meanwhile.
 
-    ``ucxx`` sets them for GPU memory: a rendezvous from 8 KiB on, over a single device. They would pass for the user's
+    ``ucxx`` sets them for GPU memory: a rendezvous from 8 KiB on, over a single device. They would look like the user's
     settings, here and for every other use of UCX in this process and its children.
     """
     original_names = set(os.environ)
@@ -69,13 +66,13 @@ def _environment_kept() -> Iterator[None]:
 
 
 try:
-    with _environment_kept():
+    with _removing_new_ucx_variables():
         from ucxx._lib import libucxx as ucx  # type: ignore[import-not-found, unused-ignore]
         from ucxx._lib.arr import Array  # type: ignore[import-not-found, unused-ignore]
 except (ImportError, OSError) as missing:
-    raise TransportError(_why_not(missing)) from None
+    raise TransportError(_explain_import_error(missing)) from None
 
-__all__ = ("Array", "Registration", "cards_of", "check_room", "description", "has_verbs", "lanes_of", "ucx")
+__all__ = ("Array", "Registration", "check_memlock", "count_cards", "description", "has_verbs", "lanes_of", "ucx")
 
 
 _libc: Final = ctypes.CDLL(None, use_errno=True)
@@ -90,7 +87,7 @@ def has_verbs() -> bool:
 
 
 def description() -> str:
-    """The release and the file of the UCX in use, and whether it has verbs."""
+    """Describe the loaded UCX: its release, its file, and whether it supports InfiniBand and RoCE."""
     try:
         verbs = "has InfiniBand and RoCE" if has_verbs() else "has no InfiniBand and no RoCE"
     except ucx.UCXError, OSError:
@@ -98,7 +95,7 @@ def description() -> str:
     return f"UCX {'.'.join(map(str, ucx.get_ucx_version()))} ({loaded_file()}) {verbs}"
 
 
-def cards_of(context: Any) -> int:
+def count_cards(context: Any) -> int:
     """Count the RDMA devices of a context. Only their names end with a port, as in ``rc_mlx5/mlx5_0:1``."""
     return len(set(re.findall(r"resource .* (?!tcp/)\w+/(\S+):\d+$", context.info, re.MULTILINE)))
 
@@ -125,7 +122,7 @@ _LANES_MAX: Final = 64
 
 
 def lanes_of(endpoint: Any) -> list[tuple[str, str]]:
-    """The transports that UCX has chosen for an endpoint that is alive, each with its device."""
+    """Return the (transport, device) pairs that UCX has chosen for a live endpoint."""
     lanes = (_Lane * _LANES_MAX)()
     attributes = _EndpointAttributes(_LANES_FIELD_BIT, b"", lanes, _LANES_MAX, ctypes.sizeof(_Lane))
     if _ucp.ucp_ep_query(ctypes.c_void_p(endpoint.handle), ctypes.byref(attributes)):
@@ -133,7 +130,7 @@ def lanes_of(endpoint: Any) -> list[tuple[str, str]]:
     return [(lane.transport.decode(), lane.device.decode()) for lane in lanes[: attributes.count]]
 
 
-def check_room(cards: int, more_bytes: int) -> None:
+def check_memlock(cards: int, more_bytes: int) -> None:
     """Raise :class:`TransportError` unless ``memlock`` lets each RDMA card pin another ``more_bytes``.
 
     UCX must never reach the limit itself, because it retries for ever if it cannot pin its own buffers.
@@ -142,7 +139,7 @@ def check_room(cards: int, more_bytes: int) -> None:
     if cards and limit is not None and (need := memlock.pinned_bytes() + cards * more_bytes) > limit:
         devices = f" on {cards} devices (UCX_NET_DEVICES can name fewer)" if cards > 1 else ""
         raise TransportError(
-            f"ucx: this process needs {-(-need >> 20)} MiB of locked memory for RDMA{devices}, "
+            f"ucx: this process needs {math.ceil(need / 2**20)} MiB of locked memory for RDMA{devices}, "
             f"and memlock is {limit >> 10} KiB: {memlock.REMEDY}"
         )
 
@@ -153,7 +150,7 @@ class _MapParameters(ctypes.Structure):
     _fields_ = (("field_mask", ctypes.c_uint64), ("address", ctypes.c_void_p), ("length", ctypes.c_size_t))
 
 
-_ADDRESS_AND_LENGTH: Final = 0b11
+_ADDRESS_AND_LENGTH: Final = 0b11  # the bits of `field_mask` for these two fields
 _SPARE_BYTES: Final = 16 * 2**20
 """The part of ``memlock`` that staging leaves for each card, for the buffers that UCX pins on first use."""
 
@@ -165,7 +162,7 @@ class Registration:
     part of it find it. That needs a context with the feature RMA, or the range lacks the rights that transfers ask for.
 
     No handle is kept. UCX aborts a transfer by revoking the registration, and would wait for ever for such a handle.
-    ``mlock`` comes first, because it meets the same limit as a card does, and reports that clearly. Without
+    ``mlock`` comes first, because it hits the same limit as a card does, and reports that clearly. Without
     ``needs_lock``, as over TCP, too low a limit is only a warning.
     """
 
@@ -179,14 +176,15 @@ class Registration:
         """Grow the range to ``memory``, which must begin at the same address. Raises :class:`TransportError`."""
         start = ctypes.addressof(ctypes.c_char.from_buffer(memory))
         old_bytes = self._range.length
-        added_range = ctypes.c_void_p(start + old_bytes), ctypes.c_size_t(len(memory) - old_bytes)
-        check_room(self._cards, added_range[1].value + _SPARE_BYTES)
+        added_bytes = len(memory) - old_bytes
+        added_range = ctypes.c_void_p(start + old_bytes), ctypes.c_size_t(added_bytes)
+        check_memlock(self._cards, added_bytes + _SPARE_BYTES)
         if _libc.mlock(*added_range):
             refusal = _explain_pin_failure(len(memory), os.strerror(ctypes.get_errno()))
             if self._needs_lock:
                 raise TransportError(refusal)
             logger.warning("%s; TCP goes on without, and RDMA would not", refusal)
-            ctypes.memset(added_range[0], 0, added_range[1].value)  # or a round would pay for each page's first use
+            ctypes.memset(start + old_bytes, 0, added_bytes)  # take the page faults now, and not during a round
         new_range = _MapParameters(_ADDRESS_AND_LENGTH, start, len(memory))
         if status := self._register(new_range):
             _libc.munlock(*added_range)

@@ -5,9 +5,8 @@ peer, and UCX keeps each link's order. A *card* is an RDMA device. *Staging* is 
 *blocks*. Sending copies the frames into a block, because UCX reads them after ``send`` has returned. UCX makes progress
 only when it is called, in the next ``send`` or ``poll``.
 
-A message is probed first, so that its length is known and bounded before it gets memory. Receives that are posted in
-advance would save only 2 of 18 us for a small message, and 8 of 47 us for a STEP. And each link would have to hold
-memory for its largest possible message, since a longer message fails the receive and ends the link.
+A message is probed first, so that its length is known and bounded before it gets memory. Pre-posted receives would save
+only 2 to 8 us per message, and each link would have to hold memory for its largest possible message.
 
 - UCX uses only the transports that ``UCX_TLS`` names, and only registered memory. Each link's staging is registered at
   its start, and more only for a message that does not fit.
@@ -28,16 +27,17 @@ from typing import Any, Final
 
 from ..buffers import Buffer, byte_view
 from .base import TransportError
-from .block_pool import SMALLEST_BYTES, BlockPool
+from .block_pool import MIN_BLOCK_BYTES, BlockPool
 from .bounds import LinkLimits
-from .ucx_library import Array, Registration, cards_of, check_room, has_verbs, lanes_of, ucx
+from .ucx_library import Array, Registration, check_memlock, count_cards, has_verbs, lanes_of, ucx
 from .ucx_meeting import Introduction
 from .ucx_message import HEAD_BYTES_MAX, frames_of, message_bytes, messages_of, write_message
 from .ucx_path import describe
 
 _CLOSE_PERIOD_NS: Final = 10_000_000
 _CLOSE_ATTEMPTS: Final = 3
-_SETTLE_S: Final = 0.1
+_HANDLE_ERRORS: Final = True  # makes an endpoint report a dead peer
+_CLOSE_WAIT_S: Final = 0.1
 """How long ``close`` waits for the transfers of ended links, each of which keeps the UCX worker alive."""
 
 _PROGRESS_MAX: Final = 4096
@@ -62,10 +62,10 @@ _TCP_SETTINGS: Final = {"TCP_TX_SEG_SIZE": "256k", "TCP_RX_SEG_SIZE": "512k", "R
 """The settings that apply only when UCX runs over TCP.
 
 Its default segments of 8 KiB make a large frame up to three times as slow. A rendezvous costs two more wake-ups before
-any byte of a STEP moves, which pays off only with RDMA.
+any byte of a STEP moves, which is worthwhile only with RDMA.
 """
 
-_WITHOUT_CARDS: Final = {"tcp", "self", "shm", "sm", "mm", "posix", "sysv", "cma"}
+_NON_RDMA_TRANSPORTS: Final = {"tcp", "self", "shm", "sm", "mm", "posix", "sysv", "cma"}
 """Transports that work on memory that is not locked."""
 
 _WAITING_BYTES_FACTOR: Final = 2
@@ -85,15 +85,12 @@ class UcxTransfer:
 
 @dataclass(slots=True, eq=False)
 class UcxPeer:
-    """One link. Without an ``endpoint``, it can receive but not yet send.
+    """The state of one link. Without an ``endpoint``, it can receive but not yet send."""
 
-    ``waiting`` holds the probed messages that have no block yet.
-    """
-
-    tag: int
+    tag: int  # of incoming messages
     endpoint: Any = None
     send_tag: Any = None
-    waiting: deque[Any] = field(default_factory=deque)
+    waiting: deque[Any] = field(default_factory=deque)  # probed messages that have no block yet
     waiting_bytes: int = 0
     receiving: deque[UcxTransfer] = field(default_factory=deque)
     sending: deque[UcxTransfer] = field(default_factory=deque)
@@ -118,25 +115,25 @@ class UcxLink:
         self._limits = limits
         self._peers: dict[int, UcxPeer] = {}
         self._delivered_blocks: list[memoryview] = []
-        self._stray: list[tuple[BlockPool, UcxTransfer]] = []
+        self._abandoned: list[tuple[BlockPool, UcxTransfer]] = []
         """The abandoned transfers that UCX has not ended yet, each with the pool that its block returns to."""
         try:
             context = ucx.UCXContext(_settings(ucx_tls), (ucx.Feature.TAG, ucx.Feature.WAKEUP, ucx.Feature.RMA))
-            self.cards: Final = cards_of(context)
-            check_room(self.cards, _UCX_INTERNAL_BYTES + 2 * limits.staging_bytes)
+            self.cards: Final = count_cards(context)
+            check_memlock(self.cards, _UCX_INTERNAL_BYTES + 2 * limits.staging_bytes)
             self._worker = ucx.UCXWorker(context)
             self._worker.init_blocking_progress_mode()
             self.address: Final = bytes(self._worker.address)
             # Connect to this worker itself, since only that makes UCX refuse transports that cannot detect a dead peer.
             own_address = ucx.UCXAddress.create_from_buffer(self.address)
-            self._worker.create_endpoint_from_worker_address(own_address, True).close_blocking(
+            self._worker.create_endpoint_from_worker_address(own_address, _HANDLE_ERRORS).close_blocking(
                 _CLOSE_PERIOD_NS, _CLOSE_ATTEMPTS
             )
         except ucx.UCXError as error:
             raise TransportError(_explain_unusable_transports(ucx_tls, error)) from None
         except OSError as error:
             raise TransportError(f"ucx: {error}: ucxx needs to write a file in /tmp") from None
-        needs_lock = not set(ucx_tls.split(",")) <= _WITHOUT_CARDS
+        needs_lock = not set(ucx_tls.split(",")) <= _NON_RDMA_TRANSPORTS
         self._registered = [Registration(context, needs_lock, self.cards) for _ in range(2)]
         self._received, self._sent = (
             BlockPool(limits.receive_bytes_max, registration.extend) for registration in self._registered
@@ -147,15 +144,12 @@ class UcxLink:
             self.close()
             raise
         self._descriptor: Final = self._worker.epoll_file_descriptor
-        self._waiting = select.poll()
+        self._poller = select.poll()
         self._socket_poller = select.poll()
-        self._waiting.register(self._descriptor, select.POLLIN)
-        self._wakers = {self._descriptor}
-        self.is_called = False
-        """Whether a watched socket was readable or a link has broken.
-
-        The client or server that owns this object must then check its sockets and links, and clear this flag.
-        """
+        self._poller.register(self._descriptor, select.POLLIN)
+        self._wake_only_descriptors = {self._descriptor}
+        self.needs_socket_check = False
+        """Set when a watched socket was readable or a link has broken. The owner checks both, and clears it."""
 
     def reserve(self, links: int) -> None:
         """Register the staging for this many links. Raises :class:`TransportError`."""
@@ -170,9 +164,9 @@ class UcxLink:
         """
         if self._worker is None:
             return
-        until = time.monotonic() + _SETTLE_S
+        until = time.monotonic() + _CLOSE_WAIT_S
         self._probe()  # ucxx would receive what is left as the worker ends, and wait for its sender without a limit
-        while self._stray and time.monotonic() < until:
+        while self._abandoned and time.monotonic() < until:
             self._progress()
             self._probe()
         for registration in self._registered:
@@ -191,13 +185,13 @@ class UcxLink:
         """Make the link able to send. Marks it broken when UCX cannot reach the address."""
         try:
             address = ucx.UCXAddress.create_from_buffer(introduction.address)
-            peer.endpoint = self._worker.create_endpoint_from_worker_address(address, True)
+            peer.endpoint = self._worker.create_endpoint_from_worker_address(address, _HANDLE_ERRORS)
         except ucx.UCXError:
             peer.is_broken = True
             return
-        peer.send_tag = ucx.UCXXTag(introduction.tag ^ 1)
-        for size in _WARM_UP_BYTES if self.cards else ():
-            if (block := self._sent.take(size, may_grow=False)) is not None:
+        peer.send_tag = ucx.UCXXTag(introduction.tag ^ 1)  # a wrong tag, so that the peer discards the warm-up
+        for size in _WARM_UP_BYTES:
+            if self.cards and (block := self._sent.take(size, may_grow=False)) is not None:
                 block[:size] = bytes(size)  # the block may hold another link's frames
                 self._start_sending(peer, block, size)
         peer.send_tag = ucx.UCXXTag(introduction.tag)
@@ -207,19 +201,19 @@ class UcxLink:
         return "" if peer.endpoint is None or self.is_lost(peer) else describe(lanes_of(peer.endpoint), self.address)
 
     def watch(self, descriptor: int) -> None:
-        """Set ``is_called`` when this socket is found readable, until :meth:`unwatch`."""
-        self._waiting.register(descriptor, select.POLLIN)
+        """Set ``needs_socket_check`` when this socket is found readable, until :meth:`unwatch`."""
+        self._poller.register(descriptor, select.POLLIN)
         self._socket_poller.register(descriptor, select.POLLIN)
 
     def wake_on(self, descriptor: int) -> None:
-        """End the sleep of ``look`` whenever this descriptor is readable, without setting ``is_called``."""
-        if descriptor not in self._wakers:
-            self._wakers.add(descriptor)
-            self._waiting.register(descriptor, select.POLLIN)
+        """End the sleep of ``wait`` when this descriptor is readable, without setting ``needs_socket_check``."""
+        if descriptor not in self._wake_only_descriptors:
+            self._wake_only_descriptors.add(descriptor)
+            self._poller.register(descriptor, select.POLLIN)
 
     def unwatch(self, descriptor: int) -> None:
         """Forget a socket, at once when it has been closed."""
-        self._waiting.unregister(descriptor)
+        self._poller.unregister(descriptor)
         self._socket_poller.unregister(descriptor)
 
     def send(self, peer: UcxPeer, frames: Sequence[Buffer], timeout_ms: int) -> bool:
@@ -249,14 +243,14 @@ class UcxLink:
         until = time.monotonic() + timeout_ms / 1000
         is_late = False
         while True:
-            self._reap(peer)
+            self._free_sent_blocks(peer)
             if peer.is_broken or not peer.sending or peer.sending_bytes <= backlog_bytes:
                 return True
             if is_late:
                 return False
             remaining_ms = (until - time.monotonic()) * 1000
             is_late = remaining_ms <= 0
-            self.look(remaining_ms)
+            self.wait(remaining_ms)
             self._progress()
 
     def _start_sending(self, peer: UcxPeer, block: memoryview, size: int) -> None:
@@ -269,8 +263,7 @@ class UcxLink:
         peer.sending.append(UcxTransfer(request, block, size))
         peer.sending_bytes += size
 
-    def _reap(self, peer: UcxPeer) -> None:
-        """Take back the blocks of what has been sent."""
+    def _free_sent_blocks(self, peer: UcxPeer) -> None:
         for _ in range(len(peer.sending)):
             transfer = peer.sending.popleft()
             if not transfer.request.completed:
@@ -290,10 +283,10 @@ class UcxLink:
         frames: list[tuple[UcxPeer, memoryview]] = []
         for peer in self._peers.values():
             if peer.sending:
-                self._reap(peer)
+                self._free_sent_blocks(peer)
             if peer.waiting or peer.receiving:
                 frames += [(peer, frame) for frame in self._receive(peer)]
-            self.is_called |= peer.is_broken
+            self.needs_socket_check |= peer.is_broken
         return frames
 
     def _progress(self) -> None:
@@ -306,36 +299,36 @@ class UcxLink:
         while (probed_message := self._worker.tag_probe(*_ANY_TAG, remove=True)).matched:
             peer = self._peers.get(probed_message.sender_tag.value)
             if peer is None or peer.is_broken or probed_message.length > self._limits.frame_bytes_max + HEAD_BYTES_MAX:
-                self._throw_away(probed_message)
+                self._discard_message(probed_message)
                 if peer is not None:
                     peer.is_broken = True
             else:
                 peer.waiting.append(probed_message)
-                peer.waiting_bytes += max(probed_message.length, SMALLEST_BYTES)
+                peer.waiting_bytes += max(probed_message.length, MIN_BLOCK_BYTES)
                 peer.is_broken = peer.waiting_bytes > _WAITING_BYTES_FACTOR * self._limits.receive_bytes_max
-        if any(transfer.request.completed for _, transfer in self._stray):
+        if any(transfer.request.completed for _, transfer in self._abandoned):
             self._free_abandoned_blocks()
 
     def _free_abandoned_blocks(self) -> None:
         """Free the blocks of abandoned transfers that have ended. UCX may have revoked the registration to end them."""
-        stray = self._stray
-        self._stray = []
+        stray = self._abandoned
+        self._abandoned = []
         for pool, transfer in stray:
             if transfer.request.completed:
                 pool.give(transfer.block)
             else:
-                self._stray.append((pool, transfer))
+                self._abandoned.append((pool, transfer))
         for registration in self._registered:
             registration.renew()
 
-    def _throw_away(self, probed_message: Any) -> None:
+    def _discard_message(self, probed_message: Any) -> None:
         transfer = self._start_receiving(probed_message)
         if transfer is None:
             return
         if transfer.request.completed:
             self._received.give(transfer.block)
         else:
-            self._stray.append((self._received, transfer))
+            self._abandoned.append((self._received, transfer))
 
     def _start_receiving(self, probed_message: Any, may_grow: bool = True) -> UcxTransfer | None:
         """Receive a probed message into a block; None when there is no memory for it."""
@@ -351,15 +344,13 @@ class UcxLink:
             # A burst waits for the memory of the link's earlier messages, rather than have more registered in a round.
             transfer = self._start_receiving(peer.waiting[0], may_grow=not peer.receiving)
             if transfer is None:
-                # Memory comes back only from frames that are in use or in flight. Without any, the wait would never
-                # end.
-                peer.is_broken = not (
-                    self._delivered_blocks or any(any_peer.receiving for any_peer in self._peers.values())
-                )
+                # Only frames that are in use or in flight can free memory. Without any, the wait would never end.
+                is_any_receiving = any(other.receiving for other in self._peers.values())
+                peer.is_broken = not (self._delivered_blocks or is_any_receiving)
                 break
             peer.receiving.append(transfer)
             peer.waiting.popleft()
-            peer.waiting_bytes -= max(transfer.size, SMALLEST_BYTES)
+            peer.waiting_bytes -= max(transfer.size, MIN_BLOCK_BYTES)
         if peer.receiving and not peer.receiving[-1].request.completed:
             self._progress()
         while not peer.is_broken and peer.receiving and peer.receiving[0].request.completed:
@@ -376,17 +367,17 @@ class UcxLink:
         peer.is_broken = True
         if peer.endpoint is not None:
             peer.endpoint.close_blocking(_CLOSE_PERIOD_NS, _CLOSE_ATTEMPTS)
-        self._stray += [(self._sent, transfer) for transfer in peer.sending]
-        self._stray += [(self._received, transfer) for transfer in peer.receiving]
+        self._abandoned += [(self._sent, transfer) for transfer in peer.sending]
+        self._abandoned += [(self._received, transfer) for transfer in peer.receiving]
         self._free_abandoned_blocks()
         for probed_message in peer.waiting:
-            self._throw_away(probed_message)
+            self._discard_message(probed_message)
 
     def is_lost(self, peer: UcxPeer) -> bool:
         """Whether the link has failed."""
         return peer.is_broken or (peer.endpoint is not None and not peer.endpoint.alive)
 
-    def look(self, timeout_ms: float) -> bool:
+    def wait(self, timeout_ms: float) -> bool:
         """Sleep until ``arrived`` may find something or a watched socket is readable, and return whether that is so.
 
         With a timeout of 0, only UCX is polled.
@@ -395,18 +386,20 @@ class UcxLink:
             return bool(self._worker.progress_once())
         if not self._worker.arm():
             return True
-        ready_descriptors = self._waiting.poll(timeout_ms)
-        self.is_called |= any(descriptor not in self._wakers for descriptor, _ in ready_descriptors)
+        ready_descriptors = self._poller.poll(timeout_ms)
+        self.needs_socket_check |= any(
+            descriptor not in self._wake_only_descriptors for descriptor, _ in ready_descriptors
+        )
         return bool(ready_descriptors)
 
-    def listen(self) -> None:
-        """Poll only the watched sockets, and update ``is_called``."""
-        self.is_called |= bool(self._socket_poller.poll(0))
+    def poll_sockets(self) -> None:
+        """Poll only the watched sockets, and update ``needs_socket_check``."""
+        self.needs_socket_check |= bool(self._socket_poller.poll(0))
 
     @property
     def quarantined(self) -> int:
         """The number of blocks of ended links whose transfers UCX has not yet confirmed as ended."""
-        return len(self._stray)
+        return len(self._abandoned)
 
 
 def _succeeded(request: Any) -> bool:
@@ -421,7 +414,7 @@ def _settings(ucx_tls: str) -> dict[str, str]:
     """Return the settings of a UCX context. The user's environment variables take precedence."""
     names = set(ucx_tls.split(","))
     defaults = _TCP_SETTINGS if names <= {"tcp", "self"} else {}
-    if not all(name in _WITHOUT_CARDS or name.startswith("ud") for name in names) and has_verbs():
+    if not all(name in _NON_RDMA_TRANSPORTS or name.startswith("ud") for name in names) and has_verbs():
         defaults = _RC_SETTINGS
     # A setting here would also override a specific transport's variable, such as UCX_RC_MLX5_TIMEOUT.
     user_variables = {re.sub("^UCX_(RC_VERBS|RC_MLX5|DC_MLX5)_", "UCX_RC_", name) for name in os.environ}

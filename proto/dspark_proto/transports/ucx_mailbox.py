@@ -22,14 +22,11 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from .block_pool import BlockPool
-from .bounds import ROOMY
+from .bounds import LARGE_QUEUE_LIMITS
 from .ucx_message import frames_of, message_bytes, write_message
 
-CAPACITY_BYTES: Final = ROOMY.receive_bytes_max
-"""The size of the mapping.
-
-Only the default limits' ``staging_bytes`` take memory, until a larger message needs more.
-"""
+CAPACITY_BYTES: Final = LARGE_QUEUE_LIMITS.receive_bytes_max
+"""The size of the mapping. Only its first ``staging_bytes`` take memory, until a larger message needs more."""
 
 CONTROL: Final = 0
 """The ``connection_id`` of a message that is meant for the other process itself, and holds no wire frames."""
@@ -58,7 +55,7 @@ class MailboxEnd(NamedTuple):
 
 
 class MailboxMessage(NamedTuple):
-    """The frames of one notice. They lie in the shared staging, where a faulty writer can still change them."""
+    """The frames of one notice. They are views of the shared staging, which a faulty writer can still change."""
 
     connection_id: int
     frames: list[memoryview]
@@ -111,7 +108,7 @@ class Outbox:
         self._receipts = _PipeReader(end.receipts)
         staging = memoryview(mmap.mmap(end.staging, CAPACITY_BYTES))
         self._pool = BlockPool(CAPACITY_BYTES, lambda ready: os.posix_fallocate(end.staging, 0, len(ready)), staging)
-        self._pool.reserve(ROOMY.staging_bytes)
+        self._pool.reserve(LARGE_QUEUE_LIMITS.staging_bytes)
         self._unread_blocks: deque[memoryview] = deque()
         self._unread_bytes = 0
 
@@ -170,7 +167,7 @@ class Inbox:
         Raises BrokenPipeError when the writer has ended, and ValueError for a notice that points to no message.
         """
         for connection_id, offset, size in _NOTICE.iter_unpack(self._notices.read(timeout_ms)):
-            frames = frames_of(self._staging[offset : offset + size], ROOMY.frame_bytes_max)
+            frames = frames_of(self._staging[offset : offset + size], LARGE_QUEUE_LIMITS.frame_bytes_max)
             if frames is None:
                 raise ValueError("a notice points to no message")
             self.messages.append(MailboxMessage(connection_id, frames))

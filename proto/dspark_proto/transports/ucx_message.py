@@ -22,7 +22,7 @@ HEAD_BYTES_MAX: Final = 1024
 """The size of the head of a message with the most frames."""
 
 _COUNT: Final = Struct("<I")
-_HEADS: Final = tuple(Struct(f"<{count + 1}I") for count in range(FRAMES_MAX + 1))
+_HEAD_BY_FRAME_COUNT: Final = tuple(Struct(f"<{count + 1}I") for count in range(FRAMES_MAX + 1))
 
 
 def messages_of(frames: Sequence[memoryview]) -> Iterator[Sequence[memoryview]]:
@@ -45,7 +45,7 @@ def message_bytes(frames: Sequence[memoryview]) -> int:
 def write_message(out: memoryview, frames: Sequence[memoryview]) -> None:
     """Write the message with ``frames`` to the beginning of ``out``, which is large enough."""
     start = _head_bytes(len(frames))
-    out[:start] = _HEADS[len(frames)].pack(len(frames), *map(len, frames)).ljust(start, b"\0")
+    out[:start] = _HEAD_BY_FRAME_COUNT[len(frames)].pack(len(frames), *map(len, frames)).ljust(start, b"\0")
     for frame in frames:
         end = start + len(frame)
         out[start:end] = frame
@@ -58,7 +58,7 @@ def frames_of(message: memoryview, frame_bytes_max: int) -> list[memoryview] | N
     start = _head_bytes(count)
     if not 0 < count <= FRAMES_MAX or len(message) < start:
         return None
-    head = _HEADS[count]
+    head = _HEAD_BY_FRAME_COUNT[count]
     _, *sizes = head.unpack_from(message)
     if start + sum(sizes) != len(message) or max(sizes) > frame_bytes_max or any(message[head.size : start]):
         return None

@@ -1,6 +1,6 @@
-"""The way that a UCX link takes out of this machine, in an operator's words: transport, device and GID.
+"""Describes for an operator how a UCX link leaves this machine: its transport, device and GID (its RoCE address).
 
-UCX does not say which GID it has chosen, but the address that it gives its peers holds it. It does not know UCX.
+UCX does not report which GID it has chosen. So this module searches UCX's own address for each GID that sysfs lists.
 """
 
 from collections.abc import Iterable
@@ -11,34 +11,33 @@ from typing import Final
 
 DEVICES: Final = Path("/sys/class/infiniband")
 
-_KINDS: Final = {"IB/RoCE v1": 0b000_01000, "RoCE v2": 0b010_01000}
-_KIND_MASK: Final = 0b111_01000
+_FLAGS_BY_GID_TYPE: Final = {"IB/RoCE v1": 0b000_01000, "RoCE v2": 0b010_01000}
+_FLAGS_MASK: Final = 0b111_01000
 """The bits that identify RoCE and its version, in the byte before a GID in a UCX address.
 
-The device's GID table lists the same GID once for each version.
+They are needed because a device's GID table lists the same GID once for each version.
 """
 
 
 def describe(lanes: Iterable[tuple[str, str]], address: bytes, devices: Path = DEVICES) -> str:
-    """``lanes`` are an endpoint's transports and devices, and ``address`` is that of its own UCX worker."""
-    transports: dict[str, dict[str, None]] = {}
-    for transport, device in lanes:
-        transports.setdefault(device, {})[transport] = None
-    return "; ".join(
-        f"{' and '.join(names)} on {device}{_gid(devices / device.replace(':', '/ports/'), address)}"
-        for device, names in transports.items()
-    )
+    """Describe an endpoint's ``lanes``, which are (transport, device) pairs. ``address`` is its UCX worker's."""
+    transports_by_device: dict[str, list[str]] = {}
+    for transport, device in dict.fromkeys(lanes):
+        transports_by_device.setdefault(device, []).append(transport)
+    descriptions = []
+    for device, transports in transports_by_device.items():
+        port_folder = devices / device.replace(":", "/ports/")
+        descriptions.append(f"{' and '.join(transports)} on {device}{_describe_gid(port_folder, address)}")
+    return "; ".join(descriptions)
 
 
-def _gid(port: Path, address: bytes) -> str:
-    """Empty for TCP, and for InfiniBand, whose addresses are LIDs."""
-    for file in port.glob("gids/*"):
+def _describe_gid(port_folder: Path, address: bytes) -> str:
+    """Describe the port's GID that occurs in ``address``. Return "" for TCP and InfiniBand, which use none."""
+    for file in port_folder.glob("gids/*"):
         with suppress(OSError, KeyError, ValueError):  # an entry that is not in use has no type
-            gid, kind = (
-                IPv6Address(file.read_text().strip()),
-                (port / "gid_attrs/types" / file.name).read_text().strip(),
-            )
-            before = (address[at - 1] for at in range(1, len(address)) if address.startswith(gid.packed, at))
-            if any(flags & _KIND_MASK == _KINDS[kind] for flags in before):
-                return f", GID {file.name} ({gid.ipv4_mapped or gid}, {kind.removeprefix('IB/')})"
+            gid = IPv6Address(file.read_text().strip())
+            gid_type = (port_folder / "gid_attrs/types" / file.name).read_text().strip()
+            offsets = (offset for offset in range(1, len(address)) if address.startswith(gid.packed, offset))
+            if any(address[offset - 1] & _FLAGS_MASK == _FLAGS_BY_GID_TYPE[gid_type] for offset in offsets):
+                return f", GID {file.name} ({gid.ipv4_mapped or gid}, {gid_type.removeprefix('IB/')})"
     return ""

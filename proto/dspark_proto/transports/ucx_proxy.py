@@ -1,8 +1,9 @@
 """A client for ``ucx://`` that runs UCX in a child process, the *proxy*, so that a crash or a hang stays there.
 
-The protocol, its secret and its deadlines stay in the verifier. Frames cross in two mailboxes (see ``ucx_mailbox``),
-and ``ucx_proxy_main`` is the child's program. One client has one proxy: when that is lost, ``poll`` raises
-:class:`ProxyLostError`, and the owner opens another client.
+The protocol, its secret and its deadlines stay in the verifier. Frames cross in two *mailboxes*: one-way queues in
+shared memory, which is called the *staging*. ``ucx_proxy_main`` is the child's program. One client has one proxy. If
+that exits, hangs or announces a malformed message, ``poll`` raises :class:`ProxyLostError`, and the caller opens
+another client. A proxy never outlives its verifier.
 
 Invariants:
 
@@ -11,15 +12,8 @@ Invariants:
 - No memory passes from one proxy to the next, so it does not matter when a killed one really ends.
 - Once the proxy has started, no call waits for it beyond a timeout. This process never loads UCX.
 
-Neither process spins, because they may share a core. No page of the verifier is registered with the card, at the price
-of one more copy in each direction.
-
-The owner replaces a proxy that has ended (the cause ``exited``), is silent (``hung``) or announces a malformed message
-(``corrupt``). Its pause before a restart doubles until the worker has answered a round. A proxy never outlives its
-verifier, and shares 32 MiB with it.
-
-A *mailbox* is a one-way queue in shared memory, which is called the *staging*. The *owner* is the verifier's code that
-opens this client.
+Neither process spins, because they may share a core. No page of the verifier is registered with the RDMA device, at the
+price of one more copy in each direction.
 """
 
 import json
@@ -40,7 +34,7 @@ from ..buffers import Buffer, aligned, byte_view
 from ..limits import PREFIX_BYTES
 from ..placement import Place, PlacedFrame, Received
 from .base import ProxyLostError, TransportError
-from .bounds import ROOMY
+from .bounds import LARGE_QUEUE_LIMITS
 from .ucx_mailbox import CAPACITY_BYTES, CONTROL, Inbox, Outbox, create_mailbox
 from .ucx_message import MESSAGE_BYTES, messages_of
 
@@ -91,14 +85,14 @@ class UcxProxyClient:
             self._cleanup = cleanup.pop_all()
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
-        """Send copies of ``frames`` in order, see ``ClientTransport``."""
+        """Send copies of ``frames`` in order, and return whether they were taken."""
         if not frames:
             return True
         if self._is_closed:
             return False
         until = time.monotonic() + timeout_ms / 1000
         views = [byte_view(frame) for frame in frames]
-        backlog_bytes = ROOMY.queue_bytes_max - sum(map(len, views))
+        backlog_bytes = LARGE_QUEUE_LIMITS.queue_bytes_max - sum(map(len, views))
         try:
             connection_id = self._connection_id or self._wait_for_connection(until)
             if connection_id is None or not self._outbox.drains_to(backlog_bytes, _remaining_ms(until)):
@@ -108,14 +102,14 @@ class UcxProxyClient:
             return False
 
     def drains_to(self, backlog_bytes: int, timeout_ms: int) -> bool:
-        """Return whether what the proxy has yet to take shrinks to ``backlog_bytes`` within ``timeout_ms``."""
+        """Return whether the mailbox to the proxy shrinks to ``backlog_bytes`` within ``timeout_ms``."""
         try:
             return self._connection_id is None or self._outbox.drains_to(backlog_bytes, timeout_ms)
         except BrokenPipeError:
             return True
 
     def poll(self, timeout_ms: int) -> list[Received]:
-        """Return the frames that have arrived, see ``ClientTransport``. Raises :class:`ProxyLostError`."""
+        """Return the received frames, which are valid until the next call. Raises :class:`ProxyLostError`."""
         if self._is_closed:
             return []
         until = time.monotonic() + timeout_ms / 1000
@@ -137,7 +131,7 @@ class UcxProxyClient:
         """Kill the proxy and free the staging."""
         if self._is_closed:
             return
-        self.drains_to(0, int(1000 * _EXIT_WAIT_S))  # the last frames give the worker its slots back
+        self.drains_to(0, int(1000 * _EXIT_WAIT_S))  # the last frames free the worker's slots
         self._is_closed = True
         self._connection_id = None
         self._cleanup.close()
@@ -156,7 +150,7 @@ class UcxProxyClient:
             raise TransportError(f"{self.endpoint}: the UCX proxy {problem}: see its lines above, and `dspark doctor`")
 
     def _start_dialing(self) -> None:
-        """Tell the proxy, once, that the link is in use from now on."""
+        """Tell the proxy, once, to connect to the worker."""
         if not self._is_dialing:
             self._is_dialing = self._outbox.put(CONTROL, [memoryview(b"dial")])
 

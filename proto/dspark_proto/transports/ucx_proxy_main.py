@@ -8,7 +8,7 @@ descriptors. It knows neither the protocol nor the secret. Its control messages 
 - ``["log", level, text]``, for the verifier's log;
 - ``["error", text]`` if UCX cannot be opened, after which it exits.
 
-A frame leaves on the connection that it was meant for or not at all, so nothing follows a gap. Heartbeats come from the
+A frame for an earlier connection is dropped, so that no frame is sent after a lost one. Heartbeats come from the
 thread that calls UCX, so they stop when UCX hangs.
 """
 
@@ -24,7 +24,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, cast
 
 from .base import TransportError
-from .bounds import ROOMY
+from .bounds import LARGE_QUEUE_LIMITS
 from .opening import open_client
 from .ucx_mailbox import CONTROL, Inbox, MailboxEnd, Outbox
 from .ucx_message import message_bytes, messages_of
@@ -88,7 +88,7 @@ class UcxProxyLoop:
             return
         self._next_heartbeat_s = now + HEARTBEAT_MS / 1000
         # An unread message is as good as a heartbeat, so these do not pile up during a long forward pass.
-        if status != self._reported_status or self._outbox.drains_to(0, 0):
+        if status != self._reported_status or self._outbox.drains_to(backlog_bytes=0, timeout_ms=0):
             post_control(self._outbox, "status", *status)
             self._reported_status = status
 
@@ -106,13 +106,12 @@ class _LogForwarder(logging.Handler):
 
 def post(outbox: Outbox, connection_id: int, frames: Sequence[memoryview]) -> None:
     """Post a message, and wait for as long as the verifier leaves no room for it."""
-    backlog_bytes = ROOMY.queue_bytes_max - message_bytes(frames)
+    backlog_bytes = LARGE_QUEUE_LIMITS.queue_bytes_max - message_bytes(frames)
     while not (outbox.drains_to(backlog_bytes, HEARTBEAT_MS) and outbox.put(connection_id, frames)):
         backlog_bytes = 0
 
 
 def post_control(outbox: Outbox, *fields: object) -> None:
-    """Post a control message."""
     post(outbox, CONTROL, [memoryview(json.dumps(fields).encode())])
 
 
@@ -121,7 +120,7 @@ def attach_to_verifier(verifier_pid: int, *descriptors: int) -> tuple[Inbox, Out
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
     if os.getppid() != verifier_pid:
         sys.exit()
-    return Inbox(MailboxEnd(*descriptors[:3])), Outbox(MailboxEnd(*descriptors[3:]))
+    return Inbox(MailboxEnd(*descriptors[:3])), Outbox(MailboxEnd(*descriptors[3:]))  # three descriptors each
 
 
 def main(endpoint: str, *numbers: str) -> None:

@@ -62,7 +62,7 @@ _RECONNECT_MAX_MS: Final = 1000
 _CONNECT_MS: Final = 2000
 """The timeout after which a new connection attempt begins.
 
-The kernel's own retries back off, so after an outage it would reconnect late by half of the outage's length.
+The kernel's own retries back off, so it would notice the end of an outage late.
 """
 
 _RENEW_S: Final = 3.0
@@ -90,7 +90,7 @@ class _Link:
         keep_message_memory()
         self._context = zmq.Context()
         self._socket = self._context.socket(socket_type)
-        self._gate: CurveGate | None = None
+        self._gate: CurveGate | None = None  # answers the authentication requests of a CURVE server
         self._poller = zmq.Poller()
         self._poller.register(self._socket, zmq.POLLIN)
         # A context that is collected in a cycle has lost track of its sockets, and would wait for them for ever.
@@ -129,18 +129,18 @@ class _Link:
     def _send_now(self, parts: Sequence[Buffer]) -> None:
         """Send a message without blocking, in half the time of ``send_multipart``.
 
-        Only the first part can meet a full queue.
+        A full queue can refuse only the first part.
         """
         send = self._socket.send
-        begun = False
+        is_partly_sent = False
         try:
             for part in parts[:-1]:
                 send(part, _NO_BLOCK_SEND_MORE)
-                begun = True
+                is_partly_sent = True
         except zmq.Again:
             # The peer left in the middle of the message. libzmq now silently discards parts up to a final part, so it
             # needs an empty final part, or it would discard the next message.
-            if begun:
+            if is_partly_sent:
                 send(b"", _NO_BLOCK)
             raise
         send(parts[-1], _NO_BLOCK)
@@ -186,7 +186,7 @@ class _Link:
         while parts[-1].more:
             part = self._socket.recv(_NO_BLOCK, copy=False)
             count += 1
-            parts[PARTS_MAX:] = [part]
+            parts[PARTS_MAX:] = [part]  # appends, but keeps only the latest of any parts beyond the limit
         if count <= PARTS_MAX:
             return parts
         self.dropped_messages += 1
@@ -235,7 +235,7 @@ class ZmqClient(_Link):
 
     @property
     def trouble(self) -> str | None:
-        """Why there is no connection, see ``ClientTransport``."""
+        """Why there is no connection, as a message for the user, or None."""
         return self._monitor.read()
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
@@ -341,6 +341,5 @@ def explained(endpoint: str) -> Iterator[None]:
     try:
         yield
     except zmq.ZMQError as error:
-        raise TransportError(
-            f"{endpoint}: {with_remedy(error.errno, error.strerror.partition(' (addr=')[0])}"
-        ) from None
+        reason = error.strerror.partition(" (addr=")[0]
+        raise TransportError(f"{endpoint}: {with_remedy(error.errno, reason)}") from None
