@@ -14,15 +14,10 @@ from typing import Final
 from ..buffers import Buffer, byte_view
 from ..connection_state import ConnectionState
 from ..errors import ProtocolError, RemoteProtocolError
-from ..events import (
-    DrafterEvent,
-    PeerError,
-)
+from ..events import DrafterEvent, PeerError
 from ..frame import encode_frame
 from ..hello import Hello
-from ..limits import (
-    SLOT_NONE,
-)
+from ..limits import SLOT_NONE
 from ..messages import (
     Cancel,
     Close,
@@ -40,10 +35,7 @@ from ..messages import (
     Step,
     StepItem,
 )
-from ..negotiation import (
-    HelloParameters,
-    Negotiated,
-)
+from ..negotiation import HelloParameters, Negotiated
 from ..prefix import Prefix, read_prefix
 from ..registry import ErrorCode, MessageType
 from ..slots import DrafterSlot, require

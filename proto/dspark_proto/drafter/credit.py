@@ -14,17 +14,10 @@ from ..bodies import tokens_of, tokens_shape
 from ..connection_state import ConnectionState
 from ..digest import prefix_digest
 from ..errors import ProtocolError
-from ..events import (
-    ContextArrived,
-    DrafterEvent,
-)
+from ..events import ContextArrived, DrafterEvent
 from ..frame import checked_bodies
-from ..messages import (
-    Context,
-)
-from ..negotiation import (
-    Negotiated,
-)
+from ..messages import Context
+from ..negotiation import Negotiated
 from ..prefix import Prefix
 from ..registry import DTYPE_BYTES, BodyKind, Dtype, ErrorCode
 from ..slots import DrafterSlot, check_context, check_owner, checked_tokens, require

@@ -7,18 +7,11 @@ of the HELLO, and reveals none of the drafter's values.
 
 from ..connection_state import ConnectionState
 from ..errors import LocalProtocolError, RemoteProtocolError
-from ..events import (
-    DrafterEvent,
-    HelloReceived,
-)
+from ..events import DrafterEvent, HelloReceived
 from ..frame import encode_frame
 from ..hello import Challenge, Hello, Reject
-from ..limits import (
-    AUTH_NONCE_BYTES,
-)
-from ..messages import (
-    ErrorMessage,
-)
+from ..limits import AUTH_NONCE_BYTES
+from ..messages import ErrorMessage
 from ..negotiation import (
     Mismatch,
     Negotiated,

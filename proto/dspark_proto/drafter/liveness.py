@@ -4,13 +4,8 @@ Spec: SPEC.md, section "Timers".
 """
 
 from ..connection_state import ConnectionState
-from ..events import (
-    PeerSilent,
-)
-from ..limits import (
-    NANOSECONDS_PER_MS,
-    SILENT_HEARTBEATS_WORKER,
-)
+from ..events import PeerSilent
+from ..limits import NANOSECONDS_PER_MS, SILENT_HEARTBEATS_WORKER
 from ..registry import ErrorCode
 from ..states import DrafterState
 

@@ -12,11 +12,7 @@ from ..checksums import NO_CHECKSUM
 from ..connection_state import ConnectionState
 from ..errors import LocalProtocolError
 from ..frame import encode_frame, encode_frame_into
-from ..messages import (
-    STATUS_OK,
-    Completion,
-    StepItem,
-)
+from ..messages import STATUS_OK, Completion, StepItem
 from ..registry import ErrorCode
 from ..reply_frames import ReplyFrames
 from ..rows import Columns, ReplyLayout, checked_arrays

@@ -13,23 +13,11 @@ from ..buffers import Buffer, aligned
 from ..connection_state import ConnectionState
 from ..digest import prefix_digest
 from ..errors import ProtocolError, RemoteProtocolError
-from ..events import (
-    DrafterEvent,
-    SlotCommitted,
-    StepArrived,
-)
+from ..events import DrafterEvent, SlotCommitted, StepArrived
 from ..frame import check_body
-from ..limits import (
-    NO_COMMIT,
-)
-from ..messages import (
-    Commit,
-    Step,
-    StepItem,
-)
-from ..negotiation import (
-    Negotiated,
-)
+from ..limits import NO_COMMIT
+from ..messages import Commit, Step, StepItem
+from ..negotiation import Negotiated
 from ..prefix import NO_KEY, Key, Prefix
 from ..registry import DTYPE_BYTES, BodyKind, ErrorCode
 from ..slots import DrafterSlot, check_commit, check_owner, check_step, checked_tokens, require

@@ -11,28 +11,11 @@ from typing import Final
 from ..buffers import aligned
 from ..connection_state import ConnectionState
 from ..errors import ProtocolError, RemoteProtocolError
-from ..events import (
-    DrafterEvent,
-    SlotCancelled,
-    SlotClosed,
-    SlotOpened,
-    SlotReset,
-)
-from ..limits import (
-    GENERATION_MAX,
-    SLOT_NONE,
-)
+from ..events import DrafterEvent, SlotCancelled, SlotClosed, SlotOpened, SlotReset
+from ..limits import GENERATION_MAX, SLOT_NONE
 from ..memory import aligned_memory
-from ..messages import (
-    Cancel,
-    Close,
-    ErrorMessage,
-    Open,
-    Reset,
-)
-from ..negotiation import (
-    Negotiated,
-)
+from ..messages import Cancel, Close, ErrorMessage, Open, Reset
+from ..negotiation import Negotiated
 from ..prefix import Key, Prefix
 from ..registry import ErrorCode, MessageType, Scope
 from ..slots import DrafterSlot, check_session, require

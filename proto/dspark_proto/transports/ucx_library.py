@@ -44,7 +44,8 @@ def _explain_import_error(error: Exception) -> str:
     if (file := loaded_file()) and (version := _loaded_version(file)) < MIN_UCX_VERSION:
         return (
             f"ucx: {file} is UCX {'.'.join(map(str, version))}, "
-            f"and ucxx needs {MIN_UCX_VERSION[0]}.{MIN_UCX_VERSION[1]} or newer: put such a one first in LD_LIBRARY_PATH"
+            f"and ucxx needs {MIN_UCX_VERSION[0]}.{MIN_UCX_VERSION[1]} or newer: "
+            "put such a one first in LD_LIBRARY_PATH"
         )
     return f"ucxx is not usable ({error}): pip install 'ucxx-cu13>=0.53,<1'"
 

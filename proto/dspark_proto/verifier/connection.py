@@ -14,48 +14,17 @@ from ..buffers import Buffer, byte_view
 from ..connection_state import ConnectionState
 from ..digest import EMPTY_DIGEST
 from ..errors import RemoteProtocolError
-from ..events import (
-    Accepted,
-    Draining,
-    PeerSilent,
-    PongReceived,
-    StatsReceived,
-    VerifierEvent,
-)
+from ..events import Accepted, Draining, PeerSilent, PongReceived, StatsReceived, VerifierEvent
 from ..frame import encode_frame
 from ..hello import Accept, Challenge, Compatibility, Reject
-from ..limits import (
-    SLOT_NONE,
-    U64_MAX,
-)
+from ..limits import SLOT_NONE, U64_MAX
 from ..memory import aligned_memory
-from ..messages import (
-    Cancel,
-    Close,
-    Drain,
-    ErrorMessage,
-    Message,
-    Open,
-    Ping,
-    Pong,
-    Reset,
-    Stats,
-    StepItem,
-)
+from ..messages import Cancel, Close, Drain, ErrorMessage, Message, Open, Ping, Pong, Reset, Stats, StepItem
 from ..negotiation import HelloParameters, Negotiated
 from ..placement import PlacedFrame
 from ..prefix import Key, read_prefix
-from ..registry import (
-    Cause,
-    ErrorCode,
-    Lane,
-    MessageType,
-    SupportPolicy,
-    WireVersion,
-)
-from ..slots import (
-    require,
-)
+from ..registry import Cause, ErrorCode, Lane, MessageType, SupportPolicy, WireVersion
+from ..slots import require
 from ..staging import Staging
 from ..states import VERIFIER_CONNECTION, VERIFIER_RECEIVES, SlotState, VerifierState
 from .credit import ContextSend, VerifierCredit

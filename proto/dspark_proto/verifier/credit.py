@@ -10,35 +10,14 @@ from dataclasses import dataclass
 from ..bodies import TOKEN_BYTES, describe
 from ..buffers import Buffer, byte_view
 from ..connection_state import ConnectionState
-from ..events import (
-    CreditGranted,
-    VerifierEvent,
-)
+from ..events import CreditGranted, VerifierEvent
 from ..frame import encode_frame
-from ..limits import (
-    CONTEXT_CHUNK_BYTES,
-    CONTEXT_CHUNK_ROWS_MAX,
-)
-from ..messages import (
-    Context,
-)
+from ..limits import CONTEXT_CHUNK_BYTES, CONTEXT_CHUNK_ROWS_MAX
+from ..messages import Context
 from ..negotiation import Negotiated
 from ..prefix import Key
-from ..registry import (
-    DTYPE_BYTES,
-    BodyKind,
-    Dtype,
-    ErrorCode,
-)
-from ..slots import (
-    VerifierSlot,
-    check_context,
-    check_owner,
-    check_session,
-    check_taps,
-    checked_tokens,
-    require,
-)
+from ..registry import DTYPE_BYTES, BodyKind, Dtype, ErrorCode
+from ..slots import VerifierSlot, check_context, check_owner, check_session, check_taps, checked_tokens, require
 from ..states import VerifierState
 
 

@@ -10,25 +10,13 @@ from typing import Final
 
 from ..connection_state import ConnectionState
 from ..errors import LocalProtocolError, RemoteProtocolError
-from ..events import (
-    Accepted,
-    Rejected,
-    VerifierEvent,
-)
+from ..events import Accepted, Rejected, VerifierEvent
 from ..frame import encode_frame
 from ..hello import Accept, Challenge, Compatibility, Hello, Reject
-from ..limits import (
-    HANDSHAKE_DEADLINE_MS,
-    NANOSECONDS_PER_MS,
-)
+from ..limits import HANDSHAKE_DEADLINE_MS, NANOSECONDS_PER_MS
 from ..negotiation import VERIFIER_NEEDS_2_1, VERIFIER_NEEDS_2_2, Negotiated, accepted_terms, hello_message
-from ..registry import (
-    ErrorCode,
-    WireVersion,
-)
-from ..slots import (
-    require,
-)
+from ..registry import ErrorCode, WireVersion
+from ..slots import require
 from ..states import VerifierState
 
 GREETING: Final = (VerifierState.HELLO_SENT, VerifierState.PROOF_SENT)

@@ -9,9 +9,7 @@ from collections.abc import Callable
 from ..buffers import Buffer
 from ..negotiation import Negotiated
 from ..placement import PlacedFrame, Write
-from ..slots import (
-    VerifierSlot,
-)
+from ..slots import VerifierSlot
 from ..staging import Lease, LeaseState, Staging
 
 

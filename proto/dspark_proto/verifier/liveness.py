@@ -5,14 +5,8 @@ ends a connection. Any frame counts as an answer.
 """
 
 from ..connection_state import ConnectionState
-from ..limits import (
-    NANOSECONDS_PER_MS,
-    SILENT_HEARTBEATS,
-    U64_MAX,
-)
-from ..messages import (
-    Ping,
-)
+from ..limits import NANOSECONDS_PER_MS, SILENT_HEARTBEATS, U64_MAX
+from ..messages import Ping
 from ..states import VerifierState
 
 

@@ -13,49 +13,16 @@ from ..bodies import BodyDescriptor, describe
 from ..buffers import Buffer, aligned
 from ..connection_state import ConnectionState
 from ..errors import LocalProtocolError, RemoteProtocolError
-from ..events import (
-    PeerError,
-    StepFailed,
-    StepTimedOut,
-    VerifierEvent,
-)
+from ..events import PeerError, StepFailed, StepTimedOut, VerifierEvent
 from ..frame import encode_frame, encode_frame_into
-from ..limits import (
-    BODY_COUNT_MAX,
-    CONTROL_BYTES_MAX,
-    NANOSECONDS_PER_MS,
-    PREFIX_BYTES,
-)
-from ..messages import (
-    STATUS_OK,
-    Commit,
-    Completion,
-    ErrorMessage,
-    Row,
-    Step,
-    StepItem,
-)
+from ..limits import BODY_COUNT_MAX, CONTROL_BYTES_MAX, NANOSECONDS_PER_MS, PREFIX_BYTES
+from ..messages import STATUS_OK, Commit, Completion, ErrorMessage, Row, Step, StepItem
 from ..negotiation import Negotiated
 from ..placement import Write
 from ..prefix import NO_KEY, Key, Prefix, read_prefix
-from ..registry import (
-    DTYPE_BYTES,
-    BodyKind,
-    Dtype,
-    ErrorCode,
-    MessageType,
-    Scope,
-)
+from ..registry import DTYPE_BYTES, BodyKind, Dtype, ErrorCode, MessageType, Scope
 from ..replies import finish_reply, memory_of_rows, stage_placed_rows, stage_rows
-from ..slots import (
-    VerifierSlot,
-    check_commit,
-    check_owner,
-    check_step,
-    check_taps,
-    checked_tokens,
-    require,
-)
+from ..slots import VerifierSlot, check_commit, check_owner, check_step, check_taps, checked_tokens, require
 from ..states import SlotState, VerifierState
 from .leases import ReceiveLeases
 from .slot_table import VerifierSlotTable

@@ -9,29 +9,12 @@ from collections.abc import Iterator
 
 from ..connection_state import ConnectionState
 from ..errors import LocalProtocolError
-from ..events import (
-    PeerError,
-    SlotFailed,
-    StepFailed,
-    VerifierEvent,
-)
+from ..events import PeerError, SlotFailed, StepFailed, VerifierEvent
 from ..frame import encode_frame
-from ..messages import (
-    Cancel,
-    Close,
-    ErrorMessage,
-    Open,
-    Reset,
-)
+from ..messages import Cancel, Close, ErrorMessage, Open, Reset
 from ..prefix import Key
-from ..registry import (
-    ErrorCode,
-    Scope,
-)
-from ..slots import (
-    VerifierSlot,
-    check_session,
-)
+from ..registry import ErrorCode, Scope
+from ..slots import VerifierSlot, check_session
 from ..states import SlotState, VerifierState
 from .leases import ReceiveLeases
 
