@@ -2,11 +2,10 @@
 
 How it works
 ------------
-A *verifier* runs the target model and asks a *drafter* for guesses at the next tokens. Each keeps one object per
-connection: ``VerifierConnection`` and ``DrafterConnection``. These do no I/O. Their owner calls a method and sends the
-frame that it returns, gives every arriving frame to ``receive``, calls ``expire`` when ``next_deadline_ns`` has come,
-acts on the events that those two return, and sends ``frames_to_send``. Threads, the clock and sockets (see
-``dspark_proto.transports``) are the owner's, so a server, the simulator and the model checker run the same code.
+A verifier runs the target model and asks a drafter for draft tokens. Each keeps one object per connection:
+``VerifierConnection`` and ``DrafterConnection``. These do no I/O, and have no threads or clock. Their *owner* calls a
+method and sends the frame that it returns. It passes every arriving frame to ``receive``, calls ``expire`` at
+``next_deadline_ns``, acts on the events that those two return, and sends ``frames_to_send``.
 
 One request, from the first frame to the last::
 
@@ -16,28 +15,28 @@ One request, from the first frame to the last::
     open()           --- OPEN ------------->    SlotOpened        the request holds a slot
     context()        --- CONTEXT ---------->    ContextArrived    the target's hidden states (taps) of the prompt
     step()           --- STEP ------------->    StepArrived       a round starts, and reports on the one before
-    ProposalReady    <-- ROW, COMPLETION ---    reply()           drafts, and the rows they were drawn from
+    ProposalReady    <-- ROW, COMPLETION ---    reply()           the drafts, with their distributions
     close()          --- CLOSE ------------>    SlotClosed
 
 A drafter that is a language model of its own reads no taps (version 2.1): CONTEXT and STEP then carry token ids.
 An MTP head reads the tap ``FINAL_NORM`` (version 2.2): they then carry both taps and token ids.
 
-The frames of a round carry its *key*: slot, generation and round number. The verifier never waits for the drafter to
-agree that a round is over. When a deadline passes or a request is cancelled it raises the slot's generation, and drops
-whatever still comes with the old key after reading only the prefix. A reply lands in a block of staging that was leased
-for its key, and becomes a ``ProposalReady`` only when all of it is there and checked. So a frame that is late, repeated
-or damaged can cost a proposal, but does not become one.
+The frames of a round carry its *key*: slot, generation and round number. When a deadline passes or a request is
+cancelled, the verifier raises the slot's *generation* without waiting for the drafter. It then drops every frame with
+the old key after reading only its header. A reply is received into a preallocated buffer (*staging*) that is reserved
+for its key, and becomes a ``ProposalReady`` only when it is complete and validated. So a late, repeated or damaged
+frame can cost a round its drafts, but is never used.
 
 A connection hands its work to parts, which have the same names in ``verifier/`` and ``drafter/``:
 
 - ``handshake``: HELLO to ACCEPT or REJECT, with the proof of a shared secret.
 - ``slot_table``: who holds which slot, in which generation.
-- ``rounds``: STEP to COMMIT. The verifier keeps its staging in ``leases``; the drafter answers in ``replies``.
-- ``credit``: CONTEXT, and the window that keeps a long prompt from flooding the drafter.
+- ``rounds``: STEP to COMMIT. The verifier keeps its buffers in ``leases``; the drafter answers in ``replies``.
+- ``credit``: CONTEXT, and the flow control that keeps a long prompt from flooding the drafter.
 - ``liveness``: heartbeats, and when the peer counts as gone.
 
-The parts share one ``ConnectionState`` (state, terms, counters, outbox), and none of them calls the connection. The
-legal moves are tables in ``states``. Both sides apply the same rules from ``slots``: a call that breaks a rule raises
+The parts share one ``ConnectionState`` (state, limits, counters, outbox), and none of them calls the connection. The
+transitions are tables in ``states``. Both sides apply the same rules from ``slots``: a call that breaks a rule raises
 ``LocalProtocolError`` and changes nothing, and a frame that breaks a rule is counted and never raises. Below all this,
 ``messages``, ``frame`` and ``rows`` turn values into bytes and back.
 """

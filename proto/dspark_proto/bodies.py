@@ -19,10 +19,7 @@ TOKEN_BYTES: Final = DTYPE_BYTES[Dtype.INT32]
 
 @dataclass(frozen=True, slots=True)
 class BodyDescriptor(Record):
-    """A body's kind, shape and checksum. The control's own checksum protects it, so a body can be checked against it.
-
-    The body has ``rows`` rows of ``entries`` elements each.
-    """
+    """The type, shape and checksum of a body, which has ``rows`` rows of ``entries`` elements each."""
 
     kind: BodyKind
     dtype: Dtype
@@ -55,7 +52,7 @@ def tokens_shape(rows: int) -> tuple[BodyKind, Dtype, int, int, int]:
 
 
 def tokens_of(body: Buffer) -> tuple[int, ...]:
-    """Decode a TOKENS body. The ids are read as unsigned, so a negative id lies beyond every vocabulary."""
+    """Decode a TOKENS body. The ids are read as unsigned, so a negative id fails the vocabulary check."""
     return unpack(f"<{len(body) // TOKEN_BYTES}I", body)
 
 

@@ -1,4 +1,4 @@
-"""Byte buffers: the type that the core accepts and hands out, and the 64-byte alignment arithmetic."""
+"""The wire protocol's type for byte buffers, and helpers for viewing them and for 64-byte alignment."""
 
 from typing import Final
 
@@ -11,10 +11,7 @@ ZEROS: Final = bytes(ALIGNMENT_BYTES)
 
 
 def byte_view(buffer: Buffer) -> memoryview:
-    """``buffer`` as a flat view of unsigned bytes, without a copy.
-
-    Raises ``TypeError`` when the buffer is not C-contiguous.
-    """
+    """Return a flat view of ``buffer`` as unsigned bytes, without a copy. Raises TypeError unless C-contiguous."""
     view = buffer if type(buffer) is memoryview else memoryview(buffer)
     if view.format == "B" and view.ndim == 1:
         return view
@@ -22,5 +19,5 @@ def byte_view(buffer: Buffer) -> memoryview:
 
 
 def aligned(length_bytes: int) -> int:
-    """``length_bytes`` rounded up to the protocol's 64-byte alignment."""
+    """Round ``length_bytes`` up to the protocol's 64-byte alignment."""
     return (length_bytes + ALIGNMENT_BYTES - 1) & -ALIGNMENT_BYTES

@@ -1,8 +1,8 @@
-"""The control profile ``dsp-msgpack-1``: one byte string per value.
+"""Encodes and decodes a frame's fields (its *control*) in canonical msgpack, so that each value has one encoding.
 
-msgpack has no canonical form, and its decoders accept overlong encodings. The profile allows arrays, unsigned
-integers, byte strings and ASCII strings only, in their shortest forms, at most three arrays deep; the decoder
-re-encodes and compares. Spec: SPEC.md, section "Control profile".
+msgpack itself has no canonical form, and its decoders accept overlong encodings. The protocol's subset (its *profile*)
+allows only arrays, unsigned integers, byte strings and ASCII strings, in their shortest forms, at most three arrays
+deep. The decoder enforces that by re-encoding and comparing. Spec: SPEC.md, section "Control profile".
 """
 
 from typing import Final, cast
@@ -18,24 +18,21 @@ Scalar = int | bytes | str
 type Value = Scalar | list[Value]
 
 ARRAY_LENGTH_MAX: Final = STATS_COUNTERS_MAX
-"""Values of the longest array. msgpack makes room for an array when it reads the header, and nests 1,024 deep."""
+"""The longest allowed array. msgpack allocates the length that a header claims, at up to 1,024 levels of nesting."""
 
 _SCALARS: Final = frozenset((int, bytes, str))
 
 _PACKER: Final = msgpack.Packer(use_bin_type=True, autoreset=True)
-"""One packer: making one costs five times a message. ``pack`` holds the interpreter lock for them."""
+"""A shared packer, since creating one costs as much as packing five messages. ``pack`` holds the GIL, so it is safe."""
 
 
 def encode_canonical(values: list[Value]) -> bytes:
-    """``values`` in the profile's only encoding; the typed messages guarantee its types."""
+    """Encode ``values``. Their types are not checked, because the message classes have done that."""
     return cast(bytes, _PACKER.pack(values))
 
 
 def decode_canonical(control: Buffer, where: str = "control") -> list[Value]:
-    """The values in ``control``.
-
-    Raises :class:`RemoteProtocolError` NONCANONICAL for anything but the one legal encoding.
-    """
+    """Decode ``control``. Raises :class:`RemoteProtocolError` NONCANONICAL for any but the canonical encoding."""
     try:
         values = msgpack.unpackb(control, use_list=True, max_array_len=ARRAY_LENGTH_MAX, max_map_len=0, max_ext_len=0)
     except (ValueError, msgpack.UnpackException, RecursionError) as error:

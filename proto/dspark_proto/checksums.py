@@ -32,7 +32,7 @@ def _crc32c_bytes(data: Buffer) -> bytes:
 
 
 def xxh3_64_bytes(data: Buffer) -> bytes:
-    """XXH3-64 (seed 0) of ``data`` as 8 little-endian bytes."""
+    """Return the XXH3-64 (seed 0) of ``data`` as 8 little-endian bytes."""
     return xxhash.xxh3_64_intdigest(data).to_bytes(BODY_CHECKSUM_BYTES, "little")
 
 
@@ -54,11 +54,10 @@ BODY_CHECKSUMS: Final[dict[Checksum, Callable[[Buffer], bytes]]] = {
     Checksum.CRC32C: _crc32c_bytes,
     Checksum.XXH3_64: xxh3_64_bytes,
 }
-"""The functions behind :func:`body_checksum`."""
 
 
 def body_checksum(kind: Checksum, data: Buffer) -> bytes:
-    """Checksum of one body (without its padding), 8 bytes, little-endian, zero-extended."""
+    """Return the checksum of one body without its padding, as 8 little-endian bytes."""
     return BODY_CHECKSUMS[kind](data)
 
 

@@ -1,8 +1,8 @@
-"""The incremental prefix digest: which committed tokens a STEP stands on, in O(1) per token.
+"""The *prefix digest*: a running hash of a request's committed tokens, which is updated in O(1) per token.
 
-digest_0 = 8 zero bytes; digest_(i+1) = XXH3-64(digest_i || token_i as u32 LE), little-endian. In a STEP it
-covers every position before the anchor. It detects a peer with another history, not an attacker. Spec:
-SPEC.md, section "Prefix digest".
+The verifier sends it with each request for drafts, so that a drafter notices if it holds other tokens. It is not
+cryptographic. digest_0 is 8 zero bytes, and digest_(i+1) = XXH3-64(digest_i || token_i as u32), all little-endian.
+Spec: SPEC.md, section "Prefix digest".
 """
 
 from collections.abc import Iterable
@@ -18,12 +18,12 @@ pack_token: Final = Struct("<I").pack
 
 
 def extend_digest(digest: bytes, token: int) -> bytes:
-    """``digest`` of a prefix, extended by one token id (0 .. 2^32 - 1)."""
+    """Return the digest of a prefix after one more token id."""
     return xxh3_64_bytes(digest + pack_token(token))
 
 
 def prefix_digest(tokens: Iterable[int], start: bytes = EMPTY_DIGEST) -> bytes:
-    """Digest of ``tokens`` after a prefix whose digest is ``start``."""
+    """Return the digest of ``tokens`` after a prefix whose digest is ``start``."""
     digest = start
     for token in tokens:
         digest = xxh3_64_bytes(digest + pack_token(token))

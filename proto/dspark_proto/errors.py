@@ -1,8 +1,7 @@
-"""The two protocol error classes, in the manner of h11.
+"""The wire protocol's errors, which say whose fault a violation is, as those of the library h11 do.
 
-``LocalProtocolError``: this process asked for something that the protocol forbids; it is raised to the
-caller. ``RemoteProtocolError``: the peer's bytes are wrong; the codec raises it and the connections turn it
-into a counter and an event, so it never leaves ``receive()``. Both carry a registry code, where, and scope.
+``LocalProtocolError`` is raised to a caller that asks for something that the protocol forbids. ``RemoteProtocolError``
+means that the peer's bytes are wrong. A connection only counts it, so it never leaves ``receive``.
 """
 
 from typing import NoReturn
@@ -13,9 +12,8 @@ from .registry import SCOPES, ErrorCode, Scope
 class ProtocolError(Exception):
     """A rule of SPEC.md was broken.
 
-    ``code`` is the registry code, ``where`` a message or field path such as ``"STEP.depth"``, ``scope`` what
-    the error ends (see :class:`Scope`), ``remedy`` a sentence for a person; only ``code``, ``where`` and
-    ``scope`` may travel to the peer.
+    ``where`` is a message or field, such as ``"STEP.depth"``. ``scope`` says how much the error ends, from one frame to
+    the connection. ``remedy`` is advice for a person, and is never sent to the peer.
     """
 
     def __init__(self, code: ErrorCode, where: str, remedy: str = "", scope: Scope | None = None) -> None:

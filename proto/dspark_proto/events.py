@@ -128,7 +128,7 @@ class PeerSilent:
 
 @dataclass(frozen=True, slots=True)
 class Draining:
-    """The worker takes no new session and leaves within ``deadline_ms``; open slots go on."""
+    """The worker accepts no new request, and exits within ``deadline_ms``. Open slots continue until then."""
 
     deadline_ms: int
 

@@ -91,9 +91,8 @@ def facts_from_file(path: Path) -> Facts:
     try:
         facts = Facts(**_constructor_arguments(Facts, document, ""))
         _require(facts.compatibility.reads_taps or not facts.version_1, "version_1: must be false without tap layers")
-        _require(
-            not (facts.compatibility.reads_final_norm and facts.version_1), "version_1: must be false with tap 65535"
-        )
+        reads_final_norm = facts.compatibility.reads_final_norm
+        _require(not (reads_final_norm and facts.version_1), "version_1: must be false with tap 65535")
         return facts
     except ProtocolError as error:
         raise ValueError(f"{path}: {error.where.lower()}: {error.remedy.replace(' (no subclass)', '')}") from None
@@ -151,10 +150,8 @@ def _converted(name: str, value: Any) -> Any:
     """
     if name in _ALLOWED_IDS:
         members_by_id = {int(member): member for member in _ALLOWED_IDS[name]}
-        _require(
-            type(value) is int and value in members_by_id,
-            " or ".join(f"{n} ({member.name})" for n, member in members_by_id.items()),
-        )
+        choices = " or ".join(f"{number} ({member.name})" for number, member in members_by_id.items())
+        _require(type(value) is int and value in members_by_id, choices)
         return members_by_id[value]
     if name.endswith("_hash"):
         _require(len(_from_hex(value)) == 32, "64 hex digits")
@@ -168,9 +165,8 @@ def _converted(name: str, value: Any) -> Any:
         return tuple(value)
     if name.endswith("_ms"):
         minimum_ms = 1 if name == "deadline_ms" else 0
-        _require(
-            type(value) is int and minimum_ms <= value <= _DAY_MS, f"a whole number from {minimum_ms} to {_DAY_MS}"
-        )
+        is_in_range = type(value) is int and minimum_ms <= value <= _DAY_MS
+        _require(is_in_range, f"a whole number from {minimum_ms} to {_DAY_MS}")
     elif name == "binding":
         fits = isinstance(value, str) and len(value.encode()) <= AUTH_BINDING_BYTES_MAX
         _require(fits, f"a text of at most {AUTH_BINDING_BYTES_MAX} bytes")

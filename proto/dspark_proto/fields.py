@@ -113,7 +113,7 @@ class Text:
     maximum: int = TEXT_BYTES_MAX
 
     def problem(self, value: object) -> str:
-        if isinstance(value, str) and len(value) <= self.maximum and value.isascii() and _printable(value):
+        if isinstance(value, str) and len(value) <= self.maximum and value.isascii() and value.isprintable():
             return ""
         return f"must be at most {self.maximum} printable ASCII characters"
 
@@ -122,10 +122,6 @@ class Text:
 
     def decode(self, value: Value) -> object:
         return value
-
-
-def _printable(value: str) -> bool:
-    return not value or value.isprintable()
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +151,7 @@ class UInts:
 
 
 class Record:
-    """A frozen, typed control record: a message, or one row of a list inside a message."""
+    """The base of a message, and of an element of a list in a message. It validates its fields on construction."""
 
     __slots__ = ()
 

@@ -119,15 +119,9 @@ def _write(
     out: memoryview, message: Message, key: Keyed, control: bytes, bodies: Sequence[Buffer], sizes: list[int]
 ) -> None:
     body_bytes = sum(map(aligned, sizes))
+    control_crc = crc32c(control)
     prefix = Prefix(
-        message.TYPE,
-        len(control),
-        len(bodies),
-        body_bytes,
-        key.generation,
-        key.slot,
-        key.round,
-        crc32c(control),
+        message.TYPE, len(control), len(bodies), body_bytes, key.generation, key.slot, key.round, control_crc
     )
     write_prefix(out, prefix)
     end = _write_padded(out, PREFIX_BYTES, control)

@@ -52,17 +52,16 @@ from .registry import (
 
 HASH_BYTES: Final = 32
 
-_DEADLINE_MS_RANGE: Final = (DEADLINE_MS_MAX, DEADLINE_MS_MIN)
 CAPACITIES: Final = (
     UInt("max_slots", SLOTS_MAX, 1),
     UInt("max_depth", DEPTH_MAX, 1),
     UInt("max_support", SUPPORT_MAX, 1),
     UInt("max_in_flight", IN_FLIGHT_MAX, IN_FLIGHT_MIN),
     UInt("context_credit_rows", CONTEXT_CREDIT_ROWS_MAX, 1),
-    UInt("heartbeat_ms", *_DEADLINE_MS_RANGE),
-    UInt("step_deadline_ms", *_DEADLINE_MS_RANGE),
+    UInt("heartbeat_ms", DEADLINE_MS_MAX, DEADLINE_MS_MIN),
+    UInt("step_deadline_ms", DEADLINE_MS_MAX, DEADLINE_MS_MIN),
 )
-"""The negotiated limits: slots, drafts per round, entries per distribution, rounds in flight, and so on."""
+"""The negotiated limits, each as (name, maximum, minimum). *Support* is the top-k of a draft distribution."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +73,7 @@ class Compatibility(Record):
     - ``tap_layers`` are the 0-based target layers whose hidden states (*taps*) the drafter reads, each of ``tap_width``
       elements. ``FINAL_NORM`` in place of a layer names the LM head's input (version 2.2).
     - A drafter that reads only token ids (version 2.1) has no tap layers, width 0 and dtype BF16.
-    - ``lanes`` is the mask ``1 << (lane - 1)`` of the acceptance rules in use.
+    - ``lanes`` has the bit ``lane - 1`` for each acceptance rule (`Lane`) in use.
     - The fields from ``semantic_id`` to ``precision`` name the sampling arithmetic, and have one value each so far.
     """
 

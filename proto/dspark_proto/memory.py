@@ -1,8 +1,8 @@
-"""Allocates the memory of frames and staging at a multiple of 64 bytes.
+"""Allocates the wire protocol's buffers at an address that is a multiple of 64 bytes.
 
 Frames and their bodies are aligned to 64 bytes within this memory. On some CPUs a copy takes four to fifteen times as
-long if its two ends lie differently in their cache lines. That includes the kernel's copies, and a large ``bytearray``
-always starts 16 bytes into a cache line.
+long if source and destination have different offsets in their cache lines. That includes the kernel's copies, and a
+large ``bytearray`` always starts 16 bytes into a cache line.
 """
 
 from ctypes import addressof, c_char

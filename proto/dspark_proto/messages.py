@@ -48,7 +48,7 @@ STATUS_OK: Final = 0
 
 
 class Message(Record):
-    """A record that is the whole list of a frame's fields."""
+    """The base of the messages. A frame holds one message, whose class ``TYPE`` identifies in the header."""
 
     __slots__ = ()
 
@@ -227,7 +227,7 @@ class Row(Message):
 class Completion(Message):
     """Ends a reply. ``status`` is 0, or the :class:`ErrorCode` of a failed round (then no row counts).
 
-    ``draft_us`` is the worker's own time for the round in microseconds, link excluded; it decides nothing.
+    ``draft_us`` is the worker's own time for the round in microseconds. It is only informative.
     """
 
     session: int
@@ -314,7 +314,7 @@ class Cancel(Message):
 
 @dataclass(frozen=True, slots=True)
 class Close(Message):
-    """Ends the session's lease on the slot."""
+    """Ends the session, and frees its slot."""
 
     session: int
     cause: Cause
@@ -357,7 +357,7 @@ class Pong(Message):
 
 @dataclass(frozen=True, slots=True)
 class Drain(Message):
-    """The worker takes no new session and means to leave within ``deadline_ms``."""
+    """Announces that the worker accepts no new session, and will exit within ``deadline_ms``."""
 
     epoch: int
     deadline_ms: int

@@ -50,7 +50,7 @@ REMARK_AFTER: Final = 24
 
 @dataclass(frozen=True, slots=True)
 class Mismatch:
-    """First compatibility field that differs, with both values as text."""
+    """The first compatibility field that differs, with both values as text."""
 
     field: str
     local: str
@@ -90,7 +90,7 @@ class HelloParameters:
             raise LocalProtocolError(ErrorCode.BAD_VERSION, "HELLO.wire_versions", "without taps, name V2_1 alone")
         if self.compatibility.reads_final_norm and set(self.versions) != {WireVersion.V2_2}:
             raise LocalProtocolError(ErrorCode.BAD_VERSION, "HELLO.wire_versions", "with FINAL_NORM, name V2_2 alone")
-        hello_message(self, 0)
+        hello_message(self, serial=0)  # only to check the ranges of all fields
         if WireVersion.V1_0 in self.versions and not self.compatibility.lanes & _GREEDY_LANE_MASK:
             raise LocalProtocolError(ErrorCode.LANE_MISMATCH, "HELLO.compat", "version 1 is the greedy lane")
         if self.dense_rows and _dense_row(self.compatibility.vocab_size).body_bytes(1) > BODY_BYTES_MAX:
@@ -173,8 +173,8 @@ def _dense_row(vocab_size: int) -> ReplyLayout:
 def spoken_versions(compatibility: Compatibility, *, drafter: bool, allow_v1: bool = False) -> tuple[WireVersion, ...]:
     """Return the wire versions for a drafter's or a verifier's :class:`HelloParameters`.
 
-    Only 2.1 does without taps. With taps a verifier asks for 2.0, which every drafter knows; a drafter speaks 2.1 too,
-    so that it can tell a verifier without taps which field differs. Only a side with the tap ``FINAL_NORM`` speaks 2.2.
+    An MTP head needs 2.2, and a drafter without taps needs 2.1. Otherwise a verifier asks for 2.0, which every drafter
+    knows. Such a drafter speaks 2.1 too, so that it can tell a verifier without taps which field differs.
     """
     if compatibility.reads_final_norm:
         return (WireVersion.V2_2,)
@@ -230,7 +230,9 @@ def hello_message(
 def _capabilities(side: HelloParameters | Negotiated, version: WireVersion) -> int:
     if version is WireVersion.V1_0:
         return 0
-    return side.dense_rows * Capability.DENSE_ROWS.mask | side.bare_tokens * Capability.BARE_TOKENS.mask
+    dense_rows_bit = Capability.DENSE_ROWS.mask if side.dense_rows else 0
+    bare_tokens_bit = Capability.BARE_TOKENS.mask if side.bare_tokens else 0
+    return dense_rows_bit | bare_tokens_bit
 
 
 def _capacities(source: HelloParameters | Hello | Accept | Negotiated) -> dict[str, int]:
@@ -267,7 +269,7 @@ def first_mismatch(local: Compatibility, hello: Hello, version: WireVersion = Wi
 
 
 def _shown(value: object) -> str:
-    """A compatibility value as at most 96 printable ASCII characters."""
+    """Format a compatibility value as at most 96 printable ASCII characters."""
     if isinstance(value, bytes):
         return value.hex()
     if isinstance(value, tuple):
@@ -315,13 +317,12 @@ def negotiate(local: HelloParameters, hello: Hello, version: WireVersion = WireV
     offered = _capacities(hello)
     capacities = {name: min(value, offered[name]) for name, value in _capacities(local).items()}
     checksum = _common_checksum(local.checksums & hello.checksums)
-    return _negotiated(
-        local, capacities, checksum, hello.epoch, hello.capabilities & _capabilities(local, version), version
-    )
+    capabilities = hello.capabilities & _capabilities(local, version)
+    return _negotiated(local, capacities, checksum, hello.epoch, capabilities, version)
 
 
 def _common_checksum(mask: int) -> Checksum:
-    """The cheapest body checksum that both sides know."""
+    """Return the fastest body checksum in the bit mask of those that both sides support."""
     for kind in (Checksum.XXH3_64, Checksum.CRC32C):
         if mask & 1 << (kind - 1):
             return kind

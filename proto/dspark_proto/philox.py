@@ -1,7 +1,7 @@
-"""The draws of proposals in plain Python: which token a key draws from a row. Spec: SPEC.md, section 10.
+"""The reference implementation of how a draft token is sampled: a Philox random number, and an inverse CDF.
 
-For the conformance harness and its reference drafter. It shares no code with the workers that it judges; the serving
-path has its own in ``dspark.sampling.philox``.
+The conformance harness uses it to repeat a worker's draws (SPEC.md 10). It shares no code with the workers that it
+tests, which use ``dspark.sampling.philox``.
 """
 
 from collections.abc import Iterable, Sequence
@@ -9,50 +9,50 @@ from dataclasses import dataclass
 from typing import Final
 
 PROPOSAL: Final = 1
-"""The domain of a drafter's draws."""
+"""The id of the random stream (*domain*) for a drafter's draws."""
 
-_WORD: Final = 0xFFFF_FFFF
+_U32_MASK: Final = 0xFFFF_FFFF
 
 
 def philox4x32(counter: Sequence[int], key: Sequence[int]) -> tuple[int, int, int, int]:
-    """Philox4x32-10: four output words for four counter words and two key words."""
+    """Run Philox4x32-10, and return four output words for four counter words and two key words."""
     c0, c1, c2, c3 = counter
     k0, k1 = key
     for _ in range(10):
-        low = 0xD251_1F53 * c0
-        high = 0xCD9E_8D57 * c2
-        c0 = (high >> 32) ^ c1 ^ k0
-        c1 = high & _WORD
-        c2 = (low >> 32) ^ c3 ^ k1
-        c3 = low & _WORD
-        k0 = (k0 + 0x9E37_79B9) & _WORD
-        k1 = (k1 + 0xBB67_AE85) & _WORD
+        product0 = 0xD251_1F53 * c0
+        product2 = 0xCD9E_8D57 * c2
+        c0 = (product2 >> 32) ^ c1 ^ k0
+        c1 = product2 & _U32_MASK
+        c2 = (product0 >> 32) ^ c3 ^ k1
+        c3 = product0 & _U32_MASK
+        k0 = (k0 + 0x9E37_79B9) & _U32_MASK
+        k1 = (k1 + 0xBB67_AE85) & _U32_MASK
     return c0, c1, c2, c3
 
 
 @dataclass(frozen=True, slots=True)
 class DrawKey:
-    """What a proposal's draw is keyed by. ``seed`` is signed or unsigned; ``resets``: generations since OPEN."""
+    """The inputs that determine the random number of one draft token."""
 
-    seed: int
+    seed: int  # 64 bits, signed or unsigned
     position: int
-    round: int
-    resets: int = 0
-    choice: int = 0
+    round: int  # the request's round of drafting
+    resets: int = 0  # how often the request's state on the drafter has been reset
+    choice: int = 0  # the index among the request's n completions
     domain: int = PROPOSAL
 
     def words(self) -> tuple[int, int, int, int]:
-        """The four output words."""
+        """Return Philox's four output words. The seed is its key, and the other fields are packed into its counter."""
         counter = (self.domain << 24, self.position, self.round, self.resets % 2**24 << 8 | self.choice)
-        return philox4x32(counter, (self.seed & _WORD, self.seed >> 32 & _WORD))
+        return philox4x32(counter, (self.seed & _U32_MASK, self.seed >> 32 & _U32_MASK))
 
     def uniform(self) -> int:
-        """Return the standard's uniform number u, which has 24 bits."""
+        """Return a uniform 24-bit integer: the top bits of the first word."""
         return self.words()[0] >> 8
 
 
 def drawn(ids: Iterable[int], counts: Iterable[int], uniform: int) -> int:
-    """The first token, ids ascending, whose cumulative count is above ``uniform``; the counts total 2^24."""
+    """Return the first token whose cumulative count exceeds ``uniform``. ``counts`` are probabilities times 2^24."""
     for token, count in zip(ids, counts, strict=True):
         uniform -= count
         if uniform < 0:

@@ -1,13 +1,12 @@
-"""Frames whose last body a transport receives straight into leased staging.
+"""Lets a transport receive a large frame's last array (*body*) straight into the verifier's reply buffer.
 
-The q of a dense reply is nearly all of its bytes. A transport that has a large frame's prefix before the bodies asks
-``VerifierConnection.place`` where the last one belongs, receives it there, and hands out a :class:`PlacedFrame`. What
-is known of the frame then is its key and its size; all else is checked when it is whole, and no row counts before that,
-so what a frame that is refused leaves there harms nobody. Invariants: a transport has one such write under way, and
-until that frame is whole it hands out no other and asks about no other; so whatever the connection gets next, the frame
-itself or the first one of a new stream, confirms that nothing is written any more. A round that dies before that leaves
-its block quarantined until then. Spec: SPEC.md, sections "Staging and leases" and "Plain TCP mapping". It checks
-nothing of what was written.
+That saves a copy of a dense draft distribution, which is nearly all of a reply. Once a transport has a large frame's
+header (*prefix*), it asks ``VerifierConnection.place`` where the last body belongs, receives it there, and returns a
+:class:`PlacedFrame`. The frame is validated only then, and the buffer is not read before that.
+
+A transport has at most one such write in progress, and neither returns nor asks about another frame meanwhile. So its
+next call proves that the write has ended. If the round fails earlier, its buffer (its `Lease`) is *quarantined* until
+that call, so that no other round gets it. Spec: SPEC.md, sections "Staging and leases" and "Plain TCP mapping".
 """
 
 from collections.abc import Callable
@@ -17,7 +16,7 @@ from .prefix import Key
 from .staging import Lease, LeaseState
 
 type Place = Callable[[memoryview], memoryview | None]
-"""The prefix of a frame under way: where all of its last body goes, or None for no such place."""
+"""A function from a frame's prefix to the buffer for its last body, or to None if it is to be received as usual."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -28,32 +27,30 @@ class PlacedFrame:
     body: memoryview = field(repr=False)
 
     def __len__(self) -> int:
-        """Bytes of the frame."""
         return len(self.head) + len(self.body)
 
     def __bytes__(self) -> bytes:
-        """The frame as it was sent."""
         return b"".join((self.head, self.body))
 
 
 Received = memoryview | PlacedFrame
-"""What a client transport hands out; the second only where somebody has set its ``place``."""
+"""A frame that a client transport returns. It can be a `PlacedFrame` only if the transport's ``place`` is set."""
 
 
 @dataclass(slots=True, eq=False)
 class Write:
-    """One transport's write into ``lease`` that is under way: of the ROW with this prefix, to ``memory``."""
+    """A write in progress: the frame with this ``prefix`` is received into ``memory``, which is part of ``lease``."""
 
     prefix: bytes
     key: Key | None
     lease: Lease
     memory: memoryview
 
-    def made(self, frame: PlacedFrame) -> bool:
-        """Whether ``frame`` is the one that was asked about, and lies where it was told to."""
+    def matches(self, frame: PlacedFrame) -> bool:
+        """Return whether ``frame`` is the announced frame, and has its body in ``memory``."""
         return frame.body is self.memory and frame.head[: len(self.prefix)] == self.prefix
 
     def end(self) -> None:
-        """The transport writes no more: memory of a dead round is free."""
+        """Record that the write has ended, and free the buffer if its round has failed meanwhile."""
         if self.lease.state is LeaseState.QUARANTINED and self.lease.key == self.key:
             self.lease.lift()

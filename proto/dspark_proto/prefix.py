@@ -26,7 +26,6 @@ WIRE_VERSION: Final = MAJOR << 8 | MINOR
 _PREFIX: Final = Struct("<4sBBBBIHHQQIIII")
 _KEY_OFFSET: Final = 24
 _KEY_AND_CONTROL_CRC: Final = Struct("<QIII")
-"""Generation, slot, round and control crc."""
 
 _CRC_OFFSET: Final = PREFIX_BYTES - 4
 _CRC: Final = Struct("<I")
@@ -49,19 +48,19 @@ NO_KEY: Final = Key()
 
 
 class Keyed(Protocol):
-    """What has a key: a :class:`Key`, or the STEP item that a reply answers."""
+    """Anything with the fields of a :class:`Key`, such as the STEP item that a reply answers."""
 
     @property
     def slot(self) -> int:
-        """The slot of the :class:`Key`."""
+        """The request's slot."""
 
     @property
     def generation(self) -> int:
-        """The generation of the :class:`Key`."""
+        """The slot's generation."""
 
     @property
     def round(self) -> int:
-        """The round of the :class:`Key`."""
+        """The round of drafting."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,16 +96,16 @@ def write_prefix(out: memoryview, prefix: Prefix) -> None:
         MAJOR,
         MINOR,
         prefix.type,
-        0,
+        0,  # flags
         prefix.control_bytes,
         prefix.body_count,
-        0,
+        0,  # reserved
         prefix.body_bytes,
         prefix.generation,
         prefix.slot,
         prefix.round,
         prefix.control_crc,
-        0,
+        0,  # the prefix's CRC, which is written below
     )
     _CRC.pack_into(out, _CRC_OFFSET, crc32c(out[:_CRC_OFFSET]))
 

@@ -261,7 +261,7 @@ LANES_ALL: Final = 0b111
 CHECKSUMS_ALL: Final = 0b11
 """The mask of all checksums, in which each checksum has bit ``checksum - 1``."""
 
-_SCOPE_RANGES: Final = (
+_SCOPE_RANGES: Final = (  # the first error code, the last error code, and their default scope
     (1, 13, Scope.FRAME),
     (32, 43, Scope.CONNECTION),
     (64, 85, Scope.SLOT),
@@ -295,4 +295,3 @@ def _scopes() -> dict[ErrorCode, Scope]:
 
 
 SCOPES: Final[dict[ErrorCode, Scope]] = _scopes()
-"""Scope of each error code."""

@@ -27,24 +27,24 @@ type Spans = tuple[tuple[int, int], ...]
 
 
 def stage_rows(slot: VerifierSlot, row: Row, view: memoryview) -> None:
-    """Copy the bodies of ``row``, which end ``view``, into the slot's lease.
+    """Copy the arrays (*bodies*) of the ROW frame ``view`` into the slot's block.
 
     Raises :class:`RemoteProtocolError` as :func:`expected_spans` does, BAD_PADDING or BAD_BODY_CHECKSUM.
     """
-    lease = _layout_and_lease(slot)[1]
+    _, lease = _layout_and_lease(slot)
     _stage_bodies(row.bodies, view, lease.storage, expected_spans(slot, row))
     slot.rows_received += row.row_count
 
 
 def stage_placed_rows(slot: VerifierSlot, row: Row, head: memoryview, body: memoryview) -> None:
     """Do what :func:`stage_rows` does, for a ROW whose last ``body`` is placed. ``head`` is the rest of the frame."""
-    lease = _layout_and_lease(slot)[1]
+    _, lease = _layout_and_lease(slot)
     _stage_bodies(row.bodies[:-1], head, lease.storage, expected_spans(slot, row)[:-1])
     check_body(row.bodies[-1], body)
     slot.rows_received += row.row_count
 
 
-def memory_of_rows(slot: VerifierSlot, prefix: Prefix) -> memoryview | None:
+def find_placement(slot: VerifierSlot, prefix: Prefix) -> memoryview | None:
     """Return the memory in which to place the last body of the ROW whose header is ``prefix``, or None.
 
     The number of rows is inferred from the frame's size. The result is None if no number fits, if the body has padding,
@@ -66,7 +66,7 @@ def expected_spans(slot: VerifierSlot, row: Row) -> Spans:
     Raises :class:`RemoteProtocolError`: WRONG_SIZE for another layout, DUPLICATE for rows that are staged already,
     ROWS_MISSING for a gap, and BAD_DESCRIPTOR.
     """
-    layout = _layout_and_lease(slot)[0]
+    layout, _ = _layout_and_lease(slot)
     if row.depth != layout.depth or row.support != layout.support or row.representation is not layout.representation:
         raise RemoteProtocolError(ErrorCode.WRONG_SIZE, "ROW.depth")
     if row.first_row < slot.rows_received:
@@ -79,7 +79,7 @@ def expected_spans(slot: VerifierSlot, row: Row) -> Spans:
 
 
 def _stage_bodies(descriptors: tuple[BodyDescriptor, ...], view: memoryview, storage: memoryview, spans: Spans) -> None:
-    """Check the bodies, which lie at the end of ``view``, and copy them to their spans.
+    """Check the bodies, which are at the end of ``view``, and copy them to their spans.
 
     A damaged ROW may be copied in part. That is harmless, since its rows are not counted as received.
     """

@@ -26,18 +26,15 @@ from .rows import Columns, ReplyLayout, check_columns, write_records
 
 @dataclass(frozen=True, slots=True)
 class _RowFrame:
-    """One encoded ROW, with views of its bodies and the places of their checksums.
-
-    ``blank`` is a copy of all that comes before the bodies, and ``padding`` holds the zeros after each body.
-    """
+    """One encoded ROW frame, with views of the parts that change."""
 
     frame: memoryview
-    blank: bytes
-    control_bytes: int
-    rows: slice
-    bodies: tuple[memoryview, ...]
-    padding: tuple[memoryview, ...]
-    checksums: tuple[slice, ...]
+    blank: bytes  # a copy of the header and the fields, for `restore`
+    control_bytes: int  # the size of the fields
+    rows: slice  # the rows of the reply that this frame carries
+    bodies: tuple[memoryview, ...]  # its arrays: records, ids and q, as far as the layout has them
+    padding: tuple[memoryview, ...]  # the zeros after each body
+    checksums: tuple[slice, ...]  # where in the frame each body's checksum is
 
 
 class ReplyFrames:
@@ -50,17 +47,16 @@ class ReplyFrames:
         self.layout: Final = layout
         self._checksum_kind = checksum
         self._no_bytes = storage[:0]
-        self._rows: list[_RowFrame] = []
+        self._row_frames: list[_RowFrame] = []
         self.rest = storage
         rows_per_frame = layout.rows_per_frame
         for first_row in range(0, layout.depth, rows_per_frame):
-            self._encode(
-                blank_row(layout, session, epoch, checksum, first_row, min(rows_per_frame, layout.depth - first_row))
-            )
-        self.frames: Final = tuple(row_frame.frame for row_frame in self._rows)
-        body_indices = range(len(self._rows[0].bodies))
+            row_count = min(rows_per_frame, layout.depth - first_row)
+            self._encode(blank_row(layout, session, epoch, checksum, first_row, row_count))
+        self.frames: Final = tuple(row_frame.frame for row_frame in self._row_frames)
+        body_indices = range(len(self._row_frames[0].bodies))
         self._bodies_in_checksum_order = [
-            row_frame.bodies[body_index] for body_index in body_indices for row_frame in self._rows
+            row_frame.bodies[body_index] for body_index in body_indices for row_frame in self._row_frames
         ]
 
     def _encode(self, row: Row) -> None:
@@ -68,8 +64,8 @@ class ReplyFrames:
         frame = self.rest[: encode_frame_into(self.rest, row, Key(), bodies)]
         prefix = read_prefix(frame)
         views = body_views(prefix, row, frame)
-        checksums = tuple(checksum_places(PREFIX_BYTES + prefix.control_bytes, row.bodies))
-        self._rows.append(
+        checksums = tuple(_checksum_slices(PREFIX_BYTES + prefix.control_bytes, row.bodies))
+        self._row_frames.append(
             _RowFrame(
                 frame,
                 bytes(frame[: len(frame) - prefix.body_bytes]),
@@ -84,7 +80,7 @@ class ReplyFrames:
 
     def restore(self) -> None:
         """Rewrite what ``fill`` does not write, after the storage has held the frames of another layout."""
-        for row_frame in self._rows:
+        for row_frame in self._row_frames:
             row_frame.frame[: len(row_frame.blank)] = row_frame.blank
             for padding in row_frame.padding:
                 padding[:] = ZEROS[: len(padding)]
@@ -94,7 +90,7 @@ class ReplyFrames:
 
         Raises :class:`LocalProtocolError` for an invalid record in any frame, so that no reply is cut off halfway.
         """
-        row_frame = self._rows[index]
+        row_frame = self._row_frames[index]
         check_columns(self.layout, columns)
         self._write_rows(row_frame, ids, q, tuple(column[row_frame.rows] for column in columns))
         for checksum_slice, body in zip(row_frame.checksums, row_frame.bodies, strict=True):
@@ -126,8 +122,8 @@ def blank_row(layout: ReplyLayout, session: int, epoch: int, checksum: Checksum,
     return Row(session, epoch, first_row, row_count, layout.depth, layout.support, layout.representation, bodies)
 
 
-def checksum_places(end: int, bodies: tuple[BodyDescriptor, ...]) -> list[slice]:
-    """Return where each descriptor's checksum lies, which is in its last bytes. The descriptors stop at ``end``."""
+def _checksum_slices(end: int, bodies: tuple[BodyDescriptor, ...]) -> list[slice]:
+    """Return where each checksum is in a frame whose fields stop at ``end``. It is the last part of its descriptor."""
     places = []
     for body in reversed(bodies):
         places.append(slice(end - BODY_CHECKSUM_BYTES, end))

@@ -28,9 +28,8 @@ RECORD_BYTES: Final = 16
 ENTRY_BYTES: Final = 4
 
 _RECORD: Final = Struct("<iIII")
-_UNDER_CRC: Final = Struct("<iII")
+_UNDER_CRC: Final = Struct("<iII")  # a record without its CRC
 _FLOAT32_ONE: Final = pack("<f", 1.0)
-_NO_OPINION: Final = (CONFIDENCE_MAX,)
 
 type Columns = tuple[Sequence[int], ...]
 """The tokens, the entry counts and the confidences of some rows, in this order."""
@@ -40,7 +39,7 @@ type BodyShape = tuple[BodyKind, Dtype, int, int, int]
 
 
 class RowRecords(NamedTuple):
-    """What the records of a reply say, each [depth]; ``confidences`` in units of 2^-24."""
+    """The decoded records of a reply, with one value per draft. ``confidences`` are in units of 2^-24."""
 
     tokens: tuple[int, ...]
     entries: tuple[int, ...]
@@ -52,8 +51,7 @@ class ReplyLayout:
     """The byte layout of a reply with ``depth`` rows of ``support`` entries, or at support 0 of ``vocab_size``.
 
     With ``tokens_only`` (version 1), the reply has only records. The other fields are derived once, since every frame
-    needs them. ``width`` is the number of values in a row's q, ``row_bytes`` their size, and ``certain`` the
-    confidences of a worker that has no opinion.
+    needs them. ``width`` is the number of values in a row's q, and ``row_bytes`` their size.
     """
 
     depth: int
@@ -67,7 +65,7 @@ class ReplyLayout:
     ids_offset: int = field(init=False, repr=False, compare=False)
     q_offset: int = field(init=False, repr=False, compare=False)
     total_bytes: int = field(init=False, repr=False, compare=False)
-    certain: tuple[int, ...] = field(init=False, repr=False, compare=False)
+    default_confidences: tuple[int, ...] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         width = self.support or self.vocab_size
@@ -84,7 +82,7 @@ class ReplyLayout:
             ("ids_offset", ids_offset),
             ("q_offset", q_offset),
             ("total_bytes", q_offset + self.depth * q_row_bytes),
-            ("certain", _NO_OPINION * self.depth),
+            ("default_confidences", (CONFIDENCE_MAX,) * self.depth),
         ):
             object.__setattr__(self, name, value)
 
@@ -143,7 +141,7 @@ def checked_arrays(
     if layout.tokens_only:
         _check_implied(tokens, ids_view, q_view)
         ids_view = q_view = ids_view[:0]
-    columns = (tokens, entries, layout.certain if confidences is None else confidences)
+    columns = (tokens, entries, layout.default_confidences if confidences is None else confidences)
     _check_sizes(layout, len(ids_view), len(q_view), columns)
     return ids_view, q_view, columns
 
@@ -211,7 +209,7 @@ def check_reply(block: memoryview, layout: ReplyLayout, vocab_size: int) -> RowR
 def _row_crcs(
     ids: memoryview, q: memoryview, layout: ReplyLayout, records: Iterable[tuple[int, int, int]]
 ) -> list[int]:
-    """CRC32C of each row: (token, entries, confidence), then its ids, then its q."""
+    """Return the CRC32C of each row, over (token, entries, confidence), then its ids, then its q."""
     ids_offset = q_offset = 0
     crcs = []
     for record in records:

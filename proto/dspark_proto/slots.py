@@ -42,28 +42,22 @@ def require(condition: bool, code: ErrorCode, where: str, remedy: str = "") -> N
 
 @dataclass(slots=True, eq=False)
 class Slot:
-    """One slot, as both sides know it.
-
-    - ``round`` is the last round of this generation, or -1, and ``item`` is its STEP item.
-    - ``replied`` says that this round ended with a valid reply, and ``committed`` that its result was reported.
-    - ``tap_checksum`` is the concatenated checksums of the item's bodies, by which a retry is recognised.
-    - ``context_end`` is the first position whose taps have not been sent.
-    """
+    """One slot, as both sides know it."""
 
     index: int
     state: SlotState = SlotState.FREE
     session: int = 0
     generation: int = 0
-    opened_generation: int = 0
-    support: SupportPolicy = SupportPolicy.K1
-    lane: Lane = Lane.GREEDY
+    opened_generation: int = 0  # the generation in which the session took the slot
+    support: SupportPolicy = SupportPolicy.K1  # the number of entries per draft distribution
+    lane: Lane = Lane.GREEDY  # the acceptance rule
     context_start: int = 0
-    context_end: int = 0
-    round: int = -1
-    item: StepItem | None = None
-    tap_checksum: bytes = b""
-    replied: bool = False
-    committed: bool = False
+    context_end: int = 0  # the first position whose taps have not been sent
+    round: int = -1  # the last round of this generation, or -1 before the first
+    item: StepItem | None = None  # that round's request
+    tap_checksum: bytes = b""  # the concatenated checksums of the item's arrays, by which a retry is recognised
+    replied: bool = False  # whether that round ended with a valid reply
+    committed: bool = False  # whether the verifier has reported how many of its drafts were accepted
 
     def move(self, action: str, where: str) -> None:
         """Make the transition ``action``. Raises :class:`LocalProtocolError` if the current state does not allow it."""
@@ -125,21 +119,15 @@ class VerifierSlot(Slot):
 
 @dataclass(slots=True, eq=False)
 class DrafterSlot(Slot):
-    """The drafter's slot, with what it knows of the tokens, and its preallocated reply frames.
+    """The drafter's slot, with what it knows of the tokens, and its preallocated reply frames."""
 
-    - ``digest`` is the running hash of the tokens before ``context_end``, or None if these tokens are unknown.
-    - ``known_tokens`` are the committed tokens from there on, and ``drafted`` the tokens of the last reply.
-    - ``reply_storage`` is the memory of ``reply_frames``, the last reply.
-    - ``reply_rows`` has reusable ROW frames for each depth. ``stored_rows`` are the frames now in the storage.
-    """
-
-    digest: bytes | None = EMPTY_DIGEST
-    known_tokens: tuple[int, ...] = ()
-    drafted: tuple[int, ...] = ()
-    reply_storage: memoryview = field(default=memoryview(b""), repr=False)
-    reply_rows: dict[int, ReplyFrames] = field(default_factory=dict, repr=False)
-    stored_rows: ReplyFrames | None = field(default=None, repr=False)
-    reply_frames: tuple[memoryview, ...] = ()
+    digest: bytes | None = EMPTY_DIGEST  # the hash of the tokens before `context_end`, or None if they are unknown
+    known_tokens: tuple[int, ...] = ()  # the committed tokens from `context_end` on, beginning with the anchor
+    drafted: tuple[int, ...] = ()  # the tokens of the last reply
+    reply_storage: memoryview = field(default=memoryview(b""), repr=False)  # the memory of `reply_frames`
+    reply_rows: dict[int, ReplyFrames] = field(default_factory=dict, repr=False)  # reusable ROW frames, by draft count
+    stored_rows: ReplyFrames | None = field(default=None, repr=False)  # which of these `reply_storage` holds now
+    reply_frames: tuple[memoryview, ...] = ()  # the last reply, for a repeated STEP
 
 
 def check_session(slot: Slot, session: int, where: str) -> None:
@@ -163,12 +151,7 @@ def check_owner(slot: Slot, session: int, generation: int, where: str) -> None:
 def check_context(slot: Slot, first_position: int) -> None:
     """Require that a CONTEXT continues the context, and that no round is in flight."""
     require(slot.state is SlotState.READY, ErrorCode.ROUND_UNRESOLVED, "CONTEXT.slot", "wait for the reply")
-    require(
-        first_position == slot.context_end,
-        ErrorCode.CONTEXT_GAP,
-        "CONTEXT.first_position",
-        "start at its end",
-    )
+    require(first_position == slot.context_end, ErrorCode.CONTEXT_GAP, "CONTEXT.first_position", "start at its end")
 
 
 def check_step(slot: Slot, item: StepItem, terms: Negotiated) -> None:

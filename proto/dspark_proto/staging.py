@@ -43,7 +43,7 @@ LEASE: Final[dict[LeaseState, dict[str, LeaseState]]] = {
 
 @dataclass(slots=True, eq=False)
 class Lease:
-    """One block, from the STEP that leased it to the release by its last consumer."""
+    """One reply buffer and its state. ``key`` and ``layout`` describe the reply that it is reserved for."""
 
     storage: memoryview = field(repr=False)
     state: LeaseState = LeaseState.FREE
@@ -100,11 +100,8 @@ class Lease:
     def _move(self, action: str) -> None:
         next_state = LEASE[self.state].get(action)
         if next_state is None:
-            raise LocalProtocolError(
-                ErrorCode.STAGING_EXHAUSTED,
-                f"lease.{action}",
-                f"not allowed while the lease is {self.state.value}",
-            )
+            remedy = f"not allowed while the lease is {self.state.value}"
+            raise LocalProtocolError(ErrorCode.STAGING_EXHAUSTED, f"lease.{action}", remedy)
         self.state = next_state
 
     def _clear(self) -> None:
@@ -140,19 +137,13 @@ class Staging:
         return wanted <= 0
 
     def take(self, key: Key, layout: ReplyLayout) -> Lease:
-        """Lease a free block.
-
-        Raises :class:`LocalProtocolError` STAGING_EXHAUSTED when none is free.
-        """
+        """Lease a free block. Raises :class:`LocalProtocolError` STAGING_EXHAUSTED when none is free."""
         for lease in self.leases:
             if lease.state is LeaseState.FREE:
                 lease.take(key, layout)
                 return lease
-        raise LocalProtocolError(
-            ErrorCode.STAGING_EXHAUSTED,
-            "STEP",
-            "release consumed proposals, or negotiate more rounds in flight",
-        )
+        remedy = "release consumed proposals, or negotiate more rounds in flight"
+        raise LocalProtocolError(ErrorCode.STAGING_EXHAUSTED, "STEP", remedy)
 
     def lift_quarantine(self, key: Key) -> None:
         """Free the quarantined block of ``key``; a key that holds none is a caller's error."""

@@ -108,7 +108,7 @@ SLOT: Final[Table[SlotState]] = {
 """The transitions of a slot, which both sides track.
 
 "step" in AWAITING is an identical retry. "discard" and "fail" end a round whose reply was refused. After "discard" the
-slot goes on, and after "fail" it needs a RESET or CLOSE.
+slot stays usable, and after "fail" it needs a RESET or CLOSE.
 """
 
 _T = MessageType

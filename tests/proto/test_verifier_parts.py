@@ -63,10 +63,10 @@ def test_the_handshake_takes_only_the_answer_to_its_latest_hello(shared):
 
 def test_liveness_counts_silence_from_the_first_unanswered_ping(shared):
     liveness, heartbeat = VerifierLiveness(shared), shared.terms().heartbeat_ms * MS
-    liveness.beat(heartbeat - 1)
+    liveness.ping_if_due(heartbeat - 1)
     assert (shared.outbox, liveness.silence_ends_ns()) == ([], U64_MAX)
-    liveness.beat(100 * heartbeat)
-    liveness.beat(101 * heartbeat)
+    liveness.ping_if_due(100 * heartbeat)
+    liveness.ping_if_due(101 * heartbeat)
     assert [decode_frame(frame).message.nonce for frame in shared.outbox] == [1, 2]
     assert liveness.silence_ends_ns() == (100 + SILENT_HEARTBEATS) * heartbeat
     liveness.heard(101 * heartbeat)

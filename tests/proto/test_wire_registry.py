@@ -9,7 +9,7 @@ import pytest
 
 from dspark_proto import limits, registry
 from dspark_proto.canonical import ARRAY_LENGTH_MAX
-from dspark_proto.drafter.slot_table import _SILENT
+from dspark_proto.drafter.slot_table import _UNREPORTED_ERRORS
 from dspark_proto.frame import MESSAGES
 from dspark_proto.prefix import MAGIC, MAJOR, MINOR
 from dspark_proto.states import DRAFTER_RECEIVES, VERIFIER_RECEIVES
@@ -72,9 +72,9 @@ def test_limits_equal_their_table() -> None:
 def test_what_is_only_counted_is_never_told() -> None:
     """`via` in the table is what the drafter does."""
     via = {registry.ErrorCode[row["name"]]: row["via"] for row in TOML["error"]}
-    assert {via[code] for code in _SILENT} == {"count"}
+    assert {via[code] for code in _UNREPORTED_ERRORS} == {"count"}
     slot_codes = {code for code in registry.ErrorCode if 64 <= code < 96 and via[code] == "count"}
-    assert slot_codes == _SILENT | {registry.ErrorCode.LATE}
+    assert slot_codes == _UNREPORTED_ERRORS | {registry.ErrorCode.LATE}
     assert {via[code] for code in registry.ErrorCode if 70 <= code < 80} == {"ERROR"}
     assert set(via.values()) == {"count", "ERROR", "REJECT", "COMPLETION", "local"}
 

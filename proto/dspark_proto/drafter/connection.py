@@ -2,7 +2,7 @@
 
 ``receive`` turns frames into events, and the owner answers those with ``accept``, ``reject``, ``reply`` or ``fail``.
 Each request holds a *slot*. A STEP *item* asks for drafts under a *key*: the slot, its generation, and the round. A key
-*dies* when the verifier resets or closes the slot. The package's docstring shows the whole exchange.
+is *stale* once the verifier has reset or closed the slot. The package's docstring shows the whole exchange.
 
 The owner's misuse raises LocalProtocolError and changes nothing. No fault of the peer makes ``receive`` raise. A new
 HELLO frees every slot. PING, STATS and repeated STEPs are answered without the owner.
@@ -81,7 +81,6 @@ class DrafterConnection:
 
     @property
     def state(self) -> DrafterState:
-        """Where the connection is in its life cycle."""
         return self._shared.state
 
     @state.setter
@@ -90,7 +89,7 @@ class DrafterConnection:
 
     @property
     def negotiated(self) -> Negotiated | None:
-        """The terms of the connection; None before ACCEPT."""
+        """The limits and features that the handshake has fixed, or None before ACCEPT."""
         return self._shared.negotiated
 
     @negotiated.setter
@@ -100,7 +99,7 @@ class DrafterConnection:
     # What the owner answers
 
     def accept(self, now_ns: int) -> memoryview:
-        """Accept the pending HELLO; allocates all reply memory of the connection.
+        """Return the ACCEPT frame for the pending HELLO, and allocate the memory for all replies.
 
         Raises :class:`LocalProtocolError` INCOMPATIBLE when the HELLO was found unacceptable.
         """
@@ -111,7 +110,7 @@ class DrafterConnection:
         return frame
 
     def reject(self, code: ErrorCode | None = None, remark: str = "") -> memoryview:
-        """Refuse the pending HELLO, naming the first difference; ``code`` gives another reason instead.
+        """Return the REJECT frame for the pending HELLO. It names the first mismatch, unless ``code`` is given.
 
         ``remark`` is a few words for the verifier's operator.
         """
@@ -138,7 +137,7 @@ class DrafterConnection:
           been computed before ``tokens[i]`` was drawn. None means no opinion.
         - ``draft_us`` is how long drafting took.
 
-        The frames stay valid until the slot's next round. The list is empty if the item's key has died.
+        The frames stay valid until the slot's next round. The list is empty if the item's key is stale.
         """
         return list(self.stream_reply(item, tokens, entries, ids, q, draft_us, confidences))
 
@@ -156,21 +155,21 @@ class DrafterConnection:
 
         Everything is checked before the first frame, and the arrays must not change until the last. The round counts as
         answered only with its COMPLETION. Until then a repeated STEP gets nothing, and a caller that stops may answer
-        ``item`` again, or ``fail`` it. If its key dies, the frames end early.
+        ``item`` again, or ``fail`` it. If its key goes stale, the frames end early.
         """
         return self._replies.stream(item, tokens, entries, ids, q, draft_us, confidences)
 
     def fail(self, item: StepItem, code: ErrorCode = ErrorCode.DRAFT_FAILED) -> list[memoryview]:
-        """Answer ``item`` with a failure; the slot then waits for a reset. Empty when the key died."""
+        """Answer ``item`` with a failure; the slot then waits for a reset. A stale key gets no frames."""
         return self._replies.fail(item, code)
 
     def context_consumed(self, rows: int) -> None:
         """Record that ``rows`` context positions were consumed, so that the verifier may send as many more."""
         if self._credit.consume(rows):
-            self._pong(0)
+            self._pong(nonce=0)  # a PONG that answers no PING is a credit update
 
     def drain(self, deadline_ms: int) -> memoryview:
-        """Announce that this worker leaves: new sessions are refused, open slots go on."""
+        """Return a DRAIN, which announces this worker's exit. New requests are refused, and open slots continue."""
         message = Drain(self.parameters.epoch, deadline_ms)
         self._shared.move("drain")
         return encode_frame(message)

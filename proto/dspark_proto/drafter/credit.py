@@ -25,8 +25,7 @@ from ..states import DrafterState
 
 _NO_TAPS: Final = memoryview(b"")
 
-_CREDIT_STEPS: Final = 4
-"""The number of credit updates per window of consumed rows."""
+_UPDATES_PER_WINDOW: Final = 4
 
 
 class DrafterCredit:
@@ -56,7 +55,8 @@ class DrafterCredit:
         have_arrived = 0 <= rows <= self.outstanding()
         require(have_arrived, ErrorCode.CREDIT_EXCEEDED, "context_consumed.rows", "at most the arrived rows")
         self.rows_consumed += rows
-        return (self.limit() - self._announced_limit) * _CREDIT_STEPS >= self._shared.terms().context_credit_rows
+        unannounced_rows = self.limit() - self._announced_limit
+        return unannounced_rows * _UPDATES_PER_WINDOW >= self._shared.terms().context_credit_rows
 
     def announce(self) -> int:
         """Return the limit for a PONG, and record it as announced."""
@@ -84,8 +84,10 @@ class DrafterCredit:
         terms = self._shared.terms()
         with_taps = terms.reads_taps and not is_bare
         needs_tokens = terms.reads_tokens or is_bare
-        with_tokens = needs_tokens or len(message.bodies) == 2
-        shapes = (self._tap_shape(message.rows),) * with_taps + (tokens_shape(message.rows),) * with_tokens
+        with_tokens = needs_tokens or len(message.bodies) == 2  # token ids are optional beside taps
+        tap_shapes = (self._tap_shape(message.rows),) if with_taps else ()
+        token_shapes = (tokens_shape(message.rows),) if with_tokens else ()
+        shapes = tap_shapes + token_shapes
         require(tuple(body.shape for body in message.bodies) == shapes, ErrorCode.BAD_DESCRIPTOR, "CONTEXT.bodies")
         bodies = checked_bodies(prefix, message, view)
         taps = bodies[0] if with_taps else _NO_TAPS
@@ -94,6 +96,7 @@ class DrafterCredit:
             tokens = checked_tokens(bodies[-1], message.rows, terms, "CONTEXT")
         else:
             tokens = None if token_ids is None else tokens_of(token_ids)
+        # Without the token ids, the running hash of the slot's tokens is unknown from here on.
         slot.digest = None if slot.digest is None or tokens is None else prefix_digest(tokens, slot.digest)
         slot.known_tokens = ()
         slot.context_end += message.rows

@@ -35,7 +35,7 @@ class DrafterHandshake:
         self._hello: Hello | None = None
         self._refusal: tuple[ErrorCode, Mismatch] | None = None
         self._offer: Negotiated | None = None
-        self._challenge: tuple[Hello, bytes] | None = None
+        self._challenge: tuple[Hello, bytes] | None = None  # the challenged HELLO, and the nonce that it must prove
         self._proof_nonce = b""
         self._told_hello_required = False
 
@@ -55,14 +55,14 @@ class DrafterHandshake:
             mismatch = first_mismatch(drafter_compatibility, message, version)
             if mismatch is None:
                 self._offer = negotiate(self._shared.parameters, message, version)
-                return [HelloReceived(None, None, self._offer, message)]
+                return [HelloReceived(code=None, mismatch=None, negotiated=self._offer, hello=message)]
             code = ErrorCode.INCOMPATIBLE
         except RemoteProtocolError as error:
             code = error.code
             mismatch = refusal_values(self._shared.parameters, message, error)
         self._shared.count(code)
         self._refusal = code, mismatch
-        return [HelloReceived(code, mismatch, None, message)]
+        return [HelloReceived(code, mismatch, negotiated=None, hello=message)]
 
     def accept(self) -> memoryview:
         """Return the ACCEPT frame for the pending HELLO. Its terms hold from now on."""
@@ -93,11 +93,8 @@ class DrafterHandshake:
             verifier_value = mismatch.peer
         verifier_value = with_remark(verifier_value, remark)
         self._shared.move("reject")
-        return encode_frame(
-            Reject(
-                self._shared.parameters.epoch, hello.epoch, hello.serial, reason, field, drafter_value, verifier_value
-            )
-        )
+        epoch = self._shared.parameters.epoch
+        return encode_frame(Reject(epoch, hello.epoch, hello.serial, reason, field, drafter_value, verifier_value))
 
     def refuse_early(self, kind: MessageType, known: bool) -> None:
         """Count a frame that came before the handshake, and ask for a HELLO once.
@@ -135,10 +132,11 @@ class DrafterHandshake:
             return True
         if not hello.auth:
             raise RemoteProtocolError(ErrorCode.AUTH_REQUIRED, "HELLO.auth")
-        if len(hello.auth) == AUTH_NONCE_BYTES:
-            self._challenge = hello, authentication.nonce()
+        if len(hello.auth) == AUTH_NONCE_BYTES:  # the first HELLO, which has a nonce but no proof
+            nonce = authentication.nonce()
+            self._challenge = hello, nonce
             self._shared.move("challenge")
-            self._shared.queue(Challenge(self._shared.parameters.epoch, hello.epoch, hello.serial, self._challenge[1]))
+            self._shared.queue(Challenge(self._shared.parameters.epoch, hello.epoch, hello.serial, nonce))
             return False
         if challenge is None or not authentication.verifier_is_genuine(hello, *challenge):
             raise RemoteProtocolError(ErrorCode.AUTH_FAILED, "HELLO.auth")

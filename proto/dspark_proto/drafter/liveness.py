@@ -1,7 +1,4 @@
-"""The drafter's watch over its verifier: it sends no PINGs, and gives up a verifier that has been silent too long.
-
-Spec: SPEC.md, section "Timers".
-"""
+"""Ends a drafter's connection to a verifier that has been silent too long (SPEC.md, "Timers"). It sends no PINGs."""
 
 from ..connection_state import ConnectionState
 from ..events import PeerSilent
@@ -11,14 +8,14 @@ from ..states import DrafterState
 
 
 class DrafterLiveness:
-    """``heard_ns`` is when the last frame with a sound prefix came."""
+    """Tracks the verifier's silence. ``heard_ns`` is when the last frame with a valid header arrived."""
 
     def __init__(self, shared: ConnectionState[DrafterState]) -> None:
         self._shared = shared
         self.heard_ns = 0
 
     def next_deadline_ns(self) -> int | None:
-        """When the verifier counts as vanished; None without a connection."""
+        """Return when the verifier times out, or None without a connection."""
         if self._shared.state not in (DrafterState.ACTIVE, DrafterState.DRAINING):
             return None
         return self.heard_ns + self._shared.terms().heartbeat_ms * SILENT_HEARTBEATS_WORKER * NANOSECONDS_PER_MS

@@ -44,7 +44,7 @@ class DrafterReplies:
             return iter(())
         row_frames = slot.reply_rows.get(item.depth)
         if row_frames is None or row_frames is not slot.stored_rows:
-            row_frames = self._stored_rows(slot, item.depth)
+            row_frames = self._load_row_frames(slot, item.depth)
         layout = row_frames.layout
         ids_view, q_view, columns = checked_arrays(layout, tokens, entries, ids, q, confidences)
         row_frames.fill(0, item, ids_view, q_view, columns)
@@ -72,7 +72,7 @@ class DrafterReplies:
             reply_checksum=NO_CHECKSUM,
         )
         frame = encode_frame(completion, slot.key)
-        slot.move("fail", "fail")
+        slot.move("fail", where="fail")
         self._shared.count(code)
         return [frame]
 
@@ -87,15 +87,14 @@ class DrafterReplies:
         self._shared.count(ErrorCode.STALE_GENERATION)
         return None
 
-    def _stored_rows(self, slot: DrafterSlot, depth: int) -> ReplyFrames:
+    def _load_row_frames(self, slot: DrafterSlot, depth: int) -> ReplyFrames:
         """Return the session's reusable ROW frames for ``depth`` drafts, and make the slot's storage hold them."""
         row_frames = slot.reply_rows.get(depth)
         if row_frames is None:
             layout = self._shared.layout(depth, slot.support)
             checksum_kind = self._shared.terms().checksum
-            row_frames = ReplyFrames(
-                slot.reply_storage, layout, slot.session, self._shared.parameters.epoch, checksum_kind
-            )
+            epoch = self._shared.parameters.epoch
+            row_frames = ReplyFrames(slot.reply_storage, layout, slot.session, epoch, checksum_kind)
             slot.reply_rows[depth] = row_frames
         else:
             row_frames.restore()
@@ -121,7 +120,8 @@ class DrafterReplies:
                 return
             yield row_frames.fill(index, item, ids, q, columns) if index else row_frames.frames[0]
         if self._awaiting_slot(item) is slot:
-            yield self._finish_reply(slot, item, row_frames, columns[0], row_frames.checksum(), draft_us)[-1]
+            tokens, _entries, _confidences = columns
+            yield self._finish_reply(slot, item, row_frames, tokens, row_frames.checksum(), draft_us)[-1]  # COMPLETION
 
     def _finish_reply(
         self,
@@ -136,7 +136,7 @@ class DrafterReplies:
         free_storage = row_frames.rest
         completion = self._completion(item, row_frames.layout, checksum, draft_us)
         frame = free_storage[: encode_frame_into(free_storage, completion, item)]
-        slot.move("reply", "reply")
+        slot.move("reply", where="reply")
         slot.replied = True
         slot.drafted = tuple(tokens)
         slot.reply_frames = (*row_frames.frames, frame)

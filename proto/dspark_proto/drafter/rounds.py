@@ -41,12 +41,13 @@ class DrafterRounds:
 
     def on_step(self, prefix: Prefix, message: Step, view: memoryview) -> list[DrafterEvent]:
         """Start a round for each item; an item that is refused does not hold up the others."""
+        # The frame's header repeats the key of a single item, and has no key for a batch.
         first_item = message.items[0]
         key = (first_item.slot, first_item.generation, first_item.round) if len(message.items) == 1 else _NO_KEY
         if (prefix.slot, prefix.generation, prefix.round) != key:
             raise RemoteProtocolError(ErrorCode.BAD_FIELD, "STEP.items")
         terms = self._shared.terms()
-        bodies_per_item = 2 if terms.reads_final_norm else 1
+        bodies_per_item = 2 if terms.reads_final_norm else 1  # an MTP head gets both taps and token ids
         if len(message.bodies) != bodies_per_item * sum([item.tap_rows > 0 for item in message.items]):
             raise RemoteProtocolError(ErrorCode.BAD_DESCRIPTOR, "STEP.bodies")
         descriptors = iter(message.bodies)
@@ -72,12 +73,10 @@ class DrafterRounds:
         """Take the outcome of the slot's last round, once."""
         check_owner(slot, message.session, prefix.generation, "COMMIT")
         last_item = slot.item
-        if slot.committed and slot.known_tokens[1:] == (
-            *slot.drafted[: message.accepted_count],
-            message.token,
-        ):
+        reported_tokens = (*slot.drafted[: message.accepted_count], message.token)
+        if slot.committed and slot.known_tokens[1:] == reported_tokens:  # `known_tokens` begins with the anchor
             raise RemoteProtocolError(ErrorCode.DUPLICATE, "COMMIT")
-        check_commit(slot, message.accepted_count, message.token, None)
+        check_commit(slot, message.accepted_count, message.token, following=None)
         assert last_item is not None
         require(prefix.round == slot.round, ErrorCode.STALE_ROUND, "prefix.round")
         position = last_item.anchor_position + message.accepted_count + 1
@@ -91,21 +90,12 @@ class DrafterRounds:
         slot.committed = True
         return [
             SlotCommitted(
-                slot.index,
-                slot.session,
-                slot.generation,
-                slot.round,
-                message.accepted_count,
-                message.token,
-                position,
+                slot.index, slot.session, slot.generation, slot.round, message.accepted_count, message.token, position
             )
         ]
 
     def _take_item(self, item: StepItem, bodies: list[_Body], terms: Negotiated) -> StepItem | None:
-        """Start the item's round, and return the item with its bodies.
-
-        For a retry, resend the reply and return None.
-        """
+        """Start the item's round, and return the item with its bodies. For a retry, resend and return None."""
         slot = self._table.get(item.slot)
         # The usual item passes these three tests, which saves the call that finds out what is wrong.
         if slot.state is not SlotState.READY or slot.session != item.session or slot.generation != item.generation:
@@ -120,17 +110,14 @@ class DrafterRounds:
             return None
         check_step(slot, item, terms)
         item_with_bodies = _with_bodies(item, bodies, terms) if bodies else item.with_taps(_NO_TAPS)
-        tokens = (
-            checked_tokens(item_with_bodies.token_ids, item.tap_rows, terms, "STEP")
-            if item_with_bodies.token_ids
-            else None
-        )
-        self._follow(slot, item, tokens)
+        token_ids = item_with_bodies.token_ids
+        tokens = checked_tokens(token_ids, item.tap_rows, terms, "STEP") if token_ids else None
+        self._check_and_adopt_digest(slot, item, tokens)
         slot.start_round(item, checksum)
         slot.reply_frames = ()
         return item_with_bodies
 
-    def _follow(self, slot: DrafterSlot, item: StepItem, tokens: tuple[int, ...] | None) -> None:
+    def _check_and_adopt_digest(self, slot: DrafterSlot, item: StepItem, tokens: tuple[int, ...] | None) -> None:
         """Check the item's prefix digest as far as the tokens are known, and adopt it.
 
         ``tokens`` are the token ids in the item's body, or None if it has no such body.
@@ -159,14 +146,16 @@ def _with_bodies(item: StepItem, bodies: list[_Body], terms: Negotiated) -> Step
     """Return the item with its checked taps, from the first body, and its token ids, from the last."""
     taps: Buffer = b""
     if terms.tap_row_bytes:
-        if not _are_taps(bodies[0][0], item.tap_rows, terms):
+        tap_descriptor, padded_taps = bodies[0]
+        if not _are_taps(tap_descriptor, item.tap_rows, terms):
             raise RemoteProtocolError(ErrorCode.BAD_DESCRIPTOR, "STEP.bodies")
-        taps = check_body(*bodies[0])
+        taps = check_body(tap_descriptor, padded_taps)
         if len(bodies) == 1:
             return item.with_taps(taps)
-    if bodies[-1][0].shape != tokens_shape(item.tap_rows):
+    token_descriptor, padded_tokens = bodies[-1]
+    if token_descriptor.shape != tokens_shape(item.tap_rows):
         raise RemoteProtocolError(ErrorCode.BAD_DESCRIPTOR, "STEP.bodies")
-    return item.with_token_ids(check_body(*bodies[-1]), taps)
+    return item.with_token_ids(check_body(token_descriptor, padded_tokens), taps)
 
 
 def _are_taps(body: BodyDescriptor, rows: int, terms: Negotiated) -> bool:

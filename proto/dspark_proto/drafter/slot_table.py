@@ -23,10 +23,10 @@ from ..states import SLOT, DrafterState, SlotState
 
 _SIGN_BIT: Final = 1 << 63
 
-_FRAME_ROOM_BYTES: Final = 512
+_FRAME_OVERHEAD_BYTES: Final = 512
 """The bytes for a frame's header, its fields, and the padding of its bodies."""
 
-_SILENT: Final = frozenset(
+_UNREPORTED_ERRORS: Final = frozenset(
     {
         ErrorCode.STALE_GENERATION,
         ErrorCode.STALE_ROUND,
@@ -60,8 +60,8 @@ class DrafterSlotTable:
 
     def start(self, terms: Negotiated) -> None:
         """Make the slots of a new connection, each with the memory for its largest reply."""
-        frames_per_reply = 1 + (terms.max_depth if terms.dense_rows else 1)
-        slot_bytes = aligned(terms.reply_bytes) + frames_per_reply * _FRAME_ROOM_BYTES
+        frames_per_reply = 1 + (terms.max_depth if terms.dense_rows else 1)  # a COMPLETION and the ROWs
+        slot_bytes = aligned(terms.reply_bytes) + frames_per_reply * _FRAME_OVERHEAD_BYTES
         storage = aligned_memory(slot_bytes * terms.max_slots)
         self.slots = tuple(
             DrafterSlot(index, reply_storage=storage[index * slot_bytes : (index + 1) * slot_bytes])
@@ -72,7 +72,7 @@ class DrafterSlotTable:
         """Close every slot at the end of a connection, and return an event for each slot that was open."""
         open_slots = [slot for slot in self.slots if slot.state is not SlotState.FREE]
         self.slots = ()
-        return [SlotClosed(slot.index, slot.session, None) for slot in open_slots]
+        return [SlotClosed(slot.index, slot.session, cause=None) for slot in open_slots]
 
     def get(self, index: int) -> DrafterSlot:
         """Return the slot that the verifier names. Raises :class:`RemoteProtocolError` beyond the negotiated number."""
@@ -95,9 +95,9 @@ class DrafterSlotTable:
         return slot
 
     def refuse(self, error: ProtocolError, key: Key) -> None:
-        """Count a refused frame. Unless the error is silent, send an ERROR, and fail the slot that needed the frame."""
+        """Count a refused frame. Unless it is merely stale, send an ERROR, and fail the slot that needed it."""
         self._shared.count(error.code)
-        if error.code in _SILENT or key.slot == SLOT_NONE:
+        if error.code in _UNREPORTED_ERRORS or key.slot == SLOT_NONE:
             return
         scope = Scope.SLOT if error.scope < Scope.SLOT else error.scope
         session = 0
@@ -122,7 +122,8 @@ class DrafterSlotTable:
         slot.opened_generation = prefix.generation
         slot.support = message.support
         slot.lane = message.lane
-        slot.reply_rows, slot.stored_rows = {}, None  # the frames hold the old session and row size
+        slot.reply_rows = {}  # the cached frames hold the old session and row size
+        slot.stored_rows = None
         seed = (message.seed ^ _SIGN_BIT) - _SIGN_BIT  # as a signed 64-bit integer
         return [
             SlotOpened(
@@ -154,14 +155,14 @@ class DrafterSlotTable:
         """Make the slot dormant until RESET or CLOSE. The session keeps it."""
         check_session(slot, message.session, "CANCEL")
         slot.move("cancel", "CANCEL")
-        _begin_generation(slot, prefix.generation, 0, b"")
+        _begin_generation(slot, prefix.generation, context_start=0, digest=b"")
         return [SlotCancelled(slot.index, slot.session, slot.generation, message.cause)]
 
     def on_close(self, slot: DrafterSlot, prefix: Prefix, message: Close) -> list[DrafterEvent]:
         """Free the slot."""
         check_session(slot, message.session, "CLOSE")
         slot.move("close", "CLOSE")
-        _begin_generation(slot, prefix.generation, 0, b"")
+        _begin_generation(slot, prefix.generation, context_start=0, digest=b"")
         return [SlotClosed(slot.index, message.session, message.cause)]
 
 

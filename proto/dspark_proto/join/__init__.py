@@ -1,4 +1,5 @@
-"""The join protocol: how a guest pairs with a host, and what their encrypted link carries. Sans-IO.
+"""The protocol of `dspark join`, without I/O: how a machine (the *guest*) pairs with a server (the *host*).
 
-It stands beside the wire protocol, whose frames travel unchanged in its streams. Spec: SPEC.md, section "Joining".
+After the pairing, their encrypted link carries multiplexed byte streams. The drafting protocol's frames travel
+unchanged in such a stream. Spec: SPEC.md, section "Joining".
 """

@@ -1,4 +1,4 @@
-"""What all messages of the join protocol are made of, and its one error."""
+"""The base class, field types and error of the join protocol, by which a machine (*guest*) joins a server (*host*)."""
 
 from typing import Annotated, Final
 
@@ -6,12 +6,13 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 NAME_CHARACTERS: Final = 63
 TEXT_CHARACTERS: Final = 1000
-DRAFTS, PIECE = "drafts", "piece"
-"""Services: the guest's worker, and bytes of the host's task."""
+# The names of two services, to which a stream can be opened.
+DRAFTS = "drafts"  # the guest's draft worker
+PIECE = "piece"  # the download of a piece of a model file from the host
 
 
 class JoinError(Exception):
-    """The peer has broken the protocol, or has left. It costs that pairing attempt or that link, and nothing else."""
+    """The peer has broken the protocol, or has left. It ends only that pairing attempt or that link."""
 
 
 class JoinRecord(BaseModel):
@@ -22,13 +23,13 @@ class JoinRecord(BaseModel):
 
 def shown(text: str) -> str:
     """Sanitize `text` into a `Text`: one line of limited length, without control characters."""
-    return "".join(one if one.isprintable() else " " for one in text[:TEXT_CHARACTERS])
+    return "".join(character if character.isprintable() else " " for character in text[:TEXT_CHARACTERS])
 
 
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$", max_length=NAME_CHARACTERS)]
 Text = Annotated[str, Field(max_length=TEXT_CHARACTERS), AfterValidator(shown)]
 Count = Annotated[int, Field(ge=0, lt=2**63)]
 Digest = Annotated[bytes, Field(min_length=32, max_length=32)]
-"""SHA-256."""
+"""A SHA-256 hash."""
 Key = Annotated[bytes, Field(min_length=32, max_length=32)]
-"""A public CURVE key."""
+"""A public key of CURVE, ZeroMQ's encryption."""

@@ -173,10 +173,10 @@ class Data:
 
 DATA: Final = 0
 TYPES: Final[dict[int, type[JoinRecord]]] = {
-    **{1: Knock, 2: Offer, 3: Proof, 4: Confirm, 5: Refuse},
+    **{1: Knock, 2: Offer, 3: Proof, 4: Confirm, 5: Refuse},  # the pairing
     **{16: Hello, 17: Task, 18: Status, 19: Ping, 20: Pong, 21: Bye, 22: Open, 23: Credit, 24: Close, 25: Unused},
 }
-DATA_HEAD: Final = struct.Struct("<BI")
+DATA_HEAD: Final = struct.Struct("<BI")  # the type byte and the stream id
 _TYPE_BYTES: Final = {kind: bytes([number]) for number, kind in TYPES.items()}
 _ARRAY_ITEMS_MAX: Final = 8192
 
@@ -214,7 +214,7 @@ def decode(frame: Buffer) -> JoinRecord | Data | None:
         return Data(DATA_HEAD.unpack_from(view)[1], view[DATA_HEAD.size :])
     if (message_class := TYPES.get(view[0])) is None:
         return None
-    # msgpack makes room for what an array claims, at each level of nesting.
+    # msgpack allocates the length that an array claims, at each level of nesting.
     max_items = min(_ARRAY_ITEMS_MAX, len(view))
     try:
         fields = msgpack.unpackb(view[1:], use_list=False, max_array_len=max_items, max_map_len=64, max_ext_len=0)

@@ -1,15 +1,11 @@
-"""The exchange that turns a short code into trust in each other's CURVE key: KNOCK, OFFER, PROOF, CONFIRM.
+"""Pairs a server (the *host*) and a machine that runs `dspark join` (the *guest*) by a short one-time code.
 
-SPAKE2 derives a key that both ends share only if they have the same code, and have seen the same keys and names. An
-eavesdropper learns nothing about the code, and a participant can test one guess. The host checks the guest's proof
-before it sends a proof in return, so it counts every guess. The library does not run in constant time, so both ends
-also limit how often a stranger can make them compute with the code.
+The messages KNOCK, OFFER, PROOF and CONFIRM authenticate each side's public CURVE key, with which ZeroMQ then encrypts
+their link. The package spake2 derives a key that both ends share only if they have the same code, and have seen the
+same keys and names. An eavesdropper learns nothing about the code, and a participant can test one guess.
 
-It uses the package spake2, because dspark writes no cryptography. It lies in this package because the conformance cases
-and the fuzzer must run the real pairing.
-
-The *host* is a server, and the *guest* is a machine that runs `dspark join` with the code that the host has shown. A
-CURVE key is the ZeroMQ public key that then secures their link.
+The host checks the guest's proof before it sends a proof in return, so it counts every guess. spake2 does not run in
+constant time, so both ends also limit how often a stranger can make them compute with the code.
 """
 
 import hmac
@@ -24,8 +20,9 @@ from .fields import JoinError, JoinRecord
 from .messages import VERSION, Confirm, Knock, Offer, Proof, Refuse, decode, encode, name_of
 
 FRAME_BYTES_MAX: Final = 1024
-TRIES: Final = 3
-KNOCKS: Final = 32
+# The limits of one code.
+TRIES: Final = 3  # guesses
+MAX_KNOCKS: Final = 32
 LIFE_S: Final = 600
 
 Entropy = Callable[[int], bytes]
@@ -67,6 +64,7 @@ def _expect[Message: JoinRecord](frame: bytes, kind: type[Message]) -> Message:
 
 
 def _shared_key(spake: SPAKE2_A | SPAKE2_B, share: bytes) -> bytes | None:
+    """Finish SPAKE2 with the peer's message `share`. Return None unless that is a valid point of the Ed25519 curve."""
     if int.from_bytes(share[1:], "little") % 2**255 % (2**255 - 19) == 1:
         return None  # the neutral element, which the library refuses in only one of its four encodings
     try:
@@ -96,7 +94,7 @@ class GuestPairingAttempt:
         self._code = code
         self._entropy = entropy
         self._expected_host_proof = b""
-        self._claimed = Party(b"", "")
+        self._claimed = Party(b"", "")  # the host, as its OFFER claims
 
     def prove(self, frame: bytes) -> bytes:
         """Return the PROOF that answers an OFFER. Raises JoinError.
@@ -122,25 +120,19 @@ class GuestPairingAttempt:
 
 @dataclass(slots=True)
 class Invitation:
-    """A code that is valid once, within `LIFE_S`, `TRIES` guesses and `KNOCKS` offers. `guest` is who has used it.
-
-    `own` is the host's identity, and `since_s` the time of the code's creation. `tries` counts the guesses that are
-    left, and `knocks` the KNOCKs for this code so far.
-
-    Times come from the wall clock, which also runs while the machine sleeps, and may be set back.
-    """
+    """The host's record of a code. It is valid for one pairing, within `LIFE_S`, `TRIES` guesses and `MAX_KNOCKS`."""
 
     code: PairingCode
-    own: Party
-    since_s: float
-    tries: int = TRIES
+    own: Party  # the host
+    since_s: float  # its creation, by the wall clock, which also runs while the machine sleeps, and may be set back
+    tries: int = TRIES  # the guesses that are left
     knocks: int = 0
-    guest: Party | None = None
+    guest: Party | None = None  # who has used the code
 
     @property
     def is_worn(self) -> bool:
         """Whether the guesses or the offers are used up."""
-        return self.tries <= 0 or self.knocks > KNOCKS
+        return self.tries <= 0 or self.knocks > MAX_KNOCKS
 
     def is_open(self, now_s: float) -> bool:
         """Return whether a guest can still pair with this code."""
@@ -154,12 +146,12 @@ class HostPairingAttempt:
         self.is_over = False
         self._invitation = invitation
         self._entropy = entropy
-        self._pending_offer: tuple[SPAKE2_B, bytes, Party] | None = None
+        self._pending_offer: tuple[SPAKE2_B, bytes, Party] | None = None  # SPAKE2's state, the OFFER, and the guest
 
     def answer(self, frame: bytes, now_s: float) -> bytes:
         """Return the OFFER for a KNOCK, the CONFIRM for a PROOF, or a REFUSE. Raises JoinError for a bad frame."""
         was_over = self.is_over
-        self.is_over = True
+        self.is_over = True  # every outcome but an OFFER ends the attempt, even an exception
         if was_over or not self._invitation.is_open(now_s):
             return encode(Refuse(reason="closed"))
         return (

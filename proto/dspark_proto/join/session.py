@@ -48,12 +48,12 @@ COMPUTING_SILENCE_S: Final = 150.0
 TCP doubles the time between its retransmissions, so an outage of one minute can be a silence of two.
 """
 _CREDIT_THRESHOLD_BYTES: Final = WINDOW_BYTES // 4
-NUMBER_BYTES: Final = 4
+NUMBER_BYTES: Final = 4  # of the sequence number that begins each frame, and wraps around
 _HELLO_START: Final = encode(Hello(version=VERSION, services=()), bytes(NUMBER_BYTES))[: NUMBER_BYTES + 1]
+"""The first bytes of every link: sequence number 0, and the type byte of HELLO."""
 
 
-def _number(count: int) -> bytes:
-    """Encode a frame's sequence number, which wraps around."""
+def _encode_sequence_number(count: int) -> bytes:
     return (count % 256**NUMBER_BYTES).to_bytes(NUMBER_BYTES, "little")
 
 
@@ -64,7 +64,7 @@ def is_hello(frame: Buffer) -> bool:
 
 def farewell(bye: Bye) -> bytes:
     """Encode a BYE for a connection that has no session. A BYE is valid with any sequence number."""
-    return encode(bye, _number(0))
+    return encode(bye, _encode_sequence_number(0))
 
 
 class ByeError(JoinError):
@@ -116,19 +116,19 @@ class JoinSession:
         self._services = tuple(services)
         self._is_host = is_host
         self._streams: dict[int, _Stream] = {}
-        self._next = {is_host: 1, not is_host: 2}
-        """The next stream id of this end (True) and of the peer (False). The host's ids are odd."""
+        self._next_own_stream = 1 if is_host else 2  # the host's stream ids are odd, and the guest's even
+        self._next_peer_stream = 2 if is_host else 1
         self._heard_s = now_s
         self._pinged_s = now_s - PING_S
         self._pings_sent = 0
-        self._timed_ping = 0
+        self._timed_ping = 0  # the number of the latest heartbeat PING, whose round trip is measured
         self._is_timed_ping_answered = True
         self._frames_sent = self._frames_received = 0
         self.tell(Hello(version=VERSION, services=self._services, release=release, allowed=allowed))
 
     def tell(self, message: JoinRecord | Data) -> None:
         """Send a message under the next sequence number."""
-        frame = encode(message, _number(self._frames_sent))
+        frame = encode(message, _encode_sequence_number(self._frames_sent))
         self._frames_sent += 1
         self._send(frame)
 
@@ -137,7 +137,7 @@ class JoinSession:
         message = self._decode(memoryview(frame)[NUMBER_BYTES:])
         if isinstance(message, Bye):
             raise ByeError(message.reason)
-        if frame[:NUMBER_BYTES] != _number(self._frames_received):
+        if frame[:NUMBER_BYTES] != _encode_sequence_number(self._frames_received):
             raise JoinError("frames with a gap between them")
         self._frames_received += 1
         self._heard_s = now_s
@@ -150,11 +150,11 @@ class JoinSession:
             case Data() | Credit() | Close():
                 return self._of_stream(message)
             case Open():
-                return self._opened(message)
+                return self._on_open(message)
             case Ping():
                 self.tell(Pong(number=message.number))
             case Pong():
-                self._answered(message, now_s)
+                self._on_pong(message, now_s)
             case RefusedTask():
                 self.tell(message.status)
                 return message
@@ -203,10 +203,11 @@ class JoinSession:
 
     def open(self, service: str, digest: bytes | None = None, offset: int = 0) -> int | None:
         """Open a stream, and return its id. Return None if the peer has no such service, or too many are open."""
-        if self.peer is None or service not in self.peer.services or self._count(own=True) >= STREAMS_MAX:
+        if self.peer is None or service not in self.peer.services or self._count_streams(own=True) >= STREAMS_MAX:
             return None
-        self.tell(Open(stream=(stream := self._next[True]), service=service, digest=digest, offset=offset))
-        self._next[True] += 2
+        stream = self._next_own_stream
+        self.tell(Open(stream=stream, service=service, digest=digest, offset=offset))
+        self._next_own_stream += 2
         self._streams[stream] = _Stream(service)
         return stream
 
@@ -242,7 +243,7 @@ class JoinSession:
         self.peer = message
         return message
 
-    def _answered(self, message: Pong, now_s: float) -> None:
+    def _on_pong(self, message: Pong, now_s: float) -> None:
         """Handle a PONG, and measure the round trip if it answers the latest heartbeat."""
         self.last_answered_ping = message.number
         if message.number == self._timed_ping and not self._is_timed_ping_answered:
@@ -252,26 +253,27 @@ class JoinSession:
     def _is_own(self, stream: int) -> bool:
         return stream % 2 == self._is_host
 
-    def _count(self, *, own: bool) -> int:
+    def _count_streams(self, *, own: bool) -> int:
         """Count the open streams that this end has opened, or without `own` the streams that the peer has opened."""
         return sum(self._is_own(stream) == own for stream in self._streams)
 
-    def _opened(self, message: Open) -> Open:
+    def _on_open(self, message: Open) -> Open:
         """Check the peer's OPEN, and add its stream."""
-        if message.stream != self._next[False]:
+        if message.stream != self._next_peer_stream:
             raise JoinError(f"an OPEN of stream {message.stream}, out of turn")
-        if message.service not in self._services or self._count(own=False) >= STREAMS_MAX:
+        if message.service not in self._services or self._count_streams(own=False) >= STREAMS_MAX:
             raise JoinError(f"an OPEN for {message.service}, which is not on offer")
-        self._next[False] += 2
+        self._next_peer_stream += 2
         self._streams[message.stream] = _Stream(message.service)
         return message
 
     def _of_stream(self, message: Data | Credit | Close) -> Data | Credit | Close | None:
         """Apply a message to its stream's state, and return it. Return None if the stream is already closed."""
         if (state := self._streams.get(message.stream)) is None:
-            if not 0 < message.stream < self._next[self._is_own(message.stream)]:
+            next_stream = self._next_own_stream if self._is_own(message.stream) else self._next_peer_stream
+            if not 0 < message.stream < next_stream:
                 raise JoinError(f"a {name_of(type(message))} of stream {message.stream}, which was never opened")
-            return None  # it has crossed this end's CLOSE
+            return None  # the peer sent it before this end's CLOSE arrived
         if isinstance(message, Data):
             state.receive_credit -= len(message.payload)
         elif isinstance(message, Credit):

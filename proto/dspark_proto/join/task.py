@@ -85,7 +85,8 @@ class TaskFile(JoinRecord):
         for piece in self.pieces:
             if piece.offset < end:
                 raise ValueError("pieces overlap, or are out of order")
-            if (end := piece.offset + piece.size) > self.size or (end % BLOCK_BYTES and end != self.size):
+            end = piece.offset + piece.size
+            if end > self.size or (end % BLOCK_BYTES and end != self.size):
                 raise ValueError("a piece ends outside its file, or within a block")
         is_whole = sum(piece.size for piece in self.pieces) == self.size
         if self.name in DESCRIPTIONS and not (is_whole and self.size <= DESCRIPTION_BYTES_MAX):
@@ -166,4 +167,5 @@ class Task(JoinRecord):
     def numbered(self) -> Task:
         """Return a copy whose number is a digest of the rest, so that it survives a restart. 0 stands for no task."""
         digest = hashlib.sha256(msgpack.packb(self.model_dump(exclude={"number"}))).digest()
-        return self.model_copy(update={"number": int.from_bytes(digest[:8], "little") >> 1 or 1})
+        number = int.from_bytes(digest[:8], "little") >> 1  # a `Count` has 63 bits
+        return self.model_copy(update={"number": number or 1})

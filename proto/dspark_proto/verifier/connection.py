@@ -2,8 +2,8 @@
 
 Each method returns a frame for the owner to send, and ``receive`` turns the drafter's frames into events. A request
 (*session*) holds a *slot* on the drafter, whose *generation* rises whenever its state is discarded. *Taps* are the
-target's hidden states. Each round's reply lands in a leased block of preallocated memory, the *staging*. The package's
-docstring shows the whole exchange.
+target's hidden states. Each round's reply goes into a leased block of preallocated memory, the *staging*. The
+package's docstring shows the whole exchange.
 
 The owner's misuse raises LocalProtocolError and changes nothing. No fault of the peer makes ``receive`` raise.
 """
@@ -28,7 +28,7 @@ from ..slots import require
 from ..staging import Staging
 from ..states import VERIFIER_CONNECTION, VERIFIER_RECEIVES, SlotState, VerifierState
 from .credit import ContextSend, VerifierCredit
-from .handshake import CONNECTED, GREETING, VerifierHandshake
+from .handshake import CONNECTED, HANDSHAKING, VerifierHandshake
 from .leases import ReceiveLeases
 from .liveness import VerifierLiveness
 from .rounds import VerifierRounds
@@ -38,10 +38,9 @@ from .slot_table import VerifierSlotTable
 class VerifierConnection:
     """One verifier's connection to one draft worker. Not thread-safe: one thread owns a connection.
 
-    ``allocate(bytes)`` provides the staging, once per accepted connection. A transport may write directly into it after
-    asking :meth:`place`. If that round fails meanwhile, its block is not reused (it is *quarantined*) until the
-    transport's next call. ``direct_receive`` says that the transport writes at any time without asking. Every failed
-    round's block is then quarantined until :meth:`cancel_confirmed`.
+    ``allocate(bytes)`` provides the staging, once per accepted connection. ``direct_receive`` is for a transport that
+    may write into the staging at any time, without asking :meth:`place`. A failed round's block is then not reused (it
+    is *quarantined*) until :meth:`cancel_confirmed`.
 
     ``counters`` maps the lower-case name of every error code to how often a frame, round or slot was dropped or refused
     for it.
@@ -65,7 +64,6 @@ class VerifierConnection:
 
     @property
     def state(self) -> VerifierState:
-        """Where the connection is in its life cycle."""
         return self._shared.state
 
     @state.setter
@@ -74,7 +72,7 @@ class VerifierConnection:
 
     @property
     def negotiated(self) -> Negotiated | None:
-        """The terms of the connection; None before ACCEPT."""
+        """The limits and features that the handshake has fixed, or None before ACCEPT."""
         return self._shared.negotiated
 
     @negotiated.setter
@@ -83,7 +81,7 @@ class VerifierConnection:
 
     @property
     def staging(self) -> Staging | None:
-        """The memory that replies land in; None before the first ACCEPT."""
+        """The buffers for replies, or None before the first ACCEPT."""
         return self._leases.staging
 
     @property
@@ -187,39 +185,39 @@ class VerifierConnection:
         ``token`` is the correction or bonus token, and ``prefix_digest`` is the hash of all tokens before it.
         """
         self._handshake.require_complete()
-        return self._rounds.commit(self._slots.held(slot, "COMMIT"), accepted_count, token, prefix_digest)
+        return self._rounds.commit(self._slots.get_open(slot, "COMMIT"), accepted_count, token, prefix_digest)
 
     def reset(self, slot: int, cause: Cause, context_start: int = 0, start_digest: bytes = EMPTY_DIGEST) -> memoryview:
         """Start a new generation of the slot's session with an empty context at ``context_start``."""
         self._handshake.require_complete()
-        slot_entry = self._slots.held(slot, "RESET")
+        slot_entry = self._slots.get_open(slot, "RESET")
         message = Reset(slot_entry.session, cause, context_start, start_digest)
         return self._slots.renew(slot_entry, message, "reset", context_start)
 
     def cancel(self, slot: int, cause: Cause) -> memoryview:
-        """Stop the slot's round and kill its generation; the slot is dormant until ``reset`` or ``close``."""
+        """Return a CANCEL, which ends the slot's round and generation. The slot is dormant until reset or closed."""
         self._handshake.require_complete()
-        slot_entry = self._slots.held(slot, "CANCEL")
-        return self._slots.renew(slot_entry, Cancel(slot_entry.session, cause), "cancel", 0)
+        slot_entry = self._slots.get_open(slot, "CANCEL")
+        return self._slots.renew(slot_entry, Cancel(slot_entry.session, cause), "cancel", context_start=0)
 
     def close(self, slot: int, cause: Cause = Cause.FINISHED) -> memoryview:
-        """End the session's lease on the slot. The slot may be opened again at once."""
+        """Return a CLOSE, which ends the session. The slot may be opened again at once."""
         self._handshake.require_complete()
-        slot_entry = self._slots.held(slot, "CLOSE")
-        return self._slots.renew(slot_entry, Close(slot_entry.session, cause), "close", 0)
+        slot_entry = self._slots.get_open(slot, "CLOSE")
+        return self._slots.renew(slot_entry, Close(slot_entry.session, cause), "close", context_start=0)
 
     def ping(self, now_ns: int) -> memoryview:
-        """A PING outside the automatic heartbeat."""
+        """Return a PING, in addition to the automatic heartbeat."""
         self._handshake.require_complete()
         return encode_frame(self._liveness.ping(now_ns))
 
     def stats(self) -> memoryview:
-        """Ask the worker what it holds for this connection."""
+        """Return a STATS request, which asks the worker what it holds for this connection."""
         self._handshake.require_complete()
         return encode_frame(Stats(self.parameters.epoch))
 
     def generation(self, slot: int) -> int:
-        """Current generation of ``slot``, to put into STEP items."""
+        """Return the current generation of ``slot``, to put into STEP items."""
         return self._slots.get(slot).generation
 
     def reset_count(self, slot: int) -> int:
@@ -227,11 +225,10 @@ class VerifierConnection:
         return self._slots.get(slot).reset_count
 
     def context_end(self, slot: int) -> int:
-        """First position whose taps the worker does not have yet."""
+        """Return the first position whose taps the worker does not have yet."""
         return self._slots.get(slot).context_end
 
     def slot_state(self, slot: int) -> SlotState:
-        """State of ``slot``."""
         return self._slots.get(slot).state
 
     # What the transport brings and takes
@@ -278,10 +275,10 @@ class VerifierConnection:
                     self._liveness.start(now_ns)
                 return [outcome]
             case Ping():
-                shared.queue(Pong(self.parameters.epoch, message.nonce, 0, 0))
+                shared.queue(Pong(self.parameters.epoch, message.nonce, load_permille=0, credit_limit=0))
                 return []
             case Pong():
-                events = self._credit.grant(message.credit_limit)
+                events = self._credit.grant(message.credit_limit)  # a PONG with nonce 0 is only a credit update
                 return [*events, PongReceived(message.nonce, message.load_permille)] if message.nonce else events
             case Drain():
                 shared.move("drain")
@@ -316,10 +313,10 @@ class VerifierConnection:
     # Time
 
     def next_deadline_ns(self) -> int | None:
-        """When ``expire`` has something to do; None when nothing is pending."""
+        """Return when ``expire`` has something to do, or None when nothing is pending."""
         if self._shared.state in CONNECTED:
             return min([self._liveness.next_deadline_ns(), *self._rounds.deadlines_ns()])
-        return self._handshake.deadline_ns if self._shared.state in GREETING else None
+        return self._handshake.deadline_ns if self._shared.state in HANDSHAKING else None
 
     def expire(self, now_ns: int) -> list[VerifierEvent]:
         """Act on every deadline up to ``now_ns``. Feed everything received to ``receive`` first."""
@@ -327,9 +324,9 @@ class VerifierConnection:
         if self._shared.state in CONNECTED:
             events = self._rounds.expire(now_ns)
             if now_ns < self._liveness.silence_ends_ns():
-                self._liveness.beat(now_ns)
+                self._liveness.ping_if_due(now_ns)
                 return events
-        elif self._shared.state not in GREETING or now_ns < self._handshake.deadline_ns:
+        elif self._shared.state not in HANDSHAKING or now_ns < self._handshake.deadline_ns:
             return events
         self._shared.count(ErrorCode.PEER_SILENT)
         return [*events, *self._slots.lose(ErrorCode.PEER_SILENT), PeerSilent(now_ns - self._liveness.heard_ns)]

@@ -63,15 +63,10 @@ class VerifierCredit:
         check_taps(taps_view, 0 if is_bare else rows, terms, "CONTEXT")
         tokens_view = None if token_ids is None else byte_view(token_ids)
         if tokens_view is not None:
-            require(
-                len(tokens_view) == rows * TOKEN_BYTES,
-                ErrorCode.WRONG_SIZE,
-                "CONTEXT.token_ids",
-                "int32 [rows]",
-            )
+            require(len(tokens_view) == rows * TOKEN_BYTES, ErrorCode.WRONG_SIZE, "CONTEXT.token_ids", "int32 [rows]")
         allowed_rows = rows if is_bare else min(rows, self.limit - self.rows_sent)
         if terms.reads_tokens or is_bare:
-            checked_tokens(tokens_view or b"", rows, terms, "CONTEXT")
+            checked_tokens(tokens_view or b"", rows, terms, "CONTEXT")  # the ids are required, and must be in range
         row_bytes = terms.tap_row_bytes if taps_view else TOKEN_BYTES
         rows_per_frame = max(1, min(CONTEXT_CHUNK_ROWS_MAX, CONTEXT_CHUNK_BYTES // row_bytes))
         frames = [

@@ -19,9 +19,7 @@ from ..registry import ErrorCode, WireVersion
 from ..slots import require
 from ..states import VerifierState
 
-GREETING: Final = (VerifierState.HELLO_SENT, VerifierState.PROOF_SENT)
-"""States in which the handshake is under way."""
-
+HANDSHAKING: Final = (VerifierState.HELLO_SENT, VerifierState.PROOF_SENT)
 CONNECTED: Final = (VerifierState.ACTIVE, VerifierState.DRAINING)
 """The states in which the negotiated terms hold."""
 
@@ -39,12 +37,8 @@ class VerifierHandshake:
 
     def start(self, now_ns: int, version: WireVersion | None, compatibility: Compatibility | None = None) -> memoryview:
         """Return the frame of a new HELLO. Answers to earlier HELLOs are stale from now on."""
-        configured_parameters = self._shared.parameters
-        parameters = (
-            configured_parameters
-            if compatibility is None
-            else replace(configured_parameters, compatibility=compatibility)
-        )
+        configured = self._shared.parameters
+        parameters = configured if compatibility is None else replace(configured, compatibility=compatibility)
         version = version or parameters.versions[0]
         is_known_version = version in parameters.versions
         require(is_known_version, ErrorCode.BAD_VERSION, "HELLO.wire_versions", "not one of the parameters' versions")
@@ -85,7 +79,7 @@ class VerifierHandshake:
         except RemoteProtocolError as error:
             self._shared.count(error.code)
             self._shared.move("reject")
-            return Rejected(error.code, error.where, "", "")
+            return Rejected(error.code, error.where, local="", peer="")
         self._shared.negotiated = terms
         self._shared.move("accept")
         return Accepted(terms)

@@ -14,7 +14,11 @@ from ..staging import Lease, LeaseState, Staging
 
 
 class ReceiveLeases:
-    """Owns the staging. ``write`` is a transport's announced write. With ``direct_receive``, none is announced."""
+    """Owns the staging.
+
+    ``write`` is the write in progress that a transport has announced with `begin_write`. ``direct_receive`` says that
+    the transport may write at any time, without announcing it.
+    """
 
     def __init__(self, allocate: Callable[[int], Buffer], direct_receive: bool) -> None:
         self._allocate = allocate
@@ -30,7 +34,7 @@ class ReceiveLeases:
             self.staging = Staging(*staging_shape, self._allocate)
 
     def pool(self) -> Staging:
-        """The staging of an accepted connection."""
+        """Return the staging. The connection must have been accepted."""
         assert self.staging is not None
         return self.staging
 
@@ -62,4 +66,5 @@ class ReceiveLeases:
         write = self.end_write()
         if not isinstance(frame, PlacedFrame):
             return None, frame
-        return write if write is not None and write.made(frame) else None, frame.head
+        matching_write = write if write is not None and write.matches(frame) else None
+        return matching_write, frame.head

@@ -11,7 +11,7 @@ from ..states import VerifierState
 
 
 class VerifierLiveness:
-    """Tracks when the last frame came (``heard_ns``), and when the first PING after it left (``unanswered_ns``)."""
+    """Tracks the time of the last received frame (``heard_ns``), and of the first PING since (``unanswered_ns``)."""
 
     def __init__(self, shared: ConnectionState[VerifierState]) -> None:
         self._shared = shared
@@ -33,8 +33,7 @@ class VerifierLiveness:
         """Return when the next PING is due, or when the drafter times out if that is sooner."""
         return min(self._last_ping_ns + self._heartbeat_ns(), self.silence_ends_ns())
 
-    def beat(self, now_ns: int) -> None:
-        """Queue a PING if one is due."""
+    def ping_if_due(self, now_ns: int) -> None:
         if now_ns - self._last_ping_ns >= self._heartbeat_ns():
             self._shared.queue(self.ping(now_ns))
 

@@ -21,7 +21,7 @@ from ..negotiation import Negotiated
 from ..placement import Write
 from ..prefix import NO_KEY, Key, Prefix, read_prefix
 from ..registry import DTYPE_BYTES, BodyKind, Dtype, ErrorCode, MessageType, Scope
-from ..replies import finish_reply, memory_of_rows, stage_placed_rows, stage_rows
+from ..replies import find_placement, finish_reply, stage_placed_rows, stage_rows
 from ..slots import VerifierSlot, check_commit, check_owner, check_step, check_taps, checked_tokens, require
 from ..states import SlotState, VerifierState
 from .leases import ReceiveLeases
@@ -74,7 +74,7 @@ class VerifierRounds:
 
     def commit(self, slot: VerifierSlot, accepted_count: int, token: int, prefix_digest: bytes) -> memoryview:
         """Return the COMMIT frame of the slot's last round."""
-        check_commit(slot, accepted_count, token, None)
+        check_commit(slot, accepted_count, token, following=None)
         last_item = slot.item
         assert last_item is not None
         position = last_item.anchor_position + accepted_count + 1
@@ -91,7 +91,7 @@ class VerifierRounds:
             slot = self._admit(prefix)
         except RemoteProtocolError:
             return None
-        memory = memory_of_rows(slot, prefix) if prefix.type is MessageType.ROW else None
+        memory = find_placement(slot, prefix) if prefix.type is MessageType.ROW else None
         if memory is not None:
             assert slot.lease is not None
             self._leases.begin_write(view, slot.lease, memory)
@@ -116,12 +116,12 @@ class VerifierRounds:
             return self._on_slot_error(slot, prefix, message)
         except RemoteProtocolError as error:
             self._shared.count(error.code)
-            if error.code in _FRAME_ONLY_ERRORS or not self._answers(slot, prefix):
+            if error.code in _FRAME_ONLY_ERRORS or not self._is_awaited(slot, prefix):
                 return []
             return [self._end_round(slot, error)]
 
     def deadlines_ns(self) -> list[int]:
-        """The deadlines of the unresolved rounds."""
+        """Return the deadlines of the unresolved rounds."""
         return [slot.deadline_ns for slot in self._table.slots if slot.state is SlotState.AWAITING]
 
     def expire(self, now_ns: int) -> list[VerifierEvent]:
@@ -152,7 +152,7 @@ class VerifierRounds:
         return slot
 
     @staticmethod
-    def _answers(slot: VerifierSlot, prefix: Prefix) -> bool:
+    def _is_awaited(slot: VerifierSlot, prefix: Prefix) -> bool:
         return slot.state is SlotState.AWAITING and slot.round == prefix.round
 
     def _on_row(self, slot: VerifierSlot, message: Row, view: memoryview) -> list[VerifierEvent]:
@@ -186,7 +186,7 @@ class VerifierRounds:
     def _on_slot_error(self, slot: VerifierSlot, prefix: Prefix, message: ErrorMessage) -> list[VerifierEvent]:
         if message.scope is Scope.CONNECTION:
             return self._table.on_error(message)
-        if message.scope is Scope.FRAME or (message.scope is Scope.ROUND and not self._answers(slot, prefix)):
+        if message.scope is Scope.FRAME or (message.scope is Scope.ROUND and not self._is_awaited(slot, prefix)):
             self._shared.count(message.code)
             return [PeerError(message.code, message.scope, message.where)]
         error = RemoteProtocolError(message.code, message.where, scope=message.scope)
@@ -204,13 +204,13 @@ class VerifierRounds:
         """Discard the whole proposal. The slot stays usable unless the error's scope is the slot or wider."""
         generation = slot.generation
         round_ = slot.round
-        fatal = error.scope >= Scope.SLOT
-        if fatal:
+        needs_reset = error.scope >= Scope.SLOT
+        if needs_reset:
             self._table.kill_generation(slot)
         else:
             slot.move("discard", "ROW")
             self._leases.drop(slot)
-        return StepFailed(slot.index, slot.session, generation, round_, error.code, fatal)
+        return StepFailed(slot.index, slot.session, generation, round_, error.code, needs_reset)
 
     def _time_out(self, slot: VerifierSlot) -> StepTimedOut:
         self._shared.count(ErrorCode.STEP_TIMED_OUT)
@@ -245,11 +245,8 @@ def _described_bodies(item: StepItem, terms: Negotiated) -> tuple[list[BodyDescr
 
 
 def _checksums(descriptors: Sequence[BodyDescriptor]) -> bytes:
-    return (
-        descriptors[0].checksum
-        if len(descriptors) == 1
-        else b"".join([descriptor.checksum for descriptor in descriptors])
-    )
+    """Concatenate the bodies' checksums, by which a retry is recognised. A single body needs no copy."""
+    return descriptors[0].checksum if len(descriptors) == 1 else b"".join([body.checksum for body in descriptors])
 
 
 def _step_frame(

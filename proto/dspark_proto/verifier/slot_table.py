@@ -43,7 +43,7 @@ class VerifierSlotTable:
             raise LocalProtocolError(ErrorCode.SLOT_OUT_OF_RANGE, "slot", f"must be in 0..{limit - 1}")
         return self.slots[index]
 
-    def held(self, index: int, where: str) -> VerifierSlot:
+    def get_open(self, index: int, where: str) -> VerifierSlot:
         """Return the slot as :meth:`get` does, and require that it is open. ``where`` names the message in errors."""
         slot = self.get(index)
         check_session(slot, slot.session, where)
@@ -70,8 +70,8 @@ class VerifierSlotTable:
 
     def kill_generation(self, slot: VerifierSlot) -> None:
         """Raise the slot's generation, and only then release its staging memory."""
-        slot.move("fail", "slot")
-        slot.begin(slot.generation + 1, 0)
+        slot.move("fail", where="slot")
+        slot.begin(slot.generation + 1, context_start=0)
         self._leases.drop(slot)
 
     def fail_idle(self, slot: VerifierSlot, code: ErrorCode) -> list[VerifierEvent]:
@@ -102,8 +102,8 @@ class VerifierSlotTable:
             if slot.state is SlotState.FREE:
                 continue
             if slot.state is SlotState.AWAITING:
-                events.append(StepFailed(slot.index, slot.session, slot.generation, slot.round, code, True))
-            slot.move("close", "slot")
-            slot.begin(slot.generation + 1, 0)
+                events.append(StepFailed(slot.index, slot.session, slot.generation, slot.round, code, needs_reset=True))
+            slot.move("close", where="slot")
+            slot.begin(slot.generation + 1, context_start=0)
             self._leases.drop(slot)
         return events
