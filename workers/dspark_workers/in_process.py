@@ -86,7 +86,7 @@ class ColocatedWorker(InProcessWorker):
         colocated_target = ColocatedTarget(target, cache, locate)
         register_cleanup = partial(weakref.finalize, self)
         self._worker = server.build_beside(self._settings, self._target, self._spec, colocated_target, register_cleanup)
-        peers = self._worker.peers  # `locate` must not hold `self`, or the cleanup would never run
+        peers = self._worker.peers  # for `locate`, which had to exist before the worker
 
 
 class _Client:

@@ -289,9 +289,9 @@ class Worker:
                 lease = peer.leases[event.slot] = WorkerLease(policy, event.seed, event.choice, event.session)
                 if self._recall and (scope := on_wire.scope_of(event)) is not None:
                     lease.answer = self._recall.new_answer(scope)
-                self._leases.open_context(peer, event.slot, event.context_start, event.start_digest, now_ns)
+                self._leases.place(peer, event.slot, event.context_start, event.start_digest, now_ns)
             case SlotReset():
-                self._leases.open_context(peer, event.slot, event.context_start, event.start_digest, now_ns)
+                self._leases.place(peer, event.slot, event.context_start, event.start_digest, now_ns)
             case SlotCancelled() if event.slot in peer.leases:
                 # The lease stays, and may be reset. Until then, other leases can use its state slot.
                 self._leases.vacate(peer.leases[event.slot])

@@ -72,7 +72,7 @@ class DraftLink:
         """
         self.address = endpoint
         self.has_worker = True
-        """False while a local worker still loads. No HELLO is sent then, since its failure would be a false alarm."""
+        """Whether the worker exists. No HELLO is sent while it loads, since the failure would be a false alarm."""
         self.load_error: str | None = None
         """Why the worker will never exist, as a message for the user."""
         counts = counts or LinkCounts()

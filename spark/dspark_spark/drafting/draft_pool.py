@@ -272,15 +272,15 @@ class DraftPool:
             worker = assignment.worker
             if worker is None or worker.link.awaits(assignment.lease):
                 continue
-            cause = self._find_move_cause(assignment, worker, now)
+            cause = self._reason_to_go(assignment, worker, now)
             if cause:
                 worker.link.release(assignment.lease)
                 assignment.worker = None
-                assignment.move_cause = cause
+                assignment.cause = cause
                 if cause in ("late", "refused"):
                     assignment.lease.worker_lost(now)
 
-    def _find_move_cause(self, assignment: WorkerAssignment, worker: PoolWorker, now: int) -> str:
+    def _reason_to_go(self, assignment: WorkerAssignment, worker: PoolWorker, now: int) -> str:
         """Return why the lease must leave its worker, as a label for the failover metric, or "" if it stays."""
         state = worker.state(now)
         if state in ("draining", "quarantined"):
@@ -315,18 +315,18 @@ class DraftPool:
                 placed_tokens += max(1, context_tokens)
 
     def _assign_worker(self, assignment: WorkerAssignment, now: int) -> bool:
-        excluded = assignment.last_worker if assignment.move_cause in ("late", "refused") else None
+        excluded = assignment.last_worker if assignment.cause in ("late", "refused") else None
         worker = self._least_loaded(assignment.lease, now, excluded)
         if worker is None:
             return False
         if assignment.last_worker not in (None, worker):
-            self.failovers[assignment.move_cause] += 1
+            self.failovers[assignment.cause] += 1
         assignment.worker = assignment.last_worker = worker
         worker.link.lease(assignment.lease)
         self._last_placement_by_drafter[worker.member.drafter] = next(self._placement_numbers)
-        if assignment.move_cause == "chosen":  # decode without drafts during the new worker's prefill
+        if assignment.cause == "chosen":  # decode without drafts during the new worker's prefill
             assignment.lease.ready_ns = now + assignment.lease.prefill_grace_ns()
-        assignment.move_cause = ""
+        assignment.cause = ""
         assignment.unready_since_ns = None
         assignment.is_outdated = False
         return True

@@ -116,7 +116,7 @@ class WorkerAssignment:
     lease: DraftLease
     worker: PoolWorker | None = None  # None while the request waits for a free slot
     last_worker: PoolWorker | None = None
-    move_cause: str = ""  # why the request has left `last_worker`
+    cause: str = ""  # why the request has left `last_worker`
     unready_since_ns: int | None = None  # since when the worker has not been ready for a STEP of this request
     earliest_move_ns: int = 0  # lost rounds do not move the request again before this time
     is_outdated: bool = False  # whether the pool's choice has changed since the request was placed

@@ -42,7 +42,7 @@ class ReplyReader:
     """
 
     def __init__(self, link: DraftSource, vocab: int, audit_rate: float, *, fillers: bool = False) -> None:
-        self._drops_fillers = fillers
+        self._fillers = fillers
         self._link = link
         self._vocab = vocab
         self._audits_all = audit_rate == 1
@@ -59,7 +59,7 @@ class ReplyReader:
         """Take every reply out of `ready`, validate it, and release its buffer. Without `rows`, q is ignored.
 
         With `keep_fillers`, a proposal that has any real draft keeps its padding. Verifying a filler is exact, because
-        its row gives it probability 1.
+        its row is the distribution that it came from.
         """
         result = RoundProposals()
         slowest_us = 0
@@ -75,7 +75,7 @@ class ReplyReader:
                 self._link.invalid(request.lease, str(error))
             else:
                 keeps_length = keep_fillers and reply.confidences[0] > 0
-                if self._drops_fillers and not keeps_length and 0 in reply.confidences:
+                if self._fillers and not keeps_length and 0 in reply.confidences:
                     proposal = proposal.cut(reply.confidences.index(0))
                 needs_audit = rows and proposal.tokens
                 if not needs_audit or self._passes_audit(request, proposal, result):
@@ -109,7 +109,7 @@ class ReplyReader:
         for slot, start in table.starts.items():
             request = asked[slot]
             confidences = ready[slot].confidences
-            draft_count = confidences.index(0) if self._drops_fillers and 0 in confidences else len(confidences)
+            draft_count = confidences.index(0) if self._fillers and 0 in confidences else len(confidences)
             rng_inputs = self._link.proposal_keys(request).inputs(Domain.PROPOSAL, request.anchor_position + 1)
             chains.append((start, draft_count, rng_inputs))
         return all_sound(table.tokens, table.entries, table.ids, table.q, self._vocab, chains)

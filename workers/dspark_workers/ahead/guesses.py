@@ -23,7 +23,7 @@ MIN_SAVED_PASSES = 0.025
 FIRST_PASS_VALUE = 0.25
 """The saved passes credited to the pass over the sent drafts. It prepares nothing itself, but all guesses need it."""
 WORTHLESS_SURVIVAL_SHARE = 0.25
-"""At a survival of this fraction of `stop_below`, a further draft is not worth verifying, even if drafting is free."""
+"""A further draft is not worth verifying, even if it is free, once survival is this fraction of `stop_below`."""
 
 type Tokens = tuple[int, ...]
 """Tokens after a request's committed context. They begin with the anchor of the round that is being verified."""
