@@ -75,7 +75,7 @@ class LinkRounds:
         return True
 
     def discard(self, wire_slot: int, cause: str) -> None:
-        """Stop awaiting the proposal of a wire_slot slot, and count it as discarded."""
+        """Stop awaiting the proposal of a wire slot, and count it as discarded."""
         lease = self._slots.by_wire.get(wire_slot)
         if lease is not None and self.forget(lease.slot) is not None:
             self._channel.counts.discards[cause] += 1
@@ -87,7 +87,7 @@ class LinkRounds:
             self._channel.counts.discards[cause] += 1
 
     def count_late(self, wire_slot: int) -> None:
-        """Count the wire_slot slot's round as late. A round counts once, however many requests it has."""
+        """Count the wire slot's round as late. A round counts once, however many requests it has."""
         lease = self._slots.by_wire.get(wire_slot)
         round_ = None if lease is None else self.awaited.get(lease.slot)
         if round_ is not None and round_ not in self._late_rounds_counted:
