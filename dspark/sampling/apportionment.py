@@ -8,10 +8,10 @@ Invariants:
 
 - Weights are FP64: FP32 softmax weights leave an impossible leftover in some rows.
 - Ties (support selection, largest remainders) go to the lowest index, and index order is id order.
-- Many rows at once give, count for count, what each row gives alone.
-- The numpy code here defines the result; ``dspark.native.kernels`` computes the same, faster, where it can.
+- A batch of rows gives exactly the counts that each row gives alone.
+- The numpy code here defines the result. ``dspark.native.kernels`` computes the same, faster, where it can.
 
-Source: largest remainders in FP64; proto/SPEC.md, "q, p and lanes".
+Source: proto/SPEC.md, "q, p and lanes".
 """
 
 from typing import NoReturn
@@ -41,7 +41,7 @@ def softmax64(logits: NDArray[np.floating], temperature: float = 1.0) -> Float64
 
 
 def softmax64_rows(logits: NDArray[np.floating], temperatures: Float64s) -> Float64s:
-    """``softmax64`` of every row of logits[rows, n] at its own temperature > 0, bit for bit."""
+    """Return the ``softmax64`` of every row of logits[rows, n] at that row's temperature > 0, bit for bit."""
     weights: Float64s = np.subtract(logits, logits.max(axis=1, keepdims=True), dtype=np.float64)
     cool(weights, temperatures[:, np.newaxis])
     exponentiate(weights)
@@ -50,31 +50,28 @@ def softmax64_rows(logits: NDArray[np.floating], temperatures: Float64s) -> Floa
 
 
 def cool(shifted: Float64s, temperature: float | Float64s) -> None:
-    """Apply a positive temperature, in place, to logits whose maximum is 0. An overflow rightly gives ``-inf``."""
+    """Divide logits whose maximum is 0 by a positive temperature, in place. An overflow correctly gives ``-inf``."""
     with np.errstate(over="ignore"):
         np.divide(shifted, temperature, out=shifted)
 
 
 def allocate(weights: Float64s, mass: int = MASS) -> Int64s:
-    """Integer counts int64[n] with sum ``mass`` for normalised FP64 weights: floor, then largest remainders.
+    """Round normalised FP64 weights to counts int64[n] that sum to ``mass``. Raises RowError.
 
-    Index order must be id order. With |sum(w) - 1| * mass < 1 the leftover R satisfies 0 <= R <= number of
-    nonzero remainders; anything else proves that the weights were not a normalised FP64 row.
-
-    Raises:
-        RowError: ``not_finite``, ``negative``, ``zero_mass`` or ``leftover``.
+    Each count is rounded down, and those with the largest remainders then get 1 more. Index order must be id order.
+    For normalised weights the leftover is between 0 and the number of nonzero remainders, so any other is refused.
     """
     counts: Int64s = allocate_rows(weights[np.newaxis], mass)[0]
     return counts
 
 
 def allocate_rows(weights: Float64s, mass: int = MASS) -> Int64s:
-    """``allocate`` of every row of weights[rows, n]: counts int64[rows, n]. Raises RowError for a faulty row."""
+    """Apply ``allocate`` to every row of weights[rows, n]. Raises RowError for a faulty row."""
     counts = kernels.allocate(weights, mass)
-    return _allocate_rows(weights, mass) if counts is None else counts
+    return _allocate_rows_in_numpy(weights, mass) if counts is None else counts
 
 
-def _allocate_rows(weights: Float64s, mass: int) -> Int64s:
+def _allocate_rows_in_numpy(weights: Float64s, mass: int) -> Int64s:
     scaled = weights * mass
     lowest = scaled.min(axis=1, initial=0)
     highest = scaled.max(axis=1, initial=0)
@@ -95,6 +92,7 @@ def _allocate_rows(weights: Float64s, mass: int) -> Int64s:
 
 
 def _refuse_weights(weights: Float64s) -> NoReturn:
+    """Raise the RowError that says what is wrong with these weights."""
     if not np.isfinite(weights).all():
         raise RowError(RowFault.NOT_FINITE, "draft weights hold NaN or infinity")
     if (weights < 0).any():
@@ -117,7 +115,7 @@ def _distribute_leftovers(counts: Int64s, remainders: Float64s, leftovers: Int64
 
 
 def _largest_remainder_indices(remainders: Float64s, how_many: int) -> NDArray[np.intp]:
-    """Indices of the ``how_many`` >= 1 largest values, ties to the lowest index."""
+    """Return the indices of the ``how_many`` >= 1 largest values. Ties go to the lowest index."""
     cut = remainders.size - how_many
     threshold = np.partition(remainders, cut)[cut]
     above = np.flatnonzero(remainders > threshold)
@@ -126,17 +124,16 @@ def _largest_remainder_indices(remainders: Float64s, how_many: int) -> NDArray[n
 
 
 def top_indices(values: NDArray[np.floating], how_many: int) -> NDArray[np.intp]:
-    """Ascending indices of the ``how_many`` largest values, ties to the lowest index, ``-inf`` left out."""
+    """Return the ascending indices of the ``how_many`` largest values above ``-inf``. Ties go to the lowest index."""
     indices, index_counts = top_indices_rows(values[np.newaxis], how_many)
     return indices[0, : index_counts[0]].astype(np.intp, copy=False)
 
 
 def top_indices_rows(values: NDArray[np.floating], how_many: int) -> tuple[Int64s, Int64s]:
-    """``top_indices`` of every row of values[rows, n].
+    """Apply ``top_indices`` to every row of values[rows, n].
 
-    Returns:
-        The indices, as int64[rows, min(how_many, n)], and the number of valid indices in each row. A row is
-        short only if too few of its values are above ``-inf``.
+    Return the indices as int64[rows, min(how_many, n)], and the number of valid indices in each row. A row has fewer
+    only if too few of its values are above ``-inf``.
     """
     native_result = kernels.top(values, how_many)
     if native_result is not None:
@@ -144,13 +141,13 @@ def top_indices_rows(values: NDArray[np.floating], how_many: int) -> tuple[Int64
     padded_indices = np.zeros((values.shape[0], min(how_many, values.shape[1])), dtype=np.int64)
     index_counts = np.zeros(values.shape[0], dtype=np.int64)
     for row, row_values in enumerate(values):
-        indices = _top_indices(row_values, how_many)
+        indices = _top_indices_in_numpy(row_values, how_many)
         padded_indices[row, : indices.size] = indices
         index_counts[row] = indices.size
     return padded_indices, index_counts
 
 
-def _top_indices(values: NDArray[np.floating], how_many: int) -> NDArray[np.intp]:
+def _top_indices_in_numpy(values: NDArray[np.floating], how_many: int) -> NDArray[np.intp]:
     if how_many >= values.size:
         return np.flatnonzero(values > -np.inf)
     cut = values.size - how_many

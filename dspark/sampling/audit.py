@@ -1,17 +1,15 @@
 """Checks that a worker drew each draft token from the draft distribution that it sent, by repeating the draw.
 
-Rejection sampling is lossless only if that holds. A *worker* is the process that runs the drafter, and a *row* is its
-distribution for one position. Its random numbers are a function of the request's `Keys`, so the server can recompute
-them. The audit finds what checksums cannot: a draw from unrounded logits, a row of another position, a stale reply,
-another key, or ids in another order. It cannot show that the worker formed a row before looking at the random number.
-That remains a matter of trust.
+Rejection sampling is lossless only if that holds. A *row* is the worker's distribution for one position. The worker's
+random numbers are a function of the request's `Keys`, so the server can recompute them. The audit finds what checksums
+cannot, such as a draw from unrounded logits, a row of another position, or a stale reply. It cannot show that the
+worker formed a row before looking at the random number, which remains a matter of trust.
 
 Invariants:
-- The audit only recomputes the worker's random numbers (``Domain.PROPOSAL``), and uses them for no decision of its own.
+- The audit only recomputes the worker's random numbers (``Domain.PROPOSAL``), and bases no other decision on them.
 - A counter chooses the audited rows, never a drafted value, so skipping rows causes no bias.
 - A failed audit means a faulty or dishonest worker. The caller discards the drafts and never uses that worker again. As
   a routine fallback, a discard that depends on the drafts would bias the output.
-- A row with one entry, as in greedy drafting, has one possible token, so no random number is computed.
 
 Source: proto/SPEC.md, "Random numbers and replay". The draw is ``dyadic.draw``.
 """
@@ -25,7 +23,7 @@ from dspark.native import kernels
 from dspark.sampling.dyadic import MASS, Float32s, Int32s, PaddedRows, ProposalRow, draw
 from dspark.sampling.philox import Domain, Keys, upper24
 
-# 2**64 over the golden ratio: multiples spread evenly, so no fixed rhythm of wrong draws escapes the audit.
+# 2**64 over the golden ratio. Its multiples spread evenly, so no periodic pattern of wrong draws escapes the audit.
 _GOLDEN_STEP = 0x9E3779B97F4A7C15
 _PHASE_MODULUS = 1 << 64
 
@@ -55,13 +53,10 @@ class AuditReport:
 
 
 class AuditPlan:
-    """Chooses the rows to audit: a share ``rate`` of them, by the running number of the row.
+    """Chooses a share ``rate`` of the received rows for the audit. Raises ValueError unless it is in [0, 1].
 
-    ``phase`` (64 bits) is where the sequence starts. A secret phase keeps a worker from knowing which rows are looked
-    at; the same phase gives the same choice.
-
-    Raises:
-        ValueError: the rate is not in [0, 1].
+    A 64-bit counter, the ``phase``, advances by a fixed step for each row, and a row is audited if the phase is below a
+    threshold. A secret starting phase keeps a worker from knowing which rows are audited.
     """
 
     def __init__(self, rate: float, phase: int = 0) -> None:
@@ -90,7 +85,7 @@ def audit_draw(row: ProposalRow, token: int, position: int, keys: Keys) -> DrawA
         position: absolute position of the drafted token.
         keys: the keys of the random numbers that the worker had to use in this round.
     """
-    if row.count(token) == MASS:
+    if row.count(token) == MASS:  # the only possible token, as in greedy drafting
         return DrawAudit(position, token, token)
     return DrawAudit(position, token, draw(row, upper24(keys.words(Domain.PROPOSAL, position))))
 
@@ -105,8 +100,9 @@ def audit_rows(
     passed_count = 0
     # Advance the plan for all rows first, so that its state does not depend on where a failure is found.
     is_audited = [plan.wants_next() for _ in tokens]
+    # The fast path repeats all draws in C. If it fails, the loop below finds the row.
     if type(rows) is PaddedRows and any(is_audited) and max(rows.entries) > 1 and len(rows) == len(tokens):
-        chain = (0, len(tokens), keys.inputs(Domain.PROPOSAL, anchor_position + 1))
+        chain = (0, len(tokens), keys.inputs(Domain.PROPOSAL, anchor_position + 1))  # as in `all_sound`
         if kernels.chains_repeat(np.array(tokens, np.int32), rows.ids, rows.counts, [chain]):
             return AuditReport(sum(is_audited))
     for index, (row, token) in enumerate(zip(rows, tokens, strict=True)):

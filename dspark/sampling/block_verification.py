@@ -10,28 +10,26 @@ drafts, and *depth* is their number.
 
 The rule:
 
-- The weight of a prefix is w_0 = N and w_(i+1) = min(N, floor(w_i a / (K c))) for the token after it, with a its
-  tickets and c its counts. Read w/N as "this much of the prefix's own probability under q may be kept".
-- Let A_i = sum of K c_v w_(i+1)(v) over row i's support: what may still be kept by going on. With R_i = w_i N - A_i,
-  a prefix of i drafts is the longest kept with probability R_i / (R_i + N^2 - w_i N), the whole proposal with
-  w_depth / N. Prefixes are tried from the longest down, each with a new random number, and 0 drafts are always kept.
-- The token after the kept prefix has mass w_i a_v - K c_v w_(i+1)(v), over the whole vocabulary.
+- Each prefix of i drafts has a *weight*: w_0 = N, and w_(i+1) = min(N, floor(w_i a / (K c))), where a and c are the
+  tickets and the counts of the next draft. w_i / N will be the probability that at least these i drafts are accepted.
+- The *continuation mass* A_i is the sum of K c_v w_(i+1)(v) over row i's support, and R_i = w_i N - A_i.
+- The whole proposal is accepted with probability w_depth / N. Otherwise shorter prefixes are tried, from the longest
+  down and each with a new random number. Prefix i is accepted with probability R_i / (R_i + N^2 - w_i N), and the empty
+  prefix always is.
+- The token v after the accepted prefix is drawn with the mass w_i a_v - K c_v w_(i+1)(v), over the whole vocabulary.
 
-Why it is exact, for any floor: call P_i the probability that at least i drafts are kept, given the first i. From the
-longest down, P_i = A_i/N^2 + (1 - A_i/N^2) R_i / (R_i + N^2 - w_i N) = w_i / N. So a prefix x is drafted and kept
-with probability q(x) w_i / N, and going on to v has q(x) K c_v w_(i+1)(v) / N^2 by a draft plus
-q(x) (w_i a_v - K c_v w_(i+1)(v)) / N^2 by the correction: together q(x) w_i / N times a_v / N, which is p. Nothing
-in it asks w for more than K c w' <= w a, and a floor keeps that.
+Why it is exact, despite the floor: let P_i be the probability that at least i drafts are accepted, given the first i.
+By induction from the longest prefix, P_i = A_i/N^2 + (1 - A_i/N^2) R_i / (R_i + N^2 - w_i N) = w_i / N. So a prefix x
+is drafted and accepted with probability q(x) w_i / N. It is followed by v as a draft with q(x) K c_v w_(i+1)(v) / N^2,
+and by v as the correction with q(x) (w_i a_v - K c_v w_(i+1)(v)) / N^2. The sum is q(x) w_i / N times a_v / N, and
+a_v / N is p(v). The proof needs only K c w_(i+1) <= w_i a, which the floor preserves.
 
 Invariants:
 
-- No float, and no integer above 2^120: w, a <= 2^60, and K c w' <= w a.
-- The probability of i drafts is at most w_i / N; so a larger random number rejects without computing A_i.
-- Each round has fresh random numbers. A later draft affects whether an earlier draft is kept, so numbers that an
+- There is no float, and no integer above 2^120.
+- Each round has fresh random numbers. A later draft affects whether an earlier draft is accepted, so numbers that an
   earlier round has used would cause a bias.
-- One draft is verified as in ``verify.verify_ratio``, up to the floor: within 2^-60.
-
-It needs every row of the proposal before it decides, where ``verify_ratio`` stops at the first rejection.
+- A single draft is verified as in ``verify.verify_ratio``, to within the floor's 2^-60.
 
 Source: Sun et al., "Block verification accelerates speculative decoding" (2403.10444); the integer form and the proof
 for it are ours.
@@ -51,12 +49,10 @@ from dspark.sampling.philox import Domain
 from dspark.sampling.tickets import STANDARD, ResidualIdentityError, TicketError, TicketGrid, first_above, pick
 from dspark.sampling.verify import Draws, LastTokenKind, RoundVerdict
 
-__all__ = ["verify_block"]
-
 
 @dataclass(frozen=True)
 class VerificationBranch:
-    """What may follow a prefix of drafts: the prefix's weight, and the target and proposal rows after it."""
+    """A prefix of drafts, with its `weight` and the distributions after it: p as `tickets`, and q as `row`."""
 
     weight: int
     tickets: Int64s
@@ -71,21 +67,17 @@ class VerificationBranch:
         return self._extended_weight(int(self.tickets[token]), count)
 
     def keeps(self, u64: int) -> bool:
-        """Return whether the random number ``u64`` keeps this prefix, given that no longer prefix was kept."""
+        """Return whether the random number ``u64`` accepts this prefix, given that no longer prefix was accepted."""
         ticket_total = self.grid.total
         squared_total = self.grid.total**2
         draw_range = self.grid.coin
         if u64 * ticket_total >= self.weight * draw_range:
-            return False  # the probability is at most w / N: no need for the sum
+            return False  # the probability is at most w / N, so the continuation mass is not needed
         residual_mass = self.weight * ticket_total - self._going_on
         return u64 * (squared_total - self._going_on) < residual_mass * draw_range
 
     def correction(self, u64: int) -> int:
-        """Draw the token after this prefix from the masses w a - K c w', with the random number ``u64``.
-
-        Raises:
-            ResidualIdentityError: p or q has a wrong total.
-        """
+        """Draw the token after this prefix. Raises ResidualIdentityError if p or q has a wrong total."""
         if self._ticket_sum != self.grid.total or kernels.total(self.row.counts) != self.grid.mass:
             raise ResidualIdentityError(f"p holds {self._ticket_sum} tickets and q {self.row.counts.sum()} counts")
         mass = self.weight * self.grid.total - self._going_on
@@ -98,6 +90,7 @@ class VerificationBranch:
         return kernels.total(self.tickets)
 
     def _token_at(self, mass_offset: int) -> int:
+        """Return the first token at which the cumulative mass of the correction exceeds ``mass_offset``."""
         if (shares := self._native_shares) is not None:
             token = kernels.block_token(self.tickets, self.row.ids, self.weight, shares, mass_offset)
             if token is not None:
@@ -118,14 +111,14 @@ class VerificationBranch:
 
     @cached_property
     def _shares(self) -> list[int]:
-        """The term K c w' of each token in the support: the mass that is kept by extending the prefix with it."""
+        """The term K c_v w_(i+1)(v) of each token v in the support, which is its share of the continuation mass."""
         scale = self.grid.scale
         pairs = zip(self.tickets[self.row.ids].tolist(), self.row.counts.tolist(), strict=True)
         return [scale * count * self._extended_weight(ticket, count) for ticket, count in pairs]
 
     @cached_property
     def _going_on(self) -> int:
-        """The sum A of the module's docstring: the mass that is kept by extending the prefix with any draft."""
+        """The continuation mass A of the module's docstring."""
         if self._native_shares is not None:
             low, high = self._native_shares[-1].tolist()
             return int(low | high << 64)

@@ -1,4 +1,7 @@
-"""The rows and draws of a whole chain of drafts, in one call of `native/chain.c`."""
+"""Samples all drafts of one request's round (a *chain*) in a single call of `native/chain.c`.
+
+For each draft, the C code gets the drafter's logits, rounds their top k to a draft distribution (a *row*), and draws.
+"""
 
 import ctypes
 from collections.abc import Sequence
@@ -12,37 +15,37 @@ from dspark.sampling.dyadic import Int32s, PaddedRows
 
 
 class ChainDraws:
-    """Samples chains of up to `deepest` drafts. `draft_ids` is the target's id of each logit. Not thread-safe."""
+    """Samples chains of up to `deepest` drafts. `draft_ids` has each logit's id in the target. Not thread-safe."""
 
     def __init__(self, draft_ids: Int32s, deepest: int) -> None:
-        size = len(draft_ids)
-        self._deepest = deepest
-        self._widest = widest_sparse_row(size)
+        draft_vocab = len(draft_ids)
+        self._max_depth = deepest
+        self._max_support = widest_sparse_row(draft_vocab)
         self._ids = np.array(draft_ids, np.int32)
-        self._scratch = np.empty((3, size), np.uint64)
-        self._numbers = [(ctypes.c_int64 * (deepest + 1))() for _ in range(3)]
-        addresses = address_of(self._ids), address_of(self._scratch), *map(ctypes.addressof, self._numbers)
-        self._sampler = pack("5Pq", *addresses, size)
+        self._scratch = np.empty((3, draft_vocab), np.uint64)
+        self._outputs = [(ctypes.c_int64 * (deepest + 1))() for _ in range(3)]  # tokens, row lengths, confidences
+        addresses = address_of(self._ids), address_of(self._scratch), *map(ctypes.addressof, self._outputs)
+        self._sampler_struct = pack("5Pq", *addresses, draft_vocab)
 
     def draw(
         self, draft_source: int, anchor: int, shape: tuple[int, int], temperature: float, inputs: Sequence[int]
     ) -> tuple[list[int], PaddedRows, list[int]] | None:
-        """Return a chain's tokens, rows and confidences, or None for dense or very wide rows, or a NaN prediction.
+        """Return a chain's tokens, rows and confidences. Return None for dense or very wide rows, or NaN logits.
 
-        `draft_source` points to a `DraftSource`, `shape` is (depth, support), and `inputs` are the `Keys.inputs` of the
-        first draft.
+        `draft_source` is the address of the C `DraftSource` for the logits. `anchor` is the last committed token.
+        `shape` is (number of drafts, tokens per row), and `inputs` are the `Keys.inputs` of the first draft.
         """
         library = native.choice().library
         depth, support = shape
-        chain, entries, confidences = self._numbers
-        if library is None or not (0 < support <= self._widest and depth <= self._deepest and temperature > 0):
+        chain, entries, confidences = self._outputs  # `chain` is the anchor, and then the drafts
+        if library is None or not (0 < support <= self._max_support and depth <= self._max_depth and temperature > 0):
             return None
-        # Fresh memory: the rows of all requests are held until their replies are written.
+        # These arrays cannot be reused, because the rows of all requests are held until their replies are written.
         ids = np.empty(shape, np.int32)
         counts = np.empty(shape, np.int64)
         chain[0] = anchor
         refused = library.dspark_chain(
-            self._sampler,
+            self._sampler_struct,
             draft_source,
             depth,
             temperature,

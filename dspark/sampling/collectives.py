@@ -21,7 +21,7 @@ import numpy as np
 
 from dspark.sampling.dyadic import Float64s, Int64s
 
-# numpy adds up to this many values in one unrolled loop and halves longer ranges, the left half a multiple of 8.
+# numpy's pairwise sum halves a range until it has at most `_LEAF` values. A left half is a multiple of `_UNROLL`.
 _LEAF = 128
 _UNROLL = 8
 
@@ -30,12 +30,10 @@ class SamplingRankGroup(Protocol):
     """The ranks that take part, seen from one of them. Arrays are int64 or float64 and may hold infinities and NaN."""
 
     @property
-    def rank(self) -> int:
-        """This rank, in [0, size)."""
+    def rank(self) -> int: ...
 
     @property
-    def size(self) -> int:
-        """How many ranks there are, >= 1."""
+    def size(self) -> int: ...
 
     def all_gather[Numbers: (Int64s, Float64s)](self, values: Numbers) -> Numbers:
         """Return the arrays of all ranks, stacked in rank order as [size, *shape]."""
@@ -55,8 +53,8 @@ def gather_each[Numbers: (Int64s, Float64s)](group: SamplingRankGroup, arrays: S
 def split_sums(group: SamplingRankGroup, parts: Sequence[Float64s], all_bounds: Sequence[Sequence[int]]) -> list[float]:
     """Sum several finite vectors that are split over the ranks, with the bits of numpy's sum of each whole vector.
 
-    The tree of the pairwise sum depends on the length alone. A rank adds the subtrees that lie in its part; leaves
-    that a boundary cuts travel value by value, at most 128 for each boundary. It takes one collective.
+    The tree of numpy's pairwise sum depends on the length alone. Each rank adds the subtrees that are within its part.
+    A leaf that spans two ranks is sent value by value, at most 128 for each boundary. All this takes one collective.
 
     ``parts`` holds this rank's part of each vector, which may be empty. ``all_bounds`` holds, for each vector, the
     index at which each rank's part begins, followed by the vector's length.
@@ -69,7 +67,7 @@ def split_sums(group: SamplingRankGroup, parts: Sequence[Float64s], all_bounds: 
             for start, stop in _pieces(0, bounds[-1], bounds)
         ]
         messages.append(np.array(sums, np.float64))
-    # Each piece has one owner and is zero elsewhere, so the sum over the ranks selects and does not round.
+    # Each piece's sum comes from one rank and is zero on the others, so adding over the ranks does not round.
     return [
         _combine_piece_sums(0, bounds[-1], bounds, iter(gathered.sum(axis=0).tolist()))
         for gathered, bounds in zip(gather_each(group, messages), all_bounds, strict=True)
@@ -77,7 +75,7 @@ def split_sums(group: SamplingRankGroup, parts: Sequence[Float64s], all_bounds: 
 
 
 def _pieces(start: int, stop: int, bounds: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """Ranges of the summation tree that no bound cuts, left to right; a leaf that is cut falls into single values."""
+    """Yield the largest subtrees that are each on one rank, left to right. A leaf on two ranks gives single values."""
     if not _crosses_bound(start, stop, bounds):
         yield start, stop
     elif stop - start <= _LEAF:
@@ -89,7 +87,7 @@ def _pieces(start: int, stop: int, bounds: Sequence[int]) -> Iterator[tuple[int,
 
 
 def _combine_piece_sums(start: int, stop: int, bounds: Sequence[int], pieces: Iterator[float]) -> float:
-    """Put the sums of ``_pieces`` together again."""
+    """Add the sums of the ``_pieces`` in the order of numpy's tree."""
     if not _crosses_bound(start, stop, bounds):
         return next(pieces)
     if stop - start <= _LEAF:

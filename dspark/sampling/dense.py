@@ -1,15 +1,14 @@
 """Builds, packs and validates draft distributions over the whole vocabulary, as opposed to their top k tokens.
 
-A *row* is the draft distribution q at one position. Its probabilities are integer *counts* that sum to 2**24. The
-drafter's process, the *worker*, replies to the server with float32 [depth, width]: a row for each of `depth` drafts,
-with q(v) = count / 2**24 in column v. A dense row is just a ``ProposalRow`` with many entries, so sampling and
-verification need no special case.
+A *row* is the draft distribution q at one position. Its probabilities are integer *counts* that sum to 2**24. A worker
+sends its rows as float32 [depth, width]: a row for each of `depth` drafts, with q(v) = count / 2**24 in column v.
+A dense row is just a ``ProposalRow`` with many entries, so sampling and verification need no special case.
 
 Invariants:
-- Columns from the vocabulary size up to ``width`` are padding: written as zero, and refused when they are not.
-- A column of zero is a token without a count. The zero is +0.0 and nothing else.
-- ``dense_row(logits, ...)`` gives the same counts as ``dyadic.sparse_row`` with all draft tokens.
-- The received counts define q. Nobody recomputes or repairs them.
+- Columns from the vocabulary size up to ``width`` are padding. They are written as zero, and refused when they are not.
+- A token without a count has +0.0, never -0.0.
+- ``dense_row`` gives the same counts as ``dyadic.sparse_row`` with a support of all draft tokens.
+- The received counts define q. They are never recomputed or repaired.
 
 Source: proto/SPEC.md, "ROW" and "q, p and lanes".
 """
@@ -30,9 +29,9 @@ def dense_row(logits: Float32s, ids: Int32s | None, temperature: float, vocab: i
 
     Args:
         logits: float32[V_draft], the drafter's final logits, before the temperature; ``-inf`` masks a token.
-        ids: int32[V_draft] global target id of each draft id, strictly ascending; None when they are equal.
-        temperature: draft temperature; 0 gives the one-entry row of the lowest-id maximum.
-        vocab: target vocabulary size. The columns of a padded head are not tokens: cut them off before.
+        ids: int32[V_draft], each logit's id in the target, strictly ascending. None means that they are the same.
+        temperature: the draft temperature. 0 gives the row with only the argmax.
+        vocab: the target's vocabulary size. Any padding columns of the drafter's LM head must be cut off before.
 
     Raises:
         RowError: ``not_finite``, ``zero_mass``, ``temperature``, or ``id_range`` for a draft id beyond the vocabulary.
@@ -61,14 +60,9 @@ def _nonzero(counts: Int64s) -> tuple[Int32s, Int64s]:
 
 
 def pack_dense_rows(rows: Sequence[ProposalRow], vocab: int, q_out: Float32s) -> None:
-    """Write rows into a preallocated wire array float32 [depth, width]; all other columns are set to zero.
+    """Write rows into the preallocated float32 [depth, width] array of a reply, with zeros in all other columns.
 
-    Args:
-        rows: one row per drafted position, depth rows in all.
-        vocab: target vocabulary size, at most the width.
-
-    Raises:
-        RowError: ``shape`` when array and rows disagree, ``id_range`` when a row names a token of the padding.
+    Raises RowError if array and rows disagree in shape, or a row has a token beyond the target's `vocab`.
     """
     if q_out.dtype != np.float32 or q_out.ndim != 2 or len(q_out) != len(rows) or q_out.shape[1] < vocab:
         actual_type = f"{q_out.dtype}{list(q_out.shape)}"
@@ -84,18 +78,10 @@ def pack_dense_rows(rows: Sequence[ProposalRow], vocab: int, q_out: Float32s) ->
 
 
 def validate_dense_reply(tokens: Int32s, q: Float32s, vocab: int, depth: int) -> list[ProposalRow]:
-    """Check a whole dense reply and return its rows; nothing of a reply is usable before this returns.
+    """Validate a whole dense reply, and return its rows. They are copies, so the receive buffer can be reused at once.
 
-    The rows are copies: the receive buffer behind the arguments can be reused at once.
-
-    Args:
-        tokens: int32[depth]; drafted global ids.
-        q: float32 [depth, width], width >= vocab.
-        vocab: target vocabulary size.
-
-    Raises:
-        RowError: with the first fault found. As with sparse replies, an intact frame that fails here is a worker
-            bug, not a routine miss.
+    `tokens` are the int32[depth] drafts, and `q` is float32 [depth, width], with a width of at least `vocab`.
+    Raises RowError with the first fault found, which means that the worker has a bug.
     """
     if q.ndim != 2 or q.shape[1] < vocab:
         raise RowError(RowFault.SHAPE, f"q is {q.dtype}{list(q.shape)}, wanted [{depth}, {vocab} or more]")
@@ -105,12 +91,12 @@ def validate_dense_reply(tokens: Int32s, q: Float32s, vocab: int, depth: int) ->
     for row_q, token in zip(q, tokens.tolist(), strict=True):
         ids_and_counts = kernels.dense_row(row_q, vocab, token)
         if ids_and_counts is None:
-            return _read_rows(tokens, q, vocab)
+            return _validate_in_numpy(tokens, q, vocab)
         rows.append(ProposalRow(*ids_and_counts))
     return rows
 
 
-def _read_rows(tokens: Int32s, q: Float32s, vocab: int) -> list[ProposalRow]:
+def _validate_in_numpy(tokens: Int32s, q: Float32s, vocab: int) -> list[ProposalRow]:
     counts = wire_counts(q)
     columns = np.arange(q.shape[1])
     refuse_where((counts != 0) & (columns >= vocab), RowFault.PADDING, "padding")

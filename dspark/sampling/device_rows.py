@@ -1,12 +1,12 @@
 """Computes draft distributions and samples from them in torch, for a whole batch, without leaving the GPU.
 
-A *row* is the draft distribution at one position, as integer *counts* that sum to `MASS` (2**24). A *place* is an index
-into a row's logits. The caller provides the random numbers.
+A *row* is the draft distribution at one position, as integer *counts* that sum to `MASS` (2**24). A *place* is a column
+index into the logits. The caller provides the random numbers.
 
 Invariants:
 - For the same logits, the results equal those of the CPU code: ``dyadic.sparse_row``, ``dense.dense_row`` and
-  ``dyadic.draw``. Every FP64 operation is one that IEEE 754 rounds once, in an operator of its own so that none is
-  fused, and weights are added in numpy's order.
+  ``dyadic.draw``. To that end, each FP64 operation is a separate torch operator, so that none is fused, and weights are
+  added in numpy's order.
 - Nothing is read on the host and no shape depends on data, so a CUDA graph can capture it.
 - Invalid logits, such as NaN, give valid places and meaningless counts. The caller checks with ``define_rows``.
 """
@@ -24,7 +24,7 @@ _LANES = 8
 
 
 def define_rows(logits: Tensor) -> Tensor:
-    """Return whether each row of float32[rows, n] has a finite maximum and no NaN."""
+    """Return whether each row of float32[rows, n] defines a distribution: it has a finite maximum and no NaN."""
     return logits.amax(1).isfinite()
 
 
@@ -32,9 +32,9 @@ def best_places(logits: Tensor, count: int) -> Tensor:
     """Return the places [rows, count] of each row's largest logits, the largest first, ties to the lowest place."""
     bits = (logits + 0.0).view(torch.int32)  # the sum turns -0.0 into the 0.0 that it equals
     # Flip the magnitude bits of negative floats, so that the integers sort as the floats do.
-    ranks = bits ^ ((bits >> 31) & 0x7FFFFFFF)
-    # `topk` breaks ties as it likes, so no two keys are equal.
-    keys = (ranks.long() << 32) - torch.arange(logits.shape[1], device=logits.device)
+    sortable_bits = bits ^ ((bits >> 31) & 0x7FFFFFFF)
+    # `topk` breaks ties arbitrarily, so the place goes into the low bits and makes every key unique.
+    keys = (sortable_bits.long() << 32) - torch.arange(logits.shape[1], device=logits.device)
     return keys.topk(count).indices
 
 
@@ -46,14 +46,14 @@ def rows(logits: Tensor, temperatures: Tensor, entries: Tensor, width: int) -> t
     Args:
         logits: float32[rows, n], before the temperature; ``-inf`` masks a token.
         temperatures: float64[rows], above 0.
-        entries: int64[rows], the most entries of each row, at most ``width`` <= n.
+        entries: int64[rows], each row's k, which is at most ``width`` <= n.
     """
     length = logits.shape[1]
     places = best_places(logits, width)
     values = logits.gather(1, places)
     is_kept = (torch.arange(width, device=logits.device) < entries[:, None]) & (values > -torch.inf)
     shifted = (values.double() - values[:, :1].double()) / temperatures[:, None]
-    place_order = torch.where(is_kept, places, places + length).argsort(dim=1)
+    place_order = torch.where(is_kept, places, places + length).argsort(dim=1)  # kept places first, ascending
     weights = _exponentials(torch.where(is_kept, shifted, -torch.inf).gather(1, place_order))
     scaled = weights / _ordered_sum(weights, is_kept.sum(1)) * MASS
     # Round down, and add 1 to the largest remainders until the counts sum to MASS.
@@ -71,15 +71,16 @@ def draw(places: Tensor, counts: Tensor, words: Tensor) -> Tensor:
 
 
 def _exponentials(values: Tensor) -> Tensor:
+    """Return ``exponential.exponentiate`` of the values, bit for bit."""
     series, shifted = reduced(values.clamp(min=LOWEST))
     bits: Tensor = series.view(torch.int64) + (shifted.view(torch.int64) << EXPONENT_SHIFT)
     return bits.view(torch.float64).masked_fill_(values < LOWEST, 0.0)
 
 
 def _ordered_sum(weights: Tensor, lengths: Tensor) -> Tensor:
-    """``numpy.sum`` [rows, 1] of the first `lengths` weights of each row.
+    """Return the ``numpy.sum`` of the first `lengths` weights of each row, bit for bit, as [rows, 1].
 
-    The lengths are data, so all rows go through the summation tree of the longest row. A shorter row adds zeros.
+    Shapes must not depend on data, so all rows use the summation tree of the longest row. A shorter row adds zeros.
     """
     starts = torch.zeros_like(lengths)[:, None]
     lengths = lengths[:, None]
@@ -91,17 +92,20 @@ def _ordered_sum(weights: Tensor, lengths: Tensor) -> Tensor:
         max_length = max_length // 2 + _LANES
     padded = F.pad(weights, (0, 1))
 
-    def taken(first: Tensor, count: Tensor, max_count: int) -> Tensor:
-        steps = torch.arange(max_count, device=weights.device)
-        places = torch.where(steps < count[..., None], first[..., None] + steps, weights.shape[1])
+    def gather_runs(run_starts: Tensor, run_lengths: Tensor, max_run_length: int) -> Tensor:
+        steps = torch.arange(max_run_length, device=weights.device)
+        places = torch.where(steps < run_lengths[..., None], run_starts[..., None] + steps, weights.shape[1])
         return padded.gather(1, places.flatten(1)).view_as(places)
 
+    # Within a leaf, numpy adds whole groups of `_LANES` values lane by lane, then the lanes, and then the leftover.
     leftover_lengths = lengths % _LANES
     groups = min(_LEAF, weights.shape[1] + _LANES - 1) // _LANES
     lane_lengths = lengths - leftover_lengths
-    total, *later_groups = taken(starts, lane_lengths, groups * _LANES).view(*starts.shape, groups, _LANES).unbind(2)
-    total = _halving_sum(sum(later_groups, total))[..., 0]
-    return _halving_sum(sum(taken(starts + lane_lengths, leftover_lengths, _LANES - 1).unbind(2), total))
+    grouped = gather_runs(starts, lane_lengths, groups * _LANES).view(*starts.shape, groups, _LANES)
+    first_group, *later_groups = grouped.unbind(2)
+    leaf_sums = _halving_sum(sum(later_groups, first_group))[..., 0]
+    leftovers = gather_runs(starts + lane_lengths, leftover_lengths, _LANES - 1).unbind(2)
+    return _halving_sum(sum(leftovers, leaf_sums))
 
 
 def _halving_sum(values: Tensor) -> Tensor:

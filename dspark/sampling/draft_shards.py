@@ -1,7 +1,7 @@
-"""Draft logits when the draft vocabulary is split over a worker's ranks: the global top-k merge.
+"""Merges the top-k draft logits of a tensor-parallel worker, whose ranks each hold a shard of the draft vocabulary.
 
-The best k of every shard contain the best k of all, ties to the lowest id included. So a sparse row made of the merged
-logits is the row of the whole vocabulary, count for count, and only the leader ever computes a count.
+The top k of all shards together contain the global top k, including its ties. So the draft distribution that rank 0
+makes of the merged logits is exactly that of the whole vocabulary.
 """
 
 import numpy as np
@@ -14,30 +14,30 @@ from dspark.sampling.target_shards import VocabularyShards
 def merge_best(
     group: SamplingRankGroup, shards: VocabularyShards, logits: Float32s, count: int, also: int, out: Float32s
 ) -> None:
-    """Fill ``out`` [vocab] with the ``count`` best logits of every shard, and ``-inf`` elsewhere. One collective.
+    """Fill ``out`` [vocab] with the ``count`` largest logits of every shard, and ``-inf`` elsewhere, in one collective.
 
     Args:
-        logits: float32[n] of this rank's ids, after the Markov bias.
-        count: 0 takes all, for a dense row, which the leader sends whole anyway.
-        also: an id whose logit is wanted however low it is, or -1.
+        logits: float32[n], the drafter's final logits for this rank's ids.
+        count: the k of top-k, or 0 for all logits.
+        also: an extra id whose logit is wanted however low it is, or -1 for none.
     """
-    spans = [shards.of(rank) for rank in range(group.size)]
-    held = spans[group.rank]
+    ids_by_rank = [shards.of(rank) for rank in range(group.size)]
+    local_ids = ids_by_rank[group.rank]
     if count == 0:
-        padded = np.zeros(max(map(len, spans)))
+        padded = np.zeros(max(map(len, ids_by_rank)))
         padded[: logits.size] = logits
-        for span, part in zip(spans, group.all_gather(padded), strict=True):
-            out[span.start : span.stop] = part[: len(span)]
+        for rank_ids, rank_logits in zip(ids_by_rank, group.all_gather(padded), strict=True):
+            out[rank_ids.start : rank_ids.stop] = rank_logits[: len(rank_ids)]
         return
-    # Ids and logits are both exact in FP64. A NaN would not survive a selection, and the leader must refuse its row.
-    peak = logits.argmax(0, keepdims=True)
-    places = peak if np.isnan(logits[peak[0]]) else top_indices(logits, count)
-    mine = np.full((count + 1, 2), -1.0)
-    mine[: places.size, 0] = places + held.start
-    mine[: places.size, 1] = logits[places]
-    if also in held:
-        mine[count] = also, logits[also - held.start]
-    merged = group.all_gather(mine)
+    # A top-k selection would drop a NaN, but rank 0 must see it to refuse the row. argmax finds a NaN first.
+    argmax = logits.argmax(0, keepdims=True)
+    indices = argmax if np.isnan(logits[argmax[0]]) else top_indices(logits, count)
+    local_pairs = np.full((count + 1, 2), -1.0)  # (id, logit), both exact in FP64; an id of -1 is padding
+    local_pairs[: indices.size, 0] = indices + local_ids.start
+    local_pairs[: indices.size, 1] = logits[indices]
+    if also in local_ids:
+        local_pairs[count] = also, logits[also - local_ids.start]
+    merged = group.all_gather(local_pairs)
     ids, values = merged[merged[..., 0] >= 0].T
     out.fill(-np.inf)
     out[ids.astype(np.intp)] = values

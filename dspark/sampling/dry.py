@@ -6,8 +6,9 @@ length, that token's logit is lowered by ``multiplier * base ** (n - allowed_len
 Invariants:
 
 - The text is the prompt and the generated tokens. Both occurrences must lie in its last `window_tokens` tokens.
-- A repetition does not extend back into a sequence breaker. A token that is a breaker by itself is never penalised.
-- A state is a value that depends only on the text, so a rejected draft leaves nothing behind.
+- A repetition does not extend back into a *sequence breaker*, such as a line break. A token that is a whole breaker is
+  never penalised.
+- A state is immutable and depends only on the text, so a rejected draft has no effect on it.
 
 Source: llama.cpp's sampler of this name, designed by p-e-w.
 """
@@ -48,7 +49,7 @@ class DryPenalty:
 
 
 class _Breaker(NamedTuple):
-    """The place of a sequence breaker. A token's age is the number of tokens after it."""
+    """The first and last token of a sequence breaker. A token's *age* is the number of tokens after it."""
 
     first_age: int
     last_age: int
@@ -93,7 +94,7 @@ class DryState:
         np.maximum.at(longest_matches, id_indices, lengths[ages])
         exponents = (longest_matches - penalty.allowed_length).tolist()
         amounts = np.array([penalty.multiplier * portable_math.power(penalty.base, exponent) for exponent in exponents])
-        is_penalised = [() not in penalty.breakers.get(token, ()) for token in ids.tolist()]
+        is_penalised = [() not in penalty.breakers.get(token, ()) for token in ids.tolist()]  # (): a whole breaker
         return ids[is_penalised], amounts[is_penalised].clip(-_MAX_PENALTY, _MAX_PENALTY)
 
 

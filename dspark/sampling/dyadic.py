@@ -1,15 +1,15 @@
 """Builds, samples, packs and validates draft distributions whose probabilities are multiples of 2**-24.
 
-Rejection sampling is exact only if the server holds the very distribution q that a draft token was drawn from. So the
-drafter's process, the *worker*, rounds q to integer *counts* that sum to `MASS` (2**24), draws from the counts, and
-sends them. A *row* is q at one position. It lists at most `support` tokens, a limit that both sides have agreed on. A
-worker's *reply* has a row for each of its `depth` drafts. The protocol calls this format ``dyadic24-standard-v1``.
+Rejection sampling is exact only if the server holds the very distribution q that a draft token was drawn from. So a
+worker rounds q to integer *counts* that sum to `MASS` (2**24), draws from the counts, and sends them. A *row* is q at
+one position. It lists at most `support` tokens (its *entries*), a top-k limit that both sides have agreed on. A
+worker's *reply* has a row for each of its `depth` drafts.
 
 Invariants:
 - A row's ids are the target's token ids, strictly ascending. Each count is at least 1.
 - Ties (in the top-k selection and among the remainders) go to the lowest id.
 - An invalid row is refused with a `RowFault`, never clipped, repaired or renormalised.
-- The received counts define q. Nobody recomputes them, because another drafter's FP64 may round a count differently.
+- The received counts define q. They are never recomputed, because another drafter may round a count differently.
 
 This module re-exports the row type from ``row`` and the rounding from ``apportionment``. ``dense`` handles rows over
 the whole vocabulary.
@@ -92,9 +92,8 @@ def sparse_row(logits: Float32s, ids: Int32s | None, temperature: float, support
 
     Args:
         logits: float32[V_draft], the drafter's final logits, before the temperature; ``-inf`` masks a token.
-        ids: int32[V_draft] global target id of each draft id, strictly ascending; None when they are equal.
-        temperature: draft temperature; 0 gives the one-entry row of the lowest-id maximum.
-        support: most entries that the row may have (the negotiated support).
+        ids: int32[V_draft], each logit's id in the target, strictly ascending. None means that they are the same.
+        temperature: the draft temperature. 0 gives the row with only the argmax.
 
     Raises:
         RowError: ``not_finite``, ``zero_mass``, ``temperature`` or ``support``.
@@ -118,14 +117,9 @@ def sparse_row(logits: Float32s, ids: Int32s | None, temperature: float, support
 def sparse_rows(
     logits: Float32s, ids: Int32s | None, temperatures: Float64s | Sequence[float], support: int
 ) -> list[ProposalRow]:
-    """Return the ``sparse_row`` of each row of logits float32[rows, V_draft], computed as a batch.
+    """Return the ``sparse_row`` of each row of logits float32[rows, V_draft] at its temperature, computed as a batch.
 
-    Args:
-        ids, support: as for ``sparse_row``.
-        temperatures: draft temperature of each row.
-
-    Raises:
-        RowError: as ``sparse_row``, for the first row at fault; ``shape`` when logits and temperatures disagree.
+    Raises RowError as ``sparse_row`` does, for the first faulty row, or if logits and temperatures disagree in shape.
     """
     row_temperatures = np.asarray(temperatures, dtype=np.float64)
     if logits.ndim != 2 or row_temperatures.shape != logits.shape[:1]:
@@ -134,22 +128,21 @@ def sparse_rows(
     for row_logits, temperature in zip(logits, row_temperatures.tolist(), strict=True):
         check_draft(row_logits, temperature)
     places, place_counts = top_indices_rows(logits, support)
-    # Summation order depends on the length: a row with masked tokens inside its support is made alone.
+    # The order of a sum depends on its length, so a row with fewer than `support` finite logits is computed alone.
     is_batched = (place_counts == places.shape[1]) & (row_temperatures > 0)
     batched_indices = np.flatnonzero(is_batched)
-    batched_rows = iter(
-        _rows_at(logits, ids, row_temperatures[batched_indices], batched_indices, places[batched_indices])
-    )
+    batched_temperatures = row_temperatures[batched_indices]
+    batched_rows = iter(_batch_rows(logits, ids, batched_temperatures, batched_indices, places[batched_indices]))
     return [
         next(batched_rows) if batched else sparse_row(logits[index], ids, float(row_temperatures[index]), support)
         for index, batched in enumerate(is_batched.tolist())
     ]
 
 
-def _rows_at(
+def _batch_rows(
     logits: Float32s, ids: Int32s | None, temperatures: Float64s, chosen: NDArray[np.intp], places: Int64s
 ) -> list[ProposalRow]:
-    """Rows of logits[chosen], each over its own places int64[chosen, support]."""
+    """Return the rows of logits[chosen]. `places` has the indices of each row's top logits, as [chosen, support]."""
     weights = softmax64_rows(logits[chosen[:, np.newaxis], places], temperatures)
     counts = allocate_rows(weights)
     tokens = places.astype(np.int32) if ids is None else ids[places]
@@ -162,11 +155,7 @@ def _rows_at(
 
 
 def check_draft(logits: Float32s, temperature: float) -> None:
-    """Refuse draft logits float32[V_draft] or a draft temperature that define no row.
-
-    Raises:
-        RowError: ``not_finite``, ``zero_mass`` or ``temperature``.
-    """
+    """Raise RowError if the draft logits float32[V_draft] or the draft temperature define no distribution."""
     peak = float(logits.max())
     if peak == -math.inf:
         raise RowError(RowFault.ZERO_MASS, "every draft logit is -inf")
@@ -203,16 +192,16 @@ class CertainRows(Sequence[ProposalRow]):
         return CertainRows(self.tokens[index]) if isinstance(index, slice) else greedy_row(self.tokens[index])
 
     def on_wire(self) -> tuple[list[int], bytes, bytes]:
-        """Return the entry counts, packed ids and packed q of the only valid reply with these tokens at support 1."""
+        """Return the row lengths, the packed ids and the packed q that a reply has if each row is only its token."""
         depth = len(self.tokens)
         return [1] * depth, pack(f"<{depth}i", *self.tokens), _PACKED_FP32_ONE * depth
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PaddedRows(Sequence[ProposalRow]):
-    """The rows of a reply. ids, counts: [depth, support], padded with zeros.
+    """The rows of a reply. `ids` and `counts` are [depth, support], padded with zeros after each row's `entries`.
 
-    Each ``ProposalRow`` is built lazily: ``audit`` reads the arrays, and half of the rows are never verified.
+    Each ``ProposalRow`` is built lazily, because ``audit`` reads the arrays, and half of the rows are never verified.
     """
 
     ids: Int32s
@@ -246,16 +235,10 @@ def draw(row: ProposalRow, u24: int) -> int:
 
 
 def pack_rows(rows: Sequence[ProposalRow], support: int, ids_out: Int32s, q_out: Float32s, entries_out: Int32s) -> None:
-    """Write rows into preallocated wire arrays; padding is zeroed, so a reused buffer leaks no old rows.
+    """Write rows into the preallocated arrays of a reply. Padding is zeroed, so a reused buffer leaks no old rows.
 
-    Args:
-        rows: one row per drafted position, depth rows in all.
-        support: negotiated support; the second dimension of the arrays.
-        ids_out, q_out: int32 and float32 [depth, support].
-        entries_out: int32[depth].
-
-    Raises:
-        RowError: ``shape`` when arrays and rows disagree, ``entries`` when a row exceeds the support.
+    `ids_out` and `q_out` are [depth, support], and `entries_out` is [depth], for each row's length.
+    Raises RowError if arrays and rows disagree in shape, or a row exceeds the support.
     """
     expected_shape = (len(rows), support)
     if ids_out.shape != expected_shape or q_out.shape != expected_shape or entries_out.shape != expected_shape[:1]:
@@ -281,18 +264,12 @@ def pack_rows(rows: Sequence[ProposalRow], support: int, ids_out: Int32s, q_out:
 def validate_reply(
     tokens: Int32s, entries: Int32s, ids: Int32s, q: Float32s, vocab: int, depth: int, support: int
 ) -> PaddedRows:
-    """Check a whole reply in one pass and return its rows; nothing of a reply is usable before this returns.
+    """Validate a whole reply, and return its rows. They are copies, so the receive buffer can be reused at once.
 
-    The rows are copies: the receive buffer behind the arguments can be reused at once.
+    `tokens` and `entries` are int32[depth]: the drafts and the rows' lengths. `ids` and `q` are [depth, support].
 
-    Args:
-        tokens, entries: int32[depth]; drafted global ids and entry counts.
-        ids, q: int32 and float32 [depth, support].
-        vocab: target vocabulary size; ids are in [0, vocab).
-
-    Raises:
-        RowError: with the first fault found. An intact frame that fails here is a worker bug, not a routine
-            miss: a fallback that depends on drafted content is biased, so the caller stops using the worker.
+    Raises RowError with the first fault found, which means that the worker has a bug. The caller must stop using it,
+    because a routine fallback that depends on drafted content would bias the output.
     """
     _check_arrays(tokens, entries, ids, q, depth, support)
     native_result = kernels.sparse_reply(tokens, entries, ids, q, vocab)
@@ -324,22 +301,14 @@ def _check_arrays(tokens: Int32s, entries: Int32s, ids: Int32s, q: Float32s, dep
 
 
 def check_array(name: str, array: NDArray[Any], dtype: type, shape: tuple[int, ...]) -> None:
-    """Refuse an array of a reply that is not what was negotiated.
-
-    Raises:
-        RowError: ``shape``.
-    """
+    """Raise RowError unless an array of a reply has the negotiated dtype and shape."""
     if array.dtype != dtype or array.shape != shape:
         actual_type = f"{name} is {array.dtype}{list(array.shape)}"
         raise RowError(RowFault.SHAPE, f"{actual_type}, wanted {np.dtype(dtype)}{list(shape)}")
 
 
 def wire_counts(q: Float32s) -> Int64s:
-    """Convert received probabilities to counts. Three cheap checks come first, and a diagnosis only if one fails.
-
-    Raises:
-        RowError: ``negative_zero``, ``not_finite``, ``negative``, ``over_one``, ``subnormal`` or ``not_dyadic``.
-    """
+    """Convert received probabilities to counts. Raises RowError unless each is a count / 2**24."""
     bits = np.ascontiguousarray(q).view(np.uint32)
     if bits.max(initial=0) > _ONE_BITS:
         _refuse_bits(bits)
@@ -352,7 +321,7 @@ def wire_counts(q: Float32s) -> Int64s:
 
 
 def _refuse_bits(bits: NDArray[np.uint32]) -> NoReturn:
-    """Name the fault of FP32 patterns that are no count / 2**24; as a float, -0.0 would equal 0.0."""
+    """Raise the RowError that names the fault of these FP32 bit patterns. As a float, -0.0 would equal 0.0."""
     refuse_where(bits == _SIGN_BIT, RowFault.NEGATIVE_ZERO, "q")
     refuse_where((bits & _EXPONENT_BITS) == _EXPONENT_BITS, RowFault.NOT_FINITE, "q")
     refuse_where(bits > _SIGN_BIT, RowFault.NEGATIVE, "q")

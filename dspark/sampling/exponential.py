@@ -1,4 +1,4 @@
-"""The exponential function of every softmax: one definition, and the same bits on every machine.
+"""The exponential function for every softmax, which gives the same bits on every machine.
 
 Equal seeds must give equal samples everywhere. But ``numpy.exp`` is libm's on one machine and a vector library's on
 another, and they differ in the last bit. This version is a fixed sequence of additions and multiplications.
@@ -7,10 +7,9 @@ Invariants:
 
 - Every operation is one that IEEE 754 rounds once, and no two of them are fused. So numpy, the C kernel, and all ranks
   of a sharded vocabulary get equal bits.
-- Within 1.01 ulp of exp(x) for x in [``LOWEST``, 0]; 0 below. exp(0) is 1, and no result is above it.
-- The numpy code here defines the result; ``dspark.native.kernels`` computes the same, faster, where it can.
-
-It never sees a positive argument: every caller has subtracted the maximum.
+- The result is within 1.01 ulp of exp(x) for x in [``LOWEST``, 0], and 0 below. exp(0) is 1, and no result is larger.
+- No argument is positive, since every caller has subtracted the maximum.
+- The numpy code here defines the result. ``dspark.native.kernels`` computes the same, faster, where it can.
 
 Source: reduction by multiples of ln 2 in two parts, Cody and Waite, "Software Manual for the Elementary Functions"
 (1980); Taylor series up to the 13th power, whose remainder is below 2**-57 at ln(2) / 2.
@@ -28,14 +27,14 @@ from dspark.sampling.row import Float64s
 LOWEST = -708.0
 
 _LOG2_E = float.fromhex("0x1.71547652b82fep+0")
-# Times an integer below 2**11 the first part is exact; the second is the rest of ln 2.
+# ln 2 in two parts. The product of the high part with an integer below 2**11 is exact.
 _LN2_HIGH = float.fromhex("0x1.62e42feep-1")
 _LN2_LOW = float.fromhex("0x1.a39ef35793c76p-33")
-# Added to a number below 2**51 it rounds to an integer, which is in the lowest bits of the sum.
+# Adding this to a number below 2**51 rounds that number to an integer, which is then in the lowest bits of the sum.
 _ROUNDING_OFFSET = 1.5 * 2.0**52
 EXPONENT_SHIFT = 52  # the lowest bit of an FP64's exponent
 
-# Numbers that numpy works on at once: some twenty temporary arrays of them stay in the second-level cache.
+# The number of values that numpy processes at once, so that some twenty temporary arrays stay in the L2 cache.
 _CHUNK_LENGTH = 4096
 
 # The Taylor coefficients of the powers 2 to 13, in pairs of an even power and the next odd power.
@@ -60,16 +59,16 @@ def _exponentials(values: Float64s) -> Float64s:
 
 
 def reduced(x: Any) -> tuple[Any, Any]:
-    """Split x into whole * ln 2 + rest. ``x`` is an FP64 array of numpy or torch in [``LOWEST``, 0].
+    """Split x into n * ln 2 + r, so that exp(x) = 2**n * exp(r). ``x`` is an FP64 array of numpy or torch.
 
-    Returns:
-        exp(rest), and a number whose lowest bits are ``whole``, which is yet to be added to the exponent.
+    Return exp(r), and a float whose lowest bits are n. The caller adds those to the exponent of exp(r).
     """
     shifted = x * _LOG2_E + _ROUNDING_OFFSET
-    whole = shifted - _ROUNDING_OFFSET
-    rest = (x - whole * _LN2_HIGH) - whole * _LN2_LOW
-    square = rest * rest
-    fourth = square * square
-    from_2, from_4, from_6, from_8, from_10, from_12 = (even + rest * odd for even, odd in _TAYLOR_PAIRS)
-    upper = (from_6 + square * from_8) + fourth * (from_10 + square * from_12)
-    return 1.0 + (rest + square * ((from_2 + square * from_4) + fourth * upper)), shifted
+    n = shifted - _ROUNDING_OFFSET
+    r = (x - n * _LN2_HIGH) - n * _LN2_LOW
+    # Estrin's scheme. `terms_k` holds the terms of the powers k and k + 1, divided by r**k.
+    r2 = r * r
+    r4 = r2 * r2
+    terms_2, terms_4, terms_6, terms_8, terms_10, terms_12 = (even + r * odd for even, odd in _TAYLOR_PAIRS)
+    high_terms = (terms_6 + r2 * terms_8) + r4 * (terms_10 + r2 * terms_12)
+    return 1.0 + (r + r2 * ((terms_2 + r2 * terms_4) + r4 * high_terms)), shifted

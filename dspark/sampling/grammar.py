@@ -41,18 +41,18 @@ class GrammarSpec:
 
 
 class GrammarState(Protocol):
-    """Where a request stands in its grammar."""
+    """The state of a request's grammar after some tokens."""
 
     def allowed(self) -> Mask:
         """Return a read-only mask over the vocabulary: True for each token id that may come next.
 
-        A grammar that is complete allows the ids that end the text. All False means that the text cannot go on;
-        the request is then refused, never continued without its grammar. Raises GrammarError at a parser's limits.
+        A grammar that is complete allows the ids that end the text. All False means that no token can follow. The
+        request then fails, and never continues without its grammar. Raises GrammarError at a parser's limits.
         """
         ...
 
     def after(self, token: int) -> GrammarState:
-        """The state one token later. Raises GrammarError for a token that is not allowed here."""
+        """Return the state one token later. Raises GrammarError for a token that is not allowed here."""
         ...
 
     @property
@@ -108,7 +108,7 @@ class TokenAutomaton:
     Fields:
         moves: for each state, the tokens that it allows and the state that each of them leads to.
         vocab: the size of the target's vocabulary.
-        state: where the text so far has led.
+        state: the index of the current state.
     """
 
     moves: Sequence[Mapping[int, int]]

@@ -1,4 +1,4 @@
-"""Checks a text against one of dspark's own grammars, without a model's vocabulary and without a child process.
+"""Checks a text against a grammar that dspark itself has written, without a model's vocabulary or a child process.
 
 A client's grammar must not come here, because only `grammar_trial` bounds the work on it.
 """
@@ -15,16 +15,20 @@ FIRST_SPECIAL_ID = 256
 
 
 def accepts(spec: GrammarSpec, special_count: int, texts: Iterable[Sequence[int]]) -> bool:
-    """Return whether the Lark grammar `spec` compiles, and has each of `texts` as a complete text."""
+    """Return whether the Lark grammar `spec` compiles, and accepts each of the token lists `texts` as a whole text.
+
+    `special_count` is the number of special tokens that they may use.
+    """
+    # A special token has no bytes. One more is added as EOS.
     pieces = [bytes([byte]) for byte in range(FIRST_SPECIAL_ID)] + [b""] * (special_count + 1)
     tokenizer = LLTokenizer(TokenizerWrapper(GuidanceVocabulary(pieces, eos=len(pieces) - 1)))
     try:
         definition, _ = translated("lark", spec.source, spec.schemas)
     except ValueError:
         return False
-    first = new_matcher(tokenizer, definition, has_schemas=True)
+    initial_matcher = new_matcher(tokenizer, definition, has_schemas=True)
     for tokens in texts:
-        matcher = first.deep_copy()
+        matcher = initial_matcher.deep_copy()
         if not (matcher.consume_tokens(list(tokens)) and matcher.is_accepting()):
             return False
     return True

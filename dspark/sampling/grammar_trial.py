@@ -1,8 +1,8 @@
-"""Translates the schemas of each new grammar in a child process, and compiles it there first.
+"""Compiles each new grammar in a child process first, so that a client's grammar cannot crash or hang the server.
 
 llguidance recurses over references without a limit, so a chain of some thousand rules or `$ref`s overflows its stack,
 and other sources take minutes. Neither can be caught inside a process. The child has a smaller stack than any thread of
-the server, and limits of processor time and memory: the server compiles only what has passed this *trial*.
+the server, and limits on processor time and memory. The server compiles only what has passed this *trial*.
 
 The child runs this file, which therefore imports nothing that needs numpy.
 """
@@ -33,7 +33,7 @@ _SCHEMAS_PER_FACTOR = 200
 _MAX_LIMIT_FACTOR = 32
 """The factor for 6,400 tools, at which llguidance runs out of 16-bit symbol ids."""
 _RAW_STRINGS_TIME_FACTOR = 3
-"""The factor on the time for notations without escapes, whose string keywords are each compiled up to three times."""
+"""The factor on the time limit for XML and Gemma's notation, where string keywords are compiled up to three times."""
 _STACK_BYTES = 1 << 20
 _TRIAL_TOKEN_COUNT = 8
 """The number of tokens that the child generates with a new grammar, to see whether the parser's limits hold."""
@@ -99,13 +99,13 @@ def translated(kind: GrammarFormat, source: str, schemas: Sequence[Schema]) -> t
 
 
 class GrammarTrial:
-    """Owns the child, and starts another when it has died. Not thread-safe."""
+    """Runs trials in a child process, and starts a new child when that has died. Not thread-safe."""
 
     def __init__(self, vocabulary: GuidanceVocabulary) -> None:
         self._vocabulary = vocabulary
         self._child = ChildProcess("the process that compiles grammars", __name__, expected_errors=[ValueError])
         self._connection: ChildConnection | None = None
-        """The connection to the child that has the vocabulary."""
+        """The connection to the child that has been sent the vocabulary."""
 
     def translated(
         self,
@@ -116,7 +116,7 @@ class GrammarTrial:
     ) -> tuple[str, SchemaGaps]:
         """Run the function `translated` in the child. Raises ValueError, also if the source cannot be compiled.
 
-        Raises ChildError if the child fails for another reason. An error of `while_waiting` ends the child's work.
+        Raises ChildError if the child fails for another reason. An error of `while_waiting` cancels the child's work.
         """
         cpu_s = allowed_cpu_seconds(schemas)
         # A frozen child never reaches its limit of processor time.
@@ -151,8 +151,8 @@ class GrammarTrial:
 def _try_generating(build_matcher: Callable[[], LLMatcher]) -> None:
     """Sample the start of two texts: one from the lowest allowed token ids, and one from the highest.
 
-    Raises ValueError if both fail, since one such text may be an exception. Reaching a parser's limit takes tenths of a
-    second, which the engine would otherwise spend on each request with this grammar.
+    Raises ValueError only if both fail, since one such text may be atypical. Reaching a parser's limit takes tenths of
+    a second, which the engine would otherwise spend on each request with this grammar.
     """
     for takes_lowest_id in (True, False):
         matcher = build_matcher()
@@ -163,7 +163,8 @@ def _try_generating(build_matcher: Callable[[], LLMatcher]) -> None:
             raise ValueError(matcher.get_error())
         for _ in range(_TRIAL_TOKEN_COUNT):
             allowed_bits = int.from_bytes(matcher.compute_bitmask(), "little")
-            token = (allowed_bits & -allowed_bits if takes_lowest_id else allowed_bits).bit_length() - 1
+            lowest_bit = allowed_bits & -allowed_bits
+            token = (lowest_bit if takes_lowest_id else allowed_bits).bit_length() - 1
             if matcher.is_stopped() or not matcher.consume_token(token):
                 break
         if not matcher.is_error():

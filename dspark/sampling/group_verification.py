@@ -7,16 +7,14 @@ rows, in a few exchanges for the whole batch. It gets a row's tickets in one of 
 
 - *Candidates*, for a row that is greedy or truncated. Each rank sends its largest logits. They are used only if they
   provably hold every token that survives top_k, top_p and min_p. Otherwise more are requested.
-- *Spans*, for a row without truncation. The ranks send the sums of the tickets of runs of ids, and each token that the
-  rule looks at is a run of its own. Rank 0 puts each sum on its span's first id. Every rule draws its last token by
-  walking cumulative masses in id order, so it accepts the right drafts and ends in the right span. That one span is
-  then read in full, and the rule runs again with the same random numbers.
+- *Spans*, for a row without truncation. A span is a range of ids, and the ranks send only the sum of each span's
+  tickets. Each token whose probability the rule reads is a separate span. Rank 0 gives each sum to its span's first id,
+  and runs the rule. Every rule draws its last token from cumulative masses in id order, so it accepts the right drafts
+  and ends in the right span. That span is then read in full, and the rule runs again with the same random numbers.
 - *The whole row*, in every other case, and only if the rule gets that far.
 
-Invariants:
-
-- The way in which a row is read never changes its verdict.
-- Only rank 0 has a request's grammar, penalties and random numbers.
+The way in which a row is read never changes the verdict. Only rank 0 has a request's grammar, penalties and random
+numbers.
 
 Every pass ends with one exchange of each row's maximum. These are the further exchanges of an engine step:
 
@@ -26,13 +24,11 @@ Every pass ends with one exchange of each row's maximum. These are the further e
     top_p or min_p           1, or 2 if a row is flat   its 128 best logits for each position, and then 2,048
     no truncation            4                          maxima, partial sums, its spans' sums, and 4 kB for one span
     a bias or a penalty      1 more, or 2 if greedy     the logits of the affected ids
-    a grammar or other bans  1 more if a greedy choice  nothing; rank 0 sends a compressed mask
-                             is banned
+    a grammar or other bans  1 more if it bans the      nothing; rank 0 sends a compressed mask
+                             greedy token
 
-A span has up to 512 ids. `top_p` also needs the mass of the whole row, which the ranks add in another order than one
-process does. So a nucleus is accepted only if it stays the same when that mass changes by `_ROUNDING`. Otherwise the
-whole row is fetched, as it is when more than 2,048 tokens of one rank survive, or when the row defines no distribution
-and rank 0 must find the reason.
+`top_p` also needs the mass of the whole row, which the ranks add in another order than one process does. So candidates
+are used only if the nucleus stays the same when that mass changes by `_ROUNDING`.
 """
 
 from collections.abc import Callable, Sequence
@@ -65,7 +61,7 @@ from dspark.sampling.tickets import ResidualIdentityError, target_tickets
 from dspark.sampling.verify import RoundVerdict
 
 FIRST_CANDIDATES = 128
-"""The number of logits that each rank sends first, if no top_k says how many are needed."""
+"""The number of logits that each rank sends in the first exchange, if no top_k says how many are needed."""
 MAX_SINGLE_IDS = 8192
 """The most tokens in a draft distribution for which spans are used. Beyond that, the whole row is about as small."""
 _ROUNDING = 1e-9
@@ -75,7 +71,7 @@ type TicketsAt = Callable[[int], Int64s]
 
 
 class ShardedLogits(Protocol):
-    """The logits of a pass, as rank 0 can reach them."""
+    """Rank 0's access to the logits of a pass, which stay on their ranks."""
 
     @property
     def vocab(self) -> int:
@@ -95,6 +91,7 @@ class ShardedRound:
     first_row: int
     policy: SamplingPolicy
     states: BlockStates
+    """The penalties, biases and bans at each of its rows."""
     drafts: Sequence[int]
     supports: Sequence[NDArray[np.integer]]
     """The token ids that each draft distribution lists. It is empty if the rule reads no draft distribution."""
@@ -133,7 +130,7 @@ def verify_rounds(logits: ShardedLogits, rounds: Sequence[ShardedRound]) -> list
 
 
 def _list_positions(round_: ShardedRound) -> list[_Position]:
-    """Return the rows of a round that can be summarised, up to the first that follows a draft outside the grammar."""
+    """Return the rows of a round that candidates or spans can serve. They end at a draft that the grammar forbids."""
     positions: list[_Position] = []
     if _needs_whole_rows(round_.policy):
         return positions
@@ -281,14 +278,10 @@ def _weigh_candidates(candidates: CandidateLogits, policy: SamplingPolicy) -> In
     ranked = np.argsort(-scaled, kind="stable")
     cumulative_mass = weigh_logits(candidates.logits[ranked], peak, policy.temperature).cumsum()
     nucleus_mass = policy.top_p * candidates.mass
-    earliest_cutoff, latest_cutoff = cumulative_mass.searchsorted(
-        [nucleus_mass * (1 - _ROUNDING), nucleus_mass * (1 + _ROUNDING)]
-    )
-    if (
-        earliest_cutoff != latest_cutoff
-        or latest_cutoff == ranked.size
-        or scaled[ranked[latest_cutoff]] <= scaled_ceiling
-    ):
+    mass_bounds = [nucleus_mass * (1 - _ROUNDING), nucleus_mass * (1 + _ROUNDING)]
+    earliest_cutoff, latest_cutoff = cumulative_mass.searchsorted(mass_bounds)
+    is_unambiguous = earliest_cutoff == latest_cutoff and latest_cutoff < ranked.size
+    if not is_unambiguous or scaled[ranked[latest_cutoff]] <= scaled_ceiling:
         return None
     scaled[ranked[latest_cutoff + 1 :]] = -np.inf
     return target_tickets(scaled)

@@ -1,4 +1,4 @@
-"""JSON schemas, regular expressions, choices and context-free grammars as a `GrammarState`, through llguidance.
+"""Implements `GrammarState` with llguidance, for JSON schemas, regular expressions, choices and context-free grammars.
 
 llguidance has a mutable matcher, but speculative decoding needs immutable states, since drafts may be rejected. So all
 states of one generated sequence share a `_Cursor`, which rolls the matcher back and forth to the state whose mask is
@@ -35,13 +35,11 @@ _CACHED_GRAMMARS = 32
 _MAX_MESSAGE_CHARS = 400
 _MIN_BUILD_AHEAD_S = 0.005
 _MAX_BUILD_AHEAD_S = 1.0
-"""The range of build times for which a grammar's next matcher is built in advance.
-
-Below it, no client would notice the wait. Above it, a matcher that is never used would waste too much time.
-"""
+"""The range of build times for which a grammar's next matcher is built in advance. Below it, no client would notice the
+wait. Above it, a matcher that is never used would waste too much time."""
 _MATCHER_BUILDER = ThreadPoolExecutor(1, "dspark-matchers")
-_ROLLS_BACK = tuple(map(int, metadata.version("llguidance").split(".")[:2])) >= (1, 9)
-"""Whether rollback is safe. In 1.7, which vLLM requires, it can give a wrong mask, so the text is consumed again."""
+_CAN_ROLL_BACK = tuple(map(int, metadata.version("llguidance").split(".")[:2])) >= (1, 9)
+"""Whether llguidance's rollback is safe. In 1.7, which vLLM requires, it can give a wrong mask, and is not used."""
 
 
 class GrammarTokenizer(Protocol):
@@ -101,10 +99,8 @@ class GrammarCompiler:
     def _cache_result(self, spec: GrammarSpec, result: GrammarDefinition | str) -> None:
         with self._lock:
             self._results[spec] = result
-            while (
-                len(self._results) > 1
-                and sum(limit_factor(cached_spec.schemas) for cached_spec in self._results) > _CACHED_GRAMMARS
-            ):
+            # A grammar with many tools counts as several.
+            while len(self._results) > 1 and sum(limit_factor(key.schemas) for key in self._results) > _CACHED_GRAMMARS:
                 del self._results[next(iter(self._results))]
 
     def _compile(self, spec: GrammarSpec, while_waiting: Callable[[], None]) -> _InitialState:
@@ -137,14 +133,14 @@ def source_of(spec: GrammarSpec) -> tuple[GrammarFormat, str, tuple[Schema, ...]
         choices = json.loads(spec.source)
         if not (isinstance(choices, list) and choices and all(isinstance(choice, str) for choice in choices)):
             raise GrammarError("give a list of one or more strings")
-        # One lexeme for all: as rules of their own, thousands of choices would exceed the parser's limits.
+        # All choices form one lexeme, because thousands of separate rules would exceed the parser's limits.
         return "lark", "start: CHOICE\nCHOICE: " + " | ".join(map(json.dumps, choices)), ()
     source = spec.source if spec.kind == "regex" else spec.source.removeprefix("\ufeff").replace("\r\n", "\n")
     return spec.kind, source, spec.schemas
 
 
 def _shorten_message(message: str) -> str:
-    """llguidance's message in one line. It may quote the whole source, and gives the reason before or after that."""
+    """Return llguidance's message in one short line. It may quote the whole source, before or after the reason."""
     message = message.replace("<non-verbose/>", "").replace("NoExtensionBias", "no text matches it")
     line = " ".join(message.split())
     half = _MAX_MESSAGE_CHARS // 2
@@ -161,8 +157,8 @@ class _TargetVocabulary(GuidanceVocabulary):
         self._line_break_token_count = len(tokenizer.encode("\n"))
 
     def __call__(self, text: bytes) -> list[int]:
-        """Ids of exactly these bytes, which a grammar forces in the middle of a text."""
-        # SentencePiece puts a space before a text, and none after a line break.
+        """Return the token ids of exactly these bytes, which a grammar forces in the middle of a text."""
+        # SentencePiece puts a space before a text, but none after a line break. So try again behind a line break.
         for prefix, prefix_token_count in (("", 0), ("\n", self._line_break_token_count)):
             ids = self._tokenizer.encode(prefix + text.decode())[prefix_token_count:]
             if b"".join(self.pieces[i] for i in ids if i < len(self.pieces)) == text:
@@ -172,7 +168,7 @@ class _TargetVocabulary(GuidanceVocabulary):
 
 
 class _NextMatcher:
-    """A matcher that is built in advance for a grammar's next request. For 200 tools, that outlasts the prefill."""
+    """A matcher that is built in advance for a grammar's next request. For 200 tools, building outlasts the prefill."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -266,9 +262,9 @@ _NO_TOKENS = _Path(None, 0, 0)
 class _Cursor:
     """The matcher of one text, and the tokens that it has consumed."""
 
-    def __init__(self, first: _InitialState) -> None:
-        self.first = first
-        self._start_from(first.matcher)
+    def __init__(self, initial_state: _InitialState) -> None:
+        self.initial_state = initial_state
+        self._start_from(initial_state.matcher)
 
     def _start_from(self, fresh_matcher: LLMatcher) -> None:
         self._fresh_matcher = fresh_matcher
@@ -283,7 +279,7 @@ class _Cursor:
         if not self._matcher.is_error():
             with suppress(GrammarError):
                 return self._move_to(path)
-        self._start_from(self.first.definition.build_matcher())
+        self._start_from(self.initial_state.definition.build_matcher())
         try:
             return self._move_to(path)
         except GrammarError as error:
@@ -291,13 +287,13 @@ class _Cursor:
 
     def _move_to(self, path: _Path) -> Mask:
         rollback_count, tokens = _path_difference(self._consumed_path, path)
-        if rollback_count and not (_ROLLS_BACK and self._matcher.rollback(rollback_count)):
+        if rollback_count and not (_CAN_ROLL_BACK and self._matcher.rollback(rollback_count)):
             self._start_from(self._fresh_matcher)
             _, tokens = _path_difference(_NO_TOKENS, path)
         for token in tokens:  # one by one, since each call holds the GIL
             self._matcher.consume_token(token)
         self._consumed_path = path
-        definition = self.first.definition
+        definition = self.initial_state.definition
         return _compute_mask(self._matcher, definition.tokenizer, definition.end_mask)
 
 
@@ -329,14 +325,14 @@ class _State:
 
     @property
     def costly(self) -> bool:
-        return self._cursor.first.costly
+        return self._cursor.initial_state.costly
 
     def prepare(self) -> bool:
         if self._mask is None and self._job is None:
             if not self.costly:
                 self._resolve_mask()  # now, so that the request's next choice knows what it has cost
                 return True
-            self._job = self._cursor.first.time.compute_in_background(self._compute)
+            self._job = self._cursor.initial_state.time.compute_in_background(self._compute)
         return self._job is None or self._job.done()
 
     def allowed(self) -> Mask:
@@ -355,7 +351,7 @@ class _State:
         try:
             # A caller that has not waited for `prepare` should not have to queue for the background thread.
             if job is None or job.cancel():
-                self._mask = self._cursor.first.time.compute_now(self._compute)
+                self._mask = self._cursor.initial_state.time.compute_now(self._compute)
             else:
                 self._mask = job.result()
         except GrammarError as error:
@@ -367,7 +363,7 @@ class _State:
     def after(self, token: int) -> GrammarState:
         if token not in self._following:
             path = self._path
-            end_mask = self._cursor.first.definition.end_mask
+            end_mask = self._cursor.initial_state.definition.end_mask
             if not self.allowed()[token]:
                 raise GrammarError(f"token {token} is not allowed after {path.length} tokens")
             mask = end_mask if end_mask[token] else None

@@ -8,8 +8,8 @@ Invariants:
 
 - Order: logit_bias, then repetition, frequency and presence penalty, then DRY, then everything that bans a token.
 - Arithmetic is FP64; a logit is stored back as FP32 after the bias, after the penalties and after DRY.
-- An ``EditState`` is immutable. ``after`` returns a new state and verifying a row changes none, so a rejected draft
-  leaves nothing behind: the next round starts from the state of the committed tokens, whatever was verified.
+- An ``EditState`` is immutable, and ``after`` returns a new state. So a rejected draft has no lasting effect: the next
+  round starts from the state of the committed tokens.
 - Only ids that have a bias, a penalty or a ban are touched. All other logits keep their bits.
 
 ``processors`` applies the temperature and the truncation afterwards.
@@ -54,16 +54,15 @@ class LogitEdits:
     """The parameters of one request that edit its logits. The defaults change nothing.
 
     Fields:
-        logit_bias: added to the logit of each id.
-        presence_penalty: taken from the logit of each id that was generated, however often.
-        frequency_penalty: taken from it once for every time that the id was generated.
-        repetition_penalty: > 0; divides a positive logit of each id of prompt or generated text, multiplies others.
-        min_tokens: ``ending_ids`` are banned until so many tokens were generated.
-        ending_ids: ids that would end the text (EOS, stop ids). They matter only with ``min_tokens``.
-        bad_words: token sequences; a sequence's last id is banned where the generated text ends with its other ids.
-        allowed_token_ids: all other ids are banned; None allows all.
-        grammar: its state before the first generated token.
-        repetition_window: the repetition penalty looks only at so many of the last tokens; None looks at all.
+        logit_bias, presence_penalty, frequency_penalty: as in OpenAI's API.
+        repetition_penalty: > 0. For each id in the prompt or the generated text, it divides a positive logit, and
+            multiplies any other.
+        min_tokens: ``ending_ids`` are banned until this many tokens were generated.
+        ending_ids: the ids that would end the text (EOS, stop ids).
+        bad_words: token sequences. A sequence's last id is banned where the generated text ends with its other ids.
+        allowed_token_ids: all other ids are banned. None allows all.
+        grammar: the grammar's state before the first generated token.
+        repetition_window: the repetition penalty looks only at this many of the last tokens, or with None at all.
         dry: the penalty on tokens that would continue a repetition.
         token_ban: the state of the server's own bans before the first generated token.
 
@@ -105,7 +104,7 @@ class LogitEdits:
         return (self.presence_penalty, self.frequency_penalty, self.repetition_penalty) != (0, 0, 1)
 
     @property
-    def asks(self) -> bool:
+    def has_any(self) -> bool:
         """Whether any row of this request could be edited."""
         return replace(self, ending_ids=(), repetition_window=None) != LogitEdits()
 
@@ -121,7 +120,7 @@ class TokenCounts:
     generated: Int64s
 
     def plus(self, token: int) -> TokenCounts:
-        """The counts with one more token."""
+        """Return the counts with one more token."""
         token_mask = self.ids == token
         if token_mask.any():
             return TokenCounts(self.ids, self.generated + token_mask)
@@ -136,7 +135,7 @@ class _PreparedEdits:
         bias_ids, bias: int64[n] and float64[n].
         forbidden: bool[V], True outside ``allowed_token_ids``; None when all are allowed.
         bad_endings: the last ids of ``bad_words``, by the tokens that come before them.
-        lengths: the distinct lengths of the keys of ``bad_endings``, ascending.
+        prefix_lengths: the distinct lengths of the keys of ``bad_endings``, ascending.
     """
 
     edits: LogitEdits
@@ -144,17 +143,17 @@ class _PreparedEdits:
     bias: Float64s
     forbidden: Mask | None
     bad_endings: Mapping[tuple[int, ...], list[int]]
-    lengths: tuple[int, ...]
+    prefix_lengths: tuple[int, ...]
 
     @property
     def lookback(self) -> int:
-        """How many past tokens the longest of ``bad_words`` looks at."""
-        return self.lengths[-1] if self.lengths else 0
+        """The number of past tokens that the longest of ``bad_words`` depends on."""
+        return self.prefix_lengths[-1] if self.prefix_lengths else 0
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class EditState:
-    """What the edits of one row depend on; made only in this module.
+    """The state of a request's edits at one position. Only this module creates it.
 
     Fields:
         plan: the request's edits, with their precomputed arrays.
@@ -176,7 +175,7 @@ class EditState:
     token_ban: TokenBan | None
 
     def after(self, token: int) -> EditState:
-        """The state one token later. Raises GrammarError for a token that the grammar does not allow here."""
+        """Return the state one token later. Raises GrammarError for a token that the grammar does not allow here."""
         plan = self.plan
         return EditState(
             plan,
@@ -212,7 +211,7 @@ class EditState:
         """Return the next tokens for as long as the grammar allows exactly one token, and nothing bans it."""
         tokens: list[int] = []
         state = self
-        with suppress(GrammarError):  # it comes again when that row is edited
+        with suppress(GrammarError):  # it is raised again when that row is edited
             while len(tokens) < max_tokens and state.grammar is not None and not state.grammar.costly:
                 allowed = state.grammar.allowed()
                 token = int(allowed.argmax())
@@ -225,10 +224,7 @@ class EditState:
         return tokens
 
     def edit(self, logits: Float32s) -> Float32s:
-        """The row float32[V] after all edits; the argument itself, not a copy, where none of them applies.
-
-        Banned ids are ``-inf``. Whether anything is left is for the caller to see.
-        """
+        """Return the row float32[V] after all edits, with ``-inf`` for banned ids. Without edits it is not a copy."""
         banned = list(self._banned())
         masks = [mask for mask in (self.plan.forbidden, self._outside_grammar()) if mask is not None]
         if self.only_bans and not (banned or masks):
@@ -243,7 +239,7 @@ class EditState:
                 row[repeating_ids] = row[repeating_ids] - amounts
         row[banned] = -np.inf
         for mask in masks:
-            # A ceiling of +inf or -inf: `putmask` branches at each id, and takes several times as long.
+            # Make a ceiling of -inf for banned ids and +inf for others. `putmask` takes several times as long.
             ceiling = mask.view(np.uint8).astype(np.uint32)
             ceiling <<= 31
             ceiling |= _INFINITY_BITS
@@ -263,14 +259,14 @@ class EditState:
         return values
 
     def _banned(self) -> Iterator[int]:
-        """Ids banned at this position by min_tokens, bad_words and token_ban."""
+        """Yield the ids that min_tokens, bad_words and token_ban forbid at this position."""
         if self.token_ban is not None:
             yield from self.token_ban.banned()
         edits = self.plan.edits
         recent_count = len(self.recent)
         if self.generated < edits.min_tokens:
             yield from edits.ending_ids
-        for length in self.plan.lengths:
+        for length in self.plan.prefix_lengths:
             if length <= recent_count:
                 yield from self.plan.bad_endings.get(self.recent[recent_count - length :], ())
 
@@ -288,7 +284,7 @@ def first_state(edits: LogitEdits, prompt: Sequence[int], vocab: int) -> EditSta
     Raises:
         PolicyError: an id outside [0, V), or a grammar for another vocabulary.
     """
-    if not edits.asks:
+    if not edits.has_any:
         return None
     _check_ids(edits, vocab)
     has_repetition_penalty = edits.repetition_penalty != 1
@@ -297,7 +293,7 @@ def first_state(edits: LogitEdits, prompt: Sequence[int], vocab: int) -> EditSta
     prompt_ids = np.unique(newest_first)
     counts = TokenCounts(prompt_ids, np.zeros_like(prompt_ids))
     dry = None if edits.dry is None else edits.dry.first_state(prompt)
-    return EditState(_plan(edits, vocab), 0, counts, (), edits.grammar, window, dry, edits.token_ban)
+    return EditState(_prepare(edits, vocab), 0, counts, (), edits.grammar, window, dry, edits.token_ban)
 
 
 def with_token_ban(state: EditState | None, ban: TokenBan, generated: int) -> EditState:
@@ -307,7 +303,7 @@ def with_token_ban(state: EditState | None, ban: TokenBan, generated: int) -> Ed
     return replace(state, generated=generated, token_ban=ban)
 
 
-def _plan(edits: LogitEdits, vocab: int) -> _PreparedEdits:
+def _prepare(edits: LogitEdits, vocab: int) -> _PreparedEdits:
     bad_endings: dict[tuple[int, ...], list[int]] = {}
     for *prefix, last_id in edits.bad_words:
         bad_endings.setdefault(tuple(prefix), []).append(last_id)
@@ -344,19 +340,17 @@ def _forbidden_mask(allowed: tuple[int, ...] | None, vocab: int) -> Mask | None:
 
 
 class BlockStates:
-    """The state of every row of one verify block, made when it is asked for.
+    """The edit state of every row of one verify block, computed on demand.
 
-    Row 0 comes after the committed tokens, row i after the first i drafts too. A draft after a rejected one has
-    no state: nobody asks for it, and a grammar could not give one.
+    Row 0 has the state `committed`, which is None without edits. Row i comes after the first i `drafts` too.
     """
 
     def __init__(self, committed: EditState | None, drafts: Sequence[int]) -> None:
-        """``committed``: state after the committed tokens, None without edits; ``drafts``: x_1 .. x_depth."""
         self._states = [committed]
         self._drafts = drafts
 
     def at(self, row: int) -> EditState | None:
-        """The state of target row ``row`` in [0, depth]; None without edits."""
+        """Return the state of a row in [0, depth]. Raises GrammarError after a draft that the grammar forbids."""
         while len(self._states) <= row:
             last_state = self._states[-1]
             self._states.append(None if last_state is None else last_state.after(self._drafts[len(self._states) - 1]))

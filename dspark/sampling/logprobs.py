@@ -1,7 +1,4 @@
-"""Log probabilities as clients get them: of the target's own logits, before edits, temperature and truncation.
-
-"Edits" are biases, penalties and bans. The logits are the target's even for a token that a drafter proposed.
-"""
+"""Computes the logprobs that clients get: of the target's raw logits, before penalties, temperature and truncation."""
 
 import math
 from collections.abc import Sequence
@@ -15,7 +12,7 @@ from dspark.sampling.exponential import exponentiate
 from dspark.sampling.processors import LogitsError
 
 LOWEST = -9999.0
-"""JSON has no infinity; OpenAI reports this for a token that cannot occur."""
+"""The logprob of a token that cannot occur, as OpenAI reports it, since JSON has no infinity."""
 
 _GROUPS = 1024
 """The number of interleaved groups into which `_likeliest` divides the vocabulary."""

@@ -1,21 +1,19 @@
 """Counter-based random numbers (Philox), which the server and the drafter compute identically.
 
 Every random number of a request is a pure function of its seed, its use (`Domain`), the token position and the other
-fields of `Keys`. So the server can repeat the draws of a *worker*, the process that runs the drafter. A retry gets the
-same number, and two different uses never share one. A *round* is one cycle of drafting and verifying.
-In the ``match`` acceptance mode, the target samples each token and a draft is accepted if it equals that sample.
+fields of `Keys`. So the server can repeat a worker's draws. A retry gets the same number, and two different uses never
+share a number. A *round* is one cycle of drafting and verifying.
 
 Invariants:
 
 - The fields are packed without hashing, so distinct keys have distinct Philox inputs.
-- The round is part of the key. Position-only keys bias any decision that looks at drafts of an earlier round.
-- The one exception is ``Keys.for_position_noise`` (the ``match`` mode): it stands on round 0, which no drafting
-  round has, so its numbers are shared with no other use.
+- The round is part of the key. Otherwise a position that is drafted again would get the same numbers, which would bias
+  any decision that has seen the earlier drafts.
+- The one exception is ``Keys.for_position_noise``. It uses round 0, which no real round has.
 - No slot, batch index or clock enters a key, so batching cannot change a sample.
 - The worker's rank 0 draws the ``PROPOSAL`` domain, and the server draws all others.
 
-It never keeps state, never loops until a draw "fits", and never uses ``numpy.random``: numpy's Philox is the 4x64
-variant and increments the counter before its first output.
+``numpy.random`` is not used, because its Philox is the 4x64 variant and increments the counter before its first output.
 
 Source: Salmon et al., "Parallel random numbers: as easy as 1, 2, 3" (SC 2011); known answers from Random123.
 """
@@ -56,7 +54,7 @@ class KeyRangeError(ValueError):
 
 
 def block(c0: int, c1: int, c2: int, c3: int, k0: int, k1: int) -> tuple[int, int, int, int]:
-    """Philox4x32-10: four 32-bit output words for a 128-bit counter and a 64-bit key (all 32-bit words)."""
+    """Return the four output words of Philox4x32-10 for the counter c0..c3 and the key k0, k1. All have 32 bits."""
     for _ in range(_ROUNDS):
         low_product = _MULTIPLIER_0 * c0
         high_product = _MULTIPLIER_1 * c2
@@ -70,7 +68,7 @@ def block(c0: int, c1: int, c2: int, c3: int, k0: int, k1: int) -> tuple[int, in
 
 
 def upper24(words: tuple[int, int, int, int]) -> int:
-    """The 24-bit integer of four output words: word 0 without its low eight bits."""
+    """Return the upper 24 bits of the first output word."""
     return words[0] >> 8
 
 
@@ -114,13 +112,13 @@ class Keys:
     def for_position_noise(cls, seed: int, choice: int = 0) -> Keys:
         """Return keys whose numbers depend only on seed, choice and position, for the ``match`` mode.
 
-        Safe there because every committed token is one function of its prefix and of its own position's number,
-        so no number is used for a second decision (see ``verify.verify_match``); biased everywhere else.
+        That mode accepts a draft only if it equals the target's own sample, so no number is used for a second decision
+        (see ``verify.verify_match``). In any other mode these keys would cause a bias.
         """
         return cls(seed, generation=0, round=POSITION_NOISE_ROUND, choice=choice)
 
     def words(self, domain: Domain, position: int, draw: int = 0) -> tuple[int, int, int, int]:
-        """The four output words for one use; ``position`` is that of the token being predicted."""
+        """Return the four output words for one use. ``position`` is that of the token being predicted."""
         return block(*self.inputs(domain, position, draw))
 
     def inputs(self, domain: Domain, position: int, draw: int = 0) -> tuple[int, int, int, int, int, int]:
@@ -138,14 +136,14 @@ class Keys:
         )
 
     def draw24(self, domain: Domain, position: int, draw: int = 0) -> int:
-        """A uniform integer in [0, 2**24): word 0 without its low eight bits. Used for proposals."""
-        return self._number(domain, position, draw) >> 40
+        """Return a uniform integer in [0, 2**24), for drawing a draft."""
+        return self._compute_uint64(domain, position, draw) >> 40
 
     def draw64(self, domain: Domain, position: int, draw: int = 0) -> int:
-        """A uniform integer in [0, 2**64): word 0 is the high half. Used for every verifier decision."""
-        return self._number(domain, position, draw)
+        """Return a uniform integer in [0, 2**64), for a decision of the verifier. Word 0 is its high half."""
+        return self._compute_uint64(domain, position, draw)
 
-    def _number(self, domain: Domain, position: int, draw: int) -> int:
+    def _compute_uint64(self, domain: Domain, position: int, draw: int) -> int:
         inputs = self.inputs(domain, position, draw)
         if (number := kernels.philox(inputs)) is not None:
             return number

@@ -10,13 +10,11 @@ Invariants:
 - Order: logit_bias -> penalties -> bans (min_tokens, bad words, allowed ids, grammar) -> top_n_sigma -> temperature
   -> min_p -> top_k -> top_p. The first three are ``dspark.sampling.logit_edits``; each later step sees the tokens that
   the earlier steps left, and top_p sees them renormalised.
-- XTC comes after top_p, and moves the temperature to the very end, where llama.cpp has it. XTC tosses no coin here. The
-  row is the mixture of the coin's two outcomes, which is the same distribution and can verify drafts like any other.
-- Ties are kept in ascending id order; at least one token always survives.
+- With XTC, the temperature comes last, after XTC, as in llama.cpp. XTC makes no random choice here. The row is the
+  mixture of its two outcomes, which is the same distribution and can verify drafts like any other.
+- Ties are kept in ascending id order. At least one token always survives.
 - Temperature 0 is the one-hot row of the lowest-id maximum of the edited logits.
-- NaN, +inf and all -inf rows are refused: the request fails, the engine does not.
-
-It never draws and never keeps state between rows.
+- Rows with NaN or +inf, or with only -inf, raise an error, which fails only their request.
 
 Sources: vLLM's sampler for the order; Nguyen et al. 2407.01082 for min_p; Tang et al. 2411.07641 for top_n_sigma;
 llama.cpp for the details of top_n_sigma and XTC.
@@ -39,12 +37,12 @@ __all__ = ["LogitsError", "NothingLeftError", "PolicyError", "SamplingPolicy", "
 Indices = NDArray[np.intp]
 Values = NDArray[np.floating]
 
-# Width and range of the buckets of top_p; 64 nats below the maximum a weight is 1e-28.
+# `_nucleus` sorts logits into buckets, down to 64 nats below the maximum, where a weight is 1e-28.
 _BUCKETS_PER_NAT = 64.0
 _LAST_BUCKET = 64 * 64
 _MAX_SHORTCUT_TEMPERATURE = 0.5  # the highest temperature at which `peak_fills_nucleus` is worth trying
-_NEGLIGIBLE_NATS = 18.0  # `peak_fills_nucleus` only bounds the weights that are so many nats below the peak
-_ROUNDING = 1e-9  # far more than a sum of weights can be off by
+_NEGLIGIBLE_NATS = 18.0  # `peak_fills_nucleus` uses an upper bound for weights this many nats below the maximum
+_ROUNDING = 1e-9  # a margin that is far larger than the rounding error of a sum of weights
 
 
 class LogitsError(ValueError):
@@ -97,7 +95,6 @@ class SamplingPolicy:
 
     @property
     def uses_xtc(self) -> bool:
-        """Whether XTC is switched on."""
         return self.xtc_probability > 0
 
     @property
@@ -107,14 +104,10 @@ class SamplingPolicy:
 
 
 def process(logits: Float32s, policy: SamplingPolicy, state: EditState | None = None) -> Float64s:
-    """Processed FP64 logits[V], shifted so that the maximum is 0; removed tokens are ``-inf``.
+    """Return the processed FP64 logits[V], shifted so that the maximum is 0. Removed tokens are ``-inf``.
 
-    Args:
-        logits: float32[V] of one position, as the target's head gives them.
-        state: the edits of this position; None without any.
-
-    Raises:
-        LogitsError: NaN, +inf, or no finite logit.
+    `logits` is the target's float32[V] of one position, and `state` has that position's edits, if there are any.
+    Raises LogitsError for NaN, +inf, or no finite logit.
     """
     logits = _edited(logits, state)
     peak = _checked_peak(logits)
@@ -132,14 +125,10 @@ def process(logits: Float32s, policy: SamplingPolicy, state: EditState | None = 
 
 
 def target_row(logits: Float32s, policy: SamplingPolicy, state: EditState | None = None) -> Int64s:
-    """Tickets int64[V] of one position: the p of acceptance, residual, bonus and target-only sampling.
+    """Return p at one position, as tickets int64[V]. Raises LogitsError for NaN, +inf, or no finite logit.
 
-    Equal, ticket for ticket, to ``target_tickets(process(logits, policy, state))``. A row without truncation is
-    computed by the C kernel if that is available. In a truncated row, only the survivors are weighed. With XTC the two
-    results differ by the rounding of a logarithm, which is avoided here because its last bit depends on the machine.
-
-    Raises:
-        LogitsError: NaN, +inf, or no finite logit.
+    This is a faster way to compute ``target_tickets(process(logits, policy, state))``. With XTC the two results differ
+    by the rounding of a logarithm, which is avoided here because its last bit depends on the machine.
     """
     if policy.temperature == 0:
         return one_hot_tickets(logits.size, greedy_token(logits, state))
@@ -163,7 +152,7 @@ def target_row(logits: Float32s, policy: SamplingPolicy, state: EditState | None
 
 
 def greedy_token(logits: Float32s, state: EditState | None = None) -> int:
-    """The lowest-id maximum of the edited logits: the token of temperature 0. Raises LogitsError."""
+    """Return the argmax of the edited logits, with ties to the lowest id. Raises LogitsError."""
     if state is not None and state.only_bans:
         argmax_id = int(logits.argmax())  # a NaN counts as the maximum
         if math.isfinite(logits.item(argmax_id)) and not state.bans(argmax_id):
@@ -174,13 +163,12 @@ def greedy_token(logits: Float32s, state: EditState | None = None) -> int:
 
 
 def peak_fills_nucleus(logits: Float32s, peak: np.floating, policy: SamplingPolicy) -> bool:
-    """Whether the best token surely reaches top_p alone, as it mostly does at a low temperature."""
+    """Return whether the likeliest token certainly reaches top_p alone, as it mostly does at a low temperature."""
     if policy.top_p >= 1 or policy.temperature > _MAX_SHORTCUT_TEMPERATURE:
         return False
     top_logits = logits[logits >= peak - np.float32(_NEGLIGIBLE_NATS * policy.temperature)]
-    max_mass = np.exp(scale_logits(top_logits, peak, policy.temperature)).sum() + logits.size * math.exp(
-        1 - _NEGLIGIBLE_NATS
-    )
+    negligible_mass_bound = logits.size * math.exp(1 - _NEGLIGIBLE_NATS)
+    max_mass = np.exp(scale_logits(top_logits, peak, policy.temperature)).sum() + negligible_mass_bound
     return bool(max_mass * policy.top_p < 1 - _ROUNDING)
 
 
@@ -194,7 +182,7 @@ def scale_logits(logits: Float32s | Float64s, peak: float | np.floating, tempera
 
 
 def _edited(logits: Float32s, state: EditState | None) -> Float32s:
-    """The row after its edits. It is checked before them too: a ban must not hide a failed forward pass."""
+    """Return the row after its edits. It is checked before them too, since a ban must not hide a failed pass."""
     if state is None:
         return logits
     _checked_peak(logits)
@@ -246,7 +234,7 @@ def _xtc_mixture(logits: Float32s, policy: SamplingPolicy) -> Float64s:
 
 
 def _survivors(logits: Float32s, scaled: Float64s, policy: SamplingPolicy) -> Indices | None:
-    """Ids that min_p, then top_k, then top_p leave; None when none is on. Temperature keeps the order top_k needs."""
+    """Return the ids that min_p, then top_k, then top_p leave, or None if all three are off."""
     survivors: Indices | None = None
     if policy.min_p > 0:
         survivors = np.flatnonzero(scaled >= portable_math.log(float(policy.min_p)))
@@ -262,7 +250,7 @@ def _survivor_values(survivors: Indices | None, values: Values) -> Values:
 
 
 def _select_survivors(survivors: Indices | None, chosen: Indices) -> Indices:
-    """Ids of the survivors that were chosen by their place among the survivors."""
+    """Return the ids of the survivors at the indices ``chosen``."""
     return chosen if survivors is None else survivors[chosen]
 
 
@@ -278,7 +266,7 @@ def heavy_tokens(weights: Float64s, top_p: float, vocab: int) -> Indices:
 
 
 def _nucleus(logits: Values, top_p: float) -> Indices:
-    """Indices of the shortest prefix, in (logit descending, id ascending) order, whose mass reaches top_p.
+    """Return the indices of the fewest likeliest tokens whose mass reaches top_p. Ties go to the lowest id.
 
     Buckets of equal logit width find where the mass is reached in one pass; only that bucket is sorted. A
     full sort of 49,152 logits would cost more than the rest of the row.
@@ -298,7 +286,5 @@ def _nucleus(logits: Values, top_p: float) -> Indices:
     cutoff_indices = np.flatnonzero(buckets == cutoff_bucket)
     ranked = cutoff_indices[np.argsort(-logits[cutoff_indices], kind="stable")]
     needed_count = int(weights[ranked].cumsum().searchsorted(missing_mass)) + 1
-    nucleus_indices: Int64s = heavy_indices.take(
-        np.concatenate((np.flatnonzero(buckets < cutoff_bucket), ranked[:needed_count]))
-    )
-    return nucleus_indices
+    nucleus_indices: Int64s = np.concatenate((np.flatnonzero(buckets < cutoff_bucket), ranked[:needed_count]))
+    return heavy_indices.take(nucleus_indices)

@@ -30,7 +30,7 @@ SEMANTIC_ID = "dyadic24-standard-v1"
 
 
 class RowFault(StrEnum):
-    """Why a row was refused. The first group arises when a row is made, the second when a reply is read."""
+    """Why a row was refused. The first group arises when a worker builds a row, the second when the server reads it."""
 
     NOT_FINITE = "not_finite"
     NEGATIVE = "negative"
@@ -91,5 +91,5 @@ class ProposalRow:
 def refuse_where(bad: Mask, fault: RowFault, field: str) -> None:
     """Raise RowError for the first index, in row order, at which ``bad`` is true. ``field`` names the array."""
     if bad.any():
-        first = np.argwhere(bad)[0].tolist()
-        raise RowError(fault, f"{field}{first}")
+        first_index = np.argwhere(bad)[0].tolist()
+        raise RowError(fault, f"{field}{first_index}")

@@ -1,7 +1,8 @@
 """Validates finished answers and tool calls against their schemas, in a child process.
 
 A pattern can backtrack, and nested unions can take exponential time. Neither can be interrupted inside a process, so
-the child has a limit of processor time. It is not the child that compiles grammars, where a call may wait for a minute.
+the child has a limit on processor time. It is separate from the child that compiles grammars, which may be busy for a
+minute.
 """
 
 import asyncio
@@ -28,7 +29,7 @@ _CACHED_VALIDATORS = 32
 
 
 class SchemaValidator:
-    """Owns the child, which starts at its first use. Texts take turns, so that a crash costs only its own request."""
+    """Owns the child, which starts at its first use. It gets one text at a time, so a crash fails only one request."""
 
     def __init__(self) -> None:
         self._child = ChildProcess("the process that validates answers", __name__)
@@ -41,7 +42,7 @@ class SchemaValidator:
     async def find_violation(self, check: SchemaCheck, text: str, *, is_cut: bool = False) -> str | None:
         """Return why the JSON `text` cannot count as valid, or None. Raises ChildError.
 
-        A text that `is_cut` by a limit is validated only if it holds a whole value.
+        A text that `is_cut` by a token limit is validated only if it holds a whole value.
         """
         return await asyncio.get_running_loop().run_in_executor(self._thread, self._ask_child, check, text, is_cut)
 

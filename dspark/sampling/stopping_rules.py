@@ -1,6 +1,6 @@
 """Decides how many drafts of each request the target verifies in a step.
 
-Each verified draft adds a *row*, which is a token of the forward pass, and pays off only if it is accepted. The drafter
+Each verified draft adds a *row*, which is a token of the forward pass, and helps only if it is accepted. The drafter
 gives each draft x_k a *confidence* c_k: the probability that it is accepted if the earlier drafts are. Its *survival*
 is c_1 * .. * c_k. A *round* is one request's part of a step, and its *depth* is the number of drafts verified.
 
@@ -31,10 +31,10 @@ Number = float | Fraction
 
 
 class StepLoad(NamedTuple):
-    """The step that is being filled, before any draft.
+    """The size of a step without its drafts.
 
-    `requests` counts the decoding requests, each of which gets one token whatever happens. `rows` counts the tokens of
-    the forward pass without drafts (decode and prefill), so it is at least `requests`.
+    `requests` counts the decoding requests, each of which commits one token in any case. `rows` counts the tokens of
+    the forward pass, so it is at least `requests`.
     """
 
     requests: int
@@ -43,7 +43,7 @@ class StepLoad(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class PastRound:
-    """Outcome of an earlier round of a request: drafts verified, drafts accepted."""
+    """The numbers of drafts that an earlier round of a request has verified and accepted."""
 
     verified: int
     accepted: int
@@ -72,7 +72,7 @@ class StoppingRule(Protocol):
     """A rule for the ``ratio`` mode. It must be a function of its argument and of what was fixed before the round."""
 
     def admits(self, visible: StoppingRuleInput) -> bool:
-        """Whether this draft is verified; False ends the round of its request."""
+        """Return whether to verify this draft. False ends the round of its request."""
         ...
 
 
@@ -108,10 +108,9 @@ class StepCurve:
 
     def plus(self, each_step: Number, each_row: Number) -> StepCurve:
         """Return a slower curve, which adds `each_step` seconds per step and `each_row` per row. Both are >= 0."""
-        slower_curve = StepCurve.__new__(StepCurve)
-        slower_curve._seconds = [
-            s + each_step + each_row * rows for rows, s in zip(self._rows, self._seconds, strict=True)
-        ]
+        slower_curve = StepCurve.__new__(StepCurve)  # the constructor's sorting and smoothing are not needed
+        points = zip(self._rows, self._seconds, strict=True)
+        slower_curve._seconds = [seconds + each_step + each_row * rows for rows, seconds in points]
         slower_curve._rows = self._rows
         slower_curve._speeds = {}
         return slower_curve
@@ -124,8 +123,8 @@ class StepCurve:
 
 
 def _non_decreasing(values: Sequence[Number]) -> list[Number]:
-    """The closest non-decreasing sequence (pool adjacent violators, equal weights)."""
-    pools: list[tuple[Number, int]] = []
+    """Return the closest non-decreasing sequence, by the pool-adjacent-violators algorithm."""
+    pools: list[tuple[Number, int]] = []  # the sum and the size of each run of values that is replaced by its mean
     for value in values:
         pools.append((value, 1))
         while len(pools) > 1 and pools[-2][0] / pools[-2][1] > pools[-1][0] / pools[-1][1]:
@@ -209,11 +208,10 @@ def admit(
         survival = -negated_survival
         visible_confidences = tuple(confidences[request][:position])
         history = histories[request] if histories else ()
-        if not rule.admits(
-            StoppingRuleInput(
-                request, position, visible_confidences, survival, history, load, admitted_count, expected_accepted
-            )
-        ):
+        visible = StoppingRuleInput(
+            request, position, visible_confidences, survival, history, load, admitted_count, expected_accepted
+        )
+        if not rule.admits(visible):
             continue
         depths[request] = position
         admitted_count += 1
@@ -226,7 +224,7 @@ def admit(
 def _candidate(
     confidences: Sequence[Sequence[Number]], request: int, position: int, survival: Number
 ) -> tuple[Number, int, int]:
-    """Sort key of a request's draft ``position`` + 1: survival descending, then position, then request."""
+    """Return the heap key of a request's draft ``position`` + 1: (negated survival, its position, the request)."""
     confidence = confidences[request][position]
     if not 0 <= confidence <= 1:
         raise ValueError(f"confidence {confidence} of request {request}, position {position + 1}, is not in [0, 1]")
@@ -234,12 +232,12 @@ def _candidate(
 
 
 def survivals(confidences: Iterable[Number]) -> list[Number]:
-    """a_k = c_1 * .. * c_k: the probability that draft k is accepted together with all before it."""
+    """Return each draft's survival: the probability that it is accepted together with all drafts before it."""
     return list(accumulate(confidences, mul))
 
 
 def expected_tokens(survivals: Iterable[Number]) -> Number:
-    """Tokens that one request's round is expected to commit: the drafts that survive, and the one that always comes."""
+    """Return the tokens that a round is expected to commit: its accepted drafts, and one token of the target."""
     return 1 + sum(survivals)
 
 

@@ -1,7 +1,7 @@
 """Each tensor-parallel rank's part of the logits, and the queries by which rank 0 gets what verification needs.
 
 A *row* is the logits of one position, split over the ranks by token id. It is hundreds of kilobytes, and verifying a
-draft needs little of it: its largest logits (*candidates*), or the probability sums of runs of ids (*spans*).
+draft needs little of it: its largest logits (*candidates*), or the probability sums of ranges of ids (*spans*).
 ``group_verification`` chooses the queries. Each covers any number of rows in a fixed number of collectives.
 
 Invariants:
@@ -11,8 +11,6 @@ Invariants:
   machines. ``dspark.sampling.exponential`` has the same bits everywhere, and ``collectives.split_sums`` adds in the
   order of the whole row.
 - The size of every collective is bounded by the query. Ids, counts and sums from another rank are checked before use.
-
-This module never sees a random number, a draft distribution's counts or an acceptance rule.
 """
 
 import math
@@ -35,7 +33,7 @@ MAX_CANDIDATES = 2048
 """The most logits that one rank contributes to the candidates of a row."""
 SPAN_TOKENS = 512
 """The maximum length of a span. Shorter spans mean more sums per row, and longer spans a larger final exchange."""
-_RELATIVE_SLACK_BITS = 36  # rounding may leave 2**-36 of a row's tickets over, as in ``tickets``
+_RELATIVE_SLACK_BITS = 36  # after rounding, a row's tickets may miss their total by 2**-36 of it, as in ``tickets``
 _CANDIDATE_DTYPE = np.dtype([("id", "<i4"), ("logit", "<f4")])
 
 
@@ -74,9 +72,6 @@ class VocabularyShards:
     def owners(self, ids: Int64s) -> Int64s:
         """Return the rank that holds each of these ids."""
         return np.searchsorted(self.bounds, ids, side="right") - 1
-
-
-# --- queries -----------------------------------------------------------------------------------------------
 
 
 class _Query(Struct, tag=True, array_like=True):
@@ -119,7 +114,7 @@ class SumSpans(_Query):
 
 
 class ReadSpan(_Query):
-    """A query for the tickets of each token in the span that begins at ``start``. It follows a ``SumSpans``."""
+    """A query for the tickets of each token in the span that begins at the id ``start``. It follows a ``SumSpans``."""
 
     start: Annotated[int, Meta(ge=0)]
 
@@ -133,13 +128,13 @@ class CandidateLogits(NamedTuple):
     ids: Int64s
     logits: Float32s
     ceiling: float
-    """A value that no other logit of the row exceeds."""
+    """An upper bound on the row's other logits."""
     mass: float
     """The whole row's sum of exp((logit - maximum) / temperature), added in any order. It is 0 unless requested."""
 
 
 class VocabularySpans(NamedTuple):
-    """A partition of the vocabulary into runs of ids that lie on one rank each, and the sum of each run's tickets."""
+    """A partition of the vocabulary into spans that are each on one rank, and the sum of each span's tickets."""
 
     starts: Int64s
     sums: Int64s
@@ -182,9 +177,6 @@ def weigh_logits(logits: Float32s | Float64s, peak: float, temperature: float) -
     weights = scale_logits(logits, peak, temperature)
     exponentiate(weights)
     return weights
-
-
-# --- answers -----------------------------------------------------------------------------------------------
 
 
 class LogitShard:

@@ -6,8 +6,8 @@ from the caller. No decision then involves a float, so ranks and machines cannot
 
 Invariants:
 
-- a_v >= 0, sum a_v = ``TOTAL``, a_v = 0 for every removed token; total variation to FP64 softmax is at most
-  V / TOTAL.
+- a_v >= 0, their sum is ``TOTAL``, and a_v = 0 for every token that truncation or a ban has removed. The total
+  variation distance to the FP64 softmax is at most V / TOTAL.
 - Acceptance is the strict test ``U * c * K < a * 2**64``, K = TOTAL / MASS. ``<=`` would emit removed tokens.
 - The residual covers the whole vocabulary, also the tokens that q does not list. Its total is checked exactly.
 - A token of mass zero cannot be picked.
@@ -42,9 +42,9 @@ class ResidualIdentityError(RuntimeError):
 
 @dataclass(frozen=True, slots=True)
 class TicketGrid:
-    """The resolution of the arithmetic: the sum of q's counts, the sum of p's tickets, and the number of coins.
+    """The resolution of the arithmetic: q's counts sum to `mass`, p's tickets to `total`, and a coin is below `coin`.
 
-    Serving uses ``STANDARD`` and nothing else. Small grids make exact enumeration of this code possible.
+    Serving uses only ``STANDARD``. Tests use small grids, to enumerate all outcomes of this code.
     """
 
     mass: int
@@ -57,7 +57,7 @@ class TicketGrid:
 
     @property
     def scale(self) -> int:
-        """K: how many target tickets one proposal count is worth."""
+        """K, the number of tickets that equal one count."""
         return self.total // self.mass
 
 
@@ -65,12 +65,10 @@ STANDARD = TicketGrid(mass=MASS, total=TOTAL, coin=1 << 64)
 
 
 def target_tickets(logits: Float64s, total: int = TOTAL) -> Int64s:
-    """Tickets int64[V] of processed FP64 logits[V]; ``-inf`` marks a removed token.
+    """Return the tickets int64[V] of processed FP64 logits[V], in which ``-inf`` marks a removed token.
 
-    Removed tokens take no part in any sum, so the row does not depend on how many there are.
-
-    Raises:
-        TicketError: NaN, +inf, no survivor, or a leftover that normalised FP64 weights cannot leave.
+    Removed tokens take no part in any sum, so the result does not depend on how many there are.
+    Raises TicketError for NaN, +inf, or no finite logit.
     """
     if logits.size == 0 or not math.isfinite(float(logits.max())):
         raise TicketError("target logits hold NaN or +inf, or remove every token")
@@ -83,11 +81,10 @@ def target_tickets(logits: Float64s, total: int = TOTAL) -> Int64s:
 
 
 def tickets_from_weights(weights: Float64s, total: int = TOTAL) -> Int64s:
-    """Tickets int64[V] of normalised FP64 weights: floor, and the signed leftover to the lowest-id maximum.
+    """Round normalised FP64 weights down to tickets int64[V], and give the leftover to the first largest weight.
 
-    The leftover is often negative after top-k or a mask: at 2**60 the rounding of the normalisation is
-    hundreds of tickets and few fractional parts offset it. The maximum holds at least total / V: it stays
-    positive.
+    The leftover is often negative after top-k or a mask: at 2**60, the normalisation's rounding error is hundreds of
+    tickets, and few fractional parts offset it. The largest weight gets total / V or more, so it stays positive.
 
     Raises:
         TicketError: |leftover| > V + total * 2**-36, or a weight that is NaN, infinite or negative.
@@ -110,16 +107,16 @@ def _floors(weights: Float64s, total: int) -> Int64s:
 
 
 def one_hot_tickets(vocab: int, token: int) -> Int64s:
-    """The row of temperature 0: tickets int64[vocab] with the whole total on one token."""
+    """Return the tickets int64[vocab] of temperature 0, with the whole total on one token."""
     tickets = np.zeros(vocab, dtype=np.int64)
     tickets[token] = TOTAL
     return tickets
 
 
 def accepts(u64: int, count: int, ticket: int, grid: TicketGrid = STANDARD) -> bool:
-    """Whether a drafted token with ``count`` of q and ``ticket`` of p survives the coin; min(1, p/q) exactly.
+    """Return whether the coin accepts a draft with ``count`` of q and ``ticket`` of p, with probability min(1, p/q).
 
-    ``int`` first: the products need about 124 bits and numpy scalars would wrap in silence.
+    The values become Python ints, because the products need about 124 bits and numpy scalars would silently wrap.
     """
     return int(u64) * int(count) * grid.scale < int(ticket) * grid.coin
 

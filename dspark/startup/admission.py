@@ -1,8 +1,7 @@
 """Refuses a hub model that this machine could never hold, from its headers and before its weights are downloaded.
 
-Only what can never work is refused: the weights alone are compared with all memory, not with what is free today.
-The *target* is the model to serve. Its *engine* is the backend that computes it: packed (dspark's CPU kernels), torch
-or llama.cpp. The engine's `Footprint` lists the bytes that the model needs.
+Only the weights are counted, and they are compared with all installed memory, not with what is free today. The target's
+*engine* is the backend that computes it, and the engine's `Footprint` lists the bytes that the model needs.
 """
 
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""The sizes of a server's caches that follow its machines, and so can change whenever the target is loaded again."""
+"""Upper limits on a server's caches, which follow from its machines' memory and change when machines join or leave."""
 
 import sys
 from typing import NamedTuple
@@ -7,14 +7,14 @@ UNLIMITED = sys.maxsize
 
 
 class CacheLimits(NamedTuple):
-    """Bounds on an engine's caches. They can only lower the sizes with which the engine was started."""
+    """Limits on an engine's caches. They can only lower the sizes with which the engine was started."""
 
     max_context: int = UNLIMITED
-    """The context that the server states."""
+    """The context length that the server reports to clients."""
     kv_cache_tokens: int = UNLIMITED
-    """The KV pool. It is smaller than the context only where the machines cannot hold the context of the start."""
+    """The KV cache of all slots. It is below `max_context` only if the machines cannot hold the initial context."""
     offload_bytes: int = UNLIMITED
-    """The RAM tier of the prefix cache, for all layers together."""
+    """The RAM for offloaded prefixes, on all machines together."""
     slots: int = UNLIMITED
 
 

@@ -1,12 +1,11 @@
 """The queueing model of `dspark plan`: the decode throughput of verifiers that share a pool of workers.
 
-A verifier is a server with the target model, and a worker is a process that runs the drafter, on any machine.
-The depth is `num_speculative_tokens`, and taps are the target's hidden states that some drafters read.
-A group is one verifier with all its ranks, and a session is a request that is decoding. In each round, a group asks
-every worker that holds one of its sessions, waits for the slowest, and verifies the drafts. A worker drafts everything
-that has arrived as one batch. What arrives meanwhile waits for the next batch.
+A *group* is one verifier with all its ranks, and a *session* is a request that is decoding. The *depth* is
+`num_speculative_tokens`, and *taps* are the target's hidden states that some drafters read.
 
-The model describes the steady state. It leaves out prefill, and any overlap of drafting with verification.
+In each round, a group asks every worker that holds one of its sessions, waits for the slowest, and verifies the drafts.
+A worker drafts everything that has arrived as one batch. What arrives meanwhile waits for the next batch. The model
+describes the steady state. It leaves out prefill, and any overlap of drafting with verification.
 
 If each draft is accepted with probability `a`, a round yields `1 + a + ... + a^depth` tokens, and a session without a
 slot on a worker gets one. Drafting wins while a round takes less time than the target alone needs for those tokens.
@@ -45,9 +44,7 @@ class CapacityInputs:
     """The model's inputs. Each field is the option of that name in `dspark plan`, whose help explains it."""
 
     step_ms: float
-    """The time of the target's forward pass over one token."""
     row_ms: float
-    """The time that each further token adds to that pass."""
     draft_ms: float
     draft_request_ms: float
     acceptance: float
@@ -56,7 +53,6 @@ class CapacityInputs:
     gbit_s: float = 10.0
     tap_bytes: int = 0
     support: int = 32
-    """The number of entries in a draft distribution."""
     sessions: int = 1
     groups: int = 1
     workers: int = 1
@@ -130,31 +126,31 @@ def acceptance_for(tokens: float, depth: int) -> float:
     return _bisect(lambda acceptance: acceptance_length(acceptance, depth) < tokens, 0, 1)
 
 
-def steady_round(setup: CapacityInputs) -> RoundTimes:
+def steady_round(inputs: CapacityInputs) -> RoundTimes:
     """Return the times of a round in the steady state.
 
     More frequent rounds load the workers more, which makes each round longer. The steady state is the fixed point, at
     which a round lasts exactly as long as the period between two rounds.
     """
-    longest_ms = _round_at(setup, 0).total_ms
-    period_ms = _bisect(lambda period: _round_at(setup, period).total_ms > period, 0, longest_ms)
-    return _round_at(setup, period_ms)
+    longest_ms = _round_at(inputs, 0).total_ms
+    period_ms = _bisect(lambda period: _round_at(inputs, period).total_ms > period, 0, longest_ms)
+    return _round_at(inputs, period_ms)
 
 
-def _round_at(setup: CapacityInputs, period_ms: float) -> RoundTimes:
+def _round_at(inputs: CapacityInputs, period_ms: float) -> RoundTimes:
     """Return the round that one group sees if every group starts a round every `period_ms`."""
     period_ms = max(period_ms, 1e-9)
 
     # 1. Count the requests on one worker: from this group, and from the other groups.
-    active_workers = min(setup.reachable_workers, setup.drafted_sessions)
-    sessions_per_group = setup.drafted_sessions / setup.groups
+    active_workers = min(inputs.reachable_workers, inputs.drafted_sessions)
+    sessions_per_group = inputs.drafted_sessions / inputs.groups
     asked_workers = min(active_workers, max(1.0, sessions_per_group), MAX_WORKERS_PER_GROUP)
     group_requests = max(1.0, sessions_per_group / asked_workers)
-    other_requests = max(0.0, setup.drafted_sessions / active_workers - group_requests)
+    other_requests = max(0.0, inputs.drafted_sessions / active_workers - group_requests)
     all_requests = group_requests + other_requests
 
     # 2. Find how much of its time the worker spends on the other groups, if it serves the groups one by one.
-    first_request_ms, further_request_ms = setup.draft_times
+    first_request_ms, further_request_ms = inputs.draft_times
     group_batch_ms = first_request_ms + further_request_ms * (group_requests - 1)
     busy_probability = min(1.0, other_requests / group_requests * group_batch_ms / period_ms)
 
@@ -167,11 +163,11 @@ def _round_at(setup: CapacityInputs, period_ms: float) -> RoundTimes:
 
     # 4. The busier of the two hosts limits the transfer. A byte takes 8e-6 ms at 1 Gbit/s.
     requests_on_link = max(sessions_per_group, group_requests + other_requests_in_batch)
-    transfer_ms = 8e-6 * requests_on_link * (setup.request_bytes + setup.reply_bytes) / setup.gbit_s
+    transfer_ms = 8e-6 * requests_on_link * (inputs.request_bytes + inputs.reply_bytes) / inputs.gbit_s
 
     return RoundTimes(
-        verify_ms=setup.pass_ms(setup.depth),
-        link_ms=setup.rtt_ms + transfer_ms,
+        verify_ms=inputs.pass_ms(inputs.depth),
+        link_ms=inputs.rtt_ms + transfer_ms,
         queue_ms=_longest_wait_in_batches(asked_workers, busy_probability) * batch_ms,
         draft_ms=batch_ms,
         worker_load=min(1.0, busy_probability + group_batch_ms / period_ms),
@@ -188,60 +184,60 @@ def _longest_wait_in_batches(workers: float, busy_probability: float) -> float:
     return 1 - (1 - math.pow(1 - busy_probability, workers + 1)) / ((workers + 1) * busy_probability)
 
 
-def tok_s(setup: CapacityInputs) -> float:
+def tok_s(inputs: CapacityInputs) -> float:
     """Return the tokens per second of all sessions together."""
-    return 1000 * setup.tokens_per_round / steady_round(setup).total_ms
+    return 1000 * inputs.tokens_per_round / steady_round(inputs).total_ms
 
 
-def plan(setup: CapacityInputs) -> dict[str, float | None]:
+def plan(inputs: CapacityInputs) -> dict[str, float | None]:
     """Return the estimates that `dspark plan --json` prints."""
-    round_times = steady_round(setup)
-    speculative_tok_s = tok_s(setup)
-    target_only_tok_s = 1000 * setup.sessions / setup.pass_ms(0)
+    round_times = steady_round(inputs)
+    speculative_tok_s = tok_s(inputs)
+    target_only_tok_s = 1000 * inputs.sessions / inputs.pass_ms(0)
     tok_s_by_depth = {0: target_only_tok_s}
-    for depth in range(1, setup.depth + 1):
-        tok_s_by_depth[depth] = tok_s(replace(setup, depth=depth))
+    for depth in range(1, inputs.depth + 1):
+        tok_s_by_depth[depth] = tok_s(replace(inputs, depth=depth))
     best_depth = max(tok_s_by_depth, key=lambda depth: tok_s_by_depth[depth])
     return {
         "tok_s": speculative_tok_s,
-        "session_tok_s": speculative_tok_s / setup.sessions,
+        "session_tok_s": speculative_tok_s / inputs.sessions,
         "target_only_tok_s": target_only_tok_s,
         "speedup": speculative_tok_s / target_only_tok_s,
-        "tokens_per_step": setup.tokens_per_round / setup.sessions,
+        "tokens_per_step": inputs.tokens_per_round / inputs.sessions,
         "round_ms": round_times.total_ms,
         "verify_ms": round_times.verify_ms,
         "link_ms": round_times.link_ms,
         "queue_ms": round_times.queue_ms,
         "draft_ms": round_times.draft_ms,
-        "bytes_s_up": 1000 * setup.request_bytes * setup.drafted_sessions / round_times.total_ms,
-        "bytes_s_down": 1000 * setup.reply_bytes * setup.drafted_sessions / round_times.total_ms,
+        "bytes_s_up": 1000 * inputs.request_bytes * inputs.drafted_sessions / round_times.total_ms,
+        "bytes_s_down": 1000 * inputs.reply_bytes * inputs.drafted_sessions / round_times.total_ms,
         "worker_load": round_times.worker_load,
-        "sessions_without_slot": setup.sessions - setup.drafted_sessions,
-        "workers_needed": _workers_needed(setup),
+        "sessions_without_slot": inputs.sessions - inputs.drafted_sessions,
+        "workers_needed": _workers_needed(inputs),
         "best_depth": best_depth,
         "best_tok_s": tok_s_by_depth[best_depth],
-        "break_even_rtt_ms": _break_even_rtt_ms(setup, target_only_tok_s),
-        "break_even_acceptance": _break_even_acceptance(setup, target_only_tok_s),
+        "break_even_rtt_ms": _break_even_rtt_ms(inputs, target_only_tok_s),
+        "break_even_acceptance": _break_even_acceptance(inputs, target_only_tok_s),
     }
 
 
-def _workers_needed(setup: CapacityInputs) -> int:
+def _workers_needed(inputs: CapacityInputs) -> int:
     """Return the size of the smallest pool that is nearly as fast as one worker per session."""
-    sufficient_tok_s = SUFFICIENT_THROUGHPUT_SHARE * tok_s(replace(setup, workers=setup.sessions))
-    pool_sizes = range(1, setup.sessions + 1)
-    return next(size for size in pool_sizes if tok_s(replace(setup, workers=size)) >= sufficient_tok_s)
+    sufficient_tok_s = SUFFICIENT_THROUGHPUT_SHARE * tok_s(replace(inputs, workers=inputs.sessions))
+    pool_sizes = range(1, inputs.sessions + 1)
+    return next(size for size in pool_sizes if tok_s(replace(inputs, workers=size)) >= sufficient_tok_s)
 
 
-def _break_even_rtt_ms(setup: CapacityInputs, target_only_tok_s: float) -> float | None:
+def _break_even_rtt_ms(inputs: CapacityInputs, target_only_tok_s: float) -> float | None:
     """Return the round trip above which the target alone is faster, or None if it is faster on any link."""
-    upper_bound_ms = 1000 * setup.tokens_per_round / target_only_tok_s
-    rtt_ms = _bisect(lambda ms: tok_s(replace(setup, rtt_ms=ms)) > target_only_tok_s, 0, upper_bound_ms)
+    upper_bound_ms = 1000 * inputs.tokens_per_round / target_only_tok_s
+    rtt_ms = _bisect(lambda ms: tok_s(replace(inputs, rtt_ms=ms)) > target_only_tok_s, 0, upper_bound_ms)
     return rtt_ms if rtt_ms > 1e-6 else None
 
 
-def _break_even_acceptance(setup: CapacityInputs, target_only_tok_s: float) -> float | None:
+def _break_even_acceptance(inputs: CapacityInputs, target_only_tok_s: float) -> float | None:
     """Return the acceptance below which the target alone is faster, or None if it is faster at any acceptance."""
-    acceptance = _bisect(lambda share: tok_s(replace(setup, acceptance=share)) < target_only_tok_s, 0, 1)
+    acceptance = _bisect(lambda share: tok_s(replace(inputs, acceptance=share)) < target_only_tok_s, 0, 1)
     return acceptance if acceptance < 1 else None
 
 

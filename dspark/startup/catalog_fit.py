@@ -20,9 +20,9 @@ MIN_CONTEXT_TOKENS = 8192
 RECOMMENDED_RAM_FRACTION = 0.75
 """The share of the free RAM that the recommended model may need. Its drafter and other programs need the rest."""
 _LONGEST_CONTEXT_REQUEST = MemoryRequest(allows_host_experts=True)
-"""Asks for the longest context that fits, and lets MoE experts stay in RAM."""
+"""A request for the longest context that fits, in which MoE experts may stay in RAM."""
 _SHORTEST_CONTEXT_REQUEST = MemoryRequest(slots=1, max_context=MIN_CONTEXT_TOKENS)
-"""Asks only whether one request with the shortest suggested context fits."""
+"""A request for one slot with the shortest suggested context."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ def recommend(free_ram_bytes: int, gpus: Sequence[EngineDevice] = ()) -> Catalog
     """Return the largest model that fits, and that is fast enough for a chat where it would run."""
     hardware = ("any", "GPU") if gpus else ("any",)
     candidates = [model for model in catalog.read() if model.recommended_on in hardware]
-    # A server's start waits for this. Without a GPU no layers need placing, and the smallest plan is 10 times quicker.
+    # A server's start waits for this. Without a GPU there are no layers to place, so the 10x quicker plan suffices.
     request = _LONGEST_CONTEXT_REQUEST if gpus else _SHORTEST_CONTEXT_REQUEST
     for suggestion in find_fitting(candidates, int(free_ram_bytes * RECOMMENDED_RAM_FRACTION), gpus, request):
         if suggestion.model.recommended_on in ("any", suggestion.runs_on):
@@ -61,12 +61,12 @@ def recommend(free_ram_bytes: int, gpus: Sequence[EngineDevice] = ()) -> Catalog
 
 
 def _estimate_footprint(model: CatalogModel, gpus: Sequence[EngineDevice]) -> Footprint:
-    weight_bytes = model.download_bytes - model.on_disk_bytes
+    weight_bytes = model.download_bytes - model.on_disk_bytes  # a table of n-gram embeddings stays on disk
     footprint = Footprint(weight_bytes=weight_bytes, has_kv_pool=True, **model.footprint)
     if not gpus or not model.is_gguf:
         return replace(footprint, cache_grows=True)
     fractions = [layers / model.layers for layers in range(model.layers + 1)]
-    parts = [OffloadedPart(weight_bytes * fraction, fraction) for fraction in fractions]
+    parts = [OffloadedPart(weight_bytes * fraction, fraction) for fraction in fractions]  # by the number of GPU layers
     layer_expert_bytes = int(weight_bytes * model.expert_fraction / model.layers)
     expert_bytes = [layer_expert_bytes] * model.layers if layer_expert_bytes else []
     return replace(footprint, offload=Offload(gpus, parts, expert_bytes=expert_bytes))

@@ -1,4 +1,4 @@
-"""A target whose engine has been chosen, from which the choices of its drafter and its image encoder start."""
+"""The result of the start-up step *describe* (see `steps`), from which the drafter and image encoder are chosen."""
 
 from dataclasses import dataclass
 
@@ -9,7 +9,7 @@ from dspark.targets.source import LocatedTarget
 
 @dataclass(frozen=True, slots=True)
 class DescribedTarget:
-    """A target with the engine that will compute it."""
+    """A target's files, the backend that will compute it, and its config and tokenizer. No weights are loaded yet."""
 
     located: LocatedTarget
     engine: ModelEngine

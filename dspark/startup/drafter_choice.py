@@ -1,14 +1,10 @@
 """Chooses the drafter for a target when the user names none.
 
-A *verifier* is the server with the target model, and a *worker* is a process that runs its drafter. A *companion* is a
-drafter's GGUF that is published beside the target's GGUF. An *outline* is a target's config and tensors without an
-engine to compute it. *DSpark* and *DFlash* are drafter networks that read the target's hidden states.
-
 The first of these that is available is used:
 
 1. a DSpark drafter inside the target's checkpoint;
 2. the target's MTP head;
-3. another drafter in or beside the target's GGUF: DSpark or DFlash, or one that only llama.cpp can run;
+3. another drafter in the target's GGUF, or in a *companion* GGUF that is published beside it;
 4. the DSpark drafter that ships with dspark for this target;
 5. a small draft model: a sibling from the target's family, or else the universal draft model (see `siblings`);
 6. prompt lookup, which needs no model.
@@ -16,11 +12,9 @@ The first of these that is available is used:
 Invariant: a verifier and a worker that are started separately choose the same drafter, or their handshake would fail.
 So `serve`, `spark`, `worker` and the vLLM plugin all ask this module. `chosen_separately` marks that case below. The
 choice then ignores what only one side knows: its engine, whether it has llama.cpp, and earlier refusals of the hub.
+Otherwise a failed download of a sibling is remembered for a day, so that later starts do not wait for the hub again.
 
-A drafter that ships with dspark is taken only if the weights of the target's final norm match, which they do in a
-quantised GGUF. If the hub refuses a sibling or times out, that is remembered for a day, so that later starts do not
-wait. The hub is asked again after a login, by a worker, and with `--worker`. `dspark spark`, a verifier that starts no
-workers itself, takes the universal draft model only if it was given a worker.
+An *outline* is a target's config and tensors, without an engine to compute it. `say` prints a line for the user.
 """
 
 from collections.abc import Callable, Iterator
@@ -75,9 +69,9 @@ class CompanionTerms:
     worker_options: ModelEngineOptions | None = None
     """The options of the local workers. None means that they are the target's."""
     draft_block_size: int | None = None
-    """The block size that the user has given those workers."""
+    """The --draft-block-size that the user has given those workers."""
     has_guests: bool = False
-    """Whether paired machines (guests, which run `dspark join`) may run the drafter."""
+    """Whether other machines, which have run `dspark join`, may run the drafter."""
     refused_file: Path | None = None
     """A companion that was chosen and has then failed. The choice resumes with the next candidate."""
 
@@ -116,9 +110,9 @@ def choose(
         requested: the user's config. It is returned unchanged if it names a model or method, or turns speculation off.
         worker_origin: who starts the workers, if anybody.
         outline: the target, if the caller has already opened it.
-        target_engine: the target's engine, if a companion file may draft for it. That is llama.cpp with the drafter
-            in the target's process, or the packed engine (dspark's CPU kernels) with local workers.
-        terms: what else a companion file has to suit.
+        target_engine: the target's engine, or None to rule out companion files. They can serve only llama.cpp with the
+            drafter in the target's process, or dspark's CPU engine with local workers.
+        terms: the further conditions on a companion file.
 
     Returns:
         The config with a model or a method filled in, and the drafter's spec if the choice had to read it.
@@ -322,7 +316,7 @@ def _list_gguf_drafters(
             yield method, target.path, partial(on_llama_cpp.read_bundled, method, target_name, target, revision)
             continue
         for rank, companion in enumerate(finding.list_companions(method, target)):
-            # Its name fits two methods, and once it is refused it must not come again.
+            # A file's name may fit two methods, and a file that was refused must not be tried again.
             if companion.path in listed_paths:
                 continue
             listed_paths.add(companion.path)

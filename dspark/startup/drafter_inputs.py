@@ -1,11 +1,11 @@
 """Chooses and announces the inputs of a DSpark or DFlash drafter that its files do not specify.
 
 Training tools disagree on these inputs. A wrong input changes no answer, but fewer drafts are accepted. So start-up
-prints what the drafter gets. A *tap* is the hidden state of one target layer, which the drafter reads. Some targets
-have several parallel residual streams. Their tap is the streams' "mean", or the next layer's learned mix ("mixed").
+prints what the drafter gets.
 
-The server alone decides between these two kinds. The drafter's process computes the same with either kind, so the two
-ends cannot disagree.
+A *tap* is the hidden state of one target layer, which the drafter reads. Some targets have several parallel residual
+streams. Their tap is either the streams' "mean", or the next layer's learned mix of them ("mixed"). The server alone
+decides between these two kinds, since the worker computes the same with either.
 """
 
 from collections.abc import Iterator
@@ -115,7 +115,7 @@ def _describe_embedding(scale: float) -> str:
 def _is_dflash(spec: DrafterSpec) -> bool:
     if isinstance(spec, GraphSpec):
         return spec.graph.form is LlamaDrafterType.DFLASH
-    return isinstance(spec, CheckpointSpec) and not spec.network.markov_rank
+    return isinstance(spec, CheckpointSpec) and not spec.network.markov_rank  # only DSpark has a Markov head
 
 
 def _is_flash_next(target: TargetOutline) -> bool:

@@ -1,8 +1,8 @@
 """Decides whether a target takes images, with which mmproj file, and in which memory its encoder runs.
 
-The *target* is the served model, and an *mmproj* is llama.cpp's GGUF with a model's image encoder (its vision tower).
-An encoder that the user has named is required, so whatever keeps it from working is an error. An encoder that dspark
-has found is optional: if it cannot be used, the server serves only text, and tells a client why it takes no images.
+An *mmproj* is llama.cpp's GGUF with a model's image encoder (its vision tower). If the user has *named* it with
+--mmproj, whatever keeps it from working is an error. An encoder that dspark has found is optional: if it cannot be
+used, the server serves only text, and `NoImageEncoder` holds the reason for clients.
 """
 
 from collections.abc import Callable
@@ -83,7 +83,7 @@ def choose(
     if file is None:
         return NoImageEncoder(obstacle or _explain_missing_file(target))
     if obstacle := obstacle or llama_install.mtmd_obstacle():
-        if file.listed:  # it is still on the hub
+        if file.listed:  # it has not been downloaded yet
             obstacle += f", and then `dspark pull {target.located.name}`"
         return _refuse(obstacle, say)
     return ChosenEncoder(file, request)
@@ -95,6 +95,7 @@ def has_encoder(target: DescribedTarget, request: ImageRequest) -> bool:
 
 
 def _find_engine_obstacle(engine: ModelEngine, has_paired_rank: bool) -> str | None:
+    """Return why the target's engine cannot take images, with the remedy, or None if it can."""
     if not isinstance(engine.source, GgufSource):
         return "the model is in safetensors, and images need a GGUF with its mmproj file: serve a GGUF of it"
     if engine.options.ranks > 1 or has_paired_rank:
@@ -124,10 +125,10 @@ def place(
     plan_with: Callable[[MemoryAmount], MemoryPlan],
     say: Callable[[str], None],
 ) -> tuple[EncoderChoice, MemoryPlan]:
-    """Put the encoder on a GPU, or else on the host, if the target loses nothing essential by that.
+    """Put the encoder on a GPU, or else in RAM, or else drop it, so that the target loses nothing essential.
 
-    `plan_with` plans the memory with the given amount set aside. A named encoder stays on the host at any cost. With
-    `--mmproj-offload`, the target makes room on the GPU.
+    `plan_with` plans the memory with the given amount set aside. A named encoder is never dropped. With
+    `--mmproj-offload`, the encoder goes to the GPU even if the target loses by that.
     """
     text_plan = plan_with(NOTHING_RESERVED)
     if isinstance(choice, NoImageEncoder):

@@ -10,10 +10,10 @@ from dspark.models.files.gguf_container import GgufContainer
 MAX_WHOLE_IMAGE_TOKENS = 1120
 """The limit for an image that is computed in one pass. It is Gemma 4's full resolution."""
 QWEN_CPU_TOKENS = 1024
-"""The default limit for Qwen's encoder on a CPU. Its own of 4,096 would take minutes for a photo."""
+"""The default limit for Qwen's encoder on a CPU. Qwen's own limit of 4,096 would take minutes for a photo."""
 _QWEN_PROJECTORS = ("qwen2vl_merger", "qwen2.5vl_merger", "qwen3vl_merger")
 _MIN_TOKENS_SHARE = 7 / 8
-"""The share of a span that the minimum may take, since libmtmd rounds both sides of an enlarged image up."""
+"""The largest `min_tokens` as a share of a pass's limit. llama.cpp rounds the sides of an enlarged image up."""
 
 
 class TokenLimits(NamedTuple):
@@ -24,14 +24,14 @@ class TokenLimits(NamedTuple):
 
 
 def count_span_tokens(requested: TokenLimits) -> int:
-    """Return the longest image span that these limits ask of an engine which computes an image in one pass, or 0."""
+    """Return how many image tokens these limits need in one pass, if an image cannot be split. It is 0 without any."""
     min_tokens = min(requested.min_tokens or 0, MAX_WHOLE_IMAGE_TOKENS)
     max_tokens = min(requested.max_tokens or 0, MAX_WHOLE_IMAGE_TOKENS)
     return max(math.ceil(min_tokens / _MIN_TOKENS_SHARE), max_tokens)
 
 
 def choose(requested: TokenLimits, mmproj: Path, *, max_span_tokens: int | None, on_gpu: bool) -> TokenLimits:
-    """Return the limits for the encoder. `max_span_tokens` is None if the target takes a span of any length."""
+    """Return the limits for the encoder. `max_span_tokens` is the target's limit for one image, if it has one."""
     min_tokens, max_tokens = requested
     if not any(requested) and not on_gpu and _is_slow_on_cpu(mmproj):
         max_tokens = QWEN_CPU_TOKENS
@@ -45,14 +45,14 @@ def choose(requested: TokenLimits, mmproj: Path, *, max_span_tokens: int | None,
 def _is_slow_on_cpu(mmproj: Path) -> bool:
     """Return whether this is Qwen's encoder, with a limit above `QWEN_CPU_TOKENS`.
 
-    A limit replaces the encoder's own, so a default for all encoders would enlarge the images of some.
+    A limit replaces the encoder's own, so a default for all encoders would make the images of some encoders larger.
     """
     try:
         with fields_of("the GGUF metadata"):
             keys = GgufContainer(mmproj).under("clip.")
             if keys.get("vision.projector_type", keys.get("projector_type")) not in _QWEN_PROJECTORS:
                 return False
-            token_pixels = (2 * keys["vision.patch_size"]) ** 2
+            token_pixels = (2 * keys["vision.patch_size"]) ** 2  # a token merges 2 x 2 patches
             return bool(keys.get("vision.image_max_pixels", math.inf) > QWEN_CPU_TOKENS * token_pixels)
     except ModelConfigError:  # the encoder says what is wrong with its file when it loads
         return False

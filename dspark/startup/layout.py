@@ -1,12 +1,11 @@
-"""One candidate of the memory planner: a placement of the models with a size of their caches, and whether it fits.
+"""`MemoryLayout` is one candidate of the memory planner: where the models are, and how large their caches are.
 
 `memory_use` says what a single model takes. This module adds up all models on a machine, and applies the safety
 margins. It chooses nothing: `plan` searches among layouts.
 
-The *target* is the served model, a *worker* is a process that runs its drafter, and a `Footprint` lists the bytes that
-a model needs. A *slot* holds one running request. The *RAM tier* is the part of the prefix cache outside the KV cache.
-A *saved state* is a snapshot of a recurrent or sliding-window model, from which a cached prefix can resume. A *side
-request* is a short request between two turns of a chat, such as for its title.
+A `Footprint` lists the bytes that a model needs, and a *slot* holds one running request. The *RAM tier* is the part of
+the prefix cache outside the KV cache. A *saved state* is a snapshot of a recurrent or sliding-window model, from which
+a cached prefix can resume. A *side request* is a short request between two turns of a chat, such as for its title.
 """
 
 import math
@@ -36,21 +35,21 @@ from dspark.startup.request import AUTO, MemoryRequest, given_or
 MIN_CONTEXT_TOKENS = 2048
 """The shortest context that the planner chooses, even where it does not fit."""
 PREFERRED_CONTEXT_TOKENS = 32_768
-"""The context that reasoning models need. Up to here a `KvBudget`'s hard limit applies, and then its soft limit."""
+"""The context that reasoning models need. Up to this length, the KV cache may exceed a `KvBudget`'s soft limit."""
 ESSENTIAL_SAVED_STATES = 2
-"""The states without which a recurrent or sliding-window model recomputes a chat whose last answer was edited."""
+"""The number of saved states below which a chat is recomputed whole when its last answer was edited."""
 SAVED_KV_OVERHEAD = 1.05
 """The size of a prefix in the RAM tier, with its headers, relative to its size in the KV cache."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrafterCost:
-    """The memory that drafting takes on the target's machine, and whether the planner may save it."""
+    """The memory that drafting takes on the target's machine, and whether the planner may drop the drafter."""
 
     workers: Sequence[Footprint] = ()
     """One equal footprint for each local worker."""
     tap_bytes_per_token: int = 0
-    """The RAM in which the verifier keeps a token's taps (auxiliary hidden states), also for a remote drafter."""
+    """The RAM in which the verifier keeps a token's taps (hidden states for the drafter), also for a remote drafter."""
     max_tap_tokens: int | None = None
     """The most tokens of a slot whose taps are kept, or None if the drafter reads the whole context."""
     is_optional: bool = False
@@ -129,7 +128,7 @@ class MemoryLayout:
             taken_bytes = weight_bytes + given_or(self.request.prefix_cache_gib, 0) * GIB
             left_bytes = obtainable_host_bytes(self.target, self.free.host_bytes) - taken_bytes
             hard_bytes = _after_margin(left_bytes, MARGIN_BYTES) - self.reserved_cache_gib * GIB
-            # A preallocated KV cache takes all its RAM at once, from a host that has other uses for it.
+            # Caches get half of the idle RAM, or a quarter if they take all of it at once instead of as they fill.
             is_preallocated = not (self.target.on_gpu or self.target.cache_grows)
             idle_bytes = max(self.idle_host_bytes() - taken_bytes, 0)
             soft_bytes = idle_bytes / 4 if is_preallocated else idle_bytes / 2
@@ -140,7 +139,7 @@ class MemoryLayout:
         overheads = sorted(gpu_overhead_bytes(model) for model in models)
         taken_bytes = weight_bytes + sum(overheads[:-1])
         offload = next((model.offload for model in reversed(models) if model.offload), None)
-        if offload and not self.target.on_gpu:
+        if offload and not self.target.on_gpu:  # llama.cpp places layers on the GPUs
             left_bytes = usable_vram_bytes(offload) - taken_bytes
             return KvBudget(left_bytes, left_bytes)
         left_bytes = self.free.gpu_bytes - taken_bytes
@@ -151,7 +150,7 @@ class MemoryLayout:
         return self.free.host_bytes - pageable_host_bytes(self.target)
 
     def fits_on(self, device: MemoryKind) -> bool:
-        """Return whether the device holds its part, before step 4 of `plan` adds slots."""
+        """Return whether the device holds its part. Slots that the planner has added do not affect the limit used."""
         usage = self.usage(device)
         budget = self.kv_budget(device, usage.weight_bytes)
         requested_shape = self.shape._replace(slots=given_or(self.request.slots, 1))

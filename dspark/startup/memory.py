@@ -11,14 +11,14 @@ from dspark.startup.memory_use import MemoryAmount
 def memory_for(models: Iterable[Footprint], device: str, device_count: int = 1, *, total: bool = False) -> MemoryAmount:
     """Return the memory that is free for these models. Raises UserError for a device that cannot be used.
 
-    The ranks spread the models over `device_count` hosts or GPUs, which are taken to be alike. With `total`, memory
+    The ranks spread the models over `device_count` hosts or GPUs, which are assumed to be alike. With `total`, memory
     that is in use counts too, so that equal nodes get equal results.
     """
     host_bytes = free_memory("cpu", total=total)
     if not any(model.on_gpu for model in models):  # asking torch would take VRAM from a GPU that only llama.cpp uses
         return MemoryAmount(host_bytes * device_count)
     gpu_bytes = free_memory(device, total=total) * device_count
-    if has_unified_memory(device):  # such a machine has one GPU, so each GPU comes with a host of its own
+    if has_unified_memory(device):  # such a machine has one GPU, so there are as many hosts as GPUs
         return MemoryAmount(host_bytes * device_count, gpu_bytes, is_unified=True)
     return MemoryAmount(host_bytes, gpu_bytes)
 

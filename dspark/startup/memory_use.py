@@ -14,14 +14,14 @@ GIB = 1 << 30
 MARGIN_BYTES = GIB
 """The VRAM that stays free on each GPU for a process's driver context and compute buffers, and for the desktop.
 
-It is an estimate: llama.cpp's own programs measure those buffers, and leave as much again.
+This is an estimate. llama.cpp's own programs measure those buffers, and leave this much free in addition.
 """
 
 
 class MemoryAmount(NamedTuple):
     """An amount of memory, summed over all ranks.
 
-    As a machine's free memory, `gpu_bytes` covers the GPUs that `--device` names. An `Offload` lists its own GPUs.
+    If it describes free memory, `gpu_bytes` covers torch's GPUs (`--device`). An `Offload` lists llama.cpp's GPUs.
     """
 
     host_bytes: float
@@ -72,10 +72,9 @@ def gpu_usage(model: Footprint, shape: CacheShape) -> MemoryUsage:
 def host_usage(model: Footprint, shape: CacheShape) -> MemoryUsage:
     """Return what the model takes of the host's RAM, which includes its layers on a GPU with unified memory."""
     gpu_part = _gpu_part(model)
-    dedicated_share = model.offload.dedicated_fraction if model.offload else 1
-    host_part = OffloadedPart(
-        model.weight_bytes - gpu_part.weight_bytes * dedicated_share, 1 - gpu_part.kv_fraction * dedicated_share
-    )
+    dedicated_share = model.offload.dedicated_fraction if model.offload else 1  # the share that is not unified memory
+    host_weight_bytes = model.weight_bytes - gpu_part.weight_bytes * dedicated_share
+    host_part = OffloadedPart(host_weight_bytes, 1 - gpu_part.kv_fraction * dedicated_share)
     usage = _usage(model, host_part, shape, device_count=1)
     saved_state_bytes = shape.slots * model.states_per_slot * model.saved_state_bytes
     weight_bytes = usage.weight_bytes - pageable_host_bytes(model) + _moe_cache_bytes(model) * (1 - dedicated_share)
@@ -140,11 +139,9 @@ def _usage(model: Footprint, part: OffloadedPart, shape: CacheShape, device_coun
     if part.kv_fraction:  # each device also has a buffer for the attention scores of a micro-batch
         bytes_per_token += device_count * model.score_bytes * model.micro_batch_tokens / DEFAULT_MICRO_BATCH_TOKENS
     # A context that is shorter than the sliding window fills only part of the window's ring buffer.
-    ring_share = (
-        min(shape.max_context, model.max_context, model.ring_positions) / model.ring_positions
-        if model.ring_positions
-        else 1
-    )
+    ring_share = 1.0
+    if model.ring_positions:
+        ring_share = min(shape.max_context, model.max_context, model.ring_positions) / model.ring_positions
     state_bytes = part.kv_fraction * (shape.slots * model.slot_bytes * ring_share + model.spare_bytes)
     buffer_bytes = device_count * _extra_buffer_bytes(model, shape) if part.weight_bytes else 0
     return MemoryUsage(part.weight_bytes, state_bytes + buffer_bytes + cached_tokens(model, shape) * bytes_per_token)
@@ -161,5 +158,5 @@ def _extra_buffer_bytes(model: Footprint, shape: CacheShape) -> float:
 
 
 def _moe_cache_bytes(model: Footprint) -> int:
-    """Return the VRAM that caches MoE experts whose home is the host's RAM."""
+    """Return the VRAM that caches MoE experts which are otherwise kept in the host's RAM."""
     return model.offload.moe_cache_bytes if model.offload and model.offload.gpu_layers else 0

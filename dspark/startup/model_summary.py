@@ -24,7 +24,7 @@ from dspark.models.text.tokenizer_files import chat_template, tokenizer_config
 from dspark.targets.source import DirectorySource, GgufSource
 
 DEFAULT_EMBEDDING_CONTEXT_TOKENS = 8192
-"""The longest input of an embedding model without --max-context. An encoder's memory grows with the square of it."""
+"""The longest input of an embedding model without --max-context. An encoder's memory grows with its square."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,7 +34,7 @@ class ModelSummary:
     refusal: str | None = None
     """Why it cannot be served, with the remedy."""
     is_drafter: bool = False
-    """Whether it is refused because it can only draft, which is no fault."""
+    """Whether it is refused only because it is a drafter, and cannot be served as a target."""
     is_damaged_gguf: bool = False
     """Whether it is refused because its header is unreadable, as it is while the file is being copied."""
     is_for_chat: bool = True
@@ -105,7 +105,7 @@ def _summarize_gguf(file: Path, pooling: str | None) -> ModelSummary:
     architecture = metadata.get("general.architecture")
     if architecture in graph.DRAFTER_ARCHITECTURES:
         return _DRAFTER
-    # Only Ollama's files lack the suffix. Its private GGUF variant shows in the tensor names, which end the header.
+    # Only Ollama's files lack the suffix. Its private GGUF variant shows in the tensor names, at the end of the header.
     needs_whole_header = file.suffix != ".gguf" or _may_name_pooling_later(file, metadata)
     container = gguf_container.GgufContainer(file) if needs_whole_header else None
     read_value: gguf_purpose.ReadValue = container.optional if container else metadata.get
@@ -134,9 +134,9 @@ def _summarize_gguf(file: Path, pooling: str | None) -> ModelSummary:
 
 
 def _may_name_pooling_later(file: Path, leading_metadata: dict[str, Any]) -> bool:
-    """Return whether a file looks like an embedding model, although no pooling precedes its vocabulary.
+    """Return whether a file looks like an embedding model, although no pooling key precedes its vocabulary.
 
-    A key that is added after the conversion, as by `llama-quantize --override-kv`, stands behind the vocabulary.
+    A key that is added after the conversion, as by `llama-quantize --override-kv`, comes after the vocabulary.
     """
     if gguf_purpose.read_pooling(leading_metadata.get):
         return False

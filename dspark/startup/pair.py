@@ -1,9 +1,9 @@
 """Finds the drafter for a target, and checks that the target's engine can work with it.
 
-The *target* is the served model, and its *engine* is the backend that computes it: packed (dspark's CPU kernels), torch
-or llama.cpp. A *worker* is a process that runs the drafter. The *depth* is the number of draft tokens in a round.
-*Taps* are the target's hidden states that a drafter reads. A *companion* is a drafter's GGUF that is published beside
-the target's GGUF, and a `GraphSpec` describes a drafter in a GGUF. `say` prints a line for the user.
+The target's *engine* is the backend that computes it: packed (dspark's CPU kernels), torch or llama.cpp. The *depth* is
+the number of draft tokens in a round, and *taps* are the target's hidden states that a drafter reads. A *companion* is
+a drafter's GGUF that is published beside the target's GGUF, and a `GraphSpec` describes any drafter in a GGUF.
+`say` prints a line for the user.
 """
 
 import hashlib
@@ -65,9 +65,8 @@ class ModelPair:
     drafts_locally: bool = True
     """Whether this machine has memory for the drafter. If not, only other machines run it."""
     local_workers: int = 0
-    """The number of workers on this machine that llama.cpp may compute."""
+    """The number of workers on this machine that may run their drafter on llama.cpp."""
     terms: CompanionTerms = ANY_COMPANION
-    """The conditions that a companion file must meet."""
     companion_file: Path | None = None
     """The companion file that dspark has chosen, if any."""
     encoder: EncoderChoice = field(default_factory=NoImageEncoder)
@@ -139,9 +138,9 @@ def find_pair(
 ) -> ModelPair:
     """Choose and read the target's drafter. Raises ModelConfigError if a required drafter cannot be used.
 
-    `worker_origin` says who starts the workers: the caller, the user, or nobody.
-    `local_workers` counts the caller's workers that llama.cpp may compute. A lone worker may run in this process.
-    A companion file is chosen only if it suits the `terms`.
+    `worker_origin` says who starts the workers: the caller, the user, or nobody. `local_workers` counts those of the
+    caller that may use llama.cpp. If there is only one, its drafter may run in this process instead.
+    A companion file is chosen only if it meets the `terms`.
     """
     name = target.located.name
     engine = target.engine
@@ -164,7 +163,7 @@ def find_pair(
         target_engine=engine if may_take_companion else None,
         terms=terms,
     )
-    is_named = chosen_config == requested
+    is_named = chosen_config == requested  # the choice changes the config only if the user has named no drafter
     # `is_head` marks an MTP head. `in_passes` marks a drafter that needs a forward pass for each draft token.
     companion = spec if isinstance(spec, GraphSpec) and not spec.graph.is_head else None
     has_block_companion = companion is not None and not companion.in_passes

@@ -5,25 +5,20 @@ any machine. It keeps the sizes that the user has given, and chooses the others 
 while a safety margin stays free. Each candidate is a `MemoryLayout`, which knows whether it fits.
 
 A `Footprint` lists the bytes that a model needs. A *slot* holds one running request, and the *KV pool* is the KV cache
-that all slots share. `layout` defines *RAM tier*, *saved state*, *side request* and the hard and soft limits.
+that all slots share. A *saved state* is a snapshot of a recurrent model, from which a cached prefix can resume. A *side
+request* is a short request between two turns of a chat, such as for its title.
 
 1. Try every combination of a context up to 32K tokens, one or two slots, a place for the drafter or none, and a
    micro-batch size. Give each as many GPU layers as fit, offloading MoE experts to the host before whole layers. Take
    the combination with the best `PlanRanking`.
-2. If the best misses a goal, rank the same combinations with an 8-bit KV cache too. A context beyond 32K is never
-   worth that.
+2. If the best misses a goal, rank the same combinations with an 8-bit KV cache too, unless they exceed 32K tokens.
 3. If nothing fits, take the smallest configuration, and report that it does not fit.
 4. Spend the remaining memory on some GPU layers of a draft model, a longer context, more slots and a larger KV pool.
-5. Give part of the remaining RAM to the prefix cache.
-
-A dropped drafter is replaced by the same drafter on other machines if there are any, or else by prompt lookup. Whether
-other machines hold some of the target's layers is decided earlier, in `spread`.
+   Beyond 32K tokens, the KV cache keeps to the soft limit of `layout.KvBudget`, which leaves memory to other programs.
+5. Give part of the remaining RAM to the prefix cache's *RAM tier*, which holds offloaded prefixes.
 
 Whatever fits a machine also fits a larger machine, so more memory never gives a plan with a lower ranking.
-
-In RAM and on torch, the margin is at most half of what the weights leave, and the prefix cache never uses it. To grow
-beyond 32K tokens, the KV cache may take all the remaining memory with llama.cpp on a GPU, half with the packed engine
-(dspark's CPU kernels) or with torch on a GPU, and a quarter with llama.cpp or torch on a CPU.
+Whether other machines hold some of the target's layers is decided earlier, in `spread`.
 """
 
 import math
@@ -64,7 +59,7 @@ ESSENTIAL_CONTEXT_TOKENS = 16_384
 SAVED_STATES_PER_SLOT = 4
 """The recurrent states that a chat saves: after its system prompt, its last question, its prompt and its answer."""
 SLOT_GROWTH_TOLERANCE = 0.1
-"""The share by which further slots may grow the KV cache past its soft limit."""
+"""The share by which further slots may grow the KV cache, even if it then exceeds its soft limit."""
 MAX_PREFIX_CACHE_GIB = 8.0
 """The most RAM that the prefix cache gets by default."""
 
@@ -89,7 +84,7 @@ class PlanRanking(NamedTuple):
     has_drafter: bool
     has_drafter_on_gpu: bool
     micro_batch_tokens: int
-    """Each pass over a prompt uploads the host's experts to the GPU, so there fewer and larger passes are faster."""
+    """Each prefill pass uploads the experts that are in RAM to the GPU, so fewer and larger passes are then faster."""
     gpu_expert_bytes: int
 
 
@@ -101,7 +96,7 @@ class DrafterFallback(Enum):
 
 
 class ContextLimit(Enum):
-    """The reason why a context is shorter than the model allows, in the words of the start-up line."""
+    """The reason why a context is shorter than the model allows. Each value is a phrase of the line at start-up."""
 
     MAX_CONTEXT = "set by --max-context"
     KV_CACHE_TOKENS = "limited by --kv-cache-tokens"
@@ -110,8 +105,6 @@ class ContextLimit(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ContextChoice:
-    """The chosen context length."""
-
     tokens: int
     model_max_tokens: int
     limited_by: ContextLimit = ContextLimit.MAX_CONTEXT
@@ -227,13 +220,14 @@ def make_plan(
     prefix_cache_gib = given_or(request.prefix_cache_gib, _default_prefix_cache_gib(layout))
 
     tokens = layout.shape.max_context
+    context = ideal_context
+    if tokens != ideal_context.tokens:
+        context = ContextChoice(tokens, target.max_context, ContextLimit.MEMORY)
     workers = layout.drafter.workers
     is_drafter_dropped = bool(drafter.workers) and not workers
     return MemoryPlan(
         shape=layout.shape,
-        context=ideal_context
-        if tokens == ideal_context.tokens
-        else ContextChoice(tokens, target.max_context, ContextLimit.MEMORY),
+        context=context,
         prefix_cache_gib=prefix_cache_gib,
         needed_prefix_cache_gib=layout.chat_cache_gib(),
         peak_usage=MemoryAmount(layout.usage(MemoryKind.HOST).total_bytes, layout.usage(MemoryKind.GPU).total_bytes),

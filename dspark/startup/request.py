@@ -34,6 +34,6 @@ class MemoryRequest:
     allows_host_layers: bool = True
     """Whether the planner may leave parts of the target on the host when VRAM is short (`--fit`)."""
     allows_host_experts: bool = False
-    """Whether it may choose `--n-cpu-moe` for that, instead of leaving whole layers there."""
+    """Whether the planner may leave only MoE experts on the host (`--n-cpu-moe`), instead of whole layers."""
     padding_slots: int = 0
-    """Slots that take memory but serve no request. A worker on a GPU has one to pad its batches."""
+    """The slots that take memory but serve no request. A worker on a GPU has one, to pad its batches."""

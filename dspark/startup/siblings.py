@@ -1,11 +1,10 @@
 """The small models that draft for a target when the user names no drafter.
 
-The target is the served model. Its `TargetOutline` gives its sizes and architecture without loading it.
-A sibling is a small model of the target's family, and shares its tokenizer. The universal draft model is the fallback
-for any target that is large enough, whatever its tokenizer.
+A *sibling* is a small model of the target's family, and shares its tokenizer. The *universal* draft model is the
+fallback for any target that is large enough, whatever its tokenizer.
 
-A target is recognised by its shape and architecture, never by its name. So a hub name, a directory, a GGUF and a
-fine-tune of one model all get the same draft model.
+A target is recognised by the sizes and the architecture in its `TargetOutline`, never by its name. So a hub name, a
+directory, a GGUF and a fine-tune of one model all get the same draft model.
 """
 
 from typing import NamedTuple

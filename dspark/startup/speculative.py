@@ -6,10 +6,8 @@ The option takes the JSON that vLLM takes, and docs/guides/drafters.md describes
 
 `SpeculativeConfig` is what the user asked for. Its method is either a kind of drafter that runs in a worker, or prompt
 lookup (`ngram` or `suffix`), which the verifier does itself. `ResolvedDrafter` and `PromptLookupSettings` are what the
-engine gets.
-
-The *verifier* is the server with the target model, and a *worker* is a process that runs the drafter. The *depth* is
-the number of draft tokens in a round. *Taps* are the target's hidden states that a drafter reads.
+engine gets. The *depth* is the number of draft tokens in a round, and *taps* are the target's hidden states that a
+drafter reads.
 
 Invariant: with `num_speculative_tokens` 0 the target runs alone, and no drafter is read, loaded or validated.
 """
@@ -44,10 +42,8 @@ SHIPPED = {
 """The drafters that ship with dspark, keyed by the `model_fingerprint` of their target."""
 
 DEFAULT_SUPPORT = 32
-"""The default support of a draft distribution, which is the number of its entries that a worker sends.
-
-At low temperatures, 32 entries give nearly the acceptance of the whole vocabulary.
-"""
+"""The default *support* of a draft distribution: the k of the top-k entries that a worker sends. At low temperatures,
+32 entries give nearly the acceptance of the whole vocabulary."""
 WIDE_SUPPORT = 256
 """The default support at `WIDE_TEMPERATURE` and above, where distributions are flatter."""
 WIDE_TEMPERATURE = 0.85
@@ -65,6 +61,7 @@ _METHOD_BY_FIELD_PREFIX = {"prompt_lookup_": NGRAM, "suffix_decoding_": SUFFIX}
 TRAINING_HINT = "`dspark train --help` says how to make one"
 
 RejectionMethod = Literal["standard", "block"]
+"""How rejection sampling verifies drafts: token by token, or jointly (see `dspark.sampling.block_verification`)."""
 
 
 def _suggest_method(unknown_method: str) -> str:
@@ -164,7 +161,7 @@ class ResolvedDrafter:
 
     @property
     def tap_layers(self) -> tuple[int, ...]:
-        """The target layers to tap. "mean" taps are offset by `STREAM_MEAN`, so cached prefixes record the kind."""
+        """The target layers to tap. A layer's number is offset by `STREAM_MEAN` to ask for the streams' mean."""
         offset = STREAM_MEAN if self.tap_streams == "mean" else 0
         return tuple(layer if layer == FINAL_NORM else layer + offset for layer in self.config.target_layer_ids)
 
@@ -175,10 +172,7 @@ class ResolvedDrafter:
 
     @property
     def in_passes(self) -> bool:
-        """Whether each draft token takes its own forward pass, as with a draft model.
-
-        Otherwise a pass gives a block.
-        """
+        """Whether each draft token takes its own forward pass, as with a draft model, instead of one pass for all."""
         return drafts_in_passes(self.config)
 
     @property

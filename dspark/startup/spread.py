@@ -1,8 +1,7 @@
 """Decides whether a model fits one machine, and which layers to offload to other machines (lenders) if it does not.
 
 A lender runs a llama.cpp RPC server, so llama.cpp sees its GPU or RAM as one more device. A `Footprint` lists the bytes
-that a model needs, and its `Offload` lists those devices. `AUTO` is a size that the user has left to dspark.
-Like the memory planner in `plan`, this is pure arithmetic.
+that a model needs, and its `Offload` lists all devices as `gpus`. Like the memory planner, this is pure arithmetic.
 """
 
 from collections.abc import Sequence
@@ -55,10 +54,10 @@ def divide(model: Footprint, host_bytes: float, request: MemoryRequest) -> list[
 
 
 def drafter_reserves(model: Footprint, request: MemoryRequest) -> dict[str, int]:
-    """Return the bytes that each lender of RAM can set aside for a drafter, by name. `model` has been divided.
+    """Return the bytes that each lender of RAM can set aside for a drafter, by the lender's name.
 
-    That is half of the RAM that the lender's layers leave with the preferred context. The other half may go to a
-    larger KV cache.
+    `model` already has its layers divided. A reserve is half of the RAM that the lender's layers leave with the
+    preferred context. The other half may go to a larger KV cache.
     """
     offload = model.offload
     assert offload is not None
@@ -72,7 +71,7 @@ def drafter_reserves(model: Footprint, request: MemoryRequest) -> dict[str, int]
 
 
 def max_drafter_weight_bytes(reserve_bytes: int) -> float:
-    """Estimate the largest drafter that runs in a reserve, with as much again for its KV cache and buffers."""
+    """Estimate the weights of the largest drafter that fits a reserve. Its KV cache and buffers take as much again."""
     return max(reserve_bytes - _DRAFTER_PROCESS_BYTES, 0) / 2
 
 
@@ -90,7 +89,7 @@ def _divide_for_shape(model: Footprint, offload: Offload, host_bytes: float, sha
 
     llama.cpp gives the output head to the last device and the first layers to the host, so this walks backwards.
     """
-    score_bytes = shape.kv_cache_tokens * model.score_bytes  # needed on every device that has layers
+    score_bytes = shape.kv_cache_tokens * model.score_bytes  # attention scores, on every device that has layers
     bytes_of_last_layers = [
         gpu_usage(replace(model, score_bytes=0).with_gpu_layers(layers), shape).total_bytes
         for layers in range(len(offload.parts))
@@ -104,13 +103,11 @@ def _divide_for_shape(model: Footprint, offload: Offload, host_bytes: float, sha
     layer_counts: list[int] = []
     for device in reversed(offload.gpus):
         placed_layers = sum(layer_counts)
-        bytes_by_count = [
-            total_bytes - bytes_of_last_layers[placed_layers] for total_bytes in bytes_of_last_layers[placed_layers:]
-        ]
+        placed_bytes = bytes_of_last_layers[placed_layers]
+        bytes_by_count = [total_bytes - placed_bytes for total_bytes in bytes_of_last_layers[placed_layers:]]
         device_bytes = max(device.free - MARGIN_BYTES - score_bytes, 0)
-        layer_count = _most_layers(
-            bytes_by_count, min(device_bytes, host_bytes) if device.shares_memory else device_bytes
-        )
+        budget_bytes = min(device_bytes, host_bytes) if device.shares_memory else device_bytes
+        layer_count = _most_layers(bytes_by_count, budget_bytes)
         if device.kind == RAM and device_bytes:
             proportional_bytes = bytes_by_count[-1] * device_bytes / (lent_ram_bytes + max(host_bytes, 0))
             layer_count = min(layer_count, _most_layers(bytes_by_count, proportional_bytes) + 1)
@@ -124,6 +121,5 @@ def _divide_for_shape(model: Footprint, offload: Offload, host_bytes: float, sha
 
 
 def _most_layers(bytes_by_count: Sequence[float], budget_bytes: float) -> int:
-    return max(
-        (count for count, required_bytes in enumerate(bytes_by_count) if required_bytes <= budget_bytes), default=0
-    )
+    """Return the most layers that fit the budget. `bytes_by_count` has the size of 0, 1, 2, ... layers."""
+    return max((count for count, size_bytes in enumerate(bytes_by_count) if size_bytes <= budget_bytes), default=0)

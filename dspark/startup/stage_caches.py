@@ -22,21 +22,21 @@ from dspark.startup.plan import list_context_lengths
 from dspark.startup.stage_cuts import StageCapacity, StageDivision, can_hold, count_most_tokens, divide_layers
 
 _TRANSIENT_TOKENS = 3 * TRANSFER_BLOCK
-"""The cached tokens outside the pool and the RAM tier: the pool's slack, a prefix being copied, and timing passes."""
+"""The cached tokens outside the pool and the RAM tier: the pool's spare entries, a running copy, and timing passes."""
 _BORROWED_MARGIN_SHARE = 0.75
-"""The part of a machine's safety margin that the announced context may take. A pass's buffers need the rest."""
+"""The part of a machine's safety margin that the KV pool may use to hold one whole context. Buffers need the rest."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CacheSizes:
-    """The sizes between which a server's caches move as its machines change."""
+    """The range of a server's cache sizes, within which they follow the machines that are present."""
 
     smallest: CacheShape
-    """The KV cache without which the machines cannot hold the target. A cache takes memory only as it fills."""
+    """The KV cache that must fit, or the machines count as too small for the target."""
     preferred: CacheShape
     """The KV cache for which a division of the layers leaves room if it can. It includes any offloaded prefixes."""
     planned: CacheLimits
-    """The sizes that the memory plan has announced."""
+    """The sizes that the memory planner has printed at start-up."""
     largest: CacheLimits
     """The sizes with which the engine was started, and which it gets on machines with enough memory."""
 
@@ -67,17 +67,17 @@ class CacheSizes:
 
 
 class CacheSpace(NamedTuple):
-    """One machine's memory for caches, and what they take of it."""
+    """One machine's memory for caches, and the cost of a token, a slot and an offloaded prefix there."""
 
     spare_bytes: float
-    """What its weights leave, without its safety margin."""
+    """The memory that is free after the machine's weights and its safety margin."""
     margin_bytes: float
     position_bytes: float
-    """The bytes of each cached token in its layers."""
+    """The bytes of each cached token in the machine's layers."""
     slot_bytes: float
-    """The bytes of each slot in its layers, such as recurrent states."""
+    """The bytes of each slot in those layers, such as recurrent states."""
     offload_share: float
-    """Its fraction of each offloaded prefix."""
+    """The machine's fraction of each offloaded prefix."""
 
     def count_bytes(self, kv_cache_tokens: float, offload_bytes: float, slots: int) -> float:
         """Return the bytes that a KV pool, a RAM tier and slots of these sizes take on this machine."""
@@ -85,14 +85,14 @@ class CacheSpace(NamedTuple):
 
 
 def round_context(tokens: float, longest_tokens: int) -> int:
-    """Return the longest of the memory plan's coarse contexts that has at most `tokens`, or 0 if all are longer."""
+    """Round `tokens` down to one of the memory planner's context lengths, or to 0 if all of them are longer."""
     return max((length for length in list_context_lengths(longest_tokens) if length <= tokens), default=0)
 
 
 def divide_for_caches(
     costs: ModelCosts, capacities: Sequence[StageCapacity], sizes: CacheSizes, wanted_tokens: int = 0
 ) -> StageDivision:
-    """Divide the layers so that the context fits, or `wanted_tokens` if that is more, and then the preferred cache."""
+    """Divide the layers so that the context fits, or `wanted_tokens` if more, and as much of the preferred cache."""
     most_tokens = count_most_tokens(costs, capacities, sizes.smallest, max(sizes.saturating_tokens, wanted_tokens))
     max_context = min(most_tokens, max(sizes.choose_context(most_tokens), wanted_tokens))
     needed_shape = sizes.smallest._replace(kv_cache_tokens=max(max_context, sizes.smallest.kv_cache_tokens))
@@ -162,7 +162,7 @@ def limit_caches(spaces: Sequence[CacheSpace], sizes: CacheSizes, max_context: i
     slots = sizes.smallest.slots
     kv_cache_tokens = max(1, int(min(max_context, count_held_tokens(spaces, slots, borrows_margin=True))))
     limits = CacheLimits(max_context, kv_cache_tokens, offload_bytes=0, slots=slots)
-    # A recurrent model has no cache hit without saved states, so a large planned pool must not crowd them out.
+    # A recurrent model has no cache hit without saved states, so the RAM tier grows before the pool.
     limits = _grow(spaces, limits, limits._replace(offload_bytes=sizes.planned.offload_bytes), memory_share=0.5)
     limits = _grow(spaces, limits, sizes.planned, memory_share=1)
     return _grow(spaces, limits, sizes.largest, memory_share=0.5)  # the other half stays with the machines' owners

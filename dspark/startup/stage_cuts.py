@@ -1,8 +1,8 @@
 """Divides a model's layers among pipeline stages, by their speed, memory and disk space. It measures nothing itself.
 
 The slowest pipeline stage limits prefill throughput, so the division makes that stage as fast as memory allows.
-In `ModelCosts`, a layer's `products` are its multiplications per token, which stand for its time. The `ends` are all
-that lies outside the layers, such as the LM head. The last stage has them, and runs on the *host*, the serving machine.
+In `ModelCosts`, a layer's `products` are its multiplications per token, which stand for its time. The `ends` are the
+parts outside the layers, such as the LM head. The last stage has them, and runs on the *host*, the serving machine.
 """
 
 import math
@@ -16,9 +16,9 @@ from dspark.models.engines.layer_ranges import LayerCost, ModelCosts
 from dspark.startup.memory_use import CacheShape
 
 SPEED_STEP = 1.2
-"""Speeds are rounded to powers of this factor. Prefixes on disk fit only one division, so noise must not change it."""
+"""Speeds are rounded to powers of this, so that noise does not change the division, which stored prefixes may need."""
 LOGITS_SHARE = 0.125
-"""The share of all tokens that pass the LM head, as in a chat turn with 2,000 prompt tokens and 300 output tokens."""
+"""The share of all tokens that need logits, as in a chat turn with 2,000 prompt tokens and 300 output tokens."""
 
 
 class StageCapacity(NamedTuple):
@@ -28,7 +28,7 @@ class StageCapacity(NamedTuple):
     free_bytes: float = math.inf
     disk_bytes: float = math.inf
     margin_bytes: float = math.inf
-    """The safety margin beyond `free_bytes`, after which the machine refuses work. It is infinite if it only swaps."""
+    """The safety margin beyond `free_bytes`, after which the machine refuses work. It is infinite if it would swap."""
 
 
 class StageDivision(NamedTuple):
@@ -42,7 +42,7 @@ class _Load(NamedTuple):
     """The memory pressure and the time of one pipeline stage. Loads compare as tuples, so memory comes before time."""
 
     memory_ratio: float
-    """The needed over the free memory or disk space, whichever is more, but at least 1."""
+    """The needed divided by the free space, in memory or on disk, whichever ratio is higher. It is 1 if both fit."""
     time: float
 
 
@@ -54,6 +54,7 @@ def divide_layers(costs: ModelCosts, capacities: Sequence[StageCapacity], shape:
     layer_count = len(costs.layers)
     last_stage = len(capacities) - 1
     speeds = [_round_speed(capacity.speed / capacities[-1].speed) for capacity in capacities]
+    # These are prefix sums, indexed by layer.
     products_before = list(accumulate((layer.products for layer in costs.layers), initial=0.0))
     bytes_before = list(accumulate((count_layer_bytes(layer, shape) for layer in costs.layers), initial=0.0))
     file_bytes_before = list(accumulate((layer.file_bytes for layer in costs.layers), initial=0))
@@ -66,21 +67,20 @@ def divide_layers(costs: ModelCosts, capacities: Sequence[StageCapacity], shape:
             needed_bytes += count_layer_bytes(costs.ends, shape)
         file_bytes = file_bytes_before[layers.stop] - file_bytes_before[layers.start]
         capacity = capacities[stage]
-        memory_ratio = max(
-            1.0, needed_bytes / max(1.0, capacity.free_bytes), file_bytes / max(1.0, capacity.disk_bytes)
-        )
-        return _Load(memory_ratio, products / speeds[stage])
+        memory_ratio = needed_bytes / max(1.0, capacity.free_bytes)
+        disk_ratio = file_bytes / max(1.0, capacity.disk_bytes)
+        return _Load(max(1.0, memory_ratio, disk_ratio), products / speeds[stage])
 
     @cache
     def divide_from(stage: int, first_layer: int) -> tuple[list[_Load], list[int]]:
-        """Return the best division of the remaining layers: its loads in descending order, and each stage's stop."""
+        """Return the best division of the remaining layers: its loads, the worst first, and each stage's end layer."""
         if stage == last_stage:
             return [measure_load(stage, range(first_layer, layer_count))], [layer_count]
         best_division: tuple[list[_Load], list[int]] | None = None
         for stop in range(first_layer + 1, layer_count - (last_stage - stage) + 1):
             load = measure_load(stage, range(first_layer, stop))
             if best_division is not None and load > best_division[0][0]:
-                break  # each further layer only adds to it
+                break  # this stage is already worse than the best division's worst stage, and more layers add to that
             later_loads, later_stops = divide_from(stage + 1, stop)
             division = (sorted([load, *later_loads], reverse=True), [stop, *later_stops])
             best_division = division if best_division is None else min(best_division, division)

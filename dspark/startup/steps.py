@@ -1,22 +1,19 @@
 """Runs the steps of start-up: locate, describe, choose, fit, download and load.
 
-`dspark.targets.source.locate` is the first step, and `dspark_spark.build` the last. Until `download`, only the headers
-of a hub model are on disk, so the user sees a refusal, or the memory plan, before waiting for the weights.
+The steps turn the user's `ModelOptions` into a loaded server. Each takes the previous step's result:
 
-The *target* is the served model, and an *engine* is a backend that can compute it. A *worker* is a process that runs
-the drafter. A *companion* is a drafter's GGUF that is published beside the target's GGUF. A `Footprint` lists the bytes
-that a model needs. A `Spark` is the running server core, which holds the target and verifies drafts.
+- locate (`dspark.targets.source`) finds the target's files, and gives a `LocatedTarget`.
+- `describe` picks the first *engine* (a backend, such as llama.cpp) that accepts them, and gives a `DescribedTarget`.
+- `choose` picks the drafter, and gives a `ModelPair`.
+- `fit` gives a `MemoryPlan`, and drops an optional drafter that does not fit.
+- `download` gives a `ModelPair` on whole files.
+- load (`dspark_spark.build`) starts the local workers and the verifier.
 
-The steps turn the user's `ModelOptions`, in which a size that is left to dspark is `AUTO`, into a `ResolvedModel`. Each
-step takes the previous step's result:
+Until `download`, only the headers of a hub model are on disk. So the user sees a refusal, or the memory plan, before
+waiting for the weights.
 
-- locate gives a `LocatedTarget`, whatever the architecture of its files.
-- describe gives a `DescribedTarget`, from the first engine that accepts them.
-- choose gives a `ModelPair`, whose drafter is checked against that description.
-- fit gives a `MemoryPlan`, and drops an optional drafter that does not fit. It reads the `Footprint` of each engine and
-  drafter, as workers, admission and the launcher's preflight do.
-- download gives a `ModelPair` on whole files. If a companion file fails here, its successor goes through fit again.
-- load starts the local workers, and gives a `Spark`.
+A *companion* is a drafter's GGUF that is published beside the target's GGUF. If it fails in `fit` or `download`, the
+next choice of a drafter replaces it. A `Footprint` lists the bytes that a model needs.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -57,7 +54,7 @@ _UNCACHED_CHAT_WARNING = "a long chat will be recomputed after a side request, s
 
 def describe(located: LocatedTarget, options: ModelEngineOptions) -> DescribedTarget:
     """Choose the first engine that accepts the target's files. Raises ModelConfigError if none does."""
-    with located.files.named():
+    with located.files.named():  # errors then show the repository's name instead of a temporary folder
         engine = register.choose(located.source, options)
         outline = SourceOutline(located.source, engine.description, awaited=located.files)
         if outline.gguf is not None and companion.is_companion(outline.gguf):
@@ -78,14 +75,7 @@ def choose(
 ) -> ModelPair:
     """Choose the target's drafter. `find_pair` explains the arguments."""
     with target.located.files.named():
-        pair = find_pair(
-            target,
-            requested,
-            say,
-            worker_origin=worker_origin,
-            local_workers=local_workers,
-            terms=terms,
-        )
+        pair = find_pair(target, requested, say, worker_origin=worker_origin, local_workers=local_workers, terms=terms)
     engine = pair.engine
     # llama.cpp keeps a snapshot of a recurrent state for each draft token, so knowing the number of drafts saves VRAM.
     if pair.drafter and engine.gpus and engine.description.verifies_separately:
@@ -387,7 +377,7 @@ def download_files(pair: ModelPair, say: Say) -> ModelPair:
     chosen_pair = pair
     spec = pair.drafter.config if pair.drafter else None
     is_pending_companion = isinstance(spec, GraphSpec) and spec.is_pending_companion
-    # The target follows a drafter of another repository, because the hub is not asked again once it is complete.
+    # A drafter from another repository is downloaded first, because the hub is not asked once the target is complete.
     if spec and not is_pending_companion:
         try:
             spec.download()

@@ -7,7 +7,7 @@ class WorkerOrigin(Enum):
     """Where a verifier's workers come from."""
 
     USER = auto()
-    """The user has started them. They choose their drafter separately, so a fallback to none would be wrong."""
+    """The user has started them. They choose their drafter separately, so the verifier must not fall back to none."""
     CALLER = auto()
     """The caller starts the workers that the chosen drafter needs."""
     NONE = auto()

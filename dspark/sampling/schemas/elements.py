@@ -2,8 +2,8 @@
 
     §<tags>§<item>a§</item>§<item>b§</item>§</tags>§<limit>5§</limit>§</invoke>
 
-`§` stands for the prefix of every tag, which is `Tags.value_end`. No string can contain it. Each lexeme here includes
-the prefix after it, because the lexer never goes back from a longer match, and a string would always offer one.
+`§` stands for the prefix of every tag, which is `Tags.value_end`. No string can contain it. The terminal of each value
+includes the prefix after it, because the lexer takes the longest match, and would otherwise stay in the string.
 
 The rules are in llguidance's Lark syntax. `ElementWriter` overrides the methods of `JsonWriter` that spell values.
 """
@@ -33,6 +33,7 @@ class ElementWriter(RawWriter):
         self._tags = schema.notation
         self._markup = MarkupWriter(grammar, dict(schema.special))
         prefix = self._markup.literal(self._tags.value_end)
+        # The rules that take the place of JSON's signs.
         self._punctuation = {"{": prefix, "[": prefix, ",": "", "}": _CLOSING_START, "]": _CLOSING_START}
 
     def rule(self, root: ShapeUnion) -> str:
@@ -56,34 +57,39 @@ class ElementWriter(RawWriter):
         return {name: self._element(name, self._name(node)) for name, node in listed.items()}
 
     def _others(self, shape: ObjectShape) -> list[str]:
-        """Return the rules of unlisted members. No grammar can make their closing tags repeat their keys."""
+        """Return the rules of properties that the schema does not list. Their closing tags may have any key."""
 
         def member(value: ShapeUnion) -> str:
-            opening = self._grammar.terminal(f'"<" {self._other_key(shape, _ANY_KEY)} ">"')
-            closing = self._grammar.terminal(f'/{_ANY_KEY}/ ">"')
-            return f"{opening} {self._name(value)} {closing} {self._punctuation['{']}"
+            opening_tag = self._grammar.terminal(f'"<" {self._other_key(shape, _ANY_KEY)} ">"')
+            closing_tag_end = self._grammar.terminal(f'/{_ANY_KEY}/ ">"')
+            return f"{opening_tag} {self._name(value)} {closing_tag_end} {self._punctuation['{']}"
 
         return list(map(member, self._other_values(shape)))
 
     def _scalar(self, scalar: ScalarShape) -> list[str]:
         prefix = self._tags.value_end
-        if xml_values.is_multiple(scalar):
+        if xml_values.is_multiple(scalar):  # a number with `multipleOf` cannot share a terminal with the prefix
             return [f"{self._grammar.terminal(scalar.terminal)} {self._empty_object()}"]
-        if scalar.values is not None:
+        if scalar.values is not None:  # an enum
             return [self._with_end(" | ".join(map(_spellings_terminal, scalar.values)))]
-        string = None if scalar.conditions is None else self._raw_string(scalar, without((prefix,)))
-        if string.may_end_by_intersection if string else scalar.has_bounds:
+        if scalar.conditions is None:  # a number
+            if scalar.has_bounds:
+                self._markup.avoid_forcing(prefix)
+            return [self._with_end(scalar.terminal)]
+        string = self._raw_string(scalar, without((prefix,)))
+        if string.may_end_by_intersection:
             self._markup.avoid_forcing(prefix)
-        return [self._with_end(string.terminal if string else scalar.terminal)]
+        return [self._with_end(string.terminal)]
 
     def _literal(self, value: object) -> str:
         return self._with_end(_spellings_terminal(value))
 
     def _with_end(self, body: str) -> str:
+        """Return the rule for the terminal `body`, followed by the start of its closing tag."""
         return f"{self._markup.with_end(body, self._tags.value_end)} {_CLOSING_START}"
 
 
 def _spellings_terminal(value: object) -> str:
-    """Return the terminal of a scalar's texts."""
+    """Return a terminal for all spellings of a scalar value."""
     texts = [value] if isinstance(value, str) else spellings(value)
     return " | ".join(json.dumps(text, ensure_ascii=False) for text in texts)

@@ -1,4 +1,4 @@
-"""What a grammar leaves of its schemas: the checks for finished answers, and the keywords that nothing checks."""
+"""The parts of a request's JSON schemas that its grammar cannot enforce, and the validations that make up for them."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -6,14 +6,14 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class SchemaCheck:
-    """A schema that some texts of its grammar break, so that each finished text must be validated."""
+    """A schema that the grammar does not fully enforce, so that each finished text must be validated against it."""
 
     name: str
     """The `Schema.name`."""
     is_of_arguments: bool
-    """Whether it describes a tool call, and not the answer."""
+    """Whether it describes the arguments of a tool call, and not the answer."""
     document: str
-    """The schema in its `StandardForm`, as JSON text."""
+    """The schema as JSON text, rewritten for the validator by `StandardForm`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +23,7 @@ class SchemaGaps:
     unenforced: tuple[str, ...] = ()
     """The keywords that the grammar does not enforce."""
     ignored: tuple[str, ...] = ()
-    """The keywords that no check covers either, because they cannot be read. Only lenient tools have any."""
+    """The malformed keywords, which no validation covers either. Only tools that are not strict can have any."""
     checks: tuple[SchemaCheck, ...] = ()
 
     def __add__(self, other: SchemaGaps) -> SchemaGaps:

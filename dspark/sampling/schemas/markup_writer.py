@@ -1,4 +1,7 @@
-"""Writes the markup around the keys and values of XML arguments, parts of which may be special tokens."""
+"""Writes the grammar for the tags around the keys and values of XML tool call arguments.
+
+A tag may contain special tokens. Those cannot be part of a *terminal* (a lexer rule), so tags are split before them.
+"""
 
 from collections.abc import Mapping
 
@@ -18,21 +21,22 @@ class MarkupWriter:
         return as_lark((text,), self._special)
 
     def frame(self, pieces: Pieces) -> str:
-        """Return a rule for the markup `pieces`, or "" if there are none."""
+        """Return the name of a rule for the literal texts and patterns in `pieces`, or "" if there are none."""
         return self._grammar.rule([as_lark(pieces, self._special)]) if pieces else ""
 
     def with_end(self, body: str, end: str) -> str:
-        """Return the terminal `body` and the tag `end`. The tag joins the terminal up to its first special token."""
-        letters, rest = until_token(end, self._special)
-        return f"{self._grammar.terminal(f'({body}) {as_lark((letters,), {})}')} {self.literal(rest)}"
+        """Return the terminal `body` followed by the tag `end`, whose leading plain text joins the terminal."""
+        plain_text, rest = until_token(end, self._special)
+        terminal = self._grammar.terminal(f"({body}) {as_lark((plain_text,), special={})}")
+        return f"{terminal} {self.literal(rest)}"
 
     def split(self, pieces: Pieces) -> tuple[str, str]:
-        """Return `pieces` in Lark's syntax: the part that can join a terminal, and the rest from a special token on."""
-        letters, rest = split_at_token(pieces, self._special)
-        return as_lark(letters, {}), as_lark(rest, self._special)
+        """Return `pieces` in Lark's syntax, as (the plain text before the first special token, the rest)."""
+        plain_pieces, rest = split_at_token(pieces, self._special)
+        return as_lark(plain_pieces, special={}), as_lark(rest, self._special)
 
     def avoid_forcing(self, end: str) -> None:
-        """Keep llguidance from forcing the tag `end`, if that begins with a special token."""
-        letters, _ = until_token(end, self._special)
-        if not letters:
+        """Apply `GrammarBuilder.disable_forcing` if the tag `end` begins with a special token."""
+        plain_text, _ = until_token(end, self._special)
+        if not plain_text:
             self._grammar.disable_forcing()

@@ -4,8 +4,8 @@ Each writer overrides the methods of `JsonWriter` that spell values and properti
 allowed values, from `shapes`. Strings in these notations are *raw*: they have no escapes, and end at a delimiter.
 
 A *terminal* is a lexer rule in Lark's syntax. *Kinds* are JSON types. A *slip* is a closing tag that the model
-misspells, misplaces or omits, and that the grammar tolerates. `unenforced` collects the paths of the schema keywords
-that the rules cannot enforce.
+misspells, misplaces or omits, and that the grammar tolerates. A `ScalarShape` is a string if it has `conditions`, an
+enum if it has `values`, and otherwise a number.
 """
 
 import json
@@ -14,7 +14,7 @@ from itertools import product
 
 from dspark.sampling.schemas import string_ends, terminals, xml_values
 from dspark.sampling.schemas.markup_writer import MarkupWriter
-from dspark.sampling.schemas.pieces import BREAKS, Pieces, as_lark
+from dspark.sampling.schemas.pieces import BREAKS, Pieces, as_lark, lark_string
 from dspark.sampling.schemas.python_values import PythonWriter
 from dspark.sampling.schemas.raw_strings import RawString, not_ending_with, raw_string, within_tags, without
 from dspark.sampling.schemas.references import Path
@@ -27,7 +27,7 @@ from dspark.sampling.schemas.xml_wrapping import choose_parameters
 
 GEMMA_QUOTE = '<|"|>'
 GEMMA_WORD = r"[^{}\[\],:<]+"
-"""A key without quotes, or a number and the like."""
+"""The pattern of an unquoted key, a number, a boolean or null."""
 _LINE_BREAK = ("\n",)
 
 
@@ -41,9 +41,9 @@ class RawWriter(JsonWriter):
         return raw
 
     def _other_key(self, shape: ObjectShape, pattern: str) -> str:
-        """Return a terminal for any unlisted key, and report the object's rules on keys as unenforced."""
+        """Return a terminal for any key that the schema does not list, and report its rules on keys as unenforced."""
         self.unenforced += shape.key_rules
-        listed_key_exclusion = f" & ~({' | '.join(map(_text, shape.listed))})" if shape.listed else ""
+        listed_key_exclusion = f" & ~({' | '.join(map(lark_string, shape.listed))})" if shape.listed else ""
         return f"(/{pattern}/{listed_key_exclusion})"
 
     def _other_values(self, shape: ObjectShape) -> list[ShapeUnion]:
@@ -54,7 +54,7 @@ class GemmaWriter(RawWriter):
     """Writes Gemma's notation, `{key:<|"|>text<|"|>,other:[1,true]}`, where the quote is a special token."""
 
     def _punctuation_bodies(self) -> dict[str, str]:
-        return {sign: _text(sign) for sign in "{}[],:"}
+        return {sign: lark_string(sign) for sign in "{}[],:"}
 
     def _scalar(self, scalar: ScalarShape) -> list[str]:
         if scalar.conditions is not None:
@@ -64,22 +64,26 @@ class GemmaWriter(RawWriter):
             return [self._quoted(string.terminal)]
         if scalar.values is None:
             return super()._scalar(scalar)
-        strings = [_text(value) for value in scalar.values if isinstance(value, str)]
-        words = [_text(word) for value in scalar.values if not isinstance(value, str) for word in spellings(value)]
-        texts = [self._quoted(" | ".join(strings))] if strings else []
-        return texts + ([self._grammar.terminal(" | ".join(words))] if words else [])
+        strings = [lark_string(value) for value in scalar.values if isinstance(value, str)]
+        words = [
+            lark_string(word) for value in scalar.values if not isinstance(value, str) for word in spellings(value)
+        ]
+        alternatives = [self._quoted(" | ".join(strings))] if strings else []
+        if words:
+            alternatives.append(self._grammar.terminal(" | ".join(words)))
+        return alternatives
 
     def _literal(self, value: object) -> str:
-        return self._quoted(_text(value)) if isinstance(value, str) else super()._literal(value)
+        return self._quoted(lark_string(value)) if isinstance(value, str) else super()._literal(value)
 
     def _quoted(self, body: str) -> str:
         quote = as_lark((GEMMA_QUOTE,), dict(self._schema.special))
         return f"{quote} {self._grammar.terminal(body)} {quote}"
 
     def _members(self, listed: dict[str, ShapeUnion]) -> dict[str, str]:
-        """Return each property's rule, sorted as the template shows them, which decides what may come first."""
+        """Return each property's rule, in the chat template's alphabetical order, which decides what may come first."""
         keys = {
-            name: _text(f"{name}:") if re.fullmatch(GEMMA_WORD, name) else f'{self._literal(name)} ":"'
+            name: lark_string(f"{name}:") if re.fullmatch(GEMMA_WORD, name) else f'{self._literal(name)} ":"'
             for name in sorted(listed, key=str.lower)
         }
         return {name: f"{key} {self._name(listed[name])}" for name, key in keys.items()}
@@ -94,9 +98,9 @@ class GemmaWriter(RawWriter):
 class XmlWriter(RawWriter):
     """Writes each key and its value between the `Tags` of the notation.
 
-    An array or object as a value is JSON or Python. The end of any other value is part of its terminal: the lexer never
-    goes back from a longer match, and a string would always offer one. For the same reason, a string that ends by a
-    slip includes the markup that shows this (see `string_ends`).
+    An array or object as a value is written in JSON or Python. The closing tag of any other value is part of that
+    value's terminal, because the lexer takes the longest match, and would otherwise stay in the string. For the same
+    reason, a string that ends by a slip includes the following markup that reveals the slip (see `string_ends`).
     """
 
     def __init__(self, grammar: GrammarBuilder, schema: Schema, shapes: ShapeGraph, unenforced: list[Path]) -> None:
@@ -105,15 +109,16 @@ class XmlWriter(RawWriter):
         self._tags = schema.notation
         self._markup = MarkupWriter(grammar, dict(schema.special))
         key_start = self._markup.frame((BREAKS, self._tags.key_start))
+        # The rules that take the place of JSON's signs.
         self._punctuation = {"{": key_start, ",": key_start, "}": self._markup.frame((BREAKS, *self._tags.closing))}
         self._scalars = _XmlScalars(grammar, schema, self._markup, unenforced)
         self._slipped_members: dict[str, JoinedForms] = {}
         container_writer = PythonWriter if self._tags.has_python_values else JsonWriter
-        self._json = container_writer(grammar, schema, shapes, unenforced)
+        self._container_writer = container_writer(grammar, schema, shapes, unenforced)
         self._kinds = choose_parameters(schema, shapes)
 
     def rule(self, root: ShapeUnion) -> str:
-        if not self._kinds.is_wrapped:
+        if not self._kinds.is_wrapped:  # otherwise all arguments form one JSON object (see `xml_wrapping`)
             return super().rule(root)
         [wrapper] = self._members({WRAPPER_NAME: root}).values()
         return self._grammar.rule([f"{self._punctuation['{']} {wrapper} {self._punctuation['}']}"])
@@ -123,9 +128,9 @@ class XmlWriter(RawWriter):
 
     def _has_fixed_order(self, shape: ObjectShape, members: dict[str, str], others: list[str]) -> bool:
         """Prefer the rules for a free order, which alone allow slips, wherever they can count the members."""
-        return shape.min_count > len(members) or bool(
-            others and shape.max_count and super()._has_fixed_order(shape, members, others)
-        )
+        if shape.min_count > len(members):
+            return True
+        return bool(others and shape.max_count and super()._has_fixed_order(shape, members, others))
 
     def _joined_forms(self, item: str) -> JoinedForms | None:
         return self._slipped_members.get(item)
@@ -143,7 +148,7 @@ class XmlWriter(RawWriter):
         return [self._member(key(), value, self._kinds.others) for value in self._other_values(shape)]
 
     def _member(self, key: str, node: ShapeUnion, kinds: frozenset[str]) -> str:
-        """Return the rule for a parameter whose value the parser reads as one of `kinds`, and note its slips."""
+        """Return the rule for a parameter whose value the parser reads as one of `kinds`. Record its slipped forms."""
         alternatives = []
         scalars = []
         for union in self._shapes.unions(node, self._options):
@@ -155,20 +160,23 @@ class XmlWriter(RawWriter):
                     if isinstance(option, ScalarShape) and not xml_values.is_multiple(option):
                         scalars.append((frame, option, parsed_kinds))
         member = f"{key} {self._grammar.rule(alternatives)}"
-        # Outside a string, the mask leads the model to the correct tag.
+        # Only strings get slips. After any other value, the grammar's mask leads the model to the correct tag.
         if any(scalar.conditions is not None for _, scalar, _ in scalars):
-            before_key, before_end = (
-                [
-                    f"{frame} {text}"
-                    for frame, scalar, kinds in scalars
-                    for text in self._scalars.slipped(scalar, kinds, following)
-                ]
-                for following in ((self._tags.key_start,), self._tags.closing)
-            )
+            before_key = self._list_slipped_forms(scalars, (self._tags.key_start,))
+            before_end = self._list_slipped_forms(scalars, self._tags.closing)
             if before_key:
-                slips = (self._grammar.rule(forms) if forms else "" for forms in (before_key, before_end))
-                self._slipped_members[member] = JoinedForms(key, *slips)
+                before_key_rule = self._grammar.rule(before_key)
+                before_end_rule = self._grammar.rule(before_end) if before_end else ""
+                self._slipped_members[member] = JoinedForms(key, before_key_rule, before_end_rule)
         return member
+
+    def _list_slipped_forms(self, scalars: list[tuple[str, ScalarShape, frozenset[str]]], markup: Pieces) -> list[str]:
+        """Return the rules for scalars that end by a slip before `markup`. Each is (opening rule, scalar, kinds)."""
+        return [
+            f"{frame} {text}"
+            for frame, scalar, kinds in scalars
+            for text in self._scalars.slipped(scalar, kinds, markup)
+        ]
 
     def _option_rule(self, option: ScalarShape | ArrayShape | ObjectShape, kinds: frozenset[str]) -> str:
         """Return the rule for a value with its end tag, or "" if all its texts would be parsed as another type."""
@@ -182,7 +190,7 @@ class XmlWriter(RawWriter):
             if self._scalars.may_end_unnoticed(option, kinds):
                 self._markup.avoid_forcing(end)
             return body and self._markup.with_end(body, end)
-        return f"{self._json.rule(ShapeUnion([option]))} {self._markup.literal(end)}"
+        return f"{self._container_writer.rule(ShapeUnion([option]))} {self._markup.literal(end)}"
 
 
 class _XmlScalars:
@@ -202,28 +210,30 @@ class _XmlScalars:
         return raw
 
     def slipped(self, scalar: ScalarShape, kinds: frozenset[str], following: Pieces) -> list[str]:
-        """Return the rule for a scalar that ends by a slip, with the markup `following`. There may be none."""
+        """Return a list with the rule for a scalar that ends by a slip and then the markup `following`, or []."""
         tags = self._tags
-        letters, from_token = self._markup.split(following)
+        following_text, following_tokens = self._markup.split(following)
         body = self.unquoted(scalar, kinds)
-        # Before a special token, llguidance fails on a terminal that cannot go on.
-        if not body or (from_token and scalar.conditions != []):
+        # Before a special token, llguidance fails on a terminal that cannot continue, so only any string is safe there.
+        if not body or (following_tokens and scalar.conditions != []):
             return []
         body = self._grammar.terminal(self._outside_cdata(body) if tags.has_cdata else body)
-        # Each form leaves to the value just what the parser does, so that its keywords hold.
+        # In each form, the value ends exactly where the parser ends it, so that the schema's keywords hold.
         forms = []
         for closing in string_ends.inexact_tags(tags):
-            closing_letters, has_token = self._markup.split(closing)
+            closing_text, closing_tokens = self._markup.split(closing)
             lacks_break = tags.has_own_lines and closing[0] != "\n"
             value = f"({body} & {not_ending_with(_LINE_BREAK)})" if lacks_break else body
-            forms += [] if has_token else [f"{value} {closing_letters}"]
-        if following in string_ends.unmistakable_markup(tags):
+            if not closing_tokens:
+                forms.append(f"{value} {closing_text}")
+        if following in string_ends.unmistakable_markup(tags):  # the closing tag may be missing altogether
             forms.append(f'({body} & {not_ending_with(string_ends.any_tag(tags))}) "\\n"')
-            forms += [f'({body} & "")'] if tags.has_own_lines else []
+            if tags.has_own_lines:
+                forms.append(f'({body} & "")')
         if not forms:
             return []
-        terminal = self._grammar.terminal(" | ".join(f"{form} {letters}" for form in forms))
-        return [f"{terminal} {from_token}"]
+        terminal = self._grammar.terminal(" | ".join(f"{form} {following_text}" for form in forms))
+        return [f"{terminal} {following_tokens}"]
 
     def may_end_unnoticed(self, scalar: ScalarShape, kinds: frozenset[str]) -> bool:
         """Return whether a scalar's terminal has a negation or an intersection that may rule out all further text."""
@@ -239,12 +249,12 @@ class _XmlScalars:
         if scalar.conditions is not None:
             section_body = self._raw_string(scalar, without(string_ends.cdata_end(self._tags).pieces)).terminal
         else:
-            section_body = " | ".join(_text(value) for value in scalar.values or () if isinstance(value, str))
+            section_body = " | ".join(lark_string(value) for value in scalar.values or () if isinstance(value, str))
         section_end = as_lark((CDATA_END, string_ends.WHITE_SPACE), {})
-        return f"{plain} | {_text(CDATA_START)} ({section_body}) {section_end}" if section_body else plain
+        return f"{plain} | {lark_string(CDATA_START)} ({section_body}) {section_end}" if section_body else plain
 
     def _outside_cdata(self, body: str) -> str:
-        return f"(({body}) & ~({_text(CDATA_START)} {terminals.ANY_BYTES}))"
+        return f"(({body}) & ~({lark_string(CDATA_START)} {terminals.ANY_BYTES}))"
 
     def unquoted(self, scalar: ScalarShape, kinds: frozenset[str]) -> str:
         """Return a scalar's terminal, without the strings that would be parsed as another type.
@@ -252,12 +262,9 @@ class _XmlScalars:
         A parameter that allows all types takes any text.
         """
         if scalar.conditions is not None:
-            other_type_exclusions = (
-                []
-                if kinds == ALL_KINDS
-                else [f"~{xml_values.look_terminal(kind)}" for kind in sorted(kinds - {"string"})]
-            )
-            return " & ".join([self._raw_string(scalar, within_tags(self._tags)).terminal, *other_type_exclusions])
+            other_kinds = [] if kinds == ALL_KINDS else sorted(kinds - {"string"})
+            exclusions = [f"~{xml_values.look_terminal(kind)}" for kind in other_kinds]
+            return " & ".join([self._raw_string(scalar, within_tags(self._tags)).terminal, *exclusions])
         if scalar.values is None:
             return scalar.terminal
         texts = []
@@ -266,11 +273,7 @@ class _XmlScalars:
                 texts += [word for word in spellings(value) if json.loads(xml_values.as_json(word, kinds)) == value]
             elif xml_values.stays_string(value, kinds):
                 texts.append(value)
-        return " | ".join(map(_text, texts))
-
-
-def _text(text: str) -> str:
-    return json.dumps(text, ensure_ascii=False)
+        return " | ".join(map(lark_string, texts))
 
 
 def spellings(value: object) -> list[str]:

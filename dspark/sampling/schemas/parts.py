@@ -54,10 +54,7 @@ def _list_of(is_item: Callable[[Any], bool]) -> Callable[[Any], bool]:
 
 _COUNT_KEYWORDS = ("minLength", "maxLength", "minItems", "maxItems", "minProperties", "maxProperties")
 _NO_LIMIT = 2**24
-"""The size from which a maximum is ignored, because no answer is that long.
-
-Schema generators write the largest integer to mean no limit, and llguidance would count up to it.
-"""
+"""A maximum of at least this size is ignored. Generators write huge ones for "no limit", and llguidance would count."""
 _KEYWORD_CHECKS: dict[str, Callable[[Any], bool]] = {
     "type": _list_of(lambda name: name in TYPES),
     "const": lambda _: True,
@@ -71,7 +68,7 @@ _KEYWORD_CHECKS: dict[str, Callable[[Any], bool]] = {
     **dict.fromkeys(("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"), is_number),
     **dict.fromkeys(_COUNT_KEYWORDS, _is_count),
 }
-"""The keywords that are translated, and the values that they take."""
+"""The keywords that are translated into the grammar, each with the test for a well-formed value."""
 _UNTRANSLATED_CHECKS: dict[str, Callable[[Any], bool]] = {
     **dict.fromkeys(("not", "if", "then", "else", "contains", "unevaluatedItems", "unevaluatedProperties"), _is_schema),
     **dict.fromkeys(("minContains", "maxContains"), _is_count),
@@ -111,7 +108,7 @@ class PartReader:
     def at(self, path: Path, schema: object) -> Parts:
         """Return the parts of the subschema at `path`. They are memoized, so that a recursive schema terminates."""
         if path not in self._parts_by_path:
-            self._parts_by_path[path] = (NOTHING,)  # for a reference that leads back here without a value in between
+            self._parts_by_path[path] = (NOTHING,)  # what a reference cycle finds if no array or object lies within it
             self._parts_by_path[path] = self._read(path, schema)
         return self._parts_by_path[path]
 
@@ -138,34 +135,32 @@ class PartReader:
         unenforced = tuple((*path, name) for name in _UNTRANSLATED_CHECKS if name in schema and name not in _MODIFIERS)
         parent = SchemaConstraint(path, keywords, unenforced=unenforced)
         parts = [parent, *(self._malformed((*path, name)) for name in malformed if name in _KEYWORD_CHECKS)]
-        for name in filter(keywords.__contains__, REFERENCE_KEYWORDS):
-            target = self._references.resolve((*path, name), keywords[name])
-            parts += self.at(*target) if target else (self._malformed((*path, name), "leads nowhere"),)
+        for name in REFERENCE_KEYWORDS:
+            if name in keywords:
+                target = self._references.resolve((*path, name), keywords[name])
+                parts += self.at(*target) if target else (self._malformed((*path, name), "leads nowhere"),)
         for index in range(len(keywords.get("allOf", ()))):
             parts += self.below(parent, "allOf", index)
         parts += [self._union(parent, name, schema) for name in ("anyOf", "oneOf") if name in keywords]
         if keywords.keys() <= {*REFERENCE_KEYWORDS, "allOf", "anyOf", "oneOf"} and not unenforced:
-            parts.remove(parent)  # so that all references to a definition share its rules
+            parts.remove(parent)  # it adds nothing, and without it all references to a definition share their rules
         unique_parts = tuple(dict.fromkeys(parts))
-        return (
-            (SchemaConstraint(path, branches=(unique_parts, (_NULL,))),)
-            if schema.get("nullable") is True
-            else unique_parts
-        )
+        if schema.get("nullable") is True:
+            return (SchemaConstraint(path, branches=(unique_parts, (_NULL,))),)
+        return unique_parts
 
     def _union(self, parent: SchemaConstraint, keyword: str, schema: dict[str, Any]) -> SchemaConstraint:
         branches = [self.below(parent, keyword, index) for index in range(len(parent.keywords[keyword]))]
-        # Readers of a tagged union need the tag, also where its schema gives it a default.
+        # A client needs the tag of a tagged union, even if the tag's schema gives it a default.
         tag = schema["discriminator"].get("propertyName") if isinstance(schema.get("discriminator"), dict) else None
         if isinstance(tag, str):
             tag_requirement = SchemaConstraint(parent.path, {"required": [tag]})
             branches = [(*branch, tag_requirement) for branch in branches]
-        is_enforceable = keyword == "anyOf" or all(
-            _are_mutually_exclusive(*pair) for pair in combinations(map(_discriminators, branches), 2)
-        )
-        return SchemaConstraint(
-            parent.path, branches=tuple(branches), unenforced=() if is_enforceable else ((*parent.path, keyword),)
-        )
+        # The grammar treats `oneOf` like `anyOf`, which is exact only if no value can match two branches.
+        branch_pairs = combinations(map(_discriminators, branches), 2)
+        is_enforceable = keyword == "anyOf" or all(_are_mutually_exclusive(*pair) for pair in branch_pairs)
+        unenforced = () if is_enforceable else ((*parent.path, keyword),)
+        return SchemaConstraint(parent.path, branches=tuple(branches), unenforced=unenforced)
 
     def _malformed(self, path: Path, why: str = "has a value that JSON Schema does not allow") -> SchemaConstraint:
         if not self._forgiving:
@@ -209,19 +204,17 @@ def types_of(parts: Parts) -> set[str]:
 
 def listed_values(schemas: Iterable[dict[str, Any]]) -> dict[str, Any] | None:
     """Return the values that every `enum` and `const` allows, keyed by their JSON, or None if there is neither."""
-    common_values = None
+    common_values: dict[str, Any] | None = None
     for schema in schemas:
         for values in (schema.get("enum"), [schema["const"]] if "const" in schema else None):
-            if isinstance(values, list):
-                normalized_values = (
-                    int(value) if type(value) is float and value.is_integer() else value for value in values
-                )
-                values_by_json = {json.dumps(value, sort_keys=True): value for value in normalized_values}
-                common_values = (
-                    values_by_json
-                    if common_values is None
-                    else {text: value for text, value in common_values.items() if text in values_by_json}
-                )
+            if not isinstance(values, list):
+                continue
+            normalized = (int(value) if type(value) is float and value.is_integer() else value for value in values)
+            values_by_json = {json.dumps(value, sort_keys=True): value for value in normalized}
+            if common_values is None:
+                common_values = values_by_json
+            else:
+                common_values = {text: value for text, value in common_values.items() if text in values_by_json}
     return common_values
 
 

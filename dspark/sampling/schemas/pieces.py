@@ -1,11 +1,11 @@
-"""The markup around tool calls and their arguments, described once for the grammar and for the parser."""
+"""Describes the markup around tool call arguments as `Pieces`, and converts those for the grammar and the parser."""
 
 import json
 import re
 from collections.abc import Collection, Mapping
 
 Pieces = tuple[str | re.Pattern[str], ...]
-"""Literal texts and patterns, one after another. Each is a lexeme, and the lexer never goes back from a longer one."""
+"""A sequence of literal texts and patterns. Each is a lexeme, and the lexer always takes the longest match."""
 
 GAP = re.compile(r"(?:[ \t]|\n{1,2}[ \t]{0,32})?")
 """The white space inside brackets and after commas. It is bounded, or a model might never stop writing it."""
@@ -18,13 +18,18 @@ def as_regex(pieces: Pieces) -> str:
     return "".join(re.escape(piece) if isinstance(piece, str) else piece.pattern for piece in pieces)
 
 
+def lark_string(text: str) -> str:
+    """Return a literal text in Lark's syntax."""
+    return json.dumps(text, ensure_ascii=False)
+
+
 def as_lark(pieces: Pieces, special: Mapping[str, int]) -> str:
     """Write pieces in Lark's syntax. The tokens in `special` are written by id, since no literal text matches them."""
     words = []
     for piece in pieces:
         if isinstance(piece, str):
             parts = filter(None, split_by_tokens(piece, special))
-            words += [f"<[{special[one]}]>" if one in special else json.dumps(one, ensure_ascii=False) for one in parts]
+            words += [f"<[{special[part]}]>" if part in special else lark_string(part) for part in parts]
         else:
             words.append(f"/{piece.pattern}/")
     return " ".join(words)
@@ -32,16 +37,16 @@ def as_lark(pieces: Pieces, special: Mapping[str, int]) -> str:
 
 def until_token(text: str, special: Collection[str]) -> tuple[str, str]:
     """Split `text` before its first special token."""
-    letters = split_by_tokens(text, special)[0]
-    return letters, text[len(letters) :]
+    plain_text = split_by_tokens(text, special)[0]
+    return plain_text, text[len(plain_text) :]
 
 
 def split_at_token(pieces: Pieces, special: Collection[str]) -> tuple[Pieces, Pieces]:
     """Split `pieces` before their first special token."""
     for index, piece in enumerate(pieces):
-        letters, rest = until_token(piece, special) if isinstance(piece, str) else ("", "")
+        plain_text, rest = until_token(piece, special) if isinstance(piece, str) else ("", "")
         if rest:
-            return (*pieces[:index], letters), (rest, *pieces[index + 1 :])
+            return (*pieces[:index], plain_text), (rest, *pieces[index + 1 :])
     return pieces, ()
 
 

@@ -4,18 +4,17 @@ Chat templates mix Python's spellings with JSON's, and models follow them, so bo
 a format or a length must be spelled as in JSON, because llguidance checks those conditions.
 """
 
-import json
 import re
 
 from dspark.sampling.schemas import terminals
-from dspark.sampling.schemas.pieces import GAP, as_lark
+from dspark.sampling.schemas.pieces import GAP, as_lark, lark_string
 from dspark.sampling.schemas.references import Path
 from dspark.sampling.schemas.shapes import ObjectShape, ScalarShape, ShapeGraph, ShapeUnion
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.writer import GrammarBuilder, JsonWriter
 
 PYTHON_WORD = r"""[^ \t\r\n=,:()\[\]{}'"]+"""
-"""A keyword argument's name, or a number and the like."""
+"""The pattern of a keyword argument's name, a number, a boolean or None."""
 _ESCAPE = r"""\\(['"\\bfnrt]|x[0-9a-fA-F]{2}|u([0-9a-cA-CefEF][0-9a-fA-F]|[dD][0-7])[0-9a-fA-F]{2})"""
 _CONTROL = r"\x00-\x08\x0B-\x1F\x7F"
 """The characters that need an escape. Some templates write tabs and line breaks without one."""
@@ -23,6 +22,7 @@ _SINGLE_QUOTED = rf"'([^'\\{_CONTROL}]|{_ESCAPE})*'"
 _DOUBLE_QUOTED = rf'"([^"\\{_CONTROL}]|{_ESCAPE})*"'
 _ANY_STRING = f"/{_SINGLE_QUOTED}/ | /{_DOUBLE_QUOTED}/"
 _PLAIN_KEY = r"/'[^'\\\x00-\x1F\x7F]*'/"
+"""A single-quoted key without escapes."""
 
 
 class PythonWriter(JsonWriter):
@@ -40,9 +40,10 @@ class PythonWriter(JsonWriter):
         printed = repr(value)
         if isinstance(value, str) and not re.fullmatch(f"{_SINGLE_QUOTED}|{_DOUBLE_QUOTED}", printed):
             return terminals.literal(value)
-        return f"({terminals.literal(value)} | {_text(printed)})"
+        return f"({terminals.literal(value)} | {lark_string(printed)})"
 
     def _others(self, shape: ObjectShape) -> list[str]:
+        """Return the rules of the properties that the schema does not list, with keys in either kind of quotes."""
         json_rules = super()._others(shape)
         if shape.key_rules or not json_rules:
             return json_rules
@@ -63,8 +64,8 @@ class PythonCallWriter(JsonWriter):
         return f'{self._punctuation["{"]} ")"'
 
     def _members(self, listed: dict[str, ShapeUnion]) -> dict[str, str]:
-        keys = {name: name if re.fullmatch(PYTHON_WORD, name) else _text(name) for name in listed}
-        return {name: f"{_text(keys[name] + '=')} {self._values.rule(node)}" for name, node in listed.items()}
+        keys = {name: name if re.fullmatch(PYTHON_WORD, name) else lark_string(name) for name in listed}
+        return {name: f"{lark_string(keys[name] + '=')} {self._values.rule(node)}" for name, node in listed.items()}
 
     def _others(self, shape: ObjectShape) -> list[str]:
         pairs = self._shapes.unlisted(shape)
@@ -76,8 +77,5 @@ class PythonCallWriter(JsonWriter):
 
 
 def _excluding(texts: list[str]) -> str:
-    return f" & ~({' | '.join(map(_text, texts))})" if texts else ""
-
-
-def _text(text: str) -> str:
-    return json.dumps(text, ensure_ascii=False)
+    """Return the suffix that keeps a terminal from matching any of these texts."""
+    return f" & ~({' | '.join(map(lark_string, texts))})" if texts else ""

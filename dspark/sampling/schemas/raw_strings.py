@@ -25,7 +25,7 @@ _OPEN_ENDED_PATTERN = re.compile(r"[^|]*(?<!\\)(\]|\.|\\[dwsDWS])[+*]\$")
 
 @dataclass(frozen=True, slots=True)
 class RawString:
-    """The `terminal` of a string, the keywords that it enforces with their values, and unenforced keywords' paths."""
+    """The `terminal` of a string, the (keyword, value) pairs that it enforces, and the paths of unenforced keywords."""
 
     terminal: str
     enforced: list[tuple[str, Any]]
@@ -60,12 +60,12 @@ def not_ending_with(markup: Pieces) -> str:
 
 @cache
 def within_tags(tags: Tags) -> str:
-    """Return the terminal of the texts in which the parser finds no end of a string."""
+    """Return the terminal of the texts that can stand between these XML tags, without ending the string early."""
     intersected_terminals = [without(*(end.pieces for end in string_ends.all_ends(tags)))]
     if first_ends := string_ends.ends_at_start(tags):
         intersected_terminals.append(f"~(({_any_of(end.pieces for end in first_ends)}) {terminals.ANY_BYTES})")
     if not tags.has_own_lines:
-        # The markup after the string would turn a trailing closing tag into an end.
+        # A trailing closing tag would count as the string's end, because markup follows it.
         intersected_terminals.append(not_ending_with((tags.value_end,)))
     return " & ".join(intersected_terminals)
 
@@ -81,6 +81,7 @@ def raw_string(schema: Schema, string: ScalarShape, undelimited: str) -> RawStri
     unenforced = []
     for path, condition in string.conditions or ():
         body = terminals.raw_condition(condition, enforces_formats=schema.replaces_json)
+        # The quote stands for the delimiter. A keyword is enforced only if llguidance can compile the result.
         if body is not None and not terminals.problem(f'({" & ".join([*intersected_terminals, body])}) "\\""'):
             intersected_terminals.append(body)
             enforced += condition.items()

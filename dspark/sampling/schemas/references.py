@@ -8,6 +8,7 @@ from urllib.parse import unquote, urljoin
 from dspark.sampling.schemas.source import SCHEMAS_BY_NAME
 
 Path = tuple[str | int, ...]
+"""The keys and indices that lead from the document's root to a subschema or keyword."""
 REFERENCE_KEYWORDS = ("$ref", "$dynamicRef", "$recursiveRef")
 
 
@@ -26,14 +27,15 @@ class Subschema(NamedTuple):
 class References:
     """An index of a document's ids and anchors.
 
-    A *resource* is the root, or a subschema with an `$id`. A reference means what JSON Schema says: it is relative to
-    the resource around it. Generators often nest schemas without adjusting their references. So a reference that
-    leads nowhere by that rule may still mean a pointer from the root, or the only id or anchor with its name.
+    A *resource* is the root, or a subschema with an `$id`. By JSON Schema, a reference is relative to the resource
+    around it. But generators often nest schemas without adjusting their references. So a reference that has no target
+    by that rule is also tried as a pointer from the root, or as the only id or anchor with its name.
     """
 
     def __init__(self, root: object) -> None:
         self._root = Subschema((), root)
         self._resources: dict[Path, tuple[str, Subschema]] = {(): ("", self._root)}
+        """The URI and the subschema of each resource, by its path."""
         self._by_uri: dict[str, list[Subschema]] = defaultdict(list)
         self._by_file_name: dict[str, list[Subschema]] = defaultdict(list)
         self._by_anchor: dict[str, list[Subschema]] = defaultdict(list)
@@ -50,7 +52,7 @@ class References:
         address, _, fragment = reference.partition("#")
         fragment = unquote(fragment)
         if keyword_path[-1] != "$ref":
-            # With several candidates, the target depends on the way by which a value gets here.
+            # This raises if a dynamic reference has several candidates, since its target then depends on the value.
             _unambiguous_target(self._by_dynamic_anchor[fragment], keyword_path)
         base_uri, enclosing = self._resource_around(keyword_path)
         resource: Subschema | None = enclosing
@@ -59,11 +61,12 @@ class References:
             resource = _unambiguous_target(candidates, keyword_path)
         if resource is None:
             return None
-        if not fragment or fragment.startswith("/"):
-            return _follow_pointer(resource, fragment) or (None if address else _follow_pointer(self._root, fragment))
+        if not fragment or fragment.startswith("/"):  # a JSON pointer
+            target = _follow_pointer(resource, fragment)
+            return target if target or address else _follow_pointer(self._root, fragment)
         anchored = self._by_anchor[fragment]
         in_resource = [subschema for subschema in anchored if self._resource_around(subschema.path)[1] is resource]
-        return _unambiguous_target(in_resource or ([] if address else anchored), keyword_path)
+        return _unambiguous_target(in_resource if in_resource or address else anchored, keyword_path)
 
     def _add(self, subschema: Subschema) -> None:
         path, schema = subschema
@@ -82,7 +85,7 @@ class References:
                 self._by_anchor[name].append(subschema)
 
     def _resource_around(self, path: Path) -> tuple[str, Subschema]:
-        """Return the innermost resource that contains `path`, with its URI."""
+        """Return the URI and the subschema of the innermost resource that contains `path`."""
         while path not in self._resources:
             path = path[:-1]
         return self._resources[path]

@@ -54,11 +54,11 @@ def _writer_of(notation: Notation) -> type[JsonWriter]:
 
 
 def _describe_gaps(schema: Schema, shapes: ShapeGraph, unenforced: list[Path]) -> SchemaGaps:
-    """Return the gaps of a schema that some texts of its grammar break. Raises ValueError if it cannot be validated."""
-    form = StandardForm(json.loads(schema.source))
-    build_validator(form.document)  # a failure must come before the answer is generated
-    # llguidance compiles some patterns that are too large for the validator.
-    ignored_paths = [path for path in form.dropped if path in unenforced or not _is_pattern_of(shapes, path)]
+    """Return the gaps of a schema that its grammar does not fully enforce. Raises ValueError if no validator can."""
+    standard_form = StandardForm(json.loads(schema.source))
+    build_validator(standard_form.document)  # so that a failure comes before the answer is generated
+    # The validator drops patterns that are too large for it. They are not ignored if the grammar enforces them.
+    ignored_paths = [path for path in standard_form.dropped if path in unenforced or not _is_pattern_of(shapes, path)]
     if ignored_paths and not schema.tolerates_mistakes:
         raise ValueError(
             f"{dotted(ignored_paths[0])[1:]} can be neither enforced nor validated; correct it, or remove it"
@@ -67,9 +67,10 @@ def _describe_gaps(schema: Schema, shapes: ShapeGraph, unenforced: list[Path]) -
     def name_keywords(paths: list[Path]) -> tuple[str, ...]:
         return tuple(dict.fromkeys(schema.name + dotted(path) for path in paths))
 
-    check = SchemaCheck(schema.name, schema.arguments, json.dumps(form.document))
+    check = SchemaCheck(schema.name, schema.arguments, json.dumps(standard_form.document))
     return SchemaGaps(name_keywords(unenforced), name_keywords(ignored_paths), (check,))
 
 
 def _is_pattern_of(shapes: ShapeGraph, path: Path) -> bool:
+    """Return whether `path` leads to a regular expression of a subschema that is part of the graph."""
     return path[-1] in ("pattern", "patternProperties") and shapes.includes(path[:-1])

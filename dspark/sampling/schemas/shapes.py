@@ -1,9 +1,10 @@
 """Turns a JSON schema into a graph of the values that it allows: unions, objects, arrays and scalars.
 
-The graph is independent of the output syntax, and the writers turn it into grammar rules for JSON, XML or Python. Its
-input is *parts*, the constraints that a value must all satisfy (see `parts`). A *path* locates a keyword in the schema.
+The graph is independent of the output syntax, and the writers turn it into grammar rules for JSON, XML or Python. Each
+*node* is a `ShapeUnion`. It is made from *parts*, the constraints that a value must all satisfy (see `parts`).
+
 A *terminal* is a lexer rule in llguidance's Lark syntax, and an *inline schema* is a `%json` rule, which llguidance
-compiles itself. With `forgiving`, a malformed keyword is ignored instead of refused.
+compiles itself. A `Path` locates a keyword in the schema.
 """
 
 import json
@@ -63,8 +64,9 @@ class ShapeUnion:
 class ScalarShape:
     """A string, number, boolean or null. `terminal` matches its JSON text, and may be an inline schema.
 
-    Other notations need what the terminal was made from: an enum's `values`, or a string's `conditions` with their
-    paths. A number has neither, and `has_bounds` says whether it has a minimum or a maximum.
+    Other notations need what the terminal was made from. An enum, a boolean and null have `values`. A string has
+    `conditions`: its keywords with their paths, so [] means any string. A number has neither, and `has_bounds` says
+    whether it has a minimum or a maximum.
     """
 
     terminal: str
@@ -86,10 +88,11 @@ class ArrayShape:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ObjectShape:
-    """An object with `listed` properties. `others` holds a key and a value for each class of unlisted properties.
+    """An object whose schema names the `listed` properties.
 
-    `counts` holds the paths of `minProperties` and `maxProperties`, and `key_rules` holds the paths of
-    `patternProperties` and `propertyNames`, so that a writer can report them as unenforced.
+    `others` has the nodes of the key and the value for each class of further properties, such as those of one pattern.
+    So that a writer can report them as unenforced, `counts` holds the paths of `minProperties` and `maxProperties`, and
+    `key_rules` the paths of `patternProperties` and `propertyNames`.
     """
 
     listed: dict[str, ShapeUnion]
@@ -107,7 +110,7 @@ Option = ScalarShape | ShapeUnion | ArrayShape | ObjectShape
 def read_shapes(schema: Schema) -> tuple[ShapeGraph, list[Path]]:
     """Return a schema's graph and the paths that are unenforced so far. Raises ValueError.
 
-    An unsatisfiable schema of a non-strict tool allows any object instead, and is reported as the empty path.
+    If the schema of a non-strict tool is unsatisfiable, it allows any object instead. The empty path reports that.
     """
     document = json.loads(schema.source)
     forgiving = schema.tolerates_mistakes
@@ -122,17 +125,21 @@ def read_shapes(schema: Schema) -> tuple[ShapeGraph, list[Path]]:
 
 
 class ShapeGraph:
-    """The graph of one schema. `possible` holds the nodes that some finite text satisfies."""
+    """The graph of one schema. With `forgiving`, a malformed keyword is ignored instead of refused.
+
+    `possible` holds the nodes that some finite text satisfies. A recursive schema may have others.
+    """
 
     def __init__(self, schema: object, forgiving: bool) -> None:
         self._reader = PartReader(schema, forgiving)
         self._nodes: dict[Parts, ShapeUnion] = {}
-        self._pending: list[tuple[Parts, ShapeUnion]] = []
-        self._keys: list[ShapeUnion] = []
+        self._unfilled_nodes: list[tuple[Parts, ShapeUnion]] = []
+        self._key_nodes: list[ShapeUnion] = []
         self.root = self._node(self._reader.at((), schema))
-        while self._pending:
-            self._fill(*self._pending.pop())
-        self.possible = set(self._keys)
+        while self._unfilled_nodes:
+            self._fill(*self._unfilled_nodes.pop())
+        # Mark nodes as possible until a pass finds no further node.
+        self.possible = set(self._key_nodes)
         unproven_nodes = list(reversed(self._nodes.values()))  # children first, so that few passes are needed
         previous_count = None
         while previous_count != len(unproven_nodes):
@@ -166,9 +173,9 @@ class ShapeGraph:
     def leaves(self, node: ShapeUnion) -> Iterator[ScalarShape | ArrayShape | ObjectShape]:
         """Yield a node's satisfiable options, with nested unions flattened."""
         for union in self.unions(node):
-            yield from (
-                option for option in filter(self.is_possible, union.options) if not isinstance(option, ShapeUnion)
-            )
+            for option in union.options:
+                if not isinstance(option, ShapeUnion) and self.is_possible(option):
+                    yield option
 
     def unlisted(self, shape: ObjectShape) -> list[tuple[ShapeUnion, ShapeUnion]]:
         """Return the key and the value of each satisfiable class of an object's unlisted properties."""
@@ -197,10 +204,11 @@ class ShapeGraph:
         parts = tuple(dict.fromkeys(parts))
         if parts not in self._nodes:
             self._nodes[parts] = ShapeUnion()
-            self._pending.append((parts, self._nodes[parts]))
+            self._unfilled_nodes.append((parts, self._nodes[parts]))
         return self._nodes[parts]
 
     def _fill(self, parts: Parts, node: ShapeUnion) -> None:
+        """Give a node its options. The first union among its parts becomes one option per branch."""
         for index, part in enumerate(parts):
             if part.branches is not None:
                 node.unenforced += part.unenforced
@@ -212,9 +220,10 @@ class ShapeGraph:
             self._fill_enum(parts, [value for value in values.values() if _fits(value, types, parts)], node)
             return
         if not values_of(parts, "type"):  # a schema with properties means an object
-            types = {
+            implied_types = {
                 kind for kind, names in _KEYWORDS_BY_TYPE.items() if any(values_of(parts, name) for name in names)
-            } or types
+            }
+            types = implied_types or types
         for kind in filter(types.__contains__, TYPES):
             if kind == "object":
                 node.options.append(self._object(parts, node.unenforced))
@@ -229,7 +238,7 @@ class ShapeGraph:
         node.values = scalars if len(scalars) == len(values) else None
         enum_path = next(part.path for part in parts if part.keywords.keys() & {"enum", "const"})
         for value in values:
-            # As a schema of its own: one terminal for it would swallow the bracket that other options begin with.
+            # Each becomes a schema, since a single terminal would swallow the bracket that other options begin with.
             if isinstance(value, list | dict):
                 constant_parts = self._reader.at((*enum_path, "const", repr(value)), _schema_of_constant(value))
                 node.options.append(self._node((*constant_parts, *map(_without_enum, parts))))
@@ -254,11 +263,10 @@ class ShapeGraph:
         required = [name for names in values_of(parts, "required") for name in names]
         names = [*(name for properties in values_of(parts, "properties") for name in properties), *required]
         min_count, max_count = _count_range(parts, "Properties")
-        # Whoever lists properties expects no others, unless the schema speaks of them.
+        # A schema that lists properties allows no others, unless it mentions them.
         expects_others = values_of(parts, "additionalProperties") or min_count > len(set(names))
-        is_open = bool(expects_others) or not any(
-            values_of(parts, "properties") + values_of(parts, "patternProperties")
-        )
+        lists_properties = any(values_of(parts, "properties") + values_of(parts, "patternProperties"))
+        is_open = bool(expects_others) or not lists_properties
         property_name_parts = [part for part in parts if "propertyNames" in part.keywords]
         keys = tuple(key for part in property_name_parts for key in self._reader.below(part, "propertyNames"))
         if (allowed_names := listed_values(key.keywords for key in keys)) is not None:
@@ -314,8 +322,8 @@ class ShapeGraph:
                 conditions.append(f"~({' | '.join(excluded_keys)})")
             key = " & ".join(conditions)
             if not patterns or not problem(key):
-                self._keys.append(ShapeUnion([ScalarShape(key)]))
-                yield self._keys[-1], self._value(parts, None, set() if pattern is None else {pattern})
+                self._key_nodes.append(ShapeUnion([ScalarShape(key)]))
+                yield self._key_nodes[-1], self._value(parts, None, set() if pattern is None else {pattern})
 
     def _value(self, parts: Parts, name: str | None, matched: set[str]) -> ShapeUnion:
         """Return the node for the property `name`, or for an unlisted one, whose key matches the patterns `matched`."""
@@ -327,10 +335,11 @@ class ShapeGraph:
                 for pattern in keywords.get("patternProperties", ())
                 if pattern in matched
             ]
-            subschema_paths += (
-                [("properties", name)] if name is not None and name in keywords.get("properties", ()) else []
-            )
-            for steps in subschema_paths or ([("additionalProperties",)] if "additionalProperties" in keywords else []):
+            if name is not None and name in keywords.get("properties", ()):
+                subschema_paths.append(("properties", name))
+            if not subschema_paths and "additionalProperties" in keywords:
+                subschema_paths.append(("additionalProperties",))
+            for steps in subschema_paths:
                 value_parts += self._reader.below(part, *steps)
         return self._node(tuple(value_parts))
 
@@ -365,7 +374,7 @@ def _matches(pattern: str, text: str) -> bool:
 
 
 def _fits(value: Any, types: set[str], parts: Parts) -> bool:
-    """Whether a listed value meets the keywords beside the list."""
+    """Return whether a value of an enum satisfies the other keywords of `parts`."""
     if _PYTHON_TYPES.get(type(value), "object") not in types:
         return False
     if isinstance(value, str):

@@ -33,25 +33,19 @@ class Schema:
     strict: bool = False
     """Whether a keyword that cannot be enforced is an error."""
     arguments: bool = False
-    """Whether it describes a tool call.
-
-    Properties then come in any order, and mistakes are tolerated unless `strict`.
-    """
+    """Whether it describes a tool call's arguments. Properties may then come in any order."""
     whitespace: str | None = None
     """A regular expression for the white space in an answer, or None for the style of `json.dumps`."""
     notation: Notation = "json"
     """The notation in which the model writes a call's arguments."""
     special: tuple[tuple[str, int], ...] = ()
-    """The special tokens of that notation, each with its id."""
+    """The text and the id of each special token of that notation."""
     replaces_json: bool = False
-    """Whether the notation replaces calls in JSON, on whose keywords clients may rely.
-
-    Every keyword that JSON can enforce is then enforced.
-    """
+    """Whether the notation stands in for calls in JSON, so that it must enforce every keyword that JSON can."""
 
     @property
     def tolerates_mistakes(self) -> bool:
-        """Whether a malformed keyword is dropped. An agent's user cannot correct the tools of others."""
+        """Whether a malformed keyword is dropped instead of refused, since an agent's user cannot correct its tools."""
         return self.arguments and not self.strict
 
     @classmethod

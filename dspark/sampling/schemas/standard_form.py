@@ -4,7 +4,7 @@ The grammar that constrains decoding cannot enforce every keyword, so a validato
 must read the schema alike.
 
 Other dialects are translated, and every reference points into the document's own `$defs`. So the validator sees no id
-and no address. A keyword that cannot be read is dropped, and with it whatever might then reject a valid value.
+and no address. A keyword that cannot be read is dropped, and so is any keyword that might then reject a valid value.
 """
 
 from typing import Any
@@ -16,7 +16,7 @@ from dspark.sampling.schemas.source import SCHEMAS_BY_NAME, SUBSCHEMA_KEYWORDS
 from dspark.sampling.schemas.terminals import FORMATS
 
 _NON_MONOTONIC_KEYWORDS = ("not", "if", "oneOf", "maxContains", "unevaluatedItems", "unevaluatedProperties")
-"""The keywords that can reject more values once a keyword near them has been dropped."""
+"""The keywords that can reject more values once a keyword within or beside them has been dropped."""
 
 
 class StandardForm:
@@ -29,6 +29,7 @@ class StandardForm:
         self.dropped: list[Path] = []
         self._references = References(root)
         self._definition_names: dict[Path, str] = {}
+        """The name in `$defs` of each subschema that a reference points to."""
         self._uncopied_targets: list[tuple[Path, object]] = []
         self._targets_by_reference: dict[Path, Path] = {}
         self._copies: list[tuple[Path, dict[str, Any]]] = []
@@ -42,6 +43,7 @@ class StandardForm:
         self.document = {"allOf": [root_copy], "$defs": definitions}
 
     def _copy(self, path: Path, schema: object) -> object:
+        """Return the rewritten subschema at `path`."""
         if isinstance(schema, bool):
             return schema
         if not isinstance(schema, dict):
@@ -53,8 +55,8 @@ class StandardForm:
         copy = {keyword: self._copy_value((*path, keyword), value) for keyword, value in keywords.items()}
         for keyword in REFERENCE_KEYWORDS:
             if keyword in copy:
-                copy.setdefault("allOf", []).append(self._refer((*path, keyword), copy.pop(keyword)))
-        if "format" in copy:  # only the formats that a grammar knows are more than a comment
+                copy.setdefault("allOf", []).append(self._copy_reference((*path, keyword), copy.pop(keyword)))
+        if "format" in copy:  # only the formats that a grammar knows are validated
             copy.setdefault("allOf", []).append(_format_condition(copy.pop("format")))
         self._copies.append((path, copy))
         result = _without_empty_lists(copy)
@@ -74,7 +76,8 @@ class StandardForm:
             return [self._copy((*path, index), schema) for index, schema in enumerate(value)]
         return self._copy(path, value)
 
-    def _refer(self, keyword_path: Path, reference: str) -> object:
+    def _copy_reference(self, keyword_path: Path, reference: str) -> object:
+        """Return a `$ref` into `$defs` in place of this reference, or True (any value) if it has no target."""
         target = self._references.resolve(keyword_path, reference)
         if target is None:
             self.dropped.append(keyword_path)
@@ -99,6 +102,7 @@ class StandardForm:
         weakened = self._list_weakened_paths()
         for path, copy in self._copies:
             for keyword in filter(copy.__contains__, _NON_MONOTONIC_KEYWORDS):
+                # `not`, `if` and `oneOf` depend on their own subschemas, and the others on the whole schema at `path`.
                 scope = (*path, keyword) if keyword in SUBSCHEMA_KEYWORDS and "unevaluated" not in keyword else path
                 if scope in weakened:
                     self.dropped.append((*path, keyword))

@@ -1,8 +1,10 @@
 """Defines where a string argument of an XML tool call ends, for both the decoding grammar and the output parser.
 
-Such a string has no escapes, so it may contain its own closing tag as plain text: a *mention*. A model may also
-misplace, misspell or omit the closing tag: a *slip*. What follows tells the two apart, since only after a slip do the
-call's tags go on. `Tags` holds the tags of one model family. `Pieces` is a sequence of literal texts and patterns.
+Such a string has no escapes, so it may contain its own closing tag as plain text. A model may also misplace, misspell
+or omit the closing tag, which is called a *slip*. The text that follows tells the two cases apart, since only after a
+real end do the call's next tags come.
+
+`Tags` holds the tags of one model family. `Pieces` is a sequence of literal texts and patterns.
 """
 
 import re
@@ -18,7 +20,7 @@ _BLANKS = re.compile(r"[ \t\r]{0,8}")
 _MISSPELLING = re.compile(r"(?:[0-9A-Za-z_\/]{1,12}>?)?")
 """What models write in place of the tag's last character, as in `</parameter1>` and `</parameter/>`."""
 _MISSPELLING_WITHOUT_WORD = re.compile(r"(?:[0-9_\/][0-9A-Za-z_\/]{0,11}>?)?")
-"""The misspellings that make no other word, as `</parameters>` does."""
+"""The misspellings that do not begin with a letter, and so cannot form another tag, as `</parameters>` does."""
 _COMMON_TAG = re.compile(r'</?[a-z]+(?:>| [a-z]+=")')
 """Markup that ordinary XML and HTML files have too, such as `<param name="`. It is no evidence of a slip."""
 
@@ -27,7 +29,7 @@ _COMMON_TAG = re.compile(r'</?[a-z]+(?:>| [a-z]+=")')
 class StringEnd:
     """The markup `closing`, which ends a string if `following` comes after it.
 
-    Each pattern among the pieces must also match every prefix of its matches.
+    Each pattern among the pieces must also match every prefix of its matches, so that a streamed end is recognized.
     """
 
     closing: Pieces
@@ -39,7 +41,7 @@ class StringEnd:
 
 
 def exact_ends(tags: Tags) -> list[StringEnd]:
-    """Return the ends by the correct tag. Within a line, that tag is a mention if ordinary text follows it."""
+    """Return the ends by the correct tag. Within a line, it ends the string only before a line break or another tag."""
     if tags.has_own_lines:
         return [StringEnd((tags.value_end,))]
     first_characters = dict.fromkeys(("\n", tags.key_start[0], tags.end[0]))
@@ -68,7 +70,7 @@ def _misspelling(tags: Tags) -> re.Pattern[str]:
 
 
 def unmistakable_markup(tags: Tags) -> list[Pieces]:
-    """Return the markup that ends a string without a closing tag, if it begins a line.
+    """Return the markup that ends a string even though the closing tag is missing, if that markup begins a line.
 
     A single tag such as `</function>` is not enough, since it may be the last line of a file.
     """
@@ -87,7 +89,7 @@ def all_ends(tags: Tags) -> list[StringEnd]:
 
 
 def ends_at_start(tags: Tags) -> list[StringEnd]:
-    """Return the further ends of an empty string. Only a value on its own lines has them: it begins a line."""
+    """Return the further ends that an empty string has, if values are on their own lines and so begin a line."""
     return [StringEnd((), following) for following in unmistakable_markup(tags)] if tags.has_own_lines else []
 
 
@@ -104,14 +106,14 @@ class EndFinder:
         complete_patterns = (
             f"{anchor}{as_regex(end.closing)}(?={as_regex(end.following)})" for anchor, end in anchored
         )
-        self._whole = re.compile("|".join(complete_patterns))
-        self._whole_or_cut = re.compile("|".join(anchor + _whole_or_cut(end.pieces) for anchor, end in anchored))
+        self._complete_pattern = re.compile("|".join(complete_patterns))
+        self._partial_pattern = re.compile("|".join(anchor + _as_partial_regex(end.pieces) for anchor, end in anchored))
 
     def split(self, text: str) -> tuple[str, str | None]:
-        """Return the beginning of `text` that is certain to be the string, and the closing markup if that follows."""
-        possible_end = self._whole_or_cut.search(text)
+        """Return (the start of `text` that certainly belongs to the string, the closing markup after it or None)."""
+        possible_end = self._partial_pattern.search(text)
         assert possible_end is not None
-        complete_end = self._whole.match(text, possible_end.start())
+        complete_end = self._complete_pattern.match(text, possible_end.start())
         return text[: possible_end.start()], complete_end[0] if complete_end else None
 
 
@@ -131,7 +133,7 @@ def end_finders(tags: Tags) -> EndFinders:
     return EndFinders(EndFinder(ends, ends_at_start(tags)), EndFinder(ends), EndFinder([cdata_end(tags)]))
 
 
-def _whole_or_cut(pieces: Pieces) -> str:
+def _as_partial_regex(pieces: Pieces) -> str:
     """Return a regular expression for `pieces`, and for any prefix of them at the end of the text."""
     return "".join(
         "".join(rf"(?:{re.escape(letter)}|\Z)" for letter in piece) if isinstance(piece, str) else piece.pattern

@@ -1,7 +1,7 @@
 """The description of an XML-like notation for tool call arguments. It is plain data, so that JSON can carry it.
 
 In Qwen3-Coder's `<parameter=city>`, `key_start` is `<parameter=` and `key_end` is `>\\n`. The grammar and the
-output parser both read this description. `BREAKS` matches up to two line breaks, and *kinds* are JSON types.
+output parser both read this description. `BREAKS` matches up to two line breaks.
 """
 
 from dataclasses import dataclass
@@ -32,13 +32,13 @@ class Tags:
     has_cdata: bool = False
     """Whether a string may be in a CDATA section."""
     item_key: str = ""
-    """The key of an array's items, if values are nested elements. `value_end` is then the prefix of every tag."""
+    """The tag name of an array's items, if values nest as in `elements`. `value_end` is then every tag's prefix."""
     outer_end: str = ""
     """A further tag that always follows `end`, after `BREAKS`."""
 
     @property
     def has_own_lines(self) -> bool:
-        """Whether a value has lines of its own, so that its closing tag begins a line."""
+        """Whether a value stands on separate lines, so that its closing tag begins a line."""
         return self.value_end.startswith("\n")
 
     @property
@@ -54,11 +54,11 @@ class Tags:
 
     @property
     def key_pattern(self) -> str:
-        """A regular expression for the keys that these tags can enclose."""
+        """A regular expression for a key: any characters but a line break and the first character of `key_end`."""
         return rf"[^\x{{{ord(self.key_end[0]):x}}}\n]+"
 
     def starts(self, kinds: frozenset[str]) -> list[tuple[Pieces, frozenset[str]]]:
-        """Return the ways in which a value of these kinds may begin, each with the kinds that it can then have."""
+        """Return each markup that may precede a value of the JSON types `kinds`, with the types that it then has."""
         if self.typed_starts:
             return [((start,), frozenset(announced)) for start, announced in self.typed_starts]
         if self.value_start.startswith("\n"):

@@ -17,11 +17,9 @@ if TYPE_CHECKING:  # every server imports this module, but only a request with a
     from llguidance import LLTokenizer
 
 MAX_DIGITS = 20
-"""The maximum number of digits on each side of the decimal point, which is enough for a 64-bit integer.
-
-Without a limit, a model might never stop writing digits.
-"""
+"""The most digits on each side of the decimal point. It suffices for an int64, and stops a model from writing on."""
 IMPOSSIBLE = "no text matches it"
+"""The result of `problem` for a terminal that is valid but unsatisfiable."""
 ANY_KEY = r'/"([^"\\\x00-\x1F\x7F]|\\["\\bfnrt])*"/'
 ANY_STRING = (
     r'/"([^"\\\x00-\x1F\x7F]|\\(["\\\/bfnrt]|u([0-9a-cA-CefEF][0-9a-fA-F]|[dD][0-7])[0-9a-fA-F]{2}'
@@ -31,23 +29,23 @@ ANY_STRING = (
 PLAIN_KEY = r'/"[^"\\\x00-\x1F\x7F]*"/'
 """A key without escapes, so that a pattern sees the key itself."""
 ANY_BYTES = r"(~/[^\s\S]/)"
-"""Any bytes at all, for the rest of a text that a negation rules out.
+"""A terminal for any bytes at all. It ends the patterns within a negation, such as "does not contain this tag".
 
-The lexer sees at once that nothing is outside this terminal. With `.*`, which matches only valid UTF-8, it would try
-every character that a `maxLength` still allows, and exceed its limits.
+The lexer sees at once that this matches everything. With `.*`, which matches only valid UTF-8, it would try every
+character that a `maxLength` still allows, and exceed its limits.
 """
 
 _EXACT_DIGITS = 15  # the digits of a double; with more, a number below an exclusive bound could round to it
 FORMATS: dict[str, dict[str, Any]] = {
     **{name: {"format": name} for name in ("date", "email", "hostname", "ipv4", "ipv6", "uuid", "uri")},
     **{name: {"format": name, "maxLength": 40} for name in ("date-time", "time", "duration")},
-    **{f"uuid{n}": {"format": "uuid", "pattern": f"^.{{14}}{n}.{{4}}[89abAB]"} for n in range(1, 9)},
+    **{f"uuid{version}": {"format": "uuid", "pattern": f"^.{{14}}{version}.{{4}}[89abAB]"} for version in range(1, 9)},
 }
 """The keywords that llguidance gets for each known `format`. `maxLength` keeps a model from writing for ever."""
 
 
 def literal(value: object) -> str:
-    """The JSON text of a value, as a string of Lark."""
+    """Return a Lark string literal that matches the JSON text of a value."""
     return json.dumps(json.dumps(value, ensure_ascii=False), ensure_ascii=False)
 
 
@@ -88,9 +86,9 @@ def problem(body: str) -> str:
 
     source = f"start: {body}" if body.startswith("%json") else f"start: T\nT: {body}"
     matcher = LLMatcher(_byte_tokenizer(), source, log_level=0, limits=LLParserLimits(verbose_errors=False))
-    for _ in range(3):  # past the opening quote
-        allowed = int.from_bytes(matcher.compute_bitmask(), "little")
-        if matcher.is_stopped() or not matcher.consume_token(allowed.bit_length() - 1):
+    for _ in range(3):  # some errors show only after the opening quote, so feed the matcher a few allowed bytes
+        allowed_bits = int.from_bytes(matcher.compute_bitmask(), "little")
+        if matcher.is_stopped() or not matcher.consume_token(allowed_bits.bit_length() - 1):
             break
     error = matcher.get_error()
     return IMPOSSIBLE if "Unsatisfiable" in error or "NoExtensionBias" in error else error
@@ -119,44 +117,48 @@ def raw_condition(condition: Mapping[str, Any], *, enforces_formats: bool) -> st
 
 
 def _containing(pattern: str, wildcard: str) -> str:
-    """Return a regular expression for the whole texts that contain a match of `pattern`.
+    """Return a regular expression for the whole texts that contain a match of `pattern`. `wildcard` matches any text.
 
     An anchor in the middle of the pattern stays there, and llguidance then refuses it.
     """
-    options = []
+    # Split at each top-level `|`, skipping escapes and character classes, since each alternative has its own anchors.
+    alternatives = []
     depth = 0
     start = 0
     for match in re.finditer(r"\\.|\[(?:\\.|[^]\\])*\]|[()|]", pattern):
         depth += {"(": 1, ")": -1}.get(match[0], 0)
         if match[0] == "|" and not depth:
-            options.append(pattern[start : match.start()])
+            alternatives.append(pattern[start : match.start()])
             start = match.end()
-    full_options = []
-    for option in (*options, pattern[start:]):
-        has_end_anchor = re.search(r"(?<!\\)(\\\\)*\$\Z", option)
-        inner = (option[:-1] if has_end_anchor else option).removeprefix("^")
-        full_options.append(
-            f"{'' if option.startswith('^') else wildcard}(?:{inner}){'' if has_end_anchor else wildcard}"
-        )
-    return f"(?:{'|'.join(full_options)})"
+    padded_alternatives = []
+    for alternative in (*alternatives, pattern[start:]):
+        has_end_anchor = re.search(r"(?<!\\)(\\\\)*\$\Z", alternative)
+        inner = (alternative[:-1] if has_end_anchor else alternative).removeprefix("^")
+        before = "" if alternative.startswith("^") else wildcard
+        after = "" if has_end_anchor else wildcard
+        padded_alternatives.append(f"{before}(?:{inner}){after}")
+    return f"(?:{'|'.join(padded_alternatives)})"
 
 
 def number(integer: bool, bounds: Iterable[tuple[str, float]]) -> str:
     """Return the terminal of a number within `bounds`, which pairs keywords such as `minimum` with their values."""
     limits = [(keyword, Decimal(repr(value))) for keyword, value in bounds]
-    # The largest double, which generators give as a bound, says nothing about numbers of this length.
+    # Drop a huge bound that all numbers of `MAX_DIGITS` satisfy, such as the largest double that generators write.
+    # `Decimal.adjusted` is the exponent of the leading digit.
     limits = [
         (name, bound) for name, bound in limits if bound.adjusted() < MAX_DIGITS or (bound < 0) != _is_lower_bound(name)
     ]
     digits = max([MAX_DIGITS, *(bound.adjusted() + 2 for _, bound in limits if bound.adjusted() >= MAX_DIGITS)])
-    shape = f"-?(0|[1-9][0-9]{{0,{digits - 1}}})"
+    pattern = f"-?(0|[1-9][0-9]{{0,{digits - 1}}})"
     if not integer and limits:
-        shape += rf"(\.[0-9]{{1,{max([_EXACT_DIGITS, *(2 - bound.adjusted() for _, bound in limits)])}}})?"
+        pattern += rf"(\.[0-9]{{1,{max([_EXACT_DIGITS, *(2 - bound.adjusted() for _, bound in limits)])}}})?"
     elif not integer:
-        shape += rf"(\.[0-9]{{1,{MAX_DIGITS}}})?([eE](-[0-9]{{1,3}}|\+?(1[0-9]|2[0-7]|[0-9])?[0-9]))?"
+        pattern += rf"(\.[0-9]{{1,{MAX_DIGITS}}})?([eE](-[0-9]{{1,3}}|\+?(1[0-9]|2[0-7]|[0-9])?[0-9]))?"
     if not limits:
-        return f"/{shape}/"
-    return " & ".join([f"/{shape}/", r"~/-0(\.0*)?/", *(_bound_terminal(keyword, bound) for keyword, bound in limits)])
+        return f"/{pattern}/"
+    return " & ".join(
+        [f"/{pattern}/", r"~/-0(\.0*)?/", *(_bound_terminal(keyword, bound) for keyword, bound in limits)]
+    )
 
 
 def _is_lower_bound(keyword: str) -> bool:
@@ -169,7 +171,7 @@ def _bound_terminal(keyword: str, bound: Decimal) -> str:
     if not bound and not is_lower_bound:
         return "/-.*/" if exclusive else r"/-.*|0(\.0*)?/"
     sign = "-" if bound < 0 else ""
-    # Either the numbers beyond the bound, seen from zero, or all but them.
+    # The terminal matches either the numbers that are further from zero than the bound, or all other numbers.
     allows_beyond = is_lower_bound == (bound >= 0)
     beyond = "|".join(_patterns_above(format(bound.copy_abs(), "f"), or_equal=allows_beyond != exclusive))
     return f"{'' if allows_beyond else '~'}/{sign}({beyond})/"

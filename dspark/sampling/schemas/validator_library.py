@@ -1,4 +1,4 @@
-"""The calls of jsonschema-rs. Its work on a client's schema has no bound, so only child processes make them."""
+"""Wraps jsonschema-rs. Its work on a client's schema has no bound, so only child processes may call these functions."""
 
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,9 @@ The input is the schema's graph of allowed values, from `shapes`. Subclasses in 
 syntaxes. A *terminal* is a lexer rule, and a *member* is a key with its value. An object's *listed* properties are
 named in the schema, and its *others* are not.
 
-An object's rule has a 64-bit parameter with a bit for each property written so far. So properties can come in any
-order, and none twice. A larger object has a rule for each run of 64 properties, and cannot go back to an earlier run.
+To let properties come in any order, and none twice, an object's rule has one of llguidance's 64-bit rule parameters,
+with a bit for each property written so far. A larger object has a rule for each *run* of 64 properties, and cannot go
+back to an earlier run.
 """
 
 import json
@@ -29,16 +30,13 @@ _CALL_PUNCTUATION = {
     **{sign: as_lark((GAP, sign), {}) for sign in "}]"},
     ":": as_lark((COLON,), {}),
 }
-"""The punctuation of tool calls. It is lenient, because forbidding a model's learned layout changes what it says."""
+"""The punctuation of tool calls. It allows various white space, since forbidding a model's habits changes its text."""
 _TOLERATED_KEYWORDS = ("uniqueItems", "oneOf")
-"""The keywords that may stay unenforced even in a strict schema.
-
-Generators write them for every set and union. The finished text is validated against them.
-"""
+"""The keywords that are only validated, even in a strict schema, since generators write them for sets and unions."""
 
 
 class JoinedForms(NamedTuple):
-    """A member's `key`, and the rules for its value joined with a following comma or with the closing bracket.
+    """A member's `key`, and the rules for its value fused with the following comma, or with the closing bracket.
 
     XML needs these for strings with a misspelled closing tag. `before_end` is empty if there is no such form.
     """
@@ -58,7 +56,7 @@ class GrammarBuilder:
         self.lines: list[str] = []
         self._count = 0
         self._forces_bytes = True
-        self._shared: dict[str, str] = {}
+        self._names_by_body: dict[str, str] = {}
 
     def new_name(self) -> str:
         """Return a rule name that has not been used yet."""
@@ -74,7 +72,7 @@ class GrammarBuilder:
 
         Call this for a terminal before a special token, if a negation or an intersection in it may rule out every
         further character. llguidance does not see that such a terminal has ended, and fails an assertion when it tries
-        to force the token. The grammar allows the same texts, but a forced text may then be cut into tokens in any way.
+        to force the token. The grammar still allows the same texts, but the model may then tokenize them in any way.
         """
         if self._forces_bytes:
             self._forces_bytes = False
@@ -82,21 +80,26 @@ class GrammarBuilder:
 
     def rule(self, options: Sequence[str]) -> str:
         """Return the name of a rule with these alternatives, and define it if it is new."""
-        if (body := "\n".join(("", *options))) not in self._shared:
-            self._shared[body] = self.new_name()
-            self.add(self._shared[body], options)
-        return self._shared[body]
+        key = "\n".join(("", *options))  # the leading line break keeps it apart from the bodies of terminals
+        if key not in self._names_by_body:
+            self._names_by_body[key] = self.new_name()
+            self.add(self._names_by_body[key], options)
+        return self._names_by_body[key]
 
     def terminal(self, body: str) -> str:
         """Return the name of a terminal or inline schema with this body, and define it if it is new."""
-        if body not in self._shared:
-            self._shared[body] = self.new_name() if body.startswith("%json") else self.new_name().upper()
-            self.add(self._shared[body], [body])
-        return self._shared[body]
+        if body not in self._names_by_body:
+            # In Lark, the names of terminals are in capitals.
+            self._names_by_body[body] = self.new_name() if body.startswith("%json") else self.new_name().upper()
+            self.add(self._names_by_body[body], [body])
+        return self._names_by_body[body]
 
 
 class JsonWriter:
-    """Adds the rules of one schema to a grammar, and appends the keywords that it cannot enforce to `unenforced`."""
+    """Adds the rules of one schema to a grammar, and appends the keywords that it cannot enforce to `unenforced`.
+
+    Methods that are named after a part of JSON, such as `_scalar`, return its Lark expression, or its alternatives.
+    """
 
     def __init__(self, grammar: GrammarBuilder, schema: Schema, shapes: ShapeGraph, unenforced: list[Path]) -> None:
         self._grammar = grammar
@@ -112,17 +115,16 @@ class JsonWriter:
         start = self._name(root)
         while self._pending:
             node = self._pending.pop()
-            self._grammar.add(
-                self._names[node], [text for option in self._options(node) for text in self._texts(option)]
-            )
+            alternatives = [text for option in self._options(node) for text in self._alternatives(option)]
+            self._grammar.add(self._names[node], alternatives)
         return start
 
     def _punctuation_bodies(self) -> dict[str, str]:
         return _CALL_PUNCTUATION if self._schema.arguments else _punctuation(self._schema.whitespace)
 
     def _scalar(self, scalar: ScalarShape) -> list[str]:
-        is_free = self._schema.arguments and scalar.conditions == []
-        return [self._grammar.terminal(terminals.ANY_STRING if is_free else scalar.terminal)]
+        is_any_string = self._schema.arguments and scalar.conditions == []
+        return [self._grammar.terminal(terminals.ANY_STRING if is_any_string else scalar.terminal)]
 
     def _literal(self, value: object) -> str:
         return terminals.literal(value)
@@ -175,7 +177,7 @@ class JsonWriter:
         has_scalar_branch = any(isinstance(option, ShapeUnion) and _has_terminal(option) for option in enforceable)
         return enforceable if has_scalar_branch else options
 
-    def _texts(self, option: Option) -> list[str]:
+    def _alternatives(self, option: Option) -> list[str]:
         if isinstance(option, ArrayShape):
             return self._array(option)
         if isinstance(option, ObjectShape):
@@ -194,7 +196,8 @@ class JsonWriter:
             values = array.rest.values
             if not first and values is not None and array.min_count <= len(values) <= _PARAMETER_BITS:
                 items: list[tuple[str, list[str]]] = [(self._item(self._literal(value)), []) for value in values]
-                return [*empty, f"{punctuation['[']} {self._selection(items, 0, [], array.min_count, max_count, ']')}"]
+                selection = self._selection(items, 0, [], array.min_count, max_count, end="]")
+                return [*empty, f"{punctuation['[']} {selection}"]
             self.unenforced.append(array.unique)
         names = [self._item(self._name(node)) for node in first or [array.rest]]
         tail = ""
@@ -209,11 +212,9 @@ class JsonWriter:
 
     def _repeated(self, item: str, min_count: int, max_count: int | None) -> str:
         """Return a rule for further items, each after a comma."""
-        return (
-            ""
-            if max_count == 0
-            else self._grammar.rule([f"({self._punctuation[',']} {item}){{{max(min_count, 0)},{max_count or ''}}}"])
-        )
+        if max_count == 0:
+            return ""
+        return self._grammar.rule([f"({self._punctuation[',']} {item}){{{max(min_count, 0)},{max_count or ''}}}"])
 
     def _object(self, shape: ObjectShape) -> list[str]:
         possible = self._shapes.possible
@@ -254,10 +255,9 @@ class JsonWriter:
         if self._schema.arguments and len(names) > _PARAMETER_BITS:
             names.sort(key=lambda name: name not in shape.required)
         if len(names) > _PARAMETER_BITS:
-            counts_matter = min_count > max(1, len(shape.required)) or (
-                max_count is not None and max_count < len(names)
-            )
-            self.unenforced += shape.counts if counts_matter else []
+            max_count_matters = max_count is not None and max_count < len(names)
+            if min_count > max(1, len(shape.required)) or max_count_matters:
+                self.unenforced += shape.counts
             min_count = 0
             max_count = None
         next_run_rule = None
@@ -265,12 +265,11 @@ class JsonWriter:
         for start in reversed(range(0, len(names) or 1, _PARAMETER_BITS)):
             required: list[tuple[str, list[str]]] = []
             optional: list[tuple[str, list[str]]] = []
-            for name in names[start : start + _PARAMETER_BITS]:
+            run_names = names[start : start + _PARAMETER_BITS]
+            for name in run_names:
                 conditions = _first_bits_set(len(required))
                 if self._schema.arguments and conditions:
-                    required_count = sum(
-                        run_name in shape.required for run_name in names[start : start + _PARAMETER_BITS]
-                    )
+                    required_count = sum(run_name in shape.required for run_name in run_names)
                     conditions = [] if name in shape.required else [f"ne([0:{required_count}], 0)"]
                 (required if name in shape.required else optional).append((members[name], conditions))
             items = required + optional
@@ -303,12 +302,10 @@ class JsonWriter:
         # A count in a condition is below 64.
         may_add = f"bit_count_lt(_, {max_count})" if max_count < item_count else f"not(is_ones([0:{item_count}]))"
         if_more = _if_clause([] if others or later else [may_add])
-        if_enough = _if_clause(
-            [
-                *_first_bits_set(required),
-                *([f"bit_count_gt(_, {min_count - 1})"] if min_count > max(1, required) else []),
-            ]
-        )
+        end_conditions = _first_bits_set(required)
+        if min_count > max(1, required):
+            end_conditions.append(f"bit_count_gt(_, {min_count - 1})")
+        if_enough = _if_clause(end_conditions)
 
         @cache
         def rest(before_comma: str, before_end: str) -> str:
@@ -324,12 +321,10 @@ class JsonWriter:
 
         options = []
         for bit, (item, conditions) in enumerate(items):
-            below_max = (
-                [f"bit_count_lt([{required}:{item_count}], {max_count - required})"]
-                if required <= bit and max_count < item_count
-                else []
-            )
-            if_allowed = _if_clause([f"bit_clear({bit})", *conditions, *below_max])
+            allowed_conditions = [f"bit_clear({bit})", *conditions]
+            if required <= bit and max_count < item_count:
+                allowed_conditions.append(f"bit_count_lt([{required}:{item_count}], {max_count - required})")
+            if_allowed = _if_clause(allowed_conditions)
             options += [f"{form}::set_bit({bit}){if_allowed}" for form in forms(item)]
         options += [f"{form}::_" for other in others for form in forms(other)]
         options += [f"{later}{_if_clause(_first_bits_set(required))}"] if later else []
@@ -355,7 +350,7 @@ def _has_terminal(node: ShapeUnion) -> bool:
 
 
 def _punctuation(whitespace: str | None) -> dict[str, str]:
-    """JSON's punctuation. By default as ``json.dumps`` writes it: a model that is free to write spaces may not stop."""
+    """Return JSON's punctuation. The default is that of ``json.dumps``, since a model may never stop writing spaces."""
     if whitespace is None:
         return {sign: json.dumps(f"{sign} " if sign in ",:" else sign) for sign in "{}[],:"}
     gap = f"{terminals.regex(whitespace)}?"

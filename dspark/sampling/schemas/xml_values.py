@@ -14,8 +14,8 @@ from dspark.sampling.schemas import terminals
 from dspark.sampling.schemas.shapes import ArrayShape, ObjectShape, ScalarShape, ShapeGraph, ShapeUnion
 
 PYTHON_WORDS = {"True": "true", "False": "false", "None": "null"}
-"""Templates print the values of earlier calls as Python does, and models follow them."""
-LOOKS = {
+"""Python's spellings, with JSON's. Chat templates print earlier calls as Python does, and models follow them."""
+PATTERNS_BY_KIND = {
     "null": "null|None",
     "boolean": "true|false|True|False",
     "number": r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?",
@@ -23,14 +23,14 @@ LOOKS = {
     "object": r"\{(?s:.*)",
 }
 """The pattern of each JSON type. If a parameter allows the type, a matching text is not read as a string."""
-ALL_KINDS = frozenset({"string", *LOOKS})
+ALL_KINDS = frozenset({"string", *PATTERNS_BY_KIND})
 _FIRST_CHARACTERS = {"null": "nN", "boolean": "tfTF", "number": "-0123456789", "array": "[", "object": "{"}
 _KIND_BY_PYTHON_TYPE = {type(None): "null", bool: "boolean", str: "string"}
 
 
 @dataclass(frozen=True, slots=True)
 class ElementType:
-    """The values that a nested element may have: every value that any of `nodes` allows."""
+    """The type of a value in a notation of nested elements (see `elements`): whatever any of `nodes` allows."""
 
     shapes: ShapeGraph
     nodes: frozenset[ShapeUnion]
@@ -105,7 +105,7 @@ def kinds_of(option: ScalarShape | ArrayShape | ObjectShape) -> list[str]:
         return ["array" if isinstance(option, ArrayShape) else "object"]
     if option.values is not None:
         return [_KIND_BY_PYTHON_TYPE.get(type(value), "number") for value in option.values]
-    return ["number" if option.conditions is None else "string"]
+    return ["number" if option.conditions is None else "string"]  # only strings have `conditions`
 
 
 def is_multiple(scalar: ScalarShape) -> bool:
@@ -114,7 +114,7 @@ def is_multiple(scalar: ScalarShape) -> bool:
 
 
 def is_string(first_character: str, kinds: frozenset[str]) -> bool:
-    """Whether a value that begins with this character can only be a string."""
+    """Return whether a value that begins with this character can only be a string."""
     return not any(first_character in _FIRST_CHARACTERS[kind] for kind in kinds - {"string"})
 
 
@@ -122,19 +122,19 @@ def look_terminal(kind: str) -> str:
     """Return the terminal of the texts that look like the JSON type `kind`."""
     if kind in ("array", "object"):
         return f'("{_FIRST_CHARACTERS[kind]}" {terminals.ANY_BYTES})'
-    return f"/{LOOKS[kind]}/"
+    return f"/{PATTERNS_BY_KIND[kind]}/"
 
 
 def stays_string(text: str, kinds: frozenset[str]) -> bool:
     """Return whether the parser reads `text` as a string, in a parameter that may have the types `kinds`."""
     if kinds == ALL_KINDS:
         return bool(json.loads(as_json(text, kinds)) == text)
-    return "string" in kinds and not any(re.fullmatch(LOOKS[kind], text) for kind in kinds - {"string"})
+    return "string" in kinds and not any(re.fullmatch(PATTERNS_BY_KIND[kind], text) for kind in kinds - {"string"})
 
 
 def as_json(text: str, kinds: frozenset[str]) -> str:
     """Convert a parameter's whole text to JSON: as one of `kinds` that it looks like, or else as a string."""
-    kind = next((kind for kind in kinds - {"string"} if re.fullmatch(LOOKS[kind], text)), None)
+    kind = next((kind for kind in kinds - {"string"} if re.fullmatch(PATTERNS_BY_KIND[kind], text)), None)
     if kind is None or (kind in ("array", "object") and not _is_json(text)):
         return json.dumps(text, ensure_ascii=False)
     return PYTHON_WORDS.get(text, text)

@@ -1,6 +1,6 @@
-"""Decides whether XML can hold a tool's parameters one by one, or whether they must be wrapped in one object.
+"""Decides whether a tool's arguments can be written as separate XML parameters, or must be wrapped in one JSON object.
 
-XML has no quotes and no escapes, and its parser knows nothing of a parameter but its name. So it cannot hold every
+XML has no quotes and no escapes, and its parser knows nothing of a parameter but its name. So it cannot express every
 schema. The arguments of such a tool are written as one object, which is the value of the only parameter `arguments`:
 
     <parameter=arguments>
@@ -10,8 +10,8 @@ schema. The arguments of such a tool are written as one object, which is the val
 Inside that object everything is enforced as in a call in JSON, and the parser hands the object alone to the client.
 The grammar and the parser both follow the one decision that is made here. The prompt does not depend on it.
 
-A *notation* is the syntax of a model's tool calls: a name, or the `Tags` of an XML syntax. *Kinds* are JSON types. A
-*branch* is one alternative of a schema that is a union.
+`Schema.notation` is a string for the syntaxes that are not XML, and `Tags` for XML. *Kinds* are JSON types, and a
+string's *competing* kinds are those as which the parser might misread it. A *branch* is one alternative of a union.
 """
 
 from dataclasses import replace
@@ -34,14 +34,15 @@ def parameter_kinds(schema: Schema) -> ParameterKinds:
 
 
 def choose_parameters(schema: Schema, shapes: ShapeGraph) -> ParameterKinds:
-    """Return the types of the parameters that the schema names, or `WRAPPED` if XML cannot hold them.
+    """Return the types of the parameters that the schema names, or `WRAPPED` if XML cannot express them.
 
-    A built-in notation is wrapped only if its calls would break, so that all its other answers stay as they are.
+    Calls that would break are always wrapped. Calls that are only enforced less than in JSON are wrapped only if the
+    notation `replaces_json`.
     """
     kinds = xml_values.kinds_in(shapes)
     if isinstance(schema.notation, str):
         return kinds
-    if schema.notation.item_key:
+    if schema.notation.item_key:  # values are nested elements
         return replace(kinds, elements=xml_values.ElementType(shapes, frozenset({shapes.root})))
     for branch in xml_values.branches_of(shapes):
         check = _BranchCheck(schema, shapes, kinds, branch)
@@ -74,14 +75,15 @@ class _BranchCheck:
         self._kinds = kinds
         self._branch = branch
         self._names = [name for name, node in branch.listed.items() if node in shapes.possible]
-        self._values = [(branch.listed[name], kinds.of(name)) for name in self._names]
-        self._values += [(node, kinds.others) for _, node in shapes.unlisted(branch)]
+        self._parameters = [(branch.listed[name], kinds.of(name)) for name in self._names]
+        """The node of each parameter's value, with the kinds that the parser allows for that parameter."""
+        self._parameters += [(node, kinds.others) for _, node in shapes.unlisted(branch)]
 
     def breaks_calls(self) -> bool:
-        """Return whether a name or a listed string would end its tag early, or a value would have no text at all."""
+        """Return whether a name or an enum's string would end its tag early, or some value cannot be written at all."""
         if any(_ends_early(name, self._tags.key_end) for name in self._names):
             return True
-        for node, kinds in self._values:
+        for node, kinds in self._parameters:
             leaves = list(self._shapes.leaves(node))
             if not all(self._is_read_whole(text) for leaf in leaves for text in _listed_strings(leaf)):
                 return True
@@ -92,13 +94,14 @@ class _BranchCheck:
         return False
 
     def _is_read_whole(self, text: str) -> bool:
+        """Return whether the parser reads all of `text` as the string, and finds no end within it."""
         return end_finders(self._tags).from_start.split(f"{text}{self._tags.value_end}\n")[0] == text
 
     def is_weaker_than_json(self) -> bool:
         """Return whether JSON would enforce more, or allow values that the schema asks for and XML cannot spell."""
         if self._shapes.unlisted(self._branch) and (self._branch.key_rules or self._misreads_unlisted_names()):
             return True
-        return not all(self._holds_value(node, kinds) for node, kinds in self._values)
+        return not all(self._can_express_value(node, kinds) for node, kinds in self._parameters)
 
     def _misreads_unlisted_names(self) -> bool:
         """Return whether another branch of the union gives other types to a name that this branch does not list."""
@@ -107,8 +110,8 @@ class _BranchCheck:
         listed_elsewhere = (kinds for name, kinds in self._kinds.listed.items() if name not in self._branch.listed)
         return any(kinds != self._kinds.others for kinds in listed_elsewhere)
 
-    def _holds_value(self, node: ShapeUnion, kinds: frozenset[str]) -> bool:
-        """Return whether XML holds a value that the parser reads as one of `kinds`."""
+    def _can_express_value(self, node: ShapeUnion, kinds: frozenset[str]) -> bool:
+        """Return whether XML can express a value that the parser reads as one of `kinds`."""
         unions = self._shapes.unions(node)
         scalars = [leaf for leaf in self._shapes.leaves(node) if isinstance(leaf, ScalarShape)]
         competing = self._competing_kinds(kinds)
@@ -117,7 +120,7 @@ class _BranchCheck:
         elif not self._tells_types_apart(xml_values.kinds_of_nodes(self._shapes, [node]), kinds, scalars):
             return False
         unenforced_in_json = {path for union in unions for path in union.unenforced}
-        return all(self._holds_strings(scalar, competing, unenforced_in_json) for scalar in scalars)
+        return all(self._can_express_strings(scalar, competing, unenforced_in_json) for scalar in scalars)
 
     def _tells_types_apart(
         self, value_kinds: frozenset[str], kinds: frozenset[str], scalars: list[ScalarShape]
@@ -129,16 +132,18 @@ class _BranchCheck:
         competing = self._competing_kinds(kinds)
         if "string" not in value_kinds or not competing:
             return True
-        # Beside all other types, a string may be any text, and then passes for a value that the schema forbids.
+        # If all types are allowed, a string may be any text, and may then be read as a value that the schema forbids.
         if competing | {"string"} == ALL_KINDS:
             return False
-        # The lexer stays in the string, and never reaches a number that has a lexeme of its own.
+        # The lexer would stay in the string, and never reach a number with `multipleOf`, which is a separate lexeme.
         if any(map(xml_values.is_multiple, scalars)):
             return False
         # A type from another branch would take texts that this branch needs as strings.
         return competing <= value_kinds
 
-    def _holds_strings(self, scalar: ScalarShape, competing: frozenset[str], unenforced_in_json: set[Path]) -> bool:
+    def _can_express_strings(
+        self, scalar: ScalarShape, competing: frozenset[str], unenforced_in_json: set[Path]
+    ) -> bool:
         """Return whether a scalar's keywords are enforced, and whether the strings that they ask for stay strings."""
         if scalar.conditions is None:
             return all(xml_values.stays_string(text, competing | {"string"}) for text in _listed_strings(scalar))

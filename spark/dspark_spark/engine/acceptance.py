@@ -1,14 +1,12 @@
 """Turns the target's logits into committed tokens, by verifying a proposal or by sampling without one.
 
-A *proposal* is a request's draft tokens for one step. A request's *acceptance mode* (`Lane`) is its rule for verifying
-drafts: *greedy* compares argmaxes, *ratio* is rejection sampling, and *match* accepts a draft if it equals the target's
-own sample. *Edits* are penalties, biases, bans and a grammar's mask. *Tickets* are probabilities as integers. The ratio
-mode judges the drafts token by token, or jointly (the *block* rule).
+A *proposal* is a request's draft tokens for one step. The request's acceptance mode (`Lane`) selects the rule: *greedy*
+compares argmaxes, *ratio* is rejection sampling, and *match* accepts a draft if it equals the target's own sample.
+Rejection sampling works token by token, or on all drafts jointly (block verification). Distributions are integers
+(*tickets*), so no float enters an acceptance test.
 
-Greedy requests compare argmaxes, and the others compare integer distributions, so no float enters an acceptance test.
-Logits are edited and processed one position at a time, and only as far as verification gets: to the first rejection
-with the token-wise rule, and to the last draft with the block rule. Logits that define no distribution raise an error,
-which ends only their request.
+A request's *edits* are its penalties, biases, bans and grammar mask. They are applied one position at a time, and only
+as far as verification gets. Logits that define no distribution raise an error, which ends only their request.
 """
 
 import math
@@ -31,9 +29,9 @@ from dspark_spark.engine.sequence import Sequence
 class TargetRows:
     """The target's distributions after the committed tokens and 0, 1, ... drafts. `logits` is [depth + 1, vocab].
 
-    `dead_end` is the first position after a draft at which the request's edits allow no token. That must not fail the
-    request yet, since the draft may be rejected, or may end the text. Any fixed distribution can serve as a placeholder
-    there, as long as no token comes from it.
+    `dead_end` is the first index at which the request's edits allow no token, or depth + 1 if there is none. That must
+    not fail the request yet, since the draft before it may be rejected, or may end the text. `tickets_at` returns a
+    placeholder from there on, and no token of a placeholder is committed.
     """
 
     def __init__(self, sequence: Sequence, logits: Logits, drafts: Tokens[int]) -> None:
@@ -52,7 +50,7 @@ class TargetRows:
             self._mark_dead_end(index, error)
         return one_hot_tickets(self._logits[index].size, 0)
 
-    def best(self) -> list[int]:
+    def edited_argmaxes(self) -> list[int]:
         """Return the edited argmax of each position, until one differs from its draft. Raises LogitsError."""
         argmax_tokens: list[int] = []
         for index, draft in enumerate([*self._drafts, None]):
@@ -81,9 +79,10 @@ def verify_proposal(
     """
     drafts = proposal.tokens
     if sequence.greedy:
-        argmax_tokens = (
-            argmax(logits, drafts) if sequence.edits is None else TargetRows(sequence, logits, drafts).best()
-        )
+        if sequence.edits is None:
+            argmax_tokens = argmax(logits, drafts)
+        else:
+            argmax_tokens = TargetRows(sequence, logits, drafts).edited_argmaxes()
         verdict = verify_greedy(argmax_tokens, drafts[: len(argmax_tokens) - 1])
         return verdict.accepted, verdict.token
     rows = TargetRows(sequence, logits, drafts)
@@ -92,7 +91,7 @@ def verify_proposal(
     else:
         verify = verify_block if method == "block" else verify_ratio
         verdict = verify(rows.tickets_at, proposal.rows, drafts, sequence.anchor_position, sequence.keys())
-    if verdict.accepted >= rows.dead_end:
+    if verdict.accepted >= rows.dead_end:  # the round ends with the last draft before the placeholders
         return rows.dead_end - 1, drafts[rows.dead_end - 1]
     return verdict.accepted, verdict.token
 
@@ -100,7 +99,7 @@ def verify_proposal(
 def sample(sequence: Sequence, logits: Logits) -> int:
     """Sample the next token from the target alone. `logits` is [1, vocab]. Raises LogitsError."""
     if sequence.greedy:
-        return argmax(logits)[0] if sequence.edits is None else TargetRows(sequence, logits, ()).best()[0]
+        return argmax(logits)[0] if sequence.edits is None else TargetRows(sequence, logits, ()).edited_argmaxes()[0]
     tickets = TargetRows(sequence, logits, ()).tickets_at(0)
     return sample_target_only(tickets, len(sequence.tokens), sequence.keys())
 

@@ -34,12 +34,12 @@ from dspark.sampling.schemas.source import schema_text as schema_text
 from dspark_spark.monitoring.prefill_progress import PrefillProgress
 
 StopScope = Callable[[str, bool], Iterable[tuple[str, bool]]]
-"""A function that tells where stop strings count. It takes further text of one choice, and whether that is the last. It
-returns the text in spans, possibly delayed, each with whether stop strings count in it."""
+"""A function that tells in which parts of one choice's text stop strings apply. It takes (new text, is last), and
+returns (span of text, whether stop strings apply in it) pairs. It may hold text back until a later call."""
 
 
 class TokenForcer(Protocol):
-    """A rule that forces tokens into a text, whatever the target has chosen.
+    """A rule that forces tokens into a text whatever the target has chosen, as a reasoning budget forces `</think>`.
 
     Each instance is an immutable state that depends only on the target's choices so far. Unlike a grammar it edits no
     logits, so it does not slow sampling down.
@@ -50,7 +50,7 @@ class TokenForcer(Protocol):
         ...
 
     def replacing(self, token: int, ban: TokenBan | None) -> tuple[TokenForcer, TokenBan | None]:
-        """Return this state and the server's `ban` once `token` is replaced, before its substitute is committed."""
+        """Return the new state and the new token ban, given that the target's `token` is about to be replaced."""
         ...
 
     def after(self, token: int) -> TokenForcer | None:
@@ -65,7 +65,7 @@ class SamplingParams:
     temperature: float = 1.0
     """The sampling temperature, where 0 is greedy."""
     top_p: float = 1.0
-    """A share in [0, 1], where 0 keeps one token."""
+    """A probability in [0, 1], where 0 keeps one token."""
     top_k: int = 0
     seed: int | None = None
     """A signed 64-bit seed, or None to draw one."""
@@ -103,13 +103,13 @@ class SamplingParams:
     """The tokens that `logprobs` reports in place of the likeliest ones."""
     include_stop_str_in_output: bool = False
     shown_tokens: Mapping[int, bytes] = field(default_factory=dict)
-    """The text of those special tokens that are shown instead of skipped."""
+    """The text of the special tokens that appear in the answer, by token id. Other special tokens are skipped."""
     stop_scope: Callable[[], StopScope] | None = None
     """A factory that is called once for each choice."""
     token_forcer: TokenForcer | None = None
-    """The state of the forced tokens at the start of the answer. They override bans, and must keep to the grammar."""
+    """The forcer's state at the start of the answer. Forced tokens override bans, and must satisfy the grammar."""
     token_ban: TokenBan | None = None
-    """The state of the server's own bans at the start of the answer."""
+    """The state at the start of the answer of a ban that the server imposes, such as on reopening the reasoning."""
 
 
 class QueueState(Enum):
@@ -143,15 +143,15 @@ class GenerateRequest:
     images: tuple[PromptImage, ...] = ()
     """The images of the prompt, in ascending order."""
     resumed_ids: tuple[int, ...] = ()
-    """The tokens that another replica has generated for this request. The deltas begin after them."""
+    """The tokens that another replica had generated before the request moved here. The deltas begin after them."""
     resumed_replacements: tuple[tuple[int, int], ...] = ()
-    """The `Delta.replacement` of each of that replica's deltas that had one, in order."""
+    """The `Delta.replacement` values that the other replica has sent, in order."""
     reports_progress: bool = False
     """Whether deltas with `progress` precede the first token."""
     is_moved: bool = False
-    """Whether its stream has begun on another replica. It then goes before the other requests of its priority."""
+    """Whether the request has moved here from another replica. It then goes before other requests of its priority."""
     is_admitted: bool = False
-    """Whether the engine has taken earlier choices of the same answer. It then waits out an outage, as they do."""
+    """Whether the engine has accepted earlier choices of the same call. An `OutageError` then does not refuse it."""
     on_queue_state: Callable[[QueueState], None] | None = None
     """A function that an `AsyncEngine` calls in the caller's event loop with each new state."""
 
@@ -209,7 +209,7 @@ class Delta:
     progress: PrefillProgress | None = None
     """The progress of the prefill, if requested. A delta that has it has nothing else, and is no part of the answer."""
     overflow: tuple[int, int] | None = None
-    """The tokens of the prompt and the most that fit, if the error is that the prompt is too long."""
+    """If the error is that the prompt is too long: its number of tokens, and the maximum."""
     replacement: tuple[int, int] | None = None
     """If the server has forced a token: its index in the answer, and the token that the target had chosen there."""
 

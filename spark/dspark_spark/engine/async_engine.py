@@ -1,7 +1,7 @@
 """Connects the HTTP event loop to the engine thread: each request becomes an async iterator of deltas.
 
 A *delta* is the next part of an answer. The engine thread collects a step's deltas in an outbox, and wakes the event
-loop once for all of them. Grammars are compiled in further threads, so that they stall neither.
+loop once for all of them. Grammars are compiled in further threads, so that they stall neither of the two.
 """
 
 import asyncio
@@ -29,29 +29,30 @@ _Outbox = list[tuple[asyncio.Queue[Delta], Delta]]
 
 
 class EngineBridge:
-    """Implements `api.AsyncEngine` over an `EngineRunner`. All deltas of a step wake the event loop once."""
+    """Implements `api.AsyncEngine` over an `EngineRunner`. `facts` are constants that /ready and /version report."""
 
     def __init__(self, engine: EngineRunner, model_name: str, facts: Mapping[str, object]) -> None:
         self.model_name = model_name
-        self._engine = engine
+        self._runner = engine
         self._facts = facts
         self._outboxes: dict[asyncio.AbstractEventLoop, _Outbox] = {}  # belongs to the engine's thread
         self._open_requests: dict[asyncio.Queue[Delta], asyncio.AbstractEventLoop] = {}
+        """The delta queue of each unfinished request, with its event loop."""
         # One thread per pool, so that a burst of grammars takes at most one core per pool from the engine.
-        self._compiling = ThreadPoolExecutor(1, "dspark-grammar")
+        self._grammar_executor = ThreadPoolExecutor(1, "dspark-grammar")
         self._many_tools_executor = ThreadPoolExecutor(1, "dspark-many-tools")
         self._compiler: GrammarCompiler | None = None
         self._compiler_lock = threading.Lock()
         self._queue_watch = QueueWatch()
         self._is_draining = False
-        engine.on_delivered.append(self._follow_engine)
+        engine.on_delivered.append(self._update_queue_and_drain)
         engine.on_delivered.append(self._deliver_outboxes)
         engine.on_hang.append(self._end_requests)
 
     @property
     def max_context(self) -> int:
         """The current context length. It changes with the memory of the machines that hold the target."""
-        return self._engine.core.max_context
+        return self._runner.core.max_context
 
     async def generate(self, request: GenerateRequest) -> AsyncIterator[Delta]:
         """Yield the request's deltas until it ends. Leaving the iterator early cancels the request."""
@@ -66,7 +67,7 @@ class EngineBridge:
         is_submitted = False
         finished = False
         try:
-            self._engine.submit(request, sink)
+            self._runner.submit(request, sink)
             is_submitted = True
             while not finished:
                 delta = await deltas.get()
@@ -76,10 +77,10 @@ class EngineBridge:
             del self._open_requests[deltas]
             self._queue_watch.remove(request.request_id)
             if is_submitted and not finished:
-                self._engine.cancel(request.request_id)
+                self._runner.cancel(request.request_id)
 
     def begin_drain(self) -> None:
-        """Offer the queue to other replicas, and store the prefixes for them. It is safe in a signal handler."""
+        """Start to drain: let a router move waiting requests, and store prefixes to disk. Safe in a signal handler."""
         self._is_draining = True
 
     async def compile_grammar(self, spec: GrammarSpec) -> CompiledGrammar:
@@ -87,7 +88,7 @@ class EngineBridge:
         definition = None if self._compiler is None else self._compiler.cached(spec)
         if definition is not None and definition.build_s < _QUICK_BUILD_S:
             return await asyncio.to_thread(definition.start_request)
-        executor = self._compiling if len(spec.schemas) < _MANY_TOOLS else self._many_tools_executor
+        executor = self._grammar_executor if len(spec.schemas) < _MANY_TOOLS else self._many_tools_executor
         is_abandoned = threading.Event()
         try:
             return await asyncio.get_running_loop().run_in_executor(executor, self._compile, spec, is_abandoned)
@@ -103,14 +104,14 @@ class EngineBridge:
             if self._compiler is None:  # made for the first grammar: indexing the vocabulary takes time and memory
                 from dspark.sampling.guidance import GrammarCompiler
 
-                core = self._engine.core
+                core = self._runner.core
                 self._compiler = GrammarCompiler(core.tokenizer, core.vocab_size)
         return self._compiler.compile(spec, raise_if_abandoned)
 
-    def _follow_engine(self) -> None:
-        """Update the queue states, and pass on a drain. This runs in the engine thread, between two stages."""
-        core = self._engine.core
-        self._queue_watch.update(core.scheduler, self._engine.metrics, self._is_draining)
+    def _update_queue_and_drain(self) -> None:
+        """Report which requests wait or run, and pass a drain on to the disk tier. This runs in the engine thread."""
+        core = self._runner.core
+        self._queue_watch.update(core.scheduler, self._runner.metrics, self._is_draining)
         if self._is_draining and core.disk_tier is not None:
             core.disk_tier.begin_drain()
 
@@ -119,38 +120,39 @@ class EngineBridge:
             loop, outbox = self._outboxes.popitem()
             # The event loop may have closed, which must not kill the engine thread.
             with contextlib.suppress(RuntimeError):
-                loop.call_soon_threadsafe(_distribute, outbox)
+                loop.call_soon_threadsafe(_put_into_queues, outbox)
 
     def _end_requests(self, error: HungError) -> None:
+        """End all requests of an engine that hangs. This runs in the watchdog's thread."""
         for deltas, loop in self._open_requests.copy().items():
             with contextlib.suppress(RuntimeError):  # the loop has closed
                 loop.call_soon_threadsafe(deltas.put_nowait, describe_failure(error))
 
     def is_alive(self) -> bool:
-        return self._engine.alive
+        return self._runner.alive
 
     def describe(self) -> dict[str, object]:
         """Return the engine's part of /ready: its settings, its load, and the state of its draft workers."""
-        link = self._engine.link
+        link = self._runner.link  # the connection to the draft workers
         state: dict[str, object] = {"worker": "none"}
         if link is not None:
             state = {"worker": "up" if link.up else "down", "worker_reconnects": link.reconnects}
             if link.last_error:
                 state["worker_error"] = link.last_error
             state["workers"] = [asdict(worker) for worker in link.workers]
-            state["alarms"] = self._engine.metrics.alarms.raised
-        if (drafter := self._engine.core.drafter) is not None:
+            state["alarms"] = self._runner.metrics.alarms.raised
+        if (drafter := self._runner.core.drafter) is not None:
             state["tap_layers"] = list(drafter.config.target_layer_ids)
-        state["speed_over_no_drafts"] = self._engine.metrics.decode_time_of_drafters.speedup
-        if (outage := self._engine.outage) is not None:
+        state["speed_over_no_drafts"] = self._runner.metrics.decode_time_of_drafters.speedup
+        if (outage := self._runner.outage) is not None:
             state["outage"] = outage
-        if prefills := self._engine.slow_prefills:
+        if prefills := self._runner.slow_prefills:
             state["prefills"] = [asdict(progress.coarsen()) for progress in prefills]  # /ready needs no API key
         facts = {**self._facts, "max_context": self.max_context}
-        load = self._engine.metrics.describe_load() | {"slots": self._engine.settings.slots}
+        load = self._runner.metrics.describe_load() | {"slots": self._runner.settings.slots}
         return {**facts, **state, "load": load}
 
 
-def _distribute(outbox: _Outbox) -> None:
+def _put_into_queues(outbox: _Outbox) -> None:
     for deltas, delta in outbox:
         deltas.put_nowait(delta)

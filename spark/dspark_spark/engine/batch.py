@@ -1,11 +1,8 @@
 """The batch of one engine step: which requests decode, which prefill how much, and the order of their tokens.
 
-Each token is one row of the forward pass, and only this module fixes their order. The decoding requests come first,
-each with its anchor and then its drafts, and the prefill chunks follow. Logits are requested wherever a request
-samples, in the same order, and then for the prompts whose logprobs are wanted.
-
-A request's *anchor* is its last committed token, and its *proposal* is its draft tokens. *Taps* are the hidden states
-that the pass returns for a drafter. A *segment* is one request's consecutive tokens in the pass.
+Each token is one *row* of the forward pass, and only this module fixes their order. The decoding requests come first,
+each with its *anchor* (its last committed token) and then its *proposal* (its drafts). The prefill chunks follow.
+Logits are requested wherever a request samples, in the same order, and then for the prompts whose logprobs are wanted.
 """
 
 from collections import abc
@@ -31,7 +28,7 @@ class InterruptibleTarget(Protocol):
     ) -> ForwardResult:
         """Run a pass, and periodically ask `should_stop` whether to end it after the rows computed so far.
 
-        The result then covers only the computed rows, and the length of its taps is their number.
+        The result then covers only the computed rows. Its `taps`, the hidden states for a drafter, have one row each.
         """
 
 
@@ -58,9 +55,10 @@ class ForwardBatch:
         tap_layers: abc.Sequence[int],
         has_arrivals: abc.Callable[[], bool],
     ) -> ForwardResult:
-        """Run the pass, but end it early if `has_arrivals`. The batch then keeps only the computed rows.
+        """Run the pass, but end it early if `has_arrivals` reports a new request. The batch keeps the computed rows.
 
-        The rows of requests that are already generating come first, and are always computed.
+        The rows of requests that are already generating come first, and are always computed. They include prefill
+        chunks of tokens that a grammar has forced (`catching_up`).
         """
         answer_rows = self.decode_rows() + sum(chunk for sequence, chunk in self.prefilling if sequence.catching_up)
         result = target.forward(
@@ -77,27 +75,28 @@ class ForwardBatch:
         """Shorten or take out the chunks after the first `row_count` rows, which a later step then computes."""
         rows_left = row_count - self.decode_rows()
         kept_chunks = []
-        for sequence, chunk in self.prefilling:
-            kept_tokens = min(chunk, rows_left)
+        for sequence, chunk_tokens in self.prefilling:
+            kept_tokens = min(chunk_tokens, rows_left)
             rows_left -= kept_tokens
-            if kept_tokens < chunk == sequence.to_prefill:
-                sequence.round -= 1  # it samples nothing after all, and its text must not depend on the interruption
+            if kept_tokens < chunk_tokens and chunk_tokens == sequence.to_prefill:
+                # The request samples nothing after all. Its round number keys its random numbers, so it is taken back.
+                sequence.round -= 1
             if kept_tokens:
                 kept_chunks.append((sequence, kept_tokens))
         self.prefilling = kept_chunks
 
     def completing(self) -> list[Sequence]:
         """Return the requests whose chunk completes their prefill, so that they sample a token."""
-        return [sequence for sequence, chunk in self.prefilling if chunk == sequence.to_prefill]
+        return [sequence for sequence, chunk_tokens in self.prefilling if chunk_tokens == sequence.to_prefill]
 
     def scored(self) -> list[tuple[Sequence, range]]:
         """Return the requests that want prompt logprobs, each with the rows that predict one of its prompt tokens."""
         scored = []
         row = self.decode_rows()
-        for sequence, chunk in self.prefilling:
+        for sequence, chunk_tokens in self.prefilling:
             if sequence.scores_prompt and sequence.to_prefill > 1:
-                scored.append((sequence, range(row, row + min(chunk, sequence.to_prefill - 1))))
-            row += chunk
+                scored.append((sequence, range(row, row + min(chunk_tokens, sequence.to_prefill - 1))))
+            row += chunk_tokens
         return scored
 
     def drop_largest(self) -> tuple[Sequence, Proposal | None]:

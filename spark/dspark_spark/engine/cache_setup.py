@@ -1,8 +1,8 @@
 """Sizes and creates an engine's KV cache, prefix cache and draft contexts, from its settings and its models.
 
-A *slot* is one request's region of the KV cache, and the *RAM tier* holds prefixes that are offloaded from slots. A
-request's *draft context* is what its drafter reads: its tokens, or its *taps*, which are hidden states of the target. A
-prefix cache hit computes no taps, so they are cached for as many tokens as KV entries are.
+A request's *draft context* is what its drafter reads: its tokens, or its *taps*, which are hidden states of the target.
+A prefix cache hit computes no taps, so taps are cached for as many tokens as KV entries are. The *RAM tier* is the part
+of the prefix cache that holds offloaded prefixes.
 """
 
 from dataclasses import replace
@@ -43,7 +43,7 @@ def configure_cache(
 
 
 def limit_cache(config: CacheConfig, limits: CacheLimits) -> CacheConfig:
-    """Return the sizes of the caches on machines that have these limits."""
+    """Return `config` reduced to the `limits`, which the memory of the target's current machines sets."""
     kv_cache_tokens = config.kv_cache_tokens
     if limits.kv_cache_tokens < (kv_cache_tokens or config.slots * config.slot_tokens):
         kv_cache_tokens = limits.kv_cache_tokens

@@ -2,9 +2,9 @@
 
 A *row* is the logits of one position. *Edits* are a request's penalties, biases, bans and grammar mask.
 
-A greedy request without edits needs the argmax, which comes with the pass. With edits it gets the *head* of each row,
-its largest logits, and every other logit is set to the lowest of them. No edit turns a smaller logit into a larger
-result, so if an id of the head wins in that row, it wins in the true one. Otherwise that one row is fetched.
+A greedy request without edits needs only the argmax, which the forward pass returns. With edits it fetches the top-k
+logits of each row, and replaces all other logits by the smallest of those, which is an upper bound. Edits are
+monotonic, so if a top-k token wins in that row, it also wins in the true row. Otherwise the whole row is fetched.
 """
 
 import math
@@ -26,17 +26,17 @@ from dspark_spark.engine.batch import width
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.engine.split_logits import Round, SplitLogits
 
-HEAD = 64
-"""The number of logits in a head. It is well above the 20 logprobs that clients ask for, since bf16 has many ties."""
+TOP_K = 64
+"""The logits fetched per row. This is well above the 20 logprobs that clients ask for, since bf16 has many ties."""
 
 
 @dataclass(frozen=True)
 class DeviceRows(SplitLogits):
-    """A view of some `rows` of a pass's logits. All views share `heads`, the heads fetched so far, by row."""
+    """A view of some `rows` of a pass's logits. All views share `top_by_row`, the top-k logits fetched so far."""
 
     logits: DeviceLogits
     rows: range
-    heads: dict[int, TopLogits] = field(default_factory=dict)
+    top_by_row: dict[int, TopLogits] = field(default_factory=dict)
 
     def __getitem__(self, index: int | slice) -> SplitLogits | Logits:
         if isinstance(index, slice):
@@ -47,9 +47,9 @@ class DeviceRows(SplitLogits):
         return self.logits.fetch_rows(self.rows)
 
     def verify(self, rounds: abc.Sequence[Round], method: RejectionMethod) -> dict[int, RoundVerdict | None]:
-        """Return the verdicts of the greedy requests. Fetch the logits of all others in one copy, for `acceptance`."""
+        """Return the verdicts of the greedy requests by slot. Fetch the rows of all others in one copy, for later."""
         whole_rows: list[int] = []
-        head_rows: list[int] = []
+        top_k_rows: list[int] = []
         greedy_rounds = []
         for sequence, proposal, first_row in rounds:
             rows = self.rows[first_row : first_row + width(proposal)]
@@ -58,19 +58,19 @@ class DeviceRows(SplitLogits):
             else:
                 whole_rows += rows
             if sequence.request.params.logprobs is not None or (sequence.greedy and sequence.edits):
-                head_rows += rows
+                top_k_rows += rows
         self.logits.fetch_rows(whole_rows)
-        self._fetch_heads(head_rows)
+        self._fetch_top_k(top_k_rows)
         return {sequence.slot: self._verify_greedy(sequence, drafts, rows) for sequence, drafts, rows in greedy_rounds}
 
-    def _fetch_heads(self, rows: abc.Sequence[int], count: int = HEAD) -> None:
+    def _fetch_top_k(self, rows: abc.Sequence[int], count: int = TOP_K) -> None:
         count = min(count, self.logits.vocab)
-        if missing := [row for row in rows if row not in self.heads or len(self.heads[row].ids) < count]:
-            self.heads.update(zip(missing, self.logits.top_k(missing, count), strict=True))
+        if missing := [row for row in rows if row not in self.top_by_row or len(self.top_by_row[row].ids) < count]:
+            self.top_by_row.update(zip(missing, self.logits.top_k(missing, count), strict=True))
 
     def _verify_greedy(self, sequence: Sequence, drafts: list[int], rows: range) -> RoundVerdict | None:
         """Verify a greedy request. Return None if it fails, so that `acceptance` finds the error on whole rows."""
-        if not all(math.isfinite(self.logits.peaks[row]) for row in rows):
+        if not all(math.isfinite(self.logits.peaks[row]) for row in rows):  # `peaks` has each row's maximum
             return None
         if sequence.edits is None:
             return verify_greedy([self.logits.best[row] for row in rows], drafts)
@@ -78,19 +78,20 @@ class DeviceRows(SplitLogits):
         try:
             states = BlockStates(sequence.edit_state(), drafts)
             while argmax_tokens == drafts[: len(argmax_tokens)]:
-                argmax_tokens.append(self._edited_argmax(rows[len(argmax_tokens)], states.at(len(argmax_tokens))))
+                index = len(argmax_tokens)
+                argmax_tokens.append(self._edited_argmax(rows[index], states.at(index)))
         except NothingLeftError, GrammarError:
-            pass  # a dead end after a draft: the round ends with that draft, as in `acceptance`
+            pass  # the edits allow no token after a draft, so the round ends with that draft, as in `acceptance`
         except LogitsError:
             return None
         return verify_greedy(argmax_tokens, drafts[: len(argmax_tokens) - 1]) if argmax_tokens else None
 
     def _edited_argmax(self, row: int, state: EditState | None) -> int:
-        head = self.heads[row]
-        upper_bound_row = np.full(self.logits.vocab, head.values[-1])
-        upper_bound_row[head.ids] = head.values
-        with suppress(LogitsError):  # a bias may carry the bound out of fp32, and not the true logit
-            if (token := greedy_token(upper_bound_row, state)) in head.ids:
+        top_k = self.top_by_row[row]
+        upper_bound_row = np.full(self.logits.vocab, top_k.values[-1])
+        upper_bound_row[top_k.ids] = top_k.values
+        with suppress(LogitsError):  # a bias may overflow the upper bound, though not the true logit
+            if (token := greedy_token(upper_bound_row, state)) in top_k.ids:
                 return token
         return greedy_token(self.logits.fetch_rows([row])[0], state)
 
@@ -98,15 +99,18 @@ class DeviceRows(SplitLogits):
         """Return the logprobs that `reader` would find in whole rows, apart from the order of summation."""
         if not all(math.isfinite(self.logits.peaks[row]) for row in self.rows):
             raise LogitsError("the target's logits are not finite")
-        self._fetch_heads(self.rows, max(HEAD, 2 * top))
-        head_standings = [_standing(self.heads[row], token) for row, token in zip(self.rows, tokens, strict=True)]
-        standings = (
-            [s for s in head_standings if s] if all(head_standings) else self.logits.rank_tokens(self.rows, tokens)
-        )
+        self._fetch_top_k(self.rows, max(TOP_K, 2 * top))
+        known_ranks = [_rank_in_top(self.top_by_row[row], token) for row, token in zip(self.rows, tokens, strict=True)]
+        if all(known_ranks):
+            ranks = [rank for rank in known_ranks if rank]
+        else:
+            ranks = self.logits.rank_tokens(self.rows, tokens)
         scores = []
-        for row, token, (logit, larger_count) in zip(self.rows, tokens, standings, strict=True):
-            ids, values, mass = self.heads[row]
-            if top and len(ids) < self.logits.vocab and values[top - 1] == values[-1]:  # a tie may extend past the head
+        for row, token, (logit, larger_count) in zip(self.rows, tokens, ranks, strict=True):
+            ids, values, mass = self.top_by_row[row]
+            if (
+                top and len(ids) < self.logits.vocab and values[top - 1] == values[-1]
+            ):  # a tie may extend past the top-k
                 scores.append(reader.read(self.logits.fetch_rows([row])[0], token, top))
                 continue
             log_sum_exp = float(values[0]) + math.log(mass)
@@ -117,7 +121,7 @@ class DeviceRows(SplitLogits):
         return tuple(scores)
 
 
-def _standing(head: TopLogits, token: int) -> tuple[float, int] | None:
-    """Return the token's logit and how many are larger, if it is in the head."""
-    logit = head.values[head.ids == token]
-    return (logit.item(), int(np.count_nonzero(head.values > logit))) if logit.size else None
+def _rank_in_top(top_k: TopLogits, token: int) -> tuple[float, int] | None:
+    """Return the token's logit and the number of larger logits, or None if the token is not in `top_k`."""
+    logit = top_k.values[top_k.ids == token]
+    return (logit.item(), int(np.count_nonzero(top_k.values > logit))) if logit.size else None

@@ -1,8 +1,8 @@
 """Keeps each request's draft context, which is what its drafter reads, up to date at the draft workers.
 
 The context is the request's tokens, its *taps* (hidden states of the target), or both. Taps are kept in a paged *tap
-store*, and usually travel with the next STEP, the message that asks for drafts. A *lease* is one request's claim on a
-slot of a draft worker.
+store*, in blocks of `BLOCK` tokens, and are usually sent with the next STEP, the message that asks for drafts. A
+*lease* is one request's claim on a slot of a draft worker.
 """
 
 from collections.abc import Hashable
@@ -22,9 +22,9 @@ from dspark_spark.engine.sequence import Sequence
 class DraftContexts:
     """The engine's adapter to the drafting client.
 
-    The tap store is sized for what the drafter reads of all slots, plus `cached_positions` of ended requests. `pool` is
-    the most tokens that all slots hold together. A `recurrent` target cannot go back a little to recompute taps, so
-    those of whole prompts are cached.
+    The tap store is sized for what the drafter reads of all running requests, plus `cached_positions` of ended
+    requests. `pool` is the most tokens that all slots hold together. A `recurrent` target cannot recompute the taps of
+    the last part of a cached prefix, so the taps of whole prompts are cached for it.
     """
 
     def __init__(
@@ -38,12 +38,12 @@ class DraftContexts:
         recurrent: bool = False,
         pool: int | None = None,
     ) -> None:
-        width = drafter.config.tap_width
+        tap_width = drafter.config.tap_width
         drafter_context = drafter.config.max_context
-        running_positions = (
-            min(slots * max_running_taps(drafter.config, max_context), pool or slots * max_context) + slots * BLOCK
-        )
-        store = TapStore(running_positions + cached_positions, width, cached_positions) if width else None
+        max_running_tokens = pool or slots * max_context
+        running_positions = min(slots * max_running_taps(drafter.config, max_context), max_running_tokens)
+        running_positions += slots * BLOCK  # each request has a partial block
+        store = TapStore(running_positions + cached_positions, tap_width, cached_positions) if tap_width else None
         worker_limit = drafter_context if store is None and drafter_context < max_context else None
         self.client = DraftClient(
             drafter, link, store, window=worker_limit, audit_rate=audit_rate, skips_unread=not recurrent
@@ -51,13 +51,14 @@ class DraftContexts:
         self._caches_taps = bool(cached_positions)
 
     def begin(self, sequence: Sequence, salt: Hashable = None) -> None:
-        """Give the request a lease, if it wants drafts. What it has computed already gets its taps from the cache."""
+        """Give the request a lease, if it wants drafts. The taps of its prefix cache hit come from the tap store."""
         if sequence.request.speculate:
             partial_block_taps = sequence.last_taps
+            # A drafter that reads only tokens gets the text without its images, shifted so that both end alike.
             text_tokens = sequence.text_tokens if self.client.taps is None else None
             text_start = 0 if text_tokens is None else len(sequence.tokens) - len(text_tokens)
             if not self._caches_taps:
-                salt = self.client.last_session  # a unique salt: workers share nothing
+                salt = self.client.last_session  # a unique cache salt, so that workers share no prefix
             sequence.lease = self.client.begin(
                 sequence.slot,
                 sequence.tokens if text_tokens is None else ShiftedTokens(text_tokens, text_start),
@@ -66,7 +67,7 @@ class DraftContexts:
                 seed=sequence.seed,
                 computed=sequence.computed - (0 if partial_block_taps is None else len(partial_block_taps)),
                 salt=sequence.images.salt_taps(salt),
-                held_back=True,
+                held_back=True,  # the worker hears of the request only once there is something to send
                 text_start=text_start,
             )
             if partial_block_taps is not None:
@@ -74,26 +75,26 @@ class DraftContexts:
         sequence.last_taps = None
 
     def extend(self, sequence: Sequence, taps: Taps, *, send: bool = False) -> None:
-        """Keep the taps of the next committed positions. They go to the worker with the next STEP, or now."""
+        """Add the taps of the next committed positions. They are sent with the next STEP, or with `send` at once."""
         if sequence.lease is not None:
             self.client.context(sequence.lease, taps, send=send)
 
-    def put_aside(self, sequence: Sequence, taps: Taps) -> None:
-        """Keep taps as `extend` does, but more cheaply, while speculation is paused."""
+    def extend_lazily(self, sequence: Sequence, taps: Taps) -> None:
+        """Add taps as `extend` does, but copy them into the store only later. Use this while speculation is paused."""
         if sequence.lease is not None:
             self.client.defer_context(sequence.lease, taps)
 
     def announce(self, sequence: Sequence) -> None:
-        """Send what needs none of the target's work, before that begins: a draft model's prompt, or cached taps."""
+        """Send the worker what is known before the target's prefill: a draft model's prompt, or cached taps."""
         if (lease := sequence.lease) is None:
             return
         if self.client.taps is None:
             self.client.context(lease, send=True)
-        elif lease.known > lease.start:
+        elif lease.known > lease.start:  # the prefix cache had taps
             self.client.feed(lease)
 
     def last_taps(self, sequence: Sequence, end: int) -> Taps | None:
-        """Return the taps of the partial block before `end`. The store does not cache them, but a state needs them."""
+        """Return the taps of the partial block before `end`, to be saved with a recurrent state at that position."""
         lease = sequence.lease
         taps = self.client.taps
         if lease is None or taps is None or not end % BLOCK:

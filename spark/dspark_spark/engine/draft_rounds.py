@@ -1,8 +1,8 @@
 """Starts drafting rounds: chooses each request's draft source and depth, and tracks the rounds in flight.
 
 A *round* is one cycle of drafting and verifying, and its *depth* is the number of draft tokens. Their source is a
-worker's drafter, prompt lookup, or the request's grammar. A request's `lane` is its acceptance mode, its `lease` is its
-claim on a worker, and the `tally` holds the step's counts for the metrics.
+worker's drafter, prompt lookup, or the request's grammar. A request's `lane` is its acceptance mode, and its `lease` is
+its claim on a worker. A `tally` holds a step's counts for the metrics.
 
 With one request group, every step asks for the drafts of all decoding requests, and verifies them. With two groups
 (`request_groups`), a step asks for the drafts of one group while it verifies the other.
@@ -30,8 +30,8 @@ from dspark_spark.monitoring.tally import StepTally
 class DraftRounds:
     """The drafting rounds of all requests.
 
-    `depth` is the most drafts that the drafter can propose. Without a `planner` depths are fixed, and without a
-    `client` only prompt lookup drafts.
+    `depth` is the most drafts that the drafter can propose. Without a `planner`, depths are fixed. `client` talks to
+    the workers, and without it only prompt lookup drafts.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class DraftRounds:
         lookup_settings: PromptLookupSettings | None = None,
     ) -> None:
         self._lookup_settings = lookup_settings
-        # A drafter that reads tokens may stop early, so its drafts are counted on arrival.
+        # A draft model may send fewer drafts than were asked for, so its drafts are counted when they arrive.
         self._counts_drafts_on_arrival = client is not None and client.reads_tokens
         self.in_flight: list[GroupRound] = []
         self.backoff = SpeculationBackoff(self._is_verification_expensive)
@@ -53,17 +53,18 @@ class DraftRounds:
         self._groups = groups
         self._planner = planner
         self.choice = client.link.choice if client else None
+        """The chooser among the workers' drafters, if the link has one."""
         if self.choice is not None and planner is not None:
             self.choice.rules.on_change = planner.forget_drafter
 
     def start(self, decoding: list[Sequence], tally: StepTally, joining: list[Sequence]) -> list[GroupRound]:
         """Start a round for the requests that have none in flight. Return the rounds to verify in this step.
 
-        `joining` holds the requests that finish their prefill in this step. If their extra load will pause speculation,
-        it is not started for just this round.
+        `joining` holds the requests that finish their prefill in this step. If speculation would be paused once they
+        decode too, this step does not draft either.
         """
         depth_limits = {}
-        lanes = []
+        lanes = []  # one for each request that can take a worker's drafts
         whole_batch = ForwardBatch([], [])
         for sequence in decoding:
             limit = self._depth_limit(sequence)
@@ -71,6 +72,7 @@ class DraftRounds:
             whole_batch.decoding.append((sequence, None))
             if limit:
                 lanes.append(sequence.lane)
+        # 1. Decide whether to draft, and in how many groups.
         requests = len(decoding) + len(joining)
         if lanes and self._planner is not None:
             drafts_pay = self._planner.begin_step(len(decoding), frozenset(lanes))
@@ -83,10 +85,12 @@ class DraftRounds:
         groups = self._groups.choose(0 if self.backoff.is_paused else len(lanes))
         if groups == 1 and decoding and not self.in_flight:
             return [self._ask(whole_batch, depth_limits, tally)]
-        busy_slots = {s.slot for round_ in self.in_flight for s, _ in round_.batch.decoding}
-        idle = [s for s in decoding if s.slot not in busy_slots]
+        # 2. Start the rounds of the idle requests. With two groups, only the older round is verified in this step.
+        busy_slots = {sequence.slot for round_ in self.in_flight for sequence, _ in round_.batch.decoding}
+        idle = [sequence for sequence in decoding if sequence.slot not in busy_slots]
         for members in next_groups(idle, len(busy_slots), groups):
-            self.in_flight.append(self._ask(ForwardBatch([(s, None) for s in members], []), depth_limits, tally))
+            group_batch = ForwardBatch([(sequence, None) for sequence in members], [])
+            self.in_flight.append(self._ask(group_batch, depth_limits, tally))
         due_count = 1 if groups == 2 else len(self.in_flight)
         due = self.in_flight[:due_count]
         self.in_flight = self.in_flight[due_count:]
@@ -94,13 +98,13 @@ class DraftRounds:
 
     def expects_drafts(self, running: list[Sequence]) -> bool:
         """Return whether these requests are likely to get drafts once they all decode."""
-        lanes = frozenset(s.lane for s in running if s.lease is not None)
+        lanes = frozenset(sequence.lane for sequence in running if sequence.lease is not None)
         return self._planner is None or self._planner.will_draft(len(running), lanes)
 
     def max_grammar_drafts(self, sequence: Sequence) -> int:
-        """Return the length up to which the request's next round takes a grammar draft.
+        """Return the maximum length of a draft from the request's grammar (see `grammar_drafts`) in its next round.
 
-        Such a draft needs logits for its forced tokens too, which does not pay where verification is expensive.
+        It is 0 if verification is expensive, because such a draft needs logits for its forced tokens too.
         """
         if self._lookup_settings is None or not sequence.drafts_under_grammar:
             return 0
@@ -152,9 +156,9 @@ class DraftRounds:
         asks: list[Ask] = []
         reasons: dict[int, str] = {}
         planned_depths = self._plan(batch, limits)
-        lookup_drafts = (
-            {} if self.backoff.state is BackoffState.BARE else self._choose_lookup_drafts(batch, planned_depths)
-        )
+        lookup_drafts: dict[int, Proposal] = {}
+        if self.backoff.state is not BackoffState.BARE:
+            lookup_drafts = self._choose_lookup_drafts(batch, planned_depths)
         lookup_drafts |= _list_grammar_drafts(batch)
         if lookup_drafts:
             self.backoff.record_lookup_draft()
@@ -199,7 +203,7 @@ class DraftRounds:
             proposer = sequence.lookup
             if proposer is None or sequence.grammar_draft:
                 continue
-            # Only a long match pays for expensive verification, or beats a worker, which finds repetitions too.
+            # Only a long match is worth expensive verification, or beats a worker, which finds repetitions too.
             has_worker = planned[sequence.slot] > 0
             if (has_worker or is_expensive) and not proposer.may_have_long_match(has_worker):
                 continue
@@ -239,7 +243,7 @@ class DraftRounds:
         return max(0, min(self.max_depth, self._client.depth_limit(sequence.lease), sequence.depth_limit()))
 
     def _is_too_late(self, sequence: Sequence) -> bool:
-        """Return whether a request that no worker has seen is too near its end to repay the worker's prefill."""
+        """Return whether a request that no worker has seen is too near its end to be worth the worker's prefill."""
         if self._client is None or sequence.lease is None or not self._client.is_held_back(sequence.lease):
             return False
         return sequence.depth_limit() < self.max_depth < sequence.counters.target_only_steps

@@ -2,7 +2,7 @@
 
 Invariants:
 
-- Requests take turns input by input, so a small one waits for one input of each other request, and not for all.
+- Requests are served by round robin, one input at a time, so a small request does not wait for a whole large one.
 - No pass begins an input whose request has been cancelled. A pass that has begun runs to its end.
 - Only the event loop changes the queue. The thread sees nothing but the inputs of its current pass.
 """
@@ -30,9 +30,9 @@ from dspark_spark.monitoring.metrics import ServerMetrics
 logger = logging.getLogger(__name__)
 
 MAX_ACTIVE_INPUTS = 16_384
-"""The most inputs of the requests that take turns. It bounds the memory of their vectors, and further requests wait."""
+"""The most inputs of all active requests together. It bounds the memory of their vectors, and further requests wait."""
 SMALL_REQUEST_INPUTS = 16
-"""The size up to which a request takes turns even then, so that indexing cannot lock a search out."""
+"""A request of up to this many inputs never waits for that limit, so that bulk indexing cannot block a search query."""
 
 type TokenIds = NDArray[np.int32]
 type Vectors = NDArray[np.float32]
@@ -51,7 +51,7 @@ class Embedder:
     dimensions: int
     max_context: int
     pass_tokens: int
-    """The tokens up to which a pass is filled. A longer input has a pass of its own."""
+    """The token budget of a pass. A longer input is computed alone."""
     max_pass_inputs: int
     weight_bytes: int
     is_normalized: bool = True
@@ -81,7 +81,6 @@ class EmbeddingEngine:
         self.dimensions = embedder.dimensions
         self.is_normalized = embedder.is_normalized
         self.pair_format = embedder.pair_format
-        """How a cross-encoder reads a query and a document. It is None for an embedding model."""
         self.failure: Exception | None = None
         """Why the engine can compute no further pass."""
         self.on_hang: Callable[[HungError], None] = lambda error: None
@@ -90,11 +89,12 @@ class EmbeddingEngine:
         self._metrics = metrics
         self._jobs: set[_Job] = set()
         self._job_rotation: deque[_Job] = deque()
-        """The jobs that have unscheduled inputs, in the order of their next turns."""
+        """The active jobs that have unscheduled inputs, in round-robin order."""
         self._held_jobs: deque[_Job] = deque()
         """The jobs that wait for room below `MAX_ACTIVE_INPUTS`."""
         self._scheduler: asyncio.Task[None] | None = None
         self._passes: queue.SimpleQueue[tuple[list[TokenSequence], Future[Vectors]] | None] = queue.SimpleQueue()
+        """The inputs and the future of each pass, for the thread. None ends the thread."""
         self._watchdog = progress.Watchdog("the engine", self._report_hang)
         self._thread = threading.Thread(target=self._compute_passes, name="dspark-engine", daemon=True)
         self._expected_times = ExpectedTimes(embedder.weight_bytes)
@@ -142,50 +142,51 @@ class EmbeddingEngine:
             self._activate_held_jobs()
 
     def _activate_held_jobs(self) -> None:
-        """Let held jobs take turns, in their order of arrival and as far as their vectors have room."""
+        """Activate held jobs in their order of arrival, within `MAX_ACTIVE_INPUTS`, and start the scheduler task."""
         active_inputs = sum(len(job.inputs) for job in self._jobs.difference(self._held_jobs))
-        while self._held_jobs and (
-            not active_inputs or active_inputs + len(self._held_jobs[0].inputs) <= MAX_ACTIVE_INPUTS
-        ):
-            active_inputs += len(self._held_jobs[0].inputs)
+        while self._held_jobs:
+            job_inputs = len(self._held_jobs[0].inputs)
+            if active_inputs and active_inputs + job_inputs > MAX_ACTIVE_INPUTS:
+                break
+            active_inputs += job_inputs
             self._job_rotation.append(self._held_jobs.popleft())
         self._report_load()
         if self._job_rotation and (self._scheduler is None or self._scheduler.done()):
             self._scheduler = asyncio.create_task(self._schedule_passes())
 
     async def _schedule_passes(self) -> None:
-        while turns := self._choose_pass_inputs():
+        while pass_inputs := self._choose_pass_inputs():
             self._report_load()
             try:
-                vectors = await self._run_pass([ids for _, ids in turns])
+                vectors = await self._run_pass([ids for _, ids in pass_inputs])
             except Exception as error:  # whatever it is, the requests need an answer
-                self._fail_pass([job for job, _ in turns], error)
+                self._fail_pass([job for job, _ in pass_inputs], error)
                 continue
-            self._metrics.record_prompt(sum(len(ids) for _, ids in turns))
-            for (job, _), vector in zip(turns, vectors, strict=True):
+            self._metrics.record_prompt(sum(len(ids) for _, ids in pass_inputs))
+            for (job, _), vector in zip(pass_inputs, vectors, strict=True):
                 job.vectors.append(vector)
                 if len(job.vectors) == len(job.inputs) and not job.result.done():
                     job.result.set_result(np.stack(job.vectors))
 
     def _choose_pass_inputs(self) -> list[tuple[_Job, TokenSequence]]:
-        """Choose the inputs of the next pass."""
-        turns: list[tuple[_Job, TokenSequence]] = []
+        """Choose the inputs of the next pass, each with its job."""
+        pass_inputs: list[tuple[_Job, TokenSequence]] = []
         token_count = 0
-        while self._job_rotation and len(turns) < self._embedder.max_pass_inputs:
+        while self._job_rotation and len(pass_inputs) < self._embedder.max_pass_inputs:
             job = self._job_rotation[0]
             if job.result.done():  # it has been cancelled, or has failed
                 self._job_rotation.popleft()
                 continue
             ids = job.inputs[job.scheduled_count]
             token_count += len(ids)
-            if turns and token_count > self._embedder.pass_tokens:
+            if pass_inputs and token_count > self._embedder.pass_tokens:
                 break
-            turns.append((job, ids))
+            pass_inputs.append((job, ids))
             job.scheduled_count += 1
             self._job_rotation.popleft()
             if job.scheduled_count < len(job.inputs):
                 self._job_rotation.append(job)
-        return turns
+        return pass_inputs
 
     async def _run_pass(self, inputs: list[TokenSequence]) -> Vectors:
         pass_future: Future[Vectors] = Future()

@@ -11,9 +11,9 @@ An engine step has eight stages:
     COMMIT   append the tokens to the requests
     RECORD   pass the step's times and counts to the depth planner and the metrics
 
-The caller runs one stage at a time, and owns the clock, the thread and all waiting. That is `runner` in a server, and
-the simulator in virtual time. Several ranks look like one `Target` to the engine (see `ranks.group_target` and
-`stages.pipeline_target`).
+The caller runs one stage at a time, and owns the clock, the thread and all waiting. In a server the caller is `runner`,
+and in tests it may be a simulator with a virtual clock. Several ranks look like one `Target` to the engine (see
+`ranks.group_target` and `stages.pipeline_target`).
 
 Prefill chunks and decoding requests share the forward pass. A decoding request contributes its *anchor*, which is its
 last committed token, and its drafts. Without drafts (no worker, a discarded round, no budget left, a depth of 0) it
@@ -21,11 +21,10 @@ contributes only its anchor, and samples from the target.
 
 Invariants:
 
-- Only COMMIT adds tokens to a request, and *taps*: the target's hidden states that its drafter reads.
+- Only COMMIT adds tokens to a request, or *taps* (hidden states of the target) to its drafter's input.
 - Whether a draft is verified is decided without looking at it.
-- Every draw is keyed by (request seed, round, absolute position, domain), and a request's round advances in every step
-  that samples for it. The *match* mode accepts only drafts that equal the target's own sample. Its key has no round, so
-  that speculation cannot change the text.
+- Every random draw is keyed by (request seed, round, position, purpose), and a request's round number advances in every
+  step that samples for it. In the *match* acceptance mode the key has no round, so speculation cannot change the text.
 - A failure inside one request, such as NaN logits, ends only that request.
 - Only ADMIT, VERIFY and JUDGE give the target work. So losing the target never leaves a commit half done.
 
@@ -91,7 +90,7 @@ from dspark_spark.monitoring.tally import StepTally
 logger = logging.getLogger(__name__)
 
 QUIET_PUMP_INTERVAL_S = 0.1
-"""How often the worker link is polled while speculation is paused, or while every step reads drafts from it anyway.
+"""How often the worker link is polled (*pumped*) while speculation is paused, or while each step reads from it anyway.
 
 Only heartbeats need the poll then, and polling in every step takes up to 2 % of a small model's step.
 """
@@ -102,10 +101,11 @@ class Engine:
     """The owner of the target, its KV cache and the link to the workers. It is not thread-safe.
 
     Args:
+        link: the connection to the workers that run `drafter`.
         pass_seconds: gives the time of a pass over a number of tokens, for a caller with a simulated clock.
         lookup_settings: the settings of prompt lookup, or None to turn it off.
-        answers: the memory of earlier answers, which the engine closes. Without it, workers remember none either.
-        files: the folder of the disk tier. The caller closes `disk_tier` after `shut_down`.
+        answers: earlier answers to draft from. The engine closes it. Without it, workers remember no answers either.
+        files: the folder of `--prefix-cache-dir`. The caller closes `disk_tier` after `shut_down`.
     """
 
     def __init__(
@@ -162,10 +162,11 @@ class Engine:
         # Caching and scheduling
         self._cache_config = cache_config
         self.cache_limits = settings.cache_limits
-        """The limits that take effect with the next target, whose machines may have more or less memory."""
+        """The cache limits for the next target. The target is reloaded when machines join or leave."""
         self.max_context = min(settings.max_context, self.cache_limits.max_context)
         """The context length that the current target allows."""
         self._earlier_counts = PrefixCounts()
+        """The prefix cache's totals under earlier targets."""
         self.scheduler = Scheduler(self._on_start, self._on_stop)
         self.overlong = OverlongRequests(self.scheduler, self._cancel)
         self.prefills = PrefillTracker(self.scheduler.running)
@@ -563,7 +564,7 @@ class Engine:
         assert step.result is not None
         row = step.batch.decode_rows()
         # A prompt costs the worker time, often on the target's cores, so it is sent ahead only if drafts are likely.
-        # Its last chunk goes with the first STEP message, if drafting still pays at the load of that moment.
+        # Its last chunk goes with the first STEP message, if speculation is not paused by then.
         sends_ahead = self.rounds.expects_drafts(self.scheduler.sequences())
         for sequence, chunk in step.batch.prefilling:
             if self.contexts is not None:
@@ -623,8 +624,8 @@ class Engine:
     def _keep_computed(self, outcome: PendingCommit, length_before: int, accepted: int) -> None:
         """Keep the KV entries and taps of the anchor and `accepted` drafts. The anchor ends at `length_before`."""
         if self.contexts is not None and outcome.taps is not None:
-            keep = self.contexts.put_aside if self.rounds.backoff.is_paused else self.contexts.extend
-            keep(outcome.sequence, outcome.taps[: accepted + 1])
+            extend = self.contexts.extend_lazily if self.rounds.backoff.is_paused else self.contexts.extend
+            extend(outcome.sequence, outcome.taps[: accepted + 1])
         outcome.sequence.computed = length_before + accepted
 
     def _fail(self, outcome: PendingCommit) -> None:

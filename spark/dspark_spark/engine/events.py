@@ -1,7 +1,7 @@
 """The events that go into the engine, and the output of each stage of its step.
 
 The engine is a state machine that never waits. Its caller runs one stage at a time, and acts on the `StageOutput`.
-`engine` describes the stages. A *delta* is the next part of an answer, and a *round* is a request for draft tokens.
+`engine` describes the stages. A *delta* is the next part of an answer.
 """
 
 from collections.abc import Callable, Iterable
@@ -14,7 +14,7 @@ from dspark_spark.engine.api import Delta, GenerateRequest
 from dspark_spark.monitoring.metrics import RoundRecord
 
 type Sink = Callable[[Delta], None]
-"""The receiver of a request's deltas. The engine only names it in its output, and the engine's caller calls it."""
+"""The function that receives a request's deltas. The engine returns it with each delta, and its caller calls it."""
 
 
 class StepStage(IntEnum):
@@ -55,20 +55,20 @@ class StageOutput:
     outbox: list[tuple[Sink, Delta | Callable[[], Delta]]] = field(default_factory=list)
     """The deltas to deliver, or functions that make them. Read them through `deltas`."""
     awaited: Iterable[DraftRound] = ()
-    """The rounds whose drafts must have arrived, or been given up, before the engine can go on."""
+    """The requests to draft workers that must be answered or given up before the next stage runs."""
     record: RoundRecord | None = None
     """The counts and times for the metrics."""
     awaits_disk: bool = False
-    """Whether only a new event or the disk tier's threads can give the engine something to do."""
+    """Whether the engine is idle until a new event arrives or the prefix cache's disk I/O finishes."""
     awaits_encoder: bool = False
-    """Whether only a new event or the end of an image's encoding can give the engine something to do."""
+    """Whether the engine is idle until a new event arrives or an image has been encoded."""
 
     @property
     def deltas(self) -> list[tuple[Sink, Delta]]:
         """The deltas in their order of delivery.
 
-        Most are detokenized only here. Read them in the engine's thread before the next COMMIT, ideally while a worker
-        drafts.
+        Most deltas are detokenized only by this property. Read it in the engine's thread before the next COMMIT stage,
+        ideally while a worker drafts.
         """
         deltas = [(sink, delta if isinstance(delta, Delta) else delta()) for sink, delta in self.outbox]
         self.outbox[:] = deltas

@@ -1,7 +1,7 @@
-"""Says how long a forward pass should take at most, so that the watchdog can tell a hang from a long prefill.
+"""Estimates how long a forward pass should take at most, so that the watchdog can tell a hang from a long prefill.
 
-The estimates err on the slow side. The *depth planner*, which chooses the number of draft tokens, has precise times,
-but only for the small passes of decoding. It gets them from a *profile*: trial passes that run at start-up.
+A pass's time is assumed to grow with its *work*, whose unit is one token without context. The estimates err on the slow
+side. The precise times of `pacing.pass_times` cannot serve here, because they cover only the small passes of decoding.
 """
 
 from collections.abc import Iterable
@@ -11,15 +11,15 @@ from dspark_spark.engine.batch import ForwardBatch, width
 from dspark_spark.engine.pacing.pass_times import MAX_PROFILED_TOKENS
 
 ATTENTION_DOUBLING_TOKENS = 4096
-"""The context at which attention is assumed to cost as much as all the rest of a token. It is longer in most models."""
+"""The context length at which attention is assumed to double a token's cost. In most models that length is greater."""
 ASSUMED_WEIGHT_BYTES_PER_S = 20e9
-"""The speed at which one token is assumed to pass the weights, until a pass has been measured."""
+"""The speed at which the weights are assumed to be read for each token, until a pass has been measured."""
 WEIGHT_READING_WORK = 4
-"""The work that reading the weights is assumed to add to a pass of any size. It is more on nearly all hardware."""
+"""The fixed work of reading the weights, in a pass of any size. On nearly all hardware the true value is greater."""
 
 
 def estimate_work(batch: ForwardBatch) -> float:
-    """Return the work of a pass, in units of one token without context."""
+    """Return the work of a pass."""
     work = 0.0
     for sequence, proposal in batch.decoding:
         work += width(proposal) * (1 + sequence.computed / ATTENTION_DOUBLING_TOKENS)
@@ -29,7 +29,7 @@ def estimate_work(batch: ForwardBatch) -> float:
 
 
 def estimate_segments_work(segments: Iterable[Segment]) -> float:
-    """Return the work of a micro-batch, like `estimate_work`. Its segments do not tell decoding from prefill."""
+    """Return the work of a pipeline's micro-batch. Each segment is one request's consecutive tokens."""
     return sum(estimate_chunk_work(len(segment.tokens), segment.start) for segment in segments)
 
 
@@ -45,16 +45,16 @@ class ExpectedTimes:
         self.peer_wait_s = peer_wait_s
         self._assumed_token_s = weight_bytes / ASSUMED_WEIGHT_BYTES_PER_S
         self._passes: dict[int, tuple[float, float]] = {}
-        """The work and the seconds of one pass for each power of two of work."""
+        """The work and the seconds of the latest pass in each size class, which is the bit length of the work."""
 
     @property
     def trial_pass_s(self) -> float:
-        """The time of one pass for the depth planner's profile."""
+        """The expected time of one of the passes with which `pacing.pass_times` measures the target."""
         return self.predict_pass_s(MAX_PROFILED_TOKENS)
 
     @property
     def profile_s(self) -> float:
-        """The time of the passes with which that profile begins, which has at most one of each size."""
+        """The expected time of its first measurements, at start-up, which are at most one pass of each size."""
         return MAX_PROFILED_TOKENS * self.trial_pass_s
 
     def record_pass(self, work: float, duration_s: float) -> None:
@@ -64,8 +64,8 @@ class ExpectedTimes:
         """Return the time of a pass, scaled up, but never down, from the measured pass that is nearest in size."""
         if not self._passes:
             return work * self._assumed_token_s
-        size = int(work).bit_length()
-        if size not in self._passes:
-            size = min(self._passes, key=lambda measured_size: abs(measured_size - size))
-        measured_work, measured_s = self._passes[size]
+        size_class = int(work).bit_length()
+        if size_class not in self._passes:
+            size_class = min(self._passes, key=lambda measured_class: abs(measured_class - size_class))
+        measured_work, measured_s = self._passes[size_class]
         return measured_s * max(1.0, (work + WEIGHT_READING_WORK) / (measured_work + WEIGHT_READING_WORK))

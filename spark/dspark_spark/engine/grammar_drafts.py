@@ -3,11 +3,10 @@
 A token is *forced* if the grammar allows no other. It is committed without a step of its own, with or without drafts.
 So an accepted draft saves a step only if the token after it is not forced.
 
-A grammar often fixes more text than it forces tokens. After a JSON key, a space and a quote must follow, but several
-tokens begin with these two. The model nearly always takes the token that has just the fixed text, so that is a good
-draft. A *grammar draft* is a run of forced tokens followed by this guess.
-
-Invariant: a grammar draft depends only on committed tokens, as with prompt lookup. So verifying it is lossless.
+A grammar often fixes text without forcing a token. After a JSON key, a space and a quote must follow, but several
+tokens begin with these two characters. The model nearly always chooses the token that is exactly the fixed text, so
+that token is a good guess. A *grammar draft* is a run of forced tokens followed by this guess. It depends only on
+committed tokens, so verifying it is lossless.
 
 A grammar is `costly` while its masks have lately taken so long that the engine should compute no extra masks.
 """
@@ -22,11 +21,11 @@ from dspark.sampling.logit_edits import EditState
 from dspark_spark.engine.text import ByteTokenizer
 
 MAX_CANDIDATES = 512
-"""The most allowed tokens among which a guess is looked for. A mask with more is taken to fix no text."""
+"""The most allowed tokens among which a guess is sought. If a mask allows more, the grammar probably fixes no text."""
 
 
 def make_grammar_draft(state: EditState, forced: list[int], tokenizer: ByteTokenizer) -> list[int]:
-    """Return the `forced` tokens of `state` and a guess at the token after them, or nothing if there is no guess."""
+    """Return the `forced` tokens of `state` and a guess at the token after them, or [] if there is no guess."""
     with suppress(GrammarError):  # the error is raised again if the committed text reaches this point
         for token in forced:
             state = state.after(token)
@@ -42,7 +41,10 @@ def _guess_token(grammar: GrammarState, tokenizer: ByteTokenizer) -> int | None:
     token_by_text = {tokenizer.decode_bytes((token,)): token for token in np.flatnonzero(allowed).tolist()}
     longer_texts = sorted(token_by_text, key=len)
     guess = None
-    while len(longer_texts) > 1 and longer_texts[0] and all(text.startswith(longer_texts[0]) for text in longer_texts):
+    while len(longer_texts) > 1:
+        shortest_text = longer_texts[0]
+        if not shortest_text or not all(text.startswith(shortest_text) for text in longer_texts):
+            break
         guess = token_by_text[longer_texts.pop(0)]
     if guess is None or grammar.costly:
         return None
@@ -54,7 +56,7 @@ def _guess_token(grammar: GrammarState, tokenizer: ByteTokenizer) -> int | None:
 def list_saving_drafts(state: EditState, drafts: Sequence[int]) -> list[bool]:
     """Return for each draft whether accepting it saves a step.
 
-    The list ends before a draft that is forbidden, or that needs a mask for which the request has no time left.
+    The list ends before the first draft that the grammar forbids, or where the grammar becomes `costly`.
     """
     saves_step = []
     with suppress(GrammarError):

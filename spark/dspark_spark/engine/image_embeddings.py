@@ -1,18 +1,16 @@
 """Gets the embeddings of images from the encoder, shortly before a request's prefill reaches them.
 
-An image is encoded only if some of its tokens lie after the request's prefix cache hit. Nothing here waits: a request
-whose next chunk lacks embeddings sits out the engine's steps. It keeps its `PreparedImage`s until it ends, so whatever
-a preemption loses can be encoded again.
+An image is encoded only if some of its tokens come after the request's prefix cache hit. Nothing here waits: a request
+whose next chunk lacks embeddings is left out of the batch. It keeps its `PreparedImage`s until it ends, so they can be
+encoded again after a preemption.
 
 Invariants:
 
 - Requests share embeddings only if their cache salts are equal. Otherwise the time to the first token would reveal
   which images another client has sent.
 - All embeddings together, including those being computed, fit into the budget. The exception is what the next chunk of
-  the most urgent request needs, so that one request can always go on.
-
-A request encodes the images of its next chunk and one more, so that a prompt with many images does not occupy the
-encoder. An abort cancels an encoding unless another request waits for it.
+  the most urgent request needs, so that at least one request always makes progress.
+- An abort cancels an encoding unless another request waits for it.
 """
 
 import logging
@@ -45,7 +43,7 @@ class _Demand(NamedTuple):
     placed: PlacedImage
     source: PreparedImage
     is_due: bool
-    """Whether the request's next chunk may need it. Otherwise it is encoded ahead."""
+    """Whether the request's next prefill chunk may need it. Otherwise it is encoded in advance."""
 
 
 @dataclass(slots=True)
@@ -54,16 +52,16 @@ class _Encoding:
 
     future: Future[list[Embeddings]]
     size_bytes: int
-    """The size of the embeddings, which is an estimate until they are there."""
+    """The size of the embeddings, which is an estimate until they are ready."""
     source: PreparedImage | None
-    """The image that is being encoded, which must live until then. It is None once the result has been checked."""
+    """The image, which must stay alive while it is encoded. None means that the embeddings are ready and checked."""
     has_failed: bool = False
 
 
 class ImageEmbeddings:
     """The embeddings that running requests need, and as many recently used ones as fit into `budget_bytes`.
 
-    Without `keeps_unused`, embeddings stay only while one of `list_requests`, running or waiting, has their image.
+    Without `keeps_unused`, embeddings are kept only while a request from `list_requests` contains their image.
     """
 
     def __init__(
@@ -77,7 +75,7 @@ class ImageEmbeddings:
         self.has_work = False
         """Whether `advance` has anything to do."""
         self.on_encoded: Callable[[], None] = lambda: None
-        """The callback for the end of an encoding, after which `advance` is due. Any thread may call it."""
+        """A callback for the end of an encoding, which should lead to a call of `advance`. Any thread may call it."""
         self._budget_bytes = budget_bytes
         self._prefill_chunk = prefill_chunk
         self._list_requests = list_requests
@@ -106,29 +104,27 @@ class ImageEmbeddings:
     def advance(self, target: ModelDescription) -> list[tuple[Sequence, Exception]]:
         """Start and cancel encodings, and give each request the embeddings that are ready.
 
-        Return the requests that cannot go on, each with its error. The caller must end them.
+        Return the requests that have failed, each with its error. The caller must end them.
         """
         requests = sorted(self._prefilling.values(), key=lambda sequence: (sequence.request.priority, sequence.arrival))
         demands_by_request = [(sequence, self._list_demands(sequence)) for sequence in requests]
         failures: list[tuple[Sequence, Exception]] = []
-        for sequence, request_demands in demands_by_request:
-            error = self._check_finished_encodings(request_demands, target)
+        for sequence, demands in demands_by_request:
+            error = self._check_finished_encodings(demands, target)
             if error is not None:
                 if isinstance(error, EncoderError):
                     logger.error("a request ends: %s", str(error))
                 failures.append((sequence, error))
-                request_demands.clear()
-        all_demands = [demand for _, request_demands in demands_by_request for demand in request_demands]
+                demands.clear()
+        all_demands = [demand for _, demands in demands_by_request for demand in demands]
         self._drop_unneeded_encodings({demand.key for demand in all_demands})
-        most_urgent_demands = next(
-            (request_demands for _, request_demands in demands_by_request if request_demands), []
-        )
+        most_urgent_demands = next((demands for _, demands in demands_by_request if demands), [])
         self._start_encodings(all_demands, most_urgent_demands, target.hidden_size)
-        for sequence, request_demands in demands_by_request:
+        for sequence, demands in demands_by_request:
             if sequence.computed >= sequence.images.end and not sequence.loading:
                 self.remove_request(sequence)
             else:
-                self._give_ready_embeddings(sequence, request_demands, target.cuts_anywhere)
+                self._give_ready_embeddings(sequence, demands, target.cuts_anywhere)
         self.has_work = bool(self._prefilling) or (bool(self._encodings) and not self._keeps_unused)
         return failures
 
@@ -158,8 +154,8 @@ class ImageEmbeddings:
     def _check_finished_encodings(self, demands: list[_Demand], target: ModelDescription) -> Exception | None:
         """Check the finished encodings of one request. Return the error that ends it, if there is one.
 
-        A failure ends only the requests that have brought that very `PreparedImage`, which are the choices of one
-        call. Other requests that have waited for the failed encoding start a new encoding.
+        A failure ends only the requests that own the failed `PreparedImage` object, which are the choices of one call.
+        Other requests with an equal image start a new encoding.
         """
         if not target.takes_images:  # the target has been replaced since the request arrived
             return ImageError(TAKES_NO_IMAGES)

@@ -1,12 +1,12 @@
-"""Where the images of a prompt lie, and what that means for its tokens and for the places at which it may be cut.
+"""The positions of a prompt's images, and the positions at which such a prompt may be *cut*.
+
+A cut is the end of a prefill chunk, of a prefix cache hit, or of the prefix of a saved recurrent state.
+
+The encoder divides an image into *tiles*, and a *span* is the run of tokens of one tile. Some targets must compute each
+span in one pass, so that no cut may be inside a span: Gemma's models, except E2B and E4B, and on llama.cpp also the
+models with M-RoPE.
 
 A layout holds neither pixels nor embeddings, so the prefix cache can keep it after the request has ended.
-
-A prefix cache hit may end exactly where an image does, and not only after a block of 16 tokens.
-
-The encoder cuts an image into *tiles*, and a *span* is the run of tokens of one tile. Some targets must compute each
-span in one pass: Gemma's models, except E2B and E4B, and on llama.cpp also the models with M-RoPE. For them no hit,
-saved state or prefill chunk ends inside a span. *Taps* are the hidden states that a drafter reads.
 """
 
 from bisect import bisect_left, bisect_right
@@ -32,7 +32,7 @@ class PlacedImage(NamedTuple):
     digest: bytes
     spans: tuple[ImageSpan, ...]
     piece_positions: range
-    """The positions of all its pieces, which include the markers around its tiles."""
+    """The positions of all its tokens, including the marker tokens around its tiles."""
 
     @property
     def start(self) -> int:
@@ -44,9 +44,10 @@ class PlacedImage(NamedTuple):
 
 
 class ImageLayout:
-    """The images of one prompt, in ascending order. It is false if there are none.
+    """The images of one prompt, in ascending order. Its truth value is False if there are none.
 
-    `needs_whole_spans` and `cuts_anywhere` come from the target's `ModelDescription`.
+    `needs_whole_spans` says that the target must compute each span in one pass. `cuts_anywhere` says that its results
+    do not depend on where a prompt is cut, so that a hit may end with an image.
     """
 
     def __init__(
@@ -58,7 +59,7 @@ class ImageLayout:
         """The position after the last image token."""
         self._starts = [image.start for image in images]
         self._whole_spans = self.spans if needs_whole_spans else ()
-        self._cut_ends = [image.end for image in images] if cuts_anywhere else []
+        self._cuttable_image_ends = [image.end for image in images] if cuts_anywhere else []
 
     def __bool__(self) -> bool:
         return bool(self.images)
@@ -76,7 +77,9 @@ class ImageLayout:
         Prompts often diverge a few tokens after an image. An aligned hit would then end inside the image, which would
         have to be encoded again for the sake of its last tokens.
         """
-        return self._cut_ends[bisect_right(self._cut_ends, after) : bisect_right(self._cut_ends, limit)]
+        return self._cuttable_image_ends[
+            bisect_right(self._cuttable_image_ends, after) : bisect_right(self._cuttable_image_ends, limit)
+        ]
 
     def find_last_cut(self, limit: int, alignment: int) -> int:
         """Return the last position up to `limit` at which a cached prefix may end.
@@ -96,7 +99,7 @@ class ImageLayout:
         return b"".join(image.start.to_bytes(8) + image.digest for image in images)
 
     def salt_taps(self, salt: Hashable) -> Hashable:
-        """Return the salt under which the tap store keeps the taps of this prompt."""
+        """Return `salt` combined with the images' digests, as the cache salt for the drafter's hidden-state inputs."""
         return add_images_to_salt(salt, ((image.start, image.digest) for image in self.images))
 
     def remove_image_tokens(self, prompt: Sequence[int]) -> list[int]:
@@ -106,7 +109,7 @@ class ImageLayout:
         return list(chain.from_iterable(prompt[start:end] for start, end in zip(starts, ends, strict=True)))
 
     def fill_image_tokens(self, prompt: Sequence[int], vocab_size: int, eos_ids: Collection[int]) -> list[int]:
-        """Return the prompt with the placeholders that a drafter gets beside the taps of image tokens.
+        """Return the prompt with placeholder token ids at the image positions, for a drafter that reads token ids.
 
         No placeholder is among the `eos_ids`, by which the prefix cache finds the ends of messages.
         """

@@ -1,10 +1,10 @@
 """Chooses a request's acceptance mode (`Lane`) from its `lane` field, its temperature and its seed.
 
-The mode is fixed when the request is admitted, before anything is drawn, and holds to its end, with or without a
-drafter. In the match mode, a request without drafts still samples with the same random numbers.
+*greedy* compares argmaxes, *ratio* is rejection sampling, and *match* accepts a draft if it equals the target's own
+sample. The mode is fixed when the request is admitted, before anything is drawn, and never changes.
 
-`auto` is greedy at temperature 0. Above that it is match for a request with a seed, and ratio for all others. Whoever
-gives a seed wants the same text again, and in the ratio mode the text depends on which drafts came in time.
+`auto` is greedy at temperature 0. Above that it is match for a request with a seed, and ratio for all others. A seed
+asks for a reproducible text, and in the ratio mode the text depends on which drafts came in time.
 """
 
 from dspark_proto import Lane
@@ -12,13 +12,12 @@ from dspark_proto import Lane
 AUTO = "auto"
 LANES = (AUTO, *(lane.name.lower() for lane in Lane))
 
-
 MATCH_DRAFT_TEMPERATURE = 0.01
-"""The default draft temperature of the match mode. A draft is accepted when the target's sample equals it, and the sum
-of p * q is largest for the q that always drafts the likeliest token. It is not 0, which would mean a greedy text."""
+"""The default draft temperature of the match mode. A draft is accepted when it equals the target's sample, so the best
+draft is the likeliest token. The value is not 0, because 0 would tell the worker that the request is greedy."""
 TRUNCATED_TEMPERATURE_SHARE = 0.8
-"""The default draft temperature of the ratio mode as a share of the request's, if the request truncates. min_p, top_k
-and top_p make p sharper than its temperature says, and a draft from the tail that they remove is always rejected."""
+"""The default draft temperature of the ratio mode, as a share of the request's, if it has min_p, top_k or top_p.
+Those filters sharpen the target's distribution, and a draft from the tail that they remove is always rejected."""
 
 
 def choose_lane(wanted: str, temperature: float, *, seeded: bool = False) -> Lane:

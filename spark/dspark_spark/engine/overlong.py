@@ -1,4 +1,4 @@
-"""Parks or ends the requests that the KV pool cannot hold even alone, after the target has moved to less memory."""
+"""Handles requests that no longer fit into the KV cache, after the target was reloaded on machines with less memory."""
 
 import logging
 from collections.abc import Callable
@@ -12,21 +12,21 @@ logger = logging.getLogger(__name__)
 
 
 class OverlongRequests:
-    """The rule for such requests: they wait while another target is expected, and otherwise they end.
+    """*Parks* such requests (sets them aside) while a target with more memory is expected, and otherwise ends them.
 
     `end_request` takes a request's id and its last delta.
     """
 
     def __init__(self, scheduler: Scheduler, end_request: Callable[[str, Delta], None]) -> None:
         self.expects_other_target: Callable[[], bool] = lambda: False
-        """Whether the current target may soon be replaced, so that its KV pool is not the last word."""
+        """Whether the target may soon be reloaded on other machines, which may have a larger KV cache."""
         self.max_wait_s = 0.0
-        """The longest time for which a request waits for that without getting a new token."""
+        """The longest time for which a request waits for that reload without getting a new token."""
         self._scheduler = scheduler
         self._end_request = end_request
 
     def enforce(self, kv_cache_tokens: float, now_s: float) -> None:
-        """Park or end each request that exceeds the KV pool, and queue the parked ones again that fit it."""
+        """Park or end each request of more than `kv_cache_tokens`, and requeue the parked requests that fit again."""
         self._scheduler.unpark_within(kv_cache_tokens)
         for sequence in self._scheduler.list_requests():
             if len(sequence.tokens) <= kv_cache_tokens:
@@ -37,7 +37,7 @@ class OverlongRequests:
                 self._end_request(sequence.request.request_id, _make_last_delta(sequence, int(kv_cache_tokens)))
 
     def _start_or_continue_wait(self, sequence: Sequence, now_s: float) -> float:
-        """Return the time at which the request's wait ends. Targets that come and go do not prolong it."""
+        """Return the time at which the request's wait ends. A new wait starts only if it has got tokens meanwhile."""
         if sequence.parked_length != len(sequence.tokens):
             sequence.parked_length = len(sequence.tokens)
             sequence.parked_until_s = now_s + self.max_wait_s
@@ -46,7 +46,7 @@ class OverlongRequests:
 
 
 def _make_last_delta(sequence: Sequence, kv_cache_tokens: int) -> Delta:
-    """Return the end that the request would have had if the context had been as short as the KV pool at its arrival."""
+    """Return the last delta that the request would have got if the context length had been `kv_cache_tokens`."""
     input_tokens = sequence.prompt_length + len(sequence.request.resumed_ids)
     shortage = f"the server's machines now have memory for {kv_cache_tokens:,} tokens"
     remedy = "let a further machine run `dspark join --compute`"

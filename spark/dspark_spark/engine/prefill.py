@@ -1,10 +1,7 @@
 """Chunked prefill: which prompts an engine step computes further, and by how much.
 
-Within a priority, the prompt with the fewest tokens left goes first, so that a short one does not wait for the end of a
-long one. But the oldest is never passed over twice in a row, so it gets at least every other step.
-
-Except on torch, a prompt of more than one chunk advances by only a quarter of a chunk per step while other requests
-decode, so that it delays them less.
+Within a priority, the prompt with the fewest tokens left goes first, so that a short prompt does not wait for the end
+of a long one. But the oldest prompt is never skipped twice in a row, so it gets at least every other step.
 
 A prompt is *scored* if its logprobs are wanted. A request is *catching up* while it computes tokens that its grammar
 has forced. A *checkpoint* is a position at which the prefix cache wants to save a recurrent state.
@@ -13,26 +10,25 @@ has forced. A *checkpoint* is a position at which the prefix cache wants to save
 from dspark_spark.engine.sequence import Sequence
 
 SMALL_CHUNK_DIVISOR = 4
-"""The factor by which a long prompt's chunks shrink while other requests decode, whose tokens each chunk delays.
-"""
+"""The factor by which a long prompt's chunks shrink while other requests decode, since each chunk delays them."""
 MAX_SCORED_CHUNK_TOKENS = 64
-"""The longest chunk of a prompt that is scored, which needs a whole row of logits for each of its tokens."""
+"""The longest chunk of a scored prompt, which needs a whole row of logits for each of its tokens."""
 LONE_PROMPT_FACTOR = 2
-"""The factor by which a pipeline's chunks grow for a prompt that runs alone. The pipeline fills and drains in each
-step, so fewer steps are faster. A new request does not wait for the whole step, because it interrupts the pass."""
+"""The factor by which chunks grow for a prompt that runs alone on pipeline stages. The pipeline fills and drains in
+each step, so fewer steps are faster. A new request does not wait for the whole step, because it interrupts the pass."""
 
 
 class PrefillPlanner:
     """Shares `budget_tokens` of prefill in each step among the prompts. A chunk that does not fit whole waits.
 
-    `cuts_anywhere` says that the target lets a chunk end at any position. Otherwise a prompt is always cut at the same
-    positions, because a text must not depend on the other requests in its batch.
+    `cuts_anywhere` says that the target's results do not depend on where a chunk ends. Otherwise a prompt is always cut
+    at the same positions, because a text must not depend on the other requests in its batch.
     `rollback` is the number of last tokens that the target can undo in a recurrent state.
 
-    Each of the target's `pipeline_stages` adds a budget, since they work on a step at the same time. But a short
-    prompt's first token comes only at the end of its step, so a much longer chunk does not join it.
+    The budget is multiplied by the number of `pipeline_stages`, since they work at the same time. But a short prompt
+    gets its first token only at the end of the step, so a much longer chunk is not added to its step.
 
-    An image span that the target needs whole may exceed the budget. It is then the only chunk of a prompt in its step.
+    An image that the target must compute in one pass may exceed the budget. It is then the step's only prompt chunk.
     """
 
     def __init__(self, budget_tokens: int, cuts_anywhere: bool, rollback: int, pipeline_stages: int = 1) -> None:
@@ -47,15 +43,15 @@ class PrefillPlanner:
         self._scored_chunk_tokens = self._small_chunk_tokens
         if cuts_anywhere:
             self._scored_chunk_tokens = min(self._small_chunk_tokens, MAX_SCORED_CHUNK_TOKENS)
-        self._passed_over_arrival: int | None = None
-        """The arrival of the oldest prompt, if that prompt did not fit into the last step."""
+        self._skipped_arrival: int | None = None
+        """The arrival number of the oldest prompt, if that prompt did not fit into the last step."""
 
     def chunks(self, running: list[Sequence]) -> list[tuple[Sequence, int]]:
         """Return this step's chunks, each as a request and the number of its tokens to compute.
 
         A chunk that completes its prefill samples a token, so this method starts that request's next round.
         """
-        # Forced tokens are part of an answer under way: they wait for no prompt.
+        # Forced tokens belong to an answer that is being streamed, so they are exempt from the budget.
         chunks = [
             (sequence, self._cut_at_checkpoint(sequence, sequence.to_prefill))
             for sequence in running
@@ -70,8 +66,9 @@ class PrefillPlanner:
         return chunks
 
     def _share_budget(self, prompts: list[Sequence], others_decode: bool) -> list[tuple[Sequence, int]]:
-        oldest = min(prompts, key=lambda s: (s.request.priority, s.arrival))
-        prompts.sort(key=lambda s: (s.request.priority, s.arrival != self._passed_over_arrival, s.to_prefill))
+        oldest = min(prompts, key=lambda prompt: (prompt.request.priority, prompt.arrival))
+        skipped_arrival = self._skipped_arrival
+        prompts.sort(key=lambda prompt: (prompt.request.priority, prompt.arrival != skipped_arrival, prompt.to_prefill))
         chunks: list[tuple[Sequence, int]] = []
         tokens_left = self._budget_tokens
         for sequence in prompts:
@@ -87,17 +84,18 @@ class PrefillPlanner:
             if sequence.images:
                 chunk = self._fit_to_images(sequence, sequence.computed + chunk) - sequence.computed
             taken_tokens = self._budget_tokens - tokens_left
+            # This limit keeps a long chunk out of a pipeline's step that has only short prompts so far.
             max_joining_tokens = max(self._stage_budget_tokens, self._pipeline_stages * taken_tokens)
             if chunk <= min(tokens_left, max_joining_tokens) or not chunks:
                 tokens_left -= chunk
                 chunks.append((sequence, chunk))
-        self._passed_over_arrival = None if any(sequence is oldest for sequence, _ in chunks) else oldest.arrival
+        self._skipped_arrival = None if any(sequence is oldest for sequence, _ in chunks) else oldest.arrival
         return sorted(chunks, key=lambda chunk: chunk[0].arrival)
 
     def _fit_to_images(self, sequence: Sequence, end: int) -> int:
-        """Return where a chunk that would go up to `end` must end, so that it has its embeddings and splits no span."""
+        """Move a chunk's `end` so that all its image embeddings are ready, and it splits no indivisible image span."""
         start = sequence.computed
-        if not self._cuts_anywhere:  # a span may have moved the last cut, but the next one has its fixed place again
+        if not self._cuts_anywhere:  # an image may have moved the last cut, so return to the fixed positions
             end = min(end, start - start % self._budget_tokens + self._budget_tokens)
         if sequence.missing_image_start is not None:
             end = min(end, sequence.missing_image_start)

@@ -1,4 +1,4 @@
-"""Follows the prefills that are under way, for their clients, for the log and for /ready.
+"""Reports the progress of running prefills to their clients, to the log and to /ready.
 
 A prefill begins when its first chunk is scheduled, because only then is its hit in the prefix cache certain. A request
 that is preempted begins another one when it resumes. Tokens that a grammar has forced do not count as a prefill.
@@ -62,12 +62,12 @@ class PrefillTracker:
         time_ms = round(1000 * (now_s - prefill.started_s))
         progress = replace(prefill.progress, processed=sequence.computed, time_ms=time_ms)
         prefill.progress = progress
-        is_due = now_s >= prefill.next_log_s and progress.total - progress.cache >= MIN_LOGGED_TOKENS
+        is_log_due = now_s >= prefill.next_log_s and progress.total - progress.cache >= MIN_LOGGED_TOKENS
         if progress.is_complete:
             del self._prefills[request_id]
-            if is_due or prefill.is_logged:
+            if is_log_due or prefill.is_logged:
                 _log_prefill(request_id, "done", progress)
-        elif is_due:
+        elif is_log_due:
             prefill.next_log_s = now_s + LOG_INTERVAL_S
             prefill.is_logged = True
             _log_prefill(request_id, "running", progress)

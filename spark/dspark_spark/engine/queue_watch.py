@@ -1,7 +1,7 @@
-"""Follows each request from its submission until it first runs, for the queue time metric and for a router.
+"""Tracks each request from its submission until it first runs, for the queue time metric and for a router.
 
-A request that runs has a *slot*. Its stream learns whether it waits or runs, so that a router can move a waiting
-request off a server that drains, and can tell whether a request may have caused a crash.
+A request's `on_queue_state` callback is told whether it waits or runs. With that, a router can move a waiting request
+off a server that drains, and can tell whether a request may have caused a crash.
 """
 
 import asyncio
@@ -30,16 +30,16 @@ class _QueuedRequest:
 
 
 class QueueWatch:
-    """The requests that have not had a slot yet. Only `update` belongs to the engine's thread."""
+    """The requests that have not run yet. `update` runs in the engine's thread, and the rest in the event loop."""
 
     def __init__(self) -> None:
         self._queued_requests: dict[str, _QueuedRequest] = {}
         self._unnotified_ids: set[str] = set()
-        """The requests whose streams are yet to learn that they wait. This spares a step a scan of the whole queue."""
+        """The requests that are yet to be told that they wait. It saves a scan of the whole queue in each step."""
         self._queue_state = QueueState.WAITING
 
     def add(self, request: GenerateRequest) -> None:
-        """Follow a request that is about to be submitted from the running event loop."""
+        """Start to track a request that is about to be submitted. Call this in the request's event loop."""
         loop = asyncio.get_running_loop()
         self._queued_requests[request.request_id] = _QueuedRequest(time.monotonic(), loop, request.on_queue_state)
         if request.on_queue_state is not None:
@@ -50,7 +50,7 @@ class QueueWatch:
         self._unnotified_ids.discard(request_id)
 
     def update(self, scheduler: Scheduler, metrics: ServerMetrics, is_draining: bool) -> None:
-        """Report what the scheduler has decided. Call it before each forward pass, which may end the process."""
+        """Report which requests run or wait. Call this before each forward pass, since a pass may crash the process."""
         if not self._queued_requests:
             return
         for request_id in scheduler.running:

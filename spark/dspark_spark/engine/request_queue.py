@@ -1,4 +1,4 @@
-"""The way into the engine: requests and cancellations from any thread, in order, refused once it is closed.
+"""The thread-safe queue that carries new requests and cancellations to the engine.
 
 One queue carries both, so that a cancellation is never seen before the request that it names. It has no limit:
 the endpoint admits a request once, with all its choices, against `--max-requests`.
@@ -13,7 +13,7 @@ from dspark_spark.engine.events import CancelRequest, Sink, SubmitRequest
 
 
 class RequestQueue:
-    """The engine's inbox."""
+    """The engine's inbox. Internally, a None in the queue only wakes the receiver."""
 
     def __init__(self) -> None:
         self._items: queue.SimpleQueue[SubmitRequest | CancelRequest | None] = queue.SimpleQueue()
@@ -21,14 +21,14 @@ class RequestQueue:
         self._closed = False
 
     def submit(self, request: GenerateRequest, sink: Sink) -> None:
-        """Put a request in. Raises EngineUnavailableError once it is closed."""
+        """Queue a request. Raises EngineUnavailableError once the queue is closed."""
         with self._lock:
             if self._closed:
                 raise EngineUnavailableError("the engine has stopped")
             self._items.put(SubmitRequest(request, sink))
 
     def cancel(self, request_id: str) -> None:
-        """Ask for the end of a request; ignored once the queue is closed."""
+        """Queue the cancellation of a request, unless the queue is closed."""
         with self._lock:
             if not self._closed:
                 self._items.put(CancelRequest(request_id))
@@ -38,7 +38,7 @@ class RequestQueue:
         self._items.put(None)
 
     def receive(self, wait_s: float) -> list[SubmitRequest | CancelRequest]:
-        """Return everything that has come in, waiting up to `wait_s` for the first."""
+        """Return all queued requests and cancellations, waiting up to `wait_s` for the first."""
         items: list[SubmitRequest | CancelRequest | None] = []
         if wait_s:
             with suppress(queue.Empty):
@@ -48,7 +48,7 @@ class RequestQueue:
         return [item for item in items if item is not None] if items else []
 
     def close(self) -> None:
-        """Refuse whatever comes from now on."""
+        """Refuse all further requests."""
         with self._lock:
             self._closed = True
 

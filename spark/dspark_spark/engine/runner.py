@@ -1,10 +1,10 @@
 """Runs the engine in a separate thread. The engine is a state machine, and the runner does its I/O and its waiting.
 
 The runner reads the clock, waits for the draft workers, and writes the metrics. It delivers each *delta*, the next part
-of an answer, to its request's *sink*. A *trial pass* is a forward pass that only measures the target's speed.
+of an answer, to its request's *sink*, which is a callback.
 
-A step's deltas, and at times the metrics, go out once the next step has asked for its drafts. So this work, and the
-endpoint's work that it starts, is done while the worker drafts.
+A step's deltas and metrics are published only after the next step has asked for its drafts. So this work, and the
+endpoint's work on the deltas, is done while the worker drafts.
 """
 
 import math
@@ -31,7 +31,7 @@ from dspark_spark.engine.target_tasks import (
     DistributedTarget,
     TargetLoader,
     TargetTasks,
-    excuse_waits,
+    count_waits_as_progress,
     fall_back,
     outlast_idle_silence,
     swap_target,
@@ -50,10 +50,10 @@ HANDSHAKE_POLL_S = 0.001
 HANDSHAKE_POLLS = 50
 """The number of quick polls at the start, in which a worker that listens already can finish its handshake."""
 METRICS_EVERY_S = 0.1
-"""The interval at which metrics are written while requests run. Each pass evicts that code from the CPU's caches, so
-writing several steps costs little more than one. And a local worker needs the core that it runs on."""
+"""The interval at which metrics are written while requests run. Writing several steps at once costs little more than
+writing one, because each pass evicts that code from the CPU's caches. A local worker also needs the same core."""
 EXPECTED_SHUTDOWN_S = 3.0
-"""The time for storing the last prefixes. The watchdog ends a process whose --prefix-cache-dir no longer answers."""
+"""The time that the watchdog expects a shutdown to take, in which the last prefixes are stored to disk."""
 
 
 def describe_failure(error: Exception) -> Delta:
@@ -62,11 +62,11 @@ def describe_failure(error: Exception) -> Delta:
 
 
 class EngineRunner:
-    """Drives the engine `core`. Every public method but `step` is safe from any thread.
+    """Drives the `Engine` in `core`. Every public method but `step` is safe from any thread.
 
     The callbacks in `on_delivered` run in the engine's thread, once the sinks have got all deltas of a step.
     The callbacks in `on_hang` run in the watchdog's thread, and must end the requests, since the engine cannot.
-    `expected_times` tells the watchdog how long a step may take.
+    `expected_times` tells the watchdog, which detects a hung engine, how long a step may take.
     """
 
     def __init__(self, core: Engine, metrics: ServerMetrics, expected_times: ExpectedTimes | None = None) -> None:
@@ -78,17 +78,17 @@ class EngineRunner:
         self.stopwatch = core.stopwatch
         self.on_delivered: list[Callable[[], None]] = []
         self.on_hang: list[Callable[[HungError], None]] = []
-        self.on_idle: Callable[[], None] = lambda: None  # in the engine's thread; what it raises ends the loop
+        self.on_idle: Callable[[], None] = lambda: None  # it runs in the engine's thread, and an error ends the loop
         self.on_pass: Callable[[ForwardBatch, float], None] | None = None
         """A callback in the engine's thread for each forward pass that has just ended, and its seconds."""
         self.decode_pass_count = 0
         self.outage: str | None = None
         """The reason for which new requests are refused, while `fallback` waits for another machine."""
-        self.failure: Exception | None = None  # what ended the loop; None while it runs, and after `stop`
+        self.failure: Exception | None = None  # the error that has ended the loop, if any
         self.fallback: TargetLoader | None = None
-        """The loader of the target that replaces a lost one. Without it, a lost target ends the loop."""
+        """The function that loads a new target when a rank or stage is lost. Without it, such a loss ends the loop."""
         self.profiles_while_idle = True
-        """Whether idle time refines the planner's profile. A request or `stop` may then wait for one trial pass."""
+        """Whether idle time is used to time forward passes. A request or `stop` may then wait for one such pass."""
         self._tasks = TargetTasks(core)
         self.trace = RoundTrace()
         self._inbox = RequestQueue()
@@ -99,10 +99,11 @@ class EngineRunner:
         self._unpublished_outputs: deque[StageOutput] = deque()
         self._deltas: deque[tuple[Sink, Delta]] = deque()
         self._records: deque[RoundRecord] = deque()
-        self._load = (0, 0)
+        self._published_request_counts = (0, 0)
         """The numbers of running and of waiting requests, as last written to the metrics."""
         self._metrics_due_s = 0.0
         self._busy_wait_s = 0.0
+        """How long the next step waits for new events although the engine has work, because that work is blocked."""
         self._expected_times = expected_times or ExpectedTimes()
         self._hang_error: HungError | None = None
         self._watchdog = Watchdog(
@@ -121,7 +122,7 @@ class EngineRunner:
         self._thread.start()
 
     def stop(self) -> None:
-        """Abort what runs, close the link, end the thread. Safe to call twice, and on an engine never started."""
+        """Abort all requests, close the link, and end the thread. It may be called twice, or without `start`."""
         self._stop.set()
         self._inbox.wake()
         if self._thread is None:
@@ -162,9 +163,9 @@ class EngineRunner:
 
         If `load` raises, the future gets its error, and the target counts as lost.
 
-        The old weights, the KV cache and the RAM tier are freed first. The round that was not yet committed is
-        discarded, and requests resume as after a preemption, with new leases at their workers. With `hand_over`, the
-        cached prefixes pass to the new target as far as those limits allow.
+        The old weights and caches are freed first. The round that was not yet committed is discarded, and requests
+        resume as after a preemption. With `hand_over`, the cached prefixes are carried to the new target as far as
+        those limits allow.
         """
 
         def swap() -> None:
@@ -176,7 +177,7 @@ class EngineRunner:
     def call_with_target[Result](self, function: Callable[[Target], Result], expected_s: float = 0.0) -> Future[Result]:
         """Call `function` with the target between two steps, in the engine's thread. It must not keep the target.
 
-        `expected_s` tells the watchdog how long it should take besides a few trial passes.
+        `expected_s` tells the watchdog how long it should take, besides a few small forward passes.
         """
 
         def call() -> Result:
@@ -255,7 +256,7 @@ class EngineRunner:
         """Run steps until `stop`, or return why the target is lost. The error itself would keep the weights alive."""
         planner = self.core.planner
         try:
-            excuse_waits(self.core.model, self._watchdog)
+            count_waits_as_progress(self.core.model, self._watchdog)
             if planner is not None:
                 with self._watchdog.expecting(self._expected_times.profile_s):
                     planner.profile()
@@ -269,7 +270,7 @@ class EngineRunner:
                     self._publish()
                     with self._watchdog.expecting(self._expected_times.profile_s):  # no task runs more passes
                         self._tasks.run_next()
-                    excuse_waits(self.core.model, self._watchdog)
+                    count_waits_as_progress(self.core.model, self._watchdog)
                 elif not self.step():
                     self._use_idle_time()
                 elif planner is not None and planner.is_profile_check_due:
@@ -365,10 +366,10 @@ class EngineRunner:
         scheduler = self.core.scheduler
         now_s = self.stopwatch.now_s()
         request_counts = (len(scheduler.running), len(scheduler.waiting) + len(scheduler.parked) + len(self._inbox))
-        can_wait = in_round and request_counts == self._load and now_s < self._metrics_due_s
+        can_wait = in_round and request_counts == self._published_request_counts and now_s < self._metrics_due_s
         try:
             if not can_wait or any(delta.finish_reason for _, delta in self._deltas):
-                self._load = request_counts
+                self._published_request_counts = request_counts
                 self._metrics_due_s = now_s + METRICS_EVERY_S
                 self._write_metrics()
         finally:
@@ -377,7 +378,7 @@ class EngineRunner:
     def _write_metrics(self) -> None:
         while self._records:
             self.metrics.record_round(self._records.popleft())
-        self.metrics.set_load(*self._load, self.core.kv_cache_usage)
+        self.metrics.set_load(*self._published_request_counts, self.core.kv_cache_usage)
         self.metrics.set_prefixes(self.core.prefix_counts)
         if self.link is not None:
             self._reporter.publish(self.link)

@@ -4,11 +4,10 @@ A running request has a *slot*, its region of the KV cache. The *KV pool* is the
 
 Requests are ordered by priority, lowest number first, and then by arrival. Within a priority, streams resumed from
 another replica come first. The last running request in that order is preempted when a more urgent request does not fit,
-or when the running requests outgrow the KV pool.
+or when the running requests outgrow the KV pool. Before that, cached prefixes of ended requests are evicted.
 
 A request that does not fit into the KV pool is *blocked*. Later requests of the same priority that fit may overtake it,
-so that a short side request does not wait for a whole answer. After `MAX_OVERTAKES` overtakes, all later requests wait
-behind it.
+up to `MAX_OVERTAKES` times, so that a short request does not wait for a whole long answer.
 
 Invariants:
 
@@ -16,9 +15,6 @@ Invariants:
   whatever the prefix cache has lost.
 - After `admit`, the tokens of all running requests fit into the KV pool.
 - No decision looks at a draft.
-
-The scheduler looks past at most 16 blocked requests. Before it preempts for memory, it offloads the prefixes in idle
-slots, or else truncates them.
 """
 
 from bisect import bisect_left, insort
@@ -30,6 +26,7 @@ from dspark_spark.engine.events import Sink
 from dspark_spark.engine.sequence import Sequence
 
 type Entry = tuple[Sequence, Sink]
+"""A request, and the callback that receives its deltas."""
 
 HEADROOM_TOKENS = 16
 """The KV entries that must stay free per request on admission. Otherwise a new request would be preempted at once."""
@@ -70,7 +67,7 @@ class Scheduler:
         self.running: dict[str, Entry] = {}
         """The requests that have a slot, by request id and in their order of admission."""
         self.parked: dict[str, Entry] = {}
-        """The requests that wait for a larger KV pool, by request id. They hold up no other request."""
+        """The requests that exceed the whole KV pool, and wait for a target with more memory (see `overlong`)."""
         self._on_start = on_start
         self._on_stop = on_stop
         self._arrivals = count()
@@ -108,9 +105,9 @@ class Scheduler:
         return [sequence for sequence, _ in (*self.running.values(), *self.waiting, *self.parked.values())]
 
     def locate_session(self, session: int) -> tuple[int, int] | None:
-        """Return the slot and the number of committed KV entries of the decoding request with this lease.
+        """Return the slot and the number of committed KV entries of the decoding request with this session id.
 
-        This serves a drafter that reads the target's KV cache.
+        A *session* is a request as its draft worker knows it. This serves a drafter that reads the target's KV cache.
         """
         for sequence, _ in self.running.values():
             if sequence.lease is not None and sequence.lease.session == session and sequence.decoding:
@@ -143,13 +140,13 @@ class Scheduler:
     def admit(self, has_transfer_time: bool) -> None:
         """Start the waiting requests that fit, and keep all within the KV pool.
 
-        `has_transfer_time` says whether the prefix cache may copy a piece of its KV transfers now.
+        `has_transfer_time` says whether the prefix cache may spend time on copying KV entries now.
         """
         if self.waiting and self._may_start:
             self._start_waiting()
         while self._cache.slots.count_cells(self.sequences()) > self._cache.pool.capacity_tokens:
             self._preempt_last()
-        for sequence in self._cache.advance(has_transfer_time):
+        for sequence in self._cache.advance(has_transfer_time):  # the hits of these requests could not be copied
             sequence.lost_hit = True
             self.suspend(sequence, preempted=False)
 

@@ -1,4 +1,4 @@
-"""The logprobs of a step, for the requests that ask: of the tokens that it is about to commit, and of prompts."""
+"""Computes the logprobs that requests ask for: of the tokens that a step is about to commit, and of prompts."""
 
 import numpy as np
 
@@ -22,27 +22,33 @@ def score(step: EngineStep, reader: LogprobReader) -> None:
             drafts = outcome.proposal.tokens[: outcome.accepted] if outcome.proposal else []
             try:
                 tokens = [*drafts, outcome.token]
-                outcome.logprobs = _read(reader, logits, row, tokens, params.logprobs, params.logprob_token_ids)
+                outcome.logprobs = _read_logprobs(
+                    reader, logits, row, tokens, params.logprobs, params.logprob_token_ids
+                )
             except LogitsError as error:
                 outcome.error = error
+        # The outcomes of the decoding requests come first. Each further outcome ends a prefill, and has one row.
         row += width(decoding[index][1]) if index < len(decoding) else 1
-    for sequence, rows in step.batch.scored() if step.batch.prefilling else ():
+    if not step.batch.prefilling:
+        return
+    for sequence, rows in step.batch.scored():
         start = sequence.computed
-        top = sequence.request.params.prompt_logprobs or 0
-        following = list(sequence.request.prompt_ids[start + 1 : start + 1 + len(rows)])
+        top_count = sequence.request.params.prompt_logprobs or 0
+        next_tokens = list(sequence.request.prompt_ids[start + 1 : start + 1 + len(rows)])
         try:
-            sequence.prompt_logprobs[start:] = _read(reader, logits, row, following, top)
+            sequence.prompt_logprobs[start:] = _read_logprobs(reader, logits, row, next_tokens, top_count)
         except LogitsError as error:
             step.outcomes = [outcome for outcome in step.outcomes if outcome.sequence is not sequence]
             step.outcomes.append(PendingCommit(sequence, None, None, error=error))
         row += len(rows)
 
 
-def _read(
-    reader: LogprobReader, logits: Logits, first: int, tokens: list[int], top: int, named: tuple[int, ...] = ()
+def _read_logprobs(
+    reader: LogprobReader, logits: Logits, first_row: int, tokens: list[int], top_count: int, ids: tuple[int, ...] = ()
 ) -> tuple[TokenLogprob, ...]:
-    part = logits[first : first + len(tokens)]
-    if isinstance(part, DeviceRows) and not named:  # a named token may lie outside a row's head
-        return part.logprobs(reader, tokens, top)
-    rows = np.asarray(part)  # split over ranks, they are fetched here
-    return tuple(reader.read(row, token, top, named) for row, token in zip(rows, tokens, strict=True))
+    """Return the logprob of each token, with those of the `top_count` likeliest tokens, or else of the given `ids`."""
+    token_logits = logits[first_row : first_row + len(tokens)]
+    if isinstance(token_logits, DeviceRows) and not ids:  # the GPU sends only top-k logits, which may lack the `ids`
+        return token_logits.logprobs(reader, tokens, top_count)
+    rows = np.asarray(token_logits)  # this fetches logits that are on a GPU or on other ranks
+    return tuple(reader.read(row, token, top_count, ids) for row, token in zip(rows, tokens, strict=True))

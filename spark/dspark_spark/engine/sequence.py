@@ -1,11 +1,6 @@
 """The state of one request inside the engine: its tokens, KV progress, sampling, text and speculation counters.
 
-- Its *slot* is its region of the KV cache, and its *lease* is its claim on a slot of a draft worker.
-- Its *anchor* is its last committed token. A *round* verifies the draft tokens after the anchor.
-- Its *edits* are its penalties, biases, bans and grammar mask.
-- *Taps* are the target's hidden states that its drafter reads.
-- Its *acceptance mode* (`Lane`) is greedy, ratio (rejection sampling), or match (a draft must equal the target's
-  sample).
+A request's *anchor* is its last committed token, and a *round* verifies the draft tokens after the anchor.
 """
 
 import hashlib
@@ -21,7 +16,7 @@ from dspark.sampling.processors import SamplingPolicy
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_proto import Lane
 from dspark_spark.drafting.leases import DraftLease
-from dspark_spark.engine.api import NO_STATS, Delta, GenerateRequest, SamplingParams, SpeculationStats, TokenForcer
+from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams, SpeculationStats, TokenForcer
 from dspark_spark.engine.grammar_drafts import make_grammar_draft
 from dspark_spark.engine.image_layout import NO_IMAGES, ImageLayout
 from dspark_spark.engine.lanes import choose_lane
@@ -35,7 +30,7 @@ MAX_FORCED_TOKENS = 15
 
 @dataclass
 class SequenceCounters:
-    """The running totals from which `SpeculationStats` is made."""
+    """The running totals from which `SpeculationStats` is made. `forced` counts the tokens that a grammar forced."""
 
     drafted: int = 0
     target_only_steps: int = 0
@@ -62,46 +57,47 @@ class Sequence:
 
     request: GenerateRequest
     slot: int
+    """The request's region of the KV cache."""
     policy: SamplingPolicy
     text: TextStream
     seed: int
     tokens: list[int]
     """The prompt and the committed tokens. During decoding, the last one is the anchor.
 
-    Image tokens have placeholders, which mean nothing to the target (see `ImageLayout.fill_image_tokens`).
+    Image positions hold placeholder ids, which the target does not read (see `ImageLayout.fill_image_tokens`).
     """
     context_limit: int
     edits: EditState | None = None
-    """The state of the logit edits. It may lag the committed tokens, until `edit_state` updates it."""
+    """The penalties, biases, bans and grammar mask. They may lag the committed tokens, until `edit_state` is called."""
     token_forcer: TokenForcer | None = None
     """The state of the server's forced tokens, after all committed tokens."""
     lane: Lane = Lane.RATIO
-    """The acceptance mode, which never changes. In the match mode, random numbers are keyed by position alone."""
+    """The acceptance mode (see `lanes`), which never changes."""
     computed: int = 0
     """The number of valid KV entries. During decoding it excludes the anchor, which is computed with the drafts."""
     round: int = 0
     """The number of the current sampling step, from 1. It keys the random numbers, so no two steps share a key."""
     lease: DraftLease | None = None
+    """The request's claim on a slot of a draft worker."""
     lookup: LookupProposer | None = None
     prediction: PredictionCursor | None = None
     last_accepted: int | None = None
+    """The number of the worker's drafts that the last round accepted, until the worker has been told."""
     counters: SequenceCounters = field(default_factory=SequenceCounters)
     arrival: int = 0
     """The request's number in the order of arrival."""
     times_overtaken: int = 0
     """The number of later requests that have started while this one did not fit into the KV pool."""
     parked_length: int = 0
-    """The number of tokens with which the request was last parked, because the KV pool could not hold it."""
+    """The request's length when it last began to wait for a larger KV cache (see `overlong`)."""
     parked_until_s: float = 0.0
     """The time at which that wait ends."""
     prefill_end: int = 0
-    """The number of tokens to compute before decoding: the prompt, or all tokens after a preemption or forced tokens.
-    """
+    """The tokens to compute before decoding: the prompt, or all tokens after a preemption or after forced tokens."""
     catching_up: bool = False
     """Whether the current prefill computes tokens that a grammar has forced."""
     grammar_draft: list[int] = field(default_factory=list)
-    """The drafts that the grammar suggests after the committed tokens. If there are any, the next round verifies them.
-    """
+    """The drafts that the grammar suggests for the next round (see `grammar_drafts`)."""
     cached_tokens: int | None = None
     """The number of prompt tokens that the prefix cache had, once that is known."""
     prompt_logprobs: list[TokenLogprob] = field(default_factory=list)
@@ -109,11 +105,11 @@ class Sequence:
     checkpoints: list[int] = field(default_factory=list)
     """The upcoming positions at which the prefix cache wants the recurrent state, in ascending order."""
     last_taps: Taps | None = None
-    """The taps after the last whole block, on their way to or from a cached recurrent state."""
+    """The drafter's hidden-state inputs of the last partial block, which are cached along with a recurrent state."""
     lost_state: bool = False
     """Whether the slot's recurrent state is invalid, because a pass has failed or a load is incomplete."""
     lost_hit: bool = False
-    """Whether the cached prefix could not be brought into the last slot, so that the next attempt takes no hit."""
+    """Whether copying the cached prefix into the slot has failed, so that the next attempt uses no cached prefix."""
     loading: bool = False
     """Whether the request is blocked while its prefix is loaded from disk."""
     images: ImageLayout = NO_IMAGES
@@ -172,10 +168,10 @@ class Sequence:
         return len(self.tokens) - 1
 
     def keys(self) -> Keys:
-        """The random number keys of this round. They need no generation, since the verifier repeats no round."""
+        """Return the keys for this round's random numbers. In the match mode, they do not depend on the round."""
         if self.lane is Lane.MATCH:
             return Keys.for_position_noise(self.seed)
-        return Keys(seed=self.seed, generation=0, round=self.round)
+        return Keys(seed=self.seed, generation=0, round=self.round)  # no generation: the verifier repeats no round
 
     def edit_state(self) -> EditState | None:
         """Return the logit edits for the next token, or None if the request has none.
@@ -281,8 +277,9 @@ class Sequence:
         self.tokens += new_tokens
         if self.text_tokens is not None:
             self.text_tokens += new_tokens
-        for committed in new_tokens if self.token_forcer is not None else ():
-            self.token_forcer = self.token_forcer and self.token_forcer.after(committed)
+        if self.token_forcer is not None:
+            for committed in new_tokens:
+                self.token_forcer = self.token_forcer and self.token_forcer.after(committed)
 
     def _append_with_replacements(self, new_tokens: list[int], replacements: Iterable[tuple[int, int]]) -> None:
         """Append `new_tokens`, and tell the forcer which tokens it has replaced. Each pair is a `Delta.replacement`."""
@@ -305,16 +302,16 @@ class Sequence:
         prompt_logprobs = tuple(self.prompt_logprobs)
         self.prompt_logprobs.clear()
         from_draft = ((True,) * accepted + (False,) * len(kept_tokens))[: len(kept_tokens)]
-        finish_fields = (pushed.finish_reason, pushed.stop_reason, None, False, NO_STATS)
-        remaining_fields = (self.cached_tokens or 0, None, None, replacement)
         return Delta(
-            pushed.text,
-            tuple(kept_tokens),
-            from_draft,
-            *finish_fields,
-            logprobs[: len(kept_tokens)],
-            prompt_logprobs,
-            *remaining_fields,
+            text=pushed.text,
+            token_ids=tuple(kept_tokens),
+            from_draft=from_draft,
+            finish_reason=pushed.finish_reason,
+            stop_reason=pushed.stop_reason,
+            logprobs=logprobs[: len(kept_tokens)],
+            prompt_logprobs=prompt_logprobs,
+            cached_tokens=self.cached_tokens or 0,
+            replacement=replacement,
         )
 
     def _take_forced_tokens(self, new_tokens: list[int], max_grammar_drafts: int) -> list[int]:
@@ -444,7 +441,7 @@ def after_replacement(
 
 
 def request_seed(seed: int | None, choice: int = 0) -> int:
-    """The request's 64-bit key: fresh random bits, the user's seed, or for further choices a hash of it.
+    """Return the request's 64-bit key: fresh random bits, the user's seed, or for further choices a hash of it.
 
     `seed + choice` would not do, because it equals the first choice of another seed.
     The choice field of `Keys` is not used either. With a separate seed, a choice is a request like any other, for the

@@ -1,8 +1,8 @@
 """Estimates how long the tokens of each step would have taken without drafts, which gives the speedup on real traffic.
 
 Without drafts, one step gives each decoding request one token. The time of that *plain step* cannot be measured while
-drafts are in use, so it comes from the planner's curve of the forward pass (`pacing.pass_times`). Only the curve's
-shape is used: the step's own pass sets its level. So a busy machine slows both times alike.
+drafts are in use, so it comes from the planner's curve of pass times by batch size (`pacing.pass_times`). The curve is
+scaled to match this step's measured pass, so a busy machine slows both times alike.
 
 The estimate covers decoding only. It leaves out prefill, and it assumes that as many requests would run at once.
 """
@@ -15,9 +15,10 @@ from dspark_spark.engine.step import EngineStep
 
 
 def record_decode_time(step: EngineStep, laps: Mapping[str, float], pass_times: PassTimes, load: int) -> DecodeTime:
-    """Return the decode time of a finished step, and add each request's share to the worker that was asked for it.
+    """Return a finished step's real and plain decode time, and add each request's share to its worker's totals.
 
-    `load` is the number of all decoding requests. With two request groups, the step has only half of them.
+    `laps` has the seconds of each phase of the step. `load` is the number of all decoding requests. With two request
+    groups, the step has only half of them.
     """
     batch = step.batch
     requests = len(batch.decoding)
@@ -37,13 +38,13 @@ def record_decode_time(step: EngineStep, laps: Mapping[str, float], pass_times: 
     if is_plain:
         return DecodeTime(spent_s, spent_s)
 
-    # Plain steps keep their size, so they would not pay for the new graph that may have slowed this pass.
+    # This pass may have been slowed by capturing a new CUDA graph, which plain steps of a constant size would not be.
     slowdown = 1.0 if pass_times.size_change_s else pass_s / expected_pass_s
     plain_step_s = slowdown * float(pass_times.curve(load).seconds(load)) + load * sample_s / batch_tokens
     token_s = plain_step_s / load
 
     plain_steps = 0
-    for outcome in step.outcomes[:requests]:  # any further outcomes end a prefill
+    for outcome in step.outcomes[:requests]:  # the further outcomes are first tokens after a prefill
         plain_steps += outcome.plain_steps
         if outcome.worker is not None:
             share = DecodeTime(spent_s / requests, outcome.plain_steps * token_s)

@@ -10,7 +10,7 @@ from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.sequence import Sequence
 
 type Round = tuple[Sequence, Proposal | None, int]
-"""A request, its drafts, and the first of its rows."""
+"""A request, its drafts, and the index of its first row of logits."""
 
 
 class SplitLogits(ABC):
@@ -26,4 +26,7 @@ class SplitLogits(ABC):
 
     @abstractmethod
     def verify(self, rounds: abc.Sequence[Round], method: RejectionMethod) -> dict[int, RoundVerdict | None]:
-        """Return what `acceptance` would decide on whole rows, by slot. Faulty logits give no verdict."""
+        """Verify drafts without fetching whole rows, and return the verdicts by slot.
+
+        They equal those of the module `acceptance`, which handles each request that gets no verdict here.
+        """

@@ -3,13 +3,12 @@
 Nothing here changes the text of a request. The engine's COMMIT stage applies the outcomes, and `engine` describes the
 other stages.
 
-A *round* asks draft workers for a *proposal* for each request: its draft tokens, which follow its *anchor*, the last
-committed token. Their number is the *depth*. *Laps* are the step's times, by the name of each phase.
+A *proposal* is a request's draft tokens, which follow its *anchor*, the last committed token. *Laps* are the seconds of
+each phase of the step, by name. The stages' names are in capitals.
 """
 
-from collections import Counter
+from collections import Counter, abc
 from collections.abc import Mapping
-from collections.abc import Sequence as Tokens
 from dataclasses import dataclass, field
 from typing import cast
 
@@ -59,7 +58,7 @@ class PendingCommit:
     saved_steps: int = 0
     """The decode steps that the accepted drafts saved: one per draft, unless a grammar forces the next token."""
     plain_steps: int = 1
-    """The decode steps that the committed tokens would take without drafts. Drafts after a stop save nothing."""
+    """The decode steps that the committed tokens would take without speculation."""
     worker: WorkerTotals | None = None
     """The worker that was asked for this round, even if it sent no proposal."""
 
@@ -70,7 +69,7 @@ class EngineStep:
 
     batch: ForwardBatch
     due: list[GroupRound]
-    """The rounds that this step verifies. READ fills `batch.decoding` from them."""
+    """The request groups whose drafts this step verifies. READ fills `batch.decoding` from them."""
     asked: bool = False
     """Whether any of these rounds asked a worker for drafts."""
     drafter_s: float = 0.0
@@ -106,7 +105,7 @@ class EngineStep:
             if outcome.proposal and outcome.proposal.from_lookup:
                 timing.lookup_drafts += len(outcome.proposal.tokens)
                 timing.lookup_accepted += outcome.saved_steps
-        # A refusal of an overlong request says nothing about drafting time, whereas a late round does.
+        # A request that exceeds the worker's context is refused at once, which says nothing about drafting time.
         has_overlong = refused and any(sequence.lease and sequence.lease.is_too_long for sequence, _ in decoding)
         if self.asked and not has_overlong:
             timing.draft_s = sum([laps.get(name, 0.0) for name in DRAFTING_LAPS])
@@ -115,7 +114,7 @@ class EngineStep:
     def report_to(
         self, choice: DrafterChoice, laps: Mapping[str, float], target_only: Counter[str], *, is_paused: bool
     ) -> None:
-        """Report the step to the choice among drafters. `target_only` counts the requests without drafts, by reason."""
+        """Report the step to `choice`, which compares drafters. `target_only` counts draftless requests by reason."""
         target_s = laps["verify"] + laps.get("sample", 0.0)
         if self.asked:
             leases = [request.lease for round_ in self.due for request in round_.asked.values()]
@@ -131,6 +130,7 @@ class EngineStep:
             choice.record_step(leases, self._make_sample(laps, target_s, is_neutral=not depends_on_drafter))
 
     def _make_sample(self, laps: Mapping[str, float], target_s: float, *, is_neutral: bool) -> StepSample:
+        """Summarize the step for the comparison of drafters. `is_neutral` says that the drafter did not affect it."""
         judged_drafts = 0
         rejections = 0
         expected_rejections = 0.0
@@ -156,9 +156,9 @@ class EngineStep:
         )
 
     def decide(self, method: RejectionMethod) -> None:
-        """Fill `outcomes` with the tokens that each request that samples will commit. This commits nothing."""
+        """Fill `outcomes` with the tokens to commit, for each request that samples. This commits nothing yet."""
         assert self.result is not None
-        if self.result.best is None:
+        if self.result.best is None:  # the pass has not returned the argmaxes, so its logits may be elsewhere
             self._verify_in_place(self.result, method)
         taps = self.result.taps
         workers = {slot: request.lease.worker for round_ in self.due for slot, request in round_.asked.items()}
@@ -168,9 +168,10 @@ class EngineStep:
             outcome = PendingCommit(sequence, proposal, taps[rows], worker=workers.get(sequence.slot))
             self._decide_request(outcome, rows, method)
             row = rows.stop
-        for sequence in self.batch.completing() if self.batch.prefilling else ():
-            self._decide_request(PendingCommit(sequence, None, None), slice(row, row + 1), method)
-            row += 1
+        if self.batch.prefilling:
+            for sequence in self.batch.completing():
+                self._decide_request(PendingCommit(sequence, proposal=None, taps=None), slice(row, row + 1), method)
+                row += 1
 
     def _verify_in_place(self, result: ForwardResult, method: RejectionMethod) -> None:
         """Verify drafts where the logits are, on a GPU or across ranks, for the requests that allow it."""
@@ -227,6 +228,6 @@ class EngineStep:
         self.outcomes.append(outcome)
 
 
-def _count_saved_steps(sequence: Sequence, accepted_drafts: Tokens[int]) -> int:
+def _count_saved_steps(sequence: Sequence, accepted_drafts: abc.Sequence[int]) -> int:
     state = sequence.forcing_state()
     return len(accepted_drafts) if state is None else list_saving_drafts(state, accepted_drafts).count(True)

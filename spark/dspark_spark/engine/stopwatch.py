@@ -1,7 +1,7 @@
 """Times the phases (*laps*) of each engine step, such as drafting and the forward pass, and keeps their totals.
 
-The metrics and the choice of the number of draft tokens use a step's laps. A benchmark reads the totals with `take`,
-which may be called from any thread. All other methods belong to the engine thread.
+The metrics and the depth planner use a step's laps. A benchmark reads the totals with `take`, which may be called from
+any thread. All other methods belong to the engine thread.
 """
 
 import threading
@@ -10,7 +10,7 @@ import threading
 class LapStopwatch:
     """Adds up seconds by the name of their lap. It reads no clock, since `advance` tells it the time.
 
-    The time until the next `advance` is charged to `lap`, unless that is None.
+    To time a phase, set `lap` to its name. The time until the next `advance` is then added to that lap.
     """
 
     def __init__(self) -> None:
@@ -19,7 +19,7 @@ class LapStopwatch:
         self._laps: dict[str, float] = {}
         self._lock = threading.Lock()
         self._totals: dict[str, float] = {}
-        self._rounds = 0
+        self._step_count = 0
 
     def now_s(self) -> float:
         """The time of the last `advance`."""
@@ -33,7 +33,7 @@ class LapStopwatch:
         self._now_s = now_s
 
     def split(self, name: str, part: str, seconds: float) -> float:
-        """Move `seconds` of the lap `name`, at most all of it, to a lap `part`. Returns the seconds that are left."""
+        """Move `seconds` from the lap `name` to the lap `part`. Return how many of them `name` did not have."""
         moved_s = min(seconds, self._laps[name])
         self._laps[part] = self._laps.get(part, 0.0) + moved_s
         self._laps[name] -= moved_s
@@ -44,7 +44,7 @@ class LapStopwatch:
         with self._lock:
             for name, seconds in self._laps.items():
                 self._totals[name] = self._totals.get(name, 0.0) + seconds
-            self._rounds += 1
+            self._step_count += 1
         laps = self._laps
         self._laps = {}
         return laps
@@ -55,9 +55,9 @@ class LapStopwatch:
         self._laps = {}
 
     def take(self) -> tuple[int, dict[str, float]]:
-        """Return the number of steps and their summed laps since the last call."""
+        """Return the number of steps and their summed laps since the last call, and reset both."""
         with self._lock:
-            result = (self._rounds, self._totals)
-            self._rounds = 0
+            result = (self._step_count, self._totals)
+            self._step_count = 0
             self._totals = {}
         return result

@@ -1,14 +1,13 @@
 """Replaces a token that the target has chosen with one that the server forces, or that a grammar substitutes.
 
-The round ends at such a token. What is committed is a function of a text that has the target's distribution, so it is
-the same with and without drafts.
+The round ends at such a token, so later drafts are dropped. The replacement depends only on the target's choices up to
+that position, so the text has the same distribution with and without drafts.
 
-A reasoning budget forces its closing marker in this way. Its place depends only on the target's choices up to there, so
-drafts cannot move it. From there on, the opening marker or EOS is banned in the logits, because a model would try it
-again after any forced token.
+A reasoning budget forces its closing marker in this way. From there on, the opening marker or EOS is banned in the
+logits, because the model would choose it again after any forced token.
 """
 
-from collections.abc import Sequence as Tokens
+from collections import abc
 
 from dspark.sampling.grammar import GrammarError, SubstitutedToken
 from dspark_spark.engine.api import TokenForcer
@@ -16,11 +15,11 @@ from dspark_spark.engine.sequence import Sequence
 
 
 def apply_forced_tokens(
-    state: TokenForcer | None, drafts: Tokens[int], accepted: int, token: int
+    state: TokenForcer | None, drafts: abc.Sequence[int], accepted: int, token: int
 ) -> tuple[int, int, int | None]:
-    """End the round at its first forced token.
+    """End the round at the first token that the forcer `state` replaces, among the `accepted` drafts and `token`.
 
-    Return how many drafts to commit, the token after them, and the token that this replaces, if any.
+    Return (number of drafts to commit, the token after them, the target's token that this replaces or None).
     """
     for index, chosen in enumerate((*drafts[:accepted], token)):
         if state is None:
@@ -31,8 +30,8 @@ def apply_forced_tokens(
     return accepted, token, None
 
 
-def apply_substitution(sequence: Sequence, drafts: Tokens[int], accepted: int, token: int) -> tuple[int, int]:
-    """End the round at the grammar's first substitution. Return how many drafts to commit, and the token after them.
+def apply_substitution(sequence: Sequence, drafts: abc.Sequence[int], accepted: int, token: int) -> tuple[int, int]:
+    """End the round at the first token that the grammar replaces. Return (drafts to commit, the token after them).
 
     Raises GrammarError if the substituted token is banned.
     """

@@ -1,7 +1,8 @@
-"""Replaces the target of a running engine, and runs other threads' work on it, between two steps.
+"""Replaces the target of a running engine, and runs other threads' work on the target, between two steps.
 
 The target is reloaded when machines join or leave the group of ranks or pipeline stages that computes it. It is *lost*
-when a rank fails, or does not answer within the *step deadline*. A planned change can *hand over* the cached prefixes.
+when a rank fails, or does not answer within the *step deadline*. A planned reload can *hand over* the cached prefixes
+to the new target.
 """
 
 import logging
@@ -27,7 +28,7 @@ type TargetLoader = Callable[[], Target]
 
 @runtime_checkable
 class DistributedTarget(Protocol):
-    """A target that can be lost while it has no work."""
+    """A target on several processes, which can be lost even while it is idle."""
 
     def check(self) -> None:
         """Raise GroupBrokenError if it is lost."""
@@ -39,7 +40,7 @@ class DistributedTarget(Protocol):
 
 @runtime_checkable
 class WaitingTarget(Protocol):
-    """A target that may wait long for other processes, and ends such a wait by limits of its own."""
+    """A target that may wait long for other processes, and has its own timeouts for that."""
 
     def report_waits(self, on_wait: Callable[[], None]) -> None:
         """Call `on_wait` at least once within each step deadline of such a wait."""
@@ -47,7 +48,7 @@ class WaitingTarget(Protocol):
 
 @runtime_checkable
 class PatientTarget(Protocol):
-    """A target that can wait for a silent machine in the middle of a pass."""
+    """A target that can keep waiting for an unresponsive machine in the middle of a pass."""
 
     def outlast_silence_while(self, is_idle: Callable[[], bool]) -> None:
         """Wait beyond the step deadline for such a machine, as long as `is_idle` returns True."""
@@ -100,8 +101,8 @@ class TargetTasks:
                 future.set_exception(GroupBrokenError("the engine has stopped"))
 
 
-def excuse_waits(target: Target, watchdog: Watchdog) -> None:
-    """Keep the watchdog from taking the wait for a slow rank or a frozen pipeline stage for a hang of the engine."""
+def count_waits_as_progress(target: Target, watchdog: Watchdog) -> None:
+    """Make the target's waits for a slow rank or stage count as progress, so that the watchdog reports no hang."""
 
     def count_progress() -> None:
         watchdog.progress_count += 1
@@ -111,9 +112,9 @@ def excuse_waits(target: Target, watchdog: Watchdog) -> None:
 
 
 def outlast_idle_silence(core: Engine) -> None:
-    """Let the target wait for a silent machine beyond the step deadline, for as long as no client waits.
+    """Let the target wait for an unresponsive machine beyond the step deadline, for as long as no client waits.
 
-    A machine may fall silent during idle work, such as a timing pass or an offload. Losing the machine would cost all
+    A machine may stop answering during idle work, such as a timing pass or an offload. Giving it up would lose all
     cached prefixes. The step deadline begins when a request arrives, or the engine is stopped.
     """
     if isinstance(core.model, PatientTarget):

@@ -1,7 +1,7 @@
 """Turns committed token ids into text: detokenizing, stop strings, stop tokens, EOS and `max_tokens`.
 
-A speculative step commits several tokens at once, and a stop may lie anywhere among them. `TextStream` looks at them
-one by one, and says how many of them count. Text is *released* when it may be sent to the client.
+A speculative step commits several tokens at once, and a stop may be at any of them. `TextStream` examines them one by
+one, and says how many of them to keep. Text is *released* when it may be sent to the client.
 
 Invariants:
 
@@ -35,11 +35,10 @@ class EngineTokenizer(ByteTokenizer, Protocol):
 
 
 class IncrementalDetokenizer:
-    """Token ids in, whole characters out.
+    """Decodes token ids into whole characters.
 
-    A byte-level token may hold part of a character: its bytes wait until the character is complete. Bytes
-    that can never become a character turn into U+FFFD, exactly as ``bytes.decode("utf-8", "replace")`` of
-    the whole would do.
+    A byte-level token may hold part of a character. Its bytes wait until the character is complete. Bytes that can
+    never become a character turn into U+FFFD, exactly as ``bytes.decode("utf-8", "replace")`` of the whole would do.
 
     `shown` maps the special tokens that must appear in the text to their bytes. Other special tokens have no text.
     """
@@ -50,7 +49,7 @@ class IncrementalDetokenizer:
         self._decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
 
     def push(self, token_id: int) -> str:
-        """Text that this token completes; may be empty."""
+        """Return the text that this token completes, which may be empty."""
         return self._decoder.decode(self._shown.get(token_id) or self._tokenizer.decode_bytes((token_id,)))
 
     def push_all(self, token_ids: Sequence[int]) -> str:
@@ -78,7 +77,7 @@ class StopMatcher:
         self._fallback = _fallback_lengths(stop)
 
     def step(self, char: str) -> bool:
-        """Take one character; True when the stop string is complete. Not to be called again after that."""
+        """Take one character, and return whether it completes the stop string. After that, do not call it again."""
         while self.matched and self.stop[self.matched] != char:
             self.matched = self._fallback[self.matched]
         if self.stop[self.matched] == char:
@@ -102,13 +101,12 @@ def _fallback_lengths(stop: str) -> list[int]:
 class StopScanner:
     """Holds text back while it could be the beginning of a stop string.
 
-    The stop string that is *complete* first wins; of several that end at the same character, the longest.
-    This rule does not depend on how the text is cut into pieces. Work is linear in the text, times the
-    number of stop strings.
+    The stop string that is complete first wins, and among those that end at the same character, the longest. This rule
+    does not depend on how the text is cut into pieces. Work is linear in the text, times the number of stop strings.
     """
 
     def __init__(self, stops: Iterable[str], include: bool = False) -> None:
-        """Set up the scanner, which with `include` releases the match too.
+        """Set up the scanner. With `include`, the matched stop string is released too.
 
         Raises ValueError for an empty stop string, which would match everywhere.
         """
@@ -120,20 +118,20 @@ class StopScanner:
         self._held_text = ""
 
     def push(self, text: str) -> tuple[str, str | None]:
-        """Returns (text to release, stop string that matched or None). After a match the scanner is spent."""
+        """Return (text to release, matched stop string or None). After a match, do not call it again."""
         if not self._matchers:
             return text, None
-        window = self._held_text + text
+        pending_text = self._held_text + text
         for end, char in enumerate(text, start=len(self._held_text) + 1):
             stop = self._step(char)
             if stop is not None:
                 self._held_text = ""
-                return window[: end if self._releases_match else end - len(stop)], stop
+                return pending_text[: end if self._releases_match else end - len(stop)], stop
         if self._releases_match:
             return text, None
-        cut = len(window) - max(matcher.matched for matcher in self._matchers)
-        self._held_text = window[cut:]
-        return window[:cut], None
+        cut = len(pending_text) - max(matcher.matched for matcher in self._matchers)
+        self._held_text = pending_text[cut:]
+        return pending_text[:cut], None
 
     def flush(self) -> str:
         """Return the text that is held back, and start anew. Call it where no stop string can continue."""
@@ -144,7 +142,7 @@ class StopScanner:
         return held
 
     def _step(self, char: str) -> str | None:
-        """Move every matcher on; the longest stop string that this character completes."""
+        """Give every matcher this character, and return the longest stop string that it completes."""
         complete = [matcher.stop for matcher in self._matchers if matcher.step(char)]
         return complete[0] if complete else None
 
@@ -153,7 +151,7 @@ class PushedText(NamedTuple):
     """The result of pushing tokens into a `TextStream`."""
 
     kept_count: int
-    """The number of pushed tokens that count in ids, text and usage. The caller drops those after the end."""
+    """The number of pushed tokens up to the end of the text. The caller drops the others."""
     text: str
     """The text to release now."""
     finish_reason: str | None = None
@@ -245,7 +243,7 @@ class TextStream:
             return self._end("", FINISH_STOP, None)
         if token_id in self._stop_ids and not self._shows_stop:
             return self._end("", FINISH_STOP, token_id)
-        text, matched_stop = self._scan(self._detokenizer.push(token_id), False)
+        text, matched_stop = self._scan(self._detokenizer.push(token_id), is_last=False)
         if matched_stop is not None:
             return PushedText(1, text, FINISH_STOP, matched_stop)
         if token_id in self._stop_ids:
@@ -270,7 +268,7 @@ class TextStream:
 
     def _end(self, text: str, reason: str, stop_reason: int | None) -> PushedText:
         """End the text and release what waits; an unfinished character may itself complete a stop string."""
-        tail, matched_stop = self._scan(self._detokenizer.flush(), True)
+        tail, matched_stop = self._scan(self._detokenizer.flush(), is_last=True)
         if matched_stop is not None:
             return PushedText(1, text + tail, FINISH_STOP, matched_stop)
         return PushedText(1, text + tail + self._scanner.flush(), reason, stop_reason)

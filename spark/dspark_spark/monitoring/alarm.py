@@ -1,13 +1,10 @@
 """The rules that raise a server's alarms when speculative decoding stops working.
 
-A *proposal* is the draft tokens of one request in one round. A *window* is a stretch of time over which a rule counts.
+When speculation fails, the text stays correct and only the speedup is lost, so nothing else shows the failure.
+The rules get the time as an argument, and run in the engine's thread.
 
-When speculation fails, text stays right and only speed is gone, so nothing else shows it. The rules are told the time,
-and run in the engine's thread.
-
-`fading_acceptance` counts only the first draft of each proposal. It compares the median acceptance of the last 3
-windows with that of the first 5 since the start. Such a window has at least 5 minutes and 1,000 proposals.
-A window of `drafts_resting` has at least a minute and 500 steps.
+A *proposal* is the draft tokens of one request in one round. Some rules count over *windows*. A window ends once it has
+both its minimum duration and its minimum number of events.
 """
 
 import logging
@@ -23,12 +20,12 @@ from dspark_spark.drafting.leases import WorkerStatus
 logger = logging.getLogger(__name__)
 
 PROPOSALS = 64
-"""The number of verified proposals in a row without any accepted draft that raises `zero_acceptance`."""
+"""The number of proposals from which `ZeroAcceptance` and `PoorFit` draw a conclusion."""
 OTHER_RELEASE = (
     "a requantised target may come from another release than the drafter, as DeepSeek-V4.1 has two: "
     "the worker's log says which it has"
 )
-"""A cause that the handshake cannot detect, since both sides then digest the release that the operator has named."""
+"""A hint at a cause of zero acceptance that the handshake cannot detect, because it trusts the release's given name."""
 
 
 class ZeroAcceptance:
@@ -55,13 +52,13 @@ class PoorFit:
     """Warns once if hardly any first draft has been accepted since the start.
 
     A drafter for another target still guesses common words and repetitions, so it can escape `ZeroAcceptance`. This is
-    no alarm, because it is a fault of the set-up, which does not end while the server runs.
+    a warning instead of an alarm, because it is a fault of the set-up, which does not end while the server runs.
     """
 
     WARNED_BELOW = 0.1
+    # After `PAUSED_STEPS` of paused speculation, fewer proposals suffice if none was accepted, since more come rarely.
     PROPOSALS_IF_PAUSED = 8
     PAUSED_STEPS = 2000
-    """The length of a pause after which fewer proposals suffice if none was accepted, since more come only rarely."""
 
     def __init__(self, alarms: Alarms) -> None:
         self._alarms = alarms
@@ -78,11 +75,8 @@ class PoorFit:
             self._paused_steps += 1
         is_given_up = self._accepted == 0 and self._paused_steps >= self.PAUSED_STEPS
         needed_proposals = self.PROPOSALS_IF_PAUSED if is_given_up else PROPOSALS
-        if (
-            self._has_warned
-            or self._proposals < needed_proposals
-            or self._accepted >= self.WARNED_BELOW * self._proposals
-        ):
+        is_poor = self._proposals >= needed_proposals and self._accepted < self.WARNED_BELOW * self._proposals
+        if self._has_warned or not is_poor:
             return
         self._has_warned = True
         if ZeroAcceptance.NAME not in self._alarms.raised:  # which has just said the same
@@ -96,9 +90,10 @@ class PoorFit:
 
 
 class FadingAcceptance:
-    """Raised when acceptance falls below that of the first windows. A moving reference would miss a slow decline.
+    """Raised when the median acceptance of the latest windows falls below a share of that of the first windows.
 
-    Only first drafts count, because their acceptance does not depend on the depth.
+    The reference is fixed, because a moving one would miss a slow decline. Only the first draft of each proposal
+    counts, because its acceptance does not depend on the number of drafts.
     """
 
     NAME: Final = "fading_acceptance"
@@ -202,8 +197,8 @@ class PausedSpeculation:
 class DegradedPool:
     """Raised when at most half of the workers have been up for longer than a restart takes.
 
-    Also logs, at once, when the last worker goes and when the first one is back. If the local drafter can take
-    over, it gets `PATIENCE_S` to start before the loss is logged.
+    It also logs at once when the last worker is lost, and when the first is back. If the server has a local drafter
+    that can take over, that gets `PATIENCE_S` to start before the loss is logged.
     """
 
     NAME: Final = "pool_degraded"
@@ -249,7 +244,7 @@ class AlarmRules:
 
     def __init__(self, alarms: Alarms) -> None:
         self._pool = DegradedPool(alarms)
-        self._zero = ZeroAcceptance(alarms)
+        self._zero_acceptance = ZeroAcceptance(alarms)
         self._poor_fit = PoorFit(alarms)
         self._fading = FadingAcceptance(alarms)
         self._paused = PausedSpeculation(alarms)
@@ -262,7 +257,7 @@ class AlarmRules:
     def record_step(self, proposals: int, accepted: int, target_only: Mapping[str, int], now_s: float) -> None:
         """Record a step that verified `proposals`, of which `accepted` had their first draft accepted."""
         if proposals:
-            self._zero.record(proposals, accepted)
+            self._zero_acceptance.record(proposals, accepted)
             self._fading.record(proposals, accepted, now_s)
         self._poor_fit.record(proposals, accepted, is_paused=target_only.get("adaptive_depth", 0) > 0)
         self._paused.stepped(proposals, target_only, now_s)

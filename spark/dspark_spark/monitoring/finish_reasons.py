@@ -1,4 +1,4 @@
-"""Why a request ends: what the engine reports, the endpoint answers with, and the metrics count by."""
+"""The values of `finish_reason`, which the engine reports, the endpoint returns, and the metrics use as labels."""
 
 FINISH_STOP = "stop"
 FINISH_LENGTH = "length"

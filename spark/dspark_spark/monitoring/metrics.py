@@ -1,18 +1,13 @@
 """The server's Prometheus metrics, with the prefix `dspark:`. The engine thread and the HTTP endpoint write to them.
 
-A *proposal* is the draft tokens of one request in one round. Lookup drafts come from prompt lookup instead of a draft
-worker. The *RAM tier* and the *disk tier* hold offloaded prefixes.
+A *proposal* is the draft tokens of one request in one round. As in vLLM's metrics, "drafts" in a name counts proposals,
+and not tokens. Lookup drafts come from prompt lookup instead of a draft worker.
 
-Invariants:
-
-- If each `RoundRecord` is consistent, drafted tokens = verified + discarded + cut before verification, and accepted
-  tokens <= verified.
-- The series of every draft position exists from the start, so that a drafter that does nothing shows as zeros.
-- An alarm is raised while no draft is accepted at all.
+The series of every draft position exists from the start, so that a drafter that does nothing shows as zeros.
 """
 
+import collections
 import time
-from collections import Counter as Tally
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, get_args
@@ -44,6 +39,7 @@ disable_created_metrics()  # type: ignore[no-untyped-call]
 CONTENT_TYPE = CONTENT_TYPE_LATEST
 
 PREFIX = "dspark:"
+# The bucket bounds of the histograms.
 _REQUEST_SECONDS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0)
 _TOKEN_SECONDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.2, 0.5, 1.0, 2.5)
 _RECOVERY_SECONDS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0)
@@ -63,19 +59,19 @@ NO_LOOKUPS = LookupCounts()
 
 
 class PrefixCounts(NamedTuple):
-    """The tokens that the prefix cache has restored and evicted so far, and the contents of its RAM tier."""
+    """The tokens that the prefix cache has restored and evicted so far, and what it has offloaded (*saved*) to RAM."""
 
     restored: int = 0
     evicted: int = 0
     saved_texts: int = 0
     saved_bytes: int = 0
     restored_from_disk: int = 0
-    """The tokens that came from the disk tier. Unlike the other totals, it begins anew with each target."""
+    """The tokens that came from disk. Unlike the other totals, it restarts at 0 when the target is reloaded."""
 
 
 @dataclass(slots=True)
 class RoundRecord:
-    """What one batched round did, summed over its requests."""
+    """The counts of one engine step, summed over its requests. Drafted tokens are verified, discarded, or cut early."""
 
     drafts: int = 0
     """The proposals that were verified or discarded. `drafted_tokens` counts their tokens."""
@@ -92,7 +88,7 @@ class RoundRecord:
     stage_seconds: Mapping[str, float] = field(default_factory=dict)
     """The wall time of each stage, such as validate, verify, sample and commit."""
     audits_passed: int = 0
-    """The draft tokens whose draw was repeated with the same result. `audits_failed` counts the mismatches."""
+    """The drafts for which repeating the worker's random draw gave the same token. `audits_failed` has the others."""
     audits_failed: int = 0
     verified_drafts: int = 0
     """The proposals that the target verified. `verified_tokens` counts the draft tokens that it verified."""
@@ -119,7 +115,7 @@ class WorkerSeries:
         (GaugeMetricFamily, "freed_bytes", "Memory freed by stopping the local drafter", "freed_bytes", 1),
     )
     _SUMMED = ("leases", "drafted", "verified", "accepted")
-    """The figures that are summed over a leaving worker and its successor at one address. Otherwise the later wins."""
+    """The fields that are added up if a leaving worker and its successor share an address. Others show the later."""
     _DRAFTER_COUNTERS = (
         ("verified_tokens", "Draft tokens of a drafter that were verified", "verified"),
         ("accepted_tokens", "Draft tokens of a drafter that were accepted", "accepted"),
@@ -157,10 +153,9 @@ def _value(series: Counter | Gauge) -> float:
 
 
 class ServerMetrics:
-    """All series of one process, in a registry of their own."""
+    """All series of one process, in a separate registry."""
 
     def __init__(self, num_speculative_tokens: int) -> None:
-        """Create all series, with a per-position series for each of the `num_speculative_tokens`."""
         self._registry = CollectorRegistry()
         ProcessCollector(registry=self._registry)
         self.alarms = Alarms(self._registry, AlarmRules.NAMES)
@@ -168,7 +163,7 @@ class ServerMetrics:
         self._prefixes = PrefixCounts()
         self._drafters: set[str] = set()
         self.decode_time_of_drafters = NO_DECODE_TIME
-        """The decode time since the pool's drafters last changed, so that a new drafter is judged on its own."""
+        """The decode time since the set of drafters last changed, so that a new drafter's speedup is its own."""
         self._make_request_series()
         self._make_speculation_series(num_speculative_tokens)
         self._make_link_series()
@@ -193,7 +188,7 @@ class ServerMetrics:
             (self._decode_s, record.decode_time.spent_s),
             (self._decode_without_drafts_s, record.decode_time.without_drafts_s),
         ):
-            if count:  # adding nothing takes as long as adding something
+            if count:  # incrementing by 0 would take as long as any increment
                 counter.inc(count)
         self.decode_time_of_drafters = self.decode_time_of_drafters.plus(record.decode_time)
         for position, count in enumerate(record.accepted_per_position):
@@ -213,7 +208,6 @@ class ServerMetrics:
         self.rules.record_step(proposals, first_accepted - lookups.begun, record.target_only, time.monotonic())
 
     def record_stages(self, stage_seconds: Mapping[str, float]) -> None:
-        """Record the seconds of each stage of one round."""
         for stage, seconds in stage_seconds.items():
             if stage not in self._stages:  # `labels` takes longer than `observe`
                 self._stages[stage] = self._round_stage.labels(stage)
@@ -238,12 +232,11 @@ class ServerMetrics:
             self._saved_bytes.set(counts.saved_bytes)
 
     def set_worker_up(self, is_up: bool) -> None:
-        """Set whether a draft worker answers. The gauge is 0 until the first call."""
         self._worker_up.set(int(is_up))
 
     def set_pool(self, workers: Sequence[WorkerStatus]) -> None:
         """Set the workers of the pool. A worker that has left the pool loses its series."""
-        states = Tally(worker.state for worker in workers)
+        states = collections.Counter(worker.state for worker in workers)
         for state in get_args(WorkerState):
             self._pool_workers.labels(state).set(states[state])
         self._by_worker.workers = tuple(workers)
@@ -261,7 +254,6 @@ class ServerMetrics:
         self._respeculate.observe(seconds)
 
     def record_worker_reconnect(self) -> None:
-        """Count a reconnection to a worker whose link was lost."""
         self._worker_reconnects.inc()
 
     def record_generation_bump(self, count: int = 1) -> None:
@@ -269,7 +261,6 @@ class ServerMetrics:
         self._generation_bumps.inc(count)
 
     def record_sent(self, count: int) -> None:
-        """Count bytes that were sent to workers."""
         self._sent_bytes.inc(count)
 
     def record_wire_drop(self, cause: str, count: int = 1) -> None:
@@ -279,7 +270,6 @@ class ServerMetrics:
     # The endpoint's side.
 
     def record_prompt(self, token_count: int) -> None:
-        """Count the tokens of a prompt that was handed to the engine."""
         self._prompt_tokens.inc(token_count)
 
     def record_delta(self, token_count: int, seconds: float, is_first: bool) -> None:
@@ -311,11 +301,11 @@ class ServerMetrics:
         }
 
     def collect(self) -> Iterable[Metric]:
-        """All series, for another server's registry."""
+        """Return all series, for another server's registry."""
         return self._registry.collect()
 
     def render(self) -> bytes:
-        """The Prometheus text format; its content type is `CONTENT_TYPE`."""
+        """Return all series in Prometheus's text format, whose content type is `CONTENT_TYPE`."""
         return generate_latest(self._registry)
 
     # Construction.

@@ -1,8 +1,11 @@
 """Formats the status of a server's workers, for `dspark status`, `dspark chat` and the web page alike.
 
-It reads the `facts` that /ready reports. They list draft workers, of which the server's local drafter has the place
-"own", and paired machines that *compute* a part of the target. A `gain` is a speedup: of a remote drafter over the
-local drafter, or of a split target over the server alone. `turn_gain` covers a long prompt plus its answer.
+It reads the `facts` that /ready reports, which list two kinds of machines:
+
+- "workers" are draft workers. The server's local drafter is among them, with the place "own". A worker's `gain` is its
+  speedup over the local drafter.
+- "compute" has the paired machines that compute a part of the target. Their gains are speedups over the server alone,
+  in decoding, in prefill, and in a *turn*, which is a long prompt plus its answer.
 """
 
 from collections.abc import Mapping
@@ -20,7 +23,7 @@ _DOWN_STATE_PHRASES = {
     "draining": "is shutting down",
     "quarantined": "has sent wrong drafts",
 }
-"""The descriptions of the states that count as down. `ended` does not, since that worker was stopped on purpose."""
+"""The wording of each worker state that counts as down. "ended" does not, since that worker was stopped on purpose."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +52,7 @@ class StageView:
 
 
 def describe_speedup(facts: Mapping[str, Any]) -> str:
-    """Return the line on the server's speed over no drafts, or an empty text while that is not known."""
+    """Return the line on the server's speedup from speculation, or "" while that is not known."""
     speedup = facts.get("speed_over_no_drafts")
     return "" if speedup is None else f"speed over no drafts: {speedup:.2f}x (an estimate, for decoding)"
 
@@ -82,16 +85,18 @@ def views(facts: Mapping[str, Any]) -> list[WorkerView]:
 
 
 def _add_rank(drafter: WorkerView | None, rank: Mapping[str, Any]) -> WorkerView:
-    """Return the view of a paired machine that offers to compute. `drafter` is its view as a worker, if any."""
+    """Return the view of a paired machine that offers to compute. `drafter` is its view as a draft worker, if any."""
     note = escape_line(f"{rank['note']}.")
-    if drafter and rank["state"] in ("standby", "declined", "lost"):
+    if drafter and rank["state"] in ("standby", "declined", "lost"):  # it computes nothing, so show it as a worker
         return replace(drafter, why=f"{note} {drafter.why}".strip())
-    # Users are shown what their answers gain.
+    # The "decode" column shows the speedup of a chat's answers, which is what users notice.
     figures = _format_figures({**rank, "decode_gain": rank.get("chat_gain")})
     is_drafting = drafter is not None and drafter.is_drafting
     if drafter and is_drafting:
         figures |= {title: value for title, value in drafter.figures.items() if value}
-    return WorkerView(escape_line(rank["name"]), escape_line(rank["state"]), False, False, is_drafting, figures, note)
+    name = escape_line(rank["name"])
+    state = escape_line(rank["state"])
+    return WorkerView(name, state, is_own=False, is_down=False, is_drafting=is_drafting, figures=figures, why=note)
 
 
 def _make_worker_view(name: str, worker: Mapping[str, Any]) -> WorkerView:
@@ -115,11 +120,17 @@ def _explain_not_drafting(name: str, worker: Mapping[str, Any], is_drafting: boo
     error = (worker["last_error"] or "").removeprefix("the worker refused: ")
     error = error.removeprefix(f"no connection to {worker['address']}: ")
     state_phrase = _DOWN_STATE_PHRASES.get(worker["state"], "drafts" if is_drafting else "is not used")
-    if error.rstrip(".") not in note:
+    if error.rstrip(".") not in note:  # there is an error, and the note does not repeat it
         return f"{name} {state_phrase}: {error}"
     if note:  # a note is a whole sentence that begins with "It"
         return name + note.removeprefix("It")
     return "" if is_drafting else f"{name} {state_phrase}."
+
+
+def _format_round_trip(milliseconds: float) -> str:
+    if milliseconds >= 10:
+        return f"{milliseconds:.0f} ms"
+    return f"{milliseconds:.1f} ms" if milliseconds >= 1 else f"{milliseconds:.2f} ms"
 
 
 def _format_figures(worker: Mapping[str, Any]) -> dict[str, str]:
@@ -131,9 +142,7 @@ def _format_figures(worker: Mapping[str, Any]) -> dict[str, str]:
     speedup = DecodeTime(worker.get("decode_s", 0.0), worker.get("decode_without_drafts_s", 0.0)).speedup
     return {
         "requests": f"{worker['leases']} of {slots}" if slots else "",
-        "round trip": ""
-        if round_trip_ms is None
-        else f"{round_trip_ms:.{0 if round_trip_ms >= 10 else 1 if round_trip_ms >= 1 else 2}f} ms",
+        "round trip": "" if round_trip_ms is None else _format_round_trip(round_trip_ms),
         "accepted": acceptance,
         "speedup": "" if speedup is None else f"{speedup:.2f}x",
         "gain": "" if gain is None else f"{gain:.2f}x",

@@ -1,8 +1,6 @@
 """The progress of one prefill, and its wording for the log, `dspark status` and the terminal chat alike.
 
-A prefill of at least 512 uncached tokens is logged after the first step that ends 3 s or more into it, then every 10 s,
-and at its end. /ready lists a prefill once it has run for 1 s. Both include the recomputation after a preemption, whose
-`total` also counts the tokens that were already generated.
+The recomputation after a preemption counts as a prefill too. Its `total` includes the tokens that were generated.
 """
 
 import math

@@ -1,11 +1,9 @@
 """Keeps the times of the engine's latest steps, for the web page's timelines and a trace file for Perfetto or Chrome.
 
-A step's time is divided among the *verifier* (this server), the *link* (the network) and the *drafter* (a worker).
+A step's time is divided among the *verifier* (this server), the *link* (the network) and the *drafter* (a worker). If
+drafting overlaps with verification, the trace shows only the time that the verifier spent waiting for it.
 
-The engine's thread only keeps each step's record. The spans are computed when they are read.
-
-The hosts share no clock, so half of the link's time is drawn before the drafter's and half after it. If drafting
-overlaps with verification, the trace shows only the part of those times that the verifier spent waiting.
+The engine's thread only appends each step's record. Its *spans*, the intervals of its stages, are computed on reading.
 """
 
 import logging
@@ -19,14 +17,15 @@ from dspark_spark.monitoring.metrics import RoundRecord
 logger = logging.getLogger(__name__)
 
 MAX_STEPS = 1024
-_TRACKS = {"rounds": 1, "verifier": 2, "link": 3, "drafter": 4}
+_TRACK_IDS = {"rounds": 1, "verifier": 2, "link": 3, "drafter": 4}
+"""The rows of the timeline, with the thread ids that stand for them in a trace file."""
 
 
 class RoundTrace:
-    """Holds counts and times, never tokens. `add` belongs to the engine's thread; the rest is safe from any."""
+    """Holds counts and times, never tokens. Only the engine's thread may call `add`, and any thread the rest."""
 
     def __init__(self) -> None:
-        self._steps: deque[tuple[int, float, RoundRecord]] = deque(maxlen=MAX_STEPS)
+        self._steps: deque[tuple[int, float, RoundRecord]] = deque(maxlen=MAX_STEPS)  # number, end time, record
         self._count = 0
 
     def add(self, record: RoundRecord, end_s: float) -> None:
@@ -49,19 +48,20 @@ class RoundTrace:
         ]
 
     def as_chrome_trace(self) -> dict[str, object]:
-        """Return the recorded steps in the Trace Event Format."""
+        """Return the recorded steps in Chrome's Trace Event Format. Its "ph" is M(etadata), C(ounter) or X (a span)."""
         events: list[dict[str, object]] = [{"ph": "M", "name": "process_name", "args": {"name": "dspark"}}]
-        events += [{"ph": "M", "name": "thread_name", "tid": n, "args": {"name": name}} for name, n in _TRACKS.items()]
+        for name, track_id in _TRACK_IDS.items():
+            events.append({"ph": "M", "name": "thread_name", "tid": track_id, "args": {"name": name}})
         for step in self.latest():
             spans = step["spans"]
             counts = step["counts"]
-            start_us = spans[0][1]
-            total_us = sum(duration for *_, duration in spans)
-            events.append(
-                _slice("round", "rounds", start_us, total_us) | {"args": {"number": step["number"], **counts}}
-            )
+            _, start_us, _ = spans[0]
+            total_us = sum(duration_us for _, _, duration_us in spans)
+            round_event = _span_event("round", "rounds", start_us, total_us)
+            events.append(round_event | {"args": {"number": step["number"], **counts}})
             events.append({"ph": "C", "name": "drafts", "ts": start_us, "args": {"accepted": counts["accepted"]}})
-            events += [_slice(stage, stage if stage in _TRACKS else "verifier", *times) for stage, *times in spans]
+            for stage, *times_us in spans:
+                events.append(_span_event(stage, stage if stage in _TRACK_IDS else "verifier", *times_us))
         return {
             "traceEvents": [{"pid": 1, **event} for event in events],
             "displayTimeUnit": "ms",
@@ -69,8 +69,8 @@ class RoundTrace:
         }
 
 
-def _slice(name: str, track: str, start: int, duration: int) -> dict[str, object]:
-    return {"ph": "X", "name": name, "tid": _TRACKS[track], "ts": start, "dur": duration}
+def _span_event(name: str, track: str, start_us: int, duration_us: int) -> dict[str, object]:
+    return {"ph": "X", "name": name, "tid": _TRACK_IDS[track], "ts": start_us, "dur": duration_us}
 
 
 def _counts(record: RoundRecord) -> dict[str, float]:
@@ -87,12 +87,14 @@ def _spans(record: RoundRecord, end_s: float) -> list[tuple[str, int, int]]:
 
     The two hosts share no clock, so the link's time is split evenly around the time that the drafter reports.
     """
-    laps = dict(record.stage_seconds)
-    elapsed_until_s = end_s - sum(laps.values())
-    drafter_s = laps.pop("drafter", 0.0)
+    stage_seconds = dict(record.stage_seconds)
+    elapsed_until_s = end_s - sum(stage_seconds.values())
+    drafter_s = stage_seconds.pop("drafter", 0.0)
     spans = []
-    for lap, lap_s in laps.items():
-        parts = [(lap, lap_s / 2), ("drafter", drafter_s), (lap, lap_s / 2)] if lap == "link" else [(lap, lap_s)]
+    for name, stage_s in stage_seconds.items():
+        parts = (
+            [(name, stage_s / 2), ("drafter", drafter_s), (name, stage_s / 2)] if name == "link" else [(name, stage_s)]
+        )
         for stage, seconds in parts:
             start_us = round(elapsed_until_s * 1e6)
             elapsed_until_s += seconds

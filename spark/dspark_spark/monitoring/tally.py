@@ -1,8 +1,7 @@
-"""Counts what happens in one engine step, and turns the totals of the *links* to draft workers into metrics.
+"""Counts what happens in one engine step, and turns the totals of the connection to draft workers into metrics.
 
 A *proposal* is the draft tokens of one request in one round. As in vLLM's metrics, the fields `drafts` and
-`verified_drafts` count proposals, while `drafted` and `verified` count tokens. `RoundRecord` describes the other
-fields.
+`verified_drafts` count proposals, while `drafted` and `verified` count tokens. `RoundRecord` describes the others.
 
 Invariant: proposals asked for = proposals verified + proposals discarded.
 """
@@ -83,12 +82,13 @@ class StepTally:
 
 
 class LinkReporter:
-    """Publishes what changed on the link since the last call."""
+    """Adds to the metrics what the counters of the workers' link have gained since the last `publish`."""
 
     def __init__(self, metrics: ServerMetrics) -> None:
         self._metrics = metrics
         self._reconnects = 0
-        self._generation_bumps = self._sent = 0
+        self._generation_bumps = 0
+        self._sent_bytes = 0
         self._drops: dict[str, int] = {}
         self._workers: tuple[WorkerStatus, ...] = ()
 
@@ -98,10 +98,10 @@ class LinkReporter:
             self._metrics.record_worker_reconnect()
         if link.generation_bumps > self._generation_bumps:
             self._metrics.record_generation_bump(link.generation_bumps - self._generation_bumps)
-        self._metrics.record_sent(link.sent_bytes - self._sent)
+        self._metrics.record_sent(link.sent_bytes - self._sent_bytes)
         self._reconnects = link.reconnects
         self._generation_bumps = link.generation_bumps
-        self._sent = link.sent_bytes
+        self._sent_bytes = link.sent_bytes
         if (drops := dict(link.drops)) != self._drops:
             for cause, count in drops.items():
                 if new_drops := count - self._drops.get(cause, 0):

@@ -2,14 +2,13 @@
 
 It turns each cache operation of a `Target` into a *plan*, which is a message that every rank executes.
 
-A *slot* is one request's region of the KV cache, and a *state* is a hybrid model's recurrent state. Offloaded data
-stays on the ranks, under a number as its *name*. Only for a file of the prefix cache does rank 0 collect it, as `Saved`
-arrays.
+When KV entries or a recurrent state are offloaded, each rank keeps its own part, under an integer *name*. Rank 0 holds
+only a handle. It collects the parts, as `Saved` arrays, only to write a file of the prefix cache.
 """
 
+import itertools
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from itertools import count as count_from
 from typing import cast
 from weakref import WeakValueDictionary
 
@@ -20,7 +19,7 @@ from dspark_spark.ranks import plans
 from dspark_spark.ranks.named_caches import NamedCaches
 
 _HEADER_BYTES = 4096
-"""An upper bound for the header of one process's `Saved`."""
+"""An upper bound for the size of the header in one process's `Saved` arrays."""
 
 
 @dataclass(frozen=True)
@@ -44,7 +43,7 @@ class SavedHandle(RemoteSaved):
 
 
 class CacheLeader(ABC):
-    """Implements the cache methods of `SavingTarget` and `WindowTarget`. `local` is rank 0's shard.
+    """Implements the KV cache methods of a `Target` on several processes. `local` holds rank 0's own shards.
 
     A subclass says how a plan reaches the other processes.
     """
@@ -53,11 +52,11 @@ class CacheLeader(ABC):
         self.description = description
         self._local = local
         self._handles: WeakValueDictionary[int, CacheHandle | SavedHandle] = WeakValueDictionary()
-        self._names = count_from(1)
+        self._names = itertools.count(1)
 
     @abstractmethod
     def collect(self, name: int, max_share_bytes: int, *, is_state: bool) -> Saved:
-        """Return what all processes have saved under this name, in the format that the target's layout names."""
+        """Gather what all processes have saved under this name, in the format of the prefix cache's files."""
 
     @abstractmethod
     def _change(self, plan: plans.CachePlan) -> None:
@@ -69,7 +68,7 @@ class CacheLeader(ABC):
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> CacheHandle:
         cache = CacheHandle(next(self._names))
-        self._change(plans.NewCache(cache.name, slots, length, pool, self._list_gone(self._local.caches)))
+        self._change(plans.NewCache(cache.name, slots, length, pool, self._list_unreferenced(self._local.caches)))
         self._handles[cache.name] = cache
         return cache
 
@@ -77,27 +76,32 @@ class CacheLeader(ABC):
         self._change(plans.CopyRows(cache.name, source, slot, count, start))
 
     def save_kv(self, cache: CacheHandle, slot: int, count: int, start: int = 0) -> SavedHandle:
-        plan = plans.SaveRows(cache.name, slot, count, start, next(self._names), self._list_gone(self._local.saved))
-        return self._save(plan, (count - start + PANEL) * self.description.position_bytes)
+        plan = plans.SaveRows(
+            cache.name, slot, count, start, next(self._names), self._list_unreferenced(self._local.saved)
+        )
+        max_tokens = count - start + PANEL  # saved entries are padded to whole panels
+        return self._save(plan, max_tokens * self.description.position_bytes)
 
     def restore_kv(self, cache: CacheHandle, saved: SavedHandle | Saved, slot: int, count: int, start: int = 0) -> None:
         self._restore(plans.RestoreRows(cache.name, _name_of(saved), slot, count, start), saved)
 
     def save_state(self, cache: CacheHandle, slot: int, position: int) -> SavedHandle:
-        plan = plans.SaveState(cache.name, slot, position, next(self._names), self._list_gone(self._local.saved))
+        plan = plans.SaveState(
+            cache.name, slot, position, next(self._names), self._list_unreferenced(self._local.saved)
+        )
         return self._save(plan, self.description.saved_state_bytes)
 
     def restore_state(self, cache: CacheHandle, state: SavedHandle | Saved, slot: int) -> None:
         self._restore(plans.RestoreState(cache.name, _name_of(state), slot), state)
 
     def starts(self, cache: CacheHandle, slot: int) -> range:
-        """Return rank 0's `WindowTarget.starts`, which is the same on all ranks."""
+        """Return the positions at which the slot still has a sliding window. They are the same on all ranks."""
         return cast(WindowTarget, self._local.model).starts(self._local.caches[cache.name], slot)
 
     def free_slot(self, cache: CacheHandle, slot: int, keep: int = 0) -> None:
         self._change(plans.FreeSlot(cache.name, slot, keep))
 
-    def _list_gone(self, by_name: dict[int, object]) -> list[int]:
+    def _list_unreferenced(self, by_name: dict[int, object]) -> list[int]:
         """Return the names whose handles have been garbage-collected, so that the ranks can free their data."""
         return [name for name in by_name if name not in self._handles]
 

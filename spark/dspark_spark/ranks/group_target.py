@@ -1,8 +1,7 @@
 """Makes a group of tensor-parallel ranks look like one `Target` model to the engine, which runs only on rank 0.
 
-Rank 0 *leads*: it turns each call into a *plan*, a message that all ranks execute on their *share* of the model. The
-other ranks *follow*. `sampler` says which ranks compute which logits, as `TensorParallelRank` explains.
-A description's `layout` is a fingerprint of all that decides the bytes of saved KV entries.
+Rank 0 *leads*: it turns each call into a *plan*, a message that all ranks execute on their *share* (shard) of the
+model. The other ranks *follow*. `sampler` says which ranks compute which logits, as `TensorParallelRank` explains.
 """
 
 import hashlib
@@ -29,14 +28,14 @@ from dspark_spark.ranks.plan_checks import PlanChecker, PlanError
 from dspark_spark.ranks.rank import REPLICATED, VOCABULARY, TensorParallelRank, breaking_on_invalid_data
 
 Loader = Callable[[int, RankShare], Target]
-"""A function that loads a rank's share of the model, for a given number of positions."""
+"""A function that loads a rank's share of the model. Its first argument is the maximum number of positions."""
 
 
 def lead(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, positions: int) -> Target:
     """Load the target on rank 0, and return it once all ranks have loaded and computed one token's logits."""
     with group.together(plans.Load(positions)), breaking_on_invalid_data(group):
         target = GroupTarget(*_load(group, config, sampler, load, positions))
-    target.forward(target.new_cache(1, 1), [Segment(0, 0, [0])])
+    target.forward(target.new_cache(slots=1, length=1), [Segment(slot=0, start=0, tokens=[0])])
     return target
 
 
@@ -93,13 +92,16 @@ def _load(
 def _describe_group(
     group: RankGroup, config: DecoderConfig, share: RankShare, local_description: ModelDescription
 ) -> ModelDescription:
-    """Add up the ranks' sizes, and bind the layout to everything that decides the bits on any of them."""
+    """Return the description of the whole group, with the sizes of all ranks' KV entries added up.
+
+    Its `layout`, the fingerprint that stored prefixes must match, covers all that decides the bits on any rank.
+    """
     arithmetic = (local_description.layout, group.backend, share.compact, share.weights, share.heads, share.mlp)
-    digest = int.from_bytes(hashlib.blake2b(repr(arithmetic).encode(), digest_size=7).digest())
+    digest = int.from_bytes(hashlib.blake2b(repr(arithmetic).encode(), digest_size=7).digest())  # it fits an int64
     local_facts = np.array([local_description.position_bytes, local_description.saved_state_bytes, digest], np.int64)
     facts_of_ranks: Int64s = group.all_gather(local_facts)
     position_bytes, state_bytes, digests = facts_of_ranks.T.tolist()
-    # Every rank holds at least one head of each kind, so no share exceeds another by more than their number.
+    # Every rank holds at least one head of each kind, so no two shares differ by a larger factor than the head count.
     max_ratio = max(config.heads, config.delta_net.value_heads if config.delta_net else 0)
     for sizes in (position_bytes, state_bytes):
         if not 0 <= min(sizes) <= max(sizes) <= max_ratio * sizes[group.rank]:
@@ -115,7 +117,7 @@ def _describe_group(
 
 
 class GroupTarget(CacheLeader):
-    """A `SavingTarget` and a `WindowTarget`. Every method raises GroupBrokenError once a rank has failed."""
+    """The `Target` that rank 0's engine uses. Every method raises GroupBrokenError once a rank has failed."""
 
     def __init__(self, rank: TensorParallelRank, description: ModelDescription) -> None:
         super().__init__(rank, description)
@@ -130,7 +132,7 @@ class GroupTarget(CacheLeader):
         self._rank.group.check()
 
     def report_waits(self, on_wait: Callable[[], None]) -> None:
-        """Call `on_wait` whenever an exchange over the network advances. The step deadline bounds only the gaps."""
+        """Call `on_wait` whenever an exchange between ranks advances, since its total time has no limit."""
         group = self._rank.group
         group.on_torch_collective = on_wait
         group.on_excused_wait = on_wait
@@ -138,11 +140,11 @@ class GroupTarget(CacheLeader):
             connection.on_receive = on_wait
 
     def outlast_silence_while(self, is_idle: Callable[[], bool]) -> None:
-        """Wait beyond the step deadline for a paired machine that is silent, as long as `is_idle` returns True."""
+        """Wait beyond the step deadline for an unresponsive machine, as long as `is_idle` returns True."""
         self._rank.group.is_idle = is_idle
 
     def gather_exchange_times(self) -> list[float]:
-        """Return the seconds that each of two ranks over TCP has spent in exchanges."""
+        """Return the seconds that each rank has spent exchanging data. This is for two ranks over TCP."""
         with self._rank.leading(plans.GatherExchangeTimes()):
             return self._rank.gather_exchange_times()
 
@@ -160,7 +162,7 @@ class GroupTarget(CacheLeader):
         tap_layers: Sequence[int] = (),
         logit_rows: Sequence[int] | None = None,
     ) -> ForwardResult:
-        """Run a pass on all ranks. Its logits are `SplitLogits`, unless rank 0 computes all of them."""
+        """Run a pass on all ranks. The logits stay on their ranks as `GroupLogits`, unless rank 0 computes them all."""
         rows = range(sum(len(segment.tokens) for segment in segments)) if logit_rows is None else logit_rows
         plan = plans.Forward(cache.name, list(segments), list(rows))
         with self._rank.leading(plan):

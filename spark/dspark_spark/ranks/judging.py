@@ -1,9 +1,8 @@
 """Verifies draft tokens against logits that are sharded over tensor-parallel ranks, without gathering them.
 
-A *row* is the logits of one position, and a *round* is a request with its draft tokens and its first row. Greedy rounds
-are mostly decided by the argmaxes that come with the pass. For other rounds, rank 0 sends small queries to all ranks.
-*Edits* are a request's penalties, bans and grammar mask. *Tickets* are probabilities as integers. The *ratio* mode is
-rejection sampling, and the *match* mode accepts a draft if it equals the target's own sample.
+A *row* is the logits of one position, and a `Round` is a request with its draft tokens and its first row. Greedy
+requests are mostly decided by the argmaxes that the forward pass returns. For the others, rank 0 sends small queries to
+all ranks (see `dspark.sampling.group_verification`).
 """
 
 from collections.abc import Sequence
@@ -27,7 +26,7 @@ from dspark_spark.ranks.rank import TensorParallelRank
 
 @dataclass(frozen=True)
 class GroupLogits(SplitLogits):
-    """A view of some `rows` of the last pass. It is also the `ShardedLogits` of those rows' pass."""
+    """A view of some `rows` of the last pass. It also implements `ShardedLogits`, whose rows are those of the pass."""
 
     rank: TensorParallelRank
     rows: range
@@ -58,10 +57,10 @@ class GroupLogits(SplitLogits):
         verdicts: dict[int, RoundVerdict | None] = {}
         undecided_rounds: dict[int, ShardedRound] = {}
         for sequence, proposal, row in rounds:
-            with suppress(GrammarError):
+            with suppress(GrammarError):  # without a verdict, the engine verifies on whole rows and reports the error
                 round_ = _describe_round((sequence, proposal, self.rows[row]), method)
                 argmax_ids = self.rank.best[round_.first_row :][: len(round_.drafts) + 1]
-                if -1 in argmax_ids:  # a row without a finite maximum gets no verdict here
+                if -1 in argmax_ids:  # a row without a finite maximum gets no verdict either
                     continue
                 if sequence.greedy and (verdict := _verify_by_argmax(round_, argmax_ids)):
                     verdicts[sequence.slot] = verdict
@@ -77,7 +76,7 @@ class GroupLogits(SplitLogits):
 
 
 def _verify_by_argmax(round_: ShardedRound, argmax_ids: list[int]) -> RoundVerdict | None:
-    """Verify a greedy round by the argmaxes that came with the pass. Return None if edits may change an argmax."""
+    """Verify a greedy round by the unedited argmaxes. Return None if a penalty, bias or ban may change one of them."""
     verdict = verify_greedy(argmax_ids, round_.drafts)
     for index in range(verdict.accepted + 1):
         state = round_.states.at(index)
@@ -87,9 +86,10 @@ def _verify_by_argmax(round_: ShardedRound, argmax_ids: list[int]) -> RoundVerdi
 
 
 def _describe_round(round_: Round, method: RejectionMethod) -> ShardedRound:
+    """Return what `verify_rounds` needs of a round, including the rule of the request's acceptance mode."""
     sequence, proposal, first_row = round_
     drafts = proposal.tokens if proposal else []
-    uses_ratio = not sequence.greedy and sequence.lane is not Lane.MATCH
+    uses_ratio = not sequence.greedy and sequence.lane is not Lane.MATCH  # rejection sampling
     draft_rows = proposal.rows if proposal and uses_ratio else []
 
     def rule(tickets_at: TicketsAt) -> RoundVerdict:

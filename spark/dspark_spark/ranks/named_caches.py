@@ -1,4 +1,4 @@
-"""The KV caches and offloaded prefixes that one process holds for rank 0, under the names that rank 0 gave them."""
+"""The KV caches and offloaded prefixes of one rank or pipeline stage, under the integer names that rank 0 gave them."""
 
 from typing import Any, cast
 
@@ -7,17 +7,18 @@ from dspark_spark.ranks import plans
 
 
 class NamedCaches:
-    """Runs the plans that change a cache on `model`, which is a rank's share or a pipeline stage."""
+    """Executes rank 0's cache messages (*plans*) on `model`, which is this process's part of the target."""
 
     def __init__(self, model: Target) -> None:
         self.model = model
         self.caches: dict[int, Any] = {}
         self.saved: dict[int, Any] = {}
+        """The offloaded KV entries and recurrent states, by name."""
 
     def change_cache(self, plan: plans.CachePlan) -> None:
         if isinstance(plan, plans.NewCache | plans.SaveRows | plans.SaveState):
             by_name = self.caches if isinstance(plan, plans.NewCache) else self.saved
-            for name in plan.gone:
+            for name in plan.gone:  # rank 0 no longer uses these
                 del by_name[name]
         match plan:
             case plans.NewCache(cache, slots, length, pool):
@@ -34,7 +35,7 @@ class NamedCaches:
                 self._restore(plan, self.saved[plan.name])
 
     def try_restore(self, plan: plans.RestoreRows | plans.RestoreState, stored: object) -> bool:
-        """Restore this process's part of a file of the disk tier. Return False if the bytes do not fit the model."""
+        """Restore this process's part of a prefix that was read from disk. Return False if the bytes are invalid."""
         try:
             self._restore(plan, stored)
         except ValueError:

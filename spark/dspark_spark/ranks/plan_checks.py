@@ -3,7 +3,7 @@
 A *plan* is a message that tells every rank to run a forward pass or a KV cache operation (see `plans`). A *slot* is one
 request's region of a KV cache, and a *segment* is its consecutive tokens in a pass.
 
-A plan that passes addresses only slots, positions and tokens that exist, and keeps the rank within its memory budget.
+An admitted plan addresses only slots, positions and tokens that exist, and keeps the rank within its memory budget.
 """
 
 import math
@@ -17,8 +17,8 @@ MAX_CACHES = 16
 """The most KV caches at once. A server has one for its requests, and a few small ones for timing passes."""
 _ACTIVATION_WIDTHS = 8
 """An estimate of a token's activations during a pass, in multiples of the hidden size."""
-_HANDLE_BYTES = 4096
-"""The memory that anything saved takes at least, so that empty pieces count too."""
+_MIN_SAVED_BYTES = 4096
+"""The least memory that is charged for an offloaded piece, so that a flood of empty pieces exceeds the budget too."""
 
 
 class PlanError(ValueError):
@@ -38,7 +38,7 @@ def _require(condition: bool, defect: str) -> None:
 
 
 class PlanChecker:
-    """The sizes of everything that rank 0 has made this rank allocate.
+    """Checks plans, and tracks the memory that they have made this rank allocate.
 
     `share` describes this rank's part of the model, and `vocab` is the size of the whole vocabulary. `max_bytes` is the
     budget for KV caches, offloaded prefixes and a pass's buffers.
@@ -51,6 +51,7 @@ class PlanChecker:
         self._caches: dict[int, _CacheUse] = {}
         self._saved_bytes: dict[int, int] = {}
         self._logit_rows = 0
+        """The number of rows of logits in the last pass."""
 
     def admit(self, plan: plans.Plan) -> None:
         """Record a plan that is about to run. Raises PlanError."""
@@ -87,7 +88,7 @@ class PlanChecker:
                 _require(len(self._caches) <= MAX_CACHES, f"more than {MAX_CACHES} KV caches")
             case plans.CopyRows(cache, source, slot, count, start):
                 self._require_positions(cache, source, start, count)
-                self._write(cache, slot, start, count)
+                self._record_write(cache, slot, start, count)
             case plans.FreeSlot(cache, slot, keep):
                 written = self._require_positions(cache, slot).written
                 written[slot] = min(written[slot], keep)
@@ -104,7 +105,7 @@ class PlanChecker:
 
     def _admit_restore(self, plan: plans.RestoreRows | plans.RestoreState) -> None:
         if isinstance(plan, plans.RestoreRows):
-            self._write(plan.cache, plan.slot, plan.start, plan.count)
+            self._record_write(plan.cache, plan.slot, plan.start, plan.count)
         else:
             _require(self._share.saves_states, "a state, which this model does not have")
             self._require_positions(plan.cache, plan.slot)
@@ -118,7 +119,8 @@ class PlanChecker:
         rows = plan.logit_rows
         _require(len(rows) <= tokens and max(rows, default=0) < tokens, "logits outside its pass")
         self._logit_rows = len(rows)
-        return 4 * (tokens * _ACTIVATION_WIDTHS * self._share.hidden_size + len(rows) * self._share.vocab_size)
+        activation_count = tokens * _ACTIVATION_WIDTHS * self._share.hidden_size
+        return 4 * (activation_count + len(rows) * self._share.vocab_size)  # fp32
 
     def _admit_segment(self, cache: int, segment: Segment) -> None:
         tokens = segment.tokens
@@ -130,7 +132,7 @@ class PlanChecker:
             _require(min(span.grid_width, span.grid_height) > 0 and span.start >= previous_end, "invalid image spans")
             self._require_positions(cache, segment.slot, span.start, span.end)
             previous_end = span.end
-        self._write(cache, segment.slot, segment.start, segment.start + len(tokens))
+        self._record_write(cache, segment.slot, segment.start, segment.start + len(tokens))
 
     def _check_rows(self, rows: list[int]) -> None:
         _require(len(rows) <= self._logit_rows and max(rows, default=-1) < self._logit_rows, "logits outside its pass")
@@ -143,14 +145,14 @@ class PlanChecker:
         _require(0 <= start <= stop <= use.slot_tokens, "positions outside a slot")
         return use
 
-    def _write(self, cache: int, slot: int, start: int, stop: int) -> None:
+    def _record_write(self, cache: int, slot: int, start: int, stop: int) -> None:
         written = self._require_positions(cache, slot, start, stop).written
         written[slot] = max(written[slot], stop)
 
     def _record_save(self, plan: plans.SaveRows | plans.SaveState, size_bytes: int) -> None:
         for name in plan.gone:
             _require(self._saved_bytes.pop(name, None) is not None, "an unknown prefix")
-        self._saved_bytes[plan.name] = max(size_bytes, _HANDLE_BYTES)
+        self._saved_bytes[plan.name] = max(size_bytes, _MIN_SAVED_BYTES)
 
     def _count_bytes(self) -> int:
         share = self._share

@@ -1,10 +1,9 @@
 """The messages (*plans*) with which rank 0 tells the other ranks to run a forward pass or to change a KV cache.
 
-A *slot* is one request's region of a KV cache. The *rows* of a cache are its entries, and those of a pass are its
-tokens' logits. `Saved` arrays are offloaded entries, and the *disk tier* keeps them in files.
+A *slot* is one request's region of a KV cache. In the names of cache plans, *rows* are KV entries. Rank 0 gives each KV
+cache an integer *name*, and also each piece of data that the ranks offload (*save*) from a cache.
 
 Plans travel as msgpack, and are decoded only into these types. `plan_checks` checks what their annotations cannot.
-Rank 0 gives a number as a name to each KV cache, and to whatever the ranks save from one.
 """
 
 from typing import Annotated
@@ -16,7 +15,7 @@ from dspark.sampling.target_shards import Query
 
 MAX_SLOTS = 1 << 16
 MAX_SAVED_ARRAYS = 8
-"""The most arrays in one rank's part of a `Saved`."""
+"""The most arrays that one rank may have in a piece of saved data."""
 
 Count = Annotated[int, Meta(ge=0)]
 Length = Annotated[int, Meta(ge=1, lt=1 << 31)]
@@ -106,17 +105,18 @@ class RestoreState(_Plan):
 
 
 class Collect(_Plan):
-    """Each rank sends what it has saved under this name to rank 0, for the disk tier."""
+    """Each rank sends what it has saved under this name to rank 0, which writes it to `--prefix-cache-dir`."""
 
     name: int
 
 
 class Distribute(_Plan):
-    """Rank 0 sends each rank its share of a file of the disk tier, which that rank restores in place of a name."""
+    """Rank 0 sends each rank its share of a prefix that was read from disk, and each rank restores that share."""
 
     restore: RestoreRows | RestoreState
+    """The place to restore it to. Its `name` is ignored."""
     sizes: list[Annotated[list[Count], Meta(max_length=MAX_SAVED_ARRAYS)]]
-    """The bytes of each array of each rank."""
+    """The size in bytes of each array, by rank."""
 
 
 class Forward(_Plan):
@@ -140,7 +140,7 @@ class Fetch(_Plan):
 
 
 class GatherExchangeTimes(_Plan):
-    """Each rank tells how long it has spent in exchanges."""
+    """Each rank reports how long it has spent exchanging data with the other ranks."""
 
 
 CachePlan = NewCache | CopyRows | FreeSlot | SaveRows | RestoreRows | SaveState | RestoreState

@@ -1,9 +1,9 @@
 """One tensor-parallel rank, which executes *plans*: rank 0's messages that order a forward pass or a cache operation.
 
-Rank 0 executes them too. A *row* is the logits of one position, and a *slot* is one request's region of the KV cache.
+Rank 0 executes the plans too. A *row* is the logits of one position.
 
-A rank holds weights, KV entries and the logits of the last pass, and nothing of a request. So there is no commit to
-agree on: the next plan says at which position a slot goes on, and later entries are rewritten.
+A rank holds weights, KV entries and the logits of the last pass, and no state of a request. So ranks need not be told
+which drafts were accepted: the next plan says at which position a slot continues, and overwrites later KV entries.
 """
 
 import math
@@ -22,6 +22,7 @@ from dspark_spark.ranks import plans, stored_shares
 from dspark_spark.ranks.named_caches import NamedCaches
 from dspark_spark.ranks.plan_checks import PlanError
 
+# The values of `TensorParallelRank.sampler`.
 VOCABULARY = "vocabulary"
 REPLICATED = "replicated"
 REQUESTS = "requests"
@@ -38,7 +39,7 @@ def breaking_on_invalid_data(group: RankGroup) -> Iterator[None]:
 
 
 class _LocalLogits:
-    """This rank's logits of a pass. `rows` are the rows of the pass that it has a part of."""
+    """This rank's logits of a pass. `rows` are the rows of the pass of which this rank has any logits."""
 
     def __init__(self, logits: Logits | DeviceLogits, rows: Sequence[int]) -> None:
         self._logits = logits
@@ -71,8 +72,11 @@ class _LocalLogits:
 class TensorParallelRank(NamedCaches):
     """One tensor-parallel rank, with its share of the `model`.
 
-    `sampler` says who computes which logits: each rank its range of `head_shards` (`vocabulary`), rank 0 all of them
-    (`replicated`), or each rank the full logits of its slots (`requests`).
+    `sampler` says which rank computes which logits:
+
+    - `VOCABULARY`: each rank computes its range of the vocabulary, as `head_shards` divides it.
+    - `REPLICATED`: rank 0 computes all logits.
+    - `REQUESTS`: each rank computes the whole rows of some of the slots.
 
     `best` holds the argmax of each row of the last pass, or -1 where the maximum is not finite. It is computed with the
     pass, so that greedy requests need no further plan.
@@ -96,7 +100,7 @@ class TensorParallelRank(NamedCaches):
 
     @contextmanager
     def leading(self, plan: plans.Plan) -> Iterator[None]:
-        """Send a plan to the other ranks, and wrap rank 0's own part of it."""
+        """Send a plan to the other ranks. Rank 0 executes its own part in the `with` block."""
         with self.group.together(plan), breaking_on_invalid_data(self.group):
             yield
 
@@ -109,7 +113,7 @@ class TensorParallelRank(NamedCaches):
     def forward(self, plan: plans.Forward, tap_layers: Sequence[int] = ()) -> ForwardResult:
         """Run the pass over this rank's share. The result has only this rank's logits."""
         if self.sampler == REQUESTS:
-            # Slots go round the ranks, so that neighbours in a batch are on different ones.
+            # Slots are assigned by round robin, so that neighbours in a batch are on different ranks.
             slots = [segment.slot for segment in plan.segments for _ in segment.tokens]
             self._shards = [self._whole_vocabulary_on[slots[row] % self.group.size] for row in plan.logit_rows]
         else:
@@ -137,7 +141,7 @@ class TensorParallelRank(NamedCaches):
     def fetch(self, rows: Sequence[int]) -> Logits:
         """Gather whole rows of the last pass, in one collective for each."""
         self._logits.prefetch(rows)
-        # The padding travels too, and must reveal no memory.
+        # Zeros, because the padding is sent too, and must not leak old memory.
         whole_rows: Logits = np.zeros((len(rows), self.vocab), np.float32)
         for row, whole_row in zip(rows, whole_rows, strict=True):
             local_logits = self._logits.read(row)
@@ -153,11 +157,12 @@ class TensorParallelRank(NamedCaches):
         return [milliseconds / 1000 for milliseconds in self.group.all_gather(local_ms).ravel().tolist()]
 
     def _find_global_argmaxes(self) -> list[int]:
+        """Return each row's argmax over all ranks, or -1 where the maximum is not finite."""
         local_peaks = np.full((len(self._shards), 2), -np.inf)
         for row, index, peak in self._logits.find_peaks():
             local_peaks[row] = peak, self._shards[row].bounds[self.group.rank] + index
-        peaks = self.group.all_gather(local_peaks)
-        # argmax takes a NaN for the maximum, and of equals the first: the lowest rank, which has the lowest ids.
+        peaks = self.group.all_gather(local_peaks)  # [rank, row, (maximum, its token id)]
+        # numpy's argmax counts a NaN as the maximum. In a tie it takes the lowest rank, which has the lowest ids.
         winners = peaks[peaks[:, :, 0].argmax(axis=0), np.arange(len(local_peaks))].tolist()
         if not all(0 <= token < self.vocab for peak, token in winners if math.isfinite(peak)):
             raise ShardError("another rank has sent a token outside the vocabulary")

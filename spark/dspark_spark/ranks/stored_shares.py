@@ -1,9 +1,8 @@
 """Moves offloaded KV entries and recurrent states between the ranks and rank 0's prefix cache on disk.
 
-`Saved` is a list of byte arrays, and a *share* is one rank's part of it.
-
-The group's `Saved` is a header with each rank's number of arrays, and then those arrays in rank order. So one file
-holds all shares of a range of tokens, and no user's text stays on another machine's disk.
+`Saved` is a list of byte arrays, and a *share* is one rank's `Saved`. The whole group's `Saved` is a header with each
+rank's number of arrays, and then those arrays in rank order. So one file holds all shares of a range of tokens, and no
+user's text stays on another machine's disk.
 """
 
 import math
@@ -19,12 +18,12 @@ from dspark.sampling.target_shards import ShardError
 from dspark_spark.ranks.plans import MAX_SAVED_ARRAYS
 
 CHUNK_BYTES = 1 << 20
-"""The size of one collective. A state may have hundreds of megabytes, which could exceed the step deadline at once."""
+"""The size of one collective. Sending a state of hundreds of megabytes at once could exceed the ranks' timeout."""
 
 
 def collect(group: RankGroup, local_share: Saved, max_share_bytes: float = math.inf) -> Saved:
     """Send each rank's arrays to rank 0, which gets the group's `Saved`. Raises ShardError if a share is too large."""
-    local_sizes = np.full(MAX_SAVED_ARRAYS, -1)
+    local_sizes = np.full(MAX_SAVED_ARRAYS, -1)  # -1 pads the list to the same length on all ranks
     local_sizes[: len(local_share)] = [array.nbytes for array in local_share]
     sizes = [[size for size in padded if size >= 0] for padded in group.all_gather(local_sizes).tolist()]
     if max(map(sum, sizes)) > max_share_bytes:
@@ -57,7 +56,7 @@ def distribute(group: RankGroup, sizes: Sequence[Sequence[int]], shares: Sequenc
 
 
 def _move(group: RankGroup, arrays: Saved, sizes: Sequence[int], *, source: int, destination: int) -> Saved:
-    """Return the `arrays` of the rank `source` on the rank `destination`, and nothing on the others."""
+    """Send `arrays` from the rank `source` to the rank `destination`. All ranks call this, and the others get []."""
     received_arrays = [saved.allocate(size) for size in sizes] if group.rank == destination else []
     for index, size in enumerate(sizes):
         for start in range(0, size, CHUNK_BYTES):

@@ -6,14 +6,14 @@ their order. Each is connected only to the host, which relays between them:
 
     host (embedding) -> rank 1 -> host -> rank 2 -> ... -> host (last layers, LM head)
 
-`pipeline` loads the stages, and `pipeline_target` makes them look like one `Target`. That cuts each forward pass into
-`micro_batches`, which `relay` moves from stage to stage. `follower` is the loop of every other rank.
+`pipeline` loads the stages, and `pipeline_target` makes them look like one `Target`. It cuts each forward pass into
+`micro_batches`, which `relay` moves from stage to stage. `follower` is the main loop of every rank but the host.
 
     time -->     one forward pass over a prompt, in the micro-batches a to f
     rank 1       a  b  c  d  e  f              the first layers
     rank 2          a  b  c  d  e  f           the middle layers
     rank 0             a  b  c  d  e  f        the last layers and the LM head
 
-Pipeline stages use a rank group's meeting, heartbeats and plans for caches, but run no collective. They have nothing to
-do with the stages of an engine step.
+Pipeline stages share the rendezvous, the heartbeats and the cache messages of tensor-parallel ranks, but run no
+collective. They have nothing to do with the stages of an engine step.
 """

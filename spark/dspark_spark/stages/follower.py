@@ -1,10 +1,7 @@
 """The main loop of every pipeline stage but rank 0: it loads the layers that it is assigned, and computes them.
 
-Rank 0, the *host*, runs the engine and the last stage. A *request* here is a message from the host, and a *plan* is
-such a message about a pass or a KV cache.
-
-A stage holds weights and KV entries, and nothing of a client's request. The host may be somebody else's machine, so
-every message is checked before it runs.
+Rank 0, the *host*, runs the engine and the last stage. A *request* here is a message from the host, and not a client's
+request, of which a stage knows nothing. The host may be somebody else's machine, so every message is checked first.
 """
 
 import math
@@ -30,8 +27,8 @@ from dspark_spark.ranks.rank import breaking_on_invalid_data
 from dspark_spark.stages import messages
 
 _MAX_WAITING_REQUESTS = 8
-"""The most requests that are received ahead. It bounds the memory that a host can fill by sending faster."""
-_IDLE_S = 1.0
+"""The most requests that are queued. It bounds the memory that a host can fill by sending faster than they run."""
+_POLL_S = 1.0
 
 
 def measure_capacity(engine: PackedEngine, local_size: int) -> messages.Capacity:
@@ -48,24 +45,24 @@ def follow(
     max_bytes: float = math.inf,
     fetched_layers: range | None = None,
 ) -> None:
-    """Be a pipeline stage until the host stops. Raises GroupBrokenError.
+    """Run a pipeline stage until the host stops. Raises GroupBrokenError.
 
     `local_size` counts the ranks on this machine. `max_bytes` limits the memory that the host may take here besides
-    the weights. `fetched_layers` are the only layers that it may load, if this machine's files have no others.
+    the weights. If this machine has downloaded only some layers, `fetched_layers` names them.
     """
     with group.following(), breaking_on_invalid_data(group):
         inbox = _Inbox(group)
         follower = StageFollower(group, engine, local_size, max_bytes, fetched_layers)
         for request in inbox.read():
             reply = follower.handle(request)
-            # A state from the disk tier comes in one message, and may have most of a GiB.
+            # A recurrent state that the host restores from disk comes in one message, and may have most of a GiB.
             inbox.link.max_message_bytes = group.max_plan_bytes + follower.saved_state_bytes
             if reply is not None:
                 inbox.link.send(reply)
 
 
 class _Inbox:
-    """The host's requests, which arrive while the previous one is computed."""
+    """The queue of the host's requests, which a thread receives while the previous request is computed."""
 
     def __init__(self, group: RankGroup) -> None:
         self._group = group
@@ -76,7 +73,7 @@ class _Inbox:
         group.heartbeats.on_end(self._wake)
 
     def read(self) -> Iterator[messages.Request]:
-        """Yield the requests until the group ends, or until this rank may leave it."""
+        """Yield the requests until the group ends, or until this rank is idle and may leave it (`group.leaving`)."""
         group = self._group
         while True:
             request = self._take()
@@ -87,10 +84,10 @@ class _Inbox:
                 return
 
     def _take(self) -> messages.Request | None:
-        """Return the next request, or None if none comes within `_IDLE_S` or before the group ends."""
+        """Return the next request, or None if none comes within `_POLL_S` or before the group ends."""
         with self._changed:
             if not self._requests and self._group.heartbeats.reason is None:
-                self._changed.wait(_IDLE_S)
+                self._changed.wait(_POLL_S)
             if not self._requests:
                 return None
             self._changed.notify_all()  # the link may be waiting in `_put`
@@ -110,7 +107,7 @@ class _Inbox:
 
 
 class StageFollower:
-    """A pipeline stage's state, which is its layers if it has loaded any. `follow` explains the arguments."""
+    """Executes the host's requests on the layers that are loaded, if any. `follow` explains the arguments."""
 
     def __init__(
         self,
@@ -153,7 +150,7 @@ class StageFollower:
             raise PlanError(f"rank 0 has sent a plan that the model refuses: {error}") from error
 
     def _unload(self) -> None:
-        """Free the layers first, so that memory never has to hold the old ones and the new ones."""
+        """Free the layers before the next load, so that memory never has to hold both the old and the new layers."""
         self._group.heartbeats.expect_within(self._group.load_silence_s)
         if self._loaded is not None:
             self._loaded = None
@@ -162,7 +159,8 @@ class StageFollower:
 
     def _load(self, request: messages.LoadLayers) -> messages.Loaded:
         layers = range(request.first_layer, request.end_layer)
-        if not layers or layers.stop >= self._engine.description.layers or self._fetched_layers not in (None, layers):
+        includes_last_layer = layers.stop >= self._engine.description.layers  # that layer belongs to the host
+        if not layers or includes_last_layer or self._fetched_layers not in (None, layers):
             raise PlanError(f"rank 0 has sent a plan with the layers from {layers.start} to {layers.stop}")
         self._unload()
         self._loaded = _LoadedStage(self._engine, request.max_positions, layers, self._max_bytes)

@@ -1,7 +1,6 @@
 """The messages between rank 0 (the *host*) and the other pipeline stages. Cache operations are in `ranks.plans`.
 
-*Taps* are the hidden states that a drafter reads. `Saved` arrays are offloaded KV entries, which the *disk tier* keeps
-in files. The *step deadline* is the time limit for a stage's answer.
+A *pipeline stage* is a rank that holds a range of the model's layers. *Taps* are hidden states that a drafter reads.
 
 Messages travel as msgpack, and are decoded only into these types. A pipeline stage replies to its requests in order.
 """
@@ -15,10 +14,10 @@ from dspark_spark.ranks import plans
 from dspark_spark.ranks.plans import MAX_SAVED_ARRAYS, Count, Length
 
 MAX_TAPS = 64
-"""More taps than any drafter reads. Each makes a reply larger, so a host must not ask for any number."""
+"""The limit on the tapped layers of a request, since each makes the reply larger. No drafter reads this many."""
 
 Arrays = Annotated[list[bytes], Meta(min_length=1, max_length=MAX_SAVED_ARRAYS)]
-"""One pipeline stage's part of a `Saved`."""
+"""One pipeline stage's part of some offloaded KV entries, or of a recurrent state."""
 TapLayer = Annotated[int, Meta(ge=EMBEDDING_TAP, le=FINAL_NORM)]
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 
@@ -28,7 +27,7 @@ class _Message(Struct, tag=True, array_like=True):
 
 
 class Measure(_Message):
-    """Drop any layers, and reply with `Capacity`."""
+    """Unload any layers, measure the machine, and reply with `Capacity`."""
 
 
 class LoadLayers(_Message):
@@ -40,7 +39,7 @@ class LoadLayers(_Message):
 
 
 class Start(_Message):
-    """All pipeline stages have loaded, so the step deadline holds from now on."""
+    """All pipeline stages have loaded, so the shorter timeouts for serving apply from now on."""
 
 
 class MicroBatch(_Message):
@@ -52,14 +51,14 @@ class MicroBatch(_Message):
 
 
 class RestoreStored(_Message):
-    """Restore a part of a file of the disk tier, and reply with `Restored`."""
+    """Restore this stage's part of a prefix that the host has read from disk, and reply with `Restored`."""
 
     restore: plans.RestoreRows | plans.RestoreState
     arrays: Arrays
 
 
 class Capacity(_Message):
-    """A pipeline stage's speed, in multiplications of a weight with a token per second, and its free memory."""
+    """A pipeline stage's speed, in multiplications of a weight with an activation per second, and its free memory."""
 
     products_per_s: Annotated[float, Meta(ge=1, le=1e18)]
     free_bytes: Count
@@ -73,7 +72,7 @@ class Loaded(_Message):
 
 
 class Rows(_Message):
-    """The residual stream after a pipeline stage's layers in fp32, its taps in bf16, and its time for them."""
+    """The residual stream after a pipeline stage's layers in fp32, its taps in bf16, and its computing time."""
 
     residual: bytes
     taps: bytes

@@ -1,13 +1,10 @@
 """Cuts a forward pass into *micro-batches*, so that several pipeline stages can work on it at the same time.
 
-A *segment* is one request's consecutive tokens in the pass: a chunk of its prompt, or a *round*, which is its last
-token and its draft tokens. An image *span* is the tokens of one tile of an image.
+A *segment* is one request's consecutive tokens in the pass: a chunk of its prompt, or its last token and its drafts.
+Both kinds are cut by the same rule. An image *span* is the tokens of one tile of an image.
 
-The cuts change no bit, because a token's results depend only on its own request. They depend on the sizes of the
-segments, and never on a token's value.
-
-One rule cuts prompts and rounds alike. The rounds of many streams thus pass the pipeline in several micro-batches, and
-the round of a lone request in a single micro-batch. Each request still has one round at a time.
+The cuts change no bit of the results, because a token's results depend only on its own request. The cuts depend only on
+the sizes of the segments, and never on a token's value.
 """
 
 import math
@@ -22,7 +19,7 @@ from dspark.models.segments import ImageSpan, Segment
 WEIGHT_READ_TOKENS = 4
 """The number of tokens that a CPU computes in about the time in which it reads a dense model's weights once."""
 UNIT_TOKENS = 8
-"""The sizes of micro-batches are multiples of this. Fewer tokens take hardly less time, and leave a tile part empty."""
+"""The sizes of micro-batches are multiples of this. The kernels take hardly less time for fewer tokens."""
 _STAGES_PER_SPARE_BATCH = 4
 """One further micro-batch is in flight for this many pipeline stages, to hide the network's latency."""
 
@@ -33,10 +30,10 @@ def estimate_overhead_tokens(config: DecoderConfig) -> float:
 
 
 def choose_size(token_count: int, stage_count: int, overhead_tokens: float) -> int:
-    """Return the tokens of a micro-batch with which a pass over `token_count` tokens ends soonest.
+    """Return the micro-batch size, in tokens, with which a pass over `token_count` tokens ends soonest.
 
-    Each micro-batch reads the weights again, but the pipeline takes `stage_count - 1` of them to fill. So n of them
-    take (n + stage_count - 1) * (overhead_tokens + token_count / n), which is least at the square root below.
+    Each micro-batch reads the weights again, but filling the pipeline takes the time of `stage_count - 1` of them. So
+    n micro-batches take (n + stage_count - 1) * (overhead_tokens + token_count / n). The square root minimizes that.
     """
     best_count = math.sqrt((stage_count - 1) * token_count / overhead_tokens)
     batch_count = max(1, min(round(best_count), token_count // UNIT_TOKENS))
@@ -45,16 +42,15 @@ def choose_size(token_count: int, stage_count: int, overhead_tokens: float) -> i
 
 
 def count_in_flight(stage_count: int) -> int:
-    """Return how many micro-batches of a prompt are under way at once.
+    """Return how many micro-batches of a prompt are in the pipeline at once.
 
-    One for each pipeline stage keeps all of them busy, and the others hide the links' latency. A new request waits for
-    all of them.
+    One per stage keeps all stages busy, and a few more hide the network's latency. A new request waits for all of them.
     """
     return stage_count + math.ceil(stage_count / _STAGES_PER_SPARE_BATCH)
 
 
 def split_pass(segments: Sequence[Segment], size: int, *, keeps_spans_whole: bool) -> list[list[Segment]]:
-    """Return micro-batches of up to `size` tokens, which have all tokens in their order.
+    """Divide the segments, in order, into micro-batches of up to `size` tokens.
 
     With `keeps_spans_whole`, no image span is cut, and a larger one gets a micro-batch of its own.
     """
@@ -63,7 +59,7 @@ def split_pass(segments: Sequence[Segment], size: int, *, keeps_spans_whole: boo
     for segment in map(_strip_images, segments):
         spans = segment.images if keeps_spans_whole else ()
         end = segment.start + len(segment.tokens)
-        # Every piece keeps the whole segment's rollback floor, so that rejected drafts can still be undone.
+        # `rollback_floor` is how far back the segment may later be undone. Every part keeps it, for rejected drafts.
         rollback_floor = segment.start + 1 if segment.rollback_floor is None else segment.rollback_floor
         start = segment.start
         while start < end:
@@ -80,7 +76,7 @@ def split_pass(segments: Sequence[Segment], size: int, *, keeps_spans_whole: boo
 
 
 def _avoid_spans(spans: Sequence[ImageSpan], start: int, cut: int, *, may_overflow: bool) -> int:
-    """Move a cut that lies within a span to the span's start or, if the piece must have some token, to its end."""
+    """Move a cut out of an image span: to its start or, with `may_overflow` if that would leave no token, its end."""
     for span in spans:
         if span.start < cut < span.end:
             return span.end if span.start <= start and may_overflow else span.start
@@ -98,5 +94,6 @@ def _strip_images(segment: Segment) -> Segment:
 
 
 def _list_image_tokens(segment: Segment) -> Iterator[int]:
+    """Yield the indices of the segment's tokens that belong to images."""
     for span in segment.images:
         yield from range(max(span.start - segment.start, 0), min(span.end - segment.start, len(segment.tokens)))

@@ -1,8 +1,7 @@
 """Divides the target's layers among a group of pipeline stages, and has each stage load its layers.
 
 This runs on rank 0, the *host*, which has the engine and the last stage. Layers are divided by each machine's speed and
-free memory, and a *cut* is such a division. A description's `layout` is a fingerprint of all that decides the bytes of
-saved KV entries.
+free memory.
 """
 
 import hashlib
@@ -31,24 +30,24 @@ logger = logging.getLogger(__name__)
 
 
 class Pipeline:
-    """A group whose other ranks run `follower.follow`. It takes over the group's connections for work.
+    """The host's handle to a group whose other ranks run `follower.follow`. It takes over the group's connections.
 
     `local_size` counts the ranks on the host's machine, which share its memory. The methods raise GroupBrokenError.
-    They may be called again on the same group to move the cuts, once the previous target has been dropped.
+    They may be called again to divide the layers differently, once the previous target has been dropped.
     """
 
     def __init__(self, group: RankGroup, local_size: int = 1) -> None:
         self.group = group
         self.cache_limits: CacheLimits | None = None
-        """What the fullest pipeline stage allows, once `choose_layers` has measured other machines."""
+        """The cache sizes that fit on every stage. `choose_layers` sets them if some stage is on another machine."""
         self._local_size = local_size
         self._relay = StageRelay(group)
         self._has_started = False
 
     def choose_layers(self, engine: PackedEngine, shape: CacheShape, sizes: CacheSizes | None = None) -> list[range]:
-        """Return the layers of each pipeline stage, for KV caches of this shape. The host's come last.
+        """Return the layers of each pipeline stage, leaving room for KV caches of this `shape`. The host's come last.
 
-        With `sizes`, the caches follow the memory of other machines instead, within `cache_limits`.
+        With `sizes`, the caches may shrink to fit the memory of other machines, and `cache_limits` gets the result.
         """
         costs = engine.list_costs(shape.max_context)
         with self.group.together():
@@ -89,24 +88,19 @@ class Pipeline:
         description = _describe_pipeline(host_stage, layers, layouts, saved_layers)
         hosts = [*group.hosts[1:], group.hosts[0]]
         all_kernels = [*(reply.kernels for reply in replies), engine.kernels]
-        stages = [
-            StageRecord(
-                host,
-                stage_layers,
-                kernels,
-                ExpectedTimes(sum(costs.layers[index].weight_bytes for index in stage_layers)),
-            )
-            for host, stage_layers, kernels in zip(hosts, layers, all_kernels, strict=True)
-        ]
+        stages = []
+        for host, stage_layers, kernels in zip(hosts, layers, all_kernels, strict=True):
+            weight_bytes = sum(costs.layers[index].weight_bytes for index in stage_layers)
+            stages.append(StageRecord(host, stage_layers, kernels, ExpectedTimes(weight_bytes)))
         overhead_tokens = micro_batches.estimate_overhead_tokens(config)
         target = PipelineTarget(self._relay, host_stage, stages, description, overhead_tokens, saved_layers)
-        target.forward(target.new_cache(1, 1), [Segment(0, 0, [0])])
+        target.forward(target.new_cache(slots=1, length=1), [Segment(slot=0, start=0, tokens=[0])])
         return target
 
     def _measure(self, engine: PackedEngine) -> list[StageCapacity]:
         """Return the capacity of each pipeline stage, in the order of the layers."""
         group = self.group
-        if self._local_size == group.size:  # equal threads, and one memory that the plan has checked already
+        if self._local_size == group.size:  # all stages are on this machine, whose memory was checked at start-up
             return [StageCapacity()] * group.size
         group.heartbeats.expect_within(group.load_silence_s)
         requests = [messages.Measure()] * (group.size - 1)
@@ -124,18 +118,19 @@ class Pipeline:
 
 
 def _describe_pipeline(
-    host_stage: PackedStage, cut: Sequence[range], layouts: list[str], saved_layers: SavedLayers | None
+    host_stage: PackedStage, layers: Sequence[range], layouts: list[str], saved_layers: SavedLayers | None
 ) -> ModelDescription:
-    """Describe all pipeline stages as one target. `layouts` has a layout for each stage before the host's."""
-    # This names the format in which each stage's bytes stand apart. Files of dspark 0.8.0 have it in their keys.
-    digest = hashlib.blake2b(repr((list(cut), layouts)).encode(), digest_size=8).hexdigest()
-    cut_layout = f"{host_stage.description.layout}; pipeline stages {digest}"
+    """Describe all pipeline stages as one target. `layouts` has the KV format of each stage before the host's."""
+    # Without `saved_layers`, a stored prefix holds each stage's bytes separately, and fits only this division of the
+    # layers. Files of dspark 0.8.0 always have that layout in their keys.
+    digest = hashlib.blake2b(repr((list(layers), layouts)).encode(), digest_size=8).hexdigest()
+    per_stage_layout = f"{host_stage.description.layout}; pipeline stages {digest}"
     return replace(
         host_stage.whole,
         suppressed_ids=host_stage.description.suppressed_ids,
-        layout=saved_layers.layout if saved_layers else cut_layout,
-        earlier_layout=cut_layout if saved_layers else "",
+        layout=saved_layers.layout if saved_layers else per_stage_layout,
+        earlier_layout=per_stage_layout if saved_layers else "",
         has_group_layout=saved_layers is None,
-        pipeline_stages=len(cut),
+        pipeline_stages=len(layers),
         host_cache_share=host_stage.description.position_bytes / max(1, host_stage.whole.position_bytes),
     )

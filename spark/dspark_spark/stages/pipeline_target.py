@@ -3,13 +3,12 @@
 The engine runs on rank 0, the *host*, which also has the last stage. *Taps* are the hidden states that a drafter reads,
 and each stage returns those of its layers.
 
-A forward pass returns only once its last micro-batch has passed the host. So no work is in flight between two calls,
-and the engine saves states, cancels and preempts as it does on one machine.
+A forward pass returns only once the host has finished its last micro-batch. So no work is in flight between two calls,
+and the engine saves states, cancels, preempts and times its steps as it does on one machine.
 
-The planner of draft lengths thus times what a step really costs. The price is that the pipeline fills and drains in
-each pass. So a step takes a prefill chunk for each pipeline stage, and two for a prompt that runs alone, which keeps
-that loss at a tenth or less. Such a long pass feeds its micro-batches in one by one, and ends early when a request or a
-cancellation waits.
+The drawback is that the pipeline fills and drains in each pass. To keep that loss at a tenth or less, a step takes one
+prefill chunk per stage, or two for a prompt that runs alone. Such a long pass sends its micro-batches one by one, and
+ends early when a new request or a cancellation is waiting.
 """
 
 import time
@@ -36,9 +35,9 @@ from dspark_spark.stages import messages, micro_batches
 from dspark_spark.stages.relay import StageCall, StageRelay
 
 _WHOLE_TARGET_ARRAYS = 2
-"""The arrays that the whole target saves: a header and the data. The format of `stored_shares` has more."""
+"""The arrays of a prefix that is saved in a single machine's format: header and data. `stored_shares` has more."""
 _BUSY_HALF_LIFE_S = 10.0
-"""The time of later passes after which a pass counts half in the busy shares."""
+"""The half-life of the average of the stages' busy times, counted in the time spent on passes."""
 
 
 @dataclass(slots=True)
@@ -46,17 +45,18 @@ class StageRecord:
     """What the host knows of one pipeline stage."""
 
     host: str
+    """The name of the stage's machine."""
     layers: range
     kernels: str
+    """The instruction set of its kernels."""
     times: ExpectedTimes
     busy_s: float = 0.0
-    """The time for which it has computed in recent passes."""
+    """Its computing time in recent passes, which decays."""
     last_pass_s: float = 0.0
-    """The time for which it has computed in the latest pass."""
 
     @property
     def layer_s(self) -> float:
-        """Its mean time for one layer in the latest pass."""
+        """The mean time for one layer in the latest pass."""
         return self.last_pass_s / len(self.layers)
 
 
@@ -69,12 +69,11 @@ def describe_mixed_kernels(stages: Sequence[StageRecord]) -> str | None:
 
 @dataclass(slots=True)
 class _MicroBatch:
-    """A part of a pass on its way through the pipeline."""
+    """A part of a pass on its way through the pipeline. `rows` are the indices of its tokens in the whole pass."""
 
     plan: plans.Forward
     tap_layers: list[int]
     rows: range
-    """Its tokens among those of the pass."""
     taps: list[Taps] = field(default_factory=list)
     """The taps of each pipeline stage that it has passed."""
     residual: bytes | None = None
@@ -89,8 +88,8 @@ def _feed_pipeline(
 ) -> Iterator[_MicroBatch]:
     """Send the micro-batches into the pipeline, and yield each when it is the host's turn to finish it.
 
-    What has been sent cannot be taken back, because it advances recurrent states. So a pass that may stop has no more
-    under way than keeps the pipeline full.
+    A micro-batch that has been sent cannot be taken back, because it advances recurrent states. So a pass that may stop
+    early sends only as many ahead as keep the pipeline full.
     """
     max_in_flight = micro_batches.count_in_flight(stage_count) if should_stop else len(batches)
     in_flight: deque[_MicroBatch] = deque()
@@ -105,10 +104,10 @@ def _feed_pipeline(
 
 
 class PipelineTarget(CacheLeader):
-    """A `SavingTarget` and a `WindowTarget`. Every method raises GroupBrokenError once a pipeline stage has failed.
+    """The `Target` that the host's engine uses. Every method raises GroupBrokenError once a stage has failed.
 
-    `last` is the host's own pipeline stage, and `stages` describes all of them in the order of their layers.
-    `saved_layers` gives saved prefixes the format of the whole target. If it is None, `stored_shares` formats them.
+    `last` is the host's own pipeline stage, and `stages` describes all stages in the order of their layers.
+    `saved_layers` converts saved prefixes to a single machine's format. If it is None, `stored_shares` formats them.
     """
 
     def __init__(
@@ -128,7 +127,7 @@ class PipelineTarget(CacheLeader):
         """An entry of /ready for each pipeline stage, which each pass updates in place."""
         self._relay = relay
         self._group = relay.group
-        self._last = last
+        self._last = last  # the host's own stage
         self.stages = stages
         self._overhead_tokens = overhead_tokens
         self._saved_layers = saved_layers
@@ -136,7 +135,7 @@ class PipelineTarget(CacheLeader):
 
     @property
     def step_deadline_s(self) -> float:
-        """The shortest wait after which it gives a pipeline stage up. Large requests get longer: see `report_waits`."""
+        """The timeout for a stage's reply. Large requests get a longer timeout."""
         return self._group.step_deadline_s
 
     def check(self) -> None:
@@ -148,7 +147,7 @@ class PipelineTarget(CacheLeader):
         self._relay.on_wait = on_wait
 
     def outlast_silence_while(self, is_idle: Callable[[], bool]) -> None:
-        """Wait beyond the step deadline for a paired machine that is silent, as long as `is_idle` returns True."""
+        """Wait beyond the step deadline for an unresponsive machine, as long as `is_idle` returns True."""
         self._relay.is_idle = is_idle
 
     def saved_bytes(self, cache: CacheHandle, count: int) -> int:

@@ -1,15 +1,14 @@
 """The connections from rank 0 (the *host*) to the other pipeline stages: it sends them requests, and awaits replies.
 
-Stages do not talk to each other, so the host relays each micro-batch. The *step deadline* is the usual time limit for
-an answer, and a *trial pass* only measures the target's speed.
-
-A reply is handled in its link's thread, so a micro-batch moves on to the next pipeline stage while the host computes.
+Stages do not talk to each other, so the host relays each micro-batch. A reply is handled in its link's thread, so a
+micro-batch moves on to the next pipeline stage while the host computes.
 
 Invariants:
 
-- Every request has a time limit. A pipeline stage that exceeds it ends the group, as a dead one does. So does
-  a stage that is silent for the step deadline while a reply is due. But while no client waits, as during a trial pass,
-  a silent stage has as long as the heartbeats allow.
+- Every request has a time limit, which is at least the group's *step deadline*. A stage that exceeds it ends the group,
+  as a dead stage does.
+- A stage that sends not even heartbeats for the step deadline, while a reply is due, also ends the group. But while no
+  client waits, the heartbeats' longer timeout applies.
 - A reply belongs to the oldest unanswered request on its connection, and any other message ends the group. An ended
   group is never used again, so no late reply can reach a later pass.
 """
@@ -29,11 +28,11 @@ from dspark_spark.stages import messages
 
 MAX_IN_FLIGHT = 3
 """The most unanswered requests that a pipeline stage has been sent. One is computed, and the others hide the link's
-latency. More would fill the host's link with the first stage's inputs, while later stages wait for theirs."""
+latency. More would fill the host's link with the first stage's inputs, and delay the inputs of later stages."""
 _ENVELOPE_BYTES = 1 << 16
-"""The room in a reply for everything but its arrays."""
+"""The size that a reply may have besides its arrays."""
 _SLOWEST_LINK_BYTES_PER_S = 1e6
-"""The rate for which the time limit of a request allows, in addition to the step deadline."""
+"""The network speed that the time limit of a request assumes."""
 _POLL_S = 0.25
 
 
@@ -46,6 +45,7 @@ class StageCall[Reply: messages.Reply]:
     limit_s: float
     """The time that the reply may take once the earlier requests are answered."""
     max_array_bytes: int
+    """The most bytes that the reply's arrays may have."""
     on_reply: Callable[[Reply, float], None]
     """The callback for the reply and the seconds that it took. It may raise OutOfStepError for an invalid reply."""
 
@@ -59,19 +59,19 @@ class _Stage:
     calls: deque[StageCall[Any]] = field(default_factory=deque)
     """The unanswered calls, of which the first `MAX_IN_FLIGHT` have been sent."""
     began_s: float = 0.0
-    """The time at which the first of `calls` became the first."""
+    """The time since which the oldest call has been the oldest."""
 
 
 class StageRelay:
-    """The links to all pipeline stages but the host's, which count from 0. Its waits raise GroupBrokenError."""
+    """The links to all stages but the host's, indexed from 0 in layer order. Its waits raise GroupBrokenError."""
 
     def __init__(self, group: RankGroup) -> None:
         self.group = group
         self.on_wait: Callable[[], None] = lambda: None
-        """The callback that runs several times a second during a wait, which has its own bound and so is no hang."""
+        """A callback that runs several times a second during a wait, to tell the watchdog that this is no hang."""
         self.is_idle: Callable[[], bool] = lambda: False
         """Whether no client waits for the engine."""
-        self._changed = group.system.condition()
+        self._condition = group.system.condition()
         self._stages = [self._connect(connection) for connection in group.connections]
         group.heartbeats.on_end(self._abandon_calls)
 
@@ -91,7 +91,7 @@ class StageRelay:
     def call(self, index: int, call: StageCall[Any]) -> None:
         """Queue a call to one pipeline stage, without waiting. `StageCall.on_reply` may call this too."""
         stage = self._stages[index]
-        with self._changed:
+        with self._condition:
             self.group.check()
             if not stage.calls:
                 stage.began_s = self.group.system.now_s()
@@ -125,11 +125,11 @@ class StageRelay:
         stalls = [StallTimer(self.group.system.now_s()) for _ in self._stages]
         while True:
             self.on_wait()
-            with self._changed:
+            with self._condition:
                 self.group.check()
                 if is_done():
                     return
-                self._changed.wait(_POLL_S)
+                self._condition.wait(_POLL_S)
                 self._excuse_idle_silence(stalls)
                 late_stage = self._find_late_stage(stalls)
                 silent_rank = self._find_silent_stage(stalls)
@@ -141,7 +141,7 @@ class StageRelay:
                 heartbeats.end(f"{heartbeats.name(rank)} did not answer within {limit_s:.0f} s", rank)
 
     def _excuse_idle_silence(self, stalls: list[StallTimer]) -> None:
-        """Start the limits of the silent pipeline stages anew, if the group outlasts a silence and no client waits."""
+        """Restart the timers of unresponsive stages, if the group tolerates such stages while no client waits."""
         heartbeats = self.group.heartbeats
         if not (heartbeats.idle_silence_s and self.is_idle()):
             return
@@ -180,7 +180,7 @@ class StageRelay:
         return stage
 
     def _receive(self, stage: _Stage, reply: messages.Reply) -> None:
-        with self._changed:
+        with self._condition:
             if not stage.calls or not isinstance(reply, stage.calls[0].reply_type):
                 raise OutOfStepError(f"it sent {type(reply).__name__}, which was not due")
             call = stage.calls.popleft()
@@ -190,11 +190,11 @@ class StageRelay:
             if len(stage.calls) >= MAX_IN_FLIGHT:
                 stage.link.send(stage.calls[MAX_IN_FLIGHT - 1].request)
             call.on_reply(reply, duration_s)
-            self._changed.notify_all()
+            self._condition.notify_all()
 
     def _abandon_calls(self, _reason: str) -> None:
         """Wake any wait, and drop the calls, whose callbacks would keep the host's weights during the next load."""
-        with self._changed:
+        with self._condition:
             for stage in self._stages:
                 stage.calls.clear()
-            self._changed.notify_all()
+            self._condition.notify_all()

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 from dspark.sampling.guidance import GrammarCompiler
 from dspark.sampling.schemas.tags import Tags
-from dspark.sampling.schemas.xml_values import LOOKS
+from dspark.sampling.schemas.xml_values import PATTERNS_BY_KIND
 from dspark_spark.chat.tools.formats import MUSE, QWEN3_CODER
 
 DSML = "\uff5cDSML\uff5c"
-TYPED = (('true">', ("string",)), ('false">', tuple(LOOKS)))
+TYPED = (('true">', ("string",)), ('false">', tuple(PATTERNS_BY_KIND)))
 TAGS = {
     "xml": replace(QWEN3_CODER.tags, outer_end=""),
     "qwen": QWEN3_CODER.tags,

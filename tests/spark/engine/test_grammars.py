@@ -189,7 +189,7 @@ async def test_known_grammars_and_refusals_need_no_compiling_thread(rig):
         await bridge.compile_grammar(CALLS)
         with pytest.raises(GrammarError, match="unclosed"):
             await bridge.compile_grammar(GrammarSpec("regex", "("))
-        bridge._compiling.shutdown()
+        bridge._grammar_executor.shutdown()
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="needs SIGSTOP")

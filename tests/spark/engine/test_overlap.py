@@ -471,7 +471,7 @@ def test_the_engine_measures_its_turns(parts: Parts) -> None:
     readers = [rig.ask(PROMPT[i:], max_tokens=60) for i in range(4)]
     rig.finish(*readers)
     (trials,) = [t for n, t in rig.engine.groups._trials.items() if n == 3]
-    assert list(trials._costs) == [4]
-    assert len(trials._costs[4]) == WINDOW_CYCLES
-    assert all(cost > 0 for cost in trials._costs[4])
+    assert list(trials._baseline_token_s) == [4]
+    assert len(trials._baseline_token_s[4]) == WINDOW_CYCLES
+    assert all(cost > 0 for cost in trials._baseline_token_s[4])
     rig.check_idle()

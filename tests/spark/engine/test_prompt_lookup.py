@@ -13,7 +13,7 @@ from dspark.models.segments import Segment
 from dspark.sampling.stopping_rules import StepCurve
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.engine.engine import Engine
-from dspark_spark.engine.pacing.backoff import PLAIN_STEPS
+from dspark_spark.engine.pacing.backoff import UNTIMED_STEPS
 from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.prompt_lookup import proposer as copiers
 from dspark_spark.engine.prompt_lookup.choice import NoLookupBaseline, choose_depths_by_gain
@@ -57,8 +57,8 @@ def test_memory_grows_no_faster_than_the_text(text):
     index = SuffixAutomaton()
     for token in text:
         index.append(token)
-    assert len(index._next) <= 2 * len(text)
-    assert sum(map(len, index._next)) <= 3 * len(text)
+    assert len(index._transitions) <= 2 * len(text)
+    assert sum(map(len, index._transitions)) <= 3 * len(text)
 
 
 def offered(prompt, answer, predicted=(), **settings):
@@ -331,10 +331,10 @@ def test_a_rest_looks_for_copies_rarely_where_rows_are_expensive(packed, monkeyp
     assert len(looks) == pytest.approx(wanted_looks, abs=2)
     reader = rig.answer(PROMPT, max_tokens=61, prediction=tuple(alone.ids))
     assert reader.ids == alone.ids
-    assert reader.last.stats.target_only_steps <= PLAIN_STEPS + 1
+    assert reader.last.stats.target_only_steps <= UNTIMED_STEPS + 1
 
 
-@pytest.mark.parametrize("rest", range(2, 2 * PLAIN_STEPS + 4))
+@pytest.mark.parametrize("rest", range(2, 2 * UNTIMED_STEPS + 4))
 def test_a_rest_of_any_length_loses_no_taps(packed, monkeypatch, rest):
     rig, drafts, _ = paused_rig(packed, monkeypatch)
     rig.ask(PROMPT, max_tokens=rest + 1)  # ends with taps put aside, which the next request in its slot must not get

@@ -1,26 +1,22 @@
 """Chooses the checkpoints of a request: the positions at which its recurrent state is worth saving.
 
 A model with linear-attention layers can reuse a prefix only where its state was saved, and states are too large to save
-everywhere. A *text* is the prompt and the answer of a request, and a *hit* is the prefix that it finds cached.
+everywhere. So a checkpoint goes where a later prompt is likely to branch off from this *text* (prompt and answer).
+*Spare* checkpoints limit the cost of a branch that nobody foresaw, and their states are evicted first.
+Distances are in *strides* of 256 tokens, or of one prefill chunk if that is smaller.
 
-A checkpoint belongs where a later prompt is likely to branch off. *Spare* checkpoints limit the cost of a branch that
-nobody foresaw, and their states are evicted first.
-
-Besides the positions of `message_ends`, a state is kept:
+A state is saved at the ends of chat messages (`message_ends`), and:
 
 - at the end of the answer, for a next turn that repeats it exactly, and for a preempted or cancelled request;
-- before the answer's `</think>`, and every two strides of the answer, for a next turn that spells the rest differently;
+- before the answer's `</think>`, and every two strides of the answer, for a next turn that reformats the rest;
 - at the end of the last message's last image, for another question on that image;
 - one stride before the end of a long message, for another question on its document;
-- while memory is free, before the last question and along the text, for a reworded question or an edit far back;
-- where a prompt diverges from an earlier one, 64 tokens or more after its hit, for a third with that beginning;
-- before a reminder that the previous turn also ended with, for a client that moves its reminder.
+- while memory is free, before the last question and at growing distances before it, for a later edit of the chat;
+- where a prompt diverges from an earlier one, 64 tokens or more after its cache hit, for a third such prompt;
+- before text that a client appends to its newest message only, such as a reminder, which the next turn will lack.
 
 The torch engine has neither of the first two kinds. Positions within a prompt are rounded down to a multiple of 16, or
-of 256 on torch, but never past the end of an image. A stride is 256 tokens. These distances shrink with a smaller
-prefill chunk, but do not grow with a larger one.
-
-While memory is free, the last state before an edit is about as far from it as the edit is from the chat's end.
+of the prefill chunk on torch, but not to before the end of an image.
 """
 
 import math
@@ -39,7 +35,7 @@ LONG_MESSAGE_STRIDES = 4
 SPARE_GAP_STRIDES = 2
 """The strides between an answer's spare states, for a client that sends it back shortened or reformatted."""
 REASONING_END = "</think>"
-"""The token that ends reasoning. Reasoning comes back verbatim, but the template reformats the tool calls after it."""
+"""The token that ends reasoning. The next turn repeats the reasoning verbatim, but reformats later tool calls."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,16 +47,19 @@ class CheckpointPolicy:
     """The tokens of `REASONING_END`. They are looked for only if there is exactly one."""
     prefill_chunk: int
     stride_tokens: int
-    """The unit of distances, as in `CacheConfig`."""
+    """The length of a stride."""
     min_gain_tokens: int
-    """The number of tokens that a state must save where two prompts branch."""
+    """The prefill tokens that a state must spare a later prompt, to be worth saving where two prompts branch."""
     cuts_anywhere: bool
     """Whether a hit may end at any position, as the target's `ModelDescription` says."""
     can_save_states: bool
     """Whether the RAM tier is large enough for any state at all."""
 
     def predict_branches(self, text: CachedText, matches: Matches, hit_tokens: int) -> list[int]:
-        """Return the positions of a new prompt that should have a state at them, or shortly before."""
+        """Return the positions of a new prompt at which later prompts are likely to branch off.
+
+        `matches` has its common prefix with each cached text, and `hit_tokens` is the length of its cache hit.
+        """
         if not self.can_save_states:
             return []
         length = text.prompt_length
@@ -71,41 +70,42 @@ class CheckpointPolicy:
         # Another question about the last message's images must not compute them again.
         positions += text.images.list_cut_ends(new_message_start, length - 1)[-1:]
         if not self.cuts_anywhere:
-            positions.append(length)  # otherwise a last message that ends shortly before a cut costs a whole chunk
+            # Hits end at whole prefill chunks, so the last whole chunk of the prompt is worth a state.
+            positions.append(length)
         closest_text = max(matches, key=lambda other: (matches[other], other.last_used), default=CachedText())
         diverging_tokens = closest_text.prompt_length - text.branch_position
         if diverging_tokens > BLOCK:
             if text.branch_position - hit_tokens >= self.min_gain_tokens:  # two prompts branch here, so a third one may
                 positions.append(text.branch_position)
-            # What a client appends to its newest message only, such as a reminder, will be gone in the next turn too.
+            # If both prompts end alike, the client appends that suffix to its newest message only.
             suffix = closest_text.tokens[text.branch_position + BLOCK : closest_text.prompt_length]
             if len(suffix) > BLOCK and text.tokens[:length][-len(suffix) :] == suffix:
                 positions.append(length - diverging_tokens)
         return [position for position in positions if 0 < position <= length]
 
-    def place_spares(self, prompt_length: int, hit: int) -> set[int]:
+    def place_spares(self, prompt_length: int, hit_tokens: int) -> set[int]:
         """Return spare checkpoints for the uncached part of a long prompt, at doubling distances from its end.
 
-        Each checkpoint ends a forward pass, so these go by prefill chunks instead of strides.
+        Each checkpoint ends a forward pass, so distances are in prefill chunks instead of strides.
         """
         if not self.can_save_states:
             return set()
         spares = set()
-        earliest = hit + SPARE_GAP_STRIDES * self.prefill_chunk
+        earliest = hit_tokens + SPARE_GAP_STRIDES * self.prefill_chunk
         distance = LONG_MESSAGE_STRIDES * self.prefill_chunk
         while prompt_length - distance > earliest:
             position = round_down(prompt_length - distance, math.lcm(BLOCK, self.prefill_chunk))
-            if position > hit:  # a chunk of an odd size rounds far down
+            if position > hit_tokens:  # an odd chunk size makes the rounding coarse
                 spares.add(position)
             distance *= 2
         return spares
 
     def thin_out(self, positions: list[int], expected: set[int], length: int) -> set[int]:
-        """Return which of the states at these ascending `positions` stay. States with an `expected` hit do.
+        """Return the subset of the ascending `positions` whose states are kept. It includes the `expected` hits.
 
-        The gaps grow with their distance from the text's end. So there are few states, and an edit costs about as many
-        tokens before it as come after it. The last state stays for a client that rewrites its last message, and the
-        first for whoever shares the beginning.
+        The gaps grow with their distance from the text's end. So there are few states, and an edit recomputes about as
+        many tokens before it as after it. The last state is kept for a client that rewrites its last message, and the
+        first state for other chats with the same beginning.
         """
         kept_positions = positions[:1]
         for position, next_position in pairwise(positions[1:]):

@@ -1,17 +1,12 @@
 """The disk tier of the prefix cache, which keeps prefixes across restarts (`--prefix-cache-dir`).
 
-A *text* is the prompt and the answer of one request, and a *slot* is one request's region of the KV cache. The *RAM
-tier* holds texts that have lost their slots. A file holds a *piece* of 256 tokens' KV entries, or their *taps* (the
-hidden states that a drafter reads), or a hybrid model's recurrent *state*. The target's `layout` is a fingerprint of
-all that decides the bytes of its KV entries.
+A file holds one of three things: the KV entries of a *piece* of 256 tokens, the *taps* of those tokens (the hidden
+states that a drafter reads), or a hybrid model's recurrent *state*. A *text* is the prompt and the answer of a request.
 
-A request first gets what the slots and the RAM tier have. What the disk has beyond that is loaded in place of its
-prefill, one piece at a time. `prefix_names` finds the files, and `disk_writer` stores new ones.
+A request first gets the prefix that is cached in memory. Any longer prefix on disk is then loaded in place of its
+prefill, one piece at a time. `prefix_names` finds the files, and `disk_writer` stores new files.
 
-Everything here runs in the engine's thread, and only `close` waits for the disk. `prefix_files` does the I/O, and
-evicts files.
-
-If a read takes more than 15 s, as from a lost network share, the rest of that prompt is computed.
+Everything here runs in the engine's thread, and only `close` waits for the disk. `prefix_files` does the I/O.
 """
 
 import logging
@@ -42,7 +37,7 @@ from dspark_spark.engine.sequence import Sequence
 FLUSH_TIMEOUT_S = 10.0
 """The time that a shutdown may spend on storing what is left."""
 READ_TIMEOUT_S = 15.0
-"""The time that a request waits for the next piece of its hit. After that the rest is a miss."""
+"""The time that a request waits for its next piece, as from a lost network share. The rest is then computed."""
 
 logger = logging.getLogger(__name__)
 
@@ -53,6 +48,7 @@ class _Load:
 
     sequence: Sequence
     all_names: list[str]
+    """The names of all files of the hit, including those that are restored already."""
     remaining: deque[PrefixFile]
     """The files that are left to restore, in order."""
     reads: deque[Future[Saved | None]] = field(default_factory=deque)
@@ -92,14 +88,17 @@ class DiskTier:
         if target.earlier_layout:
             earlier_layout_names = PrefixNames(files, target.earlier_layout, cache.hit_alignment, tap_layers)
         self._names = PrefixNames(files, target.layout, cache.hit_alignment, tap_layers, earlier_layout_names)
-        # The writer overlooks the earlier files, so that a text which is used again gets files that fit every cut.
+        # The writer ignores files of the earlier KV layout, so a reused text is stored again in the current layout.
         current_layout_names = PrefixNames(files, target.layout, cache.hit_alignment, tap_layers)
         self._writer = DiskWriter(files, current_layout_names, model, cache, self._taps)
         self._loads: deque[_Load] = deque()
         self._just_copied = False
 
     def add_request(self, sequence: Sequence) -> None:
-        """Start to load the request's hit, if any, and to store its text. It must have its slot and its lease."""
+        """Start to load the request's hit, if any, and to store its text. Call this once it has its slots.
+
+        Those are its KV cache slot and, if it drafts, its slot on a worker.
+        """
         _, text = self._cache.running[sequence.slot]
         self._writer.add_text(text)
         files = self._match(sequence, text)
@@ -111,7 +110,7 @@ class DiskTier:
             self._try_start(load)
 
     def store(self, text: CachedText) -> None:
-        """Store what the folder lacks of a text that was handed over. The previous target may not have finished."""
+        """Store the missing files of a text that `hand_over` has carried over from the previous target."""
         self._writer.add_text(text)
         self.has_work = True
 
@@ -128,7 +127,7 @@ class DiskTier:
     def advance(self) -> bool:
         """Load one piece, or else store one. Return whether anything was copied.
 
-        While the transfer queue has work too, every other call copies nothing and leaves the time to the queue.
+        While copies in memory are pending too (`TransferQueue`), every second call does nothing, to share the time.
         """
         if self._just_copied and self._cache.transfers.pending:
             self._just_copied = False
@@ -139,7 +138,7 @@ class DiskTier:
         return self._just_copied
 
     def begin_drain(self) -> None:
-        """Store all that would wait for the shutdown, since other servers on the folder now get its conversations."""
+        """Store now what would wait for the shutdown, since other servers on the folder take over the conversations."""
         if not self._writer.is_draining:
             self._writer.begin_drain()
             self.has_work = True
@@ -168,12 +167,11 @@ class DiskTier:
         tap_files, end = self._match_taps(sequence, text, kv_files[-1].end)
         for hit in self._list_hits(sequence, end):
             state_files = [self._names.find_file(STATE, text, hit - BLOCK, hit)] if self._recurrent else []
-            if state_files and state_files[0].end != hit:
+            if state_files and state_files[0].end != hit:  # no state is stored at this position
                 continue
             hit_files = [file._replace(end=min(file.end, hit)) for file in (*tap_files, *kv_files) if file.start < hit]
-            hit_files.sort(
-                key=lambda file: file.start // TRANSFER_BLOCK
-            )  # within a piece, the taps stay before the KV entries
+            # The sort is stable, so within a piece the taps stay before the KV entries.
+            hit_files.sort(key=lambda file: file.start // TRANSFER_BLOCK)
             return state_files + hit_files
         return []
 

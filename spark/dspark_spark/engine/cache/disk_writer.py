@@ -6,12 +6,9 @@ of 256 tokens, its *taps* (the hidden states that a drafter reads), and a hybrid
 A prompt is stored while it is computed, and an answer once it has ended. A server that drains also stores the answers
 that still run, because their streams may move to another server on the same folder.
 
-A state can take most of a GiB, so a chat stores a new one only every `STATE_INTERVAL_TOKENS`, and its newest at the
-shutdown. The states of its earlier turns are then *superseded*, and are the first files to be evicted.
-
-A state is not superseded while the newest prompt still expects a branch there, as it does after the system prompt. A
-superseded file gets a modification time in 2001, so that every server on the folder evicts it first. Until then it
-still gives hits.
+A state can take most of a GiB, so a chat stores a state only every `STATE_INTERVAL_TOKENS`, and postpones its newest
+state until the shutdown. A stored state is *superseded* by a later state of its chat, unless prompts are expected to
+branch off there, as after the system prompt. Superseded files are evicted first, and still give hits until then.
 """
 
 import time
@@ -38,17 +35,14 @@ from dspark_spark.engine.sequence import Sequence
 MIN_TOKENS = 64
 """The minimum number of tokens to store or load. Fewer are faster to compute."""
 STATE_INTERVAL_TOKENS = 2048
-"""The number of tokens that a state must add to the text's last stored one in order to be written before the shutdown.
-"""
+"""A state that is closer than this to the text's last stored state is not written until the shutdown."""
 MAX_FILES_IN_FLIGHT = 4
 """The limit on pending writes, and on the pending reads of a request. Each such file occupies memory."""
 _Source = Location | list[int]
-"""The place of a file's content in memory: the location of KV entries or a state, or blocks of the tap store."""
+"""Where a file's content is in memory: a slot's number, a buffer in RAM, or a list of blocks of the tap store."""
 
 
 class _Write(NamedTuple):
-    """A pending write."""
-
     text: CachedText
     name: str
     state: HostBuffer | None
@@ -64,7 +58,7 @@ class _StoreProgress:
     is_paused: bool = False
     """Whether nothing more is to be stored until the request ends."""
     stored_until: dict[str, int] = field(default_factory=lambda: dict.fromkeys((KV, TAPS, STATE), 0))
-    """The position up to which each kind of file has been dealt with."""
+    """The position up to which each kind of file is stored or skipped."""
 
 
 class DiskWriter:
@@ -94,14 +88,14 @@ class DiskWriter:
         self._postponed = {other: used_ns for other, used_ns in self._postponed.items() if other.states}
 
     def begin_drain(self) -> None:
-        """Make all states due, and store running answers as they grow."""
+        """Stop postponing states, and store running answers as they grow."""
         self.is_draining = True
         self.stop_postponing()
         for progress in self._progress_by_text.values():
             progress.is_paused = False
 
     def stop_postponing(self) -> None:
-        """Make all states due, because the server is shutting down."""
+        """Write the postponed states now, because the server is shutting down."""
         self._state_interval = 0
         for text, used_ns in reversed(self._postponed.items()):  # the time may not suffice for the oldest
             self._progress_by_text[text] = _StoreProgress(used_ns)
@@ -117,20 +111,22 @@ class DiskWriter:
         locations = self._cache.slots.locate_texts() if active_texts else {}
         for text in active_texts:
             progress = self._progress_by_text[text]
-            goals = self._choose_goals(text, running.get(text)) if text in locations else {}
-            if any(progress.stored_until[kind] < goal for kind, goal in goals.items()):
+            end_by_kind = self._choose_ends(text, running.get(text)) if text in locations else {}
+            if any(progress.stored_until[kind] < end for kind, end in end_by_kind.items()):
                 self.has_work = True
-                if len(self._writes) < MAX_FILES_IN_FLIGHT and self._write_next(text, locations[text], progress, goals):
+                if len(self._writes) < MAX_FILES_IN_FLIGHT and self._write_next(
+                    text, locations[text], progress, end_by_kind
+                ):
                     return True
             elif text in running:
                 progress.is_paused = running[text].decoding and not self.is_draining
-            elif not self._is_writing_state():
+            elif not self._is_writing_state():  # the request has ended, and its text is stored
                 self._rank_states(text, self._names.find_stored_states(text), progress.used_ns)
                 del self._progress_by_text[text]
         return False
 
     def _collect_writes(self) -> None:
-        """Deal with the writes that have ended."""
+        """Release the finished writes, and give up on a text whose write has failed."""
         for future in [future for future in self._writes if future.done()]:
             write = self._writes.pop(future)
             if write.state is not None:
@@ -143,8 +139,8 @@ class DiskWriter:
     def _is_writing_state(self) -> bool:
         return any(write.state is not None for write in self._writes.values())
 
-    def _choose_goals(self, text: CachedText, sequence: Sequence | None) -> dict[str, int]:
-        """Return the position up to which each kind of file is due. `sequence` is None once the request has ended."""
+    def _choose_ends(self, text: CachedText, sequence: Sequence | None) -> dict[str, int]:
+        """Return the position up to which to store each kind of file now. `sequence` is None once it has ended."""
         end = text.cached_tokens
         if sequence is not None:
             prompt_end = min(end, round_down(text.prompt_length, BLOCK))
@@ -156,15 +152,15 @@ class DiskWriter:
             end = round_down(end, TRANSFER_BLOCK)
         if end < MIN_TOKENS or (sequence is not None and sequence.loading):
             end = 0
-        goals = {KV: end}
+        end_by_kind = {KV: end}
         if self._taps is not None:
-            goals[TAPS] = end
+            end_by_kind[TAPS] = end
         if self._recurrent:
-            goals[STATE] = end
-        return goals
+            end_by_kind[STATE] = end
+        return end_by_kind
 
     def _find_storable_states(self, text: CachedText) -> dict[int, HostBuffer]:
-        """Return the states at which a hit is expected, by position. The spare ones are too many for their size."""
+        """Return the states at which a hit is expected, by position. Storing the others would take too much space."""
         return {
             position: state.buffer
             for position, state in text.states.items()
@@ -173,16 +169,16 @@ class DiskWriter:
         }
 
     def _write_next(
-        self, text: CachedText, location: Location, progress: _StoreProgress, goals: dict[str, int]
+        self, text: CachedText, location: Location, progress: _StoreProgress, end_by_kind: dict[str, int]
     ) -> bool:
         """Start to write the text's next missing piece with its taps, or else a state. Return whether a write began."""
         stored_until = progress.stored_until
         existing_names = []
         has_written = False
-        for kind, goal in goals.items():
+        for kind, target_end in end_by_kind.items():
             if kind == STATE:
                 continue
-            for file, source in self._list_files(kind, text, location, stored_until[kind], goal):
+            for file, source in self._list_files(kind, text, location, stored_until[kind], target_end):
                 existing = self._names.find_file(kind, text, file.start, file.end)
                 if existing.end == file.end:
                     existing_names.append(existing.name)
@@ -192,15 +188,15 @@ class DiskWriter:
                         stored_until[kind] = file.end
                     break
             else:
-                stored_until[kind] = goal
+                stored_until[kind] = target_end
         if existing_names:
             self._files.touch(existing_names, progress.used_ns)
-        if self._recurrent and not has_written and stored_until[KV] >= goals[STATE]:
-            return self._write_next_state(text, progress, goals[STATE])
+        if self._recurrent and not has_written and stored_until[KV] >= end_by_kind[STATE]:
+            return self._write_next_state(text, progress, end_by_kind[STATE])
         return has_written
 
-    def _write_next_state(self, text: CachedText, progress: _StoreProgress, goal: int) -> bool:
-        """Start to write the next state up to `goal` that is worth it now. Return whether a write began.
+    def _write_next_state(self, text: CachedText, progress: _StoreProgress, target_end: int) -> bool:
+        """Start to write the next state up to `target_end` that is worth it now. Return whether a write began.
 
         Only one state is written at a time, because the RAM tier cannot evict it meanwhile.
         """
@@ -208,7 +204,7 @@ class DiskWriter:
             return False
         stored_states = self._names.find_stored_states(text)
         for position, buffer in sorted(self._find_storable_states(text).items()):
-            if position in stored_states or not progress.stored_until[STATE] < position <= goal:
+            if position in stored_states or not progress.stored_until[STATE] < position <= target_end:
                 continue
             if any(0 < position - stored_position < self._state_interval for stored_position in stored_states):
                 self._postponed[text] = progress.used_ns
@@ -220,7 +216,7 @@ class DiskWriter:
             self._rank_states(text, stored_states | {position: file.name}, progress.used_ns)
             progress.stored_until[STATE] = position
             return self._start_write(text, file, buffer, progress.used_ns)
-        progress.stored_until[STATE] = goal
+        progress.stored_until[STATE] = target_end
         return False
 
     def _rank_states(self, text: CachedText, stored_states: dict[int, str], used_ns: int) -> None:
@@ -255,26 +251,26 @@ class DiskWriter:
         return True
 
     def _list_files(
-        self, kind: str, text: CachedText, location: Location, stored_until: int, goal: int
+        self, kind: str, text: CachedText, location: Location, stored_until: int, target_end: int
     ) -> Iterator[tuple[PrefixFile, _Source]]:
-        """Yield the KV or tap files between `stored_until` and `goal`, each with the source of its content."""
-        if stored_until >= goal:
+        """Yield the KV or tap files between `stored_until` and `target_end`, each with the source of its content."""
+        if stored_until >= target_end:
             return
-        pieces = self._list_pieces(text, stored_until, goal)
+        pieces = self._list_pieces(text, stored_until, target_end)
         if kind == KV:
             for piece in pieces:
                 yield self._names.name_file(KV, text, piece.start, piece.stop), location
         else:
             yield from self._list_tap_files(text, pieces)
 
-    def _list_pieces(self, text: CachedText, stored_until: int, goal: int) -> list[range]:
-        """Return the positions of each file between `stored_until` and `goal`, ordered by their ends.
+    def _list_pieces(self, text: CachedText, stored_until: int, target_end: int) -> list[range]:
+        """Return the positions of each file between `stored_until` and `target_end`, ordered by their ends.
 
         A piece in which an image ends within a block comes a second time, up to that end. Another question about the
         image has other tokens in the rest of the block, so it could not match the whole piece that far.
         """
-        ends = {*range(round_up(stored_until + 1, TRANSFER_BLOCK), goal, TRANSFER_BLOCK), goal}
-        for image_end in text.images.list_cut_ends(max(stored_until, MIN_TOKENS - 1), goal):
+        ends = {*range(round_up(stored_until + 1, TRANSFER_BLOCK), target_end, TRANSFER_BLOCK), target_end}
+        for image_end in text.images.list_cut_ends(max(stored_until, MIN_TOKENS - 1), target_end):
             if image_end % BLOCK and (image_end in text.states or not self._recurrent):
                 ends.add(image_end)
         return [range(round_down(end - 1, TRANSFER_BLOCK), end) for end in sorted(ends)]

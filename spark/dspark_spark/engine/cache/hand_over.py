@@ -1,22 +1,19 @@
 """Carries the prefix cache over when the target is reloaded on purpose, as when a machine joins or leaves a pipeline.
 
-A *text* is the prompt and the answer of one request, and a *slot* is one request's region of the KV cache. The *RAM
-tier* holds texts that have lost their slots. *Taps* are the hidden states that a drafter reads. A target's *layout* is
-a fingerprint of all that decides the bytes of its KV entries.
-
-`take_out` copies the cached texts into the host's memory, in the format of the whole target. `put_in` indexes them in
-the next target's prefix cache. A text that had a slot gets a slot again, through the usual transfers between later
-steps. The other texts stay in the host's memory, as buffers of the RAM tier. The taps need no copy, since their store
-outlasts the target.
+`take_out` copies the cached *texts* (the prompt and answer of a request) from the old target into this machine's RAM.
+`put_in` adds them to the new target's prefix cache. A text that had a KV cache slot gets a slot again, and is copied
+there between later steps. The other texts stay in RAM, in the cache's *RAM tier*. The *taps*, which are the hidden
+states that a drafter reads, are stored outside the target and need no copy.
 
 Invariants:
 
-- A prefix passes only between targets of one layout, so it has the bits that computing it again would give.
-- The texts of running requests go first, and then the most recently used. What the limits exclude is evicted.
-- A piece that several texts share is copied once.
-- A target that is lost meanwhile costs only the texts that have not been copied yet.
+- Both targets must have the same `layout`, a fingerprint of all that decides the bytes of KV entries. So a carried
+  prefix has the bits that computing it again would give.
+- The texts of running requests are copied first, and then the most recently used. What exceeds the limits is evicted.
+- KV entries are copied in *pieces* of a few hundred tokens. A piece that several texts share is copied once.
+- If the old target fails meanwhile, only the texts that have not been copied yet are lost.
 
-A text keeps its last recurrent state or sliding window, and each earlier state at which a hit is expected.
+Of a text's recurrent states or sliding windows, the last is carried, and each earlier state at which a hit is expected.
 """
 
 import logging
@@ -40,7 +37,7 @@ from dspark_spark.engine.sequence import NO_SLOT
 logger = logging.getLogger(__name__)
 
 NEGLIGIBLE_S = 1.0
-"""The time on the link up to which copying is not compared with computing. Both estimates are mostly noise there."""
+"""Copies that take less than this on the network are made even if recomputing looks faster, which may be noise."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,14 +47,14 @@ class HandOverLimits:
     time_s: float = 30.0
     """The time for taking the texts out of the old target. No copy begins that is expected to end later."""
     host_bytes: float = math.inf
-    """The host's memory for caches beside its weights, with the old target or the next, whichever leaves less."""
+    """The RAM that this machine has for caches beside its weights: the smaller of the old and the new target's."""
     link_bytes_per_s: float = math.inf
     """The speed of the slowest link to another machine of either target."""
 
 
 @dataclass(slots=True)
 class CarriedState:
-    """A copy of a `CachedState`, as one text holds it."""
+    """A copy of a text's `CachedState`. `was_offloaded` says that it was in the RAM tier, and not only in a slot."""
 
     position: int
     saved: Saved
@@ -75,12 +72,13 @@ class CarriedText:
     is_running: bool
     length: int = 0
     pieces: dict[int, Saved] = field(default_factory=dict)
+    """The KV entries, by the first position of each piece."""
     states: list[CarriedState] = field(default_factory=list)
 
 
 @dataclass(slots=True)
 class CarriedPrefixes:
-    """The texts between two targets, the most urgent first. `layout` is that of the target that has computed them."""
+    """The copied texts, the most urgent first. `layout` is that of the old target."""
 
     layout: str
     host_bytes: float
@@ -89,7 +87,7 @@ class CarriedPrefixes:
 
 @dataclass(slots=True)
 class _Selection:
-    """The part of a text that is to be copied. The `states` descend, and the first of them stands at `length`."""
+    """The part of a text that is to be copied. `states` has the last state first, which is at position `length`."""
 
     text: CachedText
     location: Location
@@ -98,7 +96,7 @@ class _Selection:
 
 
 def can_hand_over(target: ModelDescription) -> bool:
-    """Return whether another target of the same model may have this one's layout."""
+    """Return whether this target can save prefixes in a layout that another target of the same model may share."""
     return bool(target.layout) and target.saves_prefixes and not target.has_group_layout
 
 
@@ -121,7 +119,7 @@ def take_out(
     try:
         copier.finish_transfers()
         selections = _Selector(model.description, cache, limits, prefill_token_s).select(running)
-        # What stays behind is freed first, and the rest as it is copied, so that memory never holds all twice.
+        # Unselected texts are freed first, and the others as they are copied, so that memory never holds all twice.
         selected = {selection.text for selection in selections}
         for text, location in cache.slots.locate_texts().items():
             if text not in selected and text.cached_tokens:
@@ -147,7 +145,7 @@ def take_out(
 
 
 def put_in(carried: CarriedPrefixes, target: ModelDescription, cache: PrefixCache) -> list[CachedText]:
-    """Give an empty cache as many of the texts as it can hold, and return those. This calls no other process."""
+    """Add as many of the texts as fit to an empty cache, and return the added texts. This calls no other process."""
     if carried.layout != target.layout:
         if carried.texts:
             logger.info("the cached prefixes are dropped, because these machines compute other last bits")
@@ -155,7 +153,7 @@ def put_in(carried: CarriedPrefixes, target: ModelDescription, cache: PrefixCach
     cache.index.clock = max((carried_text.text.last_used for carried_text in carried.texts), default=0)
     placer = _Placer(target, cache, carried.host_bytes)
     placed = [text for carried_text in carried.texts if (text := placer.place(carried_text)) is not None]
-    # Empty slots come first, and then the oldest texts.
+    # `free` must list the empty slots first, and then the others from the oldest text on.
     cache.slots.free = dict(sorted(cache.free.items(), key=lambda item: (item[1].kv_tokens > 0, item[1].last_used)))
     return placed
 

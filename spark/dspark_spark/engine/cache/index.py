@@ -1,23 +1,20 @@
 """The lookup index of the prefix cache: which texts are cached, and what evicting each of them would cost.
 
-A *text* is the prompt and the answer of one request, and a *slot* is one request's region of the KV cache.
-A *state* is the recurrent state of a hybrid model after some prefix, which a hit needs besides the KV entries.
-*Taps* are the hidden states that a drafter reads. A *tap store* caches them beside the KV entries.
+A *text* is the prompt and the answer of one request. It is cached in a *slot* (one request's region of the KV cache) or
+in RAM. For a hybrid model, a hit also needs the recurrent *state* at its end. For some drafters it also needs the
+*taps*, which are hidden states of the target, and are cached in a separate *tap store*.
 
 A text is cut into blocks of `BLOCK` tokens. As in vLLM, the hash of a block covers the cache salt and every token up to
 the block's end. So a binary search over the hashes of two texts finds their common prefix. The block in which an image
 begins also covers that image's whole SHA-256 digest, so two different images share no KV entry.
 
-Invariants:
+A hit ends after a whole block, or at the end of an image within a block that is cached. Prompts often diverge a few
+tokens after an image, and a hit that ended inside the image would have it encoded again.
 
-- A block's reference count is the number of texts, in slots or in the RAM tier, that have KV entries for it.
+The index only does bookkeeping, and never touches the KV cache. Invariants:
+
+- A block's reference count is the number of texts, in slots or in RAM, that have KV entries for it.
 - A state is in a text's `states` exactly if the text is in the state's `holders`.
-
-The index only does bookkeeping. It never touches the KV cache.
-
-The end of an image is a further place where a hit or a state may end, if the source has computed the rest of that
-block. Prompts often diverge a few tokens after an image, and a hit that ended inside it would have the image encoded
-again.
 """
 
 import math
@@ -79,8 +76,8 @@ class CachedText:
     cached_tokens: int = 0
     """The number of leading tokens that have valid KV entries. It is a multiple of `BLOCK`."""
     tail_end: int = 0
-    """The position up to which the text's slot has KV entries, if that is known to the token. Only a scored prompt
-    keeps those after `cached_tokens`, for the next prompt that differs from it in its last few tokens."""
+    """The exact end of the KV entries in the text's slot, or 0 if it is not tracked. It is tracked only for requests
+    that want nothing but prompt logprobs, since the next such prompt often differs only in its last few tokens."""
     branch_position: int = 0
     """The length of the longest prefix that the text shared with a cached one when its request started."""
     last_used: int = 0
@@ -88,12 +85,12 @@ class CachedText:
     block_hashes: list[bytes] = field(default_factory=list)
     """The hash of each whole block. The names of prefix files derive from these, so they must never change."""
     states: dict[int, CachedState] = field(default_factory=dict)
-    """The recurrent states by position. The last may lie in the block after `cached_tokens`, in which case the KV
-    entries are valid up to it."""
+    """The recurrent states by position. The last may be in the partial block after `cached_tokens`, and the KV entries
+    are then valid up to that state."""
     predicted_branches: list[int] = field(default_factory=list)
     """The positions of the prompt at which later prompts are likely to branch off, if the target has states."""
     spare_checkpoints: set[int] = field(default_factory=set)
-    """The checkpoints of the request at which a state is saved only if the RAM tier has free memory."""
+    """The positions at which the request saves a state only if the RAM tier has free memory."""
 
     def __post_init__(self) -> None:
         self.hash_new_blocks()
@@ -128,9 +125,9 @@ class CachedText:
         block_hash = self.block_hashes[block_count - 1] if block_count else self._hash_salt()
         if not remainder:
             return block_hash
-        part = array("I", self.tokens[end - remainder : end]).tobytes()
-        part += self.images.identify_images(end - remainder, end)
-        return blake2b(block_hash + part, digest_size=16, person=b"part %d" % remainder).digest()
+        partial_block = array("I", self.tokens[end - remainder : end]).tobytes()
+        partial_block += self.images.identify_images(end - remainder, end)
+        return blake2b(block_hash + partial_block, digest_size=16, person=b"part %d" % remainder).digest()
 
     def match(self, other: CachedText) -> int:
         """Return the tokens of the common prefix, whether or not their KV entries are cached.
@@ -141,6 +138,7 @@ class CachedText:
         if other.salt != self.salt:
             return 0
         blocks = range(min(len(self.block_hashes), len(other.block_hashes)))
+        # Searching for True finds the first block whose hashes differ.
         common_tokens = BLOCK * bisect_left(blocks, True, key=lambda i: self.block_hashes[i] != other.block_hashes[i])
         if common_tokens >= self.images.end:
             return common_tokens
@@ -154,7 +152,7 @@ class CachedText:
         return self.images.identify_images(start, end) == other.images.identify_images(start, end)
 
     def match_tail(self, other: CachedText, common_tokens: int) -> int:
-        """Return the common prefix to the token, given the `common_tokens` that `match` has found."""
+        """Return the exact length of the common prefix, given the block-aligned `common_tokens` from `match`."""
         ends = range(common_tokens + 1, min(common_tokens + BLOCK, len(self.tokens) + 1))
         return common_tokens + bisect_left(
             ends, True, key=lambda end: not self.equals_between(other, common_tokens, end)

@@ -6,9 +6,7 @@ memory.
 Memory is freed lazily: a slot keeps whatever it has once written until another slot needs that memory.
 
 If the target `shares_cells`, slots point to the same KV entries (*cells*) for a common prefix, which then counts once.
-Such a slot must be `detach`ed before another request overwrites it. The counts are upper bounds on the real use.
-
-The KV cache is allocated with 256 extra positions, plus one round's drafts for each slot.
+The counts are upper bounds on the real use.
 """
 
 import math
@@ -26,10 +24,10 @@ class KVPool:
         self.allocated = [0] * slots
         """The number of KV entries that may be in memory, by slot."""
         self.capacity_tokens = capacity_tokens or math.inf
-        """The limit for all slots together. The KV cache itself is larger by `pool_slack`."""
+        """The limit for all slots together. The KV cache itself is slightly larger (see `saved.pool_slack`)."""
         self._model = model
         self._kv_cache = kv_cache
-        self._shared = SharedCells()
+        self._shared_cells = SharedCells()
 
     def exceeds(self, limit_tokens: float) -> bool:
         """Return whether the slots together occupy more than this many KV entries."""
@@ -53,7 +51,7 @@ class KVPool:
     def shrink(self, slot: int, length: int) -> None:
         """Free the slot's memory after its first `length` entries."""
         self.allocated[slot] = length
-        self._shared.cut(slot, length)
+        self._shared_cells.cut(slot, length)
         self._model.free_slot(self._kv_cache, slot, length)
 
     def share(self, source: int, slot: int, length: int) -> None:
@@ -61,13 +59,17 @@ class KVPool:
         self.shrink(slot, 0)
         self._model.copy_kv(self._kv_cache, source, slot, length)
         self.allocated[slot] = length
-        self._shared.share(source, slot, length)
+        self._shared_cells.share(source, slot, length)
 
     def detach(self, slot: int, length: int, shared_length: int) -> None:
-        """Prepare to overwrite the slot after `length` entries, of which `shared_length` may still count as shared."""
-        if self._shared.count_common(slot, dict(enumerate(self.allocated))) > shared_length:
+        """Stop sharing cells after the first `shared_length`, because a new request is about to overwrite the slot.
+
+        If the slot shared more than that, its entries after the first `length` are freed.
+        """
+        if self._shared_cells.count_common(slot, dict(enumerate(self.allocated))) > shared_length:
             self.shrink(slot, min(length, self.allocated[slot]))
-            self._shared.cut(slot, shared_length)
+            self._shared_cells.cut(slot, shared_length)
 
     def _count_distinct(self, lengths: Iterable[int]) -> int:
-        return self._shared.count(dict(enumerate(lengths)))
+        """Count the KV entries of slots with these lengths. Shared cells count once."""
+        return self._shared_cells.count(dict(enumerate(lengths)))

@@ -1,23 +1,20 @@
 """Assigns the slots of the KV cache to requests, so that each starts from its longest cached prefix.
 
-The KV cache is not paged. A *slot* is one request's region of it, and a *text* is that request's prompt and answer. The
-*RAM tier* holds texts that have lost their slots. *Taps* are the hidden states that a drafter reads, and a *state* is a
-hybrid model's recurrent state. A hit needs them too.
+The KV cache is not paged. A *slot* is one request's region of it, and a *text* is that request's prompt and answer.
+A slot keeps its text after the request has ended. The *RAM tier* holds texts that have lost their slots.
 
-A slot keeps its text after the request has ended. A new request is matched against the texts of all slots and of the
-RAM tier, and the text with the longest hit is its *source*. If the request supersedes a source in a free slot, as the
-next turn of a chat does, it takes that slot over. Otherwise it gets the free slot that is cheapest to evict. The text
-of that slot goes to the RAM tier, and the hit is copied in.
+A new request is matched against all these texts, and the text with the longest hit is its *source*. If the request
+*supersedes* a source in a free slot, as the next turn of a chat does, it takes that slot over. Otherwise it gets the
+free slot that is cheapest to evict. The old text of that slot goes to the RAM tier, and the hit is copied in.
 
-The index changes at once, and the KV entries follow through `transfers`. The request is blocked until they have.
+The index is updated at once, while `transfers` copies the KV entries later. The request is blocked until then.
 
-`PrefixIndex.eviction_cost` says what is evicted first, and `CachedSlotTable.remove_earlier_turns` which turns of a chat
-stay. A text's age is the number of requests that have started since it ended.
+Besides KV entries, a hit may need three things, and ends where one of them is missing:
 
-For a drafter with a window, only the windows' taps are cached, and a hit ends where a needed tap is missing. If only
-the taps of the first 32 tokens are gone, the drafter does without them.
-
-A request that scores its prompt first takes the logprobs that `score_cache` has, and its hit ends where they do.
+- *Taps*, the hidden states that some drafters read. A drafter with a context window needs only those of its window,
+  and can do without those of the first 32 tokens.
+- The logprobs of the prompt's tokens, if the request asks for them (`scored_prompts`).
+- The recurrent *state* of a hybrid model. The subclass `StateCache` implements the methods for states.
 """
 
 import math
@@ -45,9 +42,9 @@ class PrefixHit(NamedTuple):
     source: CachedText
     length: int = 0
     state: CachedState | None = None
-    """The state at its end, for a target that needs one."""
+    """The recurrent state at the hit's end, for a target that needs one."""
     taps: Taps | None = None
-    """The taps between the last whole block and its end. The tap store gives a request only whole blocks."""
+    """The taps of the hit's last, partial block. The cache of taps gives a request only whole blocks."""
 
 
 class PrefixCache:
@@ -66,13 +63,12 @@ class PrefixCache:
         if pool_with_slack:
             pool_with_slack += pool_slack(config.slots, config.max_drafts, config.piece_tokens)
         self.kv_cache = model.new_cache(config.slots, config.slot_tokens, pool_with_slack)
-        """The target's KV cache."""
         self.slot_tokens = config.slot_tokens
         self.pool = KVPool(model, self.kv_cache, config.slots, config.kv_cache_tokens)
         self.transfers = TransferQueue(model, self.kv_cache, self.pool, config.piece_tokens)
         self.hit_alignment = BLOCK if self._cuts_anywhere else math.lcm(BLOCK, config.prefill_chunk)
-        """The number that hits are multiples of, unless they end with an image. If the last bits of a KV entry depend
-        on its prefill chunk, a hit must end where an uncached prompt would be cut too."""
+        """The number that hits are multiples of, unless they end with an image. Without `cuts_anywhere`, the rounding
+        of KV entries depends on where prefill chunks begin, so a hit must end at a chunk boundary."""
         self.ram_tier = RamTier(
             model,
             self.kv_cache,
@@ -119,7 +115,7 @@ class PrefixCache:
         self.index.clock += 1
         self.slots.index_running()
 
-        # 1. Find the hit. Index it at once, so that the source's eviction cost covers only what comes after it.
+        # 1. Find the hit. Index it at once, so that evicting the source is charged only for the tokens after the hit.
         text = self._make_text(sequence)
         if sequence.scores_prompt:
             self.scored_prompts.load(sequence, text)
@@ -150,13 +146,14 @@ class PrefixCache:
         # 3. Bring the hit into the slot.
         kept_tokens = hit.length if slot == source_slot else 0
         self.transfers.add_detach(slot, kept_tokens)
-        self.slots.shared.cut(slot, self.transfers.count_shareable(kept_tokens))
+        self.slots.shared.cut(slot, self.transfers.count_shareable(kept_tokens))  # cells that other slots share
         if is_ram_hit:
             self.transfers.add_kv(self.ram_tier.buffers[source], slot, hit.length)
             if supersedes_source:
                 self.ram_tier.remove(source)
             elif 2 * hit.length >= source.cached_tokens:
-                source.last_used = self.index.clock  # a system prompt, for example, must not age while it is in use
+                # At least half of the source was reused. A system prompt, for example, must not age while it is in use.
+                source.last_used = self.index.clock
         elif source_slot is not None and source_slot != slot:
             self.transfers.add_kv(source_slot, slot, hit.length)
             self.slots.shared.share(source_slot, slot, self.transfers.count_shareable(hit.length))
@@ -306,7 +303,7 @@ class PrefixCache:
         """Restore the hit's state and plan the checkpoints, if the target has states. The request has its slot."""
 
     def _arrange_future_hit(self, leader: Sequence, leader_text: CachedText, hit: int) -> bool:
-        """Return whether it pays to wait until the running `leader` has computed its first `hit` tokens.
+        """Return whether it is worth waiting until the running request `leader` has computed its first `hit` tokens.
 
         A subclass also makes sure here that the leader saves what such a hit needs.
         """

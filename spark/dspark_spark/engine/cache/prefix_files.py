@@ -1,8 +1,7 @@
 """The folder of `--prefix-cache-dir`: the file format, background I/O and LRU eviction.
 
 The folder keeps the prefix cache across restarts. A file holds KV entries (`rows-`), the hidden states that a drafter
-reads (`taps-`), or a hybrid model's recurrent state (`state-`). A state is *superseded* once its chat has a newer
-state.
+reads (`taps-`), or a hybrid model's recurrent state (`state-`).
 
 A file consists of:
 
@@ -17,10 +16,10 @@ Invariants:
 - A file appears whole, by a rename. It is not synced, since the checksum detects what a power cut leaves.
 - Servers that share the folder write under a lock on it, and read without one.
 - A write leaves a reserve of the disk free for other programs, whatever the capacity allows.
-- Files that are not named like prefix files are left alone, and so are the user's files that happen to be.
+- Only files that have both the name and the first bytes of a prefix file are evicted, since others may be the user's.
 
-At most 16,384 files are kept. After superseded states, the least recently used files are evicted, also at a quota. If
-that does not suffice, the server warns and stores nothing. A deleted folder is created again.
+Files are evicted at the capacity, at `MAX_FILES`, and when the disk or a quota is full: demoted files first, and then
+the least recently used. If that does not suffice, the server warns and stores nothing. A deleted folder is recreated.
 """
 
 import errno
@@ -69,10 +68,12 @@ RESERVE_SHARE = 0.05
 MAX_RESERVE_BYTES = 1 << 30
 LOCK_TIMEOUT_S = 10.0
 DEMOTED_NS = 10**18
-"""The time of last use of the files that are evicted first. It lies in 2001, which every file system can store."""
-_NAME = re.compile(r"(?:rows|taps|state)-([0-9]+)-[0-9a-f]+")
-_ALIGN = 64
-_PAGE = 4096
+"""The mtime of demoted files, which makes them the first to be evicted. It is in 2001, which any file system stores."""
+_FILE_NAME = re.compile(r"(?:rows|taps|state)-([0-9]+)-[0-9a-f]+")
+_SIZES_OFFSET = 16
+"""The position of the arrays' sizes in the header, after `MAGIC` and the number of arrays."""
+_ALIGNMENT_BYTES = 64
+_PAGE_BYTES = 4096
 _CHECKSUM_BYTES = 16
 
 
@@ -88,7 +89,7 @@ def encode(arrays: Saved) -> Iterator[memoryview]:
     checksum = xxhash.xxh3_128()
     header = MAGIC + struct.pack(f"<{1 + len(arrays)}Q", len(arrays), *(array.nbytes for array in arrays))
     for part in (memoryview(header), *(array.data for array in arrays)):
-        for padded in (part, memoryview(bytes(-part.nbytes % _ALIGN))):
+        for padded in (part, memoryview(bytes(-part.nbytes % _ALIGNMENT_BYTES))):
             checksum.update(padded)
             yield padded
     yield memoryview(checksum.digest())
@@ -96,12 +97,12 @@ def encode(arrays: Saved) -> Iterator[memoryview]:
 
 def decode(file: FileIO, max_bytes: int) -> Saved:
     """Read and check an open file, and return its arrays. Raises ValueError, OSError and MemoryError."""
-    header = file.read(16 + 8 * MAX_ARRAYS) or b""
+    header = file.read(_SIZES_OFFSET + 8 * MAX_ARRAYS) or b""
     size = os.fstat(file.fileno()).st_size
-    array_count = int.from_bytes(header[8:16], "little")
-    if not header.startswith(MAGIC) or not 0 < array_count <= (len(header) - 16) // 8:
+    array_count = int.from_bytes(header[len(MAGIC) : _SIZES_OFFSET], "little")
+    if not header.startswith(MAGIC) or not 0 < array_count <= (len(header) - _SIZES_OFFSET) // 8:
         raise ValueError("it is of another format")
-    sizes = struct.unpack_from(f"<{array_count}Q", header, 16)
+    sizes = struct.unpack_from(f"<{array_count}Q", header, _SIZES_OFFSET)
     if size != _file_bytes(sizes) or size > max_bytes:
         raise ValueError("it has the wrong size")
     data = allocate(size)
@@ -111,20 +112,20 @@ def decode(file: FileIO, max_bytes: int) -> Saved:
     if xxhash.xxh3_128_digest(data[:-_CHECKSUM_BYTES].data) != data[-_CHECKSUM_BYTES:].tobytes():
         raise ValueError("its checksum is wrong")
     arrays = []
-    offset = _padded(16 + 8 * array_count)
+    offset = _padded(_SIZES_OFFSET + 8 * array_count)
     for length in sizes:
         arrays.append(data[offset : offset + length])
         offset += _padded(length)
     return arrays
 
 
-def _padded(size: int, unit: int = _ALIGN) -> int:
+def _padded(size: int, unit: int = _ALIGNMENT_BYTES) -> int:
     return size + -size % unit
 
 
 def _file_bytes(sizes: Iterable[int]) -> int:
     padded = [_padded(size) for size in sizes]
-    return _padded(16 + 8 * len(padded)) + sum(padded) + _CHECKSUM_BYTES
+    return _padded(_SIZES_OFFSET + 8 * len(padded)) + sum(padded) + _CHECKSUM_BYTES
 
 
 class PrefixFiles:
@@ -139,9 +140,9 @@ class PrefixFiles:
         self.capacity_bytes = capacity_bytes
         self.weights = weights
         self.are_weights_intact: Callable[[], bool] = lambda: True
-        """Whether `weights` still describes what the target computes with. The writer asks before each file."""
+        """Whether `weights` still describes the loaded weights. The writing thread asks before each file."""
         self.secret = secrets.token_bytes(SECRET_BYTES)
-        """The folder's secret. Keys are made with it, so that a file alone confirms no guess at a text or a salt."""
+        """The key for hashing texts. Without it, a file's name and keys cannot confirm a guess at a text or a salt."""
         self._names: list[str] = []
         """The sorted names of the files. The list is replaced as a whole, so it can be read without a lock."""
         self._entries: dict[str, _Entry] = {}
@@ -294,7 +295,7 @@ class PrefixFiles:
 
     def _evict_and_write(self, name: str, arrays: Saved, used_ns: int) -> bool:
         """Write a file in place of older ones. Return False if the capacity forbids it, or raise if the disk does."""
-        size_bytes = _padded(_file_bytes(array.nbytes for array in arrays), _PAGE)
+        size_bytes = _padded(_file_bytes(array.nbytes for array in arrays), _PAGE_BYTES)
         start = _start_position(name)
         missing_bytes = _count_missing_bytes(self.path, size_bytes)
         if not self._evict_for(size_bytes, used_ns, start, missing_bytes):
@@ -326,7 +327,7 @@ class PrefixFiles:
         be freed even within the capacity, because the disk lacks them.
         """
         entries = self._scan()
-        used_bytes = sum(entry.size_bytes for entry in entries.values()) + _PAGE  # the secret takes a page
+        used_bytes = sum(entry.size_bytes for entry in entries.values()) + _PAGE_BYTES  # the secret takes a page
         excess_bytes = max(used_bytes + size_bytes - self.capacity_bytes, missing_bytes)
         excess_files = len(entries) + 1 - MAX_FILES
         if excess_bytes <= 0 and excess_files <= 0:
@@ -378,11 +379,11 @@ class PrefixFiles:
             for name in self._folder.names():
                 if name in cached:
                     entries[name] = cached[name]
-                elif _NAME.fullmatch(name):
+                elif _FILE_NAME.fullmatch(name):
                     with suppress(FileNotFoundError):
                         status = os.stat(self._path_of(name), dir_fd=self._dir_fd, follow_symlinks=False)
                         if stat.S_ISREG(status.st_mode):
-                            entries[name] = _Entry(status.st_mtime_ns, _padded(status.st_size, _PAGE))
+                            entries[name] = _Entry(status.st_mtime_ns, _padded(status.st_size, _PAGE_BYTES))
             self._entries = entries
             self._names = sorted(entries)
             return entries

@@ -1,12 +1,12 @@
 """Names the prefix cache's files on disk, so that a prompt's longest stored prefix is found without reading a file.
 
-A *text* is the prompt and the answer of a request. *Taps* are the hidden states that a drafter reads. A *block* is 16
-tokens, and the target's `layout` is a fingerprint of its KV format and arithmetic.
+A *text* is the prompt and the answer of a request. Its KV entries and its *taps* (the hidden states that a drafter
+reads) are stored in files of one *piece* (`TRANSFER_BLOCK` tokens) each, so a growing chat adds only its new pieces.
+A recurrent state has its own file.
 
-KV entries and taps are stored in files of one piece (`TRANSFER_BLOCK` tokens) each, so a growing chat adds only its new
-pieces. A recurrent state has a file of its own. Each block of a file has a *key*: a hash of the folder's secret, the
-format, the weights, the arithmetic, the cache salt and all tokens so far. A file is named `KIND-START-HEX`, where HEX
-holds the first bytes of each of its keys. So the names alone tell how much of a prompt is stored.
+Each block of 16 tokens in a file has a *key*: a hash of the folder's secret, the file format, the weights, the KV
+layout, the cache salt and all tokens so far. A file is named `KIND-START-HEX`, where HEX holds the first bytes of each
+of its keys. So the names alone tell how much of a prompt is stored.
 
 A hit may also end where an image does, within a block. That piece then has a second file, whose last key covers the
 tokens up to the image's end.
@@ -44,8 +44,8 @@ class PrefixFile(NamedTuple):
 class PrefixNames:
     """Names the files of one target, and finds those that the folder has.
 
-    `layout` is that of the target's `ModelDescription`. `tap_layers` lists the layers that the drafter reads. `earlier`
-    names the files of an earlier layout. Such files are found too, but new files never get their names.
+    `layout` is the target's fingerprint of its KV format and arithmetic. `tap_layers` lists the layers that the drafter
+    reads. `earlier` names the files of an earlier layout. Such files are found too, but no new file gets such a name.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class PrefixNames:
         return PrefixFile(kind, start, end, name, b"".join(keys))
 
     def find_file(self, kind: str, text: CachedText, start: int, end: int) -> PrefixFile:
-        """Return the stored file that matches most of these positions, cut to the match. On a miss it covers none."""
+        """Return the stored file that matches most of these positions, cut to the match. A miss has no `keys`."""
         stored_file = self._find_in_current_layout(kind, text, start, end)
         if stored_file.end == end or self._earlier is None:
             return stored_file
@@ -75,6 +75,7 @@ class PrefixNames:
 
     def _find_in_current_layout(self, kind: str, text: CachedText, start: int, end: int) -> PrefixFile:
         stored_file = self._match_name(self.name_file(kind, text, start, end))
+        # The match may continue to the end of an image within the next block.
         for image_end in reversed(text.images.list_cut_ends(stored_file.end, min(end, stored_file.end + BLOCK) - 1)):
             up_to_image = self._match_name(self.name_file(kind, text, start, image_end))
             if up_to_image.end == image_end:

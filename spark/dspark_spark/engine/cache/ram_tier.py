@@ -1,23 +1,21 @@
 """The RAM tier of the prefix cache, to which texts are offloaded when they lose their slots (`--prefix-cache-gib`).
 
-A *text* is the prompt and the answer of one request, and a *slot* is one request's region of the KV cache.
-A *state* is the recurrent state of a hybrid model after some prefix, which a hit needs besides the KV entries.
-*Taps* are the hidden states that a drafter reads. A text's *unique* tokens are those that no other cached text has.
+A *text* is the prompt and the answer of one request, and a *slot* is one request's region of the KV cache. A text's
+*unique* tokens are those that no other cached text has.
 
-Offloaded recurrent states share the same capacity, including those of texts that still have a slot, and so do the
-logprobs of prompts. Only the target knows what a buffer holds, so it can as well be the serialized state of another
-runtime.
+The tier's capacity also covers the recurrent *states* of a hybrid model, the logprobs of prompts (*scores*), and the
+offloaded texts' *taps* (hidden states that a drafter reads). Only the target can interpret a buffer's content.
 
 Invariants:
 
 - `used_bytes` never exceeds the capacity. A buffer counts from the moment at which its transfer is queued.
 - A state counts for as long as it is *in transit* to a slot, or to or from the disk, even if no text holds it. Evicting
-  it meanwhile would free nothing. The exception is a state that is larger than the whole tier. One such state at a
-  time may pass from slot to slot, or the `n` choices of a call would each compute their prompt.
-- Nothing is evicted for the sake of something whose own eviction cost is lower.
+  it meanwhile would free nothing.
+- A state that is larger than the whole tier is not counted. One such state at a time may be copied from slot to slot,
+  or the `n` choices of a call would each compute their prompt.
+- No entry is evicted to make room for an entry with a lower eviction cost.
 
-Of a text that is larger than the whole tier, only the beginning is offloaded. A text with fewer than 64 unique tokens
-is not offloaded at all.
+Of a text that is larger than the whole tier, only the beginning is offloaded.
 """
 
 import math
@@ -44,8 +42,7 @@ type Evictable = CachedText | CachedState | ScoreCache
 class RamTier:
     """The offloaded texts and states, and the policy that inserts and evicts them.
 
-    Hits are multiples of `hit_alignment`. A text with fewer than `min_unique_tokens` is not offloaded. A text's taps
-    stay in the tap store, but count towards `capacity_bytes`.
+    Hits are multiples of `hit_alignment`. A text with fewer than `min_unique_tokens` is not offloaded.
     """
 
     def __init__(
@@ -97,7 +94,10 @@ class RamTier:
         self._pinned_states.remove(buffer)
 
     def can_reserve_state(self, position: int) -> bool:
-        """Return whether the state for a hit at `position` can pass through, evicting nothing that is worth more."""
+        """Return whether there is room for the state of a hit at `position`, after evicting only cheaper entries.
+
+        The state saves `position` tokens of prefill, so that number is compared with the entries' eviction costs.
+        """
         if self.state_fits(position):
             return True
         size_bytes = self._model.description.state_bytes(position)
@@ -105,12 +105,14 @@ class RamTier:
             return not self.find_states_in_transit()
         staying_buffers = self.find_states_in_transit()
         staying_bytes = 0
-        for entry, cost in self._list_eviction_costs(None).items():
+        for entry, cost in self._list_eviction_costs(pinned=None).items():
             if cost <= position:
                 continue
             if isinstance(entry, ScoreCache):
                 staying_bytes += entry.used_bytes
-            elif buffer := entry.buffer if isinstance(entry, CachedState) else self.buffers[entry]:
+                continue
+            buffer = entry.buffer if isinstance(entry, CachedState) else self.buffers[entry]
+            if buffer:
                 staying_buffers.add(buffer)
         staying_bytes += sum(buffer.size_bytes for buffer in staying_buffers)
         return staying_bytes + size_bytes <= self.capacity_bytes
@@ -120,7 +122,7 @@ class RamTier:
         size_bytes = self._model.description.state_bytes(position)
         if size_bytes > self.capacity_bytes:
             return HostBuffer()
-        self._evict_for_state(position, math.inf)
+        self._evict_for_state(position, max_cost=math.inf)
         return HostBuffer(size_bytes)
 
     def state_fits(self, position: int) -> bool:
@@ -133,7 +135,7 @@ class RamTier:
         Args:
             slot: the slot that the text is losing.
             pinned: a text of this tier that is about to be restored, and must not be evicted.
-            keep_tokens: how many tokens may stay in the slot instead. They do, unless more can be offloaded.
+            keep_tokens: the leading tokens that stay in the slot, unless more than that can be offloaded.
         """
         if self.capacity_bytes and text.cached_tokens and self._model.description.saves_prefixes:
             fitting_tokens = self._count_fitting_tokens(text, pinned)
@@ -162,7 +164,7 @@ class RamTier:
         self.scores.store(text, start, logprobs)
         self.scores.last_used = self._index.clock
         while self.scores.used_bytes and self.used_bytes > self.capacity_bytes:
-            self._evict_cheapest(math.inf, None)
+            self._evict_cheapest(max_cost=math.inf, pinned=None)
 
     def remove(self, text: CachedText) -> None:
         """Remove a text, without counting it as evicted."""

@@ -1,13 +1,10 @@
 """Caches the logprobs of prompt tokens, so that a request for `prompt_logprobs` can use the prefix cache too.
 
-Such a request *scores* its prompt. A *text* is the prompt and the answer of one request, which is the prefix cache's
-unit, and the *RAM tier* is that cache's memory for offloaded texts.
-
 KV entries alone do not help such a request, since the logprob of a token comes from the logits of the position before
-it. So each logprob is kept under the hash of the text up to its token, which covers the cache salt. The entries belong
-to no text. They serve a hit from any slot or tier, including the disk, whose files do not hold them.
+it. So each logprob is kept under the hash of the prompt up to its token, which covers the cache salt. The logprobs are
+independent of any cached KV entries, and serve a hit from a slot, from RAM or from disk alike.
 
-The RAM tier counts the entries, and may evict them all at once. Beyond `capacity_bytes`, the least recently used go.
+Beyond `capacity_bytes`, the least recently used entries are evicted. `RamTier` may also evict all entries at once.
 """
 
 import struct

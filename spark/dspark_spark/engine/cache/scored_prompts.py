@@ -1,4 +1,4 @@
-"""The part of the prefix cache for requests that score their prompts. A hit of theirs needs cached logprobs too."""
+"""Reuses cached logprobs for requests with `prompt_logprobs`. Their prefix cache hits need those besides KV entries."""
 
 from dspark_spark.engine.cache.index import CachedText, round_down
 from dspark_spark.engine.cache.ram_tier import RamTier
@@ -7,9 +7,10 @@ from dspark_spark.engine.sequence import Sequence
 
 
 class ScoredPrompts:
-    """Moves prompt logprobs between requests and the RAM tier.
+    """Moves prompt logprobs between requests and the `ScoreCache` of the RAM tier.
 
-    Hits are multiples of `hit_alignment`. `cuts_anywhere` is that of the target's `ModelDescription`.
+    Hits are multiples of `hit_alignment`. `cuts_anywhere` says that the target's results do not depend on where a
+    prompt is cut into prefill chunks.
     """
 
     def __init__(self, slots: CachedSlotTable, ram_tier: RamTier, *, hit_alignment: int, cuts_anywhere: bool) -> None:
@@ -20,7 +21,7 @@ class ScoredPrompts:
 
     def load(self, sequence: Sequence, text: CachedText) -> None:
         """Give the request the cached logprobs that it lacks, which raises its `max_hit_tokens`."""
-        start = 1 + len(sequence.prompt_logprobs)
+        start = 1 + len(sequence.prompt_logprobs)  # the first token has no logprob
         sequence.prompt_logprobs += self._ram_tier.scores.read(text, start, _count_top_tokens(sequence))
 
     def save(self, sequence: Sequence, start: int) -> None:
@@ -29,18 +30,18 @@ class ScoredPrompts:
             return
         _, text = self._slots.running[sequence.slot]
         end = sequence.computed
-        if not self._cuts_anywhere:  # the last bits of a partial chunk differ from those within a longer prompt
+        if not self._cuts_anywhere:  # a partial chunk rounds differently than the same tokens within a longer prompt
             end = min(end, round_down(sequence.prompt_length, self._hit_alignment))
         self._ram_tier.insert_scores(text, start + 1, sequence.prompt_logprobs[start:end])
 
     def predict_hit(self, sequence: Sequence, text: CachedText, leader: Sequence, leader_text: CachedText) -> int:
-        """Return the hit that the request will get once the running `leader` has computed its prompt."""
-        leaves_logprobs = leader.scores_prompt and self._ram_tier.scores.capacity_bytes > 0
-        if sequence.lost_hit or not leaves_logprobs or _count_top_tokens(leader) < _count_top_tokens(sequence):
+        """Return the length of the hit that the request will get once the request `leader` has computed its prompt."""
+        will_cache_logprobs = leader.scores_prompt and self._ram_tier.scores.capacity_bytes > 0
+        if sequence.lost_hit or not will_cache_logprobs or _count_top_tokens(leader) < _count_top_tokens(sequence):
             return 0
         # The token after the hit needs a cached logprob, so it must be in the leader's prompt too.
-        common = text.match_tail(leader_text, text.match(leader_text))
-        hit = max(0, min(common, leader.prompt_length) - 1)
+        common_tokens = text.match_tail(leader_text, text.match(leader_text))
+        hit = max(0, min(common_tokens, leader.prompt_length) - 1)
         if self._slots.hits_to_the_token(sequence) and self._slots.hits_to_the_token(leader):
             return hit
         return round_down(hit, self._hit_alignment)

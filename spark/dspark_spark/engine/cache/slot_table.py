@@ -1,4 +1,4 @@
-"""Which text each slot of the KV cache holds, and which of those texts gives way when a slot or memory is needed.
+"""Tracks which text each slot of the KV cache holds, and chooses the text to evict when a slot or memory is needed.
 
 A *text* is the prompt and the answer of one request, and a *slot* is one request's region of the KV cache. A text stays
 cached in its slot after its request has ended. An evicted text goes to the *RAM tier* if there is room. *Cells* are KV
@@ -20,8 +20,10 @@ from dspark_spark.engine.cache.ram_tier import RamTier
 from dspark_spark.engine.cache.transfers import Location, TransferQueue
 from dspark_spark.engine.sequence import Sequence
 
-COPIED_PER_COMPUTED = 16
+COPIED_TOKENS_PER_COMPUTED_TOKEN = 16
 """The number of tokens whose KV entries can be copied in about the time that computing one takes."""
+COMMON_TOKENS_PER_TAIL_TOKEN = 16
+"""A prompt may be an earlier turn of a chat if the common prefix is this many times as long as its differing tail."""
 
 type Matches = dict[CachedText, int]
 """The number of leading tokens that each cached text has in common with a request (see `CachedText.match`)."""
@@ -85,10 +87,10 @@ class CachedSlotTable:
                 text.tail_end = min(sequence.computed, sequence.prompt_length)
 
     def hits_to_the_token(self, sequence: Sequence) -> bool:
-        """Return whether the request's hit may end at any token, and its own text keeps its last partial block.
+        """Return whether the request's hit may end at any token, and not only after a whole block.
 
-        The choices of an evaluation's question differ in their last tokens, so whole blocks would cost each of them
-        many times its new tokens. Taps and states are not cached that finely.
+        That is so for requests that want only prompt logprobs. The prompts of a multiple-choice evaluation differ in
+        their last tokens, so whole blocks would multiply their work. Drafter inputs and states need whole blocks.
         """
         return self._copies_any_length and sequence.only_scores
 
@@ -106,42 +108,37 @@ class CachedSlotTable:
         if not self._transfers.pending:
             return matches
         locations = self.locate_texts()
-        backlog_tokens = {
-            cached_text: self._transfers.count_backlog(locations[cached_text], writing=False) for cached_text in matches
-        }
-        hits = {
-            cached_text: self._index.longest_hit(cached_text, common_tokens + BLOCK - 1)
-            for cached_text, common_tokens in matches.items()
-        }
-        immediate_hit = max(
-            (hits[cached_text] for cached_text in matches if not backlog_tokens[cached_text]), default=0
-        )
-        return {
-            cached_text: common_tokens
-            for cached_text, common_tokens in matches.items()
-            if backlog_tokens[cached_text]
-            <= max(self._transfers.piece_tokens, COPIED_PER_COMPUTED * (hits[cached_text] - immediate_hit))
-        }
+        backlog_tokens = {text: self._transfers.count_backlog(locations[text], writing=False) for text in matches}
+        hits = {text: self._index.longest_hit(text, common + BLOCK - 1) for text, common in matches.items()}
+        immediate_hit = max((hits[text] for text in matches if not backlog_tokens[text]), default=0)
+        fast_matches = {}
+        for text, common_tokens in matches.items():
+            gained_tokens = hits[text] - immediate_hit
+            if backlog_tokens[text] <= max(
+                self._transfers.piece_tokens, COPIED_TOKENS_PER_COMPUTED_TOKEN * gained_tokens
+            ):
+                fast_matches[text] = common_tokens
+        return fast_matches
 
     def count_cells(self, running: list[Sequence]) -> int:
         """Count the KV entries that these running requests need in the KV pool. Shared ones count once."""
         return self.shared.count({sequence.slot: len(sequence.tokens) for sequence in running})
 
     def remove_earlier_turns(self, text: CachedText, source: CachedText) -> None:
-        """Remove the outdated turns of a chat in which no turn supersedes the one before.
+        """Remove the outdated turns of the chat of `text`, if its client does not repeat earlier turns exactly.
 
         Some clients append something, such as a reminder, to their newest message only. Each of their turns then
-        branches off near the end of the last one. A turn is outdated once two later ones have passed it by. Another
-        conversation with the same beginning is different: it branches off where the text was cached already.
+        branches off near the end of the previous turn. A turn is outdated once two later turns have branched off from
+        it. Another chat with the same beginning is not removed, because it branches off where the text was cached
+        already. `source` is the text that `text` got its hit from.
         """
         for cached_text in (*self.free.values(), *self._ram_tier.buffers):
             common_tokens = text.match(cached_text)
-            branches_near_end = cached_text.prompt_length - common_tokens <= max(
-                self._config.stride_tokens, common_tokens // 16
-            )
+            max_tail_tokens = max(self._config.stride_tokens, common_tokens // COMMON_TOKENS_PER_TAIL_TOKEN)
+            branches_near_end = cached_text.prompt_length - common_tokens <= max_tail_tokens
             shares_a_third = cached_text.cached_tokens <= 3 * common_tokens
-            is_passed_twice = cached_text.branch_position < common_tokens < text.branch_position
-            if cached_text is not source and branches_near_end and shares_a_third and is_passed_twice:
+            has_two_later_turns = cached_text.branch_position < common_tokens < text.branch_position
+            if cached_text is not source and branches_near_end and shares_a_third and has_two_later_turns:
                 if cached_text in self._ram_tier.buffers:
                     self._ram_tier.remove(cached_text)
                 else:
@@ -167,7 +164,9 @@ class CachedSlotTable:
         """Return the first of these free slots with the lowest eviction cost, including the wait for its transfers."""
         if not self.free[slots[0]].cached_tokens and not self._transfers.pending:
             return slots[0]
-        wait_costs = {slot: self._transfers.count_backlog(slot, writing=True) / COPIED_PER_COMPUTED for slot in slots}
+        wait_costs = {
+            slot: self._transfers.count_backlog(slot, writing=True) / COPIED_TOKENS_PER_COMPUTED_TOKEN for slot in slots
+        }
         return min(slots, key=lambda slot: self._index.eviction_cost(self.free[slot]) + wait_costs[slot])
 
     def mark_empty(self, slot: int) -> None:

@@ -1,20 +1,15 @@
 """The prefix cache for a target with a recurrent state, where a hit can end only at a position whose state was saved.
 
 A *text* is the prompt and the answer of one request, and a *slot* is one request's region of the KV cache. The *RAM
-tier* holds what is offloaded from slots. *Taps* are the hidden states that a drafter reads. A *leader* is a running
-request whose prefix a waiting request will reuse.
+tier* holds what is offloaded from slots. A *leader* is a running request whose prefix a waiting request will reuse.
 
 A state is as large as the KV entries of a thousand tokens or more, so few are saved. A request gets *checkpoints* where
-later prompts are likely to branch off, and its state is offloaded to the RAM tier as it passes each. The state at the
-end of an answer stays in its slot, and is offloaded only if the text loses that slot.
+later prompts are likely to branch off, and its state is offloaded to the RAM tier as it passes each checkpoint. The
+state at the end of an answer stays in its slot, and is offloaded only if the text loses that slot. A text that starts
+from a hit *inherits* the states of that prefix.
 
-A chat turn thus usually costs one copy of a state, another if the model reasons, and a third if it does not go on from
-the end of the last answer. The state at the end of an answer lies before its last round's drafts.
-
-States count towards the RAM tier while their sequences have a slot, and on their way to another slot or to or from the
-disk. If no memory can be freed for a hit's state, the request waits for a hit on disk, and otherwise takes a shorter
-hit. A RAM tier that is smaller than a state lets one state at a time pass between slots, and that copy briefly takes
-memory beyond it.
+A state reaches another slot only through the RAM tier. If no memory can be freed there, the request waits if its hit is
+on disk, and otherwise takes a shorter hit.
 """
 
 from dspark.models.segments import Target
@@ -71,7 +66,7 @@ class StateCache(PrefixCache):
     def _find_longest_hit(self, sequence: Sequence, text: CachedText, matches: Matches) -> PrefixHit:
         """Return the longest hit that ends at a state."""
         max_hit = sequence.max_hit_tokens
-        candidates = [
+        candidates = [  # each is a source text and one of its states
             (cached_text, state)
             for cached_text, common_tokens in matches.items()
             for position, state in cached_text.states.items()
@@ -80,24 +75,27 @@ class StateCache(PrefixCache):
             and text.equals_between(cached_text, common_tokens, position)  # hashes cover only whole blocks
         ]
         candidates += self._find_transient_states(sequence, text, matches)
+        # A drafter that reads the target's hidden states (taps) needs them for the whole hit.
         if candidates and sequence.request.speculate and self._taps is not None:
             longest_position = max(state.position for _, state in candidates)
             tokens_with_taps = self._taps.count_cached_tokens(
                 sequence.tokens[:longest_position], text.tap_salt, len(sequence.tokens)
             )
             candidates = [(cached_text, state) for cached_text, state in candidates if state.has_taps(tokens_with_taps)]
+        # The latest state comes first. Among equal positions, the source with the longest common prefix does.
         candidates.sort(key=lambda pair: (pair[1].position, matches[pair[0]]), reverse=True)
-        hits = (PrefixHit(source, state.position, state, state.taps) for source, state in candidates)
-        return next(
-            (hit for hit in hits if self._can_copy_state(hit) or self._may_take_over(hit)), PrefixHit(CachedText())
-        )
+        for source, state in candidates:
+            hit = PrefixHit(source, state.position, state, state.taps)
+            if self._can_copy_state(hit) or self._may_take_over(hit):
+                return hit
+        return PrefixHit(CachedText())
 
     def _can_copy_state(self, hit: PrefixHit) -> bool:
-        """Return whether the hit's state can get into another slot. Its way there leads through the RAM tier."""
+        """Return whether the hit's state can be copied into another slot, which needs a buffer in the RAM tier."""
         return hit.state is None or hit.state.buffer is not None or self.ram_tier.can_reserve_state(hit.length)
 
     def _may_take_over(self, hit: PrefixHit) -> bool:
-        """Return whether the source's slot is free, and the hit is worth evicting the rest of that text."""
+        """Return whether to evict the rest of the source and use its slot: the only free one, or a third is reused."""
         is_free = hit.source in self.free.values()
         return is_free and (len(self.free) == 1 or hit.source.cached_tokens <= 3 * hit.length)
 
@@ -137,7 +135,7 @@ class StateCache(PrefixCache):
         return min(text.match(source), source.cached_tokens)
 
     def _arrange_future_hit(self, leader: Sequence, leader_text: CachedText, hit: int) -> bool:
-        """Give the leader a checkpoint at `hit` unless one is near. Return whether a useful one is yet to come."""
+        """Give the leader a checkpoint at `hit` unless one is near. Return whether to wait for such a checkpoint."""
         spares = leader_text.spare_checkpoints
         upcoming = [position for position in leader.checkpoints if position <= hit and position not in spares]
         nearest = max([leader_text.find_state_position(hit), *upcoming])

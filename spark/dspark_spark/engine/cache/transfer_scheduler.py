@@ -3,11 +3,9 @@
 A *transfer* copies a cached prefix between two requests' regions of the KV cache, or to or from RAM or disk. Copying a
 long prefix at once would stall every stream, so it goes in *pieces*.
 
-Transfers run in the gap between two engine steps, where the engine admits requests. Every gap allows one piece, so that
-transfers always make progress. More follow until a share of a forward pass's time is spent, which bounds the delay for
-requests that decode. While no request is ready to run, there is no limit.
-
-A piece is at least 256 tokens or one recurrent state, and the share is half a step's time.
+Transfers run in the *gap* between two engine steps. Every gap allows one piece, so that transfers always make progress.
+More pieces follow until a share of a forward pass's time is spent, which bounds the delay for requests that decode.
+While no request is ready to run, there is no limit.
 """
 
 from collections.abc import Callable
@@ -38,7 +36,7 @@ class TransferScheduler:
         self._list_ready = list_ready
         self._is_in_gap = False
         self._deadline_s = 0.0
-        self._disk_copied = False
+        self._did_disk_tier_copy = False
 
     @property
     def has_work(self) -> bool:
@@ -48,22 +46,22 @@ class TransferScheduler:
     @property
     def awaits_disk(self) -> bool:
         """Whether all the work that is left waits for the threads that read and write files."""
-        return self.has_work and not (self._disk_copied or self._queue.pending)
+        return self.has_work and not (self._did_disk_tier_copy or self._queue.pending)
 
     def grant_piece(self, now_s: float) -> bool:
-        """Offer the time for one piece to the disk tier. Return whether it is left for the transfer queue instead."""
+        """Return whether the transfer queue may copy a piece now. The disk tier is offered the time first."""
         if self._is_in_gap:
             has_time = now_s < self._deadline_s or not self._list_ready()
         else:
             self._is_in_gap = True
             self._deadline_s = now_s + self._time_share * self.pass_s
             has_time = True
-        self._disk_copied = has_time and self._disk_tier is not None and self._disk_tier.advance()
-        return has_time and not self._disk_copied
+        self._did_disk_tier_copy = has_time and self._disk_tier is not None and self._disk_tier.advance()
+        return has_time and not self._did_disk_tier_copy
 
     def try_end_gap(self, now_s: float) -> bool:
         """End the gap unless there are both work and time for another piece. Return whether the step may go on."""
-        if (self._disk_copied or self._queue.pending) and now_s < self._deadline_s:
+        if (self._did_disk_tier_copy or self._queue.pending) and now_s < self._deadline_s:
             return False
         self._is_in_gap = False
         return True

@@ -6,18 +6,15 @@ The prefix cache updates its index as if a transfer took no time, and queues a `
 *piece* of a few hundred tokens at a time, between forward passes, so that no stream stalls for a whole text.
 
 If the target `shares_cells`, slots can point to the same KV entries (*cells*). Most of a copy between slots is then
-only a *link*, which takes neither time nor memory.
+replaced by a *link*, which shares the cells and takes neither time nor memory.
 
 Invariants:
 
-- Transfers that share a location run in the order in which they were queued, unless both only read it. So each finds
-  what the index promised.
+- Transfers that share a location run in the order in which they were queued, unless both only read it.
 - A request is blocked until the transfers of its slot are complete.
-- A transfer belongs to no request. It goes on if the request is cancelled or preempted, and its result stays cached.
+- A transfer belongs to no request. It continues if the request is cancelled or preempted, and its result stays cached.
 - A transfer that runs out of memory fails together with all that depend on it, and `advance` reports what is lost.
-
-Pieces are also cut inside an image's span. A request never continues from such a cut: if a load fails there, it starts
-again without its hit.
+  The request then starts again without its hit, because a piece may end inside an image.
 """
 
 import itertools
@@ -41,15 +38,15 @@ class HostBuffer:
     """A copy in RAM of a text's KV entries, or of a recurrent state."""
 
     size_bytes: int = 0
-    """The size of the KV entries and their taps, or of the state."""
+    """The size of the state, or of the KV entries plus the hidden states that are cached with them for the drafter."""
     pieces: dict[int, Any] = field(default_factory=dict)
     """The opaque data that the target saved, by the first position of each piece. A state is one piece at 0."""
     is_evicted: bool = False
     """Whether the RAM tier has dropped the buffer, so that it lives only until its transfers are complete."""
     key: object = None
-    """The key by which further requests find a temporary buffer that is not in the index."""
+    """The (text, position) of a sliding window that `WindowCache` has copied, by which further requests find it."""
     is_foreign: bool = False
-    """Whether an earlier target has saved the pieces. If the current target refuses them, they count as lost."""
+    """Whether `hand_over` has brought the pieces from an earlier target. If this target refuses them, they are lost."""
 
 
 Location = int | HostBuffer
@@ -63,7 +60,8 @@ class KvTransfer:
     source: Location
     destination: Location
     pieces: list[range]
-    """The stack of positions that are left to copy, with the next piece last. A piece's length is its cost."""
+    """The token positions of the pieces left to copy, with the next piece last. A state has one piece, whose length
+    only stands for its cost."""
     state_position: int | None = None
     """The position of the state that is copied, or None for KV entries."""
     after: Collection[KvTransfer] = ()
@@ -71,7 +69,7 @@ class KvTransfer:
     last_served: int = -1
     """The serial number of the last piece that was copied, for round-robin scheduling."""
     is_link: bool = False
-    """Whether its one piece is shared instead of copied. A slot's link to itself detaches what follows that piece."""
+    """Whether its one piece is shared instead of copied. A link from a slot to itself stands for `add_detach`."""
 
     def touches(self, location: Location) -> bool:
         return location in (self.source, self.destination)
@@ -103,9 +101,9 @@ class TransferQueue:
         return bool(self.pending or self._blocked or self._invalid_slots)
 
     def count_shareable(self, length: int) -> int:
-        """Count the cells of a hit in a slot that stay shared for as long as both slots keep their texts.
+        """Count the cells of a hit of `length` tokens that two slots can share instead of copying them.
 
-        The last ones do not. A rollback may compute them again, and the disk tier restores whole pieces.
+        The last cells cannot be shared: a rollback may compute them again, and the disk tier restores whole pieces.
         """
         target = self._model.description
         if not target.shares_cells:
@@ -114,7 +112,7 @@ class TransferQueue:
         return stable_tokens - stable_tokens % self.piece_tokens
 
     def add_detach(self, slot: int, length: int) -> None:
-        """Queue the end of all sharing after the slot's first `length` entries, which a new request will overwrite."""
+        """Queue an operation that stops sharing the slot's cells after `length`, which a request will overwrite."""
         if self._model.description.shares_cells:
             self.pending.append(KvTransfer(slot, slot, [range(length)], is_link=True))
 
@@ -138,7 +136,7 @@ class TransferQueue:
         self.pending.append(KvTransfer(source, destination, [range(cost)], position))
 
     def evict_buffer(self, buffer: HostBuffer) -> None:
-        """Evict this host buffer. Transfers that read it still finish. If there are none, it is filled no further."""
+        """Evict this host buffer. Transfers that read it still finish. If none does, those that fill it are dropped."""
         buffer.is_evicted = True
         if not any(transfer.source is buffer for transfer in self.pending):
             self.pending = [transfer for transfer in self.pending if transfer.destination is not buffer]

@@ -1,16 +1,11 @@
 """The prefix cache for a target with sliding-window attention.
 
-A *text* is the prompt and the answer of one request, and a *slot* is one request's region of the KV cache. A *state* is
-a saved copy of the window at some position, and a *checkpoint* is a position at which a request is to save one. A
-*leader* is a running request whose prefix a waiting request will reuse.
+The layers with a window keep only their latest KV entries, in a ring buffer. So a hit needs a copy of the window at its
+end. That copy is saved and restored like the recurrent *state* of a `StateCache`.
 
-The layers with a window keep only their latest KV entries, in a ring buffer. So the window is saved and restored like a
-recurrent state. But a hit can also end wherever its window is still available: in the ring of a slot, or in a state
-that was saved within the first window. Short texts therefore need no checkpoints.
-
-A ring holds the window and 512 further positions, or 32 on llama.cpp, where timing passes takes 256 more. A shorter
-context is kept whole. Beside saved states, a hit can end wherever a slot's ring still has the window, and anywhere in a
-saved text that fits into one window.
+A hit can also end without a saved state, in two cases. The ring buffer of a slot may still hold the hit's window, since
+it is somewhat larger than one window. Or a state was saved before the first window was full, and so holds all earlier
+positions too. Short texts therefore need no saved states.
 """
 
 from typing import cast
@@ -27,7 +22,7 @@ from dspark_spark.engine.sequence import Sequence
 
 
 class WindowCache(StateCache):
-    """A `StateCache` whose states are sliding windows."""
+    """A `StateCache` whose states are sliding windows. A *leader* is a running request whose prefix another reuses."""
 
     def _claim_hit(self, text: CachedText, matches: Matches, hit: PrefixHit) -> PrefixHit:
         """Copy the hit's window at once if a running request's next pass may overwrite it."""
@@ -48,6 +43,7 @@ class WindowCache(StateCache):
     def _find_transient_states(
         self, sequence: Sequence, text: CachedText, matches: Matches
     ) -> list[tuple[CachedText, CachedState]]:
+        """Return a state for each cached text whose ring buffer, or whose saved first window, covers the hit."""
         model = cast(WindowTarget, self._model)
         slots = self.slots.by_text()
         max_hit = self._find_longest_kv_hit(sequence, matches).length
@@ -60,14 +56,10 @@ class WindowCache(StateCache):
                 continue
             taps = self.index.copy_last_taps(cached_text, hit)
             slot = slots.get(cached_text)
-            if (
-                slot is not None
-                and not self.transfers.count_backlog(slot, writing=False)
-                and hit in model.starts(self.kv_cache, slot)
-            ):
-                transient_states.append(
-                    (cached_text, CachedState(hit, slot, copied_windows.get((cached_text, hit)), taps))
-                )
+            is_slot_filled = slot is not None and not self.transfers.count_backlog(slot, writing=False)
+            if slot is not None and is_slot_filled and hit in model.starts(self.kv_cache, slot):
+                ring_state = CachedState(hit, slot, copied_windows.get((cached_text, hit)), taps)
+                transient_states.append((cached_text, ring_state))
             for position, state in cached_text.states.items():
                 if hit < position <= model.description.window and state.buffer is not None:
                     transient_states.append((cached_text, CachedState(hit, state.slot, state.buffer, taps)))

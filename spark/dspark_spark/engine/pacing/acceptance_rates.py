@@ -1,12 +1,8 @@
 """Estimates how likely the draft at each position is to be accepted, from earlier rounds.
 
-There are three levels: a fixed prior, the history of the acceptance mode (`Lane`), and the history of the request. Each
-level is the prior of the next. Histories decay towards the optimistic prior, so a depth that was given up is tried
-again. Requests with a grammar have histories of their own for each mode, because the drafter does not know the grammar.
-
-A request's *acceptance mode* (`Lane`) is its rule for verifying drafts: *greedy* compares argmaxes, *ratio* is
-rejection sampling, and *match* accepts a draft if it equals the target's own sample. A *trial* is an attempt to
-speculate again after a pause (see `account`).
+A request's estimate starts from the history of its acceptance mode (`Lane`: greedy, ratio or match), which in turn
+starts from a fixed, optimistic prior. Histories decay towards that prior, so a depth that was given up is tried again.
+Requests with a grammar have separate histories for each mode, because the drafter does not know the grammar.
 """
 
 from collections import defaultdict
@@ -24,7 +20,7 @@ PRIOR_WEIGHT = 4.0
 LANE_WEIGHT = 8.0
 """The number of observations that the rate of its acceptance mode counts as in the estimate for a request."""
 DECAY_AT_TRIAL = 0.1
-"""The weight that older observations keep when speculation resumes after a failed trial."""
+"""The weight that older observations keep when paused speculation is tried again (a *trial*, see `account`)."""
 
 
 @dataclass
@@ -68,17 +64,17 @@ class AcceptanceRates:
         """The histories by acceptance mode, and by whether there is a grammar."""
         self._request_history: dict[int, AcceptanceHistory] = defaultdict(lambda: AcceptanceHistory(depth))
         self._pending_outcomes: list[tuple[int, Lane, int, int]] = []
+        """The arguments of the calls of `record` that are not yet in the histories."""
 
     def record(self, slot: int, lane: Lane, verified: int, accepted: int) -> None:
-        """Queue the outcome of a request's round for later, since nothing reads it while a plan is reused."""
+        """Record the outcome of a request's round. It is only queued, since nothing reads it until the next plan."""
         self._pending_outcomes.append((slot, lane, verified, accepted))
 
     def estimate(self, slot: int, lane: Lane) -> list[float]:
         """Return a request's acceptance rate at each position, given that it is reached."""
         self._apply_outcomes()
-        lane_rates = self._lane_history[self._lane_history_key(slot, lane)].rates(
-            [PRIOR_RATE] * self._depth, PRIOR_WEIGHT
-        )
+        lane_history = self._lane_history[self._lane_history_key(slot, lane)]
+        lane_rates = lane_history.rates([PRIOR_RATE] * self._depth, PRIOR_WEIGHT)
         return self._request_history[slot].rates(lane_rates, LANE_WEIGHT)
 
     def decay(self, lanes_by_slot: Mapping[int, Lane], steps: int) -> None:

@@ -1,32 +1,31 @@
-"""Decides whether speculation pays at some load, from an account of the time that it has really gained and lost.
+"""Pauses speculation when it makes decoding slower, by keeping a balance of the time that it has saved and lost.
 
-The *load* is the number of decoding requests. A *round* drafts and verifies once, and a *plan* is the depth planner's
-choice of how many tokens each request drafts.
+Time is measured in *steps*: one step is the duration of an engine step without drafts. A *trial* is a period of
+speculation, and starts with a positive balance, its *credit*. Every round adds the time that the target alone would
+have needed for the round's tokens, and subtracts the time that the round took. When the balance falls below zero,
+speculation is paused with exponential backoff, and the next trial gets half the credit. So a useless drafter costs only
+a few steps for each pause.
 
-The unit of the account is the duration of one step without drafts. A *trial* of speculation starts with some credit.
-Every round adds the time that the target alone would have needed for its tokens, and subtracts the time that it took.
-When the balance falls below zero, speculation is paused with exponential backoff, and the next trial gets half the
-credit. So a drafter that gains nothing costs only a few steps for each pause, whatever the reason.
-
-Where the planner expects no gain in the first place, there is no trial, and a much shorter pause.
+If the depth planner expects no gain and plans no drafts at all (an *empty plan*), the pause is much shorter.
 """
 
 TRIAL_CREDIT_STEPS = 8.0
-"""The time that a first trial may lose. With it, a drafter that gains a fifth survives bad luck nine times in ten. It
-is divided by the number of requests, since the luck of several evens out."""
+"""The credit of a first trial. With it, a drafter with a 20 % speedup survives bad luck nine times in ten. It is
+divided by the number of requests, since their luck averages out."""
 MIN_CREDIT_SHARE = 0.25
-"""The share of the credit that is left after many failed trials. It suffices for a drafter that now gains much."""
+"""The share of the credit that is left after many failed trials. It is enough to notice a large speedup."""
 MAX_BALANCE_CREDITS = 4
-"""The cap on the balance, as a multiple of the credit. That much is lost before a change for the worse is noticed."""
+"""The cap on the balance, as a multiple of the credit. It limits the loss when a good drafter becomes bad."""
 STRAGGLER_PENALTY_STEPS = 0.1
 """The gain that a round of many requests needs to break even. Drafts speed some requests up at the cost of the others,
-which then end late and in half-empty batches. No round's own time shows that loss."""
+which then end late and in half-empty batches. The time of a single round does not show that loss."""
 STALL_LOSS_STEPS = 2.0
+"""The loss beyond which a round counts as a stall. A stall that is *forgiven* is charged only this much."""
 """The loss beyond which a round counts as a stall. A forgiven stall is charged only this much."""
 ROUNDS_PER_FORGIVEN_STALL = 256
 """One stall in this many rounds is forgiven, since a single one says nothing about speculation."""
 PAUSE_STEPS_PER_DEBT = 100
-"""The steps of pause for each step that a trial has lost beyond its credit, which keeps that loss to about 1 %."""
+"""The length of the pause for each step by which the balance is negative. This keeps that loss to about 1 %."""
 MIN_PAUSE_STEPS = 256
 """The pause after a first failed trial. It doubles with each further failure."""
 MAX_PAUSE_STEPS = 4096
@@ -43,19 +42,18 @@ def straggler_penalty(requests: int) -> float:
 
 
 class DraftAccount:
-    """The gains and losses of speculation at a load of about `requests` decoding requests."""
+    """The balance of speculation for batches of about `requests` decoding requests."""
 
     def __init__(self, requests: int) -> None:
         self.pause_steps_left = 0
         self.is_warm = False
         """Whether the trial is past its first round. That round updates the worker's context, so it is not counted."""
-        self._credit = TRIAL_CREDIT_STEPS / requests
-        """The time that a first trial may lose, in steps without drafts."""
-        self._balance_steps = self._credit
+        self._credit_steps = TRIAL_CREDIT_STEPS / requests
+        self._balance_steps = self._credit_steps
         self._penalty_steps = straggler_penalty(requests)
         self._next_pause_steps = MIN_PAUSE_STEPS
         self._next_empty_plan_pause_steps = MIN_EMPTY_PLAN_PAUSE_STEPS
-        self._rounds_until_forgiving = 0
+        self._rounds_until_stall_is_forgiven = 0
 
     @property
     def is_paused(self) -> bool:
@@ -83,12 +81,12 @@ class DraftAccount:
         if not self.is_warm:
             self.is_warm = True
             return
-        self._rounds_until_forgiving -= 1
-        if gain_steps < -STALL_LOSS_STEPS and self._rounds_until_forgiving <= 0:
+        self._rounds_until_stall_is_forgiven -= 1
+        if gain_steps < -STALL_LOSS_STEPS and self._rounds_until_stall_is_forgiven <= 0:
             gain_steps = -STALL_LOSS_STEPS
-            self._rounds_until_forgiving = ROUNDS_PER_FORGIVEN_STALL
+            self._rounds_until_stall_is_forgiven = ROUNDS_PER_FORGIVEN_STALL
         self._balance_steps += gain_steps - self._penalty_steps
-        max_balance = MAX_BALANCE_CREDITS * self._credit
+        max_balance = MAX_BALANCE_CREDITS * self._credit_steps
         if self._balance_steps >= max_balance:
             self._balance_steps = max_balance
             self._next_pause_steps = MIN_PAUSE_STEPS
@@ -100,5 +98,5 @@ class DraftAccount:
         steps_for_debt = round(-self._balance_steps * PAUSE_STEPS_PER_DEBT)
         self.pause_steps_left = min(max(self._next_pause_steps, steps_for_debt), MAX_PAUSE_STEPS)
         self._next_pause_steps = min(2 * self._next_pause_steps, MAX_PAUSE_STEPS)
-        self._balance_steps = self._credit * max(MIN_CREDIT_SHARE, MIN_PAUSE_STEPS / self._next_pause_steps)
+        self._balance_steps = self._credit_steps * max(MIN_CREDIT_SHARE, MIN_PAUSE_STEPS / self._next_pause_steps)
         self.is_warm = False

@@ -1,47 +1,40 @@
-"""The state machine that says whether a step asks for drafts, and what else it does while speculation is paused.
+"""Chooses whether an engine step asks workers for drafts, whether it runs prompt lookup, and whether it is timed.
 
-Speculation with draft workers pauses where it has lost time. *Lookup drafts*, which prompt lookup copies from the
-request's text, cost almost nothing to make, and so can still pay. The *load* is the number of decoding requests.
+`account` pauses speculation with draft workers when that slows decoding down. A paused engine should be as fast as one
+that never speculates, so most of its steps skip the timing that the depth planner learns from. Prompt lookup costs
+almost nothing and usually continues during a pause.
 
-A paused engine should be as fast as one that never speculates. So most of its steps are not timed, and some skip prompt
-lookup too.
-
-The input is whether drafts pay at the step's load, as `account` has found. So the state depends on earlier rounds and
-on the number of requests, and on nothing of the current round. A step's load includes the requests whose
-prompts it completes.
+The state depends only on earlier rounds and on the *load*, and on nothing that the current round draws. The load is the
+number of decoding requests, including those whose prompts the step completes.
 """
 
 from collections.abc import Callable
 from enum import Enum, auto
 
-PLAIN_STEPS = 5
-"""The number of untimed steps between two timed ones. Each forward pass evicts the bookkeeping code from the CPU's
-caches, so running it takes 5 % of a small model's step."""
-BARE_STEPS = 15
-"""The number of untimed steps where verification is expensive and several requests decode. A lookup draft that is found
-late loses little there."""
+UNTIMED_STEPS = 5
+"""The number of untimed steps between two timed steps. Timing takes 5 % of a small model's step, because each forward
+pass evicts that code from the CPU's caches."""
+UNTIMED_STEPS_WITHOUT_LOOKUP = 15
+"""The same number in state BARE, if several requests decode. Finding a lookup match late then loses little."""
 DIP_STEPS = 3
-"""The number of steps for which a fall in the load does not resume speculation. A client's next request often follows
-its last at once, and for the one round between them a worker would have to prefill the texts of all other requests."""
+"""The number of steps for which a fall in the load does not resume speculation. A client often sends its next request
+at once, and for the one round in between a worker would have to prefill the texts of all other requests."""
 
 
 class BackoffState(Enum):
     """The kind of an engine step. Speculation with workers is paused in all states but DRAFTING."""
 
     DRAFTING = auto()
-    """The step asks workers for drafts, runs prompt lookup, and is timed. Drafts pay, or no request can take them."""
+    """The step asks workers for drafts, runs prompt lookup, and is timed."""
     WATCHING = auto()
     """The step runs prompt lookup, and is timed. It begins a pause, follows untimed steps, or has a lookup draft."""
     PLAIN = auto()
     """The step runs prompt lookup, and is not timed. Such steps follow WATCHING."""
     BARE = auto()
-    """The step skips prompt lookup, and is not timed.
-
-    It replaces PLAIN where verification is so expensive that only long matches pay, since a long match outlasts this
-    state.
-    """
+    """The step skips prompt lookup, and is not timed. This replaces PLAIN if verification is expensive. Only long
+    matches are then worth verifying, and a long match is still there at the next WATCHING step."""
     DIP = auto()
-    """The step acts as in WATCHING. Drafts would pay, but only because the load has just fallen."""
+    """The step acts as in WATCHING. Drafts would be a speedup, but only because the load has just fallen."""
 
 
 _UNTIMED_STATES = (BackoffState.PLAIN, BackoffState.BARE)
@@ -70,7 +63,7 @@ class SpeculationBackoff:
         return self.state not in _UNTIMED_STATES
 
     def begin_step(self, requests: int, *, drafts_pay: bool) -> None:
-        """Choose the state of a step with this many requests."""
+        """Choose the state of a step with this many requests. `drafts_pay` says that drafts are a speedup for them."""
         if drafts_pay:
             self.state, self._steps_left = self._choose_resuming_state(requests)
         else:
@@ -90,6 +83,7 @@ class SpeculationBackoff:
             self._steps_left = 1
 
     def _choose_resuming_state(self, requests: int) -> tuple[BackoffState, int]:
+        """Return the next state, and the number of further steps for which it lasts."""
         if not self.is_paused or requests >= self.load:
             return BackoffState.DRAFTING, 0
         if self.state is not BackoffState.DIP:
@@ -104,6 +98,6 @@ class SpeculationBackoff:
         if self.state is not BackoffState.WATCHING:
             return BackoffState.WATCHING, 0
         if not self._is_verification_expensive(requests):
-            return BackoffState.PLAIN, PLAIN_STEPS - 1
-        steps = BARE_STEPS if requests > 1 else PLAIN_STEPS
+            return BackoffState.PLAIN, UNTIMED_STEPS - 1
+        steps = UNTIMED_STEPS_WITHOUT_LOOKUP if requests > 1 else UNTIMED_STEPS
         return BackoffState.BARE, steps - 1

@@ -4,17 +4,17 @@ The curve tells the planner what one more draft token costs. It starts from a *p
 
 That cost is the difference between neighbouring sizes, which is about as large as the noise of a measurement.
 So sizes are not estimated one by one. The logarithms of their times have a joint normal distribution, which a Kalman
-filter updates with every measurement. A pass then also corrects the sizes around it, including those never planned.
+filter updates with every measurement. One measured pass then also corrects the neighbouring sizes. The *level* is the
+factor that all sizes' times share. Adding a number to every entry of the covariance makes the level more uncertain.
 
-The prior is a *trend*, a constant plus a cost for each unit of work, in these forms. Each counts as far as it
-explains the profile:
+The prior is a mixture of these *trends*, each weighted by how well it explains the profile:
 
-- A line with a *knee*, up to which a memory-bound pass hides its arithmetic.
-- A line in *tiles*: llama.cpp's CPU kernels multiply four tokens at once, so every fourth token is nearly free.
+- A line that is flat up to a *knee*, because a small pass is memory-bound.
+- A line with steps (*tiles*): llama.cpp's CPU kernels multiply four tokens at once, so every fourth is nearly free.
 - A power below 1 for a MoE model, in which later tokens find more of their experts already read.
 
-Around the trend, the curve may bend or jump at any size. So precise or repeated measurements can give it any shape.
-Those deviations are relative to a token's cost, so a large constant, like the round trip to an RPC server, adds none.
+The curve may deviate from its trend by a *bend* (a change of slope) or a *jump* at any size, so enough measurements
+can give it any shape. Deviations scale with the cost of a token, and not with constant costs such as an RPC round trip.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -34,21 +34,18 @@ TILE_SAVING = 0.8
 """The share of a token's cost that the last token of a tile saves."""
 MOE_EXPONENT = 0.6
 """The power of the size with which a MoE model's trend grows."""
-BEND = 0.15
-"""The standard deviation of a change of the slope after the first token, in tokens' costs. Later bends are smaller."""
-JUMP = 0.05
-"""The standard deviation of what a single token costs beyond its neighbours, in the same unit."""
+BEND_STD = 0.15
+"""The standard deviation of a bend after the first token, as a share of a token's cost. Later bends are smaller."""
+JUMP_STD = 0.05
+"""The standard deviation of a jump, in the same unit."""
 MIN_TOKEN_SHARE = 0.03
-"""The least token cost that scales `BEND` and `JUMP`, as a share of a pass.
-
-Otherwise a flat profile could never be corrected.
-"""
+"""The floor on a token's cost, as a share of a pass. Without it, a flat profile would allow no deviation at all."""
 PRIOR_WIDTHS = (1, 5, 25)
-"""The factors for bends and jumps that are tried, so that a cliff between two kernels stays a cliff."""
+"""The factors by which bends and jumps are scaled in the mixture. Large ones allow a cliff between two kernels."""
 LEVEL_DRIFT = 0.01
 """The standard deviation of the share by which all sizes change together from one pass to the next."""
-TILT = 0.2
-"""The standard deviation of the change in the curve's log-log slope that comes with a change of level, per unit."""
+TILT_STD = 0.2
+"""The standard deviation of the change in the curve's log-log slope, per unit of change in the log of the level."""
 SHAPE_MEMORY_PASSES = 4000
 """The number of passes in which the shape is expected to drift by as much as the prior's deviations."""
 OUTLIER_DEVIATIONS = 2.5
@@ -70,20 +67,19 @@ class CurveFit:
 
     def __init__(self, sizes: Sequence[int], profile: Mapping[int, float], noise: float, *, is_moe: bool) -> None:
         self._sizes = sizes
-        self._weights: dict[int, Float64s] = {}
+        self._weights_by_size: dict[int, Float64s] = {}
         weights = self._interpolation_weights(profile)
         measured_log_seconds = np.log(list(profile.values()))
         noise_variances = np.full(len(profile), noise**2)
 
-        # Adding a number to every entry of a covariance makes the *level* uncertain: the factor that all sizes share.
-        def surprise(prior: _Prior) -> float:
-            """Return the profile's negative log-likelihood under this prior, up to constants."""
+        def negative_log_likelihood(prior: _Prior) -> float:
+            """Return twice the profile's negative log-likelihood under this prior, up to a constant."""
             errors = measured_log_seconds - weights @ prior.log_seconds
             covariance = weights @ (prior.covariance + 1) @ weights.T + np.diag(noise_variances)
             return float(errors @ np.linalg.solve(covariance, errors) + np.linalg.slogdet(covariance)[1])
 
         priors = list(_list_priors(sizes, profile, is_moe=is_moe))
-        prior = _blend_priors(priors, np.array([surprise(prior) for prior in priors]))
+        prior = _blend_priors(priors, np.array([negative_log_likelihood(prior) for prior in priors]))
         self._log_seconds = prior.log_seconds
         self._covariance = prior.covariance + 1
         self._drift = priors[0].covariance / SHAPE_MEMORY_PASSES + LEVEL_DRIFT**2
@@ -103,28 +99,27 @@ class CurveFit:
         weights = self._interpolation_weights([size for size, _ in passes])
         errors = np.log([seconds for _, seconds in passes]) - weights @ self._log_seconds
         self._covariance += len(passes) * self._drift
-        shift = median(errors.tolist())
-        if shift**2 > OUTLIER_DEVIATIONS**2 * noise**2 / len(passes):
+        level_shift = median(errors.tolist())
+        if level_shift**2 > OUTLIER_DEVIATIONS**2 * noise**2 / len(passes):
             # Another context length moves all sizes, and may tilt the curve, since attention costs time for each token.
             log_sizes = np.log(self._sizes)
-            tilt = TILT * min(abs(shift), 1) * (log_sizes - np.mean(weights @ log_sizes))
-            self._covariance += shift**2 + np.outer(tilt, tilt)
+            tilt = TILT_STD * min(abs(level_shift), 1) * (log_sizes - np.mean(weights @ log_sizes))
+            self._covariance += level_shift**2 + np.outer(tilt, tilt)
         # The further an outlier is from the other passes, the less it counts. If many are far, the curve is wrong.
-        distances = np.abs(errors - shift)
+        distances = np.abs(errors - level_shift)
         distances /= OUTLIER_DEVIATIONS * max(noise, median(distances.tolist()))
         self._apply_kalman_update(weights, errors, (noise * np.maximum(distances, 1)) ** 2)
 
     def _interpolation_weights(self, sizes: Collection[int]) -> Float64s:
-        """Return a row for each of these sizes, with the weights of the fitted sizes between which it lies."""
+        """Return a matrix with a row for each size, which interpolates its log time from those of the fitted sizes."""
         for size in sizes:
-            if size not in self._weights:
+            if size not in self._weights_by_size:
                 indices = np.arange(len(self._sizes))
                 fractional_index = np.interp(log(size), np.log(self._sizes), indices)
-                self._weights[size] = np.maximum(1 - np.abs(indices - fractional_index), 0)
-        return np.array([self._weights[size] for size in sizes])
+                self._weights_by_size[size] = np.maximum(1 - np.abs(indices - fractional_index), 0)
+        return np.array([self._weights_by_size[size] for size in sizes])
 
     def _apply_kalman_update(self, weights: Float64s, errors: Float64s, noise_variances: Float64s) -> None:
-        """Apply the Kalman filter's measurement update."""
         cross_covariance = weights @ self._covariance
         gain = np.linalg.solve(cross_covariance @ weights.T + np.diag(noise_variances), cross_covariance).T
         self._log_seconds += gain @ errors
@@ -133,17 +128,17 @@ class CurveFit:
 
 
 def _list_priors(sizes: Sequence[int], profile: Mapping[int, float], *, is_moe: bool) -> Iterator[_Prior]:
-    """Yield every form of trend with every width, beginning with the plainest."""
+    """Yield a prior for every trend and every factor in `PRIOR_WIDTHS`, beginning with the simplest."""
     tokens = np.array(sizes, float)
     if is_moe:
         trend_forms = [tokens**MOE_EXPONENT - 1, tokens - 1]
     else:
         trend_forms = [np.maximum(tokens - knee, 0) for knee in KNEES]
         trend_forms.append(tokens - 1 - TILE_SAVING * (tokens // TILE_TOKENS))
-    # Each row is one way to deviate from a trend, by size.
-    starts = tokens[:-1, None]
-    bends = BEND * np.maximum(tokens - starts, 0) / np.sqrt(starts)
-    jumps = np.where(tokens > starts, JUMP, 0)
+    # Each row of `bends` and `jumps` is one possible deviation, and each column is a size.
+    deviation_starts = tokens[:-1, None]
+    bends = BEND_STD * np.maximum(tokens - deviation_starts, 0) / np.sqrt(deviation_starts)
+    jumps = np.where(tokens > deviation_starts, JUMP_STD, 0)
     last_profiled = sizes.index(max(profile))
     for work in trend_forms:
         base_s, unit_s = _fit_line([(work[sizes.index(size)], seconds) for size, seconds in profile.items()])
@@ -158,9 +153,9 @@ def _list_priors(sizes: Sequence[int], profile: Mapping[int, float], *, is_moe: 
             yield _Prior(np.log(trend_s), width**2 * deviations.T @ deviations)
 
 
-def _blend_priors(priors: Sequence[_Prior], surprises: Float64s) -> _Prior:
+def _blend_priors(priors: Sequence[_Prior], negative_log_likelihoods: Float64s) -> _Prior:
     """Return the mean and the covariance of a mixture, in which each prior has the weight of its likelihood."""
-    likelihoods = np.exp((surprises.min() - surprises) / 2)
+    likelihoods = np.exp((negative_log_likelihoods.min() - negative_log_likelihoods) / 2)
     mean = np.average([prior.log_seconds for prior in priors], axis=0, weights=likelihoods)
     covariances = [prior.covariance + np.outer(prior.log_seconds - mean, prior.log_seconds - mean) for prior in priors]
     return _Prior(mean, np.average(covariances, axis=0, weights=likelihoods))

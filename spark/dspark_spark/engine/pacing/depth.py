@@ -1,28 +1,24 @@
 """Chooses how many drafts each request asks for in the next round, for the most expected tokens per second.
 
 That number is the request's *depth*, and the depths of all requests are a *plan*. A *chain* is a request's drafts of
-one round, which follow its *anchor*, the last committed token. A draft's *survival* is the probability that it and all
-drafts before it are accepted. The *early stop* later drops drafts for which the drafter reports a low *confidence*. The
-*ratio* mode is rejection sampling, while the *match* and *greedy* modes compare drafts with the target's token.
+one round. A draft's *survival* is the probability that it and all drafts before it are accepted.
 
-The package's docstring states the cost model. Its acceptance rates are estimated (`acceptance_rates`). Whether to
-draft at all is measured instead (`account`).
+The package's docstring states the cost model. `acceptance_rates` estimates its acceptance rates, and `account` decides
+whether to draft at all. Once the drafts have arrived, `early_stop` drops those with a low drafter confidence.
 
-Where a change of the batch's size costs the target more than the early stop gains, the size is *held*: rounds are
-verified exactly as planned, and a plan moves to another size only for a clear gain.
+Some targets replay a CUDA graph, so that a change of the batch size costs more than the early stop gains. The batch
+size is then *held*: rounds are verified exactly as planned, and a plan changes the size only for a clear gain.
 
-Invariants:
+Invariants, which keep rejection sampling exact (see `dspark.sampling.stopping_rules`):
 
 - A plan never sees a token or a draft distribution of its round. All its inputs were fixed before the round's first
-  draw: earlier acceptance, earlier timings, and the number of requests. Together with fresh random numbers in every
-  round, this keeps the ratio mode exact (see `dspark.sampling.stopping_rules`). The other modes need nothing.
-- The drafter's confidences count only in `early_stop`, where a stopping rule sees them in the order of their making.
-  Only the confidences of greedy chains, which involve no draw, also affect later plans.
+  draw: earlier acceptance, earlier timings, and the number of requests. Every round has fresh random numbers.
+- Only the confidences of greedy chains, which involve no draw, affect later plans.
 - With a MoE target, the time of a pass reveals something about its tokens, rejected drafts included. That time is
   learned after the pass, and a round keeps the times with which it was planned. So it affects only later rounds.
 
-Since the machine's timings enter, two runs choose different depths. A seeded text of the ratio mode then differs
-between runs, although its distribution is the same. Texts of the match and greedy modes do not depend on the depth.
+Depths depend on timings, so under rejection sampling a seeded text differs between runs, although its distribution is
+the same. Texts of the match and greedy acceptance modes do not depend on the depth.
 
 Source: DSpark paper 2607.05147, section 5: throughput, with past rounds in place of confidences.
 """
@@ -58,21 +54,19 @@ MAX_PLAN_AGE_STEPS = 8
 """The number of steps for which the same requests reuse a plan. One step changes the estimates little, and planning
 takes 3 % of a small model's step."""
 MAX_CACHED_PLANS = 2
-"""The number of plans that are kept for reuse: one for each request group."""
+"""The number of plans that are kept for reuse: one for each of the two groups of `request_groups`."""
 EXPENSIVE_VERIFICATION_SHARE = 0.3
-"""Verification is expensive if one draft for each request lengthens a step by more than this share. Only long lookup
-drafts pay then."""
+"""Verification counts as expensive if one draft for each request lengthens a step by more than this share."""
 CHEAP_DRAFTING_SHARE = 0.25
 """A draft model's drafts are cheap if making them takes less than this share of the time for verifying them."""
 QUICK_DRAFT_SHARE = 0.1
-"""A greedy chain that ends by itself gets the full depth if a draft takes less than this share of a plain step."""
+"""A drafter may choose the depth itself only if one draft takes less than this share of a step without drafts."""
 DOUBTFUL_SURVIVAL = 0.25
-"""A drafter that extends a chain whose survival is below this does not count as ending its chains by itself."""
+"""A drafter that keeps drafting when the survival is below this is not trusted to choose the depth itself."""
 EARLY_STOP_GAIN_DRAFTS = 2.0
-"""What the early stop saves for each request, in units of the time to verify a draft, as found in simulations. Where a
-change of the batch's size costs more, the size is held instead."""
+"""The time that the early stop saves per request, in units of the time to verify a draft, as found in simulations."""
 HELD_SIZE_MARGIN = 0.04
-"""The share by which another size must promise to be faster than the held one. Estimates differ that much by chance."""
+"""The expected speedup that is needed to leave a held batch size. Estimates differ that much by chance."""
 
 
 @dataclass(slots=True)
@@ -80,9 +74,9 @@ class StepTiming:
     """The measurements of one engine step, from which the planner learns."""
 
     batch_tokens: int
-    """The anchors and drafts of the decoding requests."""
+    """The tokens of the decoding requests in the pass: the last committed token of each, and all drafts."""
     committed_tokens: int
-    """The tokens that would each have taken a step without drafts, so not the tokens that a grammar forces."""
+    """The tokens that the step has committed, except those that a grammar forces, which need no step anyway."""
     verify_s: float
     sample_s: float
     draft_s: float | None
@@ -119,6 +113,7 @@ class CachedPlan:
     """The arguments and the result of `DepthPlanner.plan`, which are kept for reuse."""
 
     limits: Mapping[int, tuple[Lane, int]]
+    """The acceptance mode and the maximum depth, by slot."""
     batch_tokens: int
     depths: dict[int, int]
     expected_tokens: dict[int, list[float]]
@@ -128,10 +123,7 @@ class CachedPlan:
 
 @dataclass(slots=True)
 class LoadStats:
-    """The measurements for one *load*.
-
-    That is a number of requests within a power of two, a set of acceptance modes, and whether any has a grammar.
-    """
+    """The measurements for one *load*, which is a class of similar batches. `DepthPlanner._loads` has the key."""
 
     account: DraftAccount
     draft_times: DraftTimes = field(default_factory=DraftTimes)
@@ -142,7 +134,7 @@ class LoadStats:
     costs: DepthCosts | None = None
     held_size: int = 0
     """The batch tokens of the last plan that was made while the size was held."""
-    chains_end_in_doubt: bool = False
+    drafter_stops_early: bool = False
     """Whether the drafter has been seen to end unlikely chains by itself. It is set only for a lone greedy request."""
 
 
@@ -151,10 +143,10 @@ class DepthPlanner:
 
     Args:
         depth: the most drafts that the drafter can propose.
-        max_batch_tokens: the most anchors and drafts that one pass can have.
+        max_batch_tokens: the most tokens that one verification pass can have.
         measure: times a forward pass over a number of tokens. See `make_forward_timer` and `change_target`.
-        in_passes: whether the drafter is autoregressive, so that each draft takes it a pass.
-        even_passes: whether the target's passes take the same time for any tokens, which is not so with MoE.
+        in_passes: whether the drafter is autoregressive, so that each draft needs a forward pass of the drafter.
+        even_passes: whether the time of a target pass depends only on its size, which is not so with MoE.
         reuses_graph: whether a change of the batch's size slows the target's next passes.
         verifies_separately: whether each request with drafts takes the target a pass of its own.
     """
@@ -224,7 +216,7 @@ class DepthPlanner:
             plans.clear()
             return dict.fromkeys(limits, 0)
         if len(plans) > 1 and plans[1].limits.keys() == limits.keys():
-            plans.reverse()  # the other request group is up
+            plans.reverse()  # it is the other request group's turn
         plan = plans.pop(0) if plans and plans[0].limits.keys() == limits.keys() else None
         max_age = min(self._load.timed_rounds, MAX_PLAN_AGE_STEPS)  # each of the first rounds changes the estimates
         if plan and plan.age_steps < max_age and plan.batch_tokens == batch_tokens and plan.limits == limits:
@@ -237,7 +229,7 @@ class DepthPlanner:
         return plan.depths
 
     def plan_ahead(self) -> None:
-        """Renew the costs and an expired plan. Call this while a worker drafts, so that the next STEP need not wait."""
+        """Renew the costs and an expired plan. Call this while a worker drafts, when the engine would only wait."""
         if self._plans:
             requests = len(self._plans[0].limits)
             self.profile().rebuild_ahead(requests)
@@ -291,34 +283,34 @@ class DepthPlanner:
         return depths
 
     def leaves_depth_to_drafter(self) -> bool:
-        """Return whether a lone greedy request that is planned any drafts should ask for all that it can take.
+        """Return whether a lone greedy request should ask for its maximum depth, if it asks for drafts at all.
 
-        A chain that ends when in doubt grows long only where its drafts are likely to be accepted. A cap from average
-        acceptance would cut just those chains, and at a place that moves with the noise of the timings.
+        A drafter that stops early makes long chains only where they are likely to be accepted. A cap from average
+        acceptance would cut exactly those chains, and at a place that moves with the noise of the timings.
         """
-        if not self._load.chains_end_in_doubt:
+        if not self._load.drafter_stops_early:
             return False
         costs = self._costs(1)
         return not costs.holds_size and costs.drafting.marginal_seconds(1) < QUICK_DRAFT_SHARE * costs.target.seconds(1)
 
     def record_greedy_chain(self, asked: int, confidences: Sequence[float]) -> None:
-        """Learn whether the drafter ends its chains when in doubt, which depends on options of the worker.
+        """Learn whether the drafter ends unlikely chains by itself, which depends on options of the worker.
 
         `asked` is the requested depth, and `confidences` has an entry for each draft that the drafter made.
         """
         if self._decoding_count > 1:
             return
         if prod(confidences[:-1]) < DOUBTFUL_SURVIVAL:
-            self._load.chains_end_in_doubt = False
+            self._load.drafter_stops_early = False
         elif 0 < len(confidences) < asked:
-            self._load.chains_end_in_doubt = True
+            self._load.drafter_stops_early = True
 
     def holds_size(self, requests: int) -> bool:
         """Return whether a round of this many requests is verified whole, including its padding tokens."""
         return self._costs(requests).holds_size
 
     def _add_spare_drafts(self, lane: Lane, depth: int, is_cheap: bool) -> int:
-        """Return how many drafts to ask for, where `depth` drafts pay on average.
+        """Return how many drafts to ask for, given that `depth` is the best number on average.
 
         Further drafts cost a block drafter little, and greedy ones least. Their confidences tell good rounds from bad
         ones, so the early stop verifies them only where they are likely to be accepted. The same goes for a draft

@@ -1,8 +1,7 @@
 """Estimates how long the engine waits for a round of draft tokens, as a function of their number (the *depth*).
 
 A block drafter makes all drafts in one pass, so it takes about the same time for any depth. A draft model takes one
-pass for each draft. A straight line describes both. It is fitted with medians (Theil-Sen), since any round may have
-been held up by something else.
+pass for each draft. A straight line describes both. It is fitted with medians (Theil-Sen), to ignore stalled rounds.
 """
 
 from collections import deque
@@ -32,7 +31,7 @@ class DraftLine(NamedTuple):
         return self.base_s + self.per_draft_s * depth
 
     def marginal_seconds(self, depth: float) -> float:
-        """Return what the drafts themselves take, as far as that is known. A link's round trip is due at any depth."""
+        """Return the time without the intercept, such as a network round trip. Without a measured slope, return all."""
         return self.per_draft_s * depth if self.has_slope else self.seconds(depth)
 
 
@@ -41,6 +40,7 @@ class DraftTimes:
 
     def __init__(self) -> None:
         self._samples: deque[tuple[int, float]] = deque(maxlen=SLOPE_SAMPLES)
+        """The depth and the seconds of each recent round."""
         self._line = DraftLine()
         self._is_fitted = True
 
@@ -63,7 +63,7 @@ class DraftTimes:
         ]
         per_draft_s = max(0.0, median(slopes)) if len(slopes) >= MIN_SLOPE_PAIRS else self._line.per_draft_s
         recent = list(self._samples)[-RECENT_SAMPLES:]
-        # A slope from a slower period would make the intercept negative.
+        # A slope that was measured while the drafter was slower would make the intercept negative.
         per_draft_s = min(per_draft_s, median([seconds / max(1, depth) for depth, seconds in recent]))
         base_s = max(0.0, median([seconds - per_draft_s * depth for depth, seconds in recent]))
         has_slope = self._line.has_slope or len(slopes) >= MIN_SLOPE_PAIRS

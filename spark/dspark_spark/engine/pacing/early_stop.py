@@ -1,27 +1,20 @@
 """Shortens a round's proposals to the drafts that are worth verifying, when depths are adaptive.
 
-A *proposal* is the draft tokens of one request in one round. A *confidence* is the drafter's estimate that a draft is
-accepted if all before it are. A request's *acceptance mode* (`Lane`) is its rule for verifying drafts: *greedy*
-compares argmaxes, *ratio* is rejection sampling, and *match* accepts a draft if it equals the target's own sample.
+A *proposal* is the draft tokens of one request in one round. With each draft, the worker sends a *confidence*: its
+estimate, made before the draw, that the draft is accepted if all before it are. `worth_verifying` runs a stopping rule
+over the confidences. The drafts after the stop are dropped unread, and the next round draws with new random numbers.
 
-With each draft, the worker sends a confidence that it fixed before the draw. `worth_verifying` runs a stopping rule
-over these. The drafts after the stop are dropped unseen, and the worker is told that they were not accepted. The next
-round draws them anew, with other random numbers.
-
-Invariants, which keep the ratio mode exact (see `dspark.sampling.stopping_rules`):
+Invariants, which keep rejection sampling (`Lane.RATIO`) exact (see `dspark.sampling.stopping_rules`):
 
 - No drafted token and no draft distribution influences the stop.
-- Requests with the same seed may share random numbers, so one's confidences could reveal another's drafts.
+- Requests with the same seed may share random numbers, so the confidences of one could reveal the drafts of another.
   The stop applies to only one of these requests. The proposals of the others are verified whole.
-- Step times and load are those of the moment when the drafts were requested. Anything that was learned since could have
-  been learned from a draw.
+- Step times and batch size are those of the moment when the drafts were requested. Later values could depend on a draw.
 
-The match and greedy modes are exact under any rule, so `drop_useless_drafts` may read their tokens before the stop.
+The match and greedy acceptance modes are exact under any rule, so `drop_useless_drafts` may read their tokens.
 
-`within_grammar` runs afterwards, and does read tokens. But it drops a draft in only two cases: the draft would change
-no outcome, or there is no time to compute its grammar mask. The lack of time is known before the draft is read.
-
-This module never draws, and keeps no state.
+`within_grammar` runs after the stop, and does read tokens. But it drops a draft in only two cases: the draft would
+change no outcome, or there is no time to compute its grammar mask. The lack of time is known before the draft is read.
 
 Source: DSpark paper 2607.05147, algorithm 1 and appendix A.
 """
@@ -61,8 +54,10 @@ def cut_proposals(
         else:
             seeds.add(sequence.seed)
             confidences[sequence.slot] = proposal.confidences
-    if len(batch.decoding) == 1 and confidences and sequence.lane is not Lane.RATIO:
-        # These modes may look past an expensive token. In llama.cpp's CPU tiles, three tokens cost as much as four.
+    is_lone_request = len(batch.decoding) == 1
+    if is_lone_request and confidences and sequence.lane is not Lane.RATIO:
+        # These modes may take the best of all depths, and need not stop at the first draft that costs more than it
+        # gains. That matters in llama.cpp's CPU kernels, where three tokens cost as much as four.
         depth = best_budget([survivals(confidences[sequence.slot])], StepLoad(1, batch_tokens), curve)
         return {sequence.slot: proposals[sequence.slot].cut(depth)}
     shortened_proposals = dict(proposals)
@@ -72,9 +67,9 @@ def cut_proposals(
 
 
 def drop_useless_drafts(batch: ForwardBatch, proposals: dict[int, Proposal]) -> dict[int, Proposal]:
-    """Return the proposals by slot, each ending with its last draft that could save a step under a grammar.
+    """Return the proposals by slot, without trailing drafts that save no step, as when a grammar forces them anyway.
 
-    This reads the drafts, so it leaves the proposals of the ratio mode alone.
+    This reads the drafts, so it does not change proposals for rejection sampling.
     """
     useful_proposals = dict(proposals)
     for sequence, _ in batch.decoding:
@@ -91,8 +86,8 @@ def drop_useless_drafts(batch: ForwardBatch, proposals: dict[int, Proposal]) -> 
 def within_grammar(sequence: Request, proposal: Proposal | None) -> Proposal | None:
     """Cut the proposal after its first draft that the grammar forbids, since no rule could accept the later ones.
 
-    That draft stays and is rejected, so that the correction comes from its residual distribution. Once the request's
-    masks are expensive, the proposal ends where they have been computed.
+    That draft stays and is rejected, so that the correction comes from its residual distribution. If the request's
+    grammar masks are expensive, the proposal ends at the last mask that is already computed.
     """
     if proposal is None:
         return None
@@ -111,7 +106,9 @@ def within_grammar(sequence: Request, proposal: Proposal | None) -> Proposal | N
     return proposal
 
 
-def worth_verifying(curve: StepCurve, confidences: Mapping[int, Sequence[float]], load: StepLoad) -> dict[int, int]:
+def worth_verifying(
+    curve: StepCurve, confidences: Mapping[int, Sequence[float]], load_without_drafts: StepLoad
+) -> dict[int, int]:
     """Return how many drafts to verify, by slot. This is algorithm 1 of the DSpark paper.
 
     Whether draft k of a request is verified is decided from c_1 .. c_k, which are functions of the drafts before it,
@@ -120,10 +117,10 @@ def worth_verifying(curve: StepCurve, confidences: Mapping[int, Sequence[float]]
 
     Args:
         confidences: c_1, c_2, .. in [0, 1] of each proposal.
-        load: the step without the drafts that this decides on.
+        load_without_drafts: the step's requests and tokens, without the drafts that this decides on.
     """
     if len(confidences) == 1:
         ((slot, chain),) = confidences.items()
-        return {slot: EarlyStop(curve).depth(chain, load)}
-    depths = admit(EarlyStop(curve), list(confidences.values()), load)
+        return {slot: EarlyStop(curve).depth(chain, load_without_drafts)}
+    depths = admit(EarlyStop(curve), list(confidences.values()), load_without_drafts)
     return dict(zip(confidences, depths, strict=True))

@@ -1,7 +1,6 @@
 """Chooses between one group of decoding requests and two, by measuring which makes more tokens per second.
 
-With two groups, the draft workers work for one half of the requests while the target verifies the other half. A *round*
-drafts and verifies once.
+With two groups, the draft workers draft for one half of the requests while the target verifies the other half.
 
 A *cycle* gives every request one round. Let V(n) be the time to verify and sample n requests, and D the wait for
 drafts. A cycle takes D + V(n) with one group, and max(D, V(n/2)) + V(n/2) with two.
@@ -10,18 +9,16 @@ drafts. A cycle takes D + V(n) with one group, and max(D, V(n/2)) + V(n/2) with 
 - If it costs the same for few tokens as for many, V(n/2) = V(n). Two groups then never win, and lose if D < V(n).
 - Target and drafter may share cores, so that whatever overlaps runs slower.
 
-No formula knows all of this, so both arrangements are tried:
+No formula covers all of this, so both group counts are measured:
 
-- The time per expected token is recorded for the arrangement in use. Now and then a *trial* runs the other one for a
-  few cycles. Each is compared with cycles of the same number of requests, because that number changes all the time.
+- The time per expected token is recorded for the current group count. Now and then a *trial* runs the other count for a
+  few cycles. Each trial cycle is compared with earlier cycles of the same number of requests.
 - A trial ends at once if each of its first cycles is slower. After a failed trial the interval to the next doubles.
 - Two groups are adopted only if they are better by `MARGIN`, and dropped if a single group is better at all.
 - Two groups are not even tried while the wait is a smaller share of the cycle than `MARGIN`, since the wait is all that
   they could save. Where V is known, as with adaptive depths, only the wait beyond 2 V(n/2) - V(n) counts.
 - Each power of two of requests has its own choice. A single request, or requests that cannot draft, form one group.
-- Steps with prefill or lost drafts are not measured, nor are those right after them or after a change of arrangement.
-
-Nothing here changes a text (see `request_groups`).
+- Steps with prefill or lost drafts are not measured, nor are the steps right after them or after a change of count.
 """
 
 import time
@@ -33,11 +30,11 @@ from statistics import median
 MARGIN = 0.03
 """The share of the time per token that two groups must save."""
 WINDOW_CYCLES = 8
-"""The number of cycles of each arrangement that a comparison looks at."""
+"""The number of cycles with each group count that a comparison uses."""
 MIN_CYCLES = 3
 """The fewest cycles from which anything is concluded."""
 MIN_INTERVAL_CYCLES = 32
-"""The number of cycles from a change of arrangement to the next trial."""
+"""The number of cycles from a change of the group count to the next trial."""
 MAX_INTERVAL_CYCLES = 512
 """The longest interval between two trials."""
 MAX_TRIAL_CYCLES = 4 * WINDOW_CYCLES
@@ -57,10 +54,10 @@ class GroupCountTrials:
     _interval_cycles: int = MIN_INTERVAL_CYCLES
     _trial_cycles: int = 0
     _wait_share: float = 0.0
-    _costs: dict[int, deque[float]] = field(default_factory=dict)
+    _baseline_token_s: dict[int, deque[float]] = field(default_factory=dict)
     """The recent seconds per expected token outside of trials, by the number of requests."""
-    _ratios: list[float] = field(default_factory=list)
-    """The cost of each cycle of the trial, divided by the median of the comparable `_costs`."""
+    _trial_time_ratios: list[float] = field(default_factory=list)
+    """The seconds per token of each cycle of the trial, divided by the median of its baseline."""
 
     @property
     def current_groups(self) -> int:
@@ -74,31 +71,31 @@ class GroupCountTrials:
         if self.is_in_trial:
             self._observe_trial_cycle(requests, token_s)
             return
-        self._costs.setdefault(requests, deque(maxlen=WINDOW_CYCLES)).append(token_s)
+        self._baseline_token_s.setdefault(requests, deque(maxlen=WINDOW_CYCLES)).append(token_s)
         self._wait_share += WAIT_WEIGHT * (wait_share - self._wait_share)
         self._cycles_until_trial -= 1
-        has_baseline = len(self._costs[requests]) >= MIN_CYCLES
+        has_baseline = len(self._baseline_token_s[requests]) >= MIN_CYCLES
         if self._cycles_until_trial <= 0 and has_baseline and (self.groups == 2 or self._wait_share > MARGIN):
             self.is_in_trial = True
             self._trial_cycles = 0
-            self._ratios = []
+            self._trial_time_ratios = []
 
     def _observe_trial_cycle(self, requests: int, token_s: float) -> None:
         self._trial_cycles += 1
-        baseline = self._costs.get(requests, ())
+        baseline = self._baseline_token_s.get(requests, ())
         if len(baseline) >= MIN_CYCLES:
-            self._ratios.append(token_s / median(baseline))
-        has_enough = len(self._ratios) >= MIN_CYCLES
-        if len(self._ratios) == WINDOW_CYCLES:
+            self._trial_time_ratios.append(token_s / median(baseline))
+        has_enough = len(self._trial_time_ratios) >= MIN_CYCLES
+        if len(self._trial_time_ratios) == WINDOW_CYCLES:
             threshold = 1 - MARGIN if self.groups == 1 else 1
-            self._end_trial(is_better=median(self._ratios) < threshold)
-        elif (has_enough and min(self._ratios) > 1) or self._trial_cycles == MAX_TRIAL_CYCLES:
+            self._end_trial(is_better=median(self._trial_time_ratios) < threshold)
+        elif (has_enough and min(self._trial_time_ratios) > 1) or self._trial_cycles == MAX_TRIAL_CYCLES:
             self._end_trial(is_better=False)
 
     def _end_trial(self, *, is_better: bool) -> None:
         if is_better:
             self.groups = self.current_groups
-            self._costs.clear()
+            self._baseline_token_s.clear()
             self._interval_cycles = MIN_INTERVAL_CYCLES
         else:
             self._interval_cycles = min(2 * self._interval_cycles, MAX_INTERVAL_CYCLES)
@@ -121,15 +118,15 @@ class GroupChoice:
         self._cycle_steps: list[tuple[int, float, float, float]] = []
         """The requests, expected tokens, seconds and seconds of waiting of each step in the current cycle."""
 
-    def choose(self, drafting: int) -> int:
-        """Return the number of groups for a new step, in which `drafting` requests could get drafts."""
+    def choose(self, drafting_requests: int) -> int:
+        """Return the number of groups for a new step, in which `drafting_requests` requests could get drafts."""
         self._step_start_s = self._now_s()
         self._current_trials = None
         groups = 1
-        if drafting > 1 and self.fixed is None:
-            self._current_trials = self._trials.setdefault(drafting.bit_length(), GroupCountTrials())
+        if drafting_requests > 1 and self.fixed is None:
+            self._current_trials = self._trials.setdefault(drafting_requests.bit_length(), GroupCountTrials())
             groups = self._current_trials.current_groups
-        elif drafting > 1:
+        elif drafting_requests > 1:
             groups = self.fixed or 1
         if groups != self._groups:
             self._groups = groups
@@ -163,10 +160,10 @@ class GroupChoice:
         self._cycle_steps.clear()
         trials.observe(int(requests), seconds / tokens, waited_s / seconds)
 
-    def preferred_groups(self, drafting: int) -> int:
+    def preferred_groups(self, drafting_requests: int) -> int:
         """Return the number of groups that this many drafting requests use outside of trials."""
-        trials = self._trials.get(drafting.bit_length())
-        return trials.groups if trials is not None and drafting > 1 else 1
+        trials = self._trials.get(drafting_requests.bit_length())
+        return trials.groups if trials is not None and drafting_requests > 1 else 1
 
     def forget(self) -> None:
         """Drop all measurements, such as after a change of the link. Call this while no request runs."""

@@ -5,8 +5,8 @@ The planner needs these times to decide how many draft tokens are worth verifyin
 1. At start-up a few sizes are timed on an empty context. The fastest time of each makes the *profile*. If an
    earlier start has stored a profile (`stored_profile`), the sizes are timed only once the server is idle.
 2. One curve is fitted through the profile and the passes of real steps (`curve_fit`).
-3. Sizes that were profiled as far too slow are never planned, so no real step corrects them. Therefore a *spot check*
-   times one of the larger sizes now and then. If that is much faster than the profile says, all sizes are timed again.
+3. A size that was profiled on a busy machine looks slow and is never planned, so no real step corrects it. Therefore a
+   *spot check* times a larger size now and then. If it is much faster than the profile says, all sizes are timed again.
 
 On a GPU, llama.cpp builds a new graph when the size changes, captures it in the second pass of that size, and replays
 it from the third on. For such a target the curve has the times of replays, and a change of size has a cost of its own.
@@ -35,7 +35,7 @@ PROFILED_TEXT = (
 )
 """The text of profiled passes. In a MoE model, one repeated token would reuse the same experts, and look cheap."""
 STEPS_PER_REBUILD = 8
-"""The number of observed steps after which a curve is rebuilt. Each step would be too often for a small model."""
+"""The number of real passes after which a curve is fitted again. Fitting after each pass would slow a small model."""
 STARTUP_BUDGET_S = 0.3
 """The profiling time after which the server starts, once each size has been timed. The rest waits until it is idle."""
 MIN_CHECK_INTERVAL_STEPS = 128
@@ -48,11 +48,11 @@ ASSUMED_NOISE = 0.1
 """The standard deviation of a time as a share of its value, until repeated passes show it. A MoE model's profile always
 has this much, because the tokens of one text happen to share many experts or few."""
 MIN_NOISE = 0.02
-"""The least noise that is believed, however well repeated passes agree."""
+"""The floor on the estimated noise, however well repeated passes agree."""
 NOISE_SAMPLES = 32
 """The number of latest repetitions of a size from which the noise is estimated."""
 KEPT_REBUILDS = 32
-"""The number of latest rebuilds whose real passes are fitted again when the profile has changed."""
+"""The number of latest batches of real passes that are kept, to be fitted again when the profile has changed."""
 PASSES_BEFORE_REPLAY = 2
 """The number of slower passes after a change of size, where the target reuses its graph."""
 
@@ -60,9 +60,9 @@ PASSES_BEFORE_REPLAY = 2
 class PassTimes:
     """The profile of the forward pass, and the fitted curves. `measure` runs a pass of some size, and returns its time.
 
-    The keywords are those of the target's `ModelDescription`. Without `even_passes`, as with MoE, each number of
-    requests has its own curve. The tokens of one request share more experts than those of different requests, so four
-    tokens of four requests say little about four tokens of one.
+    The keywords are those of the target's `ModelDescription`. `even_passes` is False for a MoE model, where each number
+    of requests has its own curve, because the tokens of one request share more experts than those of different
+    requests. `verifies_separately` says that each request with drafts needs its own pass.
     """
 
     def __init__(
@@ -82,16 +82,18 @@ class PassTimes:
         self._reuses_graph = reuses_graph
         self._verifies_separately = verifies_separately
         self._curves: dict[int, _FittedCurve] = {}
+        """The curves by the number of requests."""
         self._recent_sizes = deque([0] * PASSES_BEFORE_REPLAY, maxlen=PASSES_BEFORE_REPLAY)
         self.size_change_s = 0.0
-        """The time that the passes after a change of size lose in all, or 0 unless the target reuses its graph."""
+        """The total time that the slower passes after a change of size lose, or 0 unless the target reuses a graph."""
         sizes = _profile_sizes(min(max_batch_tokens, MAX_PROFILED_TOKENS))
-        # Sweep after sweep, not size after size: a moment in which the machine is busy then spoils no size for good.
+        # All sizes are timed before any is repeated, so a busy moment does not spoil all measurements of one size.
         self._pending_sizes = sizes * SWEEPS
         stored_s = stored.fastest_s if stored else {}
         self._fastest_s = {size: stored_s.get(size, math.inf) for size in sizes}
         self._fastest_before_replay_s = dict.fromkeys(sizes, math.inf)
         self._profile_noise = _Noise()
+        # Spot checks begin with the sizes in the middle of the profiled range.
         larger_sizes = [size for size in sizes if size > 2]
         larger_sizes.sort(key=lambda size: abs(size - MAX_PROFILED_TOKENS // 2))
         self._check_sizes = cycle(larger_sizes or sizes)
@@ -99,7 +101,7 @@ class PassTimes:
         """Whether a spot check, or the sweep that it has caused, should run even though the server is busy."""
         self._steps_since_check = 0
         self._check_interval_steps = MIN_CHECK_INTERVAL_STEPS
-        if math.inf in self._fastest_s.values():
+        if math.inf in self._fastest_s.values():  # some size has no stored time
             spent_s = sum(self._time_next_size() for _ in sizes)
             while self._pending_sizes and spent_s < STARTUP_BUDGET_S:
                 spent_s += self._time_next_size()
@@ -129,7 +131,7 @@ class PassTimes:
             self._check_interval_steps = min(2 * self._check_interval_steps, MAX_CHECK_INTERVAL_STEPS)
 
     def _time_next_size(self) -> float:
-        # The largest size goes first, so that the cold first pass does not make a step without drafts look slow.
+        # This pops the largest size first, so that the cold first pass does not make size 1 look slow.
         size = self._pending_sizes.pop()
         preparation_s = self._prepare_replay(size)
         seconds = self._measure(size)
@@ -139,7 +141,7 @@ class PassTimes:
         return preparation_s + seconds
 
     def _prepare_replay(self, size: int) -> float:
-        """Run the passes after which this size is replayed, if the target needs any. Return their time."""
+        """Run the passes that build and capture this size's CUDA graph, if the target has one. Return their time."""
         return sum(self._measure(size) for _ in range(PASSES_BEFORE_REPLAY)) if self._reuses_graph else 0.0
 
     def _build_profile(self) -> None:
@@ -232,7 +234,7 @@ class _FittedCurve:
         self.restart(fit)
 
     def restart(self, fit: CurveFit) -> None:
-        """Go on from the fit of a new profile, without losing the recent real passes."""
+        """Replace the fit with that of a new profile, and apply the recent real passes to it."""
         self._fit = fit
         for passes in self._batches:
             fit.update(passes, self._noise.estimate())

@@ -1,26 +1,23 @@
 """Overlaps drafting with verification: while one group of requests is verified, the other's drafts are in flight.
 
-A *round* drafts and verifies once, and STEP is the message that asks a worker for its drafts. Their number is the
-*depth*. The *early stop* drops drafts with a low confidence before they are verified.
+With two groups, an engine step first asks the workers (in a STEP message) for the drafts of the group that was
+committed last. Then it collects, verifies and commits the drafts of the other group. So a forward pass hides the wait
+for drafts. A drafter that needs the target's hidden states cannot draft further ahead than this.
 
-With two groups, an engine step sends the STEP message for the group that was committed last. Then it collects, verifies
-and commits the drafts of the other group. So a forward pass hides the wait for drafts, including the round trip. A
-drafter that needs the target's hidden states cannot draft further ahead than this.
-
-A group does not last. It consists of the requests that were asked for drafts together (a `GroupRound`), and ends when
-they are verified. `next_groups` forms the groups anew, which keeps them equal in size as requests come and go.
-`group_choice` decides how many there are.
+A group exists for one round only. It consists of the requests that were asked for drafts together (a `GroupRound`).
+`next_groups` forms the groups anew, which keeps them equal in size. `group_choice` decides how many there are.
 
 Invariants, which make a round the same as it would be with one group:
 
-- A round's number, random keys and distributions belong to its request. With fixed depths nothing else enters.
-- An adaptive depth is planned when the STEP message is sent, from rounds that were verified before. The early stop uses
-  the step curve and the load of that moment. So of all that is drawn meanwhile, it sees only the round's confidences.
-- The number of groups and their members follow from clocks, and from which requests have come and gone. They depend on
-  no unverified draft, because no reply is read before its own step, and a reply's size does not depend on its content.
+- A round's number, random keys and distributions belong to its request. With fixed depths, it depends on nothing else.
+- An adaptive depth is planned when the STEP message is sent, from rounds that were verified before. `early_stop` uses
+  the step times and the batch of that moment, so it learns nothing from the draws of the other group.
+- The number of groups and their members depend only on timings, and on which requests have arrived and ended. They
+  depend on no unverified draft, because no reply is read before its own step, and a reply's size does not depend on
+  its content.
 """
 
-from collections.abc import Sequence as List
+from collections import abc
 from dataclasses import dataclass
 
 from dspark.sampling.stopping_rules import StepCurve
@@ -40,7 +37,7 @@ class GroupRound:
     reasons: dict[int, str]
     """The reason why a request gets no drafts, by slot. These are labels of a metric."""
     replies: DraftRound | None
-    """The place where the drafts arrive, or None if no worker was asked."""
+    """The object that collects the workers' replies, or None if no worker was asked."""
     tokens: float
     """The number of tokens that the round is expected to commit."""
     curve: StepCurve | None
@@ -51,13 +48,13 @@ class GroupRound:
     def drop(self, sequence: Sequence) -> bool:
         """Remove a request that has ended, and release its reply if that has arrived.
 
-        Return whether this drops a proposal that is not yet counted as discarded. Call this before the link hears that
-        the lease is over.
+        Return whether this drops a proposal that the metrics have not yet counted as discarded. Call this before the
+        request's slot on the worker is released.
         """
         if not any(member is sequence for member, _ in self.batch.decoding):
             return False
         has_lookup_draft = any(lookup_draft for member, lookup_draft in self.batch.decoding if member is sequence)
-        self.batch.decoding = [item for item in self.batch.decoding if item[0] is not sequence]
+        self.batch.decoding = [entry for entry in self.batch.decoding if entry[0] is not sequence]
         self.reasons.pop(sequence.slot, None)
         if self.asked.pop(sequence.slot, None) is None or self.replies is None:
             return has_lookup_draft
@@ -67,7 +64,7 @@ class GroupRound:
         return arrived_reply is not None or sequence.slot in self.replies.waiting
 
 
-def next_groups(idle: List[Sequence], in_flight: int, groups: int) -> list[List[Sequence]]:
+def next_groups(idle: abc.Sequence[Sequence], in_flight: int, groups: int) -> list[abc.Sequence[Sequence]]:
     """Return the groups of requests that start a round now.
 
     Neither of two groups gets more than half of all requests. Any further request waits, and joins the other group.

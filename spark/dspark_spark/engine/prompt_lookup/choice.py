@@ -1,11 +1,10 @@
 """Decides which requests take their draft tokens from prompt lookup in place of a draft worker, and how many.
 
 Prompt lookup continues an n-gram match. Its drafts cost nothing to make, but each lengthens the target's pass.
-The number of a request's drafts in a round is its *depth*. Requests are identified by their slots.
-
+An *offer* is the drafts that prompt lookup has for a request, and *depth* is the number of drafts that are used.
 A draft's *survival* is the probability that it and all drafts before it are accepted.
 
-Invariant: every input was fixed before the round's first draw. They are committed text, past rounds and measured times.
+Invariant: the choice depends only on committed text, past rounds and measured times, and on no draw of this round.
 """
 
 from collections.abc import Iterator, Mapping
@@ -19,9 +18,9 @@ from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.prompt_lookup.proposer import LookupDrafts
 
 MIN_SURVIVAL = 0.15
-"""The survival below which a draft is not considered. It also costs sampling, and a copy of its hidden states."""
+"""The survival below which a draft is not considered, since it also costs sampling and a copy of its hidden states."""
 MIN_SURVIVAL_WITH_WORKER = 0.6
-"""The survival that lookup drafts need to replace a worker's at a fixed depth, where there are no times to go by."""
+"""The survival that lookup drafts need to replace a worker's at a fixed depth, where no step times are measured."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +37,7 @@ class NoLookupBaseline:
     draft_s: float
     """The part of `seconds` that is spent on drafting."""
     penalty_tokens: float = 0.0
-    """The gain that all lookup drafts together must exceed, since they make requests end unevenly (`account`)."""
+    """The gain that all lookup drafts together must exceed. See `STRAGGLER_PENALTY_STEPS` in `pacing.account`."""
     graph_rebuild_s: float = 0.0
     """The time to rebuild the target's CUDA graph, if the batch has neither the planned size nor `last_size`."""
     last_size: int = 0
@@ -63,35 +62,37 @@ def choose_depths_by_gain(offers: Mapping[int, LookupDrafts], baseline: NoLookup
     for slot, offer in offers.items():
         # 1. Estimate the round without any drafts for this request.
         worker_depth, worker_accepted = baseline.drafts.get(slot, (0, 0.0))
-        base_batch_tokens = batch_tokens - worker_depth
-        base_committed = baseline.committed_tokens - worker_accepted
-        base_s = baseline.curve.seconds(base_batch_tokens)
+        other_batch_tokens = batch_tokens - worker_depth
+        committed_without_drafts = baseline.committed_tokens - worker_accepted
+        without_drafts_s = baseline.curve.seconds(other_batch_tokens)
         others_drafting = len(baseline.drafts) - 1 if worker_depth else len(baseline.drafts)
         others_draft_s = baseline.draft_s if others_drafting else 0.0
 
         # 2. Find the gain of the worker's drafts.
         worker_gain = 0.0
         if worker_depth:
-            worker_cost_s = baseline.curve.seconds(batch_tokens) - base_s + baseline.draft_s / len(baseline.drafts)
+            worker_cost_s = (
+                baseline.curve.seconds(batch_tokens) - without_drafts_s + baseline.draft_s / len(baseline.drafts)
+            )
             worker_gain = max(0.0, worker_accepted - baseline_tokens_per_s * worker_cost_s)
 
         # 3. Find the lookup depth with the best throughput. For a single request that may be far above the baseline.
-        # Once a request has changed the size, the others need not pay for the graph's rebuild.
+        # The graph is rebuilt only once, so only the first request that changes the batch size is charged for it.
         target_seconds_for = baseline.target_s if batch_tokens == baseline.batch_tokens else baseline.curve.seconds
         best_tokens_per_s = 0.0
         lookup_depth = 0
         lookup_gain = 0.0
         for depth, accepted in enumerate(accumulate(_survivals(offer, MIN_SURVIVAL)), start=1):
-            seconds = target_seconds_for(base_batch_tokens + depth)
-            tokens_per_s = (base_committed + accepted) / (seconds + others_draft_s)
+            seconds = target_seconds_for(other_batch_tokens + depth)
+            tokens_per_s = (committed_without_drafts + accepted) / (seconds + others_draft_s)
             if tokens_per_s > best_tokens_per_s:
                 best_tokens_per_s = tokens_per_s
                 lookup_depth = depth
-                lookup_gain = accepted - baseline_tokens_per_s * (seconds - base_s)
+                lookup_gain = accepted - baseline_tokens_per_s * (seconds - without_drafts_s)
 
         if lookup_gain > worker_gain:
             depths[slot] = lookup_depth
-            batch_tokens = base_batch_tokens + lookup_depth
+            batch_tokens = other_batch_tokens + lookup_depth
             total_gain += lookup_gain - worker_gain
     return depths if total_gain > baseline.penalty_tokens else {}
 

@@ -1,7 +1,7 @@
-"""The verifier's part in drafting from earlier answers.
+"""Decides which requests may take drafts from each other's finished answers.
 
-Requests share remembered answers only within a *scope*, which is a keyed hash of their cache salt. The verifier names
-the scope for its workers, and may also remember answers itself, for prompt lookup.
+Requests share answers only within a *scope*, which is a keyed hash of their cache salt. The verifier tells its workers
+the scope of each request, and may also remember answers itself, for prompt lookup.
 """
 
 import hashlib
@@ -17,9 +17,9 @@ from dspark_spark.engine.sequence import Sequence
 class EarlierAnswers:
     """Assigns scopes to requests, and owns the verifier's memory of answers.
 
-    `memory` is None if only workers remember. `vocab` is the size of the target's vocabulary, and `target` is its
-    identity. Without a `folder` the scopes are new at each start, so no worker gives this verifier what it learned
-    before. The constructor raises UserError for a folder that cannot be used.
+    `memory` is None if only workers remember answers. `vocab` is the size of the target's vocabulary, and `target`
+    identifies the model. `folder` keeps the answers and the hash key across restarts. Without it, each start has new
+    scopes, so workers use none of their older answers. The constructor raises UserError for an unusable folder.
     """
 
     def __init__(self, memory: AnswerMemory | None, vocab: int, folder: Path | None = None, target: str = "") -> None:
@@ -30,7 +30,7 @@ class EarlierAnswers:
     def begin(self, sequence: Sequence) -> None:
         """Assign the scope of a request that has just got a slot, before any worker hears of it.
 
-        Its salt begins with the digest of its API key, so different keys never share a scope.
+        The cache salt begins with the digest of the request's API key, so different keys never share a scope.
         """
         salt = sequence.request.cache_salt.encode(errors="surrogatepass")
         scope = int.from_bytes(hashlib.blake2b(salt, key=self._secret, digest_size=8).digest())

@@ -1,7 +1,8 @@
 """Finds where the last tokens of a text occur in a source, and follows that match as the text grows.
 
 Prompt lookup drafts the tokens that follow the match. The *text* is a request's tokens, and the *source* is that same
-text or a prediction of the answer. A match *breaks* where the text stops repeating the source.
+text or a prediction of the answer. A match *breaks* where the text stops repeating the source. The text often resumes
+copying near the break, so that area is searched first (a *resync*).
 
 A suffix automaton finds the longest match in time and memory that grow with the source alone: at most two states and
 three transitions a token, whatever it repeats (Blumer et al., "The smallest automaton recognizing the subwords of a
@@ -13,7 +14,7 @@ from collections.abc import Sequence
 RESYNC_TOKENS_BEFORE = 8
 """The number of tokens before the break of a match that are searched for its continuation."""
 RESYNC_TOKENS_AFTER = 96
-"""The number of tokens after the break that are searched. An edit inserts, replaces or deletes a few words or lines."""
+"""The number of tokens after the break that are searched. This covers an edit of a few words or lines."""
 TRUSTED_MATCH_TOKENS = 6
 """The length from which a match shows that the text repeats its source, and is no coincidence."""
 RESYNC_BONUS = 3
@@ -23,31 +24,31 @@ RESYNC_BONUS = 3
 class SuffixAutomaton:
     """An index of all substrings of a growing sequence of tokens.
 
-    A state stands for the substrings that end at the same set of positions, and state 0 for the empty one. The lists
-    have an entry for each state: its transitions, its suffix link, its longest substring's length, and one of its ends.
+    A state stands for the substrings that end at the same set of positions, and state 0 for the empty string. The lists
+    are indexed by state. `_end` has one of those positions, and the suffix link of state 0 is -1.
     """
 
     def __init__(self) -> None:
         self.length = 0
-        self._next: list[dict[int, int]] = [{}]
+        self._transitions: list[dict[int, int]] = [{}]
         self._suffix_link = [-1]
         self._max_length = [0]
         self._end = [0]
-        self._last = 0
+        self._last_state = 0
         """The state that stands for the whole sequence."""
 
     def append(self, token: int) -> tuple[int, int]:
         """Append a token. Return the end and the length of an earlier occurrence of the longest repeated suffix."""
         self.length += 1
-        state = self._last
-        self._last = self._add_state({}, 0, self.length, self.length)
-        while state >= 0 and token not in self._next[state]:
-            self._next[state][token] = self._last
+        state = self._last_state
+        self._last_state = self._add_state({}, 0, self.length, self.length)
+        while state >= 0 and token not in self._transitions[state]:
+            self._transitions[state][token] = self._last_state
             state = self._suffix_link[state]
         if state < 0:
             return 0, 0
         suffix_state = self._split(state, token)
-        self._suffix_link[self._last] = suffix_state
+        self._suffix_link[self._last_state] = suffix_state
         # The latest occurrence is the better guess the next time.
         earlier_end = self._end[suffix_state]
         self._end[suffix_state] = self.length
@@ -58,33 +59,35 @@ class SuffixAutomaton:
 
         Return the new state, the new length of the match, and the position at which the match ends in this sequence.
         """
-        while state and token not in self._next[state]:
+        while state and token not in self._transitions[state]:
             state = self._suffix_link[state]
             length = self._max_length[state]
-        if token in self._next[state]:
-            state = self._next[state][token]
+        if token in self._transitions[state]:
+            state = self._transitions[state][token]
             length += 1
         return state, length, self._end[state]
 
     def _split(self, state: int, token: int) -> int:
         """Return the state whose longest substring is that of `state` plus `token`. Clone one if there is none."""
-        successor = self._next[state][token]
+        successor = self._transitions[state][token]
         length = self._max_length[state] + 1
         if self._max_length[successor] == length:
             return successor
-        clone = self._add_state(dict(self._next[successor]), self._suffix_link[successor], length, self._end[successor])
+        clone = self._add_state(
+            dict(self._transitions[successor]), self._suffix_link[successor], length, self._end[successor]
+        )
         self._suffix_link[successor] = clone
-        while state >= 0 and self._next[state].get(token) == successor:
-            self._next[state][token] = clone
+        while state >= 0 and self._transitions[state].get(token) == successor:
+            self._transitions[state][token] = clone
             state = self._suffix_link[state]
         return clone
 
     def _add_state(self, transitions: dict[int, int], link: int, longest: int, end: int) -> int:
-        self._next.append(transitions)
+        self._transitions.append(transitions)
         self._suffix_link.append(link)
         self._max_length.append(longest)
         self._end.append(end)
-        return len(self._next) - 1
+        return len(self._transitions) - 1
 
 
 class MatchCursor:
@@ -104,10 +107,10 @@ class MatchCursor:
         return self.source[self.position] if self.score and self.position < source_length else None
 
     def advance(self, text: Sequence[int], end: int, source_length: int, longest: tuple[int, int]) -> None:
-        """Follow the text, which has grown by one token to the length `end`.
+        """Move the cursor after the text has grown by one token, to the length `end`.
 
-        The cursor takes the best of three: its current match, a short match near the last break, and the `longest`
-        match anywhere in the source, which is given by its end and its length.
+        The cursor takes the best of three candidates: its current match, a short match near the last break, and
+        `longest`, which is the (end, length) of the longest match anywhere in the source.
         Only the first `source_length` tokens of the source are searched.
         """
         if self.predict(source_length) == text[end - 1]:
@@ -135,7 +138,7 @@ class MatchCursor:
         """Return the end and the length of the longest short match around the break. The nearest wins a tie."""
         source = self.source
         window_start = max(0, break_position - RESYNC_TOKENS_BEFORE)
-        best_candidate = (0, 0, 0)
+        best_candidate = (0, 0, 0)  # the match's length, its negated distance from the break, and its end
         window = source[window_start : min(source_length, break_position + RESYNC_TOKENS_AFTER)]
         offset = -1
         for _ in range(window.count(text[end - 1])):

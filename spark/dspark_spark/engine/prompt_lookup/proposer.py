@@ -1,18 +1,16 @@
 """Makes one request's draft tokens by prompt lookup, and estimates how likely each is to be accepted.
 
-A match's *score* is its length, plus a bonus if it resumes a broken match (see `matches`).
-
-There are three sources: the request's own text, its `prediction` (OpenAI's predicted outputs), and the *recall* of
-earlier answers within its *scope*, which is the set of requests that may share answers.
+Drafts come from three sources: the request's own text, its `prediction` (OpenAI's predicted outputs), and earlier
+answers (`AnswerRecall`) of the same *scope*, which is the set of requests that may share answers.
 
 Every committed token shows whether a match would have predicted it, whether or not it was drafted. Each request learns
-its probabilities from that. So they follow its temperature and its task, and no round is spent on exploring.
+its acceptance probabilities from that, by the *score* of the match, which is roughly its length (see `matches`).
 
 Invariants:
 
 - Everything here is a function of committed tokens. So a lookup draft is known before the round's first draw, its draft
   distribution has a single entry, and it is exact in every acceptance mode.
-- The text of one request drafts for another only through `recall_from`.
+- The text of one request gives drafts to another request only through `recall_from`.
 """
 
 from bisect import bisect_right
@@ -37,14 +35,14 @@ MAX_INDEXED_TOKENS = 2048
 MAX_HASHED_TOKENS = 8 * MAX_INDEXED_TOKENS
 """The number of n-grams that one call of `may_have_long_match` hashes, which is much cheaper than indexing."""
 RETRY_ROUNDS = 3
-"""The number of rounds for which the search goes on after a long match has broken, although any new match is short."""
+"""The number of rounds for which `may_have_long_match` stays true after a long match has ended."""
 MIN_PREDICTED_RUN = 3
-"""The number of consecutive matching tokens from which they count as having come from the prediction."""
+"""The number of consecutive tokens that must match the prediction to count as accepted prediction tokens."""
 COMPARED_DRAFTS = 4
-"""The number of leading drafts by which an offer from earlier answers is compared with one from the request."""
+"""The number of leading drafts that decide between the drafts from earlier answers and those from the request."""
 MIN_RECALL_PROBABILITY = 0.5
-"""The probability from which drafts from earlier answers are considered. It applies to the first draft or, if they
-compete with a worker, to the first `TRUSTED_MATCH_TOKENS` together."""
+"""The minimum probability of drafts from earlier answers. It applies to the first draft or, if a worker could draft
+instead, to the first `TRUSTED_MATCH_TOKENS` drafts together."""
 
 
 class LookupDrafts(NamedTuple):
@@ -55,7 +53,7 @@ class LookupDrafts(NamedTuple):
     """The probability that each draft is accepted if those before it are. They are computed lazily."""
 
 
-class _Source:
+class _ScoredSource:
     """A cursor into one source, and how often its predictions have been correct, by the score of the match."""
 
     def __init__(self, cursor: MatchCursor, max_score: int) -> None:
@@ -83,16 +81,16 @@ class _Source:
 
 
 class PredictionCursor:
-    """Follows an answer through the text that the client has predicted. At first it expects that text's beginning."""
+    """Tracks where the answer is within the text that the client has predicted, starting at that text's beginning."""
 
     def __init__(self, predicted: Sequence[int], text: list[int], prompt_length: int) -> None:
-        self.source = _Source(MatchCursor(predicted, score=TRUSTED_MATCH_TOKENS), SCORE_BUCKETS[-1])
+        self.source = _ScoredSource(MatchCursor(predicted, score=TRUSTED_MATCH_TOKENS), SCORE_BUCKETS[-1])
         self._predicted = predicted
         self._text = text
         self._prompt_length = prompt_length
         self._followed_tokens = prompt_length
         self._index = SuffixAutomaton()
-        self._state = 0
+        self._automaton_state = 0
         self._match_length = 0
         self._appeared_positions: set[int] = set()
         """The positions of the prediction whose tokens have appeared in the answer."""
@@ -115,11 +113,15 @@ class PredictionCursor:
             token = self._text[self._followed_tokens]
             self._followed_tokens += 1
             self.source.learn(token, len(predicted))
-            self._state, self._match_length, position = index.follow(self._state, self._match_length, token)
+            self._automaton_state, self._match_length, position = index.follow(
+                self._automaton_state, self._match_length, token
+            )
             cursor.advance(self._text, self._followed_tokens, len(predicted), (position, self._match_length))
-            run = min(cursor.matched, self._followed_tokens - self._prompt_length)
-            if run >= MIN_PREDICTED_RUN or run == cursor.position:
-                self._appeared_positions.update(range(cursor.position - min(run, MIN_PREDICTED_RUN), cursor.position))
+            run_length = min(cursor.matched, self._followed_tokens - self._prompt_length)
+            # A shorter run counts too if it starts at the prediction's first token.
+            if run_length >= MIN_PREDICTED_RUN or run_length == cursor.position:
+                new_start = cursor.position - min(run_length, MIN_PREDICTED_RUN)
+                self._appeared_positions.update(range(new_start, cursor.position))
 
     def counts(self) -> tuple[int, int]:
         """Return how many predicted tokens have appeared in the answer, and how many not, whatever was drafted.
@@ -133,7 +135,7 @@ class PredictionCursor:
 
 
 class _RecallSource:
-    """Follows an answer through the earlier ones of its scope."""
+    """Continues a request's answer from the earlier answers of its scope."""
 
     def __init__(self, recall: AnswerRecall, scope: int, text: list[int], prompt_length: int, depth: int) -> None:
         self._recall = recall
@@ -152,10 +154,12 @@ class _RecallSource:
         return self._path
 
     def is_likely(self, count: int) -> bool:
+        """Return whether there are `count` drafts whose joint probability is at least `MIN_RECALL_PROBABILITY`."""
         probabilities = self.path()[1][:count]
         return len(probabilities) == count and prod(probabilities) >= MIN_RECALL_PROBABILITY
 
     def finish(self) -> None:
+        """Add the finished answer to the earlier answers."""
         self._recall.learn(self._update_answer())
 
     def _update_answer(self) -> AnswerInProgress:
@@ -180,7 +184,7 @@ class LookupProposer:
         self._prompt_length = prompt_length
         self._prediction = prediction
         self._text_source = (
-            _Source(MatchCursor(text), settings.max_match_tokens) if settings.searches_request_text else None
+            _ScoredSource(MatchCursor(text), settings.max_match_tokens) if settings.searches_request_text else None
         )
         self._index = SuffixAutomaton()
         self._ngram_hashes: set[int] = set()
@@ -198,7 +202,7 @@ class LookupProposer:
         if self._recall_source is not None:
             self._recall_source.finish()
 
-    def catch_up(self) -> list[_Source]:
+    def catch_up(self) -> list[_ScoredSource]:
         """Index new tokens. Return the sources that are up to date and usable, with the prediction first."""
         ready_sources = [self._prediction.source] if self._prediction and self._prediction.catch_up() else []
         if self._text_source is None:
@@ -263,7 +267,7 @@ class LookupProposer:
         ]
         if not ready_sources or not limit:
             return None
-        source = max(ready_sources, key=_Source.probability)
+        source = max(ready_sources, key=_ScoredSource.probability)
         cursor = source.cursor
         depth = min(limit, self._settings.depth)
         if source is self._text_source and self._settings.drafts_per_token is not None:
