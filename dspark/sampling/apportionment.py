@@ -34,7 +34,7 @@ def softmax64(logits: NDArray[np.floating], temperature: float = 1.0) -> Float64
     """
     weights: Float64s = np.subtract(logits, logits.max(), dtype=np.float64)
     if temperature != 1.0:
-        cool(weights, temperature)
+        apply_temperature(weights, temperature)
     exponentiate(weights)
     weights /= weights.sum()
     return weights
@@ -43,13 +43,13 @@ def softmax64(logits: NDArray[np.floating], temperature: float = 1.0) -> Float64
 def softmax64_rows(logits: NDArray[np.floating], temperatures: Float64s) -> Float64s:
     """Return the ``softmax64`` of every row of logits[rows, n] at that row's temperature > 0, bit for bit."""
     weights: Float64s = np.subtract(logits, logits.max(axis=1, keepdims=True), dtype=np.float64)
-    cool(weights, temperatures[:, np.newaxis])
+    apply_temperature(weights, temperatures[:, np.newaxis])
     exponentiate(weights)
     weights /= weights.sum(axis=1, keepdims=True)
     return weights
 
 
-def cool(shifted: Float64s, temperature: float | Float64s) -> None:
+def apply_temperature(shifted: Float64s, temperature: float | Float64s) -> None:
     """Divide logits whose maximum is 0 by a positive temperature, in place. An overflow correctly gives ``-inf``."""
     with np.errstate(over="ignore"):
         np.divide(shifted, temperature, out=shifted)

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from dspark.native import kernels
 from dspark.sampling.apportionment import allocate, softmax64
-from dspark.sampling.dyadic import check_array, check_draft, greedy_row, wire_counts
+from dspark.sampling.dyadic import check_array, check_draft, greedy_row, probabilities_to_counts
 from dspark.sampling.row import MASS, Float32s, Int32s, Int64s, ProposalRow, RowError, RowFault, refuse_where
 
 
@@ -97,7 +97,7 @@ def validate_dense_reply(tokens: Int32s, q: Float32s, vocab: int, depth: int) ->
 
 
 def _validate_in_numpy(tokens: Int32s, q: Float32s, vocab: int) -> list[ProposalRow]:
-    counts = wire_counts(q)
+    counts = probabilities_to_counts(q)
     columns = np.arange(q.shape[1])
     refuse_where((counts != 0) & (columns >= vocab), RowFault.PADDING, "padding")
     refuse_where(counts.sum(axis=1) != MASS, RowFault.WRONG_SUM, "q")

@@ -15,12 +15,12 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from dspark.sampling.exponential import EXPONENT_SHIFT, LOWEST, reduced
+from dspark.sampling.exponential import EXPONENT_SHIFT, LOWEST, reduce_range
 from dspark.sampling.row import MASS
 
 _LEAF = 128
 _LANES = 8
-"""The shape of numpy's sum, which halves an array down to `_LEAF` values and adds those in `_LANES` partial sums."""
+"""The order of numpy's sum, which halves an array down to `_LEAF` values and adds those in `_LANES` partial sums."""
 
 
 def define_rows(logits: Tensor) -> Tensor:
@@ -72,7 +72,7 @@ def draw(places: Tensor, counts: Tensor, words: Tensor) -> Tensor:
 
 def _exponentials(values: Tensor) -> Tensor:
     """Return ``exponential.exponentiate`` of the values, bit for bit."""
-    series, shifted = reduced(values.clamp(min=LOWEST))
+    series, shifted = reduce_range(values.clamp(min=LOWEST))
     bits: Tensor = series.view(torch.int64) + (shifted.view(torch.int64) << EXPONENT_SHIFT)
     return bits.view(torch.float64).masked_fill_(values < LOWEST, 0.0)
 

@@ -30,7 +30,7 @@ from dspark.native import kernels
 from dspark.sampling.apportionment import (
     allocate,
     allocate_rows,
-    cool,
+    apply_temperature,
     softmax64,
     softmax64_rows,
     top_indices,
@@ -64,18 +64,18 @@ __all__ = [
     "RowError",
     "RowFault",
     "allocate",
+    "apply_temperature",
     "check_array",
     "check_draft",
-    "cool",
     "draw",
     "greedy_row",
     "pack_rows",
+    "probabilities_to_counts",
     "softmax64",
     "sparse_row",
     "sparse_rows",
     "top_indices",
     "validate_reply",
-    "wire_counts",
 ]
 
 # FP32 bit patterns, compared as unsigned integers.
@@ -282,7 +282,7 @@ def _read_reply(tokens: Int32s, entries: Int32s, ids: Int32s, q: Float32s, vocab
     support = ids.shape[1]
     refuse_where((entries < 1) | (entries > support), RowFault.ENTRIES, "entries")
     is_entry = np.arange(support) < entries[:, None]
-    counts = wire_counts(q)
+    counts = probabilities_to_counts(q)
     refuse_where(~is_entry & ((counts | ids) != 0), RowFault.PADDING, "padding")
     refuse_where(is_entry & (counts == 0), RowFault.ZERO_COUNT, "q")
     refuse_where(counts.sum(axis=1) != MASS, RowFault.WRONG_SUM, "q")
@@ -307,7 +307,7 @@ def check_array(name: str, array: NDArray[Any], dtype: type, shape: tuple[int, .
         raise RowError(RowFault.SHAPE, f"{actual_type}, wanted {np.dtype(dtype)}{list(shape)}")
 
 
-def wire_counts(q: Float32s) -> Int64s:
+def probabilities_to_counts(q: Float32s) -> Int64s:
     """Convert received probabilities to counts. Raises RowError unless each is a count / 2**24."""
     bits = np.ascontiguousarray(q).view(np.uint32)
     if bits.max(initial=0) > _ONE_BITS:

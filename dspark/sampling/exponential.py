@@ -52,13 +52,13 @@ def exponentiate(values: Float64s) -> None:
 
 
 def _exponentials(values: Float64s) -> Float64s:
-    series, shifted = reduced(np.maximum(values, LOWEST))
+    series, shifted = reduce_range(np.maximum(values, LOWEST))
     bits = series.view(np.uint64) + (shifted.view(np.uint64) << np.uint64(EXPONENT_SHIFT))
     exponentials: Float64s = np.where(values < LOWEST, 0.0, bits.view(np.float64))
     return exponentials
 
 
-def reduced(x: Any) -> tuple[Any, Any]:
+def reduce_range(x: Any) -> tuple[Any, Any]:
     """Split x into n * ln 2 + r, so that exp(x) = 2**n * exp(r). ``x`` is an FP64 array of numpy or torch.
 
     Return exp(r), and a float whose lowest bits are n. The caller adds those to the exponent of exp(r).

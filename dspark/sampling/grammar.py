@@ -49,23 +49,19 @@ class GrammarState(Protocol):
         A grammar that is complete allows the ids that end the text. All False means that no token can follow. The
         request then fails, and never continues without its grammar. Raises GrammarError at a parser's limits.
         """
-        ...
 
     def after(self, token: int) -> GrammarState:
         """Return the state one token later. Raises GrammarError for a token that is not allowed here."""
-        ...
 
     @property
     def costly(self) -> bool:
         """Whether this request's masks have lately been too slow to compute on the engine's thread."""
-        ...
 
     def prepare(self) -> bool:
         """Begin to compute the mask, and return whether ``allowed`` can answer without waiting.
 
         If not, a background thread is computing it, and no other state of this sequence may be used meanwhile.
         """
-        ...
 
 
 class CompiledGrammar(GrammarState, Protocol):
@@ -74,7 +70,6 @@ class CompiledGrammar(GrammarState, Protocol):
     @property
     def gaps(self) -> SchemaGaps:
         """The keywords of the JSON schemas that the grammar does not enforce."""
-        ...
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -121,7 +121,7 @@ def verify_rounds(logits: ShardedLogits, rounds: Sequence[ShardedRound]) -> list
     last_spans = {
         index: ReadSpan(round_.first_row + verdict.accepted, verdict.token)
         for index, (round_, verdict) in enumerate(zip(rounds, verdicts, strict=True))
-        if verdict is not None and round_.first_row + verdict.accepted in rows.in_spans
+        if verdict is not None and round_.first_row + verdict.accepted in rows.rows_in_spans
     }
     rows.refine(list(last_spans.values()))
     for index in last_spans:
@@ -158,7 +158,7 @@ class _TargetRows:
     """What rank 0 has learned about the tickets of a pass's rows."""
 
     def __init__(self, logits: ShardedLogits) -> None:
-        self.in_spans: set[int] = set()
+        self.rows_in_spans: set[int] = set()
         """The rows whose tickets are known only as the sums of spans."""
         self._logits = logits
         self._tickets_by_row: dict[int, list[tuple[Int64s, Int64s]]] = {}
@@ -209,7 +209,7 @@ class _TargetRows:
         for row, spans in self._ask(queries).items():
             if spans is not None:
                 self._tickets_by_row[row] = [spans]
-                self.in_spans.add(row)
+                self.rows_in_spans.add(row)
 
     def refine(self, queries: Sequence[ReadSpan]) -> None:
         """Replace the sums of these spans by the tickets of their tokens."""

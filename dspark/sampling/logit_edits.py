@@ -42,11 +42,9 @@ class TokenBan(Protocol):
 
     def banned(self) -> Sequence[int]:
         """Return the ids that must not come next."""
-        ...
 
     def after(self, token: int) -> TokenBan | None:
         """Return the state after one more token, or None once nothing more will be banned."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +98,6 @@ class LogitEdits:
 
     @property
     def penalises(self) -> bool:
-        """Whether a penalty is set, so that the tokens must be counted."""
         return (self.presence_penalty, self.frequency_penalty, self.repetition_penalty) != (0, 0, 1)
 
     @property

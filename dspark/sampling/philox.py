@@ -68,7 +68,6 @@ def block(c0: int, c1: int, c2: int, c3: int, k0: int, k1: int) -> tuple[int, in
 
 
 def upper24(words: tuple[int, int, int, int]) -> int:
-    """Return the upper 24 bits of the first output word."""
     return words[0] >> 8
 
 

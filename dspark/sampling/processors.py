@@ -27,7 +27,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.native import kernels, portable_math
-from dspark.sampling.dyadic import Float32s, Float64s, Int64s, cool, softmax64, top_indices
+from dspark.sampling.dyadic import Float32s, Float64s, Int64s, apply_temperature, softmax64, top_indices
 from dspark.sampling.exponential import exponentiate
 from dspark.sampling.logit_edits import EditState, PolicyError
 from dspark.sampling.tickets import one_hot_tickets, target_tickets, tickets_from_weights
@@ -177,7 +177,7 @@ def scale_logits(logits: Float32s | Float64s, peak: float | np.floating, tempera
     # Shift before dividing: a tiny temperature would overflow otherwise.
     scaled: Float64s = np.subtract(logits, peak, dtype=np.float64)
     if temperature != 1.0:
-        cool(scaled, temperature)
+        apply_temperature(scaled, temperature)
     return scaled
 
 
@@ -250,7 +250,6 @@ def _survivor_values(survivors: Indices | None, values: Values) -> Values:
 
 
 def _select_survivors(survivors: Indices | None, chosen: Indices) -> Indices:
-    """Return the ids of the survivors at the indices ``chosen``."""
     return chosen if survivors is None else survivors[chosen]
 
 
@@ -260,7 +259,7 @@ def _mask_all_but(logits: Float64s, survivors: Indices) -> Float64s:
     return kept
 
 
-def heavy_tokens(weights: Float64s, top_p: float, vocab: int) -> Indices:
+def nucleus_candidates(weights: Float64s, top_p: float, vocab: int) -> Indices:
     """Return the tokens that a nucleus can contain. The others are too unlikely to matter, even all together."""
     return np.flatnonzero(weights >= (1 - top_p - _ROUNDING) / (2 * vocab))
 
@@ -274,9 +273,9 @@ def _nucleus(logits: Values, top_p: float) -> Indices:
     weights = np.array(logits, dtype=np.float64)
     exponentiate(weights)
     missing_mass = top_p * weights.sum()
-    heavy_indices = heavy_tokens(weights, top_p, logits.size)
-    logits = logits.take(heavy_indices)
-    weights = weights[heavy_indices]
+    candidate_indices = nucleus_candidates(weights, top_p, logits.size)
+    logits = logits.take(candidate_indices)
+    weights = weights[candidate_indices]
     depths = logits * -_BUCKETS_PER_NAT
     buckets = np.minimum(depths, _LAST_BUCKET, out=depths).astype(np.intp)
     cumulative_mass = np.bincount(buckets, weights=weights).cumsum()
@@ -287,4 +286,4 @@ def _nucleus(logits: Values, top_p: float) -> Indices:
     ranked = cutoff_indices[np.argsort(-logits[cutoff_indices], kind="stable")]
     needed_count = int(weights[ranked].cumsum().searchsorted(missing_mass)) + 1
     nucleus_indices: Int64s = np.concatenate((np.flatnonzero(buckets < cutoff_bucket), ranked[:needed_count]))
-    return heavy_indices.take(nucleus_indices)
+    return candidate_indices.take(nucleus_indices)

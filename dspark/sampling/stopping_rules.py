@@ -73,7 +73,6 @@ class StoppingRule(Protocol):
 
     def admits(self, visible: StoppingRuleInput) -> bool:
         """Return whether to verify this draft. False ends the round of its request."""
-        ...
 
 
 class StepCurve:
@@ -106,11 +105,11 @@ class StepCurve:
         upper_seconds = self._seconds[index]
         return lower_seconds + (upper_seconds - lower_seconds) * (rows - lower_rows) / (upper_rows - lower_rows)
 
-    def plus(self, each_step: Number, each_row: Number) -> StepCurve:
-        """Return a slower curve, which adds `each_step` seconds per step and `each_row` per row. Both are >= 0."""
+    def plus(self, per_step_s: Number, per_row_s: Number) -> StepCurve:
+        """Return a slower curve, which adds `per_step_s` seconds per step and `per_row_s` per row. Both are >= 0."""
         slower_curve = StepCurve.__new__(StepCurve)  # the constructor's sorting and smoothing are not needed
         points = zip(self._rows, self._seconds, strict=True)
-        slower_curve._seconds = [seconds + each_step + each_row * rows for rows, seconds in points]
+        slower_curve._seconds = [seconds + per_step_s + per_row_s * rows for rows, seconds in points]
         slower_curve._rows = self._rows
         slower_curve._speeds = {}
         return slower_curve
@@ -246,7 +245,7 @@ def best_budget(
     load: StepLoad,
     curve: StepCurve,
     draft_seconds: Number = 0,
-    each_position: Number = 0,
+    per_position_s: Number = 0,
 ) -> int:
     """Return the number of drafts, over all requests, with the most expected tokens per second. Ties go to fewer.
 
@@ -256,7 +255,7 @@ def best_budget(
     Args:
         survivals: per request, estimated a_1 >= a_2 >= .. of as many drafts as it could take.
         draft_seconds: what asking for drafts costs a step, however many.
-        each_position: the seconds that each further position of the deepest proposal adds to ``draft_seconds``.
+        per_position_s: the seconds that each further position of the deepest proposal adds to ``draft_seconds``.
     """
     ranked = sorted(
         (-survival, position) for request in survivals for position, survival in enumerate(request, start=1)
@@ -268,7 +267,7 @@ def best_budget(
     for budget, (negated_survival, position) in enumerate(ranked, start=1):
         tokens = tokens - negated_survival
         max_position = max(max_position, position)
-        speed = tokens / (curve.seconds(load.rows + budget) + draft_seconds + each_position * (max_position - 1))
+        speed = tokens / (curve.seconds(load.rows + budget) + draft_seconds + per_position_s * (max_position - 1))
         if speed > max_speed:
             fastest_budget = budget
             max_speed = speed

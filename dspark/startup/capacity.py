@@ -25,7 +25,6 @@ from dataclasses import dataclass, replace
 VERIFIER_SLOTS = 8
 """The default of a verifier's `--slots`, which is its maximum number of running requests."""
 WORKER_SLOTS = 16
-"""The default of a worker's `--slots`."""
 SUFFICIENT_THROUGHPUT_SHARE = 0.95
 """A pool is large enough once it gives this share of the throughput that one worker per session would."""
 MAX_WORKERS_PER_GROUP = 64
@@ -52,7 +51,7 @@ class CapacityInputs:
     rtt_ms: float = 0.0
     gbit_s: float = 10.0
     tap_bytes: int = 0
-    support: int = 32
+    support: int = 32  # the number of entries in a draft distribution
     sessions: int = 1
     groups: int = 1
     workers: int = 1
@@ -126,7 +125,7 @@ def acceptance_for(tokens: float, depth: int) -> float:
     return _bisect(lambda acceptance: acceptance_length(acceptance, depth) < tokens, 0, 1)
 
 
-def steady_round(inputs: CapacityInputs) -> RoundTimes:
+def steady_state_round(inputs: CapacityInputs) -> RoundTimes:
     """Return the times of a round in the steady state.
 
     More frequent rounds load the workers more, which makes each round longer. The steady state is the fixed point, at
@@ -186,12 +185,12 @@ def _longest_wait_in_batches(workers: float, busy_probability: float) -> float:
 
 def tok_s(inputs: CapacityInputs) -> float:
     """Return the tokens per second of all sessions together."""
-    return 1000 * inputs.tokens_per_round / steady_round(inputs).total_ms
+    return 1000 * inputs.tokens_per_round / steady_state_round(inputs).total_ms
 
 
 def plan(inputs: CapacityInputs) -> dict[str, float | None]:
     """Return the estimates that `dspark plan --json` prints."""
-    round_times = steady_round(inputs)
+    round_times = steady_state_round(inputs)
     speculative_tok_s = tok_s(inputs)
     target_only_tok_s = 1000 * inputs.sessions / inputs.pass_ms(0)
     tok_s_by_depth = {0: target_only_tok_s}

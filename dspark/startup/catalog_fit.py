@@ -16,13 +16,11 @@ from dspark.startup.plan import MemoryPlan, make_plan
 from dspark.startup.request import MemoryRequest
 
 MIN_CONTEXT_TOKENS = 8192
-"""The shortest context with which a model is suggested."""
 RECOMMENDED_RAM_FRACTION = 0.75
 """The share of the free RAM that the recommended model may need. Its drafter and other programs need the rest."""
 _LONGEST_CONTEXT_REQUEST = MemoryRequest(allows_host_experts=True)
 """A request for the longest context that fits, in which MoE experts may stay in RAM."""
 _SHORTEST_CONTEXT_REQUEST = MemoryRequest(slots=1, max_context=MIN_CONTEXT_TOKENS)
-"""A request for one slot with the shortest suggested context."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -184,7 +184,6 @@ def needs_worker(requested: SpeculativeConfig, target_name: str, target: TargetO
 
 
 def has_mtp_head(target_name: str, target: TargetOutline) -> bool:
-    """Return whether the target has an MTP head that a worker can run."""
     return _find_mtp_head(target_name, target, _say_nothing, revision=None, chosen_separately=True) is not None
 
 
@@ -273,7 +272,6 @@ def _find_mtp_head(
     *,
     chosen_separately: bool,
 ) -> mtp.MtpSpec | None:
-    """Return the target's MTP head, or None if it has no usable head."""
     if finding.may_bundle(mtp.METHOD, target):  # only llama.cpp knows its layout
         return None
     try:

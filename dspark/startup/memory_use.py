@@ -64,7 +64,6 @@ def sum_usage(usages: Sequence[MemoryUsage]) -> MemoryUsage:
 
 
 def gpu_usage(model: Footprint, shape: CacheShape) -> MemoryUsage:
-    """Return what the model takes on all its GPUs together."""
     usage = _usage(model, _gpu_part(model), shape, _gpu_count(model))
     return MemoryUsage(usage.weight_bytes + _moe_cache_bytes(model), usage.kv_bytes)
 
@@ -127,7 +126,6 @@ def _gpu_count(model: Footprint) -> int:
 
 
 def _gpu_part(model: Footprint) -> OffloadedPart:
-    """Return the part of the model that the GPUs hold."""
     if model.offload:
         return model.offload.gpu_part
     return OffloadedPart(model.weight_bytes, 1) if model.on_gpu else OffloadedPart()
@@ -139,7 +137,7 @@ def _usage(model: Footprint, part: OffloadedPart, shape: CacheShape, device_coun
     if part.kv_fraction:  # each device also has a buffer for the attention scores of a micro-batch
         bytes_per_token += device_count * model.score_bytes * model.micro_batch_tokens / DEFAULT_MICRO_BATCH_TOKENS
     # A context that is shorter than the sliding window fills only part of the window's ring buffer.
-    ring_share = 1.0
+    ring_share: float = 1
     if model.ring_positions:
         ring_share = min(shape.max_context, model.max_context, model.ring_positions) / model.ring_positions
     state_bytes = part.kv_fraction * (shape.slots * model.slot_bytes * ring_share + model.spare_bytes)

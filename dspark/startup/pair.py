@@ -68,7 +68,6 @@ class ModelPair:
     """The number of workers on this machine that may run their drafter on llama.cpp."""
     terms: CompanionTerms = ANY_COMPANION
     companion_file: Path | None = None
-    """The companion file that dspark has chosen, if any."""
     encoder: EncoderChoice = field(default_factory=NoImageEncoder)
     """The target's image encoder, or the reason why it has none."""
 

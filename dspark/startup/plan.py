@@ -61,7 +61,6 @@ SAVED_STATES_PER_SLOT = 4
 SLOT_GROWTH_TOLERANCE = 0.1
 """The share by which further slots may grow the KV cache, even if it then exceeds its soft limit."""
 MAX_PREFIX_CACHE_GIB = 8.0
-"""The most RAM that the prefix cache gets by default."""
 
 
 class PlanRanking(NamedTuple):

@@ -203,7 +203,6 @@ class PromptLookupSettings:
     searches_request_text: bool = True
     """Whether the request's prompt and output are searched. Its `prediction` is always followed."""
     min_match_tokens: int = 2
-    """The minimum length of a match, in tokens."""
     max_match_tokens: int = DEPTH_MAX
     """The length beyond which a match counts as no better."""
     drafts_per_token: float | None = None

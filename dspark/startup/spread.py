@@ -25,7 +25,6 @@ def needed_bytes(model: Footprint, request: MemoryRequest) -> float:
 
 
 def find_smallest_shape(model: Footprint, request: MemoryRequest) -> CacheShape:
-    """Return the smallest KV cache that serves the request."""
     if model.cache_grows:  # it takes memory only as it fills, so the requested context need not fit
         request = replace(request, max_context=AUTO)
     return _candidate_shapes(model, request)[-1]

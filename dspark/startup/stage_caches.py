@@ -32,7 +32,7 @@ class CacheSizes:
     """The range of a server's cache sizes, within which they follow the machines that are present."""
 
     smallest: CacheShape
-    """The KV cache that must fit, or the machines count as too small for the target."""
+    """The KV cache that must fit. It can be small, because a cache takes memory only as it fills."""
     preferred: CacheShape
     """The KV cache for which a division of the layers leaves room if it can. It includes any offloaded prefixes."""
     planned: CacheLimits
@@ -149,7 +149,6 @@ def count_held_tokens(spaces: Sequence[CacheSpace], slots: int, *, borrows_margi
 def limit_stage_caches(
     costs: ModelCosts, capacities: Sequence[StageCapacity], all_layers: Sequence[range], sizes: CacheSizes
 ) -> CacheLimits:
-    """Return the limits of the caches on pipeline stages that have these layers."""
     spaces = list_stage_spaces(costs, capacities, all_layers)
     most_tokens = count_most_tokens(costs, capacities, sizes.smallest, sizes.saturating_tokens)
     held_context_tokens = round_context(count_held_tokens(spaces, sizes.smallest.slots), sizes.largest.max_context)

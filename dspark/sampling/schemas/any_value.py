@@ -18,7 +18,7 @@ def allows_any_value(shapes: ShapeGraph, root: ShapeUnion) -> bool:
         if not (arrays and objects and _allows_any_scalar(leaves)):
             return False
         _, member_value = objects[0].others[0]
-        inner_nodes = {arrays[0].rest, member_value}
+        inner_nodes = {arrays[0].other_items, member_value}
         nodes += inner_nodes - seen
         seen |= inner_nodes
     return True
@@ -35,7 +35,7 @@ def _allows_any_scalar(leaves: list[ScalarShape | ArrayShape | ObjectShape]) -> 
 
 def _is_plain_array(array: ArrayShape) -> bool:
     """Return whether only the schema of its items restricts an array."""
-    return not array.first and not array.min_count and array.max_count is None and array.unique is None
+    return not array.prefix_items and not array.min_count and array.max_count is None and array.unique is None
 
 
 def _is_plain_object(shapes: ShapeGraph, shape: ObjectShape) -> bool:

@@ -53,22 +53,22 @@ class ElementWriter(RawWriter):
     def _empty_array(self) -> str:
         return self._empty_object()
 
-    def _members(self, listed: dict[str, ShapeUnion]) -> dict[str, str]:
-        return {name: self._element(name, self._name(node)) for name, node in listed.items()}
+    def _listed_members(self, listed: dict[str, ShapeUnion]) -> dict[str, str]:
+        return {name: self._element(name, self._refer_to(node)) for name, node in listed.items()}
 
-    def _others(self, shape: ObjectShape) -> list[str]:
+    def _unlisted_members(self, shape: ObjectShape) -> list[str]:
         """Return the rules of properties that the schema does not list. Their closing tags may have any key."""
 
         def member(value: ShapeUnion) -> str:
             opening_tag = self._grammar.terminal(f'"<" {self._other_key(shape, _ANY_KEY)} ">"')
             closing_tag_end = self._grammar.terminal(f'/{_ANY_KEY}/ ">"')
-            return f"{opening_tag} {self._name(value)} {closing_tag_end} {self._punctuation['{']}"
+            return f"{opening_tag} {self._refer_to(value)} {closing_tag_end} {self._punctuation['{']}"
 
         return list(map(member, self._other_values(shape)))
 
     def _scalar(self, scalar: ScalarShape) -> list[str]:
         prefix = self._tags.value_end
-        if xml_values.is_multiple(scalar):  # a number with `multipleOf` cannot share a terminal with the prefix
+        if xml_values.has_multiple_of(scalar):  # a number with `multipleOf` cannot share a terminal with the prefix
             return [f"{self._grammar.terminal(scalar.terminal)} {self._empty_object()}"]
         if scalar.values is not None:  # an enum
             return [self._with_end(" | ".join(map(_spellings_terminal, scalar.values)))]
@@ -90,6 +90,5 @@ class ElementWriter(RawWriter):
 
 
 def _spellings_terminal(value: object) -> str:
-    """Return a terminal for all spellings of a scalar value."""
     texts = [value] if isinstance(value, str) else spellings(value)
     return " | ".join(json.dumps(text, ensure_ascii=False) for text in texts)

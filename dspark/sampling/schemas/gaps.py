@@ -9,7 +9,6 @@ class SchemaCheck:
     """A schema that the grammar does not fully enforce, so that each finished text must be validated against it."""
 
     name: str
-    """The `Schema.name`."""
     is_of_arguments: bool
     """Whether it describes the arguments of a tool call, and not the answer."""
     document: str

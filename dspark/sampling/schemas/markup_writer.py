@@ -20,7 +20,7 @@ class MarkupWriter:
         """Return a fixed text in Lark's syntax."""
         return as_lark((text,), self._special)
 
-    def frame(self, pieces: Pieces) -> str:
+    def rule_for(self, pieces: Pieces) -> str:
         """Return the name of a rule for the literal texts and patterns in `pieces`, or "" if there are none."""
         return self._grammar.rule([as_lark(pieces, self._special)]) if pieces else ""
 

@@ -16,12 +16,12 @@ from dspark.sampling.schemas import string_ends, terminals, xml_values
 from dspark.sampling.schemas.markup_writer import MarkupWriter
 from dspark.sampling.schemas.pieces import BREAKS, Pieces, as_lark, lark_string
 from dspark.sampling.schemas.python_values import PythonWriter
-from dspark.sampling.schemas.raw_strings import RawString, not_ending_with, raw_string, within_tags, without
+from dspark.sampling.schemas.raw_strings import RawString, not_ending_with, raw_string, text_between_tags, without
 from dspark.sampling.schemas.references import Path
 from dspark.sampling.schemas.shapes import ArrayShape, ObjectShape, ScalarShape, ShapeGraph, ShapeUnion
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.tags import CDATA_END, CDATA_START
-from dspark.sampling.schemas.writer import GrammarBuilder, JoinedForms, JsonWriter
+from dspark.sampling.schemas.writer import FusedForms, GrammarBuilder, JsonWriter
 from dspark.sampling.schemas.xml_values import ALL_KINDS, WRAPPER_NAME
 from dspark.sampling.schemas.xml_wrapping import choose_parameters
 
@@ -80,19 +80,19 @@ class GemmaWriter(RawWriter):
         quote = as_lark((GEMMA_QUOTE,), dict(self._schema.special))
         return f"{quote} {self._grammar.terminal(body)} {quote}"
 
-    def _members(self, listed: dict[str, ShapeUnion]) -> dict[str, str]:
+    def _listed_members(self, listed: dict[str, ShapeUnion]) -> dict[str, str]:
         """Return each property's rule, in the chat template's alphabetical order, which decides what may come first."""
         keys = {
             name: lark_string(f"{name}:") if re.fullmatch(GEMMA_WORD, name) else f'{self._literal(name)} ":"'
             for name in sorted(listed, key=str.lower)
         }
-        return {name: f"{key} {self._name(listed[name])}" for name, key in keys.items()}
+        return {name: f"{key} {self._refer_to(listed[name])}" for name, key in keys.items()}
 
-    def _others(self, shape: ObjectShape) -> list[str]:
+    def _unlisted_members(self, shape: ObjectShape) -> list[str]:
         def key() -> str:
             return self._grammar.terminal(f'{self._other_key(shape, GEMMA_WORD)} ":"')
 
-        return [f"{key()} {self._name(value)}" for value in self._other_values(shape)]
+        return [f"{key()} {self._refer_to(value)}" for value in self._other_values(shape)]
 
 
 class XmlWriter(RawWriter):
@@ -108,11 +108,11 @@ class XmlWriter(RawWriter):
         assert not isinstance(schema.notation, str)
         self._tags = schema.notation
         self._markup = MarkupWriter(grammar, dict(schema.special))
-        key_start = self._markup.frame((BREAKS, self._tags.key_start))
+        key_start = self._markup.rule_for((BREAKS, self._tags.key_start))
         # The rules that take the place of JSON's signs.
-        self._punctuation = {"{": key_start, ",": key_start, "}": self._markup.frame((BREAKS, *self._tags.closing))}
+        self._punctuation = {"{": key_start, ",": key_start, "}": self._markup.rule_for((BREAKS, *self._tags.closing))}
         self._scalars = _XmlScalars(grammar, schema, self._markup, unenforced)
-        self._slipped_members: dict[str, JoinedForms] = {}
+        self._slipped_members: dict[str, FusedForms] = {}
         container_writer = PythonWriter if self._tags.has_python_values else JsonWriter
         self._container_writer = container_writer(grammar, schema, shapes, unenforced)
         self._kinds = choose_parameters(schema, shapes)
@@ -120,7 +120,7 @@ class XmlWriter(RawWriter):
     def rule(self, root: ShapeUnion) -> str:
         if not self._kinds.is_wrapped:  # otherwise all arguments form one JSON object (see `xml_wrapping`)
             return super().rule(root)
-        [wrapper] = self._members({WRAPPER_NAME: root}).values()
+        [wrapper] = self._listed_members({WRAPPER_NAME: root}).values()
         return self._grammar.rule([f"{self._punctuation['{']} {wrapper} {self._punctuation['}']}"])
 
     def _empty_object(self) -> str:
@@ -132,16 +132,16 @@ class XmlWriter(RawWriter):
             return True
         return bool(others and shape.max_count and super()._has_fixed_order(shape, members, others))
 
-    def _joined_forms(self, item: str) -> JoinedForms | None:
+    def _fused_forms(self, item: str) -> FusedForms | None:
         return self._slipped_members.get(item)
 
-    def _members(self, listed: dict[str, ShapeUnion]) -> dict[str, str]:
+    def _listed_members(self, listed: dict[str, ShapeUnion]) -> dict[str, str]:
         return {
             name: self._member(self._markup.literal(name + self._tags.key_end), node, self._kinds.of(name))
             for name, node in listed.items()
         }
 
-    def _others(self, shape: ObjectShape) -> list[str]:
+    def _unlisted_members(self, shape: ObjectShape) -> list[str]:
         def key() -> str:
             return self._markup.with_end(self._other_key(shape, self._tags.key_pattern), self._tags.key_end)
 
@@ -155,9 +155,9 @@ class XmlWriter(RawWriter):
             self.unenforced += union.unenforced
             for option, (start, parsed_kinds) in product(self._options(union), self._tags.starts(kinds)):
                 if not isinstance(option, ShapeUnion) and (text := self._option_rule(option, parsed_kinds)):
-                    frame = self._markup.frame(start)
+                    frame = self._markup.rule_for(start)
                     alternatives.append(f"{frame} {text}")
-                    if isinstance(option, ScalarShape) and not xml_values.is_multiple(option):
+                    if isinstance(option, ScalarShape) and not xml_values.has_multiple_of(option):
                         scalars.append((frame, option, parsed_kinds))
         member = f"{key} {self._grammar.rule(alternatives)}"
         # Only strings get slips. After any other value, the grammar's mask leads the model to the correct tag.
@@ -167,7 +167,7 @@ class XmlWriter(RawWriter):
             if before_key:
                 before_key_rule = self._grammar.rule(before_key)
                 before_end_rule = self._grammar.rule(before_end) if before_end else ""
-                self._slipped_members[member] = JoinedForms(key, before_key_rule, before_end_rule)
+                self._slipped_members[member] = FusedForms(key, before_key_rule, before_end_rule)
         return member
 
     def _list_slipped_forms(self, scalars: list[tuple[str, ScalarShape, frozenset[str]]], markup: Pieces) -> list[str]:
@@ -183,7 +183,7 @@ class XmlWriter(RawWriter):
         end = self._tags.value_end
         if kinds.isdisjoint(xml_values.kinds_of(option)):
             return ""
-        if isinstance(option, ScalarShape) and not xml_values.is_multiple(option):
+        if isinstance(option, ScalarShape) and not xml_values.has_multiple_of(option):
             body = self._scalars.unquoted(option, kinds)
             if body and self._tags.has_cdata:
                 body = self._scalars.with_cdata(body, option)
@@ -220,7 +220,7 @@ class _XmlScalars:
         body = self._grammar.terminal(self._outside_cdata(body) if tags.has_cdata else body)
         # In each form, the value ends exactly where the parser ends it, so that the schema's keywords hold.
         forms = []
-        for closing in string_ends.inexact_tags(tags):
+        for closing in string_ends.slipped_tags(tags):
             closing_text, closing_tokens = self._markup.split(closing)
             lacks_break = tags.has_own_lines and closing[0] != "\n"
             value = f"({body} & {not_ending_with(_LINE_BREAK)})" if lacks_break else body
@@ -239,7 +239,7 @@ class _XmlScalars:
         """Return whether a scalar's terminal has a negation or an intersection that may rule out all further text."""
         if scalar.conditions is None:
             return scalar.has_bounds
-        string = raw_string(self._schema, scalar, within_tags(self._tags))
+        string = raw_string(self._schema, scalar, text_between_tags(self._tags))
         has_further_negations = kinds != {"string"} or self._tags.has_cdata
         return string.may_end_by_intersection or (bool(string.enforced) and has_further_negations)
 
@@ -250,7 +250,7 @@ class _XmlScalars:
             section_body = self._raw_string(scalar, without(string_ends.cdata_end(self._tags).pieces)).terminal
         else:
             section_body = " | ".join(lark_string(value) for value in scalar.values or () if isinstance(value, str))
-        section_end = as_lark((CDATA_END, string_ends.WHITE_SPACE), {})
+        section_end = as_lark((CDATA_END, string_ends.WHITE_SPACE), special={})
         return f"{plain} | {lark_string(CDATA_START)} ({section_body}) {section_end}" if section_body else plain
 
     def _outside_cdata(self, body: str) -> str:
@@ -263,8 +263,8 @@ class _XmlScalars:
         """
         if scalar.conditions is not None:
             other_kinds = [] if kinds == ALL_KINDS else sorted(kinds - {"string"})
-            exclusions = [f"~{xml_values.look_terminal(kind)}" for kind in other_kinds]
-            return " & ".join([self._raw_string(scalar, within_tags(self._tags)).terminal, *exclusions])
+            exclusions = [f"~{xml_values.terminal_of_kind(kind)}" for kind in other_kinds]
+            return " & ".join([self._raw_string(scalar, text_between_tags(self._tags)).terminal, *exclusions])
         if scalar.values is None:
             return scalar.terminal
         texts = []

@@ -113,7 +113,6 @@ class PartReader:
         return self._parts_by_path[path]
 
     def has_read(self, path: Path) -> bool:
-        """Return whether the subschema at `path` has been read so far."""
         return path in self._parts_by_path
 
     def below(self, part: SchemaConstraint, *steps: str | int) -> Parts:

@@ -11,7 +11,6 @@ GAP = re.compile(r"(?:[ \t]|\n{1,2}[ \t]{0,32})?")
 """The white space inside brackets and after commas. It is bounded, or a model might never stop writing it."""
 COLON = re.compile(": ?")
 BREAKS = re.compile(r"\n{0,2}")
-"""The line breaks that are allowed between tags."""
 
 
 def as_regex(pieces: Pieces) -> str:
@@ -19,7 +18,6 @@ def as_regex(pieces: Pieces) -> str:
 
 
 def lark_string(text: str) -> str:
-    """Return a literal text in Lark's syntax."""
     return json.dumps(text, ensure_ascii=False)
 
 

@@ -42,13 +42,13 @@ class PythonWriter(JsonWriter):
             return terminals.literal(value)
         return f"({terminals.literal(value)} | {lark_string(printed)})"
 
-    def _others(self, shape: ObjectShape) -> list[str]:
+    def _unlisted_members(self, shape: ObjectShape) -> list[str]:
         """Return the rules of the properties that the schema does not list, with keys in either kind of quotes."""
-        json_rules = super()._others(shape)
+        json_rules = super()._unlisted_members(shape)
         if shape.key_rules or not json_rules:
             return json_rules
         key = self._grammar.terminal(_PLAIN_KEY + _excluding([f"'{name}'" for name in shape.listed]))
-        return json_rules + [f"{key} {self._punctuation[':']} {self._name(value)}" for _, value in shape.others]
+        return json_rules + [f"{key} {self._punctuation[':']} {self._refer_to(value)}" for _, value in shape.others]
 
 
 class PythonCallWriter(JsonWriter):
@@ -63,15 +63,15 @@ class PythonCallWriter(JsonWriter):
     def _empty_object(self) -> str:
         return f'{self._punctuation["{"]} ")"'
 
-    def _members(self, listed: dict[str, ShapeUnion]) -> dict[str, str]:
+    def _listed_members(self, listed: dict[str, ShapeUnion]) -> dict[str, str]:
         keys = {name: name if re.fullmatch(PYTHON_WORD, name) else lark_string(name) for name in listed}
         return {name: f"{lark_string(keys[name] + '=')} {self._values.rule(node)}" for name, node in listed.items()}
 
-    def _others(self, shape: ObjectShape) -> list[str]:
+    def _unlisted_members(self, shape: ObjectShape) -> list[str]:
         pairs = self._shapes.unlisted(shape)
         if shape.key_rules:
             # The terminals that enforce the rules on keys match JSON strings, so such a key is quoted.
-            return [f'{self._name(key)} "=" {self._values.rule(value)}' for key, value in pairs]
+            return [f'{self._refer_to(key)} "=" {self._values.rule(value)}' for key, value in pairs]
         word = f'(/{PYTHON_WORD}/{_excluding(list(shape.listed))}) "="'
         return [f"{self._grammar.terminal(word)} {self._values.rule(value)}" for _, value in pairs]
 

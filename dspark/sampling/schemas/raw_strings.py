@@ -54,12 +54,11 @@ def without(*markups: Pieces) -> str:
 
 
 def not_ending_with(markup: Pieces) -> str:
-    """Return the terminal of the texts that do not end with `markup`."""
-    return f"~({_ANY_TEXT} {as_lark(markup, {})})"
+    return f"~({_ANY_TEXT} {as_lark(markup, special={})})"
 
 
 @cache
-def within_tags(tags: Tags) -> str:
+def text_between_tags(tags: Tags) -> str:
     """Return the terminal of the texts that can stand between these XML tags, without ending the string early."""
     intersected_terminals = [without(*(end.pieces for end in string_ends.all_ends(tags)))]
     if first_ends := string_ends.ends_at_start(tags):
@@ -71,7 +70,7 @@ def within_tags(tags: Tags) -> str:
 
 
 def _any_of(markups: Iterable[Pieces]) -> str:
-    return " | ".join(as_lark(markup, {}) for markup in markups)
+    return " | ".join(as_lark(markup, special={}) for markup in markups)
 
 
 def raw_string(schema: Schema, string: ScalarShape, undelimited: str) -> RawString:
@@ -82,7 +81,7 @@ def raw_string(schema: Schema, string: ScalarShape, undelimited: str) -> RawStri
     for path, condition in string.conditions or ():
         body = terminals.raw_condition(condition, enforces_formats=schema.replaces_json)
         # The quote stands for the delimiter. A keyword is enforced only if llguidance can compile the result.
-        if body is not None and not terminals.problem(f'({" & ".join([*intersected_terminals, body])}) "\\""'):
+        if body is not None and not terminals.find_problem(f'({" & ".join([*intersected_terminals, body])}) "\\""'):
             intersected_terminals.append(body)
             enforced += condition.items()
         elif condition:

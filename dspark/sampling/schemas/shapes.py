@@ -27,7 +27,7 @@ from dspark.sampling.schemas.parts import (
 )
 from dspark.sampling.schemas.references import Path
 from dspark.sampling.schemas.source import Schema
-from dspark.sampling.schemas.terminals import IMPOSSIBLE, problem
+from dspark.sampling.schemas.terminals import IMPOSSIBLE, find_problem
 
 _BOUNDS = {
     "minimum": operator.ge,
@@ -77,10 +77,10 @@ class ScalarShape:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ArrayShape:
-    """An array whose leading items match `first`, and all others `rest`. `unique` is the path of any `uniqueItems`."""
+    """An array. `other_items` applies after the `prefix_items`, and `unique` is the path of any `uniqueItems`."""
 
-    first: list[ShapeUnion]
-    rest: ShapeUnion
+    prefix_items: list[ShapeUnion]
+    other_items: ShapeUnion
     min_count: int
     max_count: int | None
     unique: Path | None
@@ -150,7 +150,7 @@ class ShapeGraph:
         """Return whether some finite text satisfies an option, given the nodes in `possible`."""
         possible = self.possible
         if isinstance(option, ArrayShape):
-            min_items = [*option.first, option.rest][: option.min_count]
+            min_items = [*option.prefix_items, option.other_items][: option.min_count]
             return (option.max_count is None or option.min_count <= option.max_count) and possible.issuperset(min_items)
         if isinstance(option, ObjectShape):
             min_count = max(option.min_count, len(option.required))
@@ -297,8 +297,8 @@ class ShapeGraph:
         patterns: dict[str, str | None] = {}
         for part in parts:
             for pattern in part.keywords.get("patternProperties", ()):
-                key = terminals.key_with(pattern)
-                patterns[pattern] = key if problem(key) in ("", IMPOSSIBLE) else None
+                key = terminals.key_matching(pattern)
+                patterns[pattern] = key if find_problem(key) in ("", IMPOSSIBLE) else None
                 if patterns[pattern] is None:
                     unenforced.append((*part.path, "patternProperties"))
         return patterns
@@ -321,7 +321,7 @@ class ShapeGraph:
             if excluded_keys:
                 conditions.append(f"~({' | '.join(excluded_keys)})")
             key = " & ".join(conditions)
-            if not patterns or not problem(key):
+            if not patterns or not find_problem(key):
                 self._key_nodes.append(ShapeUnion([ScalarShape(key)]))
                 yield self._key_nodes[-1], self._value(parts, None, set() if pattern is None else {pattern})
 
@@ -370,7 +370,7 @@ def _matches(pattern: str, text: str) -> bool:
     try:
         return re.search(pattern, text) is not None
     except re.error:  # such as \p{L}, which llguidance knows
-        return not problem(f"{terminals.key_with(pattern)} & {terminals.literal(text)}")
+        return not find_problem(f"{terminals.key_matching(pattern)} & {terminals.literal(text)}")
 
 
 def _fits(value: Any, types: set[str], parts: Parts) -> bool:
@@ -416,7 +416,9 @@ def _scalar(kind: str, parts: Parts, unenforced: list[Path]) -> list[ScalarShape
             exact_range = {"minimum": -_LARGEST_MULTIPLE, "maximum": _LARGEST_MULTIPLE}
             multiples = _enforceable_schema(kind, [exact_range, *clamped_bounds], steps, unenforced)
             body = multiples if "multipleOf" in multiples else body
-    return [] if problem(body) == IMPOSSIBLE else [ScalarShape(body, conditions=conditions, has_bounds=bool(bounds))]
+    return (
+        [] if find_problem(body) == IMPOSSIBLE else [ScalarShape(body, conditions=conditions, has_bounds=bool(bounds))]
+    )
 
 
 def _enforceable_schema(
@@ -424,7 +426,7 @@ def _enforceable_schema(
 ) -> str:
     """Return an inline schema with each condition that llguidance can enforce together with the earlier ones."""
     for path, condition in conditions:
-        if problem(terminals.inline_schema(kind, [*enforced, condition])) in ("", IMPOSSIBLE):
+        if find_problem(terminals.inline_schema(kind, [*enforced, condition])) in ("", IMPOSSIBLE):
             enforced = [*enforced, condition]
         else:
             unenforced.append(path)

@@ -19,7 +19,6 @@ SUBSCHEMA_KEYWORDS = {
     *("items", "prefixItems", "additionalItems", "contains", "additionalProperties", "propertyNames"),
     *("unevaluatedItems", "unevaluatedProperties"),
 }
-"""The keywords whose values are schemas, or lists of schemas."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +26,6 @@ class Schema:
     """A JSON schema, and how it is to be enforced."""
 
     name: str
-    """The name that errors and reports use."""
     source: str
     """The schema as JSON text."""
     strict: bool = False
@@ -37,7 +35,6 @@ class Schema:
     whitespace: str | None = None
     """A regular expression for the white space in an answer, or None for the style of `json.dumps`."""
     notation: Notation = "json"
-    """The notation in which the model writes a call's arguments."""
     special: tuple[tuple[str, int], ...] = ()
     """The text and the id of each special token of that notation."""
     replaces_json: bool = False

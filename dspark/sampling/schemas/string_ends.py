@@ -48,7 +48,7 @@ def exact_ends(tags: Tags) -> list[StringEnd]:
     return [StringEnd((tags.value_end,), (character,)) for character in first_characters]
 
 
-def inexact_tags(tags: Tags) -> list[Pieces]:
+def slipped_tags(tags: Tags) -> list[Pieces]:
     """Return each misspelled or misplaced closing tag, with the white space after it. None contains an exact end."""
     tag = tags.value_end.lstrip("\n")
     misspelled = (tag[:-1], _misspelling(tags))
@@ -80,7 +80,7 @@ def unmistakable_markup(tags: Tags) -> list[Pieces]:
 
 def all_ends(tags: Tags) -> list[StringEnd]:
     """Return the exact ends of a string, and then the ends by a slip."""
-    closings = inexact_tags(tags)
+    closings = slipped_tags(tags)
     return [
         *exact_ends(tags),
         *(StringEnd(closing, following) for closing in closings for following in ((tags.key_start,), tags.closing)),

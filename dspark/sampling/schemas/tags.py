@@ -30,7 +30,6 @@ class Tags:
     has_python_values: bool = False
     """Whether arrays and objects may be written as Python prints them."""
     has_cdata: bool = False
-    """Whether a string may be in a CDATA section."""
     item_key: str = ""
     """The tag name of an array's items, if values nest as in `elements`. `value_end` is then every tag's prefix."""
     outer_end: str = ""

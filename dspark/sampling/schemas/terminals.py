@@ -19,7 +19,7 @@ if TYPE_CHECKING:  # every server imports this module, but only a request with a
 MAX_DIGITS = 20
 """The most digits on each side of the decimal point. It suffices for an int64, and stops a model from writing on."""
 IMPOSSIBLE = "no text matches it"
-"""The result of `problem` for a terminal that is valid but unsatisfiable."""
+"""The result of `find_problem` for a terminal that is valid but unsatisfiable."""
 ANY_KEY = r'/"([^"\\\x00-\x1F\x7F]|\\["\\bfnrt])*"/'
 ANY_STRING = (
     r'/"([^"\\\x00-\x1F\x7F]|\\(["\\\/bfnrt]|u([0-9a-cA-CefEF][0-9a-fA-F]|[dD][0-7])[0-9a-fA-F]{2}'
@@ -80,7 +80,7 @@ def _byte_tokenizer() -> LLTokenizer:
 
 
 @lru_cache(maxsize=4096)
-def problem(body: str) -> str:
+def find_problem(body: str) -> str:
     """Return why a terminal or inline schema is unusable: `IMPOSSIBLE` or llguidance's error. Return "" if it works."""
     from llguidance import LLMatcher, LLParserLimits
 
@@ -94,8 +94,7 @@ def problem(body: str) -> str:
     return IMPOSSIBLE if "Unsatisfiable" in error or "NoExtensionBias" in error else error
 
 
-def key_with(pattern: str) -> str:
-    """Return a terminal for the keys that contain a match of `pattern`."""
+def key_matching(pattern: str) -> str:
     return regex(f'"{_containing(pattern, ".*")}"')
 
 

@@ -2,7 +2,7 @@
 
 The input is the schema's graph of allowed values, from `shapes`. Subclasses in `notations` write XML and other
 syntaxes. A *terminal* is a lexer rule, and a *member* is a key with its value. An object's *listed* properties are
-named in the schema, and its *others* are not.
+those that the schema names.
 
 To let properties come in any order, and none twice, an object's rule has one of llguidance's 64-bit rule parameters,
 with a bit for each property written so far. A larger object has a rule for each *run* of 64 properties, and cannot go
@@ -26,16 +26,16 @@ MAX_PROPERTIES = 4096
 
 _PARAMETER_BITS = 64
 _CALL_PUNCTUATION = {
-    **{sign: as_lark((sign, GAP), {}) for sign in "{[,"},
-    **{sign: as_lark((GAP, sign), {}) for sign in "}]"},
-    ":": as_lark((COLON,), {}),
+    **{sign: as_lark((sign, GAP), special={}) for sign in "{[,"},
+    **{sign: as_lark((GAP, sign), special={}) for sign in "}]"},
+    ":": as_lark((COLON,), special={}),
 }
 """The punctuation of tool calls. It allows various white space, since forbidding a model's habits changes its text."""
 _TOLERATED_KEYWORDS = ("uniqueItems", "oneOf")
 """The keywords that are only validated, even in a strict schema, since generators write them for sets and unions."""
 
 
-class JoinedForms(NamedTuple):
+class FusedForms(NamedTuple):
     """A member's `key`, and the rules for its value fused with the following comma, or with the closing bracket.
 
     XML needs these for strings with a misspelled closing tag. `before_end` is empty if there is no such form.
@@ -59,7 +59,6 @@ class GrammarBuilder:
         self._names_by_body: dict[str, str] = {}
 
     def new_name(self) -> str:
-        """Return a rule name that has not been used yet."""
         self._count += 1
         return f"json_{self._count}"
 
@@ -112,7 +111,7 @@ class JsonWriter:
 
     def rule(self, root: ShapeUnion) -> str:
         """Write all rules that `root` needs, and return the expression that refers to it."""
-        start = self._name(root)
+        start = self._refer_to(root)
         while self._pending:
             node = self._pending.pop()
             alternatives = [text for option in self._options(node) for text in self._alternatives(option)]
@@ -120,7 +119,7 @@ class JsonWriter:
         return start
 
     def _punctuation_bodies(self) -> dict[str, str]:
-        return _CALL_PUNCTUATION if self._schema.arguments else _punctuation(self._schema.whitespace)
+        return _CALL_PUNCTUATION if self._schema.arguments else _answer_punctuation(self._schema.whitespace)
 
     def _scalar(self, scalar: ScalarShape) -> list[str]:
         is_any_string = self._schema.arguments and scalar.conditions == []
@@ -129,14 +128,15 @@ class JsonWriter:
     def _literal(self, value: object) -> str:
         return terminals.literal(value)
 
-    def _members(self, listed: dict[str, ShapeUnion]) -> dict[str, str]:
+    def _listed_members(self, listed: dict[str, ShapeUnion]) -> dict[str, str]:
         return {
-            name: f"{self._literal(name)} {self._punctuation[':']} {self._name(node)}" for name, node in listed.items()
+            name: f"{self._literal(name)} {self._punctuation[':']} {self._refer_to(node)}"
+            for name, node in listed.items()
         }
 
-    def _others(self, shape: ObjectShape) -> list[str]:
+    def _unlisted_members(self, shape: ObjectShape) -> list[str]:
         pairs = self._shapes.unlisted(shape)
-        return [f"{self._name(key)} {self._punctuation[':']} {self._name(value)}" for key, value in pairs]
+        return [f"{self._refer_to(key)} {self._punctuation[':']} {self._refer_to(value)}" for key, value in pairs]
 
     def _empty_object(self) -> str:
         return f'{self._punctuation["{"]} "}}"'
@@ -147,7 +147,7 @@ class JsonWriter:
     def _item(self, value: str) -> str:
         return value
 
-    def _name(self, node: ShapeUnion) -> str:
+    def _refer_to(self, node: ShapeUnion) -> str:
         """Return the expression that refers to a node's rule. A complex node is queued, and written by `rule`."""
         if node not in self._names:
             self.unenforced += node.unenforced
@@ -156,8 +156,8 @@ class JsonWriter:
                 self._names[node] = texts[0]
             elif (
                 isinstance(sole_option, ArrayShape)
-                and not sole_option.first
-                and all(isinstance(option, ScalarShape) for option in sole_option.rest.options)
+                and not sole_option.prefix_items
+                and all(isinstance(option, ScalarShape) for option in sole_option.other_items.options)
             ):
                 self._names[node] = self._grammar.rule(self._array(sole_option))
             else:
@@ -182,28 +182,32 @@ class JsonWriter:
             return self._array(option)
         if isinstance(option, ObjectShape):
             return self._object(option)
-        return [self._name(option)] if isinstance(option, ShapeUnion) else self._scalar(option)
+        return [self._refer_to(option)] if isinstance(option, ShapeUnion) else self._scalar(option)
 
     def _array(self, array: ArrayShape) -> list[str]:
         possible = self._shapes.possible
         punctuation = self._punctuation
-        first = list(takewhile(possible.__contains__, array.first))[: array.max_count]
-        max_count = array.max_count if len(first) == len(array.first) and array.rest in possible else len(first)
+        first = list(takewhile(possible.__contains__, array.prefix_items))[: array.max_count]
+        max_count = (
+            array.max_count if len(first) == len(array.prefix_items) and array.other_items in possible else len(first)
+        )
         empty = [self._empty_array()] if not array.min_count else []
         if max_count == 0:
             return empty
         if array.unique is not None and max_count != 1:
-            values = array.rest.values
+            values = array.other_items.values
             if not first and values is not None and array.min_count <= len(values) <= _PARAMETER_BITS:
                 items: list[tuple[str, list[str]]] = [(self._item(self._literal(value)), []) for value in values]
                 selection = self._selection(items, 0, [], array.min_count, max_count, end="]")
                 return [*empty, f"{punctuation['[']} {selection}"]
             self.unenforced.append(array.unique)
-        names = [self._item(self._name(node)) for node in first or [array.rest]]
+        names = [self._item(self._refer_to(node)) for node in first or [array.other_items]]
         tail = ""
         if max_count is None or max_count > len(names):
             tail = self._repeated(
-                self._item(self._name(array.rest)), array.min_count - len(names), max_count and max_count - len(names)
+                self._item(self._refer_to(array.other_items)),
+                array.min_count - len(names),
+                max_count and max_count - len(names),
             )
         for index in range(len(names) - 1, 0, -1):
             rule = self._grammar.rule([f"{punctuation[',']} {names[index]} {tail}"])
@@ -223,10 +227,10 @@ class JsonWriter:
         if len(listed) > MAX_PROPERTIES:
             raise ValueError(f"an object has {len(listed)} properties: at most {MAX_PROPERTIES} can be enforced")
         empty = [self._empty_object()] if not shape.min_count and not shape.required else []
-        others = self._others(shape)
+        others = self._unlisted_members(shape)
         if shape.max_count == 0 or not (listed or others):
             return empty
-        members = self._members(listed)
+        members = self._listed_members(listed)
         if self._has_fixed_order(shape, members, others):
             other = f"({' | '.join(others)})"
             fixed = list(members.values()) or [other]
@@ -239,7 +243,7 @@ class JsonWriter:
         in_order = len(shape.required) == len(members) and (not self._schema.arguments or len(members) < 2)
         return in_order or shape.min_count > len(members)
 
-    def _joined_forms(self, item: str) -> JoinedForms | None:
+    def _fused_forms(self, item: str) -> FusedForms | None:
         """Return the forms of a member whose value includes the punctuation after it, if it has any."""
         return None
 
@@ -316,7 +320,7 @@ class JsonWriter:
 
         def forms(item: str) -> list[str]:
             plain = f"{item} {rest(self._punctuation[','], self._punctuation[end] if end else '')}"
-            joined = self._joined_forms(item)
+            joined = self._fused_forms(item)
             return [plain, f"{joined.key} {rest(joined.before_comma, joined.before_end)}"] if joined else [plain]
 
         options = []
@@ -349,7 +353,7 @@ def _has_terminal(node: ShapeUnion) -> bool:
     return any(isinstance(option, ScalarShape) and option.values != [None] for option in node.options)
 
 
-def _punctuation(whitespace: str | None) -> dict[str, str]:
+def _answer_punctuation(whitespace: str | None) -> dict[str, str]:
     """Return JSON's punctuation. The default is that of ``json.dumps``, since a model may never stop writing spaces."""
     if whitespace is None:
         return {sign: json.dumps(f"{sign} " if sign in ",:" else sign) for sign in "{}[],:"}

@@ -43,7 +43,9 @@ class ElementType:
     def of_item(self, index: int) -> ElementType:
         """Return the type of the item at `index`, if this element is an array."""
         arrays = (leaf for leaf in self._leaves() if isinstance(leaf, ArrayShape))
-        items = (array.first[index] if index < len(array.first) else array.rest for array in arrays)
+        items = (
+            array.prefix_items[index] if index < len(array.prefix_items) else array.other_items for array in arrays
+        )
         return ElementType(self.shapes, frozenset(items))
 
     def of_key(self, key: str) -> ElementType:
@@ -78,7 +80,7 @@ WRAPPER_NAME = "arguments"
 WRAPPED = ParameterKinds({WRAPPER_NAME: frozenset({"object"})}, is_wrapped=True)
 
 
-def kinds_in(shapes: ShapeGraph) -> ParameterKinds:
+def kinds_of_parameters(shapes: ShapeGraph) -> ParameterKinds:
     """Return the types of each parameter that a schema names. A name has the types of all branches that list it."""
     branches = branches_of(shapes)
     names = {name for branch in branches for name in branch.listed}
@@ -95,7 +97,6 @@ def branches_of(shapes: ShapeGraph) -> list[ObjectShape]:
 
 
 def kinds_of_nodes(shapes: ShapeGraph, nodes: list[ShapeUnion]) -> frozenset[str]:
-    """Return the JSON types that any of the nodes allows."""
     return frozenset(kind for node in nodes for option in shapes.leaves(node) for kind in kinds_of(option))
 
 
@@ -108,7 +109,7 @@ def kinds_of(option: ScalarShape | ArrayShape | ObjectShape) -> list[str]:
     return ["number" if option.conditions is None else "string"]  # only strings have `conditions`
 
 
-def is_multiple(scalar: ScalarShape) -> bool:
+def has_multiple_of(scalar: ScalarShape) -> bool:
     """Return whether this is a number with `multipleOf`. That is an inline schema, and cannot be part of a terminal."""
     return scalar.conditions is None and scalar.terminal.startswith("%json")
 
@@ -118,7 +119,7 @@ def is_string(first_character: str, kinds: frozenset[str]) -> bool:
     return not any(first_character in _FIRST_CHARACTERS[kind] for kind in kinds - {"string"})
 
 
-def look_terminal(kind: str) -> str:
+def terminal_of_kind(kind: str) -> str:
     """Return the terminal of the texts that look like the JSON type `kind`."""
     if kind in ("array", "object"):
         return f'("{_FIRST_CHARACTERS[kind]}" {terminals.ANY_BYTES})'

@@ -19,7 +19,7 @@ from functools import lru_cache
 
 from dspark.sampling.schemas import terminals, xml_values
 from dspark.sampling.schemas.any_value import allows_any_value
-from dspark.sampling.schemas.raw_strings import raw_string, within_tags
+from dspark.sampling.schemas.raw_strings import raw_string, text_between_tags
 from dspark.sampling.schemas.references import Path
 from dspark.sampling.schemas.shapes import ArrayShape, ObjectShape, ScalarShape, ShapeGraph, ShapeUnion, read_shapes
 from dspark.sampling.schemas.source import Schema
@@ -39,7 +39,7 @@ def choose_parameters(schema: Schema, shapes: ShapeGraph) -> ParameterKinds:
     Calls that would break are always wrapped. Calls that are only enforced less than in JSON are wrapped only if the
     notation `replaces_json`.
     """
-    kinds = xml_values.kinds_in(shapes)
+    kinds = xml_values.kinds_of_parameters(shapes)
     if isinstance(schema.notation, str):
         return kinds
     if schema.notation.item_key:  # values are nested elements
@@ -59,7 +59,7 @@ def may_break_schema(schema: Schema, shapes: ShapeGraph) -> bool:
         return True  # nested elements have no JSON that could wrap them
     if schema.replaces_json:
         return False
-    kinds = xml_values.kinds_in(shapes)
+    kinds = xml_values.kinds_of_parameters(shapes)
     branches = xml_values.branches_of(shapes)
     return any(_BranchCheck(schema, shapes, kinds, branch).is_weaker_than_json() for branch in branches)
 
@@ -136,7 +136,7 @@ class _BranchCheck:
         if competing | {"string"} == ALL_KINDS:
             return False
         # The lexer would stay in the string, and never reach a number with `multipleOf`, which is a separate lexeme.
-        if any(map(xml_values.is_multiple, scalars)):
+        if any(map(xml_values.has_multiple_of, scalars)):
             return False
         # A type from another branch would take texts that this branch needs as strings.
         return competing <= value_kinds
@@ -147,7 +147,7 @@ class _BranchCheck:
         """Return whether a scalar's keywords are enforced, and whether the strings that they ask for stay strings."""
         if scalar.conditions is None:
             return all(xml_values.stays_string(text, competing | {"string"}) for text in _listed_strings(scalar))
-        string = raw_string(self._schema, scalar, within_tags(self._tags))
+        string = raw_string(self._schema, scalar, text_between_tags(self._tags))
         if not unenforced_in_json.issuperset(string.unenforced):
             return False
         if not string.patterns:
@@ -167,7 +167,7 @@ class _BranchCheck:
             return any(xml_values.stays_string(text, competing | {"string"}) for text in _listed_strings(string))
         if not string.conditions or not competing or competing | {"string"} == ALL_KINDS:
             return True
-        terminal = raw_string(self._schema, string, within_tags(self._tags)).terminal
+        terminal = raw_string(self._schema, string, text_between_tags(self._tags)).terminal
         return not _is_empty(f"{terminal} & ~({_lookalike_terminal(competing)})")
 
 
@@ -187,9 +187,9 @@ def _listed_strings(leaf: ScalarShape | ArrayShape | ObjectShape) -> list[str]:
 
 def _lookalike_terminal(kinds: frozenset[str]) -> str:
     """Return a terminal for the texts that are read as one of `kinds`."""
-    return " | ".join(map(xml_values.look_terminal, sorted(kinds)))
+    return " | ".join(map(xml_values.terminal_of_kind, sorted(kinds)))
 
 
 def _is_empty(terminal: str) -> bool:
     """Return whether no text matches a terminal. A quote stands for its delimiter, so that the empty text counts."""
-    return terminals.problem(f'({terminal}) "\\""') == terminals.IMPOSSIBLE
+    return terminals.find_problem(f'({terminal}) "\\""') == terminals.IMPOSSIBLE

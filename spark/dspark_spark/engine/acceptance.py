@@ -10,7 +10,7 @@ as far as verification gets. Logits that define no distribution raise an error, 
 """
 
 import math
-from collections.abc import Sequence as Tokens
+from collections import abc
 
 from dspark.models.segments import Logits
 from dspark.sampling.block_verification import verify_block
@@ -34,7 +34,7 @@ class TargetRows:
     placeholder from there on, and no token of a placeholder is committed.
     """
 
-    def __init__(self, sequence: Sequence, logits: Logits, drafts: Tokens[int]) -> None:
+    def __init__(self, sequence: Sequence, logits: Logits, drafts: abc.Sequence[int]) -> None:
         self._policy = sequence.policy
         self._logits = logits
         self._states = BlockStates(sequence.edit_state(), drafts)
@@ -104,7 +104,7 @@ def sample(sequence: Sequence, logits: Logits) -> int:
     return sample_target_only(tickets, len(sequence.tokens), sequence.keys())
 
 
-def argmax(logits: Logits, drafts: Tokens[int] = ()) -> list[int]:
+def argmax(logits: Logits, drafts: abc.Sequence[int] = ()) -> list[int]:
     """Return the unedited argmax of each position, until one differs from its draft. The lowest id wins a tie.
 
     Raises LogitsError when one of these rows has no finite maximum.

@@ -47,15 +47,12 @@ class TokenForcer(Protocol):
 
     def substitute(self, token: int) -> int:
         """Return the token to commit if the target chooses `token` here. It is the same unless another is forced."""
-        ...
 
     def replacing(self, token: int, ban: TokenBan | None) -> tuple[TokenForcer, TokenBan | None]:
         """Return the new state and the new token ban, given that the target's `token` is about to be replaced."""
-        ...
 
     def after(self, token: int) -> TokenForcer | None:
         """Return the state after one more committed token, or None once nothing more can be forced."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +60,6 @@ class SamplingParams:
     """The sampling parameters of one request, which the endpoint has validated. Each filter is off by default."""
 
     temperature: float = 1.0
-    """The sampling temperature, where 0 is greedy."""
     top_p: float = 1.0
     """A probability in [0, 1], where 0 keeps one token."""
     top_k: int = 0
@@ -81,7 +77,6 @@ class SamplingParams:
     xtc_probability: float = 0.0
     xtc_threshold: float = 0.1
     logit_bias: Mapping[int, float] = field(default_factory=dict)
-    """The amounts that are added to logits, by token id."""
     presence_penalty: float = 0.0
     frequency_penalty: float = 0.0
     repetition_penalty: float = 1.0
@@ -141,7 +136,6 @@ class GenerateRequest:
     prediction: tuple[int, ...] = ()
     """The tokens that the client expects much of the answer to consist of."""
     images: tuple[PromptImage, ...] = ()
-    """The images of the prompt, in ascending order."""
     resumed_ids: tuple[int, ...] = ()
     """The tokens that another replica had generated before the request moved here. The deltas begin after them."""
     resumed_replacements: tuple[tuple[int, int], ...] = ()
@@ -195,7 +189,6 @@ class Delta:
     stop_reason: str | int | None = None
     """The stop string or stop token id that matched, or None for EOS."""
     error: str | None = None
-    """The explanation of FINISH_ERROR."""
     refused: bool = False
     """Whether the request's own parameters caused the error."""
     stats: SpeculationStats = NO_STATS
@@ -230,15 +223,12 @@ class EngineStatus(Protocol):
     @property
     def max_context(self) -> int:
         """The most tokens of a request."""
-        ...
 
     def is_alive(self) -> bool:
         """Return False once the engine's thread has died."""
-        ...
 
     def describe(self) -> dict[str, object]:
         """Return facts for /version and /ready: the dtype, and the states of speculation and of the workers."""
-        ...
 
 
 class GrammarEngine(Protocol):
@@ -247,11 +237,9 @@ class GrammarEngine(Protocol):
     @property
     def max_context(self) -> int:
         """The most tokens of a request."""
-        ...
 
     async def compile_grammar(self, spec: GrammarSpec) -> CompiledGrammar:
         """Compile a value for `SamplingParams.grammar`, which all choices of a call share. Raises GrammarError."""
-        ...
 
 
 class AsyncEngine(EngineStatus, GrammarEngine, Protocol):
@@ -262,4 +250,3 @@ class AsyncEngine(EngineStatus, GrammarEngine, Protocol):
 
         Closing the iterator (``aclose``) or cancelling the task that reads it aborts the request within one round.
         """
-        ...

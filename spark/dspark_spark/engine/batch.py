@@ -58,9 +58,9 @@ class ForwardBatch:
         """Run the pass, but end it early if `has_arrivals` reports a new request. The batch keeps the computed rows.
 
         The rows of requests that are already generating come first, and are always computed. They include prefill
-        chunks of tokens that a grammar has forced (`catching_up`).
+        chunks of tokens that a grammar has forced (`computes_forced`).
         """
-        answer_rows = self.decode_rows() + sum(chunk for sequence, chunk in self.prefilling if sequence.catching_up)
+        answer_rows = self.decode_rows() + sum(chunk for sequence, chunk in self.prefilling if sequence.computes_forced)
         result = target.forward(
             cache,
             self.segments(),
@@ -78,7 +78,7 @@ class ForwardBatch:
         for sequence, chunk_tokens in self.prefilling:
             kept_tokens = min(chunk_tokens, rows_left)
             rows_left -= kept_tokens
-            if kept_tokens < chunk_tokens and chunk_tokens == sequence.to_prefill:
+            if kept_tokens < chunk_tokens and chunk_tokens == sequence.prefill_left:
                 # The request samples nothing after all. Its round number keys its random numbers, so it is taken back.
                 sequence.round -= 1
             if kept_tokens:
@@ -87,15 +87,15 @@ class ForwardBatch:
 
     def completing(self) -> list[Sequence]:
         """Return the requests whose chunk completes their prefill, so that they sample a token."""
-        return [sequence for sequence, chunk_tokens in self.prefilling if chunk_tokens == sequence.to_prefill]
+        return [sequence for sequence, chunk_tokens in self.prefilling if chunk_tokens == sequence.prefill_left]
 
     def scored(self) -> list[tuple[Sequence, range]]:
         """Return the requests that want prompt logprobs, each with the rows that predict one of its prompt tokens."""
         scored = []
         row = self.decode_rows()
         for sequence, chunk_tokens in self.prefilling:
-            if sequence.scores_prompt and sequence.to_prefill > 1:
-                scored.append((sequence, range(row, row + min(chunk_tokens, sequence.to_prefill - 1))))
+            if sequence.scores_prompt and sequence.prefill_left > 1:
+                scored.append((sequence, range(row, row + min(chunk_tokens, sequence.prefill_left - 1))))
             row += chunk_tokens
         return scored
 
@@ -132,7 +132,7 @@ class ForwardBatch:
             return sampling_rows
         for sequence, chunk in self.prefilling:
             row += chunk
-            if chunk == sequence.to_prefill:
+            if chunk == sequence.prefill_left:
                 sampling_rows.append(row - 1)
         return sampling_rows + [row for _, rows in self.scored() for row in rows]
 

@@ -2,7 +2,7 @@
 
 The context is the request's tokens, its *taps* (hidden states of the target), or both. Taps are kept in a paged *tap
 store*, in blocks of `BLOCK` tokens, and are usually sent with the next STEP, the message that asks for drafts. A
-*lease* is one request's claim on a slot of a draft worker.
+*lease* is one request's claim on a slot of a draft worker, and a `Lane` is an acceptance mode (see `lanes`).
 """
 
 from collections.abc import Hashable
@@ -66,7 +66,7 @@ class DraftContexts:
                 temperature=self._draft_temperature(sequence),
                 seed=sequence.seed,
                 computed=sequence.computed - (0 if partial_block_taps is None else len(partial_block_taps)),
-                salt=sequence.images.salt_taps(salt),
+                salt=sequence.images.add_to_salt(salt),
                 held_back=True,  # the worker hears of the request only once there is something to send
                 text_start=text_start,
             )

@@ -1,8 +1,8 @@
 """Starts drafting rounds: chooses each request's draft source and depth, and tracks the rounds in flight.
 
 A *round* is one cycle of drafting and verifying, and its *depth* is the number of draft tokens. Their source is a
-worker's drafter, prompt lookup, or the request's grammar. A request's `lane` is its acceptance mode, and its `lease` is
-its claim on a worker. A `tally` holds a step's counts for the metrics.
+worker's drafter, prompt lookup, or the request's grammar. A `Proposal` is one request's drafts. A request's `lane` is
+its acceptance mode, and its `lease` is its claim on a worker. A `tally` holds a step's counts for the metrics.
 
 With one request group, every step asks for the drafts of all decoding requests, and verifies them. With two groups
 (`request_groups`), a step asks for the drafts of one group while it verifies the other.
@@ -75,10 +75,10 @@ class DraftRounds:
         # 1. Decide whether to draft, and in how many groups.
         requests = len(decoding) + len(joining)
         if lanes and self._planner is not None:
-            drafts_pay = self._planner.begin_step(len(decoding), frozenset(lanes))
-            if drafts_pay and joining:
-                drafts_pay = self.expects_drafts([*decoding, *joining])
-            self.backoff.begin_step(requests, drafts_pay=drafts_pay)
+            drafts_are_faster = self._planner.begin_step(len(decoding), frozenset(lanes))
+            if drafts_are_faster and joining:
+                drafts_are_faster = self.expects_drafts([*decoding, *joining])
+            self.backoff.begin_step(requests, drafts_are_faster=drafts_are_faster)
         else:
             self.backoff.reset(requests)
         # During a pause, two groups would only read the weights twice.
@@ -120,7 +120,7 @@ class DraftRounds:
         for sequence in prefilling:
             if sequence.lookup is not None:
                 sequence.lookup.prepare()
-            if contexts is not None and not sequence.catching_up and self.expects_drafts(running):
+            if contexts is not None and not sequence.computes_forced and self.expects_drafts(running):
                 contexts.announce(sequence)
 
     def count_arrived(self, round_: GroupRound, proposals: dict[int, Proposal], tally: StepTally) -> int:
@@ -157,7 +157,7 @@ class DraftRounds:
         reasons: dict[int, str] = {}
         planned_depths = self._plan(batch, limits)
         lookup_drafts: dict[int, Proposal] = {}
-        if self.backoff.state is not BackoffState.BARE:
+        if self.backoff.state is not BackoffState.NO_LOOKUP:
             lookup_drafts = self._choose_lookup_drafts(batch, planned_depths)
         lookup_drafts |= _list_grammar_drafts(batch)
         if lookup_drafts:
@@ -195,7 +195,7 @@ class DraftRounds:
     def _choose_lookup_drafts(self, batch: ForwardBatch, planned: dict[int, int]) -> dict[int, Proposal]:
         """Return, by slot, the prompt lookup drafts that beat a worker's `planned` drafts, or beat not drafting."""
         offers: dict[int, LookupDrafts] = {}
-        # A PLAIN step occurs only where verification is cheap, and the cost is irrelevant if all ask a worker.
+        # An UNTIMED step occurs only where verification is cheap, and the cost is irrelevant if all ask a worker.
         is_expensive = (
             self.backoff.is_timed and not all(planned.values()) and self._is_verification_expensive(self.backoff.load)
         )

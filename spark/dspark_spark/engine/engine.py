@@ -69,7 +69,7 @@ from dspark_spark.engine.image_layout import lay_out_images
 from dspark_spark.engine.mask_waits import select_with_ready_masks
 from dspark_spark.engine.overlong import OverlongRequests
 from dspark_spark.engine.pacing.depth import DepthPlanner
-from dspark_spark.engine.pacing.early_stop import cut_proposals, drop_useless_drafts, within_grammar
+from dspark_spark.engine.pacing.early_stop import cut_at_forbidden_draft, cut_proposals, drop_useless_drafts
 from dspark_spark.engine.pacing.group_choice import GroupChoice
 from dspark_spark.engine.pacing.pass_times import PROFILED_TEXT, make_forward_timer
 from dspark_spark.engine.prefill import PrefillPlanner
@@ -94,7 +94,7 @@ QUIET_PUMP_INTERVAL_S = 0.1
 
 Only heartbeats need the poll then, and polling in every step takes up to 2 % of a small model's step.
 """
-NO_MEMORY = "a forward pass ran out of memory: the server needs fewer --slots, or a smaller --max-context"
+OUT_OF_MEMORY_MESSAGE = "a forward pass ran out of memory: the server needs fewer --slots, or a smaller --max-context"
 
 
 class Engine:
@@ -164,7 +164,6 @@ class Engine:
         self.cache_limits = settings.cache_limits
         """The cache limits for the next target. The target is reloaded when machines join or leave."""
         self.max_context = min(settings.max_context, self.cache_limits.max_context)
-        """The context length that the current target allows."""
         self._earlier_counts = PrefixCounts()
         """The prefix cache's totals under earlier targets."""
         self.scheduler = Scheduler(self._on_start, self._on_stop)
@@ -366,7 +365,7 @@ class Engine:
         if self.embeddings.has_work:
             for sequence, error in self.embeddings.advance(self.model.description):
                 end = Delta(finish_reason=FINISH_ERROR, error=str(error), refused=isinstance(error, ImageError))
-                self._finish(sequence, end, is_kv_sound=True)
+                self._finish(sequence, end, is_kv_valid=True)
         if self._tally.discards:
             self._report({})  # there may be no further step to count the drafts of cancelled requests
         if not self.scheduler.ready():
@@ -394,7 +393,6 @@ class Engine:
         return StepStage.WAIT
 
     def _wait(self) -> StepStage:
-        """Tell the caller which drafts to wait for."""
         if self.current_step.asked:
             self.stopwatch.lap = "link"
             self._output.awaited = self.current_step.awaited()
@@ -425,7 +423,7 @@ class Engine:
                     proposals = cut_proposals(round_.curve, round_.batch, proposals, asked_depths)
             for sequence, lookup_draft in round_.batch.decoding:
                 proposal = lookup_draft or proposals.get(sequence.slot)
-                step.batch.decoding.append((sequence, within_grammar(sequence, proposal)))
+                step.batch.decoding.append((sequence, cut_at_forbidden_draft(sequence, proposal)))
             for reason in round_.reasons.values():
                 tally.target_only[reason] += 1
             tally.target_only["discarded"] += len(round_.asked) - len(proposals)
@@ -452,7 +450,9 @@ class Engine:
         except (MemoryError, RuntimeError) as error:
             if not is_out_of_memory(error) or isinstance(error, GroupBrokenError):
                 raise
-            logger.error("a request ends: %s (%s)", NO_MEMORY, str(error))  # `str`, or the log keeps the tensors
+            logger.error(
+                "a request ends: %s (%s)", OUT_OF_MEMORY_MESSAGE, str(error)
+            )  # `str`, or the log keeps the tensors
             self._shrink_batch(batch)
             return StepStage.VERIFY if batch.decoding or batch.prefilling else StepStage.RECORD
         return StepStage.JUDGE
@@ -569,7 +569,7 @@ class Engine:
         for sequence, chunk in step.batch.prefilling:
             if self.contexts is not None:
                 taps = step.result.taps[row : row + chunk]
-                self.contexts.extend(sequence, taps, send=sends_ahead and chunk < sequence.to_prefill)
+                self.contexts.extend(sequence, taps, send=sends_ahead and chunk < sequence.prefill_left)
             sequence.computed += chunk
             if sequence.scores_prompt:
                 self.cache.scored_prompts.save(sequence, sequence.computed - chunk)
@@ -587,7 +587,7 @@ class Engine:
         elif len(sequence.tokens) > sequence.prompt_length:
             sequence.counters.target_only_steps += 1
             if outcome.taps is None:
-                self._tally.target_only["forced_tokens" if sequence.catching_up else "resumed"] += 1
+                self._tally.target_only["forced_tokens" if sequence.computes_forced else "resumed"] += 1
 
     def _commit_outcome(self, outcome: PendingCommit) -> None:
         sequence = outcome.sequence
@@ -601,7 +601,7 @@ class Engine:
         )
         if proposal is not None:
             delivered_drafts = min(accepted, len(sequence.tokens) - length_before)  # excludes drafts after a stop
-            outcome.plain_steps = max(1, min(1 + outcome.saved_steps, len(sequence.tokens) - length_before))
+            outcome.steps_without_drafts = max(1, min(1 + outcome.saved_steps, len(sequence.tokens) - length_before))
             sequence.counters.count_verified(len(proposal.tokens), delivered_drafts, from_lookup=proposal.from_lookup)
             self._tally.count_verified(len(proposal.tokens), delivered_drafts, from_lookup=proposal.from_lookup)
             if not proposal.from_lookup and sequence.lease and sequence.lease.worker:
@@ -640,20 +640,20 @@ class Engine:
     def _cancel(self, request_id: str, end: Delta) -> None:
         """End a running or waiting request. Its KV entries are valid, so they stay cached."""
         if request_id in self.scheduler.running:
-            self._finish(self.scheduler.running[request_id][0], end, is_kv_sound=True)
+            self._finish(self.scheduler.running[request_id][0], end, is_kv_valid=True)
         elif (waiting := self.scheduler.withdraw(request_id)) is not None:
             sequence, sink = waiting
             self._output.outbox.append((sink, replace(end, stats=sequence.stats())))
 
-    def _finish(self, sequence: Sequence, end: Delta, *, is_kv_sound: bool = False) -> None:
+    def _finish(self, sequence: Sequence, end: Delta, *, is_kv_valid: bool = False) -> None:
         """Free everything that the request holds, and tell its client.
 
-        After an error its KV entries may be NaN, so they stay cached only with `is_kv_sound`.
+        After an error its KV entries may be NaN, so they stay cached only with `is_kv_valid`.
         """
         self._on_stop(sequence)
         if sequence.lookup is not None and end.finish_reason != FINISH_ERROR:
             sequence.lookup.finish()
-        sink = self.scheduler.release(sequence, keep=is_kv_sound or end.finish_reason != FINISH_ERROR)
+        sink = self.scheduler.release(sequence, keep=is_kv_valid or end.finish_reason != FINISH_ERROR)
         self._output.outbox.append((sink, replace(end, stats=sequence.stats())))
 
     # Helpers for the whole step.
@@ -661,7 +661,7 @@ class Engine:
     def _shrink_batch(self, batch: ForwardBatch) -> None:
         """Fail the largest request after running out of memory, and preempt requests that cannot repeat the pass."""
         sequence, proposal = batch.drop_largest()
-        self._fail(PendingCommit(sequence, proposal, None, error=MemoryError(NO_MEMORY)))
+        self._fail(PendingCommit(sequence, proposal, None, error=MemoryError(OUT_OF_MEMORY_MESSAGE)))
         if self.model.description.rollback is None:
             return  # a pass writes only uncommitted KV entries, so it can run again
         # The pass may have advanced the recurrent states of some layers. So all resume from their last saved states.

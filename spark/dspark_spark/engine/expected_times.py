@@ -19,7 +19,6 @@ WEIGHT_READING_WORK = 4
 
 
 def estimate_work(batch: ForwardBatch) -> float:
-    """Return the work of a pass."""
     work = 0.0
     for sequence, proposal in batch.decoding:
         work += width(proposal) * (1 + sequence.computed / ATTENTION_DOUBLING_TOKENS)

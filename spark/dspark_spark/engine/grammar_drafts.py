@@ -53,7 +53,7 @@ def _guess_token(grammar: GrammarState, tokenizer: ByteTokenizer) -> int | None:
     return guess if continuation_count > 2 * len(longer_texts) else None
 
 
-def list_saving_drafts(state: EditState, drafts: Sequence[int]) -> list[bool]:
+def mark_step_saving_drafts(state: EditState, drafts: Sequence[int]) -> list[bool]:
     """Return for each draft whether accepting it saves a step.
 
     The list ends before the first draft that the grammar forbids, or where the grammar becomes `costly`.

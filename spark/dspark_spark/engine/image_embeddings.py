@@ -73,7 +73,6 @@ class ImageEmbeddings:
         keeps_unused: bool,
     ) -> None:
         self.has_work = False
-        """Whether `advance` has anything to do."""
         self.on_encoded: Callable[[], None] = lambda: None
         """A callback for the end of an encoding, which should lead to a call of `advance`. Any thread may call it."""
         self._budget_bytes = budget_bytes

@@ -59,7 +59,7 @@ class ImageLayout:
         """The position after the last image token."""
         self._starts = [image.start for image in images]
         self._whole_spans = self.spans if needs_whole_spans else ()
-        self._cuttable_image_ends = [image.end for image in images] if cuts_anywhere else []
+        self._image_ends = [image.end for image in images] if cuts_anywhere else []
 
     def __bool__(self) -> bool:
         return bool(self.images)
@@ -71,15 +71,13 @@ class ImageLayout:
             return self._whole_spans[earlier_count - 1]
         return None
 
-    def list_cut_ends(self, after: int, limit: int) -> list[int]:
+    def list_image_ends(self, after: int, limit: int) -> list[int]:
         """Return the ends of images in (after, limit] at which a cached prefix may end, whatever their alignment.
 
         Prompts often diverge a few tokens after an image. An aligned hit would then end inside the image, which would
         have to be encoded again for the sake of its last tokens.
         """
-        return self._cuttable_image_ends[
-            bisect_right(self._cuttable_image_ends, after) : bisect_right(self._cuttable_image_ends, limit)
-        ]
+        return self._image_ends[bisect_right(self._image_ends, after) : bisect_right(self._image_ends, limit)]
 
     def find_last_cut(self, limit: int, alignment: int) -> int:
         """Return the last position up to `limit` at which a cached prefix may end.
@@ -91,14 +89,14 @@ class ImageLayout:
             return cut
         while (span := self.find_split_span(cut)) is not None:
             cut = span.start - span.start % alignment
-        return max(self.list_cut_ends(cut, limit), default=cut)
+        return max(self.list_image_ends(cut, limit), default=cut)
 
     def identify_images(self, start: int, end: int) -> bytes:
         """Return the positions and the whole digests of the images that begin in [start, end)."""
         images = self.images[bisect_left(self._starts, start) : bisect_left(self._starts, end)]
         return b"".join(image.start.to_bytes(8) + image.digest for image in images)
 
-    def salt_taps(self, salt: Hashable) -> Hashable:
+    def add_to_salt(self, salt: Hashable) -> Hashable:
         """Return `salt` combined with the images' digests, as the cache salt for the drafter's hidden-state inputs."""
         return add_images_to_salt(salt, ((image.start, image.digest) for image in self.images))
 

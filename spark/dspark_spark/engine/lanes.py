@@ -14,7 +14,7 @@ LANES = (AUTO, *(lane.name.lower() for lane in Lane))
 
 MATCH_DRAFT_TEMPERATURE = 0.01
 """The default draft temperature of the match mode. A draft is accepted when it equals the target's sample, so the best
-draft is the likeliest token. The value is not 0, because 0 would tell the worker that the request is greedy."""
+draft is the likeliest token. The value is not 0, because 0 stands for a greedy request."""
 TRUNCATED_TEMPERATURE_SHARE = 0.8
 """The default draft temperature of the ratio mode, as a share of the request's, if it has min_p, top_k or top_p.
 Those filters sharpen the target's distribution, and a draft from the tail that they remove is always rejected."""

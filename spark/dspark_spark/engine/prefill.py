@@ -53,22 +53,24 @@ class PrefillPlanner:
         """
         # Forced tokens belong to an answer that is being streamed, so they are exempt from the budget.
         chunks = [
-            (sequence, self._cut_at_checkpoint(sequence, sequence.to_prefill))
+            (sequence, self._cut_at_checkpoint(sequence, sequence.prefill_left))
             for sequence in running
-            if sequence.catching_up
+            if sequence.computes_forced
         ]
-        prompts = [sequence for sequence in running if not sequence.decoding and not sequence.catching_up]
+        prompts = [sequence for sequence in running if not sequence.decoding and not sequence.computes_forced]
         if prompts:
             chunks += self._share_budget(prompts, others_decode=len(prompts) < len(running))
         for sequence, chunk in chunks:
-            if chunk == sequence.to_prefill:
+            if chunk == sequence.prefill_left:
                 sequence.round += 1
         return chunks
 
     def _share_budget(self, prompts: list[Sequence], others_decode: bool) -> list[tuple[Sequence, int]]:
         oldest = min(prompts, key=lambda prompt: (prompt.request.priority, prompt.arrival))
         skipped_arrival = self._skipped_arrival
-        prompts.sort(key=lambda prompt: (prompt.request.priority, prompt.arrival != skipped_arrival, prompt.to_prefill))
+        prompts.sort(
+            key=lambda prompt: (prompt.request.priority, prompt.arrival != skipped_arrival, prompt.prefill_left)
+        )
         chunks: list[tuple[Sequence, int]] = []
         tokens_left = self._budget_tokens
         for sequence in prompts:
@@ -80,7 +82,7 @@ class PrefillPlanner:
                 max_chunk_tokens = self._budget_tokens
             else:
                 max_chunk_tokens = self._lone_chunk_tokens
-            chunk = self._cut_at_checkpoint(sequence, min(max_chunk_tokens, sequence.to_prefill))
+            chunk = self._cut_at_checkpoint(sequence, min(max_chunk_tokens, sequence.prefill_left))
             if sequence.images:
                 chunk = self._fit_to_images(sequence, sequence.computed + chunk) - sequence.computed
             taken_tokens = self._budget_tokens - tokens_left

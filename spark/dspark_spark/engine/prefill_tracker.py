@@ -47,7 +47,7 @@ class PrefillTracker:
     def begin_chunk(self, sequence: Sequence, now_s: float) -> list[tuple[Sink, Delta]]:
         """Note that a chunk has been scheduled, which begins a prefill if it is the first."""
         request_id = sequence.request.request_id
-        if sequence.catching_up or request_id in self._prefills:
+        if sequence.computes_forced or request_id in self._prefills:
             return []
         progress = PrefillProgress(sequence.prefill_end, sequence.computed, sequence.computed, time_ms=0)
         self._prefills[request_id] = _Prefill(progress, now_s, next_log_s=now_s + LOGGED_AFTER_S)
@@ -74,7 +74,6 @@ class PrefillTracker:
         return self._make_progress_deltas(sequence, progress)
 
     def remove_request(self, sequence: Sequence) -> None:
-        """Forget any prefill of a request that ends or is preempted."""
         request_id = sequence.request.request_id
         prefill = self._prefills.pop(request_id, None)
         if prefill is not None and prefill.is_logged:

@@ -80,7 +80,6 @@ class Scheduler:
         return list(self._cache.free)
 
     def attach_cache(self, cache: PrefixCache) -> None:
-        """Take slots from `cache` from now on."""
         self._cache = cache
         self._may_start = True
 
@@ -101,7 +100,6 @@ class Scheduler:
         return [sequence for sequence, _ in self.running.values()]
 
     def list_requests(self) -> list[Sequence]:
-        """Return the running, the waiting and the parked requests."""
         return [sequence for sequence, _ in (*self.running.values(), *self.waiting, *self.parked.values())]
 
     def locate_session(self, session: int) -> tuple[int, int] | None:

@@ -43,7 +43,6 @@ class SequenceCounters:
     lookup_accepted: int = 0
 
     def count_verified(self, depth: int, accepted: int, *, from_lookup: bool) -> None:
-        """Record that a proposal of `depth` drafts was verified."""
         self.verified.append(depth)
         self.accepted.append(accepted)
         if from_lookup:
@@ -85,7 +84,6 @@ class Sequence:
     """The number of the worker's drafts that the last round accepted, until the worker has been told."""
     counters: SequenceCounters = field(default_factory=SequenceCounters)
     arrival: int = 0
-    """The request's number in the order of arrival."""
     times_overtaken: int = 0
     """The number of later requests that have started while this one did not fit into the KV pool."""
     parked_length: int = 0
@@ -94,7 +92,7 @@ class Sequence:
     """The time at which that wait ends."""
     prefill_end: int = 0
     """The tokens to compute before decoding: the prompt, or all tokens after a preemption or after forced tokens."""
-    catching_up: bool = False
+    computes_forced: bool = False
     """Whether the current prefill computes tokens that a grammar has forced."""
     grammar_draft: list[int] = field(default_factory=list)
     """The drafts that the grammar suggests for the next round (see `grammar_drafts`)."""
@@ -131,7 +129,7 @@ class Sequence:
         return self.computed >= self.prefill_end
 
     @property
-    def to_prefill(self) -> int:
+    def prefill_left(self) -> int:
         """The number of tokens that the current prefill has yet to compute."""
         return self.prefill_end - self.computed
 
@@ -185,7 +183,7 @@ class Sequence:
             self.edits = state
         return state
 
-    def forcing_state(self) -> EditState | None:
+    def grammar_forcing_state(self) -> EditState | None:
         """Return `edit_state` if a grammar may force tokens. Forced tokens get no logits, so logprobs forbid them."""
         params = self.request.params
         return None if params.grammar is None or params.logprobs is not None else self.edit_state()
@@ -216,7 +214,7 @@ class Sequence:
         self.slot = NO_SLOT
         self.computed = 0
         self.prefill_end = len(self.tokens)
-        self.catching_up = False
+        self.computes_forced = False
         self.last_accepted = None
         self.lost_state = False
 
@@ -251,8 +249,8 @@ class Sequence:
         self._append_with_replacements(new_tokens, (replacement,) if replacement else ())
         if self.prediction is not None:
             self.prediction.catch_up()  # also without drafts, since `stats` needs its index
-        self.catching_up = len(new_tokens) > accepted + 1
-        if self.catching_up:
+        self.computes_forced = len(new_tokens) > accepted + 1
+        if self.computes_forced:
             self.counters.forced += len(new_tokens) - accepted - 1
             self.prefill_end = len(self.tokens)
         if pushed is None:
@@ -316,7 +314,7 @@ class Sequence:
 
     def _take_forced_tokens(self, new_tokens: list[int], max_grammar_drafts: int) -> list[int]:
         """Return the forced tokens to commit after `new_tokens`, or none if they begin the new `grammar_draft`."""
-        if (state := self.forcing_state()) is None:
+        if (state := self.grammar_forcing_state()) is None:
             return []
         for token in new_tokens:
             state = state.after(token)

@@ -43,10 +43,10 @@ def record_decode_time(step: EngineStep, laps: Mapping[str, float], pass_times: 
     plain_step_s = slowdown * float(pass_times.curve(load).seconds(load)) + load * sample_s / batch_tokens
     token_s = plain_step_s / load
 
-    plain_steps = 0
+    steps_without_drafts = 0
     for outcome in step.outcomes[:requests]:  # the further outcomes are first tokens after a prefill
-        plain_steps += outcome.plain_steps
+        steps_without_drafts += outcome.steps_without_drafts
         if outcome.worker is not None:
-            share = DecodeTime(spent_s / requests, outcome.plain_steps * token_s)
+            share = DecodeTime(spent_s / requests, outcome.steps_without_drafts * token_s)
             outcome.worker.decode_time = outcome.worker.decode_time.plus(share)
-    return DecodeTime(spent_s, plain_steps * token_s)
+    return DecodeTime(spent_s, steps_without_drafts * token_s)

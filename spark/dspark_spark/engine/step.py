@@ -28,7 +28,7 @@ from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.acceptance import sample, verify_proposal
 from dspark_spark.engine.batch import ForwardBatch, width
 from dspark_spark.engine.device_rows import DeviceRows
-from dspark_spark.engine.grammar_drafts import list_saving_drafts
+from dspark_spark.engine.grammar_drafts import mark_step_saving_drafts
 from dspark_spark.engine.pacing.depth import StepTiming
 from dspark_spark.engine.pacing.request_groups import GroupRound
 from dspark_spark.engine.sequence import Sequence
@@ -52,12 +52,11 @@ class PendingCommit:
     replaced_token: int | None = None
     """The token that the target has chosen, if the server forces `token` in its place."""
     error: Exception | None = None
-    """The error that ends the request instead."""
     logprobs: tuple[TokenLogprob, ...] = ()
     """The logprobs of the committed tokens, if the request asks for them."""
     saved_steps: int = 0
     """The decode steps that the accepted drafts saved: one per draft, unless a grammar forces the next token."""
-    plain_steps: int = 1
+    steps_without_drafts: int = 1
     """The decode steps that the committed tokens would take without speculation."""
     worker: WorkerTotals | None = None
     """The worker that was asked for this round, even if it sent no proposal."""
@@ -75,7 +74,6 @@ class EngineStep:
     drafter_s: float = 0.0
     """The drafting time that the workers have reported."""
     max_drafted_depth: int = 0
-    """The most draft tokens that a worker has sent for any request."""
     result: ForwardResult | None = None
     """The output of the forward pass, which VERIFY sets."""
     outcomes: list[PendingCommit] = field(default_factory=list)
@@ -229,5 +227,5 @@ class EngineStep:
 
 
 def _count_saved_steps(sequence: Sequence, accepted_drafts: abc.Sequence[int]) -> int:
-    state = sequence.forcing_state()
-    return len(accepted_drafts) if state is None else list_saving_drafts(state, accepted_drafts).count(True)
+    state = sequence.grammar_forcing_state()
+    return len(accepted_drafts) if state is None else mark_step_saving_drafts(state, accepted_drafts).count(True)

@@ -47,7 +47,7 @@ class WaitingTarget(Protocol):
 
 
 @runtime_checkable
-class PatientTarget(Protocol):
+class SilenceTolerantTarget(Protocol):
     """A target that can keep waiting for an unresponsive machine in the middle of a pass."""
 
     def outlast_silence_while(self, is_idle: Callable[[], bool]) -> None:
@@ -117,7 +117,7 @@ def outlast_idle_silence(core: Engine) -> None:
     A machine may stop answering during idle work, such as a timing pass or an offload. Giving it up would lose all
     cached prefixes. The step deadline begins when a request arrives, or the engine is stopped.
     """
-    if isinstance(core.model, PatientTarget):
+    if isinstance(core.model, SilenceTolerantTarget):
         core.model.outlast_silence_while(lambda: not (core.busy or core.has_arrivals()))
 
 

@@ -23,7 +23,6 @@ class ByteTokenizer(Protocol):
 
     def decode_bytes(self, token_ids: Sequence[int]) -> bytes:
         """Return the concatenated bytes of the tokens. Special tokens have none."""
-        ...
 
 
 class EngineTokenizer(ByteTokenizer, Protocol):
@@ -53,7 +52,6 @@ class IncrementalDetokenizer:
         return self._decoder.decode(self._shown.get(token_id) or self._tokenizer.decode_bytes((token_id,)))
 
     def push_all(self, token_ids: Sequence[int]) -> str:
-        """Push all tokens, and return the text that they complete."""
         if self._shown:
             return "".join(map(self.push, token_ids))
         return self._decoder.decode(self._tokenizer.decode_bytes(token_ids))
@@ -153,7 +151,6 @@ class PushedText(NamedTuple):
     kept_count: int
     """The number of pushed tokens up to the end of the text. The caller drops the others."""
     text: str
-    """The text to release now."""
     finish_reason: str | None = None
     stop_reason: str | int | None = None
     """The stop string or stop token id that matched. It is None for EOS and for FINISH_LENGTH."""
@@ -206,7 +203,6 @@ class TextStream:
         return True
 
     def decode_deferred(self) -> str:
-        """Return the text of the deferred tokens."""
         deferred_ids = self._deferred_ids
         self._deferred_ids = []
         return self._detokenizer.push_all(deferred_ids) if deferred_ids else ""

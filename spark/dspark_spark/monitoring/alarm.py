@@ -101,7 +101,7 @@ class FadingAcceptance:
     WINDOW_PROPOSALS = 1000
     FIRST_WINDOWS = 5
     LATEST_WINDOWS = 3
-    RAISED_BELOW = 0.75
+    RAISED_BELOW = 0.75  # both are shares of the first windows' rate
     CLEARED_FROM = 0.85
 
     def __init__(self, alarms: Alarms) -> None:
@@ -142,7 +142,7 @@ class PausedSpeculation:
     NAME: Final = "drafts_resting"
     WINDOW_S = 60.0
     WINDOW_STEPS = 500
-    RAISED_FROM = 0.8
+    RAISED_FROM = 0.8  # both are shares of steps without drafts
     CLEARED_BELOW = 0.5
     CAUSES: Final = {
         "adaptive_depth": "the target is quicker alone at this load, link and acceptance",
@@ -159,7 +159,7 @@ class PausedSpeculation:
         self._steps = 0
         self._window_start_s = self._last_step_s = 0.0
 
-    def stepped(self, with_drafts: int, without: Mapping[str, int], now_s: float) -> None:
+    def record_step(self, with_drafts: int, without: Mapping[str, int], now_s: float) -> None:
         """Count the requests of one engine step.
 
         `with_drafts` is the number of requests that had drafts, and `without` counts the other requests by cause.
@@ -210,7 +210,7 @@ class DegradedPool:
         self._any_up: bool | None = None  # None until the first worker joins
         self._has_spare = False  # whether an unused local drafter existed when a worker was last up
 
-    def seen(self, workers: Sequence[WorkerStatus], now_s: float) -> None:
+    def update(self, workers: Sequence[WorkerStatus], now_s: float) -> None:
         """Update the alarm from the current state of the workers. Call this also while nothing changes."""
         has_spare = any(worker.place == "own" and not worker.is_used for worker in workers)
         workers = [worker for worker in workers if worker.is_used]
@@ -251,7 +251,7 @@ class AlarmRules:
 
     def tick(self, workers: Sequence[WorkerStatus], now_s: float) -> None:
         """Update the time-based alarms. Call this after every step, and while the engine is idle."""
-        self._pool.seen(workers, now_s)
+        self._pool.update(workers, now_s)
         self._paused.tick(now_s)
 
     def record_step(self, proposals: int, accepted: int, target_only: Mapping[str, int], now_s: float) -> None:
@@ -260,4 +260,4 @@ class AlarmRules:
             self._zero_acceptance.record(proposals, accepted)
             self._fading.record(proposals, accepted, now_s)
         self._poor_fit.record(proposals, accepted, is_paused=target_only.get("adaptive_depth", 0) > 0)
-        self._paused.stepped(proposals, target_only, now_s)
+        self._paused.record_step(proposals, target_only, now_s)

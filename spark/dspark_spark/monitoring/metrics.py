@@ -47,12 +47,12 @@ _STAGE_SECONDS = (0.0001, 0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0)
 
 
 class LookupCounts(NamedTuple):
-    """The verified lookup drafts of a round. `begun` counts the proposals whose first draft was accepted."""
+    """The verified lookup drafts of a round. `first_accepted` counts the proposals whose first draft was accepted."""
 
     proposals: int = 0
     tokens: int = 0
     accepted: int = 0
-    begun: int = 0
+    first_accepted: int = 0
 
 
 NO_LOOKUPS = LookupCounts()
@@ -205,7 +205,7 @@ class ServerMetrics:
             self._accepted_lookup_tokens.inc(lookups.accepted)
         # The alarms are about the drafter: accepted lookup drafts must not hide a broken one.
         proposals = record.verified_drafts - lookups.proposals
-        self.rules.record_step(proposals, first_accepted - lookups.begun, record.target_only, time.monotonic())
+        self.rules.record_step(proposals, first_accepted - lookups.first_accepted, record.target_only, time.monotonic())
 
     def record_stages(self, stage_seconds: Mapping[str, float]) -> None:
         for stage, seconds in stage_seconds.items():
@@ -220,7 +220,6 @@ class ServerMetrics:
         self._kv_cache_usage.set(kv_cache_usage)
 
     def set_prefixes(self, counts: PrefixCounts) -> None:
-        """Update the prefix cache's series from its running totals."""
         previous_counts = self._prefixes
         self._prefixes = counts
         if counts != previous_counts:
@@ -246,7 +245,6 @@ class ServerMetrics:
             self.decode_time_of_drafters = NO_DECODE_TIME
 
     def record_failover(self, cause: str, count: int = 1) -> None:
-        """Count failovers of leases from one worker to another."""
         self._failovers.labels(cause).inc(count)
 
     def record_respeculation(self, seconds: float) -> None:

@@ -50,7 +50,7 @@ class StepTally:
                 proposals=earlier.proposals + times,
                 tokens=earlier.tokens + depth * times,
                 accepted=earlier.accepted + accepted * times,
-                begun=earlier.begun + times if accepted else earlier.begun,
+                first_accepted=earlier.first_accepted + times if accepted else earlier.first_accepted,
             )
         self.verified += depth * times
         if depth > 0:

@@ -25,7 +25,7 @@ from dspark_spark.ranks import plans, stored_shares
 from dspark_spark.ranks.cache_leader import CacheHandle, CacheLeader
 from dspark_spark.ranks.judging import GroupLogits
 from dspark_spark.ranks.plan_checks import PlanChecker, PlanError
-from dspark_spark.ranks.rank import REPLICATED, VOCABULARY, TensorParallelRank, breaking_on_invalid_data
+from dspark_spark.ranks.rank import REPLICATED, VOCABULARY, TensorParallelRank, end_group_on_invalid_data
 
 Loader = Callable[[int, RankShare], Target]
 """A function that loads a rank's share of the model. Its first argument is the maximum number of positions."""
@@ -33,7 +33,7 @@ Loader = Callable[[int, RankShare], Target]
 
 def lead(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, positions: int) -> Target:
     """Load the target on rank 0, and return it once all ranks have loaded and computed one token's logits."""
-    with group.together(plans.Load(positions)), breaking_on_invalid_data(group):
+    with group.together(plans.Load(positions)), end_group_on_invalid_data(group):
         target = GroupTarget(*_load(group, config, sampler, load, positions))
     target.forward(target.new_cache(slots=1, length=1), [Segment(slot=0, start=0, tokens=[0])])
     return target
@@ -44,7 +44,7 @@ def follow(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, 
 
     `max_bytes` limits the memory that rank 0 may take here besides the weights.
     """
-    with group.following(), breaking_on_invalid_data(group):
+    with group.following(), end_group_on_invalid_data(group):
         load_plan = next(group.plans(Decoder(plans.Load)), None)
         if load_plan is None:
             return

@@ -2,7 +2,7 @@
 
 A *row* is the logits of one position, and a `Round` is a request with its draft tokens and its first row. Greedy
 requests are mostly decided by the argmaxes that the forward pass returns. For the others, rank 0 sends small queries to
-all ranks (see `dspark.sampling.group_verification`).
+all ranks (see `dspark.sampling.group_verification`). *Tickets* are the target's probabilities as integers.
 """
 
 from collections.abc import Sequence

@@ -51,7 +51,6 @@ class PlanChecker:
         self._caches: dict[int, _CacheUse] = {}
         self._saved_bytes: dict[int, int] = {}
         self._logit_rows = 0
-        """The number of rows of logits in the last pass."""
 
     def admit(self, plan: plans.Plan) -> None:
         """Record a plan that is about to run. Raises PlanError."""

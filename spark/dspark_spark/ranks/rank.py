@@ -29,7 +29,7 @@ REQUESTS = "requests"
 
 
 @contextmanager
-def breaking_on_invalid_data(group: RankGroup) -> Iterator[None]:
+def end_group_on_invalid_data(group: RankGroup) -> Iterator[None]:
     """Treat a rank that sends invalid data like one that is lost: end the group, and raise GroupBrokenError."""
     try:
         yield
@@ -101,7 +101,7 @@ class TensorParallelRank(NamedCaches):
     @contextmanager
     def leading(self, plan: plans.Plan) -> Iterator[None]:
         """Send a plan to the other ranks. Rank 0 executes its own part in the `with` block."""
-        with self.group.together(plan), breaking_on_invalid_data(self.group):
+        with self.group.together(plan), end_group_on_invalid_data(self.group):
             yield
 
     def restore_stored(self, plan: plans.Distribute, shares: Sequence[Saved] = ()) -> bool:
@@ -134,7 +134,6 @@ class TensorParallelRank(NamedCaches):
         return result
 
     def answer(self, queries: Sequence[Query]) -> list[Any]:
-        """Answer queries about the logits of the last pass."""
         self._logits.prefetch(query.row for query in queries)
         return self._logit_shard.answer(queries)
 

@@ -23,7 +23,7 @@ from dspark.process.memory import garbage, host_memory
 from dspark_spark.ranks import plans
 from dspark_spark.ranks.named_caches import NamedCaches
 from dspark_spark.ranks.plan_checks import PlanChecker, PlanError
-from dspark_spark.ranks.rank import breaking_on_invalid_data
+from dspark_spark.ranks.rank import end_group_on_invalid_data
 from dspark_spark.stages import messages
 
 _MAX_WAITING_REQUESTS = 8
@@ -50,7 +50,7 @@ def follow(
     `local_size` counts the ranks on this machine. `max_bytes` limits the memory that the host may take here besides
     the weights. If this machine has downloaded only some layers, `fetched_layers` names them.
     """
-    with group.following(), breaking_on_invalid_data(group):
+    with group.following(), end_group_on_invalid_data(group):
         inbox = _Inbox(group)
         follower = StageFollower(group, engine, local_size, max_bytes, fetched_layers)
         for request in inbox.read():

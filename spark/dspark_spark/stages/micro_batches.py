@@ -41,7 +41,7 @@ def choose_size(token_count: int, stage_count: int, overhead_tokens: float) -> i
     return min(batch_tokens, RING_SPARE_TOKENS)  # a sliding window's ring buffer takes no more in one pass
 
 
-def count_in_flight(stage_count: int) -> int:
+def max_in_flight_batches(stage_count: int) -> int:
     """Return how many micro-batches of a prompt are in the pipeline at once.
 
     One per stage keeps all stages busy, and a few more hide the network's latency. A new request waits for all of them.
@@ -94,6 +94,5 @@ def _strip_images(segment: Segment) -> Segment:
 
 
 def _list_image_tokens(segment: Segment) -> Iterator[int]:
-    """Yield the indices of the segment's tokens that belong to images."""
     for span in segment.images:
         yield from range(max(span.start - segment.start, 0), min(span.end - segment.start, len(segment.tokens)))

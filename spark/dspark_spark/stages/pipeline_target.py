@@ -56,7 +56,6 @@ class StageRecord:
 
     @property
     def layer_s(self) -> float:
-        """The mean time for one layer in the latest pass."""
         return self.last_pass_s / len(self.layers)
 
 
@@ -91,7 +90,7 @@ def _feed_pipeline(
     A micro-batch that has been sent cannot be taken back, because it advances recurrent states. So a pass that may stop
     early sends only as many ahead as keep the pipeline full.
     """
-    max_in_flight = micro_batches.count_in_flight(stage_count) if should_stop else len(batches)
+    max_in_flight = micro_batches.max_in_flight_batches(stage_count) if should_stop else len(batches)
     in_flight: deque[_MicroBatch] = deque()
     for batch in batches:
         if len(in_flight) == max_in_flight:
@@ -194,7 +193,7 @@ class PipelineTarget(CacheLeader):
 
     def collect(self, name: int, max_share_bytes: int, *, is_state: bool) -> Saved:
         requests = [plans.Collect(name)] * (self._group.size - 1)
-        limit_s = self._relay.allow_for_bytes(max_share_bytes)
+        limit_s = self._relay.time_limit_for_bytes(max_share_bytes)
         replies = self._relay.ask_all(requests, messages.Collected, limit_s, max_share_bytes)()
         other_shares = [[np.frombuffer(array, np.uint8) for array in reply.arrays] for reply in replies]
         host_share = self._local.saved[name]
@@ -220,7 +219,7 @@ class PipelineTarget(CacheLeader):
             host_share, *other_shares = stored_shares.split_shares(stored, self._group.size)
         with self._group.together():
             requests = [messages.RestoreStored(plan, [array.tobytes() for array in share]) for share in other_shares]
-            limit_s = self._relay.allow_for_bytes(sum(array.nbytes for array in stored))
+            limit_s = self._relay.time_limit_for_bytes(sum(array.nbytes for array in stored))
             wait_for_replies = self._relay.ask_all(requests, messages.Restored, limit_s)
             is_valid = self._local.try_restore(plan, host_share)
             return all(reply.is_valid for reply in wait_for_replies()) and is_valid
@@ -258,7 +257,7 @@ class PipelineTarget(CacheLeader):
 
         reply_bytes = residual_bytes + tap_bytes
         computing_s = EXPECTED_TIME_FACTOR * stage.times.predict_pass_s(work)
-        limit_s = max(self._relay.allow_for_bytes(len(residual) + reply_bytes), computing_s)
+        limit_s = max(self._relay.time_limit_for_bytes(len(residual) + reply_bytes), computing_s)
         request = messages.MicroBatch(batch.plan, batch.tap_layers, residual)
         self._relay.call(index, StageCall(request, messages.Rows, limit_s, reply_bytes, pass_on))
 

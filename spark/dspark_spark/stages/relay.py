@@ -75,8 +75,7 @@ class StageRelay:
         self._stages = [self._connect(connection) for connection in group.connections]
         group.heartbeats.on_end(self._abandon_calls)
 
-    def allow_for_bytes(self, size_bytes: int) -> float:
-        """Return the time limit of a request that moves this many bytes."""
+    def time_limit_for_bytes(self, size_bytes: int) -> float:
         return self.group.step_deadline_s + size_bytes / _SLOWEST_LINK_BYTES_PER_S
 
     def tell_all(self, request: messages.Request) -> None:
@@ -121,7 +120,6 @@ class StageRelay:
         return wait_for_replies
 
     def wait_until(self, is_done: Callable[[], bool]) -> None:
-        """Wait until the replies have made `is_done` true."""
         stalls = [StallTimer(self.group.system.now_s()) for _ in self._stages]
         while True:
             self.on_wait()

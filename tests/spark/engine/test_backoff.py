@@ -8,9 +8,9 @@ from dspark_spark.engine.pacing.backoff import BackoffState, SpeculationBackoff
 
 LETTERS = {
     BackoffState.DRAFTING: "D",
-    BackoffState.WATCHING: "W",
-    BackoffState.PLAIN: "p",
-    BackoffState.BARE: "b",
+    BackoffState.TIMED: "W",
+    BackoffState.UNTIMED: "p",
+    BackoffState.NO_LOOKUP: "b",
     BackoffState.DIP: "v",
 }
 
@@ -23,7 +23,7 @@ def states(steps, *, expensive=False):
     """
     backoff, seen = SpeculationBackoff(lambda requests: expensive), ""
     for pay, requests, copied in re.findall(r"(\+?)(\d)(c?)", steps):
-        backoff.begin_step(int(requests), drafts_pay=bool(pay))
+        backoff.begin_step(int(requests), drafts_are_faster=bool(pay))
         if copied:
             backoff.record_lookup_draft()
         seen += LETTERS[backoff.state]
@@ -51,7 +51,7 @@ def test_transitions(steps, expensive, wanted):
 
 def test_a_step_in_which_nobody_can_draft_ends_a_pause():
     backoff = SpeculationBackoff(lambda requests: False)
-    backoff.begin_step(2, drafts_pay=False)
+    backoff.begin_step(2, drafts_are_faster=False)
     backoff.reset(0)
-    backoff.begin_step(1, drafts_pay=True)
+    backoff.begin_step(1, drafts_are_faster=True)
     assert not backoff.is_paused

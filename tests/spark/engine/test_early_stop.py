@@ -15,7 +15,7 @@ from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.batch import ForwardBatch
 from dspark_spark.engine.pacing.depth import DepthPlanner
-from dspark_spark.engine.pacing.early_stop import cut_proposals, worth_verifying
+from dspark_spark.engine.pacing.early_stop import choose_depths_to_verify, cut_proposals
 from dspark_spark.engine.sequence import Sequence as Request
 from dspark_workers.chain import WorkerProposal as Drafted
 from tests.conftest import TinyPair
@@ -68,19 +68,19 @@ def depths(cut: Mapping[int, Proposal]) -> dict[int, int]:
 
 def test_drafts_are_verified_while_they_are_worth_their_row() -> None:
     """One request, 10 ms a step: draft k brings c_1 .. c_k tokens and costs a tenth of the step's share of one."""
-    assert worth_verifying(curve(), {0: (0.9, 0.9, 0.9, 0.9)}, StepLoad(1, 1)) == {0: 4}
-    assert worth_verifying(curve(), {0: (0.9, 0.1, 0.9, 0.9)}, StepLoad(1, 1)) == {0: 1}
-    assert worth_verifying(curve(), {0: (0.05, 1.0, 1.0, 1.0)}, StepLoad(1, 1)) == {0: 0}
-    assert worth_verifying(curve(flat), {0: (0.01, 0.01, 0.01)}, StepLoad(1, 1)) == {0: 3}
-    assert worth_verifying(curve(steep), {0: (0.9, 0.9, 0.9)}, StepLoad(1, 1)) == {0: 0}
+    assert choose_depths_to_verify(curve(), {0: (0.9, 0.9, 0.9, 0.9)}, StepLoad(1, 1)) == {0: 4}
+    assert choose_depths_to_verify(curve(), {0: (0.9, 0.1, 0.9, 0.9)}, StepLoad(1, 1)) == {0: 1}
+    assert choose_depths_to_verify(curve(), {0: (0.05, 1.0, 1.0, 1.0)}, StepLoad(1, 1)) == {0: 0}
+    assert choose_depths_to_verify(curve(flat), {0: (0.01, 0.01, 0.01)}, StepLoad(1, 1)) == {0: 3}
+    assert choose_depths_to_verify(curve(steep), {0: (0.9, 0.9, 0.9)}, StepLoad(1, 1)) == {0: 0}
 
 
 def test_the_load_counts() -> None:
     """(T + a) / (10 + r) against T / (9 + r) in ms: with many tokens in the step a draft must be likelier."""
-    assert worth_verifying(curve(), {0: (0.5,)}, StepLoad(1, 1)) == {0: 1}
-    assert worth_verifying(curve(), {0: (0.5,)}, StepLoad(8, 8)) == {0: 1}
-    assert worth_verifying(curve(), {0: (0.4,)}, StepLoad(8, 8)) == {0: 0}
-    assert worth_verifying(curve(), {0: (0.4,)}, StepLoad(8, 30)) == {0: 1}
+    assert choose_depths_to_verify(curve(), {0: (0.5,)}, StepLoad(1, 1)) == {0: 1}
+    assert choose_depths_to_verify(curve(), {0: (0.5,)}, StepLoad(8, 8)) == {0: 1}
+    assert choose_depths_to_verify(curve(), {0: (0.4,)}, StepLoad(8, 8)) == {0: 0}
+    assert choose_depths_to_verify(curve(), {0: (0.4,)}, StepLoad(8, 30)) == {0: 1}
 
 
 def test_a_stop_is_final_and_later_confidences_decide_nothing_earlier() -> None:
@@ -89,21 +89,21 @@ def test_a_stop_is_final_and_later_confidences_decide_nothing_earlier() -> None:
     made = curve()
     for _ in range(300):
         chains = {slot: [dice.random() for _ in range(DEPTH)] for slot in range(3)}
-        found = worth_verifying(made, chains, StepLoad(3, 3))
+        found = choose_depths_to_verify(made, chains, StepLoad(3, 3))
         for slot, depth in found.items():
             for later in range(depth + 1, DEPTH):
                 other = {s: list(chain) for s, chain in chains.items()}
                 other[slot][later] = dice.choice((0.0, 1.0, dice.random()))
-                assert worth_verifying(made, other, StepLoad(3, 3)) == found
+                assert choose_depths_to_verify(made, other, StepLoad(3, 3)) == found
 
 
 def test_a_confidence_decides_on_its_own_draft_and_those_behind_it() -> None:
-    assert worth_verifying(curve(), {0: (0.9, 0.9, 0.0, 1.0)}, StepLoad(1, 1)) == {0: 2}
-    assert worth_verifying(curve(), {0: (0.9, 0.9, 1.0, 0.0)}, StepLoad(1, 1)) == {0: 3}
+    assert choose_depths_to_verify(curve(), {0: (0.9, 0.9, 0.0, 1.0)}, StepLoad(1, 1)) == {0: 2}
+    assert choose_depths_to_verify(curve(), {0: (0.9, 0.9, 1.0, 0.0)}, StepLoad(1, 1)) == {0: 3}
 
 
 def test_requests_without_a_proposal_are_only_load() -> None:
-    assert worth_verifying(curve(), {}, StepLoad(3, 3)) == {}
+    assert choose_depths_to_verify(curve(), {}, StepLoad(3, 3)) == {}
 
 
 # -- the batch -------------------------------------------------------------------------------------------------
@@ -138,7 +138,7 @@ def test_prefill_rows_are_no_load(monkeypatch: pytest.MonkeyPatch) -> None:
         seen.append((load.requests, load.rows))
         return dict.fromkeys(confidences, 1)
 
-    monkeypatch.setattr("dspark_spark.engine.pacing.early_stop.worth_verifying", note)
+    monkeypatch.setattr("dspark_spark.engine.pacing.early_stop.choose_depths_to_verify", note)
     cut_whole(curve(), batch_of(1, 2, prefilling=17), {0: proposal(0.5, 0.5)})
     assert seen == [(2, 2)]
     cut_whole(curve(), batch_of(1, 1, 1), {0: proposal(0.5), 1: proposal(0.5, 0.5), 2: proposal(0.5)})

@@ -23,7 +23,7 @@ from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.acceptance import sample, verify_proposal
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.async_engine import EngineBridge
-from dspark_spark.engine.pacing.early_stop import within_grammar
+from dspark_spark.engine.pacing.early_stop import cut_at_forbidden_draft
 from dspark_spark.engine.sequence import new_sequence
 from tests.support.processes import wait_until
 
@@ -77,7 +77,7 @@ def test_a_grammar_begins_ends_and_terminates_inside_accepted_runs(lane, method,
     sequence, deltas = sequence_of(compiled(CALLS), lane), []
     while not sequence.text.finished:
         rest = script[len(sequence.tokens) - 1 :]
-        proposal = within_grammar(sequence, proposal_of(rest[:depth]))
+        proposal = cut_at_forbidden_draft(sequence, proposal_of(rest[:depth]))
         verdict = verify_proposal(sequence, rows_for(rest[: len(proposal.tokens) + 1]), proposal, method)
         delta = sequence.commit(proposal.tokens, *verdict)
         deltas.append(delta() if callable(delta) else delta)
@@ -86,7 +86,7 @@ def test_a_grammar_begins_ends_and_terminates_inside_accepted_runs(lane, method,
 
 
 def test_drafts_behind_a_forbidden_one_take_no_rows():
-    assert bytes(within_grammar(sequence_of(compiled(CALLS), "ratio"), proposal_of(b"a<x12")).tokens) == b"a<x"
+    assert bytes(cut_at_forbidden_draft(sequence_of(compiled(CALLS), "ratio"), proposal_of(b"a<x12")).tokens) == b"a<x"
 
 
 @pytest.mark.parametrize(("lane", "method"), RULES)

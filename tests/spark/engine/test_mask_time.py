@@ -11,7 +11,7 @@ from dspark.sampling import guidance, mask_time
 from dspark.sampling.grammar import GrammarSpec
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
-from dspark_spark.engine.pacing.early_stop import within_grammar
+from dspark_spark.engine.pacing.early_stop import cut_at_forbidden_draft
 from dspark_spark.engine.sequence import new_sequence
 
 LETTERS = GrammarSpec("regex", "([a-z]{3}--){9}")
@@ -78,7 +78,7 @@ def test_drafts_are_cut_where_masks_become_costly(parts, compiler, masks):
     )
     sequence = new_sequence(GenerateRequest("r", (1,), params), parts.tokenizer, parts.model.config.vocab_size, 99)
     masks.cost = mask_time.BURST_ALLOWANCE_S * 0.7
-    assert [within_grammar(sequence, Proposal(tokens, [])).tokens for _ in range(2)] == [tokens[:2], []]
+    assert [cut_at_forbidden_draft(sequence, Proposal(tokens, [])).tokens for _ in range(2)] == [tokens[:2], []]
     assert masks.inline == 2
 
 

@@ -47,13 +47,11 @@ class CheckpointPolicy:
     """The tokens of `REASONING_END`. They are looked for only if there is exactly one."""
     prefill_chunk: int
     stride_tokens: int
-    """The length of a stride."""
     min_gain_tokens: int
     """The prefill tokens that a state must spare a later prompt, to be worth saving where two prompts branch."""
     cuts_anywhere: bool
     """Whether a hit may end at any position, as the target's `ModelDescription` says."""
     can_save_states: bool
-    """Whether the RAM tier is large enough for any state at all."""
 
     def predict_branches(self, text: CachedText, matches: Matches, hit_tokens: int) -> list[int]:
         """Return the positions of a new prompt at which later prompts are likely to branch off.
@@ -68,7 +66,7 @@ class CheckpointPolicy:
         if length - new_message_start > LONG_MESSAGE_STRIDES * self.stride_tokens:
             positions.append(length - self.stride_tokens)
         # Another question about the last message's images must not compute them again.
-        positions += text.images.list_cut_ends(new_message_start, length - 1)[-1:]
+        positions += text.images.list_image_ends(new_message_start, length - 1)[-1:]
         if not self.cuts_anywhere:
             # Hits end at whole prefill chunks, so the last whole chunk of the prompt is worth a state.
             positions.append(length)
@@ -100,7 +98,7 @@ class CheckpointPolicy:
             distance *= 2
         return spares
 
-    def thin_out(self, positions: list[int], expected: set[int], length: int) -> set[int]:
+    def select_states_to_keep(self, positions: list[int], expected: set[int], length: int) -> set[int]:
         """Return the subset of the ascending `positions` whose states are kept. It includes the `expected` hits.
 
         The gaps grow with their distance from the text's end. So there are few states, and an edit recomputes about as

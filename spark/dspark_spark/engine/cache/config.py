@@ -14,16 +14,13 @@ class CacheConfig:
 
     slots: int
     slot_tokens: int
-    """The maximum number of KV entries in one slot."""
     enabled: bool
     """Whether prefixes are reused. If not, the cache only assigns slots."""
     prefill_chunk: int
     ram_bytes: int = 0
-    """The capacity of the RAM tier."""
     kv_cache_tokens: int | None = None
     """The maximum number of KV entries in all slots together, or None for no limit."""
     max_drafts: int = 0
-    """The maximum number of drafts in one round."""
     piece_tokens: int = TRANSFER_BLOCK
     """The number of KV entries that a transfer copies at a time."""
 

@@ -270,7 +270,7 @@ class DiskWriter:
         image has other tokens in the rest of the block, so it could not match the whole piece that far.
         """
         ends = {*range(round_up(stored_until + 1, TRANSFER_BLOCK), target_end, TRANSFER_BLOCK), target_end}
-        for image_end in text.images.list_cut_ends(max(stored_until, MIN_TOKENS - 1), target_end):
+        for image_end in text.images.list_image_ends(max(stored_until, MIN_TOKENS - 1), target_end):
             if image_end % BLOCK and (image_end in text.states or not self._recurrent):
                 ends.add(image_end)
         return [range(round_down(end - 1, TRANSFER_BLOCK), end) for end in sorted(ends)]

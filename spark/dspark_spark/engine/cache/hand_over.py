@@ -257,7 +257,6 @@ class _Copier:
         self._cache.advance(has_time=False)  # this evicts what an invalid slot was to give
 
     def free(self, location: Location) -> None:
-        """Free a text's KV entries in the old target."""
         if isinstance(location, HostBuffer):
             location.pieces = {}
         else:
@@ -374,10 +373,12 @@ class _Placer:
         earlier_count = len(transfers.pending)
         # Running requests resume sooner if they need not share the link with idle texts.
         awaited_transfers = () if carried.is_running else tuple(self._urgent_transfers)
-        transfers.add_kv(HostBuffer(pieces=carried.pieces, is_foreign=True), slot, length, awaited_transfers)
+        transfers.add_kv(HostBuffer(pieces=carried.pieces, is_handed_over=True), slot, length, awaited_transfers)
         if carried.states and not (carried.states[0].was_offloaded and self._offload_state(text, carried.states[0])):
             last_state = carried.states[0]
-            transfers.add_state(HostBuffer(pieces={0: last_state.saved}, is_foreign=True), slot, last_state.position)
+            transfers.add_state(
+                HostBuffer(pieces={0: last_state.saved}, is_handed_over=True), slot, last_state.position
+            )
             self._cache.index.attach_state(
                 text, CachedState(last_state.position, slot, taps=last_state.taps), expects_hit=True
             )
@@ -392,7 +393,7 @@ class _Placer:
         if size_bytes + state_bytes > self._free_ram_bytes or ram_tier.is_full_of_texts:
             return False
         self._free_ram_bytes -= size_bytes
-        ram_tier.buffers[text] = HostBuffer(size_bytes, carried.pieces, is_foreign=True)
+        ram_tier.buffers[text] = HostBuffer(size_bytes, carried.pieces, is_handed_over=True)
         self._cache.index.insert(text, round_down(carried.length, BLOCK))
         return True
 
@@ -405,7 +406,7 @@ class _Placer:
         if size_bytes > self._free_ram_bytes:
             return False
         self._free_ram_bytes -= size_bytes
-        buffer = HostBuffer(size_bytes, {0: carried.saved}, is_foreign=True)
+        buffer = HostBuffer(size_bytes, {0: carried.saved}, is_handed_over=True)
         state = CachedState(carried.position, NO_SLOT, buffer, carried.taps)
         state = self._offloaded_states.setdefault(id(carried.saved), state)
         self._cache.index.attach_state(text, state, expects_hit=carried.expects_hit)

@@ -98,7 +98,7 @@ class CachedText:
     @property
     def tap_salt(self) -> Hashable:
         """The salt under which the tap store keeps the text's taps."""
-        return self.images.salt_taps(self.salt)
+        return self.images.add_to_salt(self.salt)
 
     @property
     def last_state_position(self) -> int:
@@ -142,7 +142,7 @@ class CachedText:
         common_tokens = BLOCK * bisect_left(blocks, True, key=lambda i: self.block_hashes[i] != other.block_hashes[i])
         if common_tokens >= self.images.end:
             return common_tokens
-        image_ends = self.images.list_cut_ends(common_tokens, common_tokens + BLOCK - 1)
+        image_ends = self.images.list_image_ends(common_tokens, common_tokens + BLOCK - 1)
         return max((end for end in image_ends if self.equals_between(other, common_tokens, end)), default=common_tokens)
 
     def equals_between(self, other: CachedText, start: int, end: int) -> bool:
@@ -233,7 +233,6 @@ class PrefixIndex:
             self.offloaded_states.pop(state, None)
 
     def remove_state(self, state: CachedState) -> None:
-        """Detach the state from all its holders."""
         for text in list(state.holders):
             self.detach_state(text, state)
 

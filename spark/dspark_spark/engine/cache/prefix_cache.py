@@ -131,7 +131,7 @@ class PrefixCache:
             self.slots.remove_earlier_turns(text, source)
 
         # 2. Choose a slot, and move its old text out.
-        source_slot = self.slots.by_text().get(source)
+        source_slot = self.slots.slots_by_text().get(source)
         is_ram_hit = hit.length > 0 and source_slot is None
         if source_slot in self.free and (supersedes_source or not self._fits_beside(sequence, hit)):
             slot = source_slot
@@ -215,7 +215,7 @@ class PrefixCache:
         self.slots.index_running()
         text = self._make_text(sequence)
         hit = self._find_longest_hit(sequence, text, self.slots.drop_slow_matches(self.slots.match(text)))
-        source_slot = self.slots.by_text().get(hit.source)
+        source_slot = self.slots.slots_by_text().get(hit.source)
         if source_slot is None:
             return len(sequence.tokens)
         lengths = {other.slot: len(other.tokens) for other in running}
@@ -265,7 +265,7 @@ class PrefixCache:
         longest_hit = self._find_longest_kv_hit(sequence, matches)
         if not longest_hit.length:
             return PrefixHit(CachedText())
-        if self.slots.hits_to_the_token(sequence):
+        if self.slots.allows_unaligned_hit(sequence):
             lengths = {
                 cached_text: min(
                     text.match_tail(cached_text, common_tokens), cached_text.kv_tokens, sequence.max_hit_tokens
@@ -328,6 +328,6 @@ class PrefixCache:
     def _fits_beside(self, sequence: Sequence, hit: PrefixHit) -> bool:
         """Return whether the KV pool can hold the new request, its source and the running requests all at once."""
         lengths = {slot: len(other.tokens) for slot, (other, _) in self.running.items()}
-        lengths[self.slots.by_text()[hit.source]] = hit.source.kv_tokens
+        lengths[self.slots.slots_by_text()[hit.source]] = hit.source.kv_tokens
         new_tokens = len(sequence.tokens) - self.transfers.count_shareable(hit.length)
         return self.slots.shared.count(lengths) + new_tokens <= self.pool.capacity_tokens

@@ -76,7 +76,7 @@ class PrefixNames:
     def _find_in_current_layout(self, kind: str, text: CachedText, start: int, end: int) -> PrefixFile:
         stored_file = self._match_name(self.name_file(kind, text, start, end))
         # The match may continue to the end of an image within the next block.
-        for image_end in reversed(text.images.list_cut_ends(stored_file.end, min(end, stored_file.end + BLOCK) - 1)):
+        for image_end in reversed(text.images.list_image_ends(stored_file.end, min(end, stored_file.end + BLOCK) - 1)):
             up_to_image = self._match_name(self.name_file(kind, text, start, image_end))
             if up_to_image.end == image_end:
                 return up_to_image
@@ -101,7 +101,6 @@ class PrefixNames:
         return chain
 
     def find_stored_states(self, text: CachedText) -> dict[int, str]:
-        """Return the names of the stored states that belong to the text, by position."""
         starts = (start for start in self._files.list_starts(STATE) if start + BLOCK <= text.cached_tokens)
         files = (self.find_file(STATE, text, start, start + BLOCK) for start in starts)
         return {file.end: file.name for file in files if file.keys}

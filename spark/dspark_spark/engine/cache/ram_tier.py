@@ -239,7 +239,6 @@ class RamTier:
         return True
 
     def _list_eviction_costs(self, pinned: CachedText | None, *, only_texts: bool = False) -> dict[Evictable, float]:
-        """Return the entries that can be evicted, with their costs."""
         costs: dict[Evictable, float] = {
             text: self._index.eviction_cost(text) for text in self.buffers if text is not pinned
         }

@@ -42,7 +42,7 @@ class ScoredPrompts:
         # The token after the hit needs a cached logprob, so it must be in the leader's prompt too.
         common_tokens = text.match_tail(leader_text, text.match(leader_text))
         hit = max(0, min(common_tokens, leader.prompt_length) - 1)
-        if self._slots.hits_to_the_token(sequence) and self._slots.hits_to_the_token(leader):
+        if self._slots.allows_unaligned_hit(sequence) and self._slots.allows_unaligned_hit(leader):
             return hit
         return round_down(hit, self._hit_alignment)
 

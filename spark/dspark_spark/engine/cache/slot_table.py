@@ -63,9 +63,9 @@ class CachedSlotTable:
     def locate_texts(self) -> dict[CachedText, Location]:
         """Return where the KV entries of each text are, or will be once its transfers are complete."""
         self.index_running()
-        return {**self.by_text(), **self._ram_tier.buffers}
+        return {**self.slots_by_text(), **self._ram_tier.buffers}
 
-    def by_text(self) -> dict[CachedText, int]:
+    def slots_by_text(self) -> dict[CachedText, int]:
         """Return the slot of each text that has one, with the free slots first."""
         free = {text: slot for slot, text in self.free.items()}
         running = {text: slot for slot, (_, text) in self.running.items()}
@@ -83,10 +83,10 @@ class CachedSlotTable:
             length = round_down(reusable_tokens, self._hit_alignment)
             if length > text.cached_tokens:
                 self._index.insert(text, length)
-            if self.hits_to_the_token(sequence):
+            if self.allows_unaligned_hit(sequence):
                 text.tail_end = min(sequence.computed, sequence.prompt_length)
 
-    def hits_to_the_token(self, sequence: Sequence) -> bool:
+    def allows_unaligned_hit(self, sequence: Sequence) -> bool:
         """Return whether the request's hit may end at any token, and not only after a whole block.
 
         That is so for requests that want only prompt logprobs. The prompts of a multiple-choice evaluation differ in
@@ -100,7 +100,7 @@ class CachedSlotTable:
         Code that reads another text's tokens must get that text from here. Otherwise a hit could reveal what a client
         with another salt has sent.
         """
-        cached = (*self.by_text(), *self._ram_tier.buffers)
+        cached = (*self.slots_by_text(), *self._ram_tier.buffers)
         return {other: text.match(other) for other in cached if other.salt == text.salt}
 
     def drop_slow_matches(self, matches: Matches) -> Matches:
@@ -143,7 +143,7 @@ class CachedSlotTable:
                     self._ram_tier.remove(cached_text)
                 else:
                     self._index.remove(cached_text)
-                    self.mark_empty(self.by_text()[cached_text])
+                    self.mark_empty(self.slots_by_text()[cached_text])
 
     def evict_from_free_slots(self, running_tokens: dict[int, int]) -> None:
         """Offload the texts of free slots, or else evict their ends, until they fit beside the `running_tokens`."""

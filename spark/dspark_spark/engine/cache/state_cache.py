@@ -176,7 +176,7 @@ class StateCache(PrefixCache):
         """Keep the states at which a hit is `expected`, and a few spare ones. Detach the others."""
         offloaded_positions = sorted(position for position, state in text.states.items() if state.buffer is not None)
         first_spare = min(text.states.keys() - expected, default=0)
-        spares = {hit, first_spare, *self._policy.thin_out(offloaded_positions, expected, hit)}
+        spares = {hit, first_spare, *self._policy.select_states_to_keep(offloaded_positions, expected, hit)}
         for position, state in list(text.states.items()):
             if position in expected or position in spares:
                 self.index.attach_state(text, state, expects_hit=position in expected)

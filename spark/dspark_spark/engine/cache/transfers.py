@@ -14,7 +14,7 @@ Invariants:
 - A request is blocked until the transfers of its slot are complete.
 - A transfer belongs to no request. It continues if the request is cancelled or preempted, and its result stays cached.
 - A transfer that runs out of memory fails together with all that depend on it, and `advance` reports what is lost.
-  The request then starts again without its hit, because a piece may end inside an image.
+- A piece may end inside an image. No request continues from there: after a failure, it starts again without its hit.
 """
 
 import itertools
@@ -45,7 +45,7 @@ class HostBuffer:
     """Whether the RAM tier has dropped the buffer, so that it lives only until its transfers are complete."""
     key: object = None
     """The (text, position) of a sliding window that `WindowCache` has copied, by which further requests find it."""
-    is_foreign: bool = False
+    is_handed_over: bool = False
     """Whether `hand_over` has brought the pieces from an earlier target. If this target refuses them, they are lost."""
 
 
@@ -217,7 +217,7 @@ class TransferQueue:
         try:
             return set() if if_memory_allows(self._copy_piece, transfer) else self._fail(transfer)
         except ValueError:
-            if not (isinstance(transfer.source, HostBuffer) and transfer.source.is_foreign):
+            if not (isinstance(transfer.source, HostBuffer) and transfer.source.is_handed_over):
                 raise
             return self._cancel_dependents(transfer.source, self.pending)
 

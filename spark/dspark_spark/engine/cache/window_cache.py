@@ -45,7 +45,7 @@ class WindowCache(StateCache):
     ) -> list[tuple[CachedText, CachedState]]:
         """Return a state for each cached text whose ring buffer, or whose saved first window, covers the hit."""
         model = cast(WindowTarget, self._model)
-        slots = self.slots.by_text()
+        slots = self.slots.slots_by_text()
         max_hit = self._find_longest_kv_hit(sequence, matches).length
         transient_states = []
         # A window may just have been copied, for example for another choice of the same call.
@@ -54,16 +54,19 @@ class WindowCache(StateCache):
             hit = self.align_hit(sequence, min(max_hit, common_tokens, cached_text.cached_tokens))
             if not hit:
                 continue
-            taps = self.index.copy_last_taps(cached_text, hit)
+            taps = self.index.copy_last_taps(cached_text, hit)  # hidden states for the drafter
             slot = slots.get(cached_text)
-            is_slot_filled = slot is not None and not self.transfers.count_backlog(slot, writing=False)
-            if slot is not None and is_slot_filled and hit in model.starts(self.kv_cache, slot):
+            if slot is not None and self._ring_has_window(slot, hit):
                 ring_state = CachedState(hit, slot, copied_windows.get((cached_text, hit)), taps)
                 transient_states.append((cached_text, ring_state))
             for position, state in cached_text.states.items():
                 if hit < position <= model.description.window and state.buffer is not None:
                     transient_states.append((cached_text, CachedState(hit, state.slot, state.buffer, taps)))
         return transient_states
+
+    def _ring_has_window(self, slot: int, position: int) -> bool:
+        is_filled = not self.transfers.count_backlog(slot, writing=False)
+        return is_filled and position in cast(WindowTarget, self._model).starts(self.kv_cache, slot)
 
     def _arrange_future_hit(self, leader: Sequence, leader_text: CachedText, hit: int) -> bool:
         """Set no checkpoint if the leader's ring will still hold the hit's window at the end of its prompt."""

@@ -59,7 +59,6 @@ class AcceptanceRates:
     def __init__(self, depth: int) -> None:
         self._depth = depth
         self.grammar_slots: set[int] = set()
-        """The slots of the requests that have a grammar."""
         self._lane_history: dict[tuple[Lane, bool], AcceptanceHistory] = defaultdict(lambda: AcceptanceHistory(depth))
         """The histories by acceptance mode, and by whether there is a grammar."""
         self._request_history: dict[int, AcceptanceHistory] = defaultdict(lambda: AcceptanceHistory(depth))

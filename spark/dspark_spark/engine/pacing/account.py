@@ -29,11 +29,9 @@ PAUSE_STEPS_PER_DEBT = 100
 MIN_PAUSE_STEPS = 256
 """The pause after a first failed trial. It doubles with each further failure."""
 MAX_PAUSE_STEPS = 4096
-"""The longest pause between two trials."""
 MIN_EMPTY_PLAN_PAUSE_STEPS = 8
 """The pause after a plan without drafts. It doubles each time that the next plan has none either."""
 MAX_EMPTY_PLAN_PAUSE_STEPS = 64
-"""The longest pause after a plan without drafts."""
 
 
 def straggler_penalty(requests: int) -> float:

@@ -15,7 +15,7 @@ UNTIMED_STEPS = 5
 """The number of untimed steps between two timed steps. Timing takes 5 % of a small model's step, because each forward
 pass evicts that code from the CPU's caches."""
 UNTIMED_STEPS_WITHOUT_LOOKUP = 15
-"""The same number in state BARE, if several requests decode. Finding a lookup match late then loses little."""
+"""The same number in state NO_LOOKUP, if several requests decode. Finding a lookup match late then loses little."""
 DIP_STEPS = 3
 """The number of steps for which a fall in the load does not resume speculation. A client often sends its next request
 at once, and for the one round in between a worker would have to prefill the texts of all other requests."""
@@ -26,18 +26,18 @@ class BackoffState(Enum):
 
     DRAFTING = auto()
     """The step asks workers for drafts, runs prompt lookup, and is timed."""
-    WATCHING = auto()
+    TIMED = auto()
     """The step runs prompt lookup, and is timed. It begins a pause, follows untimed steps, or has a lookup draft."""
-    PLAIN = auto()
-    """The step runs prompt lookup, and is not timed. Such steps follow WATCHING."""
-    BARE = auto()
-    """The step skips prompt lookup, and is not timed. This replaces PLAIN if verification is expensive. Only long
-    matches are then worth verifying, and a long match is still there at the next WATCHING step."""
+    UNTIMED = auto()
+    """The step runs prompt lookup, and is not timed. Such steps follow TIMED."""
+    NO_LOOKUP = auto()
+    """The step skips prompt lookup, and is not timed. This replaces UNTIMED if verification is expensive. Only long
+    matches are then worth verifying, and a long match is still there at the next TIMED step."""
     DIP = auto()
-    """The step acts as in WATCHING. Drafts would be a speedup, but only because the load has just fallen."""
+    """The step acts as in TIMED. Drafts would be a speedup, but only because the load has just fallen."""
 
 
-_UNTIMED_STATES = (BackoffState.PLAIN, BackoffState.BARE)
+_UNTIMED_STATES = (BackoffState.UNTIMED, BackoffState.NO_LOOKUP)
 
 
 class SpeculationBackoff:
@@ -52,7 +52,6 @@ class SpeculationBackoff:
         """The number of requests that the state was chosen for. During a dip it is the number before the dip."""
         self._is_verification_expensive = is_verification_expensive
         self._steps_left = 0
-        """The number of further steps for which the state lasts."""
 
     @property
     def is_paused(self) -> bool:
@@ -62,9 +61,8 @@ class SpeculationBackoff:
     def is_timed(self) -> bool:
         return self.state not in _UNTIMED_STATES
 
-    def begin_step(self, requests: int, *, drafts_pay: bool) -> None:
-        """Choose the state of a step with this many requests. `drafts_pay` says that drafts are a speedup for them."""
-        if drafts_pay:
+    def begin_step(self, requests: int, *, drafts_are_faster: bool) -> None:
+        if drafts_are_faster:
             self.state, self._steps_left = self._choose_resuming_state(requests)
         else:
             self.state, self._steps_left = self._choose_paused_state(requests)
@@ -78,8 +76,8 @@ class SpeculationBackoff:
 
     def record_lookup_draft(self) -> None:
         """Time this step, since it verifies a lookup draft, and the next, which is likely to have one too."""
-        if self.state in (BackoffState.WATCHING, BackoffState.PLAIN):
-            self.state = BackoffState.WATCHING
+        if self.state in (BackoffState.TIMED, BackoffState.UNTIMED):
+            self.state = BackoffState.TIMED
             self._steps_left = 1
 
     def _choose_resuming_state(self, requests: int) -> tuple[BackoffState, int]:
@@ -95,9 +93,9 @@ class SpeculationBackoff:
     def _choose_paused_state(self, requests: int) -> tuple[BackoffState, int]:
         if self._steps_left and self.state not in (BackoffState.DRAFTING, BackoffState.DIP):
             return self.state, self._steps_left - 1
-        if self.state is not BackoffState.WATCHING:
-            return BackoffState.WATCHING, 0
+        if self.state is not BackoffState.TIMED:
+            return BackoffState.TIMED, 0
         if not self._is_verification_expensive(requests):
-            return BackoffState.PLAIN, UNTIMED_STEPS - 1
+            return BackoffState.UNTIMED, UNTIMED_STEPS - 1
         steps = UNTIMED_STEPS_WITHOUT_LOOKUP if requests > 1 else UNTIMED_STEPS
-        return BackoffState.BARE, steps - 1
+        return BackoffState.NO_LOOKUP, steps - 1

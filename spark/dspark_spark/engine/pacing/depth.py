@@ -90,7 +90,6 @@ class StepTiming:
     lookup_accepted: int = 0
     """The part of `committed_tokens` that came from prompt lookup."""
     requests: int = 1
-    """The number of decoding requests in the pass."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +97,6 @@ class DepthCosts:
     """A snapshot of the cost model for one load. Each curve gives seconds by the number of batch tokens."""
 
     forward: StepCurve
-    """The forward pass alone."""
     target: StepCurve
     """The forward pass and sampling."""
     whole_round: StepCurve
@@ -130,7 +128,6 @@ class LoadStats:
     sampling_times_s: deque[float] = field(default_factory=lambda: deque([0.0], maxlen=RECENT_SAMPLES))
     """The recent times of sampling, per batch token."""
     timed_rounds: int = 0
-    """The number of rounds whose drafting has been timed."""
     costs: DepthCosts | None = None
     held_size: int = 0
     """The batch tokens of the last plan that was made while the size was held."""
@@ -381,7 +378,6 @@ class DepthPlanner:
         return self._plans[0].expected_tokens[slot][depth] if self._plans and depth else 1.0
 
     def record_acceptance(self, slot: int, lane: Lane, verified: int, accepted: int) -> None:
-        """Record the outcome of a request's round."""
         self._acceptance.record(slot, lane, verified, accepted)
 
     def forget(self, slot: int) -> None:

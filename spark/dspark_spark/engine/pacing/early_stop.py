@@ -1,8 +1,8 @@
 """Shortens a round's proposals to the drafts that are worth verifying, when depths are adaptive.
 
 A *proposal* is the draft tokens of one request in one round. With each draft, the worker sends a *confidence*: its
-estimate, made before the draw, that the draft is accepted if all before it are. `worth_verifying` runs a stopping rule
-over the confidences. The drafts after the stop are dropped unread, and the next round draws with new random numbers.
+estimate, made before the draw, that the draft is accepted if all before it are. A stopping rule runs over the
+confidences. The drafts after the stop are dropped unread, and the next round draws with new random numbers.
 
 Invariants, which keep rejection sampling (`Lane.RATIO`) exact (see `dspark.sampling.stopping_rules`):
 
@@ -13,8 +13,8 @@ Invariants, which keep rejection sampling (`Lane.RATIO`) exact (see `dspark.samp
 
 The match and greedy acceptance modes are exact under any rule, so `drop_useless_drafts` may read their tokens.
 
-`within_grammar` runs after the stop, and does read tokens. But it drops a draft in only two cases: the draft would
-change no outcome, or there is no time to compute its grammar mask. The lack of time is known before the draft is read.
+`cut_at_forbidden_draft` runs after the stop, and does read tokens. But it drops a draft only if that would change no
+outcome, or if there is no time to compute its grammar mask. The lack of time is known before the draft is read.
 
 Source: DSpark paper 2607.05147, algorithm 1 and appendix A.
 """
@@ -26,7 +26,7 @@ from dspark.sampling.stopping_rules import EarlyStop, StepCurve, StepLoad, admit
 from dspark_proto import Lane
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.batch import ForwardBatch, width
-from dspark_spark.engine.grammar_drafts import list_saving_drafts
+from dspark_spark.engine.grammar_drafts import mark_step_saving_drafts
 from dspark_spark.engine.sequence import Sequence as Request
 
 
@@ -61,7 +61,7 @@ def cut_proposals(
         depth = best_budget([survivals(confidences[sequence.slot])], StepLoad(1, batch_tokens), curve)
         return {sequence.slot: proposals[sequence.slot].cut(depth)}
     shortened_proposals = dict(proposals)
-    for slot, depth in worth_verifying(curve, confidences, StepLoad(len(batch.decoding), batch_tokens)).items():
+    for slot, depth in choose_depths_to_verify(curve, confidences, StepLoad(len(batch.decoding), batch_tokens)).items():
         shortened_proposals[slot] = proposals[slot].cut(depth)
     return shortened_proposals
 
@@ -75,15 +75,15 @@ def drop_useless_drafts(batch: ForwardBatch, proposals: dict[int, Proposal]) -> 
     for sequence, _ in batch.decoding:
         if sequence.edits is None or sequence.lane is Lane.RATIO or sequence.slot not in proposals:
             continue
-        if (state := sequence.forcing_state()) is not None:
-            saves_step = list_saving_drafts(state, proposals[sequence.slot].tokens)
+        if (state := sequence.grammar_forcing_state()) is not None:
+            saves_step = mark_step_saving_drafts(state, proposals[sequence.slot].tokens)
             while saves_step and not saves_step[-1]:
                 saves_step.pop()
             useful_proposals[sequence.slot] = proposals[sequence.slot].cut(len(saves_step))
     return useful_proposals
 
 
-def within_grammar(sequence: Request, proposal: Proposal | None) -> Proposal | None:
+def cut_at_forbidden_draft(sequence: Request, proposal: Proposal | None) -> Proposal | None:
     """Cut the proposal after its first draft that the grammar forbids, since no rule could accept the later ones.
 
     That draft stays and is rejected, so that the correction comes from its residual distribution. If the request's
@@ -106,7 +106,7 @@ def within_grammar(sequence: Request, proposal: Proposal | None) -> Proposal | N
     return proposal
 
 
-def worth_verifying(
+def choose_depths_to_verify(
     curve: StepCurve, confidences: Mapping[int, Sequence[float]], load_without_drafts: StepLoad
 ) -> dict[int, int]:
     """Return how many drafts to verify, by slot. This is algorithm 1 of the DSpark paper.

@@ -36,7 +36,6 @@ MIN_CYCLES = 3
 MIN_INTERVAL_CYCLES = 32
 """The number of cycles from a change of the group count to the next trial."""
 MAX_INTERVAL_CYCLES = 512
-"""The longest interval between two trials."""
 MAX_TRIAL_CYCLES = 4 * WINDOW_CYCLES
 """The number of cycles after which a trial fails if too few of them were comparable."""
 WAIT_WEIGHT = 0.2
@@ -61,7 +60,6 @@ class GroupCountTrials:
 
     @property
     def current_groups(self) -> int:
-        """The number of groups to use in this step."""
         if self.is_in_trial:
             return 2 if self.groups == 1 else 1
         return self.groups

@@ -41,7 +41,6 @@ STARTUP_BUDGET_S = 0.3
 MIN_CHECK_INTERVAL_STEPS = 128
 """The number of steps until the first spot check. The interval doubles whenever a check confirms the profile."""
 MAX_CHECK_INTERVAL_STEPS = 2048
-"""The longest interval between two spot checks."""
 STALE_PROFILE_SHARE = 0.8
 """A spot check that takes less than this share of its profiled time shows that the machine was busy when profiled."""
 ASSUMED_NOISE = 0.1

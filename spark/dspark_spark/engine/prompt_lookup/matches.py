@@ -2,7 +2,7 @@
 
 Prompt lookup drafts the tokens that follow the match. The *text* is a request's tokens, and the *source* is that same
 text or a prediction of the answer. A match *breaks* where the text stops repeating the source. The text often resumes
-copying near the break, so that area is searched first (a *resync*).
+copying near the break, so that area is searched for short matches too (a *resync*).
 
 A suffix automaton finds the longest match in time and memory that grow with the source alone: at most two states and
 three transitions a token, whatever it repeats (Blumer et al., "The smallest automaton recognizing the subwords of a

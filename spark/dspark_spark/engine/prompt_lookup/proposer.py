@@ -159,7 +159,6 @@ class _RecallSource:
         return len(probabilities) == count and prod(probabilities) >= MIN_RECALL_PROBABILITY
 
     def finish(self) -> None:
-        """Add the finished answer to the earlier answers."""
         self._recall.learn(self._update_answer())
 
     def _update_answer(self) -> AnswerInProgress:

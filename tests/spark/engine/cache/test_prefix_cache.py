@@ -214,5 +214,5 @@ def test_any_traffic_gets_its_own_rows_and_leaves_the_counts_right(seed):
     assert cache.counts().saved_bytes == sum(
         len(rows) for one in cache.ram_tier.buffers.values() for rows in one.pieces.values()
     )
-    held = [*cache.slots.by_text(), *cache.ram_tier.buffers]
+    held = [*cache.slots.slots_by_text(), *cache.ram_tier.buffers]
     assert cache.index._ref_counts.total() * 16 == sum(text.cached_tokens for text in held)

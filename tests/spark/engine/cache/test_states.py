@@ -262,7 +262,7 @@ def test_any_traffic_gets_its_own_text_and_leaves_the_counts_right(seed):
         server.engine.cancel(f"r{dice.randrange(4 * len(readers))}")
         assert cache.counts().saved_bytes <= memory
     server.finish(*readers)
-    held = [*cache.slots.by_text(), *cache.ram_tier.buffers]
+    held = [*cache.slots.slots_by_text(), *cache.ram_tier.buffers]
     assert {state for text in held for state in text.states.values() if state.buffer} == set(
         cache.index.offloaded_states
     )
