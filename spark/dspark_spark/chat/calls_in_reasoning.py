@@ -11,13 +11,13 @@ from enum import Enum, auto
 from dspark_spark.chat.markers import as_bytes, split_at_marker
 from dspark_spark.chat.tools.formats import ToolCallFormat
 
-_MAX_HEAD_BYTES = 200
+_MAX_HEADER_BYTES = 200
 """The longest distance from a call's marker to its arguments. A marker in prose delays streaming by this much."""
 
 
 class _Stage(Enum):
     OUTSIDE = auto()
-    HEAD = auto()
+    HEADER = auto()
     ARGUMENTS = auto()
     AFTER_CALL = auto()
 
@@ -26,7 +26,8 @@ class _Stage(Enum):
 class CallWatch:
     """The state of the search for tool calls in reasoning. `pending` is text that cannot be classified yet.
 
-    A call begins with `marker`, `head` matches from there to its arguments, and `end` is its closing tag, if any.
+    A call begins with `marker`, such as `<tool_call>`. `head` matches the call's header, which reaches from the marker
+    to the arguments. `end` is the call's closing tag, or empty if the format has none.
     """
 
     marker: str
@@ -44,9 +45,9 @@ class CallWatch:
         return self.stage is (_Stage.AFTER_CALL if self.end else _Stage.ARGUMENTS)
 
     def after(self, text: str) -> tuple[CallWatch, list[tuple[bool, str]]]:
-        """Consume `text`, and return the new state and spans, each with whether it may be part of a tool call.
+        """Consume `text`, and return the new state and the classified spans, as (may be part of a call, text).
 
-        A span outside a call, even an empty span, shows that the spans before it were reasoning too.
+        A span with False, even an empty one, also shows that all earlier spans were reasoning and not a call.
         """
         stage = self.stage
         rest = self.pending + text
@@ -58,13 +59,13 @@ class CallWatch:
                 spans.append((False, prose))
                 if not found_marker:
                     break
-                stage = _Stage.HEAD
+                stage = _Stage.HEADER
                 rest = found_marker + rest
-            elif stage is _Stage.HEAD:
-                if self.head.match(rest[:_MAX_HEAD_BYTES]):
+            elif stage is _Stage.HEADER:
+                if self.head.match(rest[:_MAX_HEADER_BYTES]):
                     stage = _Stage.ARGUMENTS
-                elif len(rest) < _MAX_HEAD_BYTES and marker not in rest[1:]:
-                    break
+                elif len(rest) < _MAX_HEADER_BYTES and marker not in rest[1:]:
+                    break  # the header may still be incomplete
                 else:
                     spans.append((False, marker))
                     stage = _Stage.OUTSIDE
@@ -81,7 +82,7 @@ class CallWatch:
                 rest = rest[line_break_count:]
                 if len(rest) < len(marker) and marker.startswith(rest):
                     break
-                stage = _Stage.HEAD if rest.startswith(marker) else _Stage.OUTSIDE
+                stage = _Stage.HEADER if rest.startswith(marker) else _Stage.OUTSIDE
         return replace(self, stage=stage, pending=rest), spans
 
 

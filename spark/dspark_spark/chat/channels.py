@@ -4,8 +4,8 @@ Each message has a header that says whether it is reasoning, content for the use
 
     HEADER<|message|>text END<|start|>assistant HEADER<|message|>text
 
-`harmony` and `muse` say what the headers of their models mean. A model whose tokenizer puts a space after each
-special token, as LLM-jp's does, writes that space too. Its headers show this, and the space is then dropped.
+The subclasses in `harmony` and `muse` interpret the headers. Some tokenizers, such as LLM-jp's, put a space after each
+special token. If a header has such spaces, the space before the message's text is dropped too.
 
 The parser turns streamed text into *spans*, each with a `Phase`: reasoning, answer, tool call, or markup to drop
 (`GAP`). The grammar restricts the sampled tokens when a request has tools or structured output. Both have immutable
@@ -40,26 +40,26 @@ _SPACE_IN_HEADER = re.compile(r"(?:(?<=<\|start\|>)|(?<=<\|channel\|>)) ")
 class ChannelState:
     """The parser state within one message.
 
-    `body` is the kind of the message's text, or None within its header. `pending` is text that cannot be classified
-    yet. `answered` says that content for the user has begun, and `has_answer` that this content has its own grammar.
-    `drops_space` says that the text has not begun, and that a space before it belongs to the header.
+    `body_phase` is the phase of the message's text, or None within its header. `pending` is text that cannot be
+    classified yet. `has_answer` says that the content for the user has a grammar, as structured output does.
+    `drops_space` says that the message's text has not begun, and that a leading space is markup.
 
-    `constrained` says that a grammar constrains the output. Only then are tool calls recognized, and only then can a
-    message be final whatever its text spells. Without a grammar, messages may come in any order, and whatever is not
+    `constrained` says that the request has tools or structured output. Only then are tool calls recognized, and only
+    then does a final message end the search for headers. Otherwise messages may come in any order, and whatever is not
     addressed to the user counts as reasoning.
     """
 
     parser: ChannelReasoningParser
     constrained: bool
     has_answer: bool
-    body: Phase | None = None
+    body_phase: Phase | None = None
     pending: str = ""
-    answered: bool = False
+    has_begun_answer: bool = False
     drops_space: bool = False
 
     @property
     def phase(self) -> Phase:
-        return Phase.ANSWER if self.answered else self.body or Phase.START
+        return Phase.ANSWER if self.has_begun_answer else self.body_phase or Phase.START
 
     def after(self, text: str, is_last: bool = False) -> tuple[ParserState, Spans]:
         state: ParserState = self
@@ -72,20 +72,21 @@ class ChannelState:
                 spans += [(Phase.GAP, " ")] if rest[0] == " " else []
                 rest = rest.removeprefix(" ")
                 state = replace(state, drops_space=False)
-            next_marker = end + START if state.body else MESSAGE
-            text_before, marker, rest = split_at_marker(rest, (next_marker,), is_last and not state.body)
-            if state.body is not None:
-                spans += [(state.body, text_before), (Phase.GAP, marker)]
+            next_marker = end + START if state.body_phase else MESSAGE
+            text_before, marker, rest = split_at_marker(rest, (next_marker,), is_last and not state.body_phase)
+            if state.body_phase is not None:
+                spans += [(state.body_phase, text_before), (Phase.GAP, marker)]
                 if not marker and is_last:
-                    return state, [*spans, (Phase.GAP if rest == end else state.body, rest)]
+                    return state, [*spans, (Phase.GAP if rest == end else state.body_phase, rest)]
                 if not marker:
                     return replace(state, pending=rest), spans
                 # `<|start|>` stays in the unread text, so that what follows is recognized as a header.
                 spans[-1] = (Phase.GAP, end)
                 rest = START + rest
-                state = replace(state, body=None, pending="")
+                state = replace(state, body_phase=None, pending="")
             elif not any(word.startswith((text_before + marker + rest)[: len(word)]) for word in parser.first_words):
-                state = replace(state, body=Phase.ANSWER, answered=True)
+                # The text cannot be a header, so the model has begun its answer without one.
+                state = replace(state, body_phase=Phase.ANSWER, has_begun_answer=True)
                 rest = text_before + marker + rest
             elif not marker:
                 return replace(state, pending=text_before + rest), [*spans, (Phase.GAP, text_before if is_last else "")]
@@ -105,10 +106,10 @@ class ChannelState:
         state = replace(self, drops_space=space_count > 0)
         if not self.parser.is_for_user(header):
             # The APIs cannot represent reasoning after the answer, so it is dropped.
-            return replace(state, body=Phase.GAP if self.answered else Phase.REASONING)
+            return replace(state, body_phase=Phase.GAP if self.has_begun_answer else Phase.REASONING)
         if self.parser.is_last(header, self):
             return _AnswerAfterSpace() if state.drops_space else ANSWER
-        return replace(state, body=Phase.ANSWER, answered=True)
+        return replace(state, body_phase=Phase.ANSWER, has_begun_answer=True)
 
 
 class _AnswerAfterSpace:
@@ -126,8 +127,8 @@ class _AnswerAfterSpace:
 class ChannelReasoningParser(ReasoningParser):
     """The reasoning parser for a format of messages with headers.
 
-    `end` is the special token that ends a message when another follows. `choice` is the part of a header that precedes
-    the model's choice of the message's kind.
+    `end` is the special token that ends a message when another follows. `choice` is the fixed text in a header after
+    the role, such as `<|channel|>`. After that text, the model chooses between reasoning, a call and the answer.
     """
 
     first_words: tuple[str, ...]
@@ -138,7 +139,7 @@ class ChannelReasoningParser(ReasoningParser):
         self.end = end
         self.ids = {text.decode(): token for token, text in self.special_markers.items()}
         self._masks: dict[tuple[str | None, bool], NDArray[np.bool_]] = {}
-        self._close = self._ids(f"{end}{START}assistant{choice}")
+        self._close_ids = self._ids(f"{end}{START}assistant{choice}")
 
     @cached_property
     def space_id(self) -> int:
@@ -163,20 +164,19 @@ class ChannelReasoningParser(ReasoningParser):
         self, prompt: Sequence[int], continued_text: str | None, constrained: bool, calls: ToolCallFormat | None = None
     ) -> ParserState:
         """Return the initial state. Templates render a continued message as one for the user."""
-        state = ChannelState(
-            self, constrained or calls is not None, constrained or (calls is not None and not calls.in_header)
-        )
-        return state if continued_text is None else replace(state, body=Phase.ANSWER, answered=True)
+        has_calls_in_content = calls is not None and not calls.in_header
+        state = ChannelState(self, constrained or calls is not None, has_answer=constrained or has_calls_in_content)
+        return state if continued_text is None else replace(state, body_phase=Phase.ANSWER, has_begun_answer=True)
 
     def is_reasoning(self, state: ParserState) -> bool:
-        return (
-            isinstance(state, ChannelState) and state.body in (Phase.REASONING, Phase.GAP) and state.pending != self.end
-        )
+        if not isinstance(state, ChannelState):
+            return False
+        return state.body_phase in (Phase.REASONING, Phase.GAP) and state.pending != self.end
 
     def closing_tokens(self, state: ParserState, token: int) -> tuple[int, ...]:
         """Return the tokens that end the reasoning, up to the model's choice between a tool call and the answer."""
         has_ended_message = isinstance(state, ChannelState) and state.pending == self.end
-        return self._close[1:] if has_ended_message else self._close
+        return self._close_ids[1:] if has_ended_message else self._close_ids
 
     def message_mask(self, pending: str | None, may_end: bool, size: int) -> NDArray[np.bool_]:
         """Return the token mask for free text in a message's body.
@@ -247,7 +247,7 @@ class ChannelGrammar:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _OptionalToken:
-    """A grammar's first state, before which `token` may be skipped once."""
+    """The initial state `first` of a grammar, with an optional `token` before it."""
 
     token: int
     first: GrammarState
@@ -270,7 +270,7 @@ class _OptionalToken:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _SingleToken:
-    """A grammar's first state, restricted to a single token."""
+    """The initial state `first` of a grammar, restricted to a single `token`."""
 
     token: int
     first: GrammarState

@@ -1,10 +1,10 @@
-"""Parser and grammar for models that put their content between markers, as Cohere's and Inkling do:
+"""Parser and grammar for models that wrap their answer's content in markers, as Cohere's and Inkling do:
 
     reasoning <|content_text|>the answer<|end_message|><|message_model|> calls
 
-The markers around the content are its *frame*. The parser drops them from every answer, with or without tools. It turns
-streamed text into *spans*, each with a `Phase`: answer, tool call, or markup to drop (`GAP`). The grammar makes the
-model write the frame around a structured answer. `reasoning` parses what comes before.
+That pair of markers is the *frame* (`ContentFrame`). The parser drops it from every answer, and turns streamed text
+into spans, each with a `Phase`: answer, tool call, or markup to drop (`GAP`). The grammar makes the model write the
+frame around a structured answer. The module `reasoning` parses the text before the frame.
 """
 
 from collections.abc import Sequence
@@ -32,9 +32,10 @@ from dspark_spark.requests.tokenizer import ServingTokenizer
 
 
 def with_further_parts(call_format: ToolCallFormat, reasoning: ReasoningMarkers | None) -> ToolCallFormat:
-    """Allow more content or reasoning after the tool call marker, if their opening markers begin with it too.
+    """Return `call_format` with the openings of content and reasoning that may follow its tool call marker.
 
-    Otherwise a model that wrote this header for a second text could only call a tool.
+    In some formats that marker is only a generic header, which also begins the opening of content or of reasoning.
+    Without `further_parts`, the grammar would force a tool call whenever the model writes the header.
     """
     frame = call_format.frame
     marker = call_format.markers[0]
@@ -46,7 +47,7 @@ def with_further_parts(call_format: ToolCallFormat, reasoning: ReasoningMarkers 
     return replace(call_format, further_parts=tuple(parts))
 
 
-class _Place(Enum):
+class _Position(Enum):
     """Where the parser is, relative to the content's frame."""
 
     BEFORE = auto()
@@ -59,11 +60,11 @@ class _Place(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ContentState:
-    """The parser state after the reasoning and before any tool call. All its texts are encoded by `as_bytes`.
+    """The parser state after the reasoning and before any tool call. Its texts have one character per UTF-8 byte.
 
     `call_marker` is None if no calls are allowed, and empty if a call begins with its name. `is_structured` says that
     the content follows a grammar, so that a marker within it is part of a string. `reasoning` is None unless the model
-    can return to its reasoning. `further_parts` are the openings that may stand in place of a call.
+    can return to its reasoning. `pending` is text that may be the beginning of a marker.
     """
 
     frame: ContentFrame
@@ -71,12 +72,12 @@ class ContentState:
     is_structured: bool
     reasoning: ReasoningMarkers | None
     further_parts: tuple[str, ...] = ()
-    place: _Place = _Place.BEFORE
+    position: _Position = _Position.BEFORE
     pending: str = ""
 
     @property
     def phase(self) -> Phase:
-        return Phase.GAP if self.place in (_Place.BEFORE, _Place.OPENED) else Phase.ANSWER
+        return Phase.GAP if self.position in (_Position.BEFORE, _Position.OPENED) else Phase.ANSWER
 
     def after(self, text: str, is_last: bool = False) -> tuple[ParserState, Spans]:
         state: ParserState = self
@@ -92,29 +93,29 @@ class ContentState:
         return state, spans + state.after(rest, is_last)[1]
 
     def _step(self, text: str, is_last: bool) -> tuple[ParserState, Phase, int] | None:
-        """Return the next state, with the phase and size of the span that leads there, or None to await more text."""
+        """Classify a prefix of `text`. Return (next state, its phase, its length), or None to await more text."""
         if not text:
             return None
-        if self.place is _Place.BEFORE:
-            return self._step_before(text, is_last)
-        if self.place is _Place.LATE_REASONING:
+        if self.position is _Position.BEFORE:
+            return self._step_before_content(text, is_last)
+        if self.position is _Position.LATE_REASONING:
             assert self.reasoning is not None
             dropped, close, _ = split_at_marker(text, (self.reasoning.close,), is_last)
-            state = replace(self, place=_Place.TEXT) if close else self
+            state = replace(self, position=_Position.TEXT) if close else self
             # Where calls may follow, the closing marker is also the beginning of the next part's header.
             size = len(dropped if self.further_parts else dropped + close)
             return (state, Phase.GAP, size) if dropped or close else None
-        if self.is_structured and self.place is _Place.TEXT:
+        if self.is_structured and self.position is _Position.TEXT:
             return self._step_structured(text, is_last)
         return self._step_in_content(text, is_last)
 
-    def _step_before(self, text: str, is_last: bool) -> tuple[ParserState, Phase, int] | None:
+    def _step_before_content(self, text: str, is_last: bool) -> tuple[ParserState, Phase, int] | None:
         opening = self.frame.opening
         marker = self.call_marker
         if text.startswith(opening):
-            return replace(self, place=_Place.OPENED), Phase.GAP, len(opening)
+            return replace(self, position=_Position.OPENED), Phase.GAP, len(opening)
         if self.reasoning and self.reasoning.open in self.further_parts and text.startswith(self.reasoning.open):
-            return replace(self, place=_Place.LATE_REASONING), Phase.GAP, len(self.reasoning.open)
+            return replace(self, position=_Position.LATE_REASONING), Phase.GAP, len(self.reasoning.open)
         if text.startswith("\n"):
             return self, Phase.GAP, 1
         may_open = any(part.startswith(text) for part in (opening, *self.further_parts))
@@ -123,35 +124,33 @@ class ContentState:
                 return None
         elif marker is not None and text.startswith(marker):
             return IN_CALL, Phase.GAP, 0
-        return replace(self, place=_Place.TEXT), Phase.GAP, 0
+        return replace(self, position=_Position.TEXT), Phase.GAP, 0
 
     def _step_in_content(self, text: str, is_last: bool) -> tuple[ParserState, Phase, int] | None:
         frame = self.frame
-        calls_marker = None if self.call_marker is None else frame.before_calls + self.call_marker
-        markers = [calls_marker, frame.close, *(frame.before_calls + part for part in self.further_parts)]
+        call_trigger = None if self.call_marker is None else frame.before_calls + self.call_marker
+        markers = [call_trigger, frame.close, *(frame.before_calls + part for part in self.further_parts)]
         if self.call_marker is None and not self.is_structured:
-            # Without a grammar, the model may go on with further parts. Plain words among these markers stay text.
+            # Without a grammar, the model may open more content or reasoning. Only markers with a tag count as markup.
             part_markers = [frame.opening, *((self.reasoning.open, self.reasoning.close) if self.reasoning else ())]
-            markers += [candidate for candidate in part_markers if is_cut_marker(candidate, candidate)]
+            markers += [candidate for candidate in part_markers if TAG.match(candidate)]
         stop_markers = [marker for marker in markers if marker]
         content, marker, rest = split_at_longest_marker(text, stop_markers, is_last)
         if content:
-            return replace(self, place=_Place.TEXT), Phase.ANSWER, len(content)
-        if marker == calls_marker:
+            return replace(self, position=_Position.TEXT), Phase.ANSWER, len(content)
+        if marker == call_trigger:
             return IN_CALL, Phase.GAP, len(frame.before_calls)
         if marker:
-            opens_reasoning = self.reasoning is not None and marker.endswith(self.reasoning.open)
-            return replace(self, place=_Place.LATE_REASONING) if opens_reasoning else self, Phase.GAP, len(marker)
+            if self.reasoning is not None and marker.endswith(self.reasoning.open):
+                return replace(self, position=_Position.LATE_REASONING), Phase.GAP, len(marker)
+            return self, Phase.GAP, len(marker)
         if not is_last:
             return None
-        return (
-            self,
-            Phase.GAP if any(is_cut_marker(rest, candidate) for candidate in stop_markers) else Phase.ANSWER,
-            len(rest),
-        )
+        ends_in_markup = any(is_cut_marker(rest, candidate) for candidate in stop_markers)
+        return self, Phase.GAP if ends_in_markup else Phase.ANSWER, len(rest)
 
     def _step_structured(self, text: str, is_last: bool) -> tuple[ParserState, Phase, int] | None:
-        """Pass on the text, except for a closing marker at its very end."""
+        """Classify `text` as the answer, except for the frame's closing marker at the very end of the output."""
         close = self.frame.close
         first_possible = max(len(text) - len(close), 0)
         size = next(index for index in range(first_possible, len(text) + 1) if close.startswith(text[index:]))
@@ -191,7 +190,7 @@ class FramedReasoningParser(MarkerReasoningParser):
         content = ContentState(frame, call_marker, constrained, markers if self._can_reason else None, further_parts)
         tail = self._tail(prompt, len(markers.open + markers.close + frame.opening))
         if continued_text is not None or (frame.opening and tail.endswith(frame.opening.rstrip())):
-            return replace(content, place=_Place.OPENED)
+            return replace(content, position=_Position.OPENED)
         # The closing marker alone says nothing: in some formats it is also the header of every turn.
         is_closed = tail.endswith(markers.close) and tail.removesuffix(markers.close).rstrip().endswith(markers.open)
         if is_closed or not self._can_reason:
@@ -200,7 +199,7 @@ class FramedReasoningParser(MarkerReasoningParser):
 
     def is_reasoning(self, state: ParserState) -> bool:
         if isinstance(state, ContentState):
-            return state.place is _Place.LATE_REASONING
+            return state.position is _Position.LATE_REASONING
         return isinstance(state, MarkerState) and super().is_reasoning(state)
 
     def leaves_reasoning(self, state: ParserState, token: int) -> bool:
@@ -219,11 +218,11 @@ class FramedReasoningParser(MarkerReasoningParser):
         return super().closing_tokens(state, token)
 
     def before(self, start: ParserState, grammar: GrammarState) -> GrammarState:
-        """Wrap `grammar` so that it fits the output from `start` on. A grammar with tools has the frame already."""
+        """Extend `grammar` by the reasoning and the frame. A grammar with tools already includes the frame."""
         content = start.answer if isinstance(start, MarkerState) else start
         assert isinstance(content, ContentState)
         opening = tuple(self.ids_of(self._frame.opening))
-        is_opened = content.place is _Place.OPENED
+        is_opened = content.position is _Position.OPENED
         if content.call_marker is None:
             close = tuple(self.ids_of(self._frame.close.rstrip()))
             grammar = _FixedTokens.before(() if is_opened else opening, _MayClose(grammar, close, self.ends[0]))
@@ -234,7 +233,7 @@ class FramedReasoningParser(MarkerReasoningParser):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _FixedTokens:
-    """A grammar state that allows only `tokens`, and then goes on with `following`."""
+    """A grammar state that forces `tokens`, and then continues with the state `following`."""
 
     tokens: tuple[int, ...]
     following: GrammarState

@@ -42,11 +42,8 @@ RESERVED_VARIABLES = {"self", "messages", "tools", "add_generation_prompt", "con
 """The template variables that the server sets, and that requests therefore may not."""
 _OTHER_PROMPT_KEYS = ("tool_calls", "tool_responses", APPENDED)
 """The message keys besides `content` that reach the prompt, and so count towards its size."""
-_ATTRIBUTION = re.compile(r"x-anthropic-billing-header:(?: ?[\w-]++=[^;\s]*+;?)++\s*")
-"""The header that opens Claude Code's system prompt, even through proxies.
-
-Its changing values would defeat prefix caching.
-"""
+_BILLING_HEADER = re.compile(r"x-anthropic-billing-header:(?: ?[\w-]++=[^;\s]*+;?)++\s*")
+"""The header that opens Claude Code's system prompt. It is removed, since its changing values defeat prefix caching."""
 
 
 class _TemplateRefusedError(Exception):
@@ -57,45 +54,37 @@ class _TemplateRefusedError(Exception):
 class Conversation:
     """The messages, tools and template options of a request, in the form that all chat APIs are converted to.
 
-    `variables` holds the client's `chat_template_kwargs`. `param` names the request field that the messages came from.
-    `enable_reasoning` says whether a reasoning model should reason, and is None if the request does not say. `effort`
-    holds the field path and the value of the requested reasoning effort. `answer_schema` is the schema of a JSON
-    answer. `drops_oldest` allows dropping old messages to fit the context. `ignored_fields` lists the request fields
-    that have no effect. `documents` are texts that the client has retrieved for the model.
-
-    The content of a message has a placeholder for each of the `image_parts`. `with_images` fills in `images`, which has
-    the prepared image for each placeholder.
-
-    `selection` holds the tools and the tool choice. `continues` says that the answer continues the last message.
-    `add_special` lets the tokenizer add special tokens such as BOS.
+    A message's content has a placeholder for each of the `image_parts`. `with_images` fills in `images`, which has the
+    preprocessed image for each placeholder.
     """
 
     messages: list[PlainMessage]
     selection: ToolSelection | None
-    variables: Mapping[str, Any] = field(default_factory=dict)
-    param: str = "messages"
+    variables: Mapping[str, Any] = field(default_factory=dict)  # the client's `chat_template_kwargs`
+    param: str = "messages"  # the request field that error messages name
     add_generation_prompt: bool = True
-    continues: bool = False
-    add_special: bool = False
-    enable_reasoning: bool | None = None
-    answer_schema: Mapping[str, Any] | None = None
-    drops_oldest: bool = False
-    ignored_fields: Sequence[str] = ()
-    effort: tuple[str, str | None] = ("", None)
-    documents: Sequence[Document] = ()
+    continues: bool = False  # vLLM's `continue_final_message`
+    add_special: bool = False  # whether the tokenizer adds special tokens such as BOS
+    enable_reasoning: bool | None = None  # None if the request does not say
+    answer_schema: Mapping[str, Any] | None = None  # the schema of a JSON answer
+    drops_oldest: bool = False  # whether old messages may be dropped to fit the context
+    ignored_fields: Sequence[str] = ()  # the paths of the request fields that have no effect
+    effort: tuple[str, str | None] = ("", None)  # the requested reasoning effort, as (field path, value)
+    documents: Sequence[Document] = ()  # texts that the client has retrieved for the model
     image_parts: Sequence[ImagePart] = ()
     images: Mapping[str, PreparedImage] = field(default_factory=dict)
     begun_reasoning: PlainMessage | None = None
-    """A message with the reasoning that follows the generation prompt, and with the markup that opens it."""
+    """A message with unfinished reasoning that the model continues. It is rendered after the generation prompt."""
 
     def continues_reasoning(self, adapter: TemplateAdapter) -> bool:
-        """Return whether the answer goes on inside the reasoning of the last message, which has nothing else."""
+        """Return whether the answer continues the reasoning of the last message, which has no content or calls."""
         parser = adapter.reasoning_parser
         if not (self.continues and parser and parser.reasoning_opening and len(self.messages) > 1):
             return False
         last = self.messages[-1]
-        is_cut = last["role"] == "assistant" and REASONING_KEY in last and not (last["content"] or "tool_calls" in last)
-        return is_cut and adapter.switches.is_enabled(self.enable_reasoning, self.variables) is not False
+        if last["role"] != "assistant" or REASONING_KEY not in last or last["content"] or "tool_calls" in last:
+            return False
+        return adapter.switches.is_enabled(self.enable_reasoning, self.variables) is not False
 
     def with_images(
         self, images: Mapping[str, PreparedImage], omitted: Sequence[tuple[ImagePart, str]]
@@ -139,27 +128,27 @@ class Conversation:
             system = [message for message in earlier if message["role"] == "system"]
             return replace(self, messages=[*system, *question, *messages[start:]])
 
-        def length(start: int) -> int:
+        def token_count(start: int) -> int:
             try:
                 return len(messages_from(start).render(tokenizer, adapter, TextLimit(max_context, self.param)).ids)
             except ContextOverflowError:
                 return max_context
 
         cut_indices = [index for index, message in enumerate(messages) if message["role"] in ("user", "assistant")]
-        if not cut_indices or (full_length := length(0)) <= max_prompt_tokens(params, max_context):
+        if not cut_indices or (full_tokens := token_count(0)) <= max_prompt_tokens(params, max_context):
             return self
-        min_length = length(cut_indices[-1])
-        budget = max_prompt_tokens(params, max_context, min_length)
-        if full_length <= budget:
+        min_tokens = token_count(cut_indices[-1])
+        budget_tokens = max_prompt_tokens(params, max_context, min_tokens)
+        if full_tokens <= budget_tokens:
             return self
-        first = bisect_left(cut_indices, True, hi=len(cut_indices) - 1, key=lambda start: length(start) <= budget)
-        min_kept_tokens = budget - (budget - min_length) // 3
-        end = bisect_left(cut_indices, True, lo=first + 1, key=lambda start: length(start) < min_kept_tokens)
-        # Cut at the index with the most trailing zero bits. That choice is stable while the range moves on by half its
-        # length or more.
-        return messages_from(
-            cut_indices[max(range(first, end), key=lambda number: number & -number or len(cut_indices))]
-        )
+        # The candidates are the cuts that keep at most `budget_tokens` and at least `min_kept_tokens`.
+        first = bisect_left(cut_indices, True, hi=len(cut_indices) - 1, key=lambda i: token_count(i) <= budget_tokens)
+        min_kept_tokens = budget_tokens - (budget_tokens - min_tokens) // 3
+        end = bisect_left(cut_indices, True, lo=first + 1, key=lambda i: token_count(i) < min_kept_tokens)
+        # Take the candidate with the most trailing zero bits (`n & -n` is the lowest set bit, and 0 always wins).
+        # That choice is stable while the range moves on by half its length or more.
+        roundest = max(range(first, end), key=lambda number: number & -number or len(cut_indices))
+        return messages_from(cut_indices[roundest])
 
     def prompt(self, tokenizer: ServingTokenizer, adapter: TemplateAdapter, max_context: int) -> Ids:
         """Return the token ids of the whole prompt, also if they exceed the context somewhat. Raises ApiError 400."""
@@ -174,7 +163,7 @@ class Conversation:
                 return self._place_documents(tokenizer, adapter).render(tokenizer, adapter, limit)
             if self.continues_reasoning(adapter):
                 return self._with_begun_reasoning(tokenizer, adapter, limit).render(tokenizer, adapter, limit)
-            # This comes first, since it refuses what is too large to be checked.
+            # Render first, which refuses a prompt that is too large for the check of the message order.
             prompt = self._render(tokenizer, adapter, limit)
             adapted = self._adapt_to_order(tokenizer, adapter)
             return prompt if adapted is adapter else self._render(tokenizer, adapted, limit)
@@ -182,9 +171,9 @@ class Conversation:
     def _with_begun_reasoning(
         self, tokenizer: ServingTokenizer, adapter: TemplateAdapter, limit: TextLimit
     ) -> Conversation:
-        """Return the conversation with the last message's reasoning after the prompt, where the model has written it.
+        """Return the conversation with the last message moved to `begun_reasoning`, after the generation prompt.
 
-        A template would close that reasoning, trim it or leave it out.
+        If it stayed in the history, the template would close its reasoning, trim it or leave it out.
         """
         assert adapter.reasoning_parser is not None
         *earlier, last = self.messages
@@ -213,7 +202,7 @@ class Conversation:
 
     def _messages_for(self, tokenizer: ServingTokenizer) -> list[PlainMessage]:
         """Return the messages that the model sees. As in Ollama, a leading system message replaces the model's."""
-        messages = _without_attribution(self.messages)
+        messages = _without_billing_header(self.messages)
         if tokenizer.default_system_prompt and messages[0]["role"] != "system":
             return [{"role": "system", "content": tokenizer.default_system_prompt}, *messages]
         return messages
@@ -245,7 +234,7 @@ class Conversation:
         messages = [*messages, self.begun_reasoning] if self.begun_reasoning else messages
         other_prompt_values = [
             *variables.values(),
-            *(one[key] for one in messages for key in _OTHER_PROMPT_KEYS if key in one),
+            *(message[key] for message in messages for key in _OTHER_PROMPT_KEYS if key in message),
         ]
         texts = [json.dumps(value, ensure_ascii=False) for value in other_prompt_values]
         if not limit.truncated_side:
@@ -253,9 +242,9 @@ class Conversation:
         check_size(tokenizer, texts, limit.max_context, self.param)
         if self.continues or self.begun_reasoning:
             variables["continue_final_message"] = IN_REASONING if self.begun_reasoning else True
-        image_markers = (
-            [*self.images, adapter.image_support.marker] if self.images and adapter.image_support else [*self.images]
-        )
+        image_markers = [*self.images]
+        if self.images and adapter.image_support:
+            image_markers.append(adapter.image_support.marker)
         try:
             with rendering_within(limit, image_markers):
                 prompt = self._encode(tokenizer, adapter, messages, variables)
@@ -274,6 +263,7 @@ class Conversation:
         arguments = {"add_generation_prompt": self.add_generation_prompt, "add_special": self.add_special, **variables}
         if not self.images:
             return TokenizedPrompt(tuple(tokenizer.encode_chat(messages, **arguments)))
+        # Negative ids stand for the images, since no token has such an id.
         id_by_placeholder = {placeholder: -number for number, placeholder in enumerate(self.images, 1)}
         ids = None
         if adapter.image_support is not None:
@@ -325,9 +315,8 @@ def chat_conversation(
     for index, tool in enumerate(fields.tools or ()):
         path = f"tools[{index}].{tool.type}"
         if tool.type == "function":
-            toolbox.add_function(
-                path, require_field(tool.function, path, "an object with name, description and parameters")
-            )
+            function = require_field(tool.function, path, "an object with name, description and parameters")
+            toolbox.add_function(path, function)
         elif tool.type == "custom":
             toolbox.add_custom(path, require_field(tool.custom, path, "an object with name, description and format"))
         else:
@@ -362,14 +351,12 @@ def _parse_tool_choice(choice: ToolChoice | None) -> tuple[str, list[str | None]
         tool_reference = choice.function or choice.custom
         return choice.type, [tool_reference.name if tool_reference else None]
     allowed = require_field(choice.allowed_tools, "tool_choice.allowed_tools", "an object with mode and tools")
-    return allowed.mode, [
-        tool_reference.name for tool in allowed.tools if (tool_reference := tool.function or tool.custom)
-    ]
+    return allowed.mode, [reference.name for tool in allowed.tools if (reference := tool.function or tool.custom)]
 
 
-def _without_attribution(messages: list[PlainMessage]) -> list[PlainMessage]:
+def _without_billing_header(messages: list[PlainMessage]) -> list[PlainMessage]:
     first, *rest = messages
-    if first["role"] != "system" or not (header_match := _ATTRIBUTION.match(first["content"])):
+    if first["role"] != "system" or not (header_match := _BILLING_HEADER.match(first["content"])):
         return messages
     text = first["content"][header_match.end() :]
     return [first | {"content": text}, *rest] if text or not rest else rest

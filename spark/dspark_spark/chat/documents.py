@@ -23,15 +23,17 @@ def template_shows_documents(
 ) -> bool:
     """Return whether the template writes every field of these documents, in a conversation that begins like this one.
 
-    A template may read only certain keys, or omit the documents beside tools or a system message. Two samples with all
-    of the documents' keys show that, whatever the documents' number and size.
+    A template may read only certain keys, or omit the documents if there are tools or a system message. Rendering two
+    short samples with all of the documents' keys reveals that, whatever the documents' number and size.
     """
     keys = list(dict.fromkeys(key for document in documents for key in document))
     samples = [{key: f"sample{number}key{index}text" for index, key in enumerate(keys)} for number in range(2)]
     roles = ["system", "user"] if messages[0]["role"] == "system" else ["user"]
-    outline = [{"role": role, "content": "hello"} for role in roles]
-    fixed, tool_variables = adapter.for_template(outline, [ToolDefinition(SAMPLE_FUNCTION)] if has_tools else [])
-    prompt = rendered(tokenizer, *fixed, **{**tool_variables, **variables, "documents": samples})
+    sample_messages = [{"role": role, "content": "hello"} for role in roles]
+    adapted_messages, tool_variables = adapter.for_template(
+        sample_messages, [ToolDefinition(SAMPLE_FUNCTION)] if has_tools else []
+    )
+    prompt = rendered(tokenizer, *adapted_messages, **{**tool_variables, **variables, "documents": samples})
     return all(label in prompt for sample in samples for label in sample.values())
 
 
@@ -44,12 +46,14 @@ def write_documents(messages: Sequence[PlainMessage], documents: Sequence[Docume
         "\n".join([f"Document {number}", *(f"{key}: {as_text(value) or ''}" for key, value in document.items())])
         for number, document in enumerate(documents, 1)
     ]
-    written = list(messages)
-    user_indices = [index for index, message in enumerate(written) if message["role"] == "user"]
+    rewritten = list(messages)
+    user_indices = [index for index, message in enumerate(rewritten) if message["role"] == "user"]
     if user_indices:
-        question = written[user_indices[-1]]
-        written[user_indices[-1]] = question | {"content": "\n\n".join([*paragraphs, question["content"]])}
+        question = rewritten[user_indices[-1]]
+        rewritten[user_indices[-1]] = question | {"content": "\n\n".join([*paragraphs, question["content"]])}
     else:
-        system_count = next((index for index, one in enumerate(written) if one["role"] != "system"), len(written))
-        written.insert(system_count, {"role": "user", "content": "\n\n".join(paragraphs)})
-    return written
+        system_count = next(
+            (index for index, message in enumerate(rewritten) if message["role"] != "system"), len(rewritten)
+        )
+        rewritten.insert(system_count, {"role": "user", "content": "\n\n".join(paragraphs)})
+    return rewritten

@@ -15,16 +15,13 @@ from dspark_spark.chat.reasoning_detection import detect_reasoning_parser, has_u
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter, probe_template, rendered, with_derived_format
 from dspark_spark.requests.tokenizer import ServingTokenizer
 
-_OPTION = "--default-chat-template-kwargs"
+_KWARGS_OPTION = "--default-chat-template-kwargs"
 _QUESTION = {"role": "user", "content": "hello"}
 
 
 @dataclass(frozen=True, slots=True)
 class ChatFormat:
-    """A model's chat format.
-
-    `reasoning_parser` is None if reasoning is not parsed. `warnings` are for the server's log.
-    """
+    """A model's chat format. `reasoning_parser` is None if reasoning is not parsed. `warnings` are for the log."""
 
     adapter: TemplateAdapter
     reasoning_parser: ReasoningParser | None
@@ -56,17 +53,17 @@ def default_variables(option_value: str) -> dict[str, Any]:
     except ValueError:
         variables = None
     if not isinstance(variables, dict):
-        raise UserError(f'{_OPTION}: give a JSON object such as {{"enable_thinking": false}}')
+        raise UserError(f'{_KWARGS_OPTION}: give a JSON object such as {{"enable_thinking": false}}')
     for name in RESERVED_VARIABLES & variables.keys():
-        raise UserError(f"{_OPTION}: the server sets {name}; remove it")
+        raise UserError(f"{_KWARGS_OPTION}: the server sets {name}; remove it")
     return variables
 
 
 def detect_chat_format(tokenizer: ServingTokenizer, parser_name: str | None, variables: str, budget: int) -> ChatFormat:
     """Detect the chat format, or raise UserError if the template refuses the default variables.
 
-    `parser_name`, `variables` and `budget` are the server's reasoning parser, default template kwargs and reasoning
-    budget.
+    `parser_name`, `variables` and `budget` are the server's settings for the reasoning parser, the default template
+    kwargs (as JSON) and the reasoning budget in tokens.
     """
     defaults = default_variables(variables)
     adapter = probe_template(tokenizer, defaults)
@@ -83,13 +80,15 @@ def detect_chat_format(tokenizer: ServingTokenizer, parser_name: str | None, var
         is_reasoning_unknown = has_unknown_reasoning_format(tokenizer, reasoning_parser)
     warnings = []
     try:
-        no_tools = adapter.for_template([_QUESTION], ())[1]
-        tokenizer.encode_chat([_QUESTION], add_generation_prompt=True, add_special=False, **no_tools, **defaults)
+        variables_without_tools = adapter.for_template([_QUESTION], ())[1]
+        tokenizer.encode_chat(
+            [_QUESTION], add_generation_prompt=True, add_special=False, **variables_without_tools, **defaults
+        )
     except ValueError as error:
         if rendered(tokenizer, _QUESTION):
-            raise UserError(f"{_OPTION}: the chat template refuses them: {error}") from None
+            raise UserError(f"{_KWARGS_OPTION}: the chat template refuses them: {error}") from None
         if tokenizer.template_source:
-            remedy = f"{_OPTION} gives it variables, and --chat-template-file replaces it"
+            remedy = f"{_KWARGS_OPTION} gives it variables, and --chat-template-file replaces it"
             warnings.append(f"the chat template refuses a plain question ({error}); {remedy}")
     if adapter.has_unknown_format:
         warnings.append(

@@ -19,25 +19,24 @@ from dspark_spark.chat.tools.selection import ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.requests.tokenizer import ServingTokenizer
 
-_, CHANNEL, _, _, END = HARMONY.tokens
-_RECIPIENT = HARMONY.markers[0]
+CHANNEL = "<|channel|>"
+END = "<|end|>"
+_FUNCTION_RECIPIENT = HARMONY.markers[0]
 _CONTENT_TYPE = r"/[A-Za-z][A-Za-z0-9_.+\/-]{0,31}/"
-"""The template writes `json`, and the model also `code` and others, before the same arguments."""
+"""The content type in a call's header. The template writes `json`, but the model also writes `code` and others."""
 
 
 class HarmonyReasoningParser(ChannelReasoningParser):
-    """The reasoning parser for the harmony format."""
-
     first_words = (START, CHANNEL, " to=")
     reasoning_opening = f"{CHANNEL}analysis{MESSAGE}"
 
     def __init__(self, tokenizer: ServingTokenizer) -> None:
         super().__init__(tokenizer, HARMONY, END, CHANNEL)
-        self._final = self._ids("final")
-        self._commentary = self._ids("commentary")
+        self._final_ids = self._ids("final")
+        self._commentary_ids = self._ids("commentary")
 
     def call_start(self, header: str) -> int:
-        return header.find(_RECIPIENT)
+        return header.find(_FUNCTION_RECIPIENT)
 
     def is_for_user(self, header: str) -> bool:
         return not (header.rpartition(CHANNEL)[2].startswith("analysis") or re.search(" to=(?!assistant)", header))
@@ -48,11 +47,11 @@ class HarmonyReasoningParser(ChannelReasoningParser):
     def tokens_to_answer(
         self, state: ParserState, token: int, must_call: bool, names: Sequence[str]
     ) -> tuple[int, ...]:
-        """Return the channel's name to force after the reasoning budget is spent, so that no more reasoning begins."""
-        channel_name_ids = self._commentary if must_call else self._final
+        """Return the ids of the channel name that replaces `analysis` once the reasoning budget is spent, or ()."""
+        channel_name_ids = self._commentary_ids if must_call else self._final_ids
         if not (isinstance(state, ChannelState) and state.pending.removesuffix(" ").endswith(CHANNEL)):
             return ()
-        is_analysis = self.piece(token).removeprefix(" ").startswith("a")  # no other channel begins so
+        is_analysis = self.piece(token).removeprefix(" ").startswith("a")  # no other channel begins with "a"
         return channel_name_ids if token == channel_name_ids[0] or is_analysis else ()
 
     def header_rules(self, adapter: TemplateAdapter, selection: ToolSelection | None, has_answer: bool) -> list[str]:
@@ -69,7 +68,7 @@ class HarmonyReasoningParser(ChannelReasoningParser):
             is_parallel = adapter.call_format.between is not None and selection.parallel is not False
             headers.append(f"call ({end} {role} call)*" if is_parallel else "call")
             # The model names the function after the channel, whereas its template names it before.
-            recipient_literal = json.dumps(f" {_RECIPIENT}")
+            recipient_literal = json.dumps(f" {_FUNCTION_RECIPIENT}")
             rules += [
                 f"call: on {recipient_literal} named_last | {recipient_literal} named_first",
                 f"on: {channel} (/ ?commentary/ | / ?analysis/)",

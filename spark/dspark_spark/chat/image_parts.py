@@ -48,8 +48,9 @@ class ImagePart:
     def read_file(self, files: dict[str, memoryview] | None = None) -> ImageFile:
         """Return the bytes of the image file. Raises ImageError.
 
-        `files` has the JSON strings that were taken out of a large body, by the references that stand for them. Such a
-        string is overwritten with its file, so that the request does not hold both. It can be read only once.
+        In a large request body, a long base64 string is replaced by a short key before parsing, and `files` maps that
+        key to the raw JSON string. Its buffer is overwritten with the decoded file to save memory, so read it only
+        once.
         """
         text, is_base64 = self._find_data()
         if not files or text not in files:
@@ -65,13 +66,13 @@ class ImagePart:
 
     def _find_data(self) -> tuple[str, bool]:
         """Return the text that holds the image, and whether its key says that it is base64."""
-        holder = self.fields.get("image_url") or self.fields.get("source") or self.fields
-        if isinstance(holder, Mapping):
-            data = holder.get("data") or holder.get("base64")  # the latter is LangChain's
-            text = data or holder.get("url") or holder.get("image")
+        source = self.fields.get("image_url") or self.fields.get("source") or self.fields
+        if isinstance(source, Mapping):
+            data = source.get("data") or source.get("base64")  # the latter is LangChain's
+            text = data or source.get("url") or source.get("image")
             is_base64 = bool(data)
         else:
-            text = holder
+            text = source
             is_base64 = False
         if not isinstance(text, str):
             raise ImageError(f"the part has no image data: {_SEND_INLINE}")

@@ -65,11 +65,11 @@ def _probe(render: Callable[..., str]) -> ImageSupport | None:
         return None
     marker = marker_match[1]
     call = plain_call("a" * 9, SAMPLE_FUNCTION, {"x": 1})
-    with_result = render(
+    prompt_with_result = render(
         {"role": "user", "content": "hello"},
         {"role": "assistant", "content": "", "tool_calls": [call]},
         {"role": "tool", "content": _SAMPLE_PARTS, "tool_call_id": call["id"]},
     )
-    # Gemma 4's earlier templates take parts in a result, but leave its images out.
-    keeps_result = all(with_result.count(text) == 1 for text in (_BEFORE, marker, _AFTER))
+    # Gemma 4's earlier templates accept content parts in a tool result, but leave its images out.
+    keeps_result = all(prompt_with_result.count(text) == 1 for text in (_BEFORE, marker, _AFTER))
     return ImageSupport(marker, ("user", "tool") if keeps_result else ("user",))

@@ -1,4 +1,4 @@
-"""Finds markers such as `<think>` in streamed text, where a chunk may end in the middle of one."""
+"""Finds markers such as `<think>` in streamed text, where a chunk may end in the middle of a marker."""
 
 import re
 from collections.abc import Sequence
@@ -8,9 +8,10 @@ TAG = re.compile(r'<[^<>\s"]+>|\[/?[A-Z][A-Z_ ]{2,}\]')
 
 
 def split_at_marker(text: str, markers: Sequence[str], is_last: bool = False) -> tuple[str, str, str]:
-    """Split `text` at the first of `markers`, as `str.partition` does.
+    """Split `text` into (before, marker, after) at the first of `markers`, as `str.partition` does.
 
-    If there is none, the third part is the suffix that may still grow into a marker. With `is_last` it is empty.
+    If there is none, `after` is the suffix that may still grow into a marker. With `is_last`, no more text follows, so
+    `after` is then empty.
     """
     found = [(index, marker) for marker in markers if (index := text.find(marker)) >= 0]
     if found:
@@ -37,23 +38,25 @@ def from_bytes(text: str) -> str:
 
 
 def split_at_longest_marker(text: str, markers: Sequence[str], is_last: bool) -> tuple[str, str, str]:
-    """Split `text` at the first of `markers`, of which some may begin with others.
+    """Split `text` into (before, marker, after) at the first marker, preferring the longest one that matches there.
 
-    If there is none for certain, the third part is the suffix that may be the beginning of one, even with `is_last`.
+    If no marker is certain yet, `after` is the suffix that may be the beginning of a marker, even with `is_last`.
     """
+    if not markers:
+        return text, "", ""
     first_characters = "".join({marker[0] for marker in markers})
-    for found in re.finditer(f"[{re.escape(first_characters)}]", text) if markers else ():
+    for found in re.finditer(f"[{re.escape(first_characters)}]", text):
         index = found.start()
-        whole = max((marker for marker in markers if text.startswith(marker, index)), key=len, default="")
-        size = len(text) - index
-        may_grow = any(size < len(marker) and marker.startswith(text[index:]) for marker in markers)
-        if may_grow and not (is_last and whole):
+        longest_match = max((marker for marker in markers if text.startswith(marker, index)), key=len, default="")
+        remaining_length = len(text) - index
+        may_grow = any(remaining_length < len(marker) and marker.startswith(text[index:]) for marker in markers)
+        if may_grow and not (is_last and longest_match):
             return text[:index], "", text[index:]
-        if whole:
-            return text[:index], whole, text[index + len(whole) :]
+        if longest_match:
+            return text[:index], longest_match, text[index + len(longest_match) :]
     return text, "", ""
 
 
 def is_cut_marker(text: str, marker: str) -> bool:
-    """Return whether `text` is a beginning of `marker` with a whole tag, which is markup even if nothing follows."""
+    """Return whether `text` is a prefix of `marker` with at least one complete tag. It then counts as markup."""
     return marker.startswith(text) and TAG.match(text) is not None

@@ -1,4 +1,4 @@
-"""Decides what becomes of a message's parts that are not text: an image for the model, a note, or an error.
+"""Converts each non-text part of a message to an image for the model, to a note in its place, or to an error.
 
 Clients resend the history in every turn, and the user does not control what a tool returns. Refusing a part of either
 would end the conversation, so only a part of a new message is refused, apart from the limit on images.
@@ -16,7 +16,7 @@ from dspark_spark.requests.errors import ApiError, bad_request, clip, unsupporte
 MAX_IMAGES = 500
 """The limit on the images of one request, with its history."""
 
-_MEDIA = {"image": "images", "audio": "audio", "video": "video"}
+_MEDIUM_PLURALS = {"image": "images", "audio": "audio", "video": "video"}
 _ROLES_WITH_IMAGES = ("user", "tool")
 _DOCUMENT_TYPES = ("document", "search_result", "compaction")
 """A `compaction` is another server's summary, which stands for all earlier messages."""
@@ -25,7 +25,7 @@ _AUDIO_AND_VIDEO_FIELDS = ("audio", "audios", "video", "videos")
 _MISPLACED_IMAGE_FIELDS = ("image", "image_url", "image_urls")
 
 ONLY_TEXT_MODEL = "only the text model is served, also of a multimodal one: send text"
-"""Why a medium is refused, where no more is known."""
+"""The default reason in the error for an image, audio or video."""
 
 
 def newest_index(roles: Sequence[str | None]) -> int:
@@ -86,15 +86,15 @@ class MediaReader:
         return f"[A part of the type {clip(part_type)} was left out, because you can read only {readable}.]"
 
     def read_attachments(self, message: MessageFields, path: str, role: str) -> str:
-        """Return the text for the images that a message has beside its content. As in Ollama, it goes first.
+        """Return the placeholders of the message's `images` field. As in Ollama, they go before its content.
 
-        Raises ApiError 400 if the message is new, and has media there that the model cannot take.
+        Raises ApiError 400 if the message is new, and has attachments that the model cannot take.
         """
         if self.is_new:
             self._refuse_other_attachments(message, path)
         if not message.images:
             return ""
-        path = f"{path}.images".removeprefix(".")  # a body itself has the empty path
+        path = f"{path}.images".removeprefix(".")  # `path` is empty for a field of the request body itself
         if self.is_new and (self.image_refusal or role not in _ROLES_WITH_IMAGES):
             raise self.refusal("image", path)
         if role not in _ROLES_WITH_IMAGES:  # such as the images that another server's model has drawn
@@ -134,7 +134,7 @@ class MediaReader:
 
     def refusal(self, part_type: str, param: str) -> ApiError:
         """Return the error for a part of this type. Each medium has many names, such as `video` and `video_url`."""
-        media = next((plural for word, plural in _MEDIA.items() if word in part_type), None)
+        media = next((plural for word, plural in _MEDIUM_PLURALS.items() if word in part_type), None)
         if part_type == "document":
             remedy = "a document must be plain text; extract the text of a PDF, and send that"
         elif self.image_refusal is None:

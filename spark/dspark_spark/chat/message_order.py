@@ -1,10 +1,10 @@
 """Rewrites message orders that a chat template would drop, move or refuse, so that all text reaches the model.
 
-Each rewrite is a *fix*. Sample conversations at start-up show which fixes a template always needs. No samples cover all
-orders, so a conversation that would still lose a message gets further fixes of its own (see `order_check.py`).
+Each rewrite is a *fix*. Sample conversations at start-up show which fixes a template always needs. The samples cannot
+cover all orders, so `order_check.py` adds further fixes for a request that would still lose a message.
 
-No fix but the last resort moves text across an assistant message, so a growing conversation keeps its prompt prefix and
-hits the prefix cache. No fix moves text from a user or a tool into a system message.
+Only `write_as_transcript` moves text across an assistant message, so a growing conversation normally keeps its prompt
+prefix and hits the prefix cache. No fix moves text from a user or a tool into a system message.
 """
 
 import json
@@ -19,8 +19,8 @@ OrderFix = Callable[[Messages], Messages]
 SAMPLE_FUNCTION = "sample_function"
 RETURNED = "The function returned: "
 """The prefix of a tool result. It is prose, because a small model that sees a result in tags answers in tags."""
-_FROM_SYSTEM = "System message: "
-_WITH_CALL = "You said with this call: "
+_SYSTEM_PREFIX = "System message: "
+_CALL_CONTENT_PREFIX = "You said with this call: "
 _NO_ANSWER = "..."
 # The role of each letter in a sample conversation (see `_SAMPLES`).
 _ROLES = {"s": "system", "u": "user", "a": "assistant", "c": "assistant", "w": "assistant", "r": "tool", "x": "tool"}
@@ -33,20 +33,23 @@ def move_results_after_calls(messages: Messages) -> Messages:
         if fixed and "tool_calls" in fixed[-1]:
             fixed += sorted(run, key=lambda message: message["role"] != "tool")
         else:
-            fixed += (_user(RETURNED + one["content"]) if one["role"] == "tool" else one for one in run)
+            fixed += (
+                _user_message(RETURNED + message["content"]) if message["role"] == "tool" else message
+                for message in run
+            )
     return fixed
 
 
 def merge_system_prompts(messages: Messages) -> Messages:
-    """Merge the leading system messages into one."""
     system_messages, rest = _split_system_prompt(messages)
-    return [{"role": "system", "content": _paragraphs(system_messages)}, *rest] if system_messages else rest
+    return [{"role": "system", "content": _join_contents(system_messages)}, *rest] if system_messages else rest
 
 
 def inline_later_system(messages: Messages) -> Messages:
     """Append a later system message to the preceding user message or tool result, or else make it a user message.
 
-    After a result, a separate turn would end the round of calls, and templates then rewrite the earlier turns.
+    A separate user turn after a tool result would end the series of calls, and templates then render the earlier turns
+    differently.
     """
     system_messages, rest = _split_system_prompt(messages)
     turns: list[Messages] = []
@@ -54,39 +57,41 @@ def inline_later_system(messages: Messages) -> Messages:
         if message["role"] != "system":
             turns.append([message])
         elif turns[-1][0]["role"] == "assistant":
-            turns.append([_user(_FROM_SYSTEM + message["content"])])
+            turns.append([_user_message(_SYSTEM_PREFIX + message["content"])])
         else:
-            turns[-1].append(_user(_FROM_SYSTEM + message["content"]))
-    return system_messages + [turn[0] | {"content": _paragraphs(turn)} for turn in turns]
+            turns[-1].append(_user_message(_SYSTEM_PREFIX + message["content"]))
+    return system_messages + [turn[0] | {"content": _join_contents(turn)} for turn in turns]
 
 
 def move_system_into_user(messages: Messages) -> Messages:
     """Move the system prompt to the start of the first user message."""
     system_messages, rest = _split_system_prompt(messages)
-    count = 1 if rest and rest[0]["role"] == "user" else 0
-    return [_user(_paragraphs(system_messages + rest[:count])), *rest[count:]] if system_messages else rest
+    merged_count = 1 if rest and rest[0]["role"] == "user" else 0
+    return (
+        [_user_message(_join_contents(system_messages + rest[:merged_count])), *rest[merged_count:]]
+        if system_messages
+        else rest
+    )
 
 
 def start_with_user(messages: Messages) -> Messages:
     """Insert an empty user message if the conversation does not begin with one."""
     system_messages, rest = _split_system_prompt(messages)
-    return messages if rest and rest[0]["role"] == "user" else [*system_messages, _user(""), *rest]
+    return messages if rest and rest[0]["role"] == "user" else [*system_messages, _user_message(""), *rest]
 
 
 def move_content_after_calls(messages: Messages) -> Messages:
     """Move the content that accompanies tool calls into their first result, or else into a user message."""
     fixed = messages[:1]
     for previous, message in pairwise(messages):
-        turns = [message]
-        if _has_content_with_calls(previous):
-            fixed[-1], content_message = _split_off_content(previous)
-            is_result = message["role"] == "tool"
-            turns = (
-                [message | {"content": _paragraphs([content_message, message])}]
-                if is_result
-                else [content_message, message]
-            )
-        fixed += turns
+        if not _has_content_with_calls(previous):
+            fixed.append(message)
+            continue
+        fixed[-1], content_message = _split_off_content(previous)
+        if message["role"] == "tool":
+            fixed.append(message | {"content": _join_contents([content_message, message])})
+        else:
+            fixed += [content_message, message]
     if fixed and _has_content_with_calls(fixed[-1]):
         fixed[-1:] = _split_off_content(fixed[-1])
     return fixed
@@ -98,22 +103,20 @@ def _has_content_with_calls(message: PlainMessage) -> bool:
 
 def _split_off_content(message: PlainMessage) -> tuple[PlainMessage, PlainMessage]:
     """Return the message with only its calls, and a user message that quotes its content."""
-    return message | {"content": ""}, _user(_WITH_CALL + message["content"])
+    return message | {"content": ""}, _user_message(_CALL_CONTENT_PREFIX + message["content"])
 
 
 def move_past_content_after_calls(messages: Messages) -> Messages:
-    """Apply `move_content_after_calls` only to finished rounds of calls, whose content some templates drop."""
-    round_ends = [
-        i
-        for i, message in enumerate(messages)
-        if message["role"] in ("user", "assistant") and "tool_calls" not in message
-    ]
-    finished_count = round_ends[-1] + 1 if round_ends else 0
+    """Apply `move_content_after_calls` only to calls that a user message or a plain answer follows."""
+    finished_count = 0
+    for count, message in enumerate(messages, 1):
+        if message["role"] in ("user", "assistant") and "tool_calls" not in message:
+            finished_count = count
     return move_content_after_calls(messages[:finished_count]) + messages[finished_count:]
 
 
 def insert_missing_answer(messages: Messages) -> Messages:
-    """Insert an answer where the user interrupts a round of calls. Mistral's newer templates refuse an empty one."""
+    """Insert an answer before a user message that follows a call or result. Mistral's templates refuse an empty one."""
     fixed = messages[:1]
     for previous, message in pairwise(messages):
         if message["role"] == "user" and (previous["role"] == "tool" or "tool_calls" in previous):
@@ -150,7 +153,6 @@ def name_unmatched_results(messages: Messages) -> Messages:
 
 
 def merge_user_messages(messages: Messages) -> Messages:
-    """Merge each run of user messages into one."""
     return merge_adjacent(messages, ("user",))
 
 
@@ -167,7 +169,7 @@ def write_as_transcript(messages: Messages) -> Messages:
     for turn in turns:
         calls = [json.dumps(call["function"], ensure_ascii=False) for call in turn.get("tool_calls", ())]
         paragraphs.append(f"{turn['role'].capitalize()}: {lines([turn['content'], *calls])}")
-    return [*system_messages, _user("\n\n".join(paragraphs)), *final_answer]
+    return [*system_messages, _user_message("\n\n".join(paragraphs)), *final_answer]
 
 
 _SAMPLES: dict[OrderFix, tuple[str, ...]] = {
@@ -188,7 +190,7 @@ An x is a result whose id matches no call.
 """
 
 _ALL_FIXES: tuple[OrderFix, ...] = (*_SAMPLES, fill_empty_answers, merge_user_messages, write_as_transcript)
-"""The fixes in the order in which they apply, with those that only a single conversation can show the need for."""
+"""All fixes in the order in which they apply. The last three have no entry in `_SAMPLES`."""
 
 
 def extend_order_fixes(
@@ -259,14 +261,13 @@ def _sample(letters: str) -> Messages:
 
 
 def _split_system_prompt(messages: Messages) -> tuple[Messages, Messages]:
-    """The system messages at the beginning, and the rest."""
     system_messages = list(takewhile(lambda message: message["role"] == "system", messages))
     return system_messages, messages[len(system_messages) :]
 
 
-def _paragraphs(messages: Messages) -> str:
+def _join_contents(messages: Messages) -> str:
     return "\n\n".join(message["content"] for message in messages if message["content"])
 
 
-def _user(text: str) -> PlainMessage:
+def _user_message(text: str) -> PlainMessage:
     return {"role": "user", "content": text}

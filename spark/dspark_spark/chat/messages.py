@@ -62,9 +62,8 @@ def _normalize_message(message: Message, path: str, media: MediaReader, is_stric
         normalized = plain_result(message.tool_call_id, message.content, f"{path}.content", media)
     else:
         content = message.refusal if message.content is None else message.content
-        normalized = plain_message(
-            message.role, content, f"{path}.content", media, is_strict=is_strict and not attachments
-        )
+        is_strict = is_strict and not attachments
+        normalized = plain_message(message.role, content, f"{path}.content", media, is_strict=is_strict)
     normalized["content"] = attachments + normalized["content"]
     if message.tool_calls:
         if message.role != "assistant":
@@ -72,7 +71,7 @@ def _normalize_message(message: Message, path: str, media: MediaReader, is_stric
         normalized["tool_calls"] = [
             _normalize_call(call, f"{path}.tool_calls[{i}]") for i, call in enumerate(message.tool_calls)
         ]
-    # Clients send the same reasoning back under each name that they know.
+    # Clients may send the same reasoning under several field names, so duplicates are removed.
     if reasoning := lines(dict.fromkeys([message.reasoning, message.reasoning_content, normalized.get(REASONING_KEY)])):
         normalized[REASONING_KEY] = reasoning
     return normalized
@@ -97,7 +96,6 @@ def merge_adjacent(messages: Iterable[PlainMessage], roles: Container[str]) -> l
 
 
 def lines(texts: Iterable[str | None]) -> str:
-    """Join the non-empty texts with line breaks."""
     return "\n".join(filter(None, texts))
 
 
@@ -114,8 +112,9 @@ def plain_message(role: str, content: object, path: str, media: MediaReader, *, 
 
     `is_strict` refuses content that is missing, and parts that are malformed. That is for the newest message only.
     """
+    may_have_reasoning = role == "assistant"
     if (
-        role == "assistant"
+        may_have_reasoning
         and isinstance(content, list)
         and (reasoning_parts := list(filter(_is_reasoning_part, content)))
     ):
@@ -128,7 +127,7 @@ def plain_message(role: str, content: object, path: str, media: MediaReader, *, 
         reasoning = "\n".join(text for text in texts if isinstance(text, str))
         return {"role": role, "content": "\n".join(contents)} | ({REASONING_KEY: reasoning} if reasoning else {})
     is_empty = (role == "assistant" or not is_strict) and content in (None, [])
-    text = "" if is_empty else _text(content, path, role, media, is_strict)
+    text = "" if is_empty else _content_text(content, path, role, media, is_strict)
     return {"role": "system" if role == "developer" else role, "content": text}
 
 
@@ -138,15 +137,14 @@ def plain_result(call_id: str | None, content: object, path: str, media: MediaRe
     The user does not control what a tool returns, so no part is refused, as in the history.
     """
     if isinstance(content, list) and (not content or any(map(_is_part, content))):
-        content = _text(content or "", path, "tool", media.for_message(is_new=False), is_strict=False)
+        content = _content_text(content or "", path, "tool", media.for_message(is_new=False), is_strict=False)
     return {"role": "tool", "content": as_text(content) or "", "tool_call_id": call_id or ""}
 
 
 def only_text(content: object, path: str) -> str:
     """Return the text of a string or a list of text parts. Raises ApiError 400 for anything else."""
-    return _text(
-        content, path, "user", MediaReader(image_refusal="this field holds only text", is_new=True), is_strict=True
-    )
+    media = MediaReader(image_refusal="this field holds only text", is_new=True)
+    return _content_text(content, path, "user", media, is_strict=True)
 
 
 def _is_part(part: object) -> bool:
@@ -163,7 +161,7 @@ def plain_call(call_id: str | None, name: str | None, arguments: dict[str, Any])
 
 
 def arguments_of(text: str | None) -> dict[str, Any]:
-    """Parse the arguments of an earlier tool call. Any text will do, since the call comes back in every later turn.
+    """Parse the arguments of an earlier tool call. This accepts any text, since clients resend the call in every turn.
 
     Truncated JSON is parsed as far as it goes. Any other text that is not an object is kept as a string.
     """
@@ -177,7 +175,7 @@ def arguments_of(text: str | None) -> dict[str, Any]:
 
 
 def custom_input(arguments: str) -> str:
-    """The text in a call of a custom tool."""
+    """Return the input text from the JSON arguments of a custom tool's call."""
     return str(arguments_of(arguments).get(CUSTOM_INPUT, ""))
 
 
@@ -188,7 +186,7 @@ def require_field[Value](value: Value | None, path: str, allowed: str = "a strin
     return value
 
 
-def _text(content: object, path: str, role: str, media: MediaReader, is_strict: bool) -> str:
+def _content_text(content: object, path: str, role: str, media: MediaReader, is_strict: bool) -> str:
     if isinstance(content, str):
         return content
     if isinstance(content, list) and content:
@@ -221,16 +219,16 @@ def with_call_ids(messages: list[PlainMessage], new_id: Callable[[PlainMessage, 
     """Replace the ids in calls and their results. `new_id` gets a call and its number in the conversation."""
     rewritten = []
     numbers = count()
-    # Some clients repeat an id, in later turns or even within one.
-    unanswered: dict[str, list[str]] = {}
+    # An old id maps to a list, since some clients repeat an id, in later turns or even within one turn.
+    new_ids_by_old: dict[str, list[str]] = {}
     for message in messages:
         changes: PlainMessage = {}
         if "tool_calls" in message:
-            unanswered |= {call["id"]: [] for call in message["tool_calls"]}
+            new_ids_by_old |= {call["id"]: [] for call in message["tool_calls"]}
             changes["tool_calls"] = [call | {"id": new_id(call, next(numbers))} for call in message["tool_calls"]]
             for old, new in zip(message["tool_calls"], changes["tool_calls"], strict=True):
-                unanswered[old["id"]].append(new["id"])
-        elif ids := unanswered.get(message.get("tool_call_id", "")):
+                new_ids_by_old[old["id"]].append(new["id"])
+        elif ids := new_ids_by_old.get(message.get("tool_call_id", "")):
             changes["tool_call_id"] = ids.pop(0) if len(ids) > 1 else ids[0]
         rewritten.append(message | changes)
     return rewritten

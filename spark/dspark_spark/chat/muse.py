@@ -19,16 +19,14 @@ from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.requests.errors import bad_request
 from dspark_spark.requests.tokenizer import ServingTokenizer
 
-_TO = " to="
+_TO_PREFIX = " to="
 _USER_RECIPIENTS = ("user", "commentary")
 _RESERVED_RECIPIENTS = ("self", *_USER_RECIPIENTS)
 
 
 class MuseReasoningParser(ChannelReasoningParser):
-    """The reasoning parser for Muse's format."""
-
-    first_words = (START, MESSAGE, _TO)
-    reasoning_opening = f"{_TO}self{MESSAGE}"
+    first_words = (START, MESSAGE, _TO_PREFIX)
+    reasoning_opening = f"{_TO_PREFIX}self{MESSAGE}"
 
     def __init__(self, tokenizer: ServingTokenizer) -> None:
         super().__init__(tokenizer, MUSE, "<|eom|>")
@@ -45,19 +43,20 @@ class MuseReasoningParser(ChannelReasoningParser):
     def tokens_to_answer(
         self, state: ParserState, token: int, must_call: bool, names: Sequence[str]
     ) -> tuple[int, ...]:
-        """Return the tokens that address the next message to the user, after the reasoning budget is spent.
+        """Return the tokens that address the next message to the user, once the reasoning budget is spent.
 
-        If a call is required, the grammar already forbids more reasoning.
+        They replace a `token` that would address `self`, which means more reasoning. If a call is required, the grammar
+        already forbids that. `names` are the functions that may be called.
         """
         if must_call or not isinstance(state, ChannelState) or "assistant" not in state.pending:
             return ()
         header = state.pending.partition("assistant")[2]
         header_with_token = header + self.piece(token)
-        if not len(header) <= len(_TO) < len(header_with_token):
-            return ()
-        ids_to_user = self._ids(f"{_TO}user"[len(header) :])
-        recipient = header_with_token[len(_TO) :]
-        # `=s` is a token, and also begins `shell`.
+        if not len(header) <= len(_TO_PREFIX) < len(header_with_token):
+            return ()  # `token` is not the one that begins the recipient's name
+        ids_to_user = self._ids(f"{_TO_PREFIX}user"[len(header) :])
+        recipient = header_with_token[len(_TO_PREFIX) :]
+        # A token such as `=s` may begin `self`, but also the name of a function such as `shell`.
         starts_reasoning = recipient == "self" or (
             "self".startswith(recipient) and not any(name.startswith(recipient) for name in names)
         )
@@ -72,11 +71,14 @@ class MuseReasoningParser(ChannelReasoningParser):
                 raise bad_request(f"{path}: to this model {tool.name!r} names no function; rename it", path)
         rules = [] if selection is None else selection_rules(adapter, selection)
         if selection is not None and selection.required:
-            return [*rules, f'start: "{_TO}" ("self" {message} | calls) | {next_header_start} "{_TO}" calls']
+            return [
+                *rules,
+                f'start: "{_TO_PREFIX}" ("self" {message} | calls) | {next_header_start} "{_TO_PREFIX}" calls',
+            ]
         names = ("self", "user") if has_answer else _RESERVED_RECIPIENTS
         recipients = [*(f'"{name}" {message}' for name in names), *(["calls"] if selection else [])]
-        return [*rules, f'start: ({next_header_start})? ("{_TO}" ({" | ".join(recipients)}) | {message})']
+        return [*rules, f'start: ({next_header_start})? ("{_TO_PREFIX}" ({" | ".join(recipients)}) | {message})']
 
 
 def _recipient(header: str) -> str:
-    return header.partition(_TO)[2] or "user"
+    return header.partition(_TO_PREFIX)[2] or "user"

@@ -28,29 +28,24 @@ class ParsedDelta(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class OutputSpec:
-    """The description of how one request's output is parsed.
+    """The description of how one request's output is parsed."""
 
-    `calls` is the tool call format, if calls are allowed. `reasoning` is None if reasoning is not parsed. `kinds` holds
-    the JSON types of each function's parameters, for notations that do not show them. `budget` is the reasoning budget,
-    if the answer is free text. After it has cut the reasoning short, stray reasoning markers are dropped from the
-    content.
-    """
-
-    calls: ToolCallFormat | None = None
+    calls: ToolCallFormat | None = None  # None if no tool calls are allowed
     selection: ToolSelection | None = None
-    reasoning: RequestReasoning | None = None
+    reasoning: RequestReasoning | None = None  # None if reasoning is not parsed
     kinds: Mapping[str, xml_values.ParameterKinds] = field(default_factory=dict)
+    """The JSON types of each function's parameters, for XML-like arguments, whose text does not show them."""
     budget: ReasoningBudget | None = None
+    """The reasoning budget, if the answer is free text. Once it ends the reasoning, stray markers are dropped."""
 
     @property
     def derived_markers(self) -> tuple[str, ...]:
         """The markers that dspark knows only from analysing the chat template, and not from a hand-written format."""
-        of_reasoning = self.reasoning.parser.derived_markers if self.reasoning else ()
-        of_calls = self.calls.markers if self.calls and self.calls.name == DERIVED else ()
-        return (*of_reasoning, *of_calls)
+        reasoning_markers = self.reasoning.parser.derived_markers if self.reasoning else ()
+        call_markers = self.calls.markers if self.calls and self.calls.name == DERIVED else ()
+        return (*reasoning_markers, *call_markers)
 
     def tool(self, name: str) -> ToolDefinition:
-        """Return the tool that a call names."""
         allowed = self.selection.allowed if self.selection else ()
         return next((tool for tool in allowed if tool.name == name), ToolDefinition(name))
 
@@ -69,13 +64,13 @@ class OutputParser:
         self.calls = ToolParser(output_spec.calls, output_spec.kinds)
         self.answer_start = 0
         self._state: ParserState = output_spec.reasoning.start if output_spec.reasoning else ANSWER
-        self._answering = False
+        self._has_begun_answer = False
         calls = output_spec.calls
-        self._call_phase = Phase.CALL if calls and (calls.in_header or calls.frame) else Phase.ANSWER
-        self._open_call: list[str] = []
+        self._phase_with_calls = Phase.CALL if calls and (calls.in_header or calls.frame) else Phase.ANSWER
+        self._undecided_spans: list[str] = []
         self._budget = output_spec.budget
         self._stray_markers: tuple[str, ...] = ()
-        self._pending = ""
+        self._partial_marker = ""
 
     @property
     def phase(self) -> Phase:
@@ -97,14 +92,14 @@ class OutputParser:
         content = ""
         pieces = []
         for phase, span, is_last_span in self._split(text, is_last, ends_turn):
-            self._answering |= phase in (Phase.ANSWER, Phase.CALL)
-            if phase is self._call_phase:
+            self._has_begun_answer |= phase in (Phase.ANSWER, Phase.CALL)
+            if phase is self._phase_with_calls:
                 plain_text, call_deltas = self.calls.push(span, is_last_span)
                 content += plain_text
                 pieces += call_deltas
             elif phase is Phase.ANSWER:
                 content += span
-            elif not self._answering:
+            elif not self._has_begun_answer:
                 self.answer_start += len(span)
                 reasoning += span if phase is Phase.REASONING else ""
         if self._stray_markers:
@@ -112,41 +107,42 @@ class OutputParser:
         return ParsedDelta(reasoning, content, pieces)
 
     def _drop_stray_markers(self, plain_text: str, is_last: bool) -> str:
-        """Drop stray reasoning markers. The closing one is not banned, since a model would retry it forever."""
+        """Drop reasoning markers from the content. A model would retry a banned closing marker forever."""
         kept = ""
-        rest = self._pending + plain_text
+        rest = self._partial_marker + plain_text
         while True:
             before, marker, rest = split_at_marker(rest, self._stray_markers, is_last or self.calls.in_calls)
             kept += before
             if not marker:
-                self._pending = rest
+                self._partial_marker = rest
                 return kept
 
     def spans(self, text: str, is_last: bool) -> list[tuple[str, bool]]:
-        """Consume `text` in place of `push`, and return its spans, each with whether stop strings apply to it."""
+        """Consume `text`, and return its spans as (text, whether stop strings apply). Do not mix this with `push`."""
         scoped_spans = []
         for phase, span, is_last_span in self._split(text, is_last):
-            may_have_calls = phase is self._call_phase
+            may_have_calls = phase is self._phase_with_calls
             scoped_spans += self.calls.spans(span, is_last_span) if may_have_calls else [(span, phase is Phase.ANSWER)]
         return scoped_spans
 
     def _split(self, text: str, is_last: bool, ends_turn: bool = False) -> list[tuple[Phase, str, bool]]:
-        """Split `text` into spans, each with its phase and whether it is the last of the output."""
+        """Split `text` into spans, as (phase, text, whether it is the last span of the output)."""
         if self._state is ANSWER:
             return [(Phase.ANSWER, text, is_last)]
         state, parsed_spans = self._state.after(as_bytes(text), is_last and not ends_turn)
-        has_called = ends_turn and isinstance(state, MarkerState) and state.may_end_in_call
+        ends_in_call = ends_turn and isinstance(state, MarkerState) and state.may_end_in_call
         final_spans: Spans = []
-        if has_called:
+        if ends_in_call:
             state = ANSWER
             final_spans = [(Phase.ANSWER, "")]
         elif ends_turn:
             state, final_spans = state.after("", True)
         self._state = state
         spans = []
+        # A possible call inside reasoning is held back, and takes the phase of the next span that is certain.
         for phase, span in (*parsed_spans, *final_spans):
-            self._open_call.append(span)
+            self._undecided_spans.append(span)
             if phase is not Phase.OPEN_CALL:
-                spans.append((phase, from_bytes("".join(self._open_call))))
-                self._open_call.clear()
-        return [(phase, span, is_last and n == len(spans)) for n, (phase, span) in enumerate(spans, 1)]
+                spans.append((phase, from_bytes("".join(self._undecided_spans))))
+                self._undecided_spans.clear()
+        return [(phase, span, is_last and number == len(spans)) for number, (phase, span) in enumerate(spans, 1)]

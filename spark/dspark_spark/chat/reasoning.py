@@ -5,8 +5,9 @@ breaks, and the answer. One immutable state machine, `MarkerState`, tracks that 
 the count of reasoning tokens, so they always agree. `channels` has its counterpart for gpt-oss and Muse, and
 `content_frames` takes over after the reasoning where the answer has markers too.
 
-Its output is *spans* of text, each with a `Phase`. A *piece* is a token's bytes read as Latin-1, as `as_bytes` encodes
-them, so a token may end within a character. States are immutable because speculative decoding may reject tokens.
+The parser returns *spans* of text, each with a `Phase`. Its text has one character per UTF-8 byte, since a token may
+end within a character, and a *piece* is one token's text in that form. States are immutable because speculative
+decoding may reject tokens.
 """
 
 from abc import ABC, abstractmethod
@@ -28,7 +29,7 @@ from dspark_spark.chat.tools.formats import ToolCallFormat
 from dspark_spark.engine.api import GrammarError, GrammarState, SubstitutedToken
 from dspark_spark.requests.tokenizer import ServingTokenizer, spelled
 
-_GAP = "\n\n"
+_BREAKS_AFTER_REASONING = "\n\n"
 _BEFORE_FORCED_CLOSE = "\n"
 """The text before a forced closing marker. After a marker in mid-sentence, a model keeps reasoning in its answer."""
 _TAIL_TOKENS = 16
@@ -36,19 +37,14 @@ _TAIL_TOKENS = 16
 
 @dataclass(frozen=True, slots=True)
 class ReasoningMarkers:
-    """The markers around reasoning.
-
-    `name` follows the opening marker. With `may_recur`, the markers may also occur in the answer. With `may_skip`, a
-    model that does not reason begins with the closing marker. `by_effort` has the opening and closing markers of other
-    reasoning efforts.
-    """
+    """The markers around reasoning, such as `<think>` and `</think>`."""
 
     opening: str
     close: str
-    name: str = ""
-    may_recur: bool = False
-    may_skip: bool = False
-    by_effort: tuple[tuple[str, str], ...] = ()
+    name: str = ""  # a channel name after `opening`, as in Gemma's `<|channel>thought`
+    may_recur: bool = False  # whether the markers may also occur in the answer
+    may_skip: bool = False  # whether a model that does not reason begins with the closing marker
+    by_effort: tuple[tuple[str, str], ...] = ()  # (opening, close) for the other reasoning efforts
 
     @property
     def open(self) -> str:
@@ -83,12 +79,13 @@ class Phase(Enum):
     """Reasoning may still begin. Text in this phase is a marker or whitespace."""
     REASONING = auto()
     GAP = auto()
-    """Reasoning has ended. Text in this phase is a marker or whitespace."""
+    """Markup or whitespace that is dropped, such as the closing marker and the line breaks after it."""
     ANSWER = auto()
     CALL = auto()
-    """A span that a message header or the content's frame has identified as a tool call."""
+    """A tool call that is known to be one from a message header, or from its place after the content's markers."""
     OPEN_CALL = auto()
-    """A span inside reasoning. It is a tool call if the turn ends there, and reasoning if more reasoning follows."""
+    """A possible call inside reasoning. It is a call if the turn ends there, and reasoning if more reasoning follows.
+    """
 
 
 Spans = list[tuple[Phase, str]]
@@ -101,7 +98,7 @@ class ParserState(Protocol):
     def phase(self) -> Phase: ...
 
     def after(self, text: str, is_last: bool = False) -> tuple[ParserState, Spans]:
-        """Consume `text`, encoded by `as_bytes`, and return the new state and the spans that are now certain."""
+        """Consume `text`, and return the new state and the spans that are now certain. `is_last` ends the output."""
         ...
 
 
@@ -137,7 +134,7 @@ class MarkerState:
         breaks = self.breaks
         spans: Spans = []
         if phase is Phase.START:
-            leading_breaks = _line_breaks(rest, len(_GAP))
+            leading_breaks = _count_line_breaks(rest, len(_BREAKS_AFTER_REASONING))
             if start := next((marker for marker in markers.starts if rest.startswith(marker, leading_breaks)), None):
                 spans.append((phase, rest[: leading_breaks + len(start)]))
                 phase = Phase.REASONING if start == markers.open else Phase.GAP
@@ -155,11 +152,11 @@ class MarkerState:
             phase = Phase.GAP
             spans.append((phase, close))
         if phase is Phase.GAP:
-            count = _line_breaks(rest, len(_GAP) - breaks)
+            count = _count_line_breaks(rest, len(_BREAKS_AFTER_REASONING) - breaks)
             spans.append((phase, rest[:count]))
             rest = rest[count:]
             breaks += count
-            if not rest and breaks < len(_GAP):
+            if not rest and breaks < len(_BREAKS_AFTER_REASONING):
                 return MarkerState(phase, markers, breaks=breaks, answer=self.answer), spans
         return self._begin_answer(rest, spans, is_last)
 
@@ -172,8 +169,8 @@ class MarkerState:
 
     def _begin_answer(self, text: str, spans: Spans, is_last: bool) -> tuple[ParserState, Spans]:
         if self.answer is not None:
-            state, more = self.answer.after(text, is_last) if text else (self.answer, [])
-            return state, spans + more
+            state, answer_spans = self.answer.after(text, is_last) if text else (self.answer, [])
+            return state, spans + answer_spans
         if not self.markers.may_recur:
             return ANSWER, [*spans, (Phase.ANSWER, text)]
         return _parse_answer_with_markers(text, self.markers, spans, is_last)
@@ -210,7 +207,7 @@ def _parse_answer_with_markers(
         spans.append((Phase.GAP, marker + dropped + close))
 
 
-def _line_breaks(text: str, limit: int) -> int:
+def _count_line_breaks(text: str, limit: int) -> int:
     """Count the leading line breaks of `text`, up to `limit`."""
     return min(len(text) - len(text.lstrip("\n")), limit)
 
@@ -218,8 +215,7 @@ def _line_breaks(text: str, limit: int) -> int:
 class ReasoningParser(ABC):
     """A model's reasoning format, resolved against its vocabulary and shared by all requests.
 
-    A piece is a token's bytes read as Latin-1, which leaves the markers unchanged. `call_tokens` maps the special
-    tokens of tool calls to their texts.
+    `call_tokens` maps the ids of the special tokens in tool calls to their texts.
     """
 
     stray_markers: tuple[str, ...] = ()
@@ -234,18 +230,16 @@ class ReasoningParser(ABC):
     ) -> None:
         self._tokenizer = tokenizer
         self.ends = list(tokenizer.eos_ids)
-        """The ids of the EOS tokens."""
         special = tokenizer.special_texts
         marker_ids = (token for marker in markers for token in tokenizer.encode(marker, False))
         self.special_markers = {token: special[token].encode() for token in marker_ids if token in special}
         """The markers that are special tokens, which the detokenizer would otherwise skip."""
-        self._last_characters = {">", "]"}
-        """The characters with which a marker can end."""
+        self._marker_end_chars = {">", "]"}
         self._special_texts = {**(call_tokens or {}), **self.special_markers}
 
     @cached_property
     def _pieces(self) -> list[str]:
-        """The text of every token. Only masks need this and the next tables, so a start does not wait for them."""
+        """The text of every token. It is computed lazily, like the tables below, since only token masks need it."""
         return [self.piece(token) for token in range(self._tokenizer.vocab_size)]
 
     @cached_property
@@ -256,8 +250,8 @@ class ReasoningParser(ABC):
 
     @cached_property
     def closing(self) -> dict[int, str]:
-        """The tokens that can end a marker."""
-        last_characters = self._last_characters
+        """The pieces, by token id, that contain the last character of a marker."""
+        last_characters = self._marker_end_chars
         return {token: piece for token, piece in enumerate(self._pieces) if not last_characters.isdisjoint(piece)}
 
     @cached_property
@@ -310,10 +304,10 @@ class ReasoningParser(ABC):
     def tokens_to_answer(
         self, state: ParserState, token: int, must_call: bool, names: Sequence[str]
     ) -> tuple[int, ...]:
-        """Return the tokens to force after the closing marker, so that the answer begins.
+        """Return the tokens to force in place of `token` after a forced closing marker, so that the answer begins.
 
-        There are none unless `token` would begin more reasoning, or is itself the first of them. `names` are the
-        functions that may be called.
+        The result is empty unless `token` would begin more reasoning, or is itself the first token to force. `names`
+        are the functions that may be called.
         """
         return ()
 
@@ -326,8 +320,8 @@ class ReasoningParser(ABC):
 class MarkerReasoningParser(ReasoningParser):
     """The parser for reasoning between two markers.
 
-    `is_known_to_reason` is False if the model only appears to reason. `other_markers` may have further special tokens
-    that the parser must see. `is_derived` says that only the derivation has found `markers`.
+    `is_known_to_reason` is False if the template has the markers, but no prompt asks for reasoning. The special tokens
+    in `other_markers` are also shown to the parser. `is_derived` says that `markers` come from `derivation`.
     """
 
     def __init__(
@@ -347,20 +341,20 @@ class MarkerReasoningParser(ReasoningParser):
         self._markers = replace(
             markers, opening=as_bytes(markers.opening), close=as_bytes(markers.close), by_effort=by_effort
         )
-        self._last_characters |= {self._markers.opening[-1], self._markers.close[-1]}
+        self._marker_end_chars |= {self._markers.opening[-1], self._markers.close[-1]}
         self.opening_marker = self._markers.opening
         self.reasoning_opening = self._markers.open
         self._masks: dict[tuple[str, bool], NDArray[np.bool_]] = {}
-        self._cut = self._ids(_BEFORE_FORCED_CLOSE)
+        self._before_close_ids = self._ids(_BEFORE_FORCED_CLOSE)
 
     @cached_property
-    def _close(self) -> tuple[int, ...]:
+    def _close_ids(self) -> tuple[int, ...]:
         close = self._markers.close
         return (self._pieces.index(close),) if close in self._pieces else tuple(self.ids_of(close))
 
     @cached_property
     def _close_suffixes(self) -> dict[str, tuple[int, ...]]:
-        """The rest of the closing marker after each prefix. A model that spells it may be within it at its budget."""
+        """The tokens that complete each prefix of the closing marker, since a budget may end within that marker."""
         close = self._markers.close
         if close in self._pieces:
             return {}
@@ -380,7 +374,7 @@ class MarkerReasoningParser(ReasoningParser):
         for marker in self._markers.starts:
             ending_pieces = {token: piece for token, piece in enumerate(pieces) if marker[-1] in piece}
             inner_pieces = {token: piece for token, piece in enumerate(pieces) if piece and piece in marker}
-            # Where the model has a token for the marker or its first tag, it need not be able to spell it.
+            # If the marker or its first tag is one token, shorter tokens that would spell it out are not allowed.
             tag = tag_match[0] if (tag_match := TAG.match(marker)) else marker
             min_end_offset = len(tag) if tag in pieces else 0
             for size in range(len(marker)):
@@ -438,7 +432,7 @@ class MarkerReasoningParser(ReasoningParser):
         rest_of_marker = self._close_suffixes.get(state.pending)
         if rest_of_marker:
             return rest_of_marker
-        return self._close if token == self._close[0] else self._cut + self._close
+        return self._close_ids if token == self._close_ids[0] else self._before_close_ids + self._close_ids
 
     def reasoning_mask(self, state: MarkerState, size: int) -> NDArray[np.bool_]:
         """Return the token mask inside reasoning: any text, but no token that extends into the answer.
@@ -453,7 +447,9 @@ class MarkerReasoningParser(ReasoningParser):
             mask[[*self.ends, *(self._special_texts if may_call else self.special_markers)]] = True
             for close in self._markers.closes:
                 after_close = {token: (pending + piece).partition(close)[2] for token, piece in self.closing.items()}
-                mask[[token for token, text in after_close.items() if not _GAP.startswith(text)]] = False
+                mask[[token for token, text in after_close.items() if not _BREAKS_AFTER_REASONING.startswith(text)]] = (
+                    False
+                )
             self._masks[key] = mask
         return self._masks[key]
 
@@ -462,14 +458,11 @@ class MarkerReasoningParser(ReasoningParser):
         return self._ids(from_bytes(pieces))
 
     def before(self, start: ParserState, grammar: GrammarState) -> GrammarState:
-        """Wrap `grammar` so that the model may reason before it has to follow it."""
+        """Return a grammar that lets the model reason first, and then follows `grammar`."""
         assert isinstance(start, MarkerState)
-        # A model that does not reason would take the marker as its only way around the grammar, and never close it.
-        if (
-            start.phase is Phase.START
-            and not self._is_known_to_reason
-            and not grammar.allowed()[self.opening[""]].any()
-        ):
+        # A model that does not reason would use the opening marker to escape the grammar, and never close it.
+        may_not_reason = start.phase is Phase.START and not self._is_known_to_reason
+        if may_not_reason and not grammar.allowed()[self.opening[""]].any():
             return grammar
         return ReasoningGrammar(self, start, grammar, grammar if start.phase is Phase.START else None)
 
@@ -500,7 +493,7 @@ class ReasoningGrammar:
         return self._mask
 
     @property
-    def _opening(self) -> list[int]:
+    def _opening_token_ids(self) -> list[int]:
         return self.parser.opening[self.state.pending.lstrip("\n")]
 
     @cached_property
@@ -516,10 +509,12 @@ class ReasoningGrammar:
             return mask
         if state.phase is Phase.GAP:
             mask = answer_mask.copy()
-            mask[list(parser.breaks)] = [_GAP[state.breaks :].startswith(piece) for piece in parser.breaks.values()]
+            mask[list(parser.breaks)] = [
+                _BREAKS_AFTER_REASONING[state.breaks :].startswith(piece) for piece in parser.breaks.values()
+            ]
             return mask
         mask = np.zeros_like(answer_mask) if self.direct is None else self.direct.allowed().copy()
-        mask[self._opening] = True
+        mask[self._opening_token_ids] = True
         return mask
 
     def after(self, token: int) -> GrammarState:
@@ -537,7 +532,7 @@ class ReasoningGrammar:
         direct = self.direct if state.phase is Phase.START else None
         direct = direct.after(token) if direct is not None and direct.allowed()[token] else None
         if isinstance(direct, SubstitutedToken):
-            return replace(self, state=state, direct=None) if token in self._opening else direct
+            return replace(self, state=state, direct=None) if token in self._opening_token_ids else direct
         call = self._next_call_state(token, state, spans)
         if state == self.state and call is self.call:
             return self
@@ -577,7 +572,8 @@ class ReasoningTokenCounter:
 
     def __init__(self, reasoning: RequestReasoning) -> None:
         self.count = 0
-        self._tokens_seen = self._tokens_before_call = 0
+        self._tokens_seen = 0
+        self._tokens_before_call = 0
         self._parser = reasoning.parser
         self._state = reasoning.start
 

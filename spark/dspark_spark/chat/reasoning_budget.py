@@ -1,6 +1,6 @@
-"""Closes a model's reasoning for it: at a limit on reasoning tokens, or where the model would end its turn inside it.
+"""Forces the end of a model's reasoning: at a limit on reasoning tokens, or when the model samples EOS inside it.
 
-The server forces the closing marker, and then bans the tokens by which the model would avoid its answer.
+The server forces the closing marker, and then bans the tokens that would end the output or reopen the reasoning.
 
 The engine asks a `TokenForcer` which token to commit in place of each sampled token, and a `TokenBan` which tokens to
 mask. Both are immutable states, since speculative decoding may reject the tokens that led to a state.
@@ -49,9 +49,9 @@ def make_reasoning_budget(
 class ReasoningBudget:
     """The state of a reasoning budget, which implements `TokenForcer`.
 
-    `tokens_left` is the budget for all further reasoning, without markers. It may be infinite, and a model that leaves
-    its reasoning without closing it has spent it. `forced` holds the tokens that remain to be forced. `cut_short` says
-    that the server has closed the reasoning, and that no text has begun since.
+    `tokens_left` counts the reasoning tokens that are still allowed, without markers. It may be infinite, and becomes 0
+    when the model tries to leave its reasoning unclosed. `forced` holds the tokens that remain to be forced.
+    `cut_short` says that the server has closed the reasoning, and that no text has begun since.
     """
 
     parser: ReasoningParser
@@ -73,7 +73,7 @@ class ReasoningBudget:
         return forced[0] if forced else token
 
     def replacing(self, token: int, ban: TokenBan | None) -> tuple[ReasoningBudget, TokenBan | None]:
-        """Spend the budget if `token` would have left the reasoning unclosed, and keep the model from trying again."""
+        """Return the budget and the ban after `token` is replaced. An early EOS ends the budget, and is banned."""
         if self.forced or not self._leaves_unclosed(token):
             return self, ban
         spent = replace(self, tokens_left=0, forced=self._tokens_to_force(token), cut_short=True)
@@ -107,9 +107,9 @@ class ReasoningBudget:
 
 @dataclass(frozen=True, slots=True)
 class EmptyAnswerBan:
-    """Bans EOS and the markers of reasoning until the answer has begun. It implements `TokenBan`.
+    """Bans EOS and the reasoning markers until the answer has begun. It implements `TokenBan`.
 
-    `others` are the request's further bans. A ban slows sampling down, so this one begins only when it is needed.
+    `others` are the request's other bans. A ban slows sampling down, so this ban is added only after an early EOS.
     """
 
     parser: ReasoningParser
@@ -132,14 +132,14 @@ class EmptyAnswerBan:
 def make_reopening_ban(
     budget: ReasoningBudget | None, max_tokens: int, calls: ToolCallFormat | None
 ) -> ReopeningBan | None:
-    """Return the ban that goes with `budget`. `calls` is the tool call format, if calls are allowed.
+    """Return the ban on reopening the reasoning after `budget` has closed it. `calls` is None without tools.
 
-    None is needed if the text ends first, at `max_tokens`. Nor do models with channels need one, because the budget
-    itself turns their next message into the answer.
+    Return None if the output reaches `max_tokens` first. Models with message headers need no ban either, because the
+    budget itself turns their next message into the answer.
     """
     if budget is None or budget.tokens_left >= max_tokens or not isinstance(budget.parser, MarkerReasoningParser):
         return None
-    # A header that may also lead to more reasoning must not end the ban.
+    # With `further_parts`, the call marker may also begin more reasoning, so it must not end the ban.
     call_markers = calls.triggers if calls and not calls.further_parts else ()
     return ReopeningBan(budget.parser, budget, tuple(map(as_bytes, call_markers)))
 

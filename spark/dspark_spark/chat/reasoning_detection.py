@@ -3,8 +3,8 @@
 The chat template decides. The vocabulary is not enough: Granite 4 and Qwen3-Coder have tokens for reasoning markers,
 but never reason.
 
-A *layout* holds the markers that `derivation` has extracted from the template. Its *frame* is the pair of markers that
-some models put around their content. *Switches* are the template's variables for reasoning and its effort level.
+`layout` holds the markers that `derivation` has found in the template, around the reasoning and, as its `frame`, around
+the content. `switches` are the template's variables that turn reasoning on and choose its effort.
 """
 
 from collections.abc import Mapping
@@ -48,10 +48,10 @@ def detect_reasoning_parser(
     """
     switches = switches or ReasoningSwitches()
     template = tokenizer.template_source
-    special = set(tokenizer.special_texts.values())
-    special_in_template = {text for text in special if text in template}
+    special_tokens = set(tokenizer.special_texts.values())
+    special_in_template = {text for text in special_tokens if text in template}
     # `--reasoning-parser none` does not turn the next three parsers off: tool calls cannot be read without them.
-    if "<|channel|>" in special_in_template and special.issuperset(HARMONY.tokens):
+    if "<|channel|>" in special_in_template and special_tokens.issuperset(HARMONY.tokens):
         return HarmonyReasoningParser(tokenizer)
     if special_in_template.issuperset(MUSE.tokens):
         return MuseReasoningParser(tokenizer)
@@ -61,45 +61,51 @@ def detect_reasoning_parser(
     if parser_name == "none":
         return None
 
-    def tag_parser(
+    def marker_parser(
         markers: ReasoningMarkers, is_known_to_reason: bool = True, is_derived: bool = False
     ) -> MarkerReasoningParser:
         markers = _with_markers_of_efforts(tokenizer, markers, switches)
         return MarkerReasoningParser(tokenizer, markers, is_known_to_reason, call_tokens, is_derived=is_derived)
 
     if special_in_template >= {GEMMA.opening, GEMMA.close}:
-        return tag_parser(GEMMA)
+        return marker_parser(GEMMA)
     if parser_name is not None:
-        return tag_parser(MISTRAL if parser_name == "mistral" else THINK)
-    well_known_markers = _usual_markers(template, special_in_template)
+        return marker_parser(MISTRAL if parser_name == "mistral" else THINK)
+    well_known_markers = _find_well_known_markers(template, special_in_template)
     is_prompted = well_known_markers is not None and _prompts_reasoning(tokenizer, well_known_markers)
     if layout is not None and layout.reasoning is not None and layout.keeps_reasoning:
         is_derived = layout.reasoning != well_known_markers
-        # The model writes the markers that its prompt asks for, even if an edited template writes history in others.
+        # The model writes the markers of its generation prompt, even if an edited template uses others in the history.
         if not (is_derived and is_prompted):
-            return tag_parser(layout.reasoning, is_derived=is_derived)
-    return None if well_known_markers is None else tag_parser(well_known_markers, is_prompted or bool(switches.efforts))
+            return marker_parser(layout.reasoning, is_derived=is_derived)
+    return (
+        None if well_known_markers is None else marker_parser(well_known_markers, is_prompted or bool(switches.efforts))
+    )
 
 
 def _with_markers_of_efforts(
     tokenizer: ServingTokenizer, markers: ReasoningMarkers, switches: ReasoningSwitches
 ) -> ReasoningMarkers:
-    """Add each tag that ends the prompt of some effort, in the place where another effort has the opening marker."""
+    """Add the markers of the other reasoning efforts, for a template that opens each effort with a different tag.
+
+    Such a tag ends the generation prompt, in the place where another effort has `markers.opening`.
+    """
     if not switches.efforts:
         return markers
-    efforts = (None, *{value: level for level, value in switches.efforts.items() if level != "none"}.values())
+    level_by_value = {value: level for level, value in switches.efforts.items() if level != "none"}
+    efforts = (None, *level_by_value.values())  # None gives the template's default effort
     switches = replace(switches, defaults=without_switches(switches.defaults))
     prompts = [rendered(tokenizer, _QUESTION, **switches.variables(True, level, {})) for level in efforts]
     prompt_endings = [prompt.rpartition(_QUESTION["content"])[2].rstrip() for prompt in prompts]
     headers = {end.removesuffix(markers.opening) for end in prompt_endings if end.endswith(markers.opening)}
     tags = {end.removeprefix(header) for header in headers for end in prompt_endings if end.startswith(header)}
     openings = sorted(tag for tag in tags - {markers.opening, markers.close} if TAG.fullmatch(tag))
-    # A closing marker differs from its opening marker in the first characters.
+    # The two markers share all but their first characters, as `<think>` and `</think>` do.
     pairs = ((opening, markers.close.replace(markers.opening[1:], opening[1:])) for opening in openings)
     return replace(markers, by_effort=tuple(pairs))
 
 
-def _usual_markers(template: str, special_in_template: set[str]) -> ReasoningMarkers | None:
+def _find_well_known_markers(template: str, special_in_template: set[str]) -> ReasoningMarkers | None:
     """Return the well-known markers of reasoning that the template names, if any."""
     for markers in (MISTRAL, INNER):
         if special_in_template >= {markers.opening, markers.close}:

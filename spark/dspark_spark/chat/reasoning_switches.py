@@ -25,21 +25,15 @@ _TAIL_CHARS = 16
 
 @dataclass(frozen=True, slots=True)
 class ReasoningSwitches:
-    """The reasoning variables of one chat template.
+    """The reasoning variables of one chat template, with the server's `defaults` for them."""
 
-    `names` are the variables that turn reasoning on and off. `efforts` maps the APIs' effort levels to values of the
-    variable `effort_name`. `defaults` and `budget` are the server's settings for requests that specify nothing.
-    `off_variables` turn reasoning off in a template that has none of the usual switches. `needs_effort` says that
-    the template reasons only if it gets an effort.
-    """
-
-    names: tuple[str, ...] = SWITCHES[:1]
-    effort_name: str = _EFFORT_NAMES[0]
-    efforts: Mapping[str, str] = field(default_factory=dict)
+    names: tuple[str, ...] = SWITCHES[:1]  # the switches that this template reads
+    effort_name: str = _EFFORT_NAMES[0]  # the variable that takes the effort
+    efforts: Mapping[str, str] = field(default_factory=dict)  # the template's value for each effort level of the APIs
     defaults: Mapping[str, Any] = field(default_factory=dict)
-    budget: int = -1
-    off_variables: Mapping[str, Any] = field(default_factory=dict)
-    needs_effort: bool = False
+    budget: int = -1  # the server's default reasoning budget in tokens: -1 is unlimited, and 0 turns reasoning off
+    off_variables: Mapping[str, Any] = field(default_factory=dict)  # turn reasoning off if there is no usual switch
+    needs_effort: bool = False  # whether the template reasons only if it gets an effort
 
     @property
     def off_effort(self) -> str | None:
@@ -71,14 +65,13 @@ class ReasoningSwitches:
     ) -> dict[str, Any]:
         """Return the template variables for one request.
 
-        `requested` and `effort` come from its API fields, and `request_variables`, its own variables, override both.
+        `requested` (reasoning on or off) and `effort` come from its API fields. Its `request_variables` override both.
         """
         template_variables = dict(self.defaults)
         enable_reasoning = self.is_enabled(requested, request_variables)
         if enable_reasoning is not None:
-            template_variables |= {
-                name: enable_reasoning for name in SWITCHES if name in self.names or name in template_variables
-            }
+            used_names = [name for name in SWITCHES if name in self.names or name in template_variables]
+            template_variables |= dict.fromkeys(used_names, enable_reasoning)
         if enable_reasoning is False:
             template_variables |= self.off_variables
         level = "none" if enable_reasoning is False else effort
@@ -99,12 +92,11 @@ def without_switches(variables: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def probe_switches(prompt: Callable[..., str], source: str) -> ReasoningSwitches:
-    """Probe the template with the text `source` for its reasoning variables.
+    """Find the reasoning variables of the template whose Jinja text is `source`.
 
-    `prompt` renders a first question with the given variables, and returns an empty string if the template refuses
-    them.
+    `prompt` renders a question with the given variables, and returns "" if the template refuses them.
     """
-    # Granite 3 has `thinking` too, which asks for an answer in tags. A switch changes how the answer begins.
+    # A switch changes the prompt's end. Granite 3's variable `thinking` is none: it only asks for an answer in tags.
     has_thinking_switch = (
         "thinking" in source and prompt(thinking=True)[-_TAIL_CHARS:] != prompt(thinking=False)[-_TAIL_CHARS:]
     )
@@ -145,22 +137,19 @@ def _map_efforts(prompts: Mapping[str, str]) -> dict[str, str]:
     """
     if len(set(prompts.values()) - {""}) < 2:
         return {}
-    fallback = prompts[_UNKNOWN_LEVEL]
-    if _UNKNOWN_LEVEL in fallback:  # it repeats any word; gpt-oss and Muse have learned these
+    default_prompt = prompts[_UNKNOWN_LEVEL]
+    if _UNKNOWN_LEVEL in default_prompt:  # the template copies any word; gpt-oss and Muse were trained on these three
         known_levels = ["low", "medium", "high"]
     else:
-        known_levels = [level for level in _EFFORT_LEVELS if prompts[level] not in ("", fallback)]
+        known_levels = [level for level in _EFFORT_LEVELS if prompts[level] not in ("", default_prompt)]
     choices = list(known_levels)
-    if (
-        fallback
-        and _UNKNOWN_LEVEL not in fallback
-        and (unknown_levels := [candidate for candidate in _EFFORT_LEVELS if candidate not in known_levels])
-    ):
+    unknown_levels = [level for level in _EFFORT_LEVELS if level not in known_levels]
+    if default_prompt and _UNKNOWN_LEVEL not in default_prompt and unknown_levels:
         # All other words give the template's default. That is the level which its prompt names, or else a middle one.
         levels_in_prompt = [
             candidate
             for candidate in unknown_levels
-            if any(_count(candidate, fallback) > _count(candidate, prompts[level]) for level in known_levels)
+            if any(_count(candidate, default_prompt) > _count(candidate, prompts[level]) for level in known_levels)
         ]
         known_levels += levels_in_prompt[:1]
         choices.append(levels_in_prompt[0] if levels_in_prompt else _nearest("medium", unknown_levels))

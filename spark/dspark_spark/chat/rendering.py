@@ -23,9 +23,9 @@ from dspark_spark.requests.text_limit import Encode, TextLimit
 logger = logging.getLogger(__name__)
 
 RENDER_TIMEOUT_S = 300.0
-"""The longest rendering. Some templates, such as Gemma 4's, take time that is quadratic in the history."""
+"""The time limit of one rendering. Some templates, such as Gemma 4's, take time quadratic in the history."""
 FULL_PRIORITY_S = 1.0
-"""The time after which a rendering yields its core to the engine. An ordinary chat takes a small part of it."""
+"""The time after which a rendering's OS priority is lowered in favour of the engine. Ordinary chats are far faster."""
 
 
 class _RenderProcess:
@@ -37,7 +37,7 @@ class _RenderProcess:
             "dspark.models.text.render_process",
             expected_errors=(ValueError, RecursionError, MemoryError),
         )
-        self._loaded: tuple[ChildConnection, ChatRenderer] | None = None
+        self._loaded_renderer: tuple[ChildConnection, ChatRenderer] | None = None
 
     def render(self, renderer: ChatRenderer, chat: ChatTemplateInput) -> str:
         """Return what `renderer.render` would. Raises its errors, ChildError, MemoryError or CancelledError."""
@@ -47,7 +47,7 @@ class _RenderProcess:
         call = partial(connection.call, timeout_s=RENDER_TIMEOUT_S, while_waiting=preparation.raise_if_cancelled)
         has_low_priority = False
 
-        def watch(started_s: float) -> None:
+        def check_progress(started_s: float) -> None:
             nonlocal has_low_priority
             preparation.raise_if_cancelled()
             if not has_low_priority and time.monotonic() - started_s > FULL_PRIORITY_S:
@@ -55,16 +55,18 @@ class _RenderProcess:
                 has_low_priority = True
 
         try:
-            if self._loaded != (connection, renderer):
+            if self._loaded_renderer != (connection, renderer):
                 call("load", payload=json.dumps(renderer.describe()).encode())
-                self._loaded = (connection, renderer)
-            watch_from_now = partial(watch, time.monotonic())
-            reply = call("render", fixed_time and fixed_time.isoformat(), payload=payload, while_waiting=watch_from_now)
+                self._loaded_renderer = (connection, renderer)
+            while_rendering = partial(check_progress, time.monotonic())
+            reply = call(
+                "render", fixed_time and fixed_time.isoformat(), payload=payload, while_waiting=while_rendering
+            )
             return reply.payload.decode("unicode_escape")
         except ValueError, RecursionError:
             raise
         except BaseException:
-            connection.close()  # it may still be rendering, or hold all the memory that it may have
+            connection.close()  # the child may still be rendering, or may have reached its memory limit
             raise
         finally:
             if has_low_priority:
@@ -72,19 +74,19 @@ class _RenderProcess:
 
 
 _idle_processes: queue.LifoQueue[_RenderProcess] = queue.LifoQueue()
-"""The last one is used first, so a further child starts only when all that run are busy."""
+"""The processes that no thread is using. LIFO order reuses a started child before another one is started."""
 for _ in range(preparation.THREADS_PER_POOL):
     _idle_processes.put(_RenderProcess())
 
 
 @contextmanager
-def rendering_within(limit: TextLimit, marks: Sequence[str] = ()) -> Iterator[None]:
-    """Make each chat that the block encodes cancellable, and subject to `limit`. `marks` stand for images."""
+def rendering_within(limit: TextLimit, image_markers: Sequence[str] = ()) -> Iterator[None]:
+    """Make every chat rendering in the `with` block cancellable, and apply the size `limit` to its text."""
 
     def render(renderer: ChatRenderer, chat: ChatTemplateInput, encode: Encode) -> str:
         preparation.raise_if_cancelled()
         text = _render_in_child(renderer, chat, limit.param) if preparation.is_large() else renderer.render(chat)
-        return limit.apply(text, encode, marks)
+        return limit.apply(text, encode, image_markers)
 
     token = render_hook.set(render)
     try:

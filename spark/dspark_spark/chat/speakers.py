@@ -12,8 +12,8 @@ from dspark.models.text.inline_reasoning import split_reasoning
 def write_speakers(messages: Sequence[dict[str, Any]], names: Sequence[str | None]) -> list[dict[str, Any]]:
     """Return the normalized `messages`, each text beginning with `NAME: `. `names` has an entry for each message.
 
-    A name that tells the model nothing is left out: one that repeats the role, that of a tool's result, and that of the
-    only assistant. The model would also copy the last into its answer.
+    A name is left out if it tells the model nothing: if it repeats the role, is on a tool result, or belongs to the
+    only assistant. The model would also copy that assistant's name into its answer.
     """
     named = list(zip(messages, names, strict=True))
     assistant_names = {name for message, name in named if name and message["role"] == "assistant"}

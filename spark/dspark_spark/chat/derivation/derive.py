@@ -1,8 +1,8 @@
 """Derives a model's formats of tool calls and reasoning from its chat template, and caches the result on disk.
 
 This serves models for which dspark has no hand-written parser. The template renders sample answers, the markup around
-their known words is extracted, and the result is verified on other answers. A *layout* holds the markers of reasoning
-and the *frame*, which is the pair of markers that some models put around their content.
+their known words is extracted, and the result is verified on other answers. The *layout* holds the markers around the
+reasoning and, for some models, around the content (`frame`).
 """
 
 import json
@@ -29,9 +29,9 @@ _REVISION = 7
 
 
 def derive_format(tokenizer: ServingTokenizer, variables: Mapping[str, Any]) -> DerivedFormat:
-    """Return what can be derived from the chat template with these variables, and verified.
+    """Return the verified format of the chat template with these variables.
 
-    That is nothing if the derivation fails or takes too long. Such a result is cached too, so only one start waits.
+    The format is empty if the derivation fails or takes too long. That is cached too, so only the first start is slow.
     """
     key = cache_key(tokenizer, variables)
     if stored := derived_cache.load(_CACHE_KIND, key):
@@ -47,7 +47,7 @@ def derive_format(tokenizer: ServingTokenizer, variables: Mapping[str, Any]) -> 
 
 
 def cache_key(tokenizer: ServingTokenizer, variables: Mapping[str, Any]) -> bytes:
-    """Return all that the result depends on. The last item shows a space that SentencePiece puts before a text."""
+    """Return the inputs of the derivation. Encoding "a" reveals whether the tokenizer adds a leading space."""
     special_tokens = sorted(tokenizer.special_texts.items())
     vocabulary = [special_tokens, tokenizer.eos_ids, dict(tokenizer.named_tokens), tokenizer.encode("a", False)]
     return json.dumps([_REVISION, tokenizer.template_source, dict(variables), *vocabulary], default=str).encode()
@@ -60,28 +60,28 @@ def _derive(tokenizer: ServingTokenizer, variables: Mapping[str, Any]) -> Derive
     from dspark_spark.chat.derivation.samples import FUNCTIONS, TemplateSampleRenderer
     from dspark_spark.chat.derivation.verification import are_calls_right, is_layout_right
 
-    sampler = TemplateSampleRenderer(tokenizer, variables, MAX_CPU_SECONDS)
-    sampler.find_dialect()
-    layout = find_layout(sampler)
-    if not is_layout_right(sampler, layout):
+    renderer = TemplateSampleRenderer(tokenizer, variables, MAX_CPU_SECONDS)
+    renderer.find_dialect()
+    layout = find_layout(renderer)
+    if not is_layout_right(renderer, layout):
         return DerivedFormat()
-    off_variables = find_off_variables(sampler) if layout.reasoning else {}
-    lists_tools = FUNCTIONS[1] in sampler.as_text(sampler.render(None))
-    # A closing marker alone is more likely an end of the turn that the model's files do not name.
+    off_variables = find_off_variables(renderer) if layout.reasoning else {}
+    lists_tools = FUNCTIONS[1] in renderer.as_text(renderer.render(None))
+    # A closing marker without an opening is probably an end-of-turn token that the model's files do not list as EOS.
     has_frame = layout.frame is not None and bool(layout.frame.opening)
     without_calls = DerivedFormat(
-        layout if has_frame else replace(layout, frame=None), dialect=sampler.dialect, off_variables=off_variables
+        layout if has_frame else replace(layout, frame=None), dialect=renderer.dialect, off_variables=off_variables
     )
     try:
-        calls, layout = find_calls(sampler, layout)
+        calls, layout = find_calls(renderer, layout)
     except DerivationError:
         return without_calls
-    if not are_calls_right(sampler, layout, calls.as_format(layout.frame)):
+    if not are_calls_right(renderer, layout, calls.as_format(layout.frame)):
         return without_calls
 
-    def listing(tool: ToolDefinition) -> str:
+    def render_with_tool(tool: ToolDefinition) -> str:
         function = {"name": tool.name, "description": tool.description, "parameters": tool.parameters}
-        return sampler.as_text(sampler.render(None, tools=[{"type": "function", "function": function}]))
+        return renderer.as_text(renderer.render(None, tools=[{"type": "function", "function": function}]))
 
-    hidden_schema_features = probe_hidden_features(listing) if lists_tools else frozenset()
+    hidden_schema_features = probe_hidden_features(render_with_tool) if lists_tools else frozenset()
     return replace(without_calls, layout=layout, calls=calls, lists_tools=lists_tools, hidden=hidden_schema_features)

@@ -2,7 +2,7 @@
 
 They are plain data, so that they can be cached as JSON. The output parser, the tool call grammar and the reasoning
 budget are built from them. A *frame* is the pair of markers that some models put around their content, and a *notation*
-is the syntax of a call's arguments. `Pieces` is a sequence of literal texts and patterns.
+is the syntax of a call's arguments. `Pieces` is a sequence of literal texts and regular expressions.
 """
 
 import json
@@ -24,9 +24,9 @@ NUMBER = "\u27e8number\u27e9"
 """The placeholders in markup: for a repetition of the function's name, the call's id, and its position."""
 PLACEHOLDER = re.compile(f"{NAME}|{ID}|{NUMBER}")
 NAMING_ID = "functions.{}:{}"
-"""The id of a call that carries its function's name, with the call's number in the conversation. Kimi learned this."""
+"""The form of Kimi's call ids, with the function's name and the call's number in the conversation."""
 _NULL_CONTENT = "has_null_content"
-"""The key that makes the tokenizer hand None to the template. Until then, every message's content is a string."""
+"""The message key that makes the tokenizer pass None as `content`. Before that step, `content` is always a string."""
 _DSML = "\uff5cDSML\uff5c"
 """The special token in each tag of DeepSeek's tool calls."""
 
@@ -37,10 +37,10 @@ class DerivationError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Dialect:
-    """The shape in which a template wants an earlier answer."""
+    """The shape that a chat template requires of the assistant messages in the history."""
 
     has_null_content: bool = False
-    """Whether calls without content must have None for it."""
+    """Whether a message with only tool calls must have None as its content, and not an empty string."""
     has_text_arguments: bool = False
     """Whether arguments must be JSON text."""
     reasoning_key: str = REASONING_KEY
@@ -52,13 +52,12 @@ class Dialect:
     """Whether the template writes a call's id and not its name, so that the id must have the form `NAMING_ID`."""
 
     def rewrite(self, messages: list[PlainMessage]) -> list[PlainMessage]:
-        """Return `messages` in the shape that the template needs."""
         if self.has_name_in_id:
             messages = with_call_ids(messages, lambda call, index: NAMING_ID.format(call["function"]["name"], index))
-        return [self._rewrite_one(message, index == len(messages)) for index, message in enumerate(messages, 1)]
+        return [self._rewrite_message(message, index == len(messages)) for index, message in enumerate(messages, 1)]
 
-    def _rewrite_one(self, message: PlainMessage, is_last: bool) -> PlainMessage:
-        # An empty last message is to be continued, and a space would be part of the prompt.
+    def _rewrite_message(self, message: PlainMessage, is_last: bool) -> PlainMessage:
+        # The model continues an empty last message, so a space in it would become part of the prompt.
         is_finished = "tool_calls" in message or (message["role"] == "assistant" and not is_last)
         if self.filled_key and is_finished and not message.get(self.filled_key):
             message = message | {self.filled_key: " "}
@@ -104,10 +103,10 @@ class CallSyntax:
     @property
     def name(self) -> str:
         """The name under which clients know this format, or else "derived"."""
-        return next((name for name, known in NAMED_SYNTAXES.items() if known._head == self._head), DERIVED)
+        return next((name for name, known in NAMED_SYNTAXES.items() if known._signature == self._signature), DERIVED)
 
     @property
-    def _head(self) -> tuple[str, str, str]:
+    def _signature(self) -> tuple[str, str, str]:
         """The markup that tells one family from another, from the marker to the first key."""
         key_start = self.notation.key_start if isinstance(self.notation, Tags) else ""
         return self.marker, self.before_arguments, key_start
@@ -142,6 +141,7 @@ class CallSyntax:
         }
         json_gap = r"(?<=[{\[,:])\s+|\s+(?=[{\[}\]])" if self.notation == "json" else "(?!)"
         converted_pieces: list[str | re.Pattern[str]] = []
+        # `re.split` returns literal texts at even indices, and the matched separators at odd ones.
         for index, part in enumerate(re.split(rf"({PLACEHOLDER.pattern}|{json_gap}|\n+)", markup)):
             if index % 2 == 0:
                 converted_pieces += [part] if part else []
@@ -169,10 +169,10 @@ NAMED_SYNTAXES = {
     "deepseek_v4": _dsml_syntax("tool_calls"),
     "deepseek_v32": _dsml_syntax("function_calls"),
 }
-"""The syntaxes that clients know by a name, as the derivation finds them in the makers' own templates.
+"""The syntaxes that clients know by a name, as derived from the model makers' original templates.
 
-A template with such markup gets the syntax from here. People edit these templates, and the model still writes what it
-was trained on, so a grammar that was derived from the edit would mask the model's calls.
+Any template with the same markup gets its syntax from this table. An edited template may differ from what the model was
+trained on, and a grammar derived from the edit would forbid the calls that the model really writes.
 """
 
 

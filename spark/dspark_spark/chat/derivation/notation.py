@@ -23,9 +23,9 @@ _ELEMENTS = re.compile(
 )
 
 
-def find_notation(sampler: TemplateSampleRenderer) -> tuple[Notation, str]:
-    """Return the notation, and the text of the arguments `TWO_TEXTS` in it. Raises DerivationError."""
-    text = sampler.turn(calls=[(FUNCTIONS[0], TWO_TEXTS)])
+def find_notation(renderer: TemplateSampleRenderer) -> tuple[Notation, str]:
+    """Return the notation, and the sample arguments `TWO_TEXTS` as the template writes them. Raises DerivationError."""
+    text = renderer.turn(calls=[(FUNCTIONS[0], TWO_TEXTS)])
     for brace in re.finditer(r"\{", text):
         with suppress(ValueError):
             value, end = json.JSONDecoder().raw_decode(text, brace.start())
@@ -35,69 +35,71 @@ def find_notation(sampler: TemplateSampleRenderer) -> tuple[Notation, str]:
         return "python", arguments_match[0]
     if arguments_match := _ELEMENTS.search(text):
         prefix = arguments_match["prefix"]
-        item = re.search(rf"<arg_f>{re.escape(prefix)}<(\w+)>Text7qc", sampler.turn(calls=[(FUNCTIONS[0], VALUES)]))
+        item = re.search(rf"<arg_f>{re.escape(prefix)}<(\w+)>Text7qc", renderer.turn(calls=[(FUNCTIONS[0], VALUES)]))
         if item is None:
             raise DerivationError("an array is not written as elements")
         return Tags(f"{prefix}<", ">", prefix, arguments_match["end"], item_key=item[1]), arguments_match[0]
-    return _find_tags(sampler, text)
+    return _find_tags(renderer, text)
 
 
-def _find_tags(sampler: TemplateSampleRenderer, text: str) -> tuple[Tags, str]:
-    """Find the tags in a call, which is `NAME to_key KEY to_value VALUE to_next KEY to_value VALUE rest`."""
+def _find_tags(renderer: TemplateSampleRenderer, text: str) -> tuple[Tags, str]:
+    """Return the tags of an XML-like notation, and the part of the sample call `text` that holds the arguments.
+
+    The call is `NAME name_to_key KEY key_to_value VALUE value_to_key KEY key_to_value VALUE after_values`.
+    """
     call_match = re.match(f".*{FUNCTIONS[0]}(.*?)arg_a(.+?)Text7qa(.+?)arg_b.+?Text7qb(.*)", text, re.DOTALL)
     if call_match is None:
         raise DerivationError("the arguments are not written as keys and values after the name")
-    to_key, to_value, to_next, rest = call_match.groups()
-    without_arguments = sampler.turn(calls=[(FUNCTIONS[0], {})]).rpartition(FUNCTIONS[0])[2]
-    after_name = sampler.common_prefix(to_key, without_arguments)
-    # The tag of a key and the tag that ends the call may begin alike, so the text between two arguments decides.
-    value_end = sampler.common_prefix(to_next, rest)
-    key_start = to_key[len(after_name) :]
-    shared_prefix = _shared_beginning(sampler, after_name, value_end, key_start, to_next)
+    name_to_key, key_to_value, value_to_key, after_values = call_match.groups()
+    without_arguments = renderer.turn(calls=[(FUNCTIONS[0], {})]).rpartition(FUNCTIONS[0])[2]
+    after_name = renderer.common_prefix(name_to_key, without_arguments)
+    # A key's tag and the call's end tag may have a common prefix, which `_shared_beginning` restores to `key_start`.
+    value_end = renderer.common_prefix(value_to_key, after_values)
+    key_start = name_to_key[len(after_name) :]
+    shared_prefix = _shared_beginning(renderer, after_name, value_end, key_start, value_to_key)
     key_start = (shared_prefix + key_start).lstrip("\n")
-    value_end = to_next.removesuffix(key_start).rstrip("\n")
-    end = _find_end(sampler, rest.removeprefix(value_end))
-    if not (key_start and value_end and end and to_next.endswith(key_start)):
+    value_end = value_to_key.removesuffix(key_start).rstrip("\n")
+    end = _find_call_end(renderer, after_values.removeprefix(value_end))
+    if not (key_start and value_end and end and value_to_key.endswith(key_start)):
         raise DerivationError("the arguments have no tags")
-    if end not in rest[len(value_end) :]:
+    if end not in after_values[len(value_end) :]:
         raise DerivationError("the last argument ends differently from the others")
-    starts, has_python_values = _find_value_starts(sampler, value_end)
-    key_end = sampler.common_prefix(*starts)
-    arguments = (
-        text[call_match.start(2) - len(key_start + "arg_a") : call_match.start(4) + rest.index(end, len(value_end))]
-        + end
-    )
-    has_cdata = CDATA_START in sampler.turn(calls=[(FUNCTIONS[0], {"arg_a": "<&\n"})])
-    if len(starts) > 1:
+    starts, has_python_values = _find_value_starts(renderer, value_end)
+    key_end = renderer.common_prefix(*starts)
+    start_offset = call_match.start(2) - len(key_start + "arg_a")
+    end_offset = call_match.start(4) + after_values.index(end, len(value_end))
+    arguments = text[start_offset:end_offset] + end
+    has_cdata = CDATA_START in renderer.turn(calls=[(FUNCTIONS[0], {"arg_a": "<&\n"})])
+    if len(starts) > 1:  # the markup before a value depends on its type, as in `string="true"`
         kinds_by_start = tuple((start[len(key_end) :], tuple(sorted(kinds))) for start, kinds in starts.items())
         if not key_end or not all(start for start, _ in kinds_by_start):
             raise DerivationError("the type of a value cannot be told from its beginning")
         return Tags(key_start, key_end, value_end, end, "", kinds_by_start, has_python_values, has_cdata), arguments
-    key_end, value_start = _split_between_tags(sampler, to_value)
+    key_end, value_start = _split_between_tags(renderer, key_to_value)
     return Tags(key_start, key_end, value_end, end, value_start, (), has_python_values, has_cdata), arguments
 
 
 def _shared_beginning(
-    sampler: TemplateSampleRenderer, after_name: str, value_end: str, key_start: str, to_next: str
+    renderer: TemplateSampleRenderer, after_name: str, value_end: str, key_start: str, value_to_key: str
 ) -> str:
-    """Return the beginning that a key's tag shares with the tag that ends the call, such as its indentation."""
-    last = "".join(sampler.atoms(after_name)[-1:])
-    is_prefix = sampler.is_tag(last) and value_end.startswith(last) and to_next.endswith(last + key_start)
+    """Return the tag with which both a key's markup and the call's end markup begin, or "" if there is none."""
+    last = "".join(renderer.atoms(after_name)[-1:])
+    is_prefix = renderer.is_tag(last) and value_end.startswith(last) and value_to_key.endswith(last + key_start)
     return last if is_prefix else ""
 
 
-def _find_end(sampler: TemplateSampleRenderer, after_arguments: str) -> str:
-    """Return the tags that end each call's arguments, without those that end all calls."""
-    two_calls = sampler.turn(calls=[(name, {}) for name in FUNCTIONS]).partition(FUNCTIONS[1])[0]
+def _find_call_end(renderer: TemplateSampleRenderer, after_arguments: str) -> str:
+    """Return the tags that end one call's arguments, without the tags that end the whole list of calls."""
+    two_calls = renderer.turn(calls=[(name, {}) for name in FUNCTIONS]).partition(FUNCTIONS[1])[0]
     line = after_arguments.lstrip("\n").partition("\n")[0]
-    atoms = sampler.atoms(line)
-    prefixes = ("".join(atoms[:count]) for count in range(len(atoms), 0, -1) if sampler.is_tag(atoms[count - 1]))
+    atoms = renderer.atoms(line)
+    prefixes = ("".join(atoms[:count]) for count in range(len(atoms), 0, -1) if renderer.is_tag(atoms[count - 1]))
     return next((prefix for prefix in prefixes if prefix in two_calls.rpartition(FUNCTIONS[0])[2]), line)
 
 
-def _find_value_starts(sampler: TemplateSampleRenderer, value_end: str) -> tuple[dict[str, set[str]], bool]:
-    """Return each text between a key and its value with the JSON types that follow it, and whether any is Python."""
-    text = sampler.turn(calls=[(FUNCTIONS[0], VALUES)])
+def _find_value_starts(renderer: TemplateSampleRenderer, value_end: str) -> tuple[dict[str, set[str]], bool]:
+    """Return the JSON types that follow each markup between key and value, and whether values use Python's repr."""
+    text = renderer.turn(calls=[(FUNCTIONS[0], VALUES)])
     starts: dict[str, set[str]] = {}
     has_python_values = False
     for key, value in VALUES.items():
@@ -116,8 +118,8 @@ def _spellings(value: Any) -> list[str]:
     return [str(value), json.dumps(value), json.dumps(value, separators=(",", ":"))]
 
 
-def _split_between_tags(sampler: TemplateSampleRenderer, to_value: str) -> tuple[str, str]:
-    """Split the text between a key and its value. Line breaks may come between its tags, if it has two."""
-    first, *others = sampler.atoms(to_value)
+def _split_between_tags(renderer: TemplateSampleRenderer, key_to_value: str) -> tuple[str, str]:
+    """Split the markup between a key and its value into (key's end, value's start), if it consists of two tags."""
+    first, *others = renderer.atoms(key_to_value)
     second = "".join(others).lstrip("\n")
-    return (first, f"\n{second}") if sampler.is_tag(first) and sampler.is_tag(second) else (to_value, "")
+    return (first, f"\n{second}") if renderer.is_tag(first) and renderer.is_tag(second) else (key_to_value, "")

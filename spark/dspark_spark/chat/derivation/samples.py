@@ -1,8 +1,8 @@
-"""Renders sample answers with a chat template, and cuts out the text that the model itself would have written.
+"""Renders sample answers with a chat template, and extracts the text that the model itself would have generated.
 
 This is the first step in deriving a model's formats of tool calls and reasoning from its template. The samples consist
 of words such as `Thought7q`, which occur nowhere else, so all text between those words is the model's markup. A
-*dialect* is the shape in which a template wants an earlier answer, such as arguments as an object or as JSON text.
+`Dialect` is the message shape that a template requires, such as tool arguments as an object or as JSON text.
 """
 
 import json
@@ -44,10 +44,9 @@ OFF = dict.fromkeys(ON, False)
 _MAX_ANSWER_CHARS = 30_000
 """A longer text for a sample answer counts as a refusal. This bounds the time for comparing and parsing it."""
 
-Call = tuple[str, dict[str, Any]]
-SpelledToken = tuple[int, bytes]
-"""A token's id and its text."""
-_TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null"}
+Call = tuple[str, dict[str, Any]]  # (function name, arguments)
+SpelledToken = tuple[int, bytes]  # (token id, token bytes)
+_JSON_TYPE_NAMES = {str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null"}
 
 
 def schema_of(value: object) -> dict[str, Any]:
@@ -57,7 +56,7 @@ def schema_of(value: object) -> dict[str, Any]:
         return {"type": "object", "properties": properties, "required": []}
     if isinstance(value, list):
         return {"type": "array", "items": schema_of(value[0])}
-    return {"type": _TYPES[type(value)]}
+    return {"type": _JSON_TYPE_NAMES[type(value)]}
 
 
 def as_tools(names: Sequence[str], parameters: dict[str, Any]) -> list[dict[str, Any]]:
@@ -68,8 +67,8 @@ def as_tools(names: Sequence[str], parameters: dict[str, Any]) -> list[dict[str,
 class TemplateSampleRenderer:
     """Renders samples with one template. Raises TimeoutError once this thread has used `max_cpu_seconds` on them.
 
-    Processor time is the measure, so that a busy machine derives the same format as an idle one. `defaults` are the
-    server's template variables.
+    The limit is on CPU time, so that a busy machine derives the same format as an idle one. `defaults` are the server's
+    template variables.
     """
 
     def __init__(self, tokenizer: ServingTokenizer, defaults: Mapping[str, Any], max_cpu_seconds: float) -> None:
@@ -79,7 +78,7 @@ class TemplateSampleRenderer:
         self._defaults = defaults
         self._deadline = time.thread_time() + max_cpu_seconds
         self._cache: dict[str, tuple[int, ...]] = {}
-        self._spell = cache(lambda token: spelled(tokenizer, (token,)))
+        self._token_bytes = cache(lambda token: spelled(tokenizer, (token,)))
         self.as_text = cache(lambda ids: spelled(tokenizer, ids).decode("utf-8", "replace"))
 
     def render(self, answer: PlainMessage | None, **variables: Any) -> tuple[int, ...]:
@@ -100,7 +99,7 @@ class TemplateSampleRenderer:
                 )
             except TimeoutError:
                 raise
-            except Exception:  # a template is foreign code, and an odd sample must not end the start
+            except Exception:  # a template may raise anything on an unusual sample, and the server must still start
                 ids = []
             finally:
                 cpu_deadline.reset(deadline_token)
@@ -113,31 +112,31 @@ class TemplateSampleRenderer:
 
     @cached_property
     def header(self) -> str:
-        """The text between the question and every answer."""
+        """The markup between the question and any answer, such as `<|im_end|><|im_start|>assistant`."""
         prompt = self.after_question()
         answer = self.after_question(sample_answer(content=CONTENT))
         return prompt if answer.startswith(prompt) else self.common_prefix(prompt, answer)
 
     def turn(self, thought: str = "", content: str = "", calls: Sequence[Call] = ()) -> str:
-        """Return the text of an answer, from its header to the end of its turn. It is empty for a refusal."""
+        """Return the rendered answer between `header` and the end of the turn, or "" if the template refuses it."""
         return _text_of(self.turn_tokens(thought, content, calls))
 
     def turn_tokens(self, thought: str = "", content: str = "", calls: Sequence[Call] = ()) -> list[SpelledToken]:
-        """Return the tokens of `turn`. The first and the last have only the bytes that belong to it."""
-        tokens, has_eos = self._until_eos(sample_answer(thought, content, calls))
+        """Return the tokens of the text that `turn` returns. The first and the last token are trimmed to that text."""
+        tokens, has_eos = self._tokens_until_eos(sample_answer(thought, content, calls))
         if has_eos:
             return tokens
         written = b"".join(piece for _, piece in tokens)
         return _first_tokens(tokens, len(written.removesuffix(self._end_without_eos.encode())))
 
-    def _until_eos(self, answer: PlainMessage) -> tuple[list[SpelledToken], bool]:
+    def _tokens_until_eos(self, answer: PlainMessage) -> tuple[list[SpelledToken], bool]:
         """Return the tokens between the header of `answer` and the next EOS token, and whether there is one."""
         ids = self.render(answer)
         _, question, text = self.as_text(ids).partition(QUESTION)
         if len(text) > _MAX_ANSWER_CHARS:
             return [], False
         header = self.header if text.startswith(self.header) else self.common_prefix(text, self.header)
-        # An answer without reasoning may lack an opening marker, but the model cannot write another header.
+        # The answer may lack one atom of the header, the marker that opens reasoning. More would be another header.
         if not question or len(self.atoms(self.header[len(header) :].strip())) > 1:
             return [], False
         tokens = self._last_tokens(ids, len(text[len(header) :].encode()))
@@ -145,28 +144,32 @@ class TemplateSampleRenderer:
         return before_eos, len(before_eos) < len(tokens)
 
     def _last_tokens(self, ids: Sequence[int], byte_count: int) -> list[SpelledToken]:
-        """Return the tokens of the last bytes of `ids`. Most of a sample is the list of tools, which is not spelled."""
+        """Return the tokens of the last `byte_count` bytes. This avoids decoding the long list of tools before them."""
         tokens: list[SpelledToken] = []
         for token in reversed(ids):
             if byte_count <= 0:
                 break
-            piece = self._spell(token)[-byte_count:]
+            piece = self._token_bytes(token)[-byte_count:]
             byte_count -= len(piece)
             tokens += [(token, piece)] if piece else []
         return tokens[::-1]
 
     @cached_property
     def _end_without_eos(self) -> str:
-        """The text that ends both a plain answer and calls in a template that writes none of the model's EOS tokens.
+        """The end-of-turn markup of a template that writes none of the model's EOS tokens, or else "".
 
-        It is the end of the turn, and the model may write its own EOS token instead. So it is no part of the format.
+        It is the text that ends both a plain answer and tool calls. It is not part of the format, since the model may
+        write an EOS token in its place.
         """
-        tokens, has_eos = self._until_eos(sample_answer(content=CONTENT))
+        tokens, has_eos = self._tokens_until_eos(sample_answer(content=CONTENT))
         if has_eos:
             return ""
         after_content = self.atoms(_text_of(tokens).partition(CONTENT)[2])
         calls = [(name, TWO_TEXTS) for name in FUNCTIONS]
-        tokens = self._until_eos(sample_answer(calls=calls))[0] or self._until_eos(sample_answer(calls=calls[:1]))[0]
+        tokens = (
+            self._tokens_until_eos(sample_answer(calls=calls))[0]
+            or self._tokens_until_eos(sample_answer(calls=calls[:1]))[0]
+        )
         with_calls = _text_of(tokens)
         for index, atom in enumerate(after_content):
             end = "".join(after_content[index:])
@@ -195,11 +198,10 @@ class TemplateSampleRenderer:
         return "".join(column[0] for column in takewhile(lambda column: len(set(column)) == 1, columns))
 
     def find_dialect(self) -> None:
-        """Set `dialect` to the plainest one in which the template writes calls and reasoning."""
+        """Set `dialect` to the simplest one with which the template renders calls and reasoning."""
         call = sample_answer(calls=[(FUNCTIONS[0], TWO_TEXTS)])
-        best_dialect = self._find_shape_of_calls(
-            Dialect(needs_reasoning=not self.render(sample_answer(content=CONTENT)))
-        )
+        needs_reasoning = not self.render(sample_answer(content=CONTENT))
+        best_dialect = self._find_shape_of_calls(Dialect(needs_reasoning=needs_reasoning))
         self.dialect = best_dialect
         text = self.after_question(call)
         best_dialect = replace(best_dialect, has_name_in_id=CALL_IDS[0] in text and FUNCTIONS[0] not in text)
@@ -210,29 +212,29 @@ class TemplateSampleRenderer:
                 return
         self.dialect = best_dialect
 
-    def _find_shape_of_calls(self, plain: Dialect) -> Dialect:
-        """Return the plainest variant of `plain` in which the template writes calls that have no words or thought."""
+    def _find_shape_of_calls(self, initial: Dialect) -> Dialect:
+        """Return the simplest variant of `initial` with which the template renders a message that has only calls."""
 
-        def written(dialect: Dialect) -> str:
+        def render_call(dialect: Dialect) -> str:
             self.dialect = dialect
             text = self.after_question(sample_answer(calls=[(FUNCTIONS[0], TWO_TEXTS)]))
             return text if TWO_TEXTS["arg_b"] in text and repr(TWO_TEXTS) not in text else ""
 
         for needs_filling, has_text_arguments in product((False, True), repeat=2):
-            base = replace(plain, has_text_arguments=has_text_arguments)
+            base = replace(initial, has_text_arguments=has_text_arguments)
             if needs_filling:
                 variants = [replace(base, filled_key="content")]
                 variants += [replace(base, filled_key=REASONING_KEY, reasoning_key=key) for key in REASONING_KEYS]
             else:
                 variants = [base, replace(base, has_null_content=True)]
             # Some templates write an empty content as a part of its own, which the model would not.
-            tag_counts = {variant: len(TAG.findall(text)) for variant in variants if (text := written(variant))}
+            tag_counts = {variant: len(TAG.findall(text)) for variant in variants if (text := render_call(variant))}
             if tag_counts:
                 self.dialect = min(tag_counts, key=tag_counts.__getitem__)
-                # Others take an empty object of arguments for a missing one.
+                # Other templates mistake empty arguments, `{}`, for missing ones.
                 if self.render(sample_answer(calls=[(FUNCTIONS[0], {})])):
                     return self.dialect
-        return plain
+        return initial
 
 
 def _text_of(tokens: Sequence[SpelledToken]) -> str:
@@ -240,7 +242,7 @@ def _text_of(tokens: Sequence[SpelledToken]) -> str:
 
 
 def _first_tokens(tokens: Sequence[SpelledToken], byte_count: int) -> list[SpelledToken]:
-    """Return the tokens of the first bytes. A token that crosses the bound keeps the bytes before it."""
+    """Return the tokens of the first `byte_count` bytes. The last token is trimmed to fit."""
     kept: list[SpelledToken] = []
     for token, piece in tokens:
         if byte_count > 0:
@@ -250,7 +252,6 @@ def _first_tokens(tokens: Sequence[SpelledToken], byte_count: int) -> list[Spell
 
 
 def sample_answer(thought: str = "", content: str = "", calls: Sequence[Call] = ()) -> PlainMessage:
-    """Return an assistant message with `thought` as its reasoning, and with `content` and `calls`."""
     answer: PlainMessage = {"role": "assistant", "content": content}
     if thought:
         answer[REASONING_KEY] = thought

@@ -1,7 +1,7 @@
 """Verifies a chat format that was derived from a model's template, since a wrong format is worse than the fallback.
 
-The template renders awkward answers that the derivation has not seen. Each must come back unchanged from the server's
-output parser, and answers with tools must pass the grammar. A *layout* holds the markers of reasoning and content.
+The template renders answers with difficult text that the derivation has not seen. The server's output parser must
+recover each exactly, and the grammar must accept those with tools. `layout` holds the markers of reasoning and content.
 """
 
 import json
@@ -32,61 +32,59 @@ _ARGUMENTS: dict[str, Any] = {
 }
 
 
-def is_layout_right(sampler: TemplateSampleRenderer, layout: AnswerMarkers) -> bool:
-    """Return whether answers without calls come back whole."""
-    return all(_parses(sampler, layout, None, {}, thought, _CONTENT, ()) for thought in (_THOUGHT, ""))
+def is_layout_right(renderer: TemplateSampleRenderer, layout: AnswerMarkers) -> bool:
+    """Return whether the parser recovers answers without tool calls exactly."""
+    return all(_parses_back(renderer, layout, None, {}, thought, _CONTENT, ()) for thought in (_THOUGHT, ""))
 
 
-def are_calls_right(sampler: TemplateSampleRenderer, layout: AnswerMarkers, call_format: ToolCallFormat) -> bool:
-    """Return whether answers with calls come back whole, and pass the grammar."""
-    # The marker must stay text within an argument, unless it ends a value by definition.
+def are_calls_right(renderer: TemplateSampleRenderer, layout: AnswerMarkers, call_format: ToolCallFormat) -> bool:
+    """Return whether the parser recovers answers with tool calls exactly, and the grammar accepts them."""
+    # An argument contains the call marker, which must stay text there. Only the tag that ends a value is removed.
     value_end = call_format.tags.value_end if call_format.tags else "\0"
     arguments = _ARGUMENTS | {"note": f"a {call_format.triggers[0].replace(value_end, '')} b"}
-    if call_format.notation == "python" and _ARGUMENTS["query"] in sampler.turn(calls=[(_NAMES[0], _ARGUMENTS)]):
-        # The template puts quotes around a text without escaping it, so it cannot show how the model writes these.
+    if call_format.notation == "python" and _ARGUMENTS["query"] in renderer.turn(calls=[(_NAMES[0], _ARGUMENTS)]):
+        # This template does not escape quotes in strings, so the sample must not contain any.
         arguments |= {"query": "say \u00e9 & (a),\n  then {x}"}
     parameters = schema_of(arguments)
-    sampler.tools = as_tools(_NAMES, parameters)
+    renderer.tools = as_tools(_NAMES, parameters)
     markup_text = "\0".join(call_format.literals)
-    special_texts = [text for text in sampler.tokenizer.special_texts.values() if text.strip() and text in markup_text]
+    special_texts = [text for text in renderer.tokenizer.special_texts.values() if text.strip() and text in markup_text]
     special_ids = {text: token for token, text in enumerate(special_texts, grammar_check.FIRST_SPECIAL_ID)}
-    schema = Schema("", schema_text(parameters), False, True, None, call_format.notation, tuple(special_ids.items()))
+    special = tuple(special_ids.items())
+    schema = Schema("", schema_text(parameters), False, arguments=True, notation=call_format.notation, special=special)
     parameter_types = dict.fromkeys(_NAMES, xml_wrapping.parameter_kinds(schema))
     calls = [(_NAMES[1], arguments), (_NAMES[0], {})]
-    turns = [calls[:1], calls[1:]] if call_format.between is None else [calls, calls[::-1]]
-    answers: list[tuple[str, str, Sequence[Call]]] = [
-        (_THOUGHT, "", turns[0]),
-        ("", "", turns[1]),
-        ("", _CONTENT, ()),
-    ]
+    call_lists = [calls[:1], calls[1:]] if call_format.between is None else [calls, calls[::-1]]
+    # Each answer is (thought, content, calls).
+    answers: list[tuple[str, str, Sequence[Call]]] = [(_THOUGHT, "", call_lists[0]), ("", "", call_lists[1])]
+    answers.append(("", _CONTENT, ()))
     # Many templates have no place for content before calls.
-    if _NAMES[1] in sampler.turn("", _CONTENT, turns[0]).partition(_CONTENT)[2]:
-        answers.append((_THOUGHT, _CONTENT, turns[0]))
-    if not all(_parses(sampler, layout, call_format, parameter_types, *answer) for answer in answers):
+    if _NAMES[1] in renderer.turn("", _CONTENT, call_lists[0]).partition(_CONTENT)[2]:
+        answers.append((_THOUGHT, _CONTENT, call_lists[0]))
+    if not all(_parses_back(renderer, layout, call_format, parameter_types, *answer) for answer in answers):
         return False
     rules = [
         *start_rules(call_format, special_ids, required=False),
         *call_rules(call_format, special_ids, _NAMES, parallel=True),
     ]
     spec = GrammarSpec("lark", "\n".join(rules), schemas=(schema, schema))
-    return grammar_check.accepts(
-        spec, len(special_ids), (_answer_tokens(sampler, layout, special_ids, *answer) for answer in answers)
-    )
+    answer_tokens = (_answer_tokens(renderer, layout, special_ids, *answer) for answer in answers)
+    return grammar_check.accepts(spec, len(special_ids), answer_tokens)
 
 
-def _parses(
-    sampler: TemplateSampleRenderer,
+def _parses_back(
+    renderer: TemplateSampleRenderer,
     layout: AnswerMarkers,
     call_format: ToolCallFormat | None,
-    kinds: dict[str, xml_values.ParameterKinds],
+    parameter_types: dict[str, xml_values.ParameterKinds],
     thought: str,
     content: str,
     calls: Sequence[Call],
 ) -> bool:
-    """Return whether the parser gives back the answer that the template has written, one character at a time."""
-    tokenizer = sampler.tokenizer
+    """Render an answer, feed it to the parser one character at a time, and return whether it is recovered."""
+    tokenizer = renderer.tokenizer
     markers = layout.reasoning
-    turn = sampler.turn(thought, content, calls)
+    turn = renderer.turn(thought, content, calls)
     has_thought = bool(thought) and thought in turn
     if has_thought and markers is not None:
         prompt = markers.open
@@ -100,11 +98,11 @@ def _parses(
     elif markers is not None:
         parser = MarkerReasoningParser(tokenizer, markers)
     start = parser and parser.initial_state(tokenizer.encode(prompt, False), None, False, call_format)
-    spec = OutputSpec(call_format, kinds=kinds)
-    reader = OutputParser(replace(spec, reasoning=RequestReasoning(parser, start)) if parser and start else spec)
+    spec = OutputSpec(call_format, kinds=parameter_types)
+    output_parser = OutputParser(replace(spec, reasoning=RequestReasoning(parser, start)) if parser and start else spec)
     try:
-        deltas = [*(reader.push(character, False) for character in turn), reader.push("", True, True)]
-        parsed_calls = [(call.name, json.loads(call.arguments)) for call in reader.calls.calls]
+        deltas = [*(output_parser.push(character, False) for character in turn), output_parser.push("", True, True)]
+        parsed_calls = [(call.name, json.loads(call.arguments)) for call in output_parser.calls.calls]
     except KeyError, ValueError:  # a name or arguments that were cut in the wrong place
         return False
     return (
@@ -115,19 +113,19 @@ def _parses(
 
 
 def _answer_tokens(
-    sampler: TemplateSampleRenderer,
+    renderer: TemplateSampleRenderer,
     layout: AnswerMarkers,
     special_ids: dict[str, int],
     thought: str,
     content: str,
     calls: Sequence[Call],
 ) -> list[int]:
-    """Return what follows an answer's reasoning, in the vocabulary of `grammar_check`."""
-    turn = sampler.turn(thought, content, calls)
+    """Return the tokens after an answer's reasoning, in `grammar_check`'s vocabulary of bytes and `special_ids`."""
+    turn = renderer.turn(thought, content, calls)
     remaining_bytes = len(without_reasoning(turn.replace(_THOUGHT, ""), layout.reasoning).encode())
-    special_texts = sampler.tokenizer.special_texts
+    special_texts = renderer.tokenizer.special_texts
     tokens: list[int] = []
-    for token, spelling in reversed(sampler.turn_tokens(thought, content, calls)):
+    for token, spelling in reversed(renderer.turn_tokens(thought, content, calls)):
         if remaining_bytes <= 0:
             break
         piece = spelling[-remaining_bytes:]

@@ -27,10 +27,7 @@ class ArgumentDelta(NamedTuple):
 
 
 class ArgumentReader(Protocol):
-    """A streaming converter of arguments to JSON.
-
-    It checks and repairs nothing, since a grammar constrains the text.
-    """
+    """A streaming converter of arguments to JSON. It validates nothing, since a grammar constrains the text."""
 
     complete: bool
 
@@ -43,7 +40,9 @@ class JsonReader:
     """Passes JSON through unchanged, and finds where the object or array ends."""
 
     def __init__(self) -> None:
-        self.complete = self._quoted = self._escaped = False
+        self.complete = False
+        self._in_string = False
+        self._escaped = False
         self._depth = 0
 
     def read(self, text: str) -> ArgumentDelta:
@@ -51,8 +50,8 @@ class JsonReader:
             if self._escaped:
                 self._escaped = False
             elif char == '"':
-                self._quoted = not self._quoted
-            elif self._quoted:
+                self._in_string = not self._in_string
+            elif self._in_string:
                 self._escaped = char == "\\"
             elif char in "{}[]":
                 self._depth += 1 if char in "{[" else -1
@@ -68,24 +67,27 @@ class GemmaReader:
     _WORD = re.compile(f"({GEMMA_WORD})([]}},:])")
 
     def __init__(self) -> None:
-        self.complete = self._quoted = False
+        self.complete = False
+        self._in_string = False
         self._depth = 0
 
     def read(self, text: str) -> ArgumentDelta | None:
         if text.startswith(GEMMA_QUOTE):
-            self._quoted = not self._quoted
+            self._in_string = not self._in_string
             return ArgumentDelta(len(GEMMA_QUOTE), '"', is_markup=True)
-        if self._quoted:
+        if self._in_string:
             return _string_delta(split_at_marker(text, (GEMMA_QUOTE,))[0])
-        if (sign := text[0]) in "{}[],:":
-            self._depth += {"{": 1, "}": -1}.get(sign, 0)
+        if (char := text[0]) in "{}[],:":
+            self._depth += {"{": 1, "}": -1}.get(char, 0)
             self.complete = not self._depth
-            return ArgumentDelta(1, f"{sign} " if sign in ",:" else sign, is_markup=True)
+            return ArgumentDelta(1, f"{char} " if char in ",:" else char, is_markup=True)
         if (word_match := self._WORD.match(text)) is None:
             return None
         word = word_match[1]
         is_key = word_match[2] == ":"
-        return ArgumentDelta(len(word), _string(word) if is_key else xml_values.PYTHON_WORDS.get(word, word), is_key)
+        return ArgumentDelta(
+            len(word), _json_string(word) if is_key else xml_values.PYTHON_WORDS.get(word, word), is_key
+        )
 
 
 class PythonReader:
@@ -93,7 +95,7 @@ class PythonReader:
 
     _WORD = re.compile(f"({PYTHON_WORD})(.)", re.DOTALL)
     _ESCAPE = re.compile(r"\\(?:x(..)|u....|[^xu])")
-    _SIGNS = {"(": "{", ")": "}", "=": ": "}  # noqa: RUF012 (never changed)
+    _JSON_PUNCTUATION = {"(": "{", ")": "}", "=": ": "}  # noqa: RUF012 (never changed)
 
     def __init__(self) -> None:
         self.complete = False
@@ -101,23 +103,25 @@ class PythonReader:
         self._depth = 0
 
     def read(self, text: str) -> ArgumentDelta | None:
-        sign = text[0]
+        char = text[0]
         if self._quote:
             return self._read_string(text)
-        if sign in "'\"":
-            self._quote = sign
+        if char in "'\"":
+            self._quote = char
             return ArgumentDelta(1, '"', is_markup=True)
-        if sign in "()[]{}=,: \t\r\n":
-            if sign in "()[]{}":
-                self._depth += 1 if sign in "([{" else -1
+        if char in "()[]{}=,: \t\r\n":
+            if char in "()[]{}":
+                self._depth += 1 if char in "([{" else -1
                 self.complete = not self._depth
-            return ArgumentDelta(1, self._SIGNS.get(sign, sign), is_markup=True)
+            return ArgumentDelta(1, self._JSON_PUNCTUATION.get(char, char), is_markup=True)
         word_match = self._WORD.match(text)
         if word_match is None or re.fullmatch(PYTHON_WORD, word_match[2]):
             return None
         word = word_match[1]
         is_key = word_match[2] == "="
-        return ArgumentDelta(len(word), _string(word) if is_key else xml_values.PYTHON_WORDS.get(word, word), is_key)
+        return ArgumentDelta(
+            len(word), _json_string(word) if is_key else xml_values.PYTHON_WORDS.get(word, word), is_key
+        )
 
     def _read_string(self, text: str) -> ArgumentDelta | None:
         if text[0] == self._quote:
@@ -132,51 +136,48 @@ class PythonReader:
 
 
 class XmlReader:
-    """Converts XML-like notations.
-
-    A value is streamed if its type is certain, and otherwise buffered until it is complete.
-    """
+    """Converts XML-like notations. A value is streamed if its type is certain, and else buffered until it ends."""
 
     def __init__(self, tags: Tags, parameters: xml_values.ParameterKinds) -> None:
         self.complete = False
         self._tags = tags
         self._parameters = parameters
         self._before_next_key = "{"
-        self._kinds: frozenset[str] | None = None
+        self._value_kinds: frozenset[str] | None = None  # None between values
         self._streamed_type: str | None = None
         self._container: ArgumentReader | None = None
-        self._finders = end_finders(tags)
-        self._finder = self._finders.from_start
+        self._end_finders = end_finders(tags)
+        self._end_finder = self._end_finders.from_start
 
     def read(self, text: str) -> ArgumentDelta | None:
-        if self._kinds is None:
+        if self._value_kinds is None:
             return self._read_tag(text)
         if self._container is not None and not self._container.complete:
-            return self._container.read(text)  # its strings may spell the end of the value
+            return self._container.read(text)  # a string in it may contain the tag that ends the value
         if self._tags.has_cdata and not self._streamed_type and CDATA_START.startswith(text[: len(CDATA_START)]):
             return self._open_cdata(text)
-        return self._value(text, self._kinds)
+        return self._read_value(text, self._value_kinds)
 
     def _open_cdata(self, text: str) -> ArgumentDelta | None:
         if len(text) < len(CDATA_START):
             return None
         self._streamed_type = "string"
-        self._finder = self._finders.in_cdata
+        self._end_finder = self._end_finders.in_cdata
         return ArgumentDelta(len(CDATA_START), '"', is_markup=True)
 
-    def _value(self, text: str, kinds: frozenset[str]) -> ArgumentDelta | None:
-        value, end = self._finder.split(text)
+    def _read_value(self, text: str, kinds: frozenset[str]) -> ArgumentDelta | None:
+        value, end = self._end_finder.split(text)
         if end is not None and not value and self._streamed_type:
             closing = '"' if self._streamed_type == "string" else ""
-            self._kinds = None
+            self._value_kinds = None
             self._streamed_type = None
-            self._finder = self._finders.from_start
+            self._end_finder = self._end_finders.from_start
             return ArgumentDelta(len(end), closing, is_markup=True)
         if self._streamed_type:
             return _string_delta(value)
         if value and xml_values.is_string(value[0], kinds):
             self._streamed_type = "string"
-            self._finder = self._finders.in_value
+            self._end_finder = self._end_finders.in_value
             return ArgumentDelta(0, '"')
         if value[:1] in ("[", "{") and kinds != xml_values.ALL_KINDS:
             self._streamed_type = "json"
@@ -189,25 +190,27 @@ class XmlReader:
 
     def _read_tag(self, text: str) -> ArgumentDelta | None:
         tags = self._tags
-        # The value of a wrapper is the whole object of the arguments, so its own name and braces are left out.
+        # A wrapped schema has one artificial parameter whose value is all arguments, so its key and braces are omitted.
         is_wrapped = self._parameters.is_wrapped
         if tag_match := re.match(pieces.as_regex((pieces.BREAKS, *tags.closing)), text):
             self.complete = True
             closing = "{}" if self._before_next_key == "{" else "}"
             return ArgumentDelta(tag_match.end(), "" if is_wrapped else closing, is_markup=True)
         name, end, rest = text.partition(tags.key_start)[2].partition(tags.key_end)
-        for start, kinds in tags.starts(self._parameters.of(name)) if end else ():
+        if not end:
+            return None
+        for start, kinds in tags.starts(self._parameters.of(name)):
             if tag_match := re.match(pieces.as_regex(start), rest):
-                key = "" if is_wrapped else f"{self._before_next_key}{_string(name)}: "
-                self._kinds = kinds
+                key = "" if is_wrapped else f"{self._before_next_key}{_json_string(name)}: "
+                self._value_kinds = kinds
                 self._before_next_key = ", "
                 return ArgumentDelta(len(text) - len(rest) + tag_match.end(), key, is_markup=True)
         return None
 
 
-def _string(text: str) -> str:
+def _json_string(text: str) -> str:
     return json.dumps(text, ensure_ascii=False)
 
 
 def _string_delta(part: str) -> ArgumentDelta | None:
-    return ArgumentDelta(len(part), _string(part)[1:-1]) if part else None
+    return ArgumentDelta(len(part), _json_string(part)[1:-1]) if part else None

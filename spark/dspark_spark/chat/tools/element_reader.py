@@ -15,17 +15,17 @@ from dspark_spark.chat.markers import split_at_marker
 from dspark_spark.chat.tools.arguments import ArgumentDelta
 from dspark_spark.engine.api import xml_values
 
-_BRACKETS = {"string": '""', "array": "[]", "object": "{}"}
-"""The types that an empty element can have, in the order of preference."""
+_EMPTY_VALUES = {"string": '""', "array": "[]", "object": "{}"}
+"""The JSON of an empty element for each type that it can have, in the order of preference."""
 
 
 @dataclass(slots=True)
 class _Element:
-    """An open element. `kind` is its JSON type once its text has shown that, and `count` the number of its children."""
+    """An open element. `allowed` comes from the schema. `kind` is its JSON type, once its text has shown that."""
 
     allowed: xml_values.ElementType
     kind: str | None = None
-    count: int = 0
+    child_count: int = 0
 
 
 class ElementReader:
@@ -35,19 +35,20 @@ class ElementReader:
         self.complete = False
         self._tags = tags
         self._tag_pattern = re.compile(f"{re.escape(tags.value_end)}<(/?)([^>]*)>")
-        self._open = [_Element(arguments)]
+        self._open_elements = [_Element(arguments)]
 
     def read(self, text: str) -> ArgumentDelta | None:
-        element = self._open[-1]
-        value, prefix, _ = split_at_marker(text, (self._tags.value_end,))
+        element = self._open_elements[-1]
+        value, tag_prefix, _ = split_at_marker(text, (self._tags.value_end,))
         if value:
-            return self._read_scalar(element, value, is_whole=bool(prefix))
+            return self._read_scalar(element, value, is_complete=bool(tag_prefix))
         if (tag := self._tag_pattern.match(text)) is None:
             return None
-        converted = self._close(element) if tag[1] else self._open_child(element, tag[2])
+        is_closing_tag, key = tag.groups()
+        converted = self._close(element) if is_closing_tag else self._open_child(element, key)
         return ArgumentDelta(tag.end(), converted, is_markup=True)
 
-    def _read_scalar(self, element: _Element, value: str, is_whole: bool) -> ArgumentDelta | None:
+    def _read_scalar(self, element: _Element, value: str, is_complete: bool) -> ArgumentDelta | None:
         if element.kind == "string":
             return ArgumentDelta(len(value), json.dumps(value, ensure_ascii=False)[1:-1])
         if element.kind is not None:  # the rest of a key that contains `>`
@@ -56,7 +57,7 @@ class ElementReader:
         if xml_values.is_string(value[0], kinds):
             element.kind = "string"
             return ArgumentDelta(0, '"')
-        if not is_whole:
+        if not is_complete:
             return None
         element.kind = "scalar"
         return ArgumentDelta(len(value), xml_values.as_json(value, kinds))
@@ -65,15 +66,17 @@ class ElementReader:
         if element.kind is None:
             is_array = key == self._tags.item_key and "array" in element.allowed.kinds
             element.kind = "array" if is_array else "object"
-        separator = ", " if element.count else _BRACKETS[element.kind][0]
+        separator = ", " if element.child_count else _EMPTY_VALUES[element.kind][0]
         is_item = element.kind == "array"
-        self._open.append(_Element(element.allowed.of_item(element.count) if is_item else element.allowed.of_key(key)))
-        element.count += 1
+        self._open_elements.append(
+            _Element(element.allowed.of_item(element.child_count) if is_item else element.allowed.of_key(key))
+        )
+        element.child_count += 1
         return separator if is_item else f"{separator}{json.dumps(key, ensure_ascii=False)}: "
 
     def _close(self, element: _Element) -> str:
-        self._open.pop()
-        self.complete = not self._open
+        self._open_elements.pop()
+        self.complete = not self._open_elements
         if element.kind is None:
-            return next((empty for kind, empty in _BRACKETS.items() if kind in element.allowed.kinds), '""')
-        return _BRACKETS.get(element.kind, "")[1:]
+            return next((empty for kind, empty in _EMPTY_VALUES.items() if kind in element.allowed.kinds), '""')
+        return _EMPTY_VALUES.get(element.kind, "")[1:]  # the closing quote or bracket, if any

@@ -1,8 +1,8 @@
 """The tool call formats of model families. The grammar, the parser and template detection share this description.
 
 Most formats are derived from the chat template (see `derivation`). Those here are written by hand, because their models
-write more than their templates show, or because their calls are part of a message header. `NAMED_SYNTAXES` in
-`derivation.description` has five more, which hold for edited templates too.
+generate variants that the template does not show, or because their calls are part of a message header. `NAMED_SYNTAXES`
+in `derivation.description` has five more hand-written formats.
 
 A *marker* is the text that begins the calls, such as `<tool_call>`. `Pieces` is a sequence of literal texts and regular
 expressions. A *notation* is the syntax of the arguments: JSON, Gemma's, Python, or the `Tags` of an XML form.
@@ -17,8 +17,8 @@ from dspark_spark.engine.api import GEMMA_QUOTE, Notation, pieces
 from dspark_spark.requests.field_types import NAME
 
 Pieces = pieces.Pieces
-_GAP = pieces.GAP
-_BREAKS = pieces.BREAKS
+_WHITESPACE = pieces.GAP
+_LINE_BREAKS = pieces.BREAKS
 DERIVED = "derived"
 """The name of every format that is not written by hand."""
 SAME_NAME = re.compile(NAME)
@@ -52,22 +52,18 @@ class ToolCallFormat:
     first_only: bool = False
     """Whether the markers also occur in prose, and so count only at the start of the answer."""
     line_markers: tuple[str, ...] = ()
-    """The markers that are ordinary text, and so count only where nothing but blanks precedes them in their line."""
+    """The markers that are ordinary text, and so count only at the start of a line, after optional indentation."""
     lead: str | None = None
     """A special token that may precede the marker."""
     short_ids: bool = False
     """Whether the template requires call ids of nine letters and digits."""
     notation: Notation = "json"
-    """The notation of the arguments."""
     tokens: tuple[str, ...] = ()
     """The special tokens that a vocabulary must have for this format."""
     in_header: bool = False
     """Whether the marker counts only in a message header (see `channels`)."""
     reasoning_key: str | None = None
-    """The key for earlier reasoning, if the template has no place for content next to calls.
-
-    Such content moves there too.
-    """
+    """The message key for earlier reasoning, if the template cannot render content beside calls. It takes both."""
     end: str = ""
     """The tag after which a turn of calls may end, if there is one."""
     marker_is_token: bool = False
@@ -79,7 +75,7 @@ class ToolCallFormat:
     frame: ContentFrame | None = None
     """The markers around the content, if it has any (see `content_frames`)."""
     further_parts: tuple[str, ...] = ()
-    """The openings of content and reasoning that begin with the marker, which then is only a header of any part."""
+    """The openings of content and reasoning that also begin with the marker, so that a call need not follow it."""
     sample: str = ""
     """A call as the template writes it, if the format was derived from that."""
 
@@ -89,12 +85,12 @@ class ToolCallFormat:
 
     @property
     def triggers(self) -> tuple[str, ...]:
-        """The texts that lead from the content to the calls."""
+        """The texts between the content and the calls: the markers, after any frame's `before_calls`."""
         return (self.frame.before_calls + self.markers[0],) if self.frame else self.markers
 
     @cached_property
     def any_marker(self) -> re.Pattern[str]:
-        """The pattern of a marker that begins the calls. If a match has blanks too, a group holds the marker."""
+        """The pattern of any marker. For one of `line_markers`, a group holds the marker without its indentation."""
         patterns = (
             rf"^[ \t]*({re.escape(marker)})" if marker in self.line_markers else re.escape(marker)
             for marker in self.markers
@@ -105,12 +101,12 @@ class ToolCallFormat:
     def first_head(self) -> re.Pattern[str]:
         """The pattern from the marker to the first call's arguments. Group 1 is the function's name."""
         marker = re.compile(f"(?:{'|'.join(map(re.escape, self.markers))})")
-        return self._head((marker, *self.opening))
+        return self._head_pattern((marker, *self.opening))
 
     @cached_property
     def next_head(self) -> re.Pattern[str]:
         """The pattern from the end of one call's arguments to the start of the next call's."""
-        return self._head((re.compile("(?!)"),) if self.between is None else self.between)
+        return self._head_pattern((re.compile("(?!)"),) if self.between is None else self.between)
 
     @property
     def literals(self) -> set[str]:
@@ -125,7 +121,7 @@ class ToolCallFormat:
         }
 
     def is_in(self, history: str, name: str) -> bool:
-        """Whether the text has a call of this function, with 1 for its parameter `x`."""
+        """Return whether the rendered `history` contains the sample call `name(x=1)` in this format."""
         if name not in self.first_head.findall(history):
             return False
         if (tags := self.tags) is None:
@@ -134,38 +130,40 @@ class ToolCallFormat:
         parameter = pieces.as_regex((tags.key_start, "x", tags.key_end, *start, "1", tags.value_end))
         return re.search(parameter, history) is not None
 
-    def _head(self, before_name: Pieces) -> re.Pattern[str]:
-        # Only the arguments show that a name or white space before them is whole.
-        tags = self.tags
-        first_characters = f"\n{tags.key_start[0]}{tags.end[0]}" if tags else "(" if self.notation == "python" else "{"
+    def _head_pattern(self, before_name: Pieces) -> re.Pattern[str]:
+        # A lookahead for the arguments' first character proves that the streamed name and whitespace are complete.
+        if tags := self.tags:
+            first_characters = f"\n{tags.key_start[0]}{tags.end[0]}"
+        else:
+            first_characters = "(" if self.notation == "python" else "{"
         arguments = re.compile(f"(?=[{re.escape(first_characters)}])")
         return re.compile(pieces.as_regex((*before_name, re.compile(f"({NAME})"), *self.before_arguments, arguments)))
 
 
-def _key(name: str) -> Pieces:
-    return _GAP, f'"{name}"', pieces.COLON
+def _json_key(name: str) -> Pieces:
+    return _WHITESPACE, f'"{name}"', pieces.COLON
 
 
-_BEFORE_NAME = (_GAP, "{", *_key("name"), '"')
-_BEFORE_ARGUMENTS = ('",', *_key("arguments"))
+_BEFORE_NAME = (_WHITESPACE, "{", *_json_key("name"), '"')
+_BEFORE_ARGUMENTS = ('",', *_json_key("arguments"))
 _ID = re.compile("[A-Za-z0-9]{9}")
-_ITEM_END = (re.compile(f'(?:, ?"id": ?"{_ID.pattern}")?'), _GAP, "}")
+_ITEM_END = (re.compile(f'(?:, ?"id": ?"{_ID.pattern}")?'), _WHITESPACE, "}")
 _JSON_LIST_SYNTAX = (
-    (_GAP, "[", *_BEFORE_NAME),
+    (_WHITESPACE, "[", *_BEFORE_NAME),
     _BEFORE_ARGUMENTS,
     (*_ITEM_END, ",", *_BEFORE_NAME),
-    (*_ITEM_END, _GAP, "]"),
+    (*_ITEM_END, _WHITESPACE, "]"),
 )
-_CLOSING_TAG = ("</tool_call>", _BREAKS)
-_MUSE_END = (_BREAKS, "</atem:function_calls>")
+_CLOSING_TAG = ("</tool_call>", _LINE_BREAKS)
+_MUSE_END = (_LINE_BREAKS, "</atem:function_calls>")
 
 HERMES = ToolCallFormat(
     "hermes",
     markers=("<tool_call>",),
     opening=_BEFORE_NAME,
     before_arguments=_BEFORE_ARGUMENTS,
-    between=(_GAP, "}", _GAP, *_CLOSING_TAG, "<tool_call>", *_BEFORE_NAME),
-    closing=(_GAP, "}", _GAP, *_CLOSING_TAG),
+    between=(_WHITESPACE, "}", _WHITESPACE, *_CLOSING_TAG, "<tool_call>", *_BEFORE_NAME),
+    closing=(_WHITESPACE, "}", _WHITESPACE, *_CLOSING_TAG),
     end="</tool_call>",
 )
 GRANITE = ToolCallFormat(
@@ -175,13 +173,13 @@ GRANITE = ToolCallFormat(
     line_markers=("<tool_call>",),
     tokens=("<|tool_call|>",),
 )
-"""Granite 3's. Its template names the first marker and writes no calls, and the models also spell the second."""
+"""Granite 3's format. Its template names the first marker and renders no calls. The models also write the second."""
 LFM2 = ToolCallFormat(
     "lfm2",
     markers=("<|tool_call_start|>",),
     opening=("[",),
     before_arguments=(),
-    between=(",", _GAP),
+    between=(",", _WHITESPACE),
     closing=("]", "<|tool_call_end|>"),
     notation="python",
     end="<|tool_call_end|>",
@@ -203,7 +201,7 @@ MUSE = ToolCallFormat(
     "muse",
     markers=("to=",),
     opening=(),
-    before_arguments=("<|message|>", "<atem:function_calls>", _BREAKS, '<atem:invoke name="', SAME_NAME, '">'),
+    before_arguments=("<|message|>", "<atem:function_calls>", _LINE_BREAKS, '<atem:invoke name="', SAME_NAME, '">'),
     between=(*_MUSE_END, "<|eom|>", "<|start|>", "assistant to="),
     closing=_MUSE_END,
     notation=Tags('<atem:parameter name="', '">', "</atem:parameter>", "</atem:invoke>"),
@@ -217,8 +215,8 @@ QWEN3_CODER = ToolCallFormat(
     line_markers=("<function=",),
     opening=(re.compile(r"(?:\n{0,2}<function=)?"),),
     before_arguments=(">",),
-    between=(_BREAKS, "<tool_call>", _BREAKS, "<function="),
-    closing=(_BREAKS,),
+    between=(_LINE_BREAKS, "<tool_call>", _LINE_BREAKS, "<function="),
+    closing=(_LINE_BREAKS,),
     notation=Tags("<parameter=", ">\n", "\n</parameter>", "</function>", outer_end="</tool_call>"),
     end="</tool_call>",
 )
@@ -227,7 +225,7 @@ QWEN4 = replace(
     name="qwen4",
     markers=("<tool_call>",),
     line_markers=(),
-    opening=(_BREAKS, "<function="),
+    opening=(_LINE_BREAKS, "<function="),
     marker_is_token=True,
     may_end_reasoning=False,
     sorts_results=True,
@@ -239,9 +237,9 @@ FORMATS = (
         "llama3_json",
         markers=('{"name":', '{"type": "function", "name":'),
         opening=(re.compile(' ?"'),),
-        before_arguments=('",', *_key("parameters")),
+        before_arguments=('",', *_json_key("parameters")),
         between=None,
-        closing=(_GAP, "}"),
+        closing=(_WHITESPACE, "}"),
         first_only=True,
         lead="<|python_tag|>",
     ),

@@ -50,36 +50,41 @@ async def call_grammar(
         message = f'{answer.param}: such an answer cannot be told from a call; remove it, or send tool_choice "none"'
         raise bad_request(message, answer.param)
     frame = call_format.frame
-    for tool in selection.allowed if frame and call_format.markers == ("",) else ():
-        if frame and tool.name == frame.opening.strip():
-            path = f"{tool.path}.name"
-            raise bad_request(f"{path}: to this model {tool.name!r} names no function; rename it", path)
+    if frame and call_format.markers == ("",):
+        # Without a marker, a call begins with the function's name, which must differ from the content's opening.
+        for tool in selection.allowed:
+            if tool.name == frame.opening.strip():
+                path = f"{tool.path}.name"
+                raise bad_request(f"{path}: to this model {tool.name!r} names no function; rename it", path)
     schemas = await argument_schemas(adapter, selection)
     answer_rule = None
     if answer is not None and not selection.required:
         answer_rule = f"schema_{len(schemas)}"
         schemas = schemas + answer.spec.schemas
     rules = [
-        *start_rules(call_format, adapter.special, selection.required, answer_rule, answer is not None),
+        *start_rules(call_format, adapter.special, selection.required, answer_rule, only_at_start=answer is not None),
         *selection_rules(adapter, selection),
     ]
     grammar = await Constraint("tools", GrammarSpec("lark", "\n".join(rules), schemas=schemas)).compile(engine)
     if answer is not None and frame is not None and frame.opening:
-        return grammar, grammar.gaps  # the model chooses between two markers, so no mask biases it
+        return grammar, grammar.gaps  # both the answer and a call begin with a marker, so the mask favours neither
     if answer is not None and not selection.required:
-        opening = _opening(tokenizer, await answer.compile(engine), grammar)
-        return grammar if opening is None else CallOrAnswer(grammar, opening), grammar.gaps
+        opening = _find_json_opening(tokenizer, await answer.compile(engine), grammar)
+        start = grammar if opening is None else CallOrAnswer(grammar, opening)
+        return start, grammar.gaps
     if selection.required or call_format.first_only:
         return grammar, grammar.gaps
     text_end_markers = (*call_format.triggers, *([frame.close] if frame and frame.close else []))
     free_text = FreeText(tokenizer, tuple(marker.encode() for marker in text_end_markers), grammar, grammar)
     free_text = free_text if call_format.line_markers else replace(free_text, mid_line=grammar)
-    return BeforeFreeText(free_text, frame.opening.encode()) if frame and frame.opening else free_text, grammar.gaps
+    if frame and frame.opening:
+        return BeforeFreeText(free_text, frame.opening.encode()), grammar.gaps
+    return free_text, grammar.gaps
 
 
 async def argument_schemas(adapter: TemplateAdapter, selection: ToolSelection) -> tuple[Schema, ...]:
     """Return the argument schemas of the functions that may be called. Raises ApiError 400."""
-    return await preparation.run(lambda: tuple(_arguments(adapter, tool) for tool in selection.allowed))
+    return await preparation.run(lambda: tuple(_argument_schema(adapter, tool) for tool in selection.allowed))
 
 
 async def parameter_kinds(adapter: TemplateAdapter, selection: ToolSelection) -> dict[str, xml_values.ParameterKinds]:
@@ -87,23 +92,24 @@ async def parameter_kinds(adapter: TemplateAdapter, selection: ToolSelection) ->
     if adapter.call_format.tags is None:
         return {}
     return await preparation.run(
-        lambda: {tool.name: xml_wrapping.parameter_kinds(_arguments(adapter, tool)) for tool in selection.allowed}
+        lambda: {tool.name: xml_wrapping.parameter_kinds(_argument_schema(adapter, tool)) for tool in selection.allowed}
     )
 
 
-def _opening(tokenizer: ServingTokenizer, answer: GrammarState, call_or_answer: GrammarState) -> int | None:
+def _find_json_opening(tokenizer: ServingTokenizer, answer: GrammarState, call_or_answer: GrammarState) -> int | None:
     """Return the token that a JSON answer begins with, or None if its first token is already a value.
 
     `answer` is the grammar of the JSON alone, and `call_or_answer` allows both the JSON and tool calls.
     """
-    ids_by_text = {
-        tokenizer.decode_bytes((i,)): i for i in np.flatnonzero(answer.allowed() & call_or_answer.allowed()).tolist()
-    }
-    sole_token = list(ids_by_text.values()) if len(ids_by_text) == 1 else []
-    return next(iter([ids_by_text[text] for text in _JSON_OPENINGS if text in ids_by_text] + sole_token), None)
+    allowed_ids = np.flatnonzero(answer.allowed() & call_or_answer.allowed()).tolist()
+    ids_by_text = {tokenizer.decode_bytes((token,)): token for token in allowed_ids}
+    for text in _JSON_OPENINGS:
+        if text in ids_by_text:
+            return ids_by_text[text]
+    return next(iter(ids_by_text.values())) if len(ids_by_text) == 1 else None
 
 
-def _arguments(adapter: TemplateAdapter, tool: ToolDefinition) -> Schema:
+def _argument_schema(adapter: TemplateAdapter, tool: ToolDefinition) -> Schema:
     """Return the schema of a tool's arguments. An empty list of parameters means that it takes none."""
     path = tool.schema_path
     schema = ANY_OBJECT | (tool.parameters or {"properties": {}}) | {"nullable": False}
@@ -141,7 +147,7 @@ class CallOrAnswer:
 
     def __init__(self, start: GrammarState, opening: int) -> None:
         self._start = start
-        self._opening = opening
+        self._opening_id = opening
         self._all_tokens_mask = np.ones_like(start.allowed())
 
     @property
@@ -155,12 +161,9 @@ class CallOrAnswer:
         return self._all_tokens_mask
 
     def after(self, token: int) -> GrammarState:
-        start = self._start
-        return (
-            start.after(token)
-            if start.allowed()[token]
-            else SubstitutedToken(self._opening, start.after(self._opening))
-        )
+        if self._start.allowed()[token]:
+            return self._start.after(token)
+        return SubstitutedToken(self._opening_id, self._start.after(self._opening_id))
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -16,7 +16,7 @@ from dspark_spark.engine.api import xml_values
 
 @dataclass(slots=True)
 class PartialToolCall:
-    """A call, with the arguments so far."""
+    """A tool call, with the arguments that have been parsed so far."""
 
     index: int
     name: str
@@ -26,7 +26,7 @@ class PartialToolCall:
 
 @dataclass(frozen=True, slots=True)
 class ToolCallDelta:
-    """What one push added to a call."""
+    """The argument text that one chunk adds to `call`. `is_first` says that the call begins in this chunk."""
 
     call: PartialToolCall
     arguments: str
@@ -49,49 +49,50 @@ class ToolParser:
         self._has_content = False
         self.in_calls = False
         self._reader: ArgumentReader = JsonReader()
-        self._taken: list[tuple[str, bool]] = []
+        self._consumed_spans: list[tuple[str, bool]] = []  # (text, whether it is content or an argument's value)
 
     def push(self, text: str, is_last: bool) -> tuple[str, list[ToolCallDelta]]:
         """Consume `text`, and return the new content and call deltas. A call cut off before its name is dropped."""
         call_format = self._call_format
-        self._taken = []
+        self._consumed_spans = []
         self._pending += text
         if call_format is None:
-            return self._take(len(self._pending)), []
-        content = "" if self.in_calls else self._take_content(call_format, is_last)
-        return content, self._read_calls(call_format) if self.in_calls else []
+            return self._consume(len(self._pending)), []
+        content = "" if self.in_calls else self._consume_content(call_format, is_last)
+        call_deltas = self._read_calls(call_format) if self.in_calls else []
+        return content, call_deltas
 
     def spans(self, text: str, is_last: bool) -> list[tuple[str, bool]]:
-        """Consume `text` in place of `push`, and return its classified spans: True for content and arguments."""
+        """Consume `text`, and return its spans as (text, whether stop strings apply). Do not mix this with `push`."""
         self.push(text, is_last)
         if is_last:
-            self._take(len(self._pending), is_markup=True)
-        return self._taken
+            self._consume(len(self._pending), is_markup=True)
+        return self._consumed_spans
 
     def finish_reason(self, reason: str | None) -> str | None:
-        """The engine's reason, or "tool_calls" where the client can now make them."""
+        """Return "tool_calls" if the output stopped after a complete call, and else the engine's `reason`."""
         return "tool_calls" if reason == "stop" and self.calls and self.calls[-1].complete else reason
 
-    def _take_content(self, call_format: ToolCallFormat, is_last: bool) -> str:
+    def _consume_content(self, call_format: ToolCallFormat, is_last: bool) -> str:
         pending = self._pending
-        # Content is released without its final white space, so the rest of a begun line is never at a line's start.
+        # After content, `pending` starts in mid-line. A dummy character keeps `^` in the pattern from matching there.
         line_prefix = "." if self._has_content else ""
         find = call_format.any_marker.match if call_format.first_only else call_format.any_marker.search
         if marker_match := find(line_prefix + pending, len(line_prefix)):
             self.in_calls = True
             marker_start = marker_match.start(marker_match.lastindex or 0) - len(line_prefix)
-            content = self._take(len(pending[:marker_start].rstrip()))
-            self._take(marker_start - len(content), is_markup=True)
+            content = self._consume(len(pending[:marker_start].rstrip()))
+            self._consume(marker_start - len(content), is_markup=True)
             return content
         if is_last:
-            return self._take(len(pending))
+            return self._consume(len(pending))
         if call_format.first_only:
             if any(marker.startswith(pending) for marker in call_format.markers):
                 return ""
-            self._call_format = None
-            return self._take(len(pending))
+            self._call_format = None  # the answer does not begin with a call, so all further text is content
+            return self._consume(len(pending))
         # Trailing whitespace is held back too, because it is dropped if a call follows.
-        content = self._take(len(without_cut_marker(pending, call_format.markers).rstrip()))
+        content = self._consume(len(without_cut_marker(pending, call_format.markers).rstrip()))
         self._has_content |= bool(content)
         return content
 
@@ -103,7 +104,7 @@ class ToolParser:
                 head = (call_format.next_head if self.calls else call_format.first_head).match(self._pending)
                 if head is None:
                     break
-                self._take(head.end(), is_markup=True)
+                self._consume(head.end(), is_markup=True)
                 self.calls.append(PartialToolCall(len(self.calls), head[1]))
                 self._reader = self._reader_of(call_format, head[1])
             call = self.calls[-1]
@@ -127,12 +128,12 @@ class ToolParser:
     def _read_arguments(self) -> str:
         parts = []
         while self._pending and not self._reader.complete and (step := self._reader.read(self._pending)):
-            self._take(step.size, step.is_markup)
+            self._consume(step.size, step.is_markup)
             parts.append(step.json)
         return "".join(parts)
 
-    def _take(self, count: int, is_markup: bool = False) -> str:
+    def _consume(self, count: int, is_markup: bool = False) -> str:
         taken = self._pending[:count]
         self._pending = self._pending[count:]
-        self._taken.append((taken, not is_markup))
+        self._consumed_spans.append((taken, not is_markup))
         return taken

@@ -33,10 +33,12 @@ _KEYWORDS_AS_NAMES = ("description", "type", "properties", "required", "nullable
 _DEFINITIONS = ("$defs", "definitions")
 _METADATA = ("title", "$schema", "$id", "$comment", *_DEFINITIONS)
 _ALWAYS_RENDERED = ("type", "description", "nullable", "required", *_METADATA)
-_TYPES = {str: "string", bool: "boolean", int: "integer", float: "number"}
+_JSON_TYPE_NAMES = {str: "string", bool: "boolean", int: "integer", float: "number"}
 _MAX_GROWTH_FACTOR = 8
 _MAX_REFERENCE_DEPTH = 16
-_DETAILS = "The parameters in detail, as JSON Schema: "
+_ROOT_WITHOUT_PROPERTIES = -1
+"""The `depth` for a keyword of the root schema whose properties are examined separately."""
+_DETAILS_PREFIX = "The parameters in detail, as JSON Schema: "
 
 
 def probe_hidden_features(listing: Callable[[ToolDefinition], str]) -> frozenset[str]:
@@ -44,9 +46,8 @@ def probe_hidden_features(listing: Callable[[ToolDefinition], str]) -> frozenset
 
     def hides(feature: str) -> bool:
         definitions = {"$defs": {"y": _PROBE_OBJECT_SCHEMA}} if feature == "reference" else {}
-        return _PROBE_WORD not in listing(
-            ToolDefinition("f", "", {"type": "object", "properties": _SAMPLES[feature], **definitions})
-        )
+        parameters = {"type": "object", "properties": _SAMPLES[feature], **definitions}
+        return _PROBE_WORD not in listing(ToolDefinition("f", "", parameters))
 
     return frozenset(filter(hides, _SAMPLES))
 
@@ -60,12 +61,16 @@ def rewrite_schema(tool: ToolDefinition, hidden: frozenset[str]) -> ToolDefiniti
     if not inliner.has_references:
         schema = {key: value for key, value in schema.items() if key not in _DEFINITIONS}
     properties = schema.get("properties")
-    details = {key: value for key, value in schema.items() if hidden & set(_features({key: value}, -1))}
+    details = {
+        key: value
+        for key, value in schema.items()
+        if hidden & set(_used_features({key: value}, _ROOT_WITHOUT_PROPERTIES))
+    }
     if isinstance(properties, dict):
         details["properties"] = {
             name: _without_description(parameter) if name not in _KEYWORDS_AS_NAMES else parameter
             for name, parameter in properties.items()
-            if hidden & set(_features({"properties": {name: parameter}}, 0))
+            if hidden & set(_used_features({"properties": {name: parameter}}, 0))
         }
     details = {key: value for key, value in details.items() if value != {}}
     if details and inliner.has_references:
@@ -76,8 +81,8 @@ def rewrite_schema(tool: ToolDefinition, hidden: frozenset[str]) -> ToolDefiniti
 def simplify_tool(tool: ToolDefinition, is_rendered: Callable[[ToolDefinition], bool]) -> ToolDefinition:
     """Return the first form of a tool that a template renders without an error, or the tool itself if there is none.
 
-    Some templates expect `properties`, or a certain type of a keyword's value. The last form has no schema at all,
-    because that stands in its description.
+    Some templates expect `properties`, or a certain type of a keyword's value. The last form therefore moves the whole
+    schema into the tool's description.
     """
     if not tool.parameters:
         return tool
@@ -88,7 +93,7 @@ def simplify_tool(tool: ToolDefinition, is_rendered: Callable[[ToolDefinition], 
 
 def _with_details(tool: ToolDefinition, details: Mapping[str, Any]) -> ToolDefinition:
     """Append a schema, or a part of one, to the tool's description."""
-    text = _DETAILS + json.dumps(details, ensure_ascii=False, separators=(",", ":")) if details else ""
+    text = _DETAILS_PREFIX + json.dumps(details, ensure_ascii=False, separators=(",", ":")) if details else ""
     return replace(tool, description=" ".join(filter(None, (tool.description, text))))
 
 
@@ -97,20 +102,22 @@ def _without_description(schema: Any) -> Any:
     return {key: value for key, value in schema.items() if key not in ("description", *_METADATA)}
 
 
-def _features(schema: Any, depth: int) -> Iterator[str]:
-    """Yield the features of `_SAMPLES` that `schema` uses. `depth` is 1 for a parameter, and -1 skips properties."""
-    for key, value in schema.items() if isinstance(schema, dict) else ():
+def _used_features(schema: Any, depth: int) -> Iterator[str]:
+    """Yield the features of `_SAMPLES` that `schema` uses. `depth` is 0 for the root, and 1 for a parameter."""
+    if not isinstance(schema, dict):
+        return
+    for key, value in schema.items():
         if key == "properties" and isinstance(value, dict):
             if depth >= 0:
                 yield from _property_features(value, depth)
         elif key == "items" and isinstance(value, dict):
             if value.keys() - set(_METADATA) != {"type"}:
                 yield "items"
-            yield from _features(value, depth + 1)
+            yield from _used_features(value, depth + 1)
         elif key == "oneOf" and isinstance(value, list) and depth >= 0:
             yield "union"
             for inner in value:
-                yield from _features(inner, depth + 1)
+                yield from _used_features(inner, depth + 1)
         elif feature := _keyword_feature(schema, key, depth):
             yield feature
 
@@ -121,7 +128,7 @@ def _property_features(properties: dict[str, Any], depth: int) -> Iterator[str]:
             yield "object"
         if name in _KEYWORDS_AS_NAMES:
             yield "keyword as name"
-        yield from _features(inner, depth + 1)
+        yield from _used_features(inner, depth + 1)
 
 
 def _keyword_feature(schema: dict[str, Any], key: str, depth: int) -> str | None:
@@ -147,36 +154,39 @@ class _ReferenceInliner:
         self._budget_chars = _MAX_GROWTH_FACTOR * len(json.dumps(root))
         self.has_references = False
 
-    def inline(self, schema: Any, within: tuple[str, ...]) -> Any:
-        """Return `schema` with its references inlined. `within` holds the references that are being expanded."""
+    def inline(self, schema: Any, expanding: tuple[str, ...]) -> Any:
+        """Return `schema` with its references inlined. `expanding` holds the references that are being expanded."""
         if not isinstance(schema, dict):
             return schema
-        node = {key: self._inline_subschemas(key, value, within) for key, value in schema.items()}
+        node = {key: self._inline_subschemas(key, value, expanding) for key, value in schema.items()}
         if isinstance(reference := node.get("$ref"), str):
-            target = self._target(reference) if reference not in within and len(within) < _MAX_REFERENCE_DEPTH else None
+            target = (
+                self._target(reference)
+                if reference not in expanding and len(expanding) < _MAX_REFERENCE_DEPTH
+                else None
+            )
             self.has_references |= target is None
             if target is not None:
                 del node["$ref"]
-                node = _merged(self.inline(target, (*within, reference)), node)
+                node = _merge_schemas(self.inline(target, (*expanding, reference)), node)
         if _are_schemas(node.get("allOf")):
             for part in node.pop("allOf"):
-                node = _merged(part, node)
+                node = _merge_schemas(part, node)
         return _simplify(node)
 
-    def _inline_subschemas(self, key: str, value: Any, within: tuple[str, ...]) -> Any:
+    def _inline_subschemas(self, key: str, value: Any, expanding: tuple[str, ...]) -> Any:
         if key == "properties" and isinstance(value, dict):
-            return {name: self.inline(subschema, within) for name, subschema in value.items()}
+            return {name: self.inline(subschema, expanding) for name, subschema in value.items()}
         if key in ("anyOf", "oneOf", "allOf", "prefixItems") and isinstance(value, list):
-            return [self.inline(subschema, within) for subschema in value]
-        return self.inline(value, within) if key in ("items", "additionalProperties") else value
+            return [self.inline(subschema, expanding) for subschema in value]
+        return self.inline(value, expanding) if key in ("items", "additionalProperties") else value
 
     def _target(self, reference: str) -> dict[str, Any] | None:
         referenced_node: Any = self._root
         with suppress(LookupError, TypeError, ValueError):
             for step in unquote(reference).split("/")[1:]:
-                referenced_node = referenced_node[
-                    int(step) if isinstance(referenced_node, list) else step.replace("~1", "/").replace("~0", "~")
-                ]
+                is_index = isinstance(referenced_node, list)
+                referenced_node = referenced_node[int(step) if is_index else step.replace("~1", "/").replace("~0", "~")]
             if reference.startswith("#/") and isinstance(referenced_node, dict) and self._budget_chars > 0:
                 self._budget_chars -= len(json.dumps(referenced_node))
                 return referenced_node
@@ -184,10 +194,10 @@ class _ReferenceInliner:
 
 
 def _are_schemas(value: Any) -> bool:
-    return isinstance(value, list) and all(isinstance(one, dict) for one in value)
+    return isinstance(value, list) and all(isinstance(item, dict) for item in value)
 
 
-def _merged(part: dict[str, Any], node: dict[str, Any]) -> dict[str, Any]:
+def _merge_schemas(part: dict[str, Any], node: dict[str, Any]) -> dict[str, Any]:
     merged_schema = part | node
     if isinstance(part.get("properties"), dict) and isinstance(node.get("properties"), dict):
         merged_schema["properties"] = part["properties"] | node["properties"]
@@ -201,19 +211,18 @@ def _simplify(schema: dict[str, Any]) -> dict[str, Any]:
     for key in ("anyOf", "oneOf"):
         if _are_schemas(schema.get(key)) and (key == "oneOf" or "oneOf" not in schema):
             options = schema.pop(key)
-            non_null_options = [one for one in options if one.get("type") != "null"] or options
+            non_null_options = [item for item in options if item.get("type") != "null"] or options
             schema |= {"nullable": True} if len(non_null_options) < len(options) else {}
-            schema = (
-                _merged(non_null_options[0], schema)
-                if len(non_null_options) == 1
-                else schema | {"oneOf": non_null_options}
-            )
+            if len(non_null_options) == 1:
+                schema = _merge_schemas(non_null_options[0], schema)
+            else:
+                schema = schema | {"oneOf": non_null_options}
     types = schema.get("type")
-    if isinstance(types, list) and len(non_null_types := [one for one in types if one != "null"]) == 1:
+    if isinstance(types, list) and len(non_null_types := [item for item in types if item != "null"]) == 1:
         schema |= {"type": non_null_types[0]} | ({"nullable": True} if len(types) > 1 else {})
     if "const" in schema:
         schema["enum"] = [schema.pop("const")]
     values = schema.get("enum")
-    enum_types = {_TYPES.get(type(one)) for one in values} if isinstance(values, list) else set()
+    enum_types = {_JSON_TYPE_NAMES.get(type(item)) for item in values} if isinstance(values, list) else set()
     implied_type = "object" if "properties" in schema else enum_types.pop() if len(enum_types) == 1 else None
     return schema if implied_type is None else {"type": implied_type} | schema

@@ -59,10 +59,7 @@ def full_name(namespace: str | None, name: str) -> str:
 
 @dataclass(slots=True)
 class Toolbox:
-    """Collects a request's tools.
-
-    `ignored_fields` lists the tools that are omitted and the formats that are not enforced.
-    """
+    """Collects a request's tools. `ignored_fields` has the paths of omitted tools and of unenforced formats."""
 
     tools: list[ToolDefinition] = field(default_factory=list)
     ignored_fields: list[str] = field(default_factory=list)
@@ -74,13 +71,13 @@ class Toolbox:
         self.ignored_fields.append(path)
 
     def add_function(self, path: str, function: Function, namespace: str | None = None) -> None:
-        tool = ToolDefinition(
-            function.name, function.description or "", function.parameters, bool(function.strict), path
+        description = function.description or ""
+        self._add(
+            ToolDefinition(function.name, description, function.parameters, bool(function.strict), path), namespace
         )
-        self._add(tool, namespace)
 
     def add_custom(self, path: str, custom: CustomTool, namespace: str | None = None) -> None:
-        """Add a custom tool. Its input is a JSON string, in which a regex can be enforced but a Lark grammar cannot."""
+        """Add a custom tool, whose free text goes in a JSON string. A regex is enforced there, but not Lark."""
         input_schema: dict[str, Any] = {"type": "string"}
         input_format = custom.format or {}
         grammar = inner if isinstance(inner := input_format.get("grammar"), dict) else input_format
@@ -91,9 +88,8 @@ class Toolbox:
                 input_schema["description"] = f"A text of this grammar:\n{definition}"
                 self.ignored_fields.append(f"{path}.format")
         schema = {"type": "object", "properties": {CUSTOM_INPUT: input_schema}, "required": [CUSTOM_INPUT]}
-        self._add(
-            ToolDefinition(custom.name, custom.description or "", schema, False, path, "format", custom=True), namespace
-        )
+        tool = ToolDefinition(custom.name, custom.description or "", schema, False, path, "format", custom=True)
+        self._add(tool, namespace)
 
     def _add(self, tool: ToolDefinition, namespace: str | None) -> None:
         name = full_name(namespace, tool.name)
@@ -130,7 +126,7 @@ class Toolbox:
         if mode == "required" and not allowed:
             message = 'tool_choice: a required call needs functions; give some in tools, or send "none" or "auto"'
             raise bad_request(message, "tool_choice")
-        # Agents add such a tool to their functions unasked. A request that has no other tool depends on it.
+        # Agents add server-side tools such as web search by default, so those are an error only if there is no other.
         if self.omitted_paths and not self.tools and mode != "none":
             remedy = "it runs no tools itself, so describe the tool as a function, and run it in the client"
             raise unsupported_parameter(f"{self.omitted_paths[0]}.type", remedy=remedy)

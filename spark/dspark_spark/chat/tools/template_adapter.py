@@ -44,7 +44,7 @@ from dspark_spark.chat.tools.schema_rendering import probe_hidden_features, rewr
 from dspark_spark.chat.tools.selection import ToolDefinition
 from dspark_spark.requests.tokenizer import APPENDED, ServingTokenizer, spelled
 
-_LISTING = """You can call these functions:
+_TOOL_LISTING = """You can call these functions:
 <tools>
 {tools}
 </tools>
@@ -57,8 +57,8 @@ _GRANITE_INSTRUCTIONS = "To use the tools that are listed below, answer with "
 """The text before the call marker. Granite 3's template explains calls only if the request has no system message."""
 _ORDER_CACHE_KIND = "chat-order"
 _QUESTION = {"role": "user", "content": "hello"}
-_IN_WORDS = "If no function is needed, answer in words."
-_IN_JSON = "If no function is needed, answer with JSON that fits this schema: {schema}"
+_ELSE_ANSWER_IN_WORDS = "If no function is needed, answer in words."
+_ELSE_ANSWER_IN_JSON = "If no function is needed, answer with JSON that fits this schema: {schema}"
 _AFTER_RESULTS = "Explain the result, unless you need more."
 """The instruction after tool results. Without one, a model that was not trained on tools repeats its call forever."""
 
@@ -98,16 +98,16 @@ class TemplateAdapter:
     probe_variables: Mapping[str, Any] = field(default_factory=dict)
     """The server's default variables with which the template is probed, since they may change its format."""
     reasoning_parser: ReasoningParser | None = field(default=None, compare=False)
-    """The parser whose markers open a thought that is continued."""
+    """The reasoning parser, whose opening marker is needed when a request continues unfinished reasoning."""
 
     @property
     def knows_tools(self) -> bool:
-        """Whether the format of calls is the model's own."""
+        """Whether the model was trained on `call_format`, as opposed to being told about it in the system message."""
         return self.lists_tools or self.writes_calls
 
     @property
     def shown_tokens(self) -> dict[int, bytes]:
-        """The special tokens that the parser must see."""
+        """The texts, by id, of the special tokens that the detokenizer must keep for the tool call parser."""
         return {token: text.encode() for text, token in self.special.items() if text != self.call_format.lead}
 
     def for_template(
@@ -125,7 +125,8 @@ class TemplateAdapter:
         variables: dict[str, Any] = {"tools": []} if self.needs_tool_list else {}
         if not functions:
             return messages, variables
-        instructions = "" if answer is None else _IN_JSON.format(schema=_json(answer))
+        instructions = "" if answer is None else _ELSE_ANSWER_IN_JSON.format(schema=_safe_json(answer))
+        # `appended` follows the first message's content. Its integers are the ids of special tokens.
         appended: tuple[str | int, ...] = ()
         if self.lists_tools:
             tools = [
@@ -134,22 +135,24 @@ class TemplateAdapter:
             ]
             variables["tools"] = _defaults_as_text(tools) if call_format.name == HARMONY.name else tools
         else:
-            listing = _LISTING.format(tools="\n".join(_json(_function_spec(function)) for function in functions))
+            listing = _TOOL_LISTING.format(
+                tools="\n".join(_safe_json(_function_spec(function)) for function in functions)
+            )
             if call_format.sample:
-                appended = (*_with_token_ids(call_format.sample, self.special), f"\n{instructions or _IN_WORDS}")
+                appended = (
+                    *_with_token_ids(call_format.sample, self.special),
+                    f"\n{instructions or _ELSE_ANSWER_IN_WORDS}",
+                )
                 instructions = listing
             else:
-                instructions = f"{listing}{_HERMES_EXAMPLE}\n{instructions or _IN_WORDS}"
+                instructions = f"{listing}{_HERMES_EXAMPLE}\n{instructions or _ELSE_ANSWER_IN_WORDS}"
         if instructions and (messages[0]["role"] == "system" or move_system_into_user in order_fixes):
             messages = [{**messages[0], "content": f"{messages[0]['content']}\n\n{instructions}"}, *messages[1:]]
         elif instructions:
             messages = [{"role": "system", "content": instructions}, *messages]
         if call_format is GRANITE and messages[0]["role"] == "system":
-            appended = (
-                f"\n\n{_GRANITE_INSTRUCTIONS}",
-                self.special[call_format.markers[0]],
-                " and a JSON list of your calls.",
-            )
+            marker_id = self.special[call_format.markers[0]]
+            appended = (f"\n\n{_GRANITE_INSTRUCTIONS}", marker_id, " and a JSON list of your calls.")
         if appended:
             messages = [{**messages[0], APPENDED: appended}, *messages[1:]]
         return messages, variables
@@ -166,10 +169,10 @@ class TemplateAdapter:
         if not self.writes_calls:
             return _calls_as_text(messages, "" if self.lists_tools else _AFTER_RESULTS)
         if self.nests_results:
-            return _nested_results(messages)
+            return _nest_results(messages)
         if call_format.short_ids:
             messages = [_with_short_ids(message) for message in messages]
-        return _single_calls(messages) if call_format.between is None else messages
+        return _split_parallel_calls(messages) if call_format.between is None else messages
 
     def _with_calls_in_content(self, message: PlainMessage) -> PlainMessage:
         """Write the calls that the template leaves out as a list, in the model's own notation."""
@@ -177,10 +180,10 @@ class TemplateAdapter:
             return message
         call_format = self.call_format
         functions = [call["function"] for call in message["tool_calls"]]
-        is_python = call_format.notation == "python"
-        calls = (
-            f"[{', '.join(map(_python_call, functions))}]" if is_python else json.dumps(functions, ensure_ascii=False)
-        )
+        if call_format.notation == "python":
+            calls = f"[{', '.join(map(_python_call, functions))}]"
+        else:
+            calls = json.dumps(functions, ensure_ascii=False)
         opening, end = (self.special.get(tag, tag) for tag in (call_format.markers[0], call_format.end))
         return {"role": message["role"], "content": message["content"], APPENDED: (opening, calls, end)}
 
@@ -194,7 +197,7 @@ def probe_template(tokenizer: ServingTokenizer, defaults: Mapping[str, Any] | No
     adapter = _detect_tool_format(tokenizer, variables)
     if not rendered(tokenizer, _QUESTION, **variables):
         adapter = replace(adapter, needs_tool_list=bool(rendered(tokenizer, _QUESTION, tools=[], **variables)))
-    if _is_marker_for_lines(tokenizer, adapter):
+    if _is_line_marker(tokenizer, adapter):
         call_format = adapter.call_format
         adapter = replace(adapter, call_format=replace(call_format, line_markers=call_format.markers))
     without_tools, with_tools = _order_fixes(tokenizer, adapter)
@@ -202,7 +205,7 @@ def probe_template(tokenizer: ServingTokenizer, defaults: Mapping[str, Any] | No
     return replace(adapter, order_fixes=without_tools, order_fixes_with_tools=with_tools, image_support=image_support)
 
 
-def _is_marker_for_lines(tokenizer: ServingTokenizer, adapter: TemplateAdapter) -> bool:
+def _is_line_marker(tokenizer: ServingTokenizer, adapter: TemplateAdapter) -> bool:
     """Return whether the calls' marker is ordinary text, which the model has only seen at the start of a line."""
     call_format = adapter.call_format
     marker = call_format.markers[0]
@@ -235,9 +238,8 @@ def _probe_order_fixes(tokenizer: ServingTokenizer, adapter: TemplateAdapter) ->
     def prompt_of(
         functions: Sequence[ToolDefinition], sample: list[PlainMessage], order_fixes: tuple[OrderFix, ...]
     ) -> str:
-        messages, variables = replace(
-            adapter, order_fixes=order_fixes, order_fixes_with_tools=order_fixes
-        ).for_template(sample, functions)
+        with_fixes = replace(adapter, order_fixes=order_fixes, order_fixes_with_tools=order_fixes)
+        messages, variables = with_fixes.for_template(sample, functions)
         return rendered(tokenizer, *messages, **adapter.probe_variables, **variables)
 
     return [find_order_fixes(partial(prompt_of, functions)) for functions in ((), (ToolDefinition(SAMPLE_FUNCTION),))]
@@ -259,7 +261,7 @@ def rendered(tokenizer: ServingTokenizer, /, *messages: PlainMessage, **variable
     """Render a prompt as text, or return an empty string if the template refuses the messages."""
     try:
         ids = tokenizer.encode_chat(messages, add_generation_prompt=True, add_special=False, **variables)
-    except Exception:  # a template is foreign code, and an odd sample must not end the start
+    except Exception:  # a template may raise anything on an unusual sample, and the server must still start
         return ""
     return spelled(tokenizer, ids).decode("utf-8", "replace")
 
@@ -279,7 +281,9 @@ def _detect_tool_format(tokenizer: ServingTokenizer, variables: Mapping[str, Any
     base_adapter = TemplateAdapter(alternates=not prompt(user, user), switches=switches, probe_variables=variables)
     special_ids = {text: token for token, text in tokenizer.special_texts.items() if text.strip()}
     # Of the templates with Qwen3-Coder's calls, only Qwen4's knows the effort "off".
-    candidates = [QWEN4 if one is QWEN3_CODER and switches.off_effort == "off" else one for one in FORMATS]
+    candidates = [
+        QWEN4 if candidate is QWEN3_CODER and switches.off_effort == "off" else candidate for candidate in FORMATS
+    ]
     named_formats = [syntax.as_format(None) for syntax in NAMED_SYNTAXES.values() if syntax.marker in history]
     for call_format in (*candidates, *named_formats, GRANITE):
         writes_calls = call_format.markers[0] in history and call_format.is_in(history, name)
@@ -291,23 +295,22 @@ def _detect_tool_format(tokenizer: ServingTokenizer, variables: Mapping[str, Any
             )
             return replace(
                 base_adapter,
-                call_format=PARALLEL_HARMONY if is_parallel else _with_values_as_in(history, call_format),
+                call_format=PARALLEL_HARMONY if is_parallel else _allow_python_values(history, call_format),
                 lists_tools=True,
                 writes_calls=writes_calls,
                 nests_results=call_format.notation == "gemma" and f"response:{name}" not in history,
-                special=_format_tokens(tokenizer, call_format, special_ids),
+                special=_special_ids_of_format(tokenizer, call_format, special_ids),
                 hidden=probe_hidden_features(
-                    lambda one: prompt(user, tools=[{"type": "function", "function": _function_spec(one)}])
+                    lambda tool: prompt(user, tools=[{"type": "function", "function": _function_spec(tool)}])
                 ),
             )
     # SmolLM3's template asks for Hermes's format, and leaves calls out of the history.
     if name in prompt_with_tools and '<tool_call>\n{"name"' in prompt_with_tools:
-        return replace(base_adapter, lists_tools=True, special=_format_tokens(tokenizer, HERMES, special_ids))
+        return replace(base_adapter, lists_tools=True, special=_special_ids_of_format(tokenizer, HERMES, special_ids))
     knows_no_calls = "tool_calls" not in tokenizer.template_source
     if name in prompt_with_tools and knows_no_calls and _is_token(tokenizer, LFM2.markers[0]):
-        return replace(
-            base_adapter, call_format=LFM2, lists_tools=True, special=_format_tokens(tokenizer, LFM2, special_ids)
-        )
+        special = _special_ids_of_format(tokenizer, LFM2, special_ids)
+        return replace(base_adapter, call_format=LFM2, lists_tools=True, special=special)
     # DeepSeek-R1's lists no tools, and writes only calls of a shape that the sample does not have.
     has_own_calls = not knows_no_calls and not HERMES.is_in(history, name)
     if name not in prompt_with_tools and not has_own_calls:
@@ -315,7 +318,7 @@ def _detect_tool_format(tokenizer: ServingTokenizer, variables: Mapping[str, Any
     return with_derived_format(tokenizer, replace(base_adapter, has_unknown_format=True))
 
 
-def _with_values_as_in(history: str, call_format: ToolCallFormat) -> ToolCallFormat:
+def _allow_python_values(history: str, call_format: ToolCallFormat) -> ToolCallFormat:
     """Allow arrays and objects in Python's spelling if the template prints them so, since a model follows it."""
     if call_format.tags is None or repr(["z"]) not in history:
         return call_format
@@ -343,7 +346,7 @@ def with_derived_format(tokenizer: ServingTokenizer, adapter: TemplateAdapter) -
         adapter,
         layout=layout,
         dialect=derived.dialect,
-        special=_format_tokens(tokenizer, adapter.call_format, ids) if has_own_tokens else adapter.special,
+        special=_special_ids_of_format(tokenizer, adapter.call_format, ids) if has_own_tokens else adapter.special,
         switches=replace(adapter.switches, off_variables=derived.off_variables),
     )
 
@@ -366,7 +369,7 @@ def _with_token_ids(text: str, special: Mapping[str, int]) -> list[str | int]:
     return [special.get(part, part) for part in re.split(f"({any_of(special)})", text)]
 
 
-def _format_tokens(
+def _special_ids_of_format(
     tokenizer: ServingTokenizer, call_format: ToolCallFormat, special_ids: Mapping[str, int]
 ) -> dict[str, int]:
     """Return the ids of the tokens that the grammar must write by id, by their text."""
@@ -383,8 +386,8 @@ def _function_spec(function: ToolDefinition) -> dict[str, Any]:
     return {"name": function.name, "description": function.description, "parameters": parameters}
 
 
-def _json(value: object) -> str:
-    # In system and assistant messages a token in <|bars|> can count as such, and this text is not the operator's.
+def _safe_json(value: object) -> str:
+    # `<|` is escaped, since in system and assistant messages the client's text could else become a special token.
     return json.dumps(value, ensure_ascii=False).replace("<|", "<\\u007c")
 
 
@@ -399,7 +402,7 @@ def _calls_as_text(messages: list[PlainMessage], after_results: str) -> list[Pla
             role = "user"
             text = RETURNED + text
             text += f"\n{after_results}" if after_results and next_role not in ("tool", "user") else ""
-        calls = [f"<tool_call>\n{_json(call['function'])}\n</tool_call>" for call in message.get("tool_calls", ())]
+        calls = [f"<tool_call>\n{_safe_json(call['function'])}\n</tool_call>" for call in message.get("tool_calls", ())]
         earlier_results = rewritten.pop()["content"] if previous_role == "tool" and role == "user" else ""
         rewritten.append({"role": role, "content": lines([earlier_results, text, *calls])})
         if REASONING_KEY in message:
@@ -424,9 +427,8 @@ def _move_content_to_reasoning(message: PlainMessage, key: str) -> PlainMessage:
     if "tool_calls" not in message:
         return message
     reasoning = lines([message.get(REASONING_KEY), message["content"]])
-    return {"role": "assistant", "content": "", "tool_calls": message["tool_calls"]} | (
-        {key: reasoning} if reasoning else {}
-    )
+    without_content = {"role": "assistant", "content": "", "tool_calls": message["tool_calls"]}
+    return without_content | {key: reasoning} if reasoning else without_content
 
 
 def _defaults_as_text(value: Any) -> Any:
@@ -453,7 +455,7 @@ def _results_in_call_order(messages: list[PlainMessage]) -> list[PlainMessage]:
     return ordered
 
 
-def _nested_results(messages: list[PlainMessage]) -> list[PlainMessage]:
+def _nest_results(messages: list[PlainMessage]) -> list[PlainMessage]:
     nested: list[PlainMessage] = []
     names: dict[str, str] = {}
     for message in messages:
@@ -466,7 +468,7 @@ def _nested_results(messages: list[PlainMessage]) -> list[PlainMessage]:
     return nested
 
 
-def _single_calls(messages: list[PlainMessage]) -> list[PlainMessage]:
+def _split_parallel_calls(messages: list[PlainMessage]) -> list[PlainMessage]:
     """Split parallel calls into one turn each, followed by its result. The first turn keeps the content."""
     exchanges: list[list[PlainMessage]] = []
     unanswered: dict[str, list[list[PlainMessage]]] = {}
