@@ -1,7 +1,7 @@
 """Builds a verifier: loads the target model, and connects it to the tokenizer, the engine and the draft workers.
 
-The *verifier*, which the code also calls *Spark*, is the server process. It verifies the tokens that *workers*, the
-processes with a drafter, propose. Its *facts* are what /version and /ready report about it.
+The code calls the verifier *Spark*. Its *facts* are the values that /version and /ready report about it. A `ModelPair`
+is the target with its drafter, and a *group* is the tensor-parallel ranks or pipeline stages that share the target.
 """
 
 import hashlib
@@ -50,19 +50,18 @@ if TYPE_CHECKING:
 
 
 class LocalDrafterError(ModelConfigError):
-    """The target has loaded, and the drafter in its process has not."""
+    """The target has loaded, but the drafter that runs in the same process has failed to load."""
 
 
 @dataclass(frozen=True, slots=True)
 class SparkSettings:
-    """The settings with which `build` puts a verifier together.
+    """The settings from which `build` assembles a verifier.
 
-    With no workers, no local drafter and no paired machines, no drafter is used. With several of them, the verifier
-    measures which one should draft.
+    Drafts may come from `workers`, the `local_drafter`, or paired machines (those that ran `dspark join`). With none of
+    them, no drafter is used. With several, the verifier measures which one should draft.
     """
 
-    workers: Sequence[str] = ()
-    """The addresses of workers."""
+    workers: Sequence[str] = ()  # their addresses
     workers_file: Path | None = None
     """A file of workers that replaces `workers`, and is watched while the verifier runs."""
     local_drafter: LocalDrafter | None = None
@@ -77,7 +76,7 @@ class SparkSettings:
     stage_layers: Sequence[range] = ()
     """The layers of each pipeline stage, if they have been divided already."""
     cache_sizes: CacheSizes | None = None
-    """The sizes between which pipeline stages that are measured at the load may move the caches."""
+    """The bounds within which a pipeline may resize the caches, after it has measured its stages at the load."""
     tp_sampler: str = "vocabulary"
     """Which tensor-parallel ranks compute which logits, as `TensorParallelRank` explains."""
     prompt_lookup: bool = True
@@ -98,7 +97,7 @@ class SparkSettings:
 
 @dataclass(frozen=True, slots=True)
 class TargetLoading:
-    """A function that loads a verifier's target, and keeps what the verifier says about its ranks up to date.
+    """A callable that loads a verifier's target, at the start and again whenever its group changes.
 
     `slot_tokens` is the most tokens that one request holds in the KV cache, drafts included. Each load updates `facts`
     and `group_facts`, which `LoadedVerifier` shares.
@@ -115,7 +114,7 @@ class TargetLoading:
     def __call__(
         self, group: RankGroup | Pipeline | None, engine: ModelEngine | None = None, layers: Sequence[range] = ()
     ) -> Target:
-        """Load the whole target, or lead `group` in loading it. `engine` replaces the verifier's for this load.
+        """Load the target alone, or as the first rank of `group`. `engine` overrides `self.engine` for this load.
 
         `layers` has each pipeline stage's layers. By default, the pipeline divides them by speed and free memory.
         """
@@ -169,13 +168,13 @@ class LoadedVerifier:
     load_target: TargetLoading
     """The function that loads the target again, for `EngineRunner.replace_target` and `EngineRunner.fallback`."""
     watch: WorkersWatch | MemberSync | None = None
-    """The thread that follows the workers file, or the machines that come and go."""
-    group_facts: dict[str, object] = field(default_factory=dict)  # unlike `facts`, they change no text
+    """The thread that tracks changes of the workers file, or of the paired machines."""
+    group_facts: dict[str, object] = field(default_factory=dict)  # unlike `facts`, they cannot change an answer
     image_encoder: ImageEncoder = field(default_factory=NoImageEncoder)
 
 
 class _WeightlessParts(NamedTuple):
-    """Everything of a verifier but its target. Opening it reads no weight, and finds mistakes in the settings."""
+    """All parts of a verifier but its target. Opening them reads no weights, and finds mistakes in the settings."""
 
     tokenizer: ChatTokenizer
     drafter: ResolvedDrafter | None
@@ -193,10 +192,10 @@ class _WeightlessParts(NamedTuple):
 
 def _open_weightless_parts(pair: ModelPair, settings: SparkSettings, prefix_files_digest: str) -> _WeightlessParts:
     drafter = pair.drafter if settings.has_remote_workers or settings.local_drafter else None
-    # Only the depth planner can tell when prompt lookup beats the drafter, so at a fixed depth the drafter always runs.
+    # Only adaptive depth measures when prompt lookup beats the drafter, so at a fixed depth the drafter always runs.
     lookup = pair.lookup_settings(drafter is not None and settings.prompt_lookup and settings.engine.adaptive_depth)
     tokenizer = pair.tokenizer().with_template(settings.chat_template) if settings.chat_template else pair.tokenizer()
-    answers = _open_answers(pair, settings, lookup)
+    answers = _open_answer_memory(pair, settings, lookup)
     prefix_files = None
     if settings.prefix_cache_dir is not None:
         capacity_bytes = int(settings.prefix_cache_dir_gib * 2**30)
@@ -217,7 +216,7 @@ def build(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
     model_engine = pair.engine
     options = pair.engine.options
     check_context(settings.engine.max_context, model_engine.description.max_context)
-    # Before the load, which ends by checking the files against it.
+    # This comes before the load, which ends by checking the files against this digest.
     weights_digest = model_engine.source.weights_digest()
     parts = _open_weightless_parts(pair, settings, _digest_for_prefix_files(pair) if settings.prefix_cache_dir else "")
     tokenizer, drafter, lookup, answers, prefix_files, draft_source, watch = parts
@@ -227,11 +226,11 @@ def build(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
     slots = settings.engine.slots
     cache_shape = CacheShape(slots, slot_tokens, settings.engine.kv_cache_tokens or slots * slot_tokens)
     load_target = TargetLoading(model_engine, slot_tokens, settings.tp_sampler, cache_shape, settings.cache_sizes)
-    expected_times = _expect_times(pair, settings)  # after the load, this would read a GGUF's large header again
+    expected_times = _estimate_wait_times(pair, settings)  # after the load, this would read a GGUF's large header again
     model = load_target(settings.group, layers=settings.stage_layers)
     metrics = ServerMetrics(depth)
-    engine_settings = _limit_to_measured_nodes(settings)
-    core = Engine(
+    engine_settings = _with_pipeline_cache_limits(settings)
+    engine_core = Engine(
         model,
         tokenizer,
         engine_settings,
@@ -243,11 +242,11 @@ def build(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
     )
     if isinstance(settings.local_drafter, InProcessDrafter):
         try:
-            settings.local_drafter.load(model, core.cache.kv_cache, core.scheduler.locate_session)
+            settings.local_drafter.load(model, engine_core.cache.kv_cache, engine_core.scheduler.locate_session)
         except ModelConfigError as error:
             parts.close()
             raise LocalDrafterError(str(error)) from None
-    engine = EngineRunner(core, metrics, expected_times)
+    engine = EngineRunner(engine_core, metrics, expected_times)
     facts = load_target.facts
     facts |= {
         "target_identity": model_engine.source.identity(),
@@ -263,7 +262,7 @@ def build(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
         "num_speculative_tokens": depth,
         "q_semantics": "dyadic24-standard-v1" if drafter else None,
         "rejection_sample_method": drafter.rejection_sample_method if drafter else None,
-        "max_context": core.max_context,
+        "max_context": engine_core.max_context,
     }
     hashed_facts = {"chat_template": tokenizer.template_source, "suppress_tokens": model.description.suppressed_ids}
     hashed_facts["system_prompt"] = tokenizer.default_system_prompt
@@ -283,7 +282,7 @@ def build(pair: ModelPair, settings: SparkSettings) -> LoadedVerifier:
     )
 
 
-def _limit_to_measured_nodes(settings: SparkSettings) -> EngineSettings:
+def _with_pipeline_cache_limits(settings: SparkSettings) -> EngineSettings:
     """Return the engine's settings with the limits of the pipeline stages, if loading the target has measured those."""
     group = settings.group
     if group is None or isinstance(group, RankGroup) or group.cache_limits is None:
@@ -291,27 +290,25 @@ def _limit_to_measured_nodes(settings: SparkSettings) -> EngineSettings:
     return replace(settings.engine, cache_limits=group.cache_limits)
 
 
-def _open_answers(
+def _open_answer_memory(
     pair: ModelPair, settings: SparkSettings, lookup: PromptLookupSettings | None
 ) -> EarlierAnswers | None:
-    """Open the memory of earlier answers, or return None if neither the verifier nor its workers may keep any.
+    """Open the memory of earlier answers, from which drafts are looked up. Return None if nothing may be remembered.
 
-    A user who turns the prefix cache off may want requests to share nothing, so then workers remember only on request.
+    A user who turns the prefix cache off may want requests to share nothing, so workers then remember only if asked to.
     """
     max_requests = pair.speculative.suffix_decoding_max_cached_requests
     folder = settings.answers_folder
     is_asked = bool(settings.remember_answers or folder or max_requests)
     if not (is_asked or settings.engine.enable_prefix_caching):
         return None
-    memory = (
-        AnswerMemory(max_requests)
-        if is_asked and lookup and lookup.searches_request_text and max_requests != 0
-        else None
-    )
+    memory = None
+    if is_asked and lookup and lookup.searches_request_text and max_requests != 0:
+        memory = AnswerMemory(max_requests)
     return EarlierAnswers(memory, pair.engine.description.vocab_size, folder, pair.outline.identity() if folder else "")
 
 
-def _expect_times(pair: ModelPair, settings: SparkSettings) -> ExpectedTimes:
+def _estimate_wait_times(pair: ModelPair, settings: SparkSettings) -> ExpectedTimes:
     peer_wait_s = settings.draft_deadline_ms / 1000
     if pair.engine.options.rpc:
         from dspark.models.engines.llama_cpp.rpc.proxy import REPLY_TIMEOUT_S
@@ -321,7 +318,7 @@ def _expect_times(pair: ModelPair, settings: SparkSettings) -> ExpectedTimes:
 
 
 def _digest_for_prefix_files(pair: ModelPair) -> str:
-    """Return the digest of every byte of the weights and of config.json, from which prefix files get their names."""
+    """Return the digest of all weights and of config.json, which names the prefix cache's files on disk."""
 
     def digest(path: Path) -> str:
         files = [path / "config.json", *weight_files(path)] if path.is_dir() else gguf_paths(path)

@@ -1,4 +1,4 @@
-"""The list of the chat page's static files, which `ui` serves and `http` lets pass without an API key."""
+"""Lists the web chat's static files, which `ui` serves and which need no API key."""
 
 from pathlib import Path
 

@@ -1,7 +1,4 @@
-"""The OpenAI-compatible endpoint.
-
-Purpose: HTTP in, `dspark_spark.engine.api` out.
-"""
+"""The HTTP server: it converts API requests to calls of `dspark_spark.engine.api`, and their results to replies."""
 
 from dspark_spark.http.app import build_app
 from dspark_spark.http.server import EndpointServer, make_server, serve

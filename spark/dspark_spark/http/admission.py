@@ -14,7 +14,7 @@ from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.requests.errors import ApiError, bad_request, clip, unavailable
 
 VALIDATE_ONLY = "dspark.validate_only"
-"""The key of an ASGI scope by which the Python API checks a request without running it. No HTTP client can set it."""
+"""The ASGI scope key with which the Python API validates a request without running it. HTTP clients cannot set it."""
 
 EMBEDDINGS_PATH = "/v1/embeddings"
 RERANK_PATHS = ("/v1/rerank", "/v2/rerank", "/rerank")
@@ -50,7 +50,7 @@ _REMEDIES = {
 
 
 def explain_wrong_route(path: str, model_name: str, kind: ModelKind) -> ApiError:
-    """Return the refusal of a route that only other kinds of model have. Clients would retry a 501."""
+    """Return the 404 for a route that only other kinds of model have. It is not a 501, which clients would retry."""
     needed_kinds = " or ".join(other.value for other in ModelKind if path not in REFUSED_PATHS[other])
     message = f"{path} needs {needed_kinds}, and {model_name!r} is {kind.value}; {_REMEDIES[kind]}"
     return ApiError(404, message, code="unsupported_route")
@@ -70,7 +70,7 @@ def check_priority(settings: EndpointSettings, priority: int | None) -> None:
 
 
 def model_names(engine: EngineStatus, settings: EndpointSettings) -> tuple[str, ...]:
-    """The model's own name, then its aliases."""
+    """Return the model's name, followed by its aliases."""
     return (engine.model_name, *settings.model_aliases)
 
 

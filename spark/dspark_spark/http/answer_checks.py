@@ -1,7 +1,7 @@
-"""Fails an answer or a tool call that breaks its schema, where its grammar could not rule that out.
+"""Validates a generated answer or tool call against the JSON schema keywords that its grammar cannot enforce.
 
-The check sits between the engine and every API's reply. A text is validated before the delta that completes it is
-passed on, because a client may run a tool as soon as the stream says that the call is complete.
+A violation fails the request. A text is validated before the delta that completes it is sent, because a client may run
+a tool as soon as the stream says that the call is complete.
 """
 
 from collections.abc import Sequence
@@ -16,38 +16,38 @@ SCHEMA_VIOLATION = "schema_violation"
 
 
 class AnswerChecks:
-    """The checks of one request."""
+    """The schemas to validate in one request: at most one for the answer, and one for each tool's arguments."""
 
     def __init__(self, validator: SchemaValidator, checks: Sequence[SchemaCheck], output_spec: OutputSpec) -> None:
         self.validator = validator
         self.output_spec = output_spec
-        self.of_answer = next((check for check in checks if not check.is_of_arguments), None)
+        self.answer_check = next((check for check in checks if not check.is_of_arguments), None)
         self.by_schema_name = {check.name: check for check in checks}
         validator.start_soon()
 
 
 class ChoiceChecker:
-    """Follows the output of one choice. `earlier` is what a moved stream has produced on another replica."""
+    """Validates one choice as it streams. `earlier` is its output on another replica, if the stream was resumed."""
 
     def __init__(self, checks: AnswerChecks, earlier: Delta) -> None:
         self._checks = checks
         self._parser = OutputParser(checks.output_spec)
         self._content = [self._parser.read(earlier).content]
-        self._checked_calls = 0
+        self._checked_call_count = 0
 
     async def check(self, delta: Delta) -> None:
         """Validate the calls and the answer that `delta` completes. Raises ApiError 400."""
         self._content.append(self._parser.read(delta).content)
         calls = self._parser.calls.calls
-        for call in calls[self._checked_calls :]:
+        for call in calls[self._checked_call_count :]:
             if call.complete:
-                self._checked_calls += 1
+                self._checked_call_count += 1
                 schema_name = self._checks.output_spec.tool(call.name).schema_path
                 if check := self._checks.by_schema_name.get(schema_name):
                     await self._validate(check, f"the model's call of {call.name}", call.arguments, is_cut=False)
-        if self._checks.of_answer and not calls and delta.finish_reason in (FINISH_STOP, FINISH_LENGTH):
+        if self._checks.answer_check and not calls and delta.finish_reason in (FINISH_STOP, FINISH_LENGTH):
             is_cut = delta.finish_reason == FINISH_LENGTH or delta.stop_reason is not None
-            await self._validate(self._checks.of_answer, "the model's answer", "".join(self._content), is_cut=is_cut)
+            await self._validate(self._checks.answer_check, "the model's answer", "".join(self._content), is_cut=is_cut)
 
     async def _validate(self, check: SchemaCheck, subject: str, text: str, *, is_cut: bool) -> None:
         if violation := await self._checks.validator.find_violation(check, text, is_cut=is_cut):

@@ -55,9 +55,9 @@ def build_app(
     settings: EndpointSettings,
     image_encoder: ImageEncoder | None = None,
 ) -> Starlette:
-    """Build the application. Raises UserError for settings that cannot be used.
+    """Build a language model's application. Raises UserError for settings that cannot be used.
 
-    Its `state` has `warnings` for the operator, and `takes_images` for the page.
+    Its `state` has `warnings` for the operator, and `takes_images` for the web chat page.
     """
     defaults = settings.default_chat_template_kwargs, settings.reasoning_budget
     chat_format = detect_chat_format(tokenizer, settings.reasoning_parser, *defaults)
@@ -96,9 +96,9 @@ def model_app(routes: list[Route], service: StatusRoutes, weights_digest: object
 
 
 def guarded_app(routes: list[Route], settings: EndpointSettings, weights_digest: object = None) -> Starlette:
-    """Return an application that serves `routes` behind the checks of hosts, origins, keys and limits.
+    """Return an application that serves `routes` behind the checks of hosts, origins, API keys and limits.
 
-    `weights_digest` identifies the model's weights. A stream moves only between replicas with the same digest.
+    `weights_digest` identifies the weights. The router resumes a stream only on a replica with the same digest.
     """
     return Starlette(
         routes=routes,

@@ -1,10 +1,11 @@
 """Reads a request's body and validates it into a pydantic model.
 
 The checks run in this order: content type, size, content encoding, JSON, unsupported fields (`refusals`), and then
-types and ranges. The first failure is the answer, and nothing is tokenised or generated before all have passed.
+types and ranges. The first failure is returned, and nothing is tokenised or generated before all have passed.
 
 At most `max_body_bytes` are parsed. Base64 files such as images may exceed that, as far as `MediaHandling` allows.
-Every byte that is held counts against the memory limit for all bodies (see `body_budget`).
+Every byte counts against the memory limit for all bodies, of which `body_share` is this request's part. `preparation`
+runs CPU work on a thread, so that a large body does not block the event loop.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -31,21 +32,21 @@ _MAX_HEAP_BODY_BYTES = 2**20
 
 
 class MediaHandling(Enum):
-    """What becomes of the files in a body. The value is the factor by which they may take it beyond the size limit.
+    """Whether a route takes base64 files. The value multiplies the size limit of a body that has such files.
 
     The factors are large, because an agent resends all its images in every turn.
     """
 
-    NONE = 1
-    DROPPED = 8
+    NONE = 1  # the route takes no files
+    DROPPED = 8  # files are accepted, but the model cannot read them
     KEPT = 32
 
 
 class _BodyBuffer:
     """Collects a body of at most `max_bytes`.
 
-    A large body moves to an anonymous mapping, whose pages take memory only once they are written. On the heap it would
-    leave holes as it grows, and the server tunes malloc to keep what is freed.
+    A large body moves to an anonymous mmap, whose pages take memory only once they are written. Growing it on the heap
+    would fragment the heap, and the server tunes malloc never to return freed memory.
     """
 
     def __init__(self, max_bytes: int) -> None:
@@ -53,16 +54,15 @@ class _BodyBuffer:
         self._memory: bytearray | memoryview = bytearray()
         self.size_bytes = 0
 
-    def append(self, piece: bytes) -> None:
-        """Add `piece` at the end. Raises ApiError 413."""
-        end = self.size_bytes + len(piece)
+    def append(self, chunk: bytes) -> None:
+        end = self.size_bytes + len(chunk)
         if end > self._max_bytes:
             raise too_large(self._max_bytes)
         if self.size_bytes <= _MAX_HEAP_BODY_BYTES < end:
             mapping = memoryview(system.anonymous_memory(self._max_bytes)).cast("B")
             mapping[: self.size_bytes] = self._memory
             self._memory = mapping
-        self._memory[self.size_bytes : end] = piece
+        self._memory[self.size_bytes : end] = chunk
         self.size_bytes = end
 
     def view(self) -> memoryview:
@@ -90,9 +90,9 @@ async def read_json(request: Request, max_bytes: int, media: MediaHandling) -> t
     _require_json(request)
     read_limit_bytes = max_bytes * media.value
     body = await read_body(request, read_limit_bytes)
-    coding = request.headers.get("content-encoding", "").strip().lower()
-    if coding not in ("", "identity"):
-        body = await _decompress(request, body, coding, read_limit_bytes)
+    content_encoding = request.headers.get("content-encoding", "").strip().lower()
+    if content_encoding not in ("", "identity"):
+        body = await _decompress(request, body, content_encoding, read_limit_bytes)
     if len(body) > preparation.MAX_SMALL_BODY_BYTES:
         preparation.mark_large()
     if len(body) <= max_bytes:
@@ -112,7 +112,7 @@ def validate_fields[Model: StrictModel](model: type[Model], fields: Mapping[str,
     try:
         return model.model_validate(fields)
     except ValidationError as error:
-        raise _first_problem(model, error) from None
+        raise _first_validation_error(model, error) from None
 
 
 async def ignored_headers(model: BaseModel, ignored_fields: Sequence[str] = ()) -> dict[str, str]:
@@ -129,11 +129,8 @@ async def ignored_headers(model: BaseModel, ignored_fields: Sequence[str] = ()) 
 def _list_unknown_names(model: BaseModel, ignored_fields: Sequence[str]) -> list[str]:
     """Return the paths of the first unknown fields that are not within an ignored one."""
     ignored_prefixes = tuple(f"{path}." for path in ignored_fields[:_MAX_IGNORED_NAMES])
-    return list(
-        islice(
-            (name for name in _unknown_names(model, "") if not name.startswith(ignored_prefixes)), _MAX_IGNORED_NAMES
-        )
-    )
+    names = (name for name in _unknown_names(model, "") if not name.startswith(ignored_prefixes))
+    return list(islice(names, _MAX_IGNORED_NAMES))
 
 
 def _unknown_names(model: BaseModel, prefix: str) -> Iterator[str]:
@@ -166,39 +163,38 @@ def _require_json(request: Request) -> None:
 async def read_body(request: Request, max_bytes: int) -> memoryview:
     """Return the body as it was sent. Raises ApiError 413 or 503."""
     content_length = request.headers.get("content-length", "")
-    share = body_share(request.scope)
+    budget_share = body_share(request.scope)
     if content_length.isdecimal():
         if int(content_length) > max_bytes:
             raise too_large(max_bytes)
         max_bytes = int(content_length)
-        share.check(max_bytes)
+        budget_share.check(max_bytes)
     body = _BodyBuffer(max_bytes)
-    async for piece in request.stream():
-        body.append(piece)
-        share.resize(body.size_bytes)
+    async for chunk in request.stream():
+        body.append(chunk)
+        budget_share.resize(body.size_bytes)
     return body.view()
 
 
-async def _decompress(request: Request, compressed: memoryview, coding: str, max_bytes: int) -> memoryview:
-    share = body_share(request.scope)
-    pieces = decompress(compressed, coding)
+async def _decompress(request: Request, compressed: memoryview, content_encoding: str, max_bytes: int) -> memoryview:
+    budget_share = body_share(request.scope)
+    chunks = decompress(compressed, content_encoding)
     body = _BodyBuffer(max_bytes)
-    while piece := await preparation.run(next, pieces, b""):  # streams must not wait for zlib
-        body.append(piece)
+    while chunk := await preparation.run(next, chunks, b""):  # streams must not wait for zlib
+        body.append(chunk)
         if body.size_bytes > preparation.MAX_SMALL_BODY_BYTES:
             preparation.mark_large()
-        share.resize(len(compressed) + body.size_bytes)
-    share.resize(body.size_bytes)
+        budget_share.resize(len(compressed) + body.size_bytes)
+    budget_share.resize(body.size_bytes)
     return body.view()
 
 
-def _first_problem(model: type[BaseModel], error: ValidationError) -> ApiError:
+def _first_validation_error(model: type[BaseModel], error: ValidationError) -> ApiError:
     """Return a 400 for the first wrong value. It avoids pydantic's message, which names internal classes."""
     problems = error.errors(include_url=False, include_input=False, include_context=False)
-    # A wrong `type` explains whatever else its object lacks.
-    problem = next(
-        (candidate for candidate in problems if candidate["loc"] == (*problems[0]["loc"][:-1], "type")), problems[0]
-    )
+    # A wrong `type` field is reported first, since it explains the other errors of its object.
+    type_location = (*problems[0]["loc"][:-1], "type")
+    problem = next((candidate for candidate in problems if candidate["loc"] == type_location), problems[0])
     param = clip(path_of(problem["loc"]))
     allowed = _describe_allowed_values(model, problem["loc"])
     if problem["type"] == "missing":
@@ -209,14 +205,12 @@ def _first_problem(model: type[BaseModel], error: ValidationError) -> ApiError:
 def _describe_allowed_values(model: type[BaseModel] | None, location: Sequence[str | int]) -> str:
     """Return the description of the innermost field on the path `location`, which says what the field takes."""
     allowed = "an object"
-    is_client_key = False
+    is_client_key = False  # whether the next name is a key of a dict, and not a declared field
     for name in location:
         if is_client_key:
             is_client_key = False
         elif isinstance(name, str) and model is not None:
-            field = next(
-                field_info for key, field_info in model.model_fields.items() if name == (field_info.alias or key)
-            )
+            field = next(info for key, info in model.model_fields.items() if name == (info.alias or key))
             allowed = field.description or "another value"
             model = _model_in(field.annotation)
             is_client_key = get_origin(field.annotation) is dict

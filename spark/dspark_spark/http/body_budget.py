@@ -57,7 +57,6 @@ class BodyShare:
         self._held_bytes = size_bytes
 
     def release(self) -> None:
-        """Give up the body's files and the whole share."""
         self.files.release()
         self.resize(0)
 
@@ -71,8 +70,7 @@ def body_share(scope: Scope) -> BodyShare:
 class BodyBudget:
     """Middleware that gives each request a `BodyShare`.
 
-    Unless a route releases it, the share lasts until the answer has ended, because
-    a preempted request may need its image files again.
+    It is held until the answer ends or the route releases it, since a preempted request may need its images again.
     """
 
     def __init__(self, app: ASGIApp, settings: EndpointSettings) -> None:
@@ -89,10 +87,10 @@ class BodyBudget:
 
 
 class LingeringClose:
-    """Middleware that sends a 503 at once, but discards the rest of the upload before the connection is closed.
+    """Middleware that sends a 503 at once, but reads and discards the rest of the upload before closing.
 
-    Most clients read only after they have sent everything, so they would see a broken pipe instead of the answer.
-    uvicorn does the same by itself on a connection that is kept alive. The client's timeout bounds the wait.
+    Most clients read only after they have sent everything, so they would see a broken pipe instead of the 503. uvicorn
+    already does this on a keep-alive connection. The server's client timeout bounds the wait.
     """
 
     def __init__(self, app: ASGIApp) -> None:

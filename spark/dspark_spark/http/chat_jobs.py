@@ -3,7 +3,7 @@
 Nothing here reads a socket or generates a token, so `dspark train` prepares logged requests with the same code.
 
 `selection` is the request's tools, and `constraint` its structured output. `SchemaGaps` lists the schema keywords that
-a grammar cannot enforce. The `TemplateAdapter` knows the model's chat template and its format of tool calls.
+a grammar cannot enforce. `shown_tokens` are the special tokens that the detokenizer keeps for the output parser.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ from dspark_spark.requests.structured import Constraint
 from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import ServingTokenizer
 
-_MAX_TOOLS_BESIDE_RENDERING = 512
+_MAX_TOOLS_COMPILED_EARLY = 512
 """More tools take many seconds to compile, and are likely to overflow the context. So their prompt is checked first."""
 
 
@@ -82,16 +82,11 @@ class ChatJobs:
         output_spec = OutputSpec(reasoning=reasoning, budget=token_forcer if limits_free_text else None)
         shown_tokens = dict(params.shown_tokens)
         if selection is not None:
-            # In an answer that is JSON, a marker is part of a string.
-            call_format = (
-                self.adapter.call_format if constraint is None else replace(self.adapter.call_format, first_only=True)
-            )
-            output_spec = replace(
-                output_spec,
-                calls=call_format,
-                selection=selection,
-                kinds=await parameter_kinds(self.adapter, selection),
-            )
+            call_format = self.adapter.call_format
+            if constraint is not None:
+                call_format = replace(call_format, first_only=True)  # later in a JSON answer, a marker is only a string
+            kinds = await parameter_kinds(self.adapter, selection)
+            output_spec = replace(output_spec, calls=call_format, selection=selection, kinds=kinds)
             shown_tokens |= self.adapter.shown_tokens
         shown_tokens |= reasoning.parser.special_markers if reasoning else {}
         stop_scope = output_spec.stop_scope if selection or reasoning else None
@@ -113,10 +108,9 @@ class ChatJobs:
         effort_path, effort = conversation.effort
         ignored_fields = conversation.ignored(self.adapter)
         if self.reasoning_parser is None:
-            return None, ignored_fields if fields.thinking_token_budget is None else [
-                *ignored_fields,
-                "thinking_token_budget",
-            ]
+            if fields.thinking_token_budget is not None:
+                ignored_fields = [*ignored_fields, "thinking_token_budget"]
+            return None, ignored_fields
         if requested_limit is not None:
             return requested_limit, ignored_fields
         switches = self.adapter.switches
@@ -126,7 +120,9 @@ class ChatJobs:
         # A model whose template takes the effort was trained to follow it, and needs no budget.
         if effort in EFFORT_TOKENS and effort not in switches.efforts:
             return EFFORT_TOKENS[effort], [field_path for field_path in ignored_fields if field_path != effort_path]
-        return None if enable_reasoning and not switches.budget else switches.budget, ignored_fields
+        if enable_reasoning and switches.budget == 0:
+            return None, ignored_fields  # the request overrides a server default that turns reasoning off
+        return switches.budget, ignored_fields
 
     async def _render_to_fit(
         self,
@@ -145,10 +141,10 @@ class ChatJobs:
     ) -> tuple[GrammarState | None, SchemaGaps]:
         """Compile the grammar of what follows the reasoning, and return it with what it does not enforce.
 
-        Even a cached grammar needs a new matcher, which takes about as long as rendering its tools. So both overlap.
+        This runs concurrently with `rendering`, since even a cached grammar needs a new matcher, which takes as long.
         """
         if selection is not None and not self.adapter.call_format.in_header:
-            if len(selection.allowed) > _MAX_TOOLS_BESIDE_RENDERING:
+            if len(selection.allowed) > _MAX_TOOLS_COMPILED_EARLY:
                 await rendering
             return await call_grammar(self.engine, self.tokenizer, self.adapter, selection, constraint)
         if constraint is None:
@@ -184,16 +180,15 @@ class ChatJobs:
         if conversation.drops_oldest:
             conversation = conversation.truncate_history(self.tokenizer, self.adapter, max_context, params)
 
-        def render(rendered: Conversation) -> TokenizedPrompt:
-            return rendered.render(
-                self.tokenizer, self.adapter, TextLimit(max_context, rendered.param, fields.truncated_side())
-            )
+        def render(variant: Conversation) -> TokenizedPrompt:
+            limit = TextLimit(max_context, variant.param, fields.truncated_side())
+            return variant.render(self.tokenizer, self.adapter, limit)
 
         prompt = render(conversation)
         if self.tool_share_warning is not None:
             self.tool_share_warning.check(conversation, len(prompt.ids), max_context, render)
         if fields.truncated_side() == "right":
-            # The prompt's end decides whether the answer begins as reasoning, so that must be read after the cut.
+            # The prompt's end decides whether the output begins inside reasoning, so it is truncated here already.
             return truncate_prompt(prompt, fields, params, max_context)
         return prompt
 

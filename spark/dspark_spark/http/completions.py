@@ -1,17 +1,17 @@
 """The routes that generate text: chat, completions, responses, messages and infill.
 
-Each route validates the request, builds its prompt and grammar, submits it to the engine, and formats the answer. The
-engine sees only validated requests. A client that disconnects cancels its generation. An outage gives a 503, with or
-without streaming.
+Each route validates the request, builds a `ChatJob` (prompt, sampling parameters and grammar), submits it to the
+engine, and formats the answer. A client that disconnects cancels its generation. An outage gives a 503, with or without
+streaming. `preparation` runs CPU work on a thread, so that it does not block the event loop.
 
 Behind `dspark router`, a stream keeps a *journal* of its deltas, from which another replica can resume it (see
-`journal`). An *own chat* is a request from dspark's terminal or web chat. FIM is fill-in-the-middle.
+`journal`). `OwnChat` serves dspark's terminal and web chat. FIM is fill-in-the-middle.
 """
 
 import asyncio
 import time
 import uuid
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 
@@ -53,6 +53,7 @@ from dspark_spark.http.tool_share import ToolShareWarning
 from dspark_spark.monitoring.metrics import ServerMetrics
 from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request, json_response
+from dspark_spark.requests.field_types import StrictModel
 from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.prompts import Ids, TokenizedPrompt, completion_prompts
 from dspark_spark.requests.sampling_parameters import capped_headers, engine_requests, sampling_params
@@ -91,10 +92,8 @@ class CompletionRoutes:
 
     async def chat(self, request: Request) -> Response:
         """Answer a conversation."""
-        fields = await read_model(
-            request, ChatRequest, self.settings.max_body_bytes, refusals.CHAT, media=self.images.media
-        )
-        head = self._head(request, "chatcmpl-", fields)
+        fields = await self._read_chat_body(request, ChatRequest, refusals.CHAT)
+        head = self._admit(request, "chatcmpl-", fields)
         conversation = await preparation.run_if_large(chat_conversation, fields, fields.messages, self.images.refusal)
         own_chat = None
         if fields.dspark_chat:
@@ -109,55 +108,47 @@ class CompletionRoutes:
         last_message = conversation.messages[-1]
         echo = last_message["content"] if fields.echo and last_message["role"] == "assistant" else ""
         reply = ChatReply(head, fields, job.params, job.output_spec, echo, own_chat)
-        return await self._answer(request, fields, head, reply, job)
+        return await self._run_job(request, fields, head, reply, job)
 
     async def respond(self, request: Request) -> Response:
         """Answer a conversation in the form of the Responses API; nothing is stored."""
-        fields = await read_model(
-            request, ResponseRequest, self.settings.max_body_bytes, refusals.RESPONSE, media=self.images.media
-        )
-        head = self._head(request, "resp_", fields)
+        fields = await self._read_chat_body(request, ResponseRequest, refusals.RESPONSE)
+        head = self._admit(request, "resp_", fields)
         try:
             conversation = await preparation.run_if_large(fields.as_conversation, self.images.refusal)
             job = await self._chat_job(request, fields, conversation)
             reply = await preparation.run_if_large(ResponseReply, head, fields, job.params, job.output_spec)
-            return await self._answer(request, fields, head, reply, job)
+            return await self._run_job(request, fields, head, reply, job)
         except ContextOverflowError as error:
             if not fields.stream:
                 raise
             # Codex treats every 400 as a malformed request. It recognizes a context overflow only in a stream.
             params = await self._resolve_sampling_params(fields, self.engine.max_context)
-            return failed_stream(
-                await preparation.run_if_large(ResponseReply, head, fields, params, OutputSpec()), error
-            )
+            reply = await preparation.run_if_large(ResponseReply, head, fields, params, OutputSpec())
+            return failed_stream(reply, error)
 
     async def message(self, request: Request) -> Response:
         """Answer a conversation in the form of Anthropic's Messages API."""
-        fields = await read_model(
-            request, MessageRequest, self.settings.max_body_bytes, refusals.MESSAGES, media=self.images.media
-        )
-        head = self._head(request, "msg_", fields)
+        fields = await self._read_chat_body(request, MessageRequest, refusals.MESSAGES)
+        head = self._admit(request, "msg_", fields)
         conversation = await self._convert_messages(fields)
         job = await self._chat_job(request, fields, conversation)
-        return await self._answer(request, fields, head, MessageReply(head, bool(fields.stream), job.output_spec), job)
+        return await self._run_job(request, fields, head, MessageReply(head, bool(fields.stream), job.output_spec), job)
 
     async def count_tokens(self, request: Request) -> Response:
         """Count the prompt tokens of a conversation in Anthropic's format."""
-        fields = await read_model(
-            request, CountRequest, self.settings.max_body_bytes, refusals.COUNT_TOKENS, media=self.images.media
-        )
+        fields = await self._read_chat_body(request, CountRequest, refusals.COUNT_TOKENS)
         checked_model(self.engine, self.settings, fields.model)
         conversation = await self._convert_messages(fields)
         conversation = await self.images.prepare(request, conversation, fields.cache_salt)
         prompt = await preparation.run(conversation.prompt, self.tokenizer, self.adapter, self.engine.max_context)
-        return json_response(
-            TokenCount(len(prompt)), headers=await ignored_headers(fields, conversation.ignored(self.adapter))
-        )
+        headers = await ignored_headers(fields, conversation.ignored(self.adapter))
+        return json_response(TokenCount(len(prompt)), headers=headers)
 
     async def text(self, request: Request) -> Response:
         """Continue one or several prompts."""
         fields = await read_model(request, CompletionRequest, self.settings.max_body_bytes, refusals.COMPLETION)
-        head = self._head(request, "cmpl-", fields)
+        head = self._admit(request, "cmpl-", fields)
         params = await self._resolve_sampling_params(fields, COMPLETION_DEFAULT_TOKENS)
         limits = self.settings.max_prompts, self.engine.max_context
         if not fields.suffix:
@@ -167,10 +158,10 @@ class CompletionRoutes:
         else:
             prompts = await preparation.run(fim_prompts, self.fim_tokens, fields, params, *limits)
             params = self.fim_tokens.ending(params)
-        job = await self._raw_job(fields, prompts, params)
+        job = await self._completion_job(fields, prompts, params)
         if fields.suffix:
             job = _ignore_truncation_side(job, fields)
-        return await self._answer(request, fields, head, TextReply(head, fields), job)
+        return await self._run_job(request, fields, head, TextReply(head, fields), job)
 
     async def infill(self, request: Request) -> Response:
         """Fill the gap between two texts, in the form of llama.cpp's server."""
@@ -178,23 +169,29 @@ class CompletionRoutes:
             raise ApiError(404, f"/infill: {NO_FIM_TOKENS}", code="unsupported_route")
         fields = await read_model(request, InfillRequest, self.settings.max_body_bytes, refusals.INFILL)
         fields = fields.normalized()
-        head = self._head(request, "infill-", fields)
+        head = self._admit(request, "infill-", fields)
         max_context = self.engine.max_context
         params = replace(
             self.fim_tokens.ending(await self._resolve_sampling_params(fields, max_context)),
             token_forcer=fields.within_block(self.fim_tokens),
         )
-        prompt, is_cut = await preparation.run(
-            fields.fitted_prompt, self.fim_tokens, fim_prompt_budget(fields, params, max_context)
-        )
-        job = _ignore_truncation_side(await self._raw_job(fields, [prompt], params), fields)
-        return await self._answer(request, fields, head, InfillReply(head.model, fields, is_cut), job)
+        budget_tokens = fim_prompt_budget(fields, params, max_context)
+        prompt, is_truncated = await preparation.run(fields.fitted_prompt, self.fim_tokens, budget_tokens)
+        job = _ignore_truncation_side(await self._completion_job(fields, [prompt], params), fields)
+        return await self._run_job(request, fields, head, InfillReply(head.model, fields, is_truncated), job)
+
+    async def _read_chat_body[Model: StrictModel](
+        self, request: Request, model: type[Model], unsupported: Mapping[str, refusals.Neutral]
+    ) -> Model:
+        return await read_model(request, model, self.settings.max_body_bytes, unsupported, media=self.images.media)
 
     async def _convert_messages(self, fields: CountRequest) -> Conversation:
         parses_reasoning = self.reasoning_parser is not None
         return await preparation.run_if_large(fields.as_conversation, parses_reasoning, self.images.refusal)
 
-    async def _raw_job(self, fields: GenerationFields, prompt_ids: Sequence[Ids], params: SamplingParams) -> ChatJob:
+    async def _completion_job(
+        self, fields: GenerationFields, prompt_ids: Sequence[Ids], params: SamplingParams
+    ) -> ChatJob:
         """Build the job of a plain completion, which has neither reasoning nor tool calls."""
         prompts = [TokenizedPrompt(ids) for ids in prompt_ids]
         if (constraint := await preparation.run_if_large(constraint_of, fields)) is None:
@@ -205,9 +202,9 @@ class CompletionRoutes:
     async def _base_model_job(self, fields: ChatRequest, conversation: Conversation) -> ChatJob:
         params = await self._resolve_sampling_params(fields, BASE_MODEL_DEFAULT_TOKENS)
         prompt = await preparation.run(encode_for_base_model, conversation, self.tokenizer, self.engine.max_context)
-        return await self._raw_job(fields, [prompt], params)
+        return await self._completion_job(fields, [prompt], params)
 
-    def _head(self, request: Request, prefix: str, fields: GenerationFields) -> ReplyHead:
+    def _admit(self, request: Request, prefix: str, fields: GenerationFields) -> ReplyHead:
         """Run the checks that need no prompt, then choose the answer's id, creation time and model name."""
         fields.check_together()
         check_priority(self.settings, fields.priority)
@@ -239,11 +236,10 @@ class CompletionRoutes:
 
     async def _resolve_sampling_params(self, fields: GenerationFields, default_max_tokens: int) -> SamplingParams:
         """Resolve the sampling parameters. `default_max_tokens` is the route's limit for requests that give none."""
-        return await preparation.run(
-            sampling_params, fields, self.tokenizer, self.settings.defaults, default_max_tokens
-        )
+        defaults = self.settings.defaults
+        return await preparation.run(sampling_params, fields, self.tokenizer, defaults, default_max_tokens)
 
-    async def _answer(
+    async def _run_job(
         self, request: Request, fields: GenerationFields, head: ReplyHead, reply: ReplyFormat, job: ChatJob
     ) -> Response:
         access_record(request.scope)["answer_id"] = head.id
@@ -313,9 +309,8 @@ class CompletionRoutes:
         requests = resume_requests(requests, entries)
         finished_indexes = {entry.choice_index for entry in entries if entry and entry.finish_reason}
         requests = journal.restore_limits(requests, finished_indexes, self.engine.max_context)
-        access_record(request.scope)["resumed_tokens"] = sum(
-            len(engine_request.resumed_ids) for engine_request in requests
-        )
+        resumed_tokens = sum(len(engine_request.resumed_ids) for engine_request in requests)
+        access_record(request.scope)["resumed_tokens"] = resumed_tokens
         generation = self._generate(request, requests, job, finished_indexes)
         await journaled_stream.replay(generation, reply, entries)
         events = journaled_stream.start_after_headers(generation, reply, self.settings, journal)

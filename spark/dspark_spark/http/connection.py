@@ -26,25 +26,22 @@ logger = logging.getLogger(__name__)
 
 MIN_WANTED_CONNECTIONS = 8192
 _STALLED_AFTER_S = 1.0
-"""The age from which an unfinished request gives up its connection to a newcomer, when all are taken."""
+"""At the connection limit, a request that has been arriving for this long is evicted for a new connection."""
 _TLS_CLOSE_TIMEOUT_S = 2.0
 
 
 def count_affordable_connections(max_requests: int = 0, files_per_connection: int = 1) -> int:
-    """Return how many connections a server takes, after raising its soft limit on open files for them.
+    """Return how many connections the server accepts, after raising its soft limit on open files for them.
 
-    The goal is a connection for each of `max_requests`, and as many again for idle clients, probes and refusals.
-    A quarter of the limit on open files stays free, since the process must still connect to workers and read the key
-    file.
+    The goal is a connection for each of `max_requests`, and as many again for idle clients, probes and refusals. A
+    quarter of the file descriptors stays free, for the connections to workers and for the API key file.
     """
     wanted_connections = max(MIN_WANTED_CONNECTIONS, 2 * max_requests)
     system.raise_max_open_files(4 * wanted_connections)  # a gateway needs a second descriptor for each request
     max_open_files = system.max_open_files()
-    return (
-        wanted_connections
-        if max_open_files is None
-        else min(wanted_connections, max_open_files * 3 // 4 // files_per_connection)
-    )
+    if max_open_files is None:
+        return wanted_connections
+    return min(wanted_connections, max_open_files * 3 // 4 // files_per_connection)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,8 +49,7 @@ class ConnectionLimits:
     """The limits on HTTP connections.
 
     `client_timeout_s` is the time that a client has to send a whole request, and to resume reading once the socket's
-    buffers are full. `linger_s` is the time for which a server that stops still takes a last request on an idle
-    connection, whose client may just be sending it.
+    buffers are full. During shutdown, an idle connection stays open for `linger_s`, since a request may be in transit.
     """
 
     client_timeout_s: float = 60.0
@@ -63,9 +59,9 @@ class ConnectionLimits:
 
 
 class LimitedConnection(OptionalHostConnection):
-    """uvicorn's connection with `ConnectionLimits`; its refusals have OpenAI's shape too.
+    """uvicorn's connection with `ConnectionLimits`. Its errors have OpenAI's JSON format.
 
-    With `tls`, it speaks only HTTPS. With `router_tls`, `dspark router` may ask for TLS in its first bytes.
+    With `tls`, it accepts only HTTPS. With `router_tls`, `dspark router` may ask for TLS in its first bytes.
     """
 
     def __init__(
@@ -79,14 +75,14 @@ class LimitedConnection(OptionalHostConnection):
         self._tls = tls
         self._router_tls = router_tls  # None after the first bytes
         self._handshake: asyncio.Task[None] | None = None
-        self._early_data = b""
-        self._is_retiring = False
+        self._early_data = b""  # request bytes that arrive before the TLS handshake's task has finished
+        self._is_shutting_down = False
         self._request_began_s = 0.0
         self._limits = limits
-        self._head_bytes_left: int | None = limits.max_head_bytes  # None while a body comes
+        self._head_bytes_left: int | None = limits.max_head_bytes  # None while a body is being received
         self._trailer_bytes = 0  # what has arrived of a chunked request since the last byte of its body
         self._is_receiving = False
-        self._head_without_offer = b""
+        self._head_without_upgrade = b""
         """The head of a request without its `Upgrade` header, which waits to be parsed again (see `_parse`)."""
         self._read_timer: asyncio.TimerHandle | None = None
         self._write_timer: asyncio.TimerHandle | None = None
@@ -123,9 +119,9 @@ class LimitedConnection(OptionalHostConnection):
 
     def _start_tls(self, context: ssl.SSLContext) -> None:
         # The task starts at once, or else the client's first bytes could still reach this protocol.
-        self._handshake = asyncio.Task(self._shake_hands(context), loop=self.loop, eager_start=True)
+        self._handshake = asyncio.Task(self._do_tls_handshake(context), loop=self.loop, eager_start=True)
 
-    async def _shake_hands(self, context: ssl.SSLContext) -> None:
+    async def _do_tls_handshake(self, context: ssl.SSLContext) -> None:
         transport = None
         with suppress(OSError):
             if not self.transport.is_closing():
@@ -144,11 +140,11 @@ class LimitedConnection(OptionalHostConnection):
         self._early_data = b""
 
     def shutdown(self) -> None:
-        """Close the connection after its answer. With `linger_s`, tell the client first, or wait until it is quiet."""
+        """Close the connection after its answer. With `linger_s`, announce that, or wait that long if idle."""
         if not self._limits.linger_s:
             super().shutdown()
             return
-        self._is_retiring = True
+        self._is_shutting_down = True
         self.timeout_keep_alive = math.ceil(self._limits.linger_s)
         if self.answering and not self.cycle.response_started:
             self.cycle.keep_alive = False
@@ -203,11 +199,11 @@ class LimitedConnection(OptionalHostConnection):
         except httptools.HttpParserError as error:
             self.send_400_response(str(error))
         except httptools.HttpParserUpgrade as upgrade:
-            if not self._head_without_offer:  # the parser also stops after CONNECT, which no route takes
+            if not self._head_without_upgrade:  # the parser also stops after CONNECT, which no route takes
                 return b""
             body_start: int = upgrade.args[0]
-            unparsed = self._head_without_offer + data[body_start:]
-            self._head_without_offer = b""
+            unparsed = self._head_without_upgrade + data[body_start:]
+            self._head_without_upgrade = b""
             self._head_bytes_left = self._limits.max_head_bytes
             self.parser = httptools.HttpRequestParser(self)
             self.parser.set_dangerous_leniencies(lenient_data_after_close=True)  # as uvicorn sets up its own
@@ -224,10 +220,10 @@ class LimitedConnection(OptionalHostConnection):
             version = self.parser.get_http_version().encode()
             request_line = b"%s %s HTTP/%s" % (self.parser.get_method(), self.url, version)
             headers = [b"%s:%s" % (name, value) for name, value in self.headers if name != b"upgrade"]
-            self._head_without_offer = b"\r\n".join([request_line, *headers, b"", b""])
+            self._head_without_upgrade = b"\r\n".join([request_line, *headers, b"", b""])
             return
         super().on_headers_complete()
-        if self._is_retiring:
+        if self._is_shutting_down:
             self.cycle.keep_alive = False
         self._head_bytes_left = None
 
@@ -236,7 +232,7 @@ class LimitedConnection(OptionalHostConnection):
         self._trailer_bytes = 0
 
     def on_message_complete(self) -> None:
-        if self._head_without_offer:
+        if self._head_without_upgrade:
             return
         super().on_message_complete()
         self._trailer_bytes = 0
@@ -257,7 +253,7 @@ class LimitedConnection(OptionalHostConnection):
 
     @property
     def _is_pipelined(self) -> bool:
-        """The request that is being read waits for the answer to an earlier one."""
+        """Whether the request that is being read waits for the answer to an earlier one."""
         return bool(self.pipeline) or (self._head_bytes_left is not None and self.answering)
 
     def _restart_read_timer(self) -> None:

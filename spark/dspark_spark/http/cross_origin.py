@@ -1,7 +1,8 @@
-"""CORS: lets the pages of allowed origins call the endpoint from a browser.
+"""CORS: lets the pages of allowed origins call the server from a browser.
 
-Starlette's middleware refuses in plain text, and would have to be either outside the log or inside the last-resort
-error. Credentials are never allowed: a key travels in a header that the page sets itself.
+Starlette's CORS middleware is not used. Its errors are plain text, and as one layer it could not both add its headers
+to the 500 of an unhandled error and have its preflights logged. Credentials are never allowed, since an API key is sent
+in a header that the page sets itself.
 """
 
 import re
@@ -43,7 +44,7 @@ class OriginHeaders:
             if message["type"] == "http.response.start":
                 headers = MutableHeaders(scope=message)
                 origin = Headers(scope=scope).get("origin", "")
-                if "Origin" not in headers.get("vary", ""):  # behind a router, the replica has said so
+                if "Origin" not in headers.get("vary", ""):  # in a router, the replica may have added it already
                     headers.add_vary_header("Origin")
                 if self._origins.fullmatch(origin):
                     headers.update({"access-control-allow-origin": origin, "access-control-expose-headers": "*"})
@@ -68,13 +69,12 @@ class CorsPreflights:
         await handler(scope, receive, send)
 
     def _answer(self, request_headers: Headers) -> Response:
-        if not self._origins.fullmatch(request_headers["origin"]):
-            message = (
-                f"pages of {clip(request_headers['origin'])!r} may not use this server; add it to --allowed-origins"
-            )
+        origin = request_headers["origin"]
+        if not self._origins.fullmatch(origin):
+            message = f"pages of {clip(origin)!r} may not use this server; add it to --allowed-origins"
             return ApiError(403, message, code="origin_not_allowed").response()
         headers = _PREFLIGHT_HEADERS | {"vary": "Access-Control-Request-Headers"}
-        # A star would not cover Authorization.
+        # The requested names are echoed, because the wildcard `*` would not cover Authorization.
         if names := request_headers.get("access-control-request-headers"):
             headers["access-control-allow-headers"] = names
         if request_headers.get("access-control-request-private-network") == "true":

@@ -1,4 +1,4 @@
-"""Ends all work for a request when its client leaves, on whichever route and at whichever step."""
+"""Cancels all work for a request when its client disconnects, on any route and at any stage."""
 
 import asyncio
 import logging
@@ -13,10 +13,10 @@ logger = logging.getLogger(__name__)
 
 
 class EndWithClient:
-    """The innermost middleware. It opens each request's `preparation` context, and cancels it at a disconnect.
+    """The innermost middleware. It cancels the route, and its work on `preparation`'s threads, at a disconnect.
 
-    It listens from the end of the body to the end of the answer, so no route may call `receive` in that time. While the
-    body arrives, the route's own `receive` reports a disconnect.
+    It calls `receive` from the end of the request's body to the end of the answer, so no route may do so in that time.
+    While the body arrives, the route's own `receive` reports a disconnect.
     """
 
     def __init__(self, app: ASGIApp) -> None:
@@ -26,7 +26,7 @@ class EndWithClient:
         exchange = _WatchedExchange(receive, send)
         try:
             async with exchange.cancellation:
-                if scope.get("method") == "GET":  # no route reads its body
+                if scope.get("method") == "GET":  # no route reads a GET's body, so its end would never be seen
                     exchange.start_watching()
                 with preparation.new_request():
                     await self._app(scope, exchange.receive, exchange.send)
@@ -46,7 +46,7 @@ class _WatchedExchange:
 
     def __init__(self, receive: Receive, send: Send) -> None:
         self.cancellation = asyncio.timeout(None)
-        """A scope that expires at the disconnect. It cancels only its block, and not the server's whole task."""
+        """A timeout without a deadline, which `_watch` expires. It cancels only its block, and not the whole task."""
         self.has_answer_begun = False
         self._receive = receive
         self._send = send

@@ -37,7 +37,7 @@ from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_req
 logger = logging.getLogger(__name__)
 
 CHOICES_AT_ONCE = 16
-"""The most choices of an HTTP request that are in the engine at a time, so that a large batch starves no one."""
+"""The most choices of one HTTP request that are in the engine at a time, so that other requests are not starved."""
 
 
 class ChoiceState:
@@ -54,7 +54,8 @@ class ChoiceState:
         self.cached_tokens = 0
         self.delta_count = 0
         self.started_at = time.monotonic()
-        self.first_at = self.last_at = 0.0
+        self.first_at = 0.0
+        self.last_at = 0.0
         self.finish_reason: str | None = None
         self.stop_reason: str | int | None = None
         self.stats = SpeculationStats()
@@ -65,7 +66,6 @@ class ChoiceState:
         return 0 if self._reasoning_counter is None else self._reasoning_counter.count
 
     def add(self, delta: Delta) -> None:
-        """Append a delta to the output."""
         self.text.append(delta.text)
         self.token_ids += delta.token_ids
         self.from_draft += delta.from_draft
@@ -107,6 +107,7 @@ def token_counts(choices: Sequence[ChoiceState]) -> tuple[int, int, int]:
 
 
 Arrival = tuple[ChoiceState, Delta]
+"""A delta, with the choice that it belongs to."""
 
 
 class Generation:
@@ -129,27 +130,28 @@ class Generation:
     ) -> None:
         self.choices = [ChoiceState(index, request, reasoning) for index, request in enumerate(requests)]
         self.queue_state = QueueState.RUNNING
-        """Whether the request is still queued. It is always RUNNING without `watches_queue`, or once a choice ran."""
-        self._has_run = False
+        """Whether the request is still queued. It stays RUNNING without `watches_queue`, and once any choice has run.
+        """
+        self._has_left_queue = False
         self._engine = engine
         self._metrics = metrics
         self._finished_indexes = finished_indexes
         self._checks = checks
         self._access_record = record
         self._retry_after_s = retry_after_s
+        # None in place of a delta only wakes `next`, after a change of `queue_state`.
         self._arrivals: asyncio.Queue[tuple[ChoiceState, Delta | Exception | None]] = asyncio.Queue()
         self._readers: list[asyncio.Task[None]] = []
 
     def start(self, *, watches_queue: bool = False) -> None:
-        """Give the choices to the engine. With `watches_queue`, `next` also returns when `queue_state` changes."""
+        """Submit the choices to the engine. With `watches_queue`, `next` returns None when `queue_state` changes."""
         unfinished = [choice for choice in self.choices if choice.index not in self._finished_indexes]
         later_choices = iter(unfinished[CHOICES_AT_ONCE:])
         for first_choice in unfinished[:CHOICES_AT_ONCE]:
-            self._readers.append(asyncio.create_task(self._read(first_choice, later_choices, watches_queue)))
+            self._readers.append(asyncio.create_task(self._run_choices(first_choice, later_choices, watches_queue)))
 
     @property
     def finished(self) -> bool:
-        """Whether every choice has a finish reason."""
         # Later choices start later, so a search from the end usually stops at once.
         return all(choice.finish_reason is not None for choice in reversed(self.choices))
 
@@ -161,7 +163,7 @@ class Generation:
         except TimeoutError:
             if self._arrivals.empty():
                 return None
-            choice, item = self._arrivals.get_nowait()  # a busy loop runs the timer before it wakes the getter
+            choice, item = self._arrivals.get_nowait()  # a busy event loop may fire the timeout although a delta waits
         if item is None:
             return None
         if isinstance(item, Exception):
@@ -172,15 +174,12 @@ class Generation:
             raise bad_request(item.error or "", None) if item.refused else engine_error(item.error)
         if item.finish_reason == FINISH_ABORT:
             raise unavailable("the server ended this request", "request_aborted", self._retry_after_s)
-        if item.progress is None:
+        if item.progress is None:  # a report of the prefill's progress has no output
             choice.add(item)
         return choice, item
 
     async def await_first_token(self, timeout_s: float) -> list[Arrival]:
-        """Return the deltas that arrive within `timeout_s`, up to the first that is not a progress report.
-
-        Raises ApiError.
-        """
+        """Return the deltas that arrive within `timeout_s`, up to the first with output. Raises ApiError."""
         deadline_s = time.monotonic() + timeout_s
         arrivals = []
         while not self.finished and (arrival := await self.next(max(0.0, deadline_s - time.monotonic()))):
@@ -208,14 +207,16 @@ class Generation:
         await asyncio.gather(*self._readers, return_exceptions=True)
 
     def _set_queue_state(self, state: QueueState) -> None:
-        if not self._has_run and state is not self.queue_state:
+        if not self._has_left_queue and state is not self.queue_state:
             self.queue_state = state
             self._arrivals.put_nowait((self.choices[0], None))
         if state is QueueState.RUNNING:
-            self._has_run = True
+            self._has_left_queue = True
 
-    async def _read(self, first_choice: ChoiceState, later_choices: Iterator[ChoiceState], watches_queue: bool) -> None:
-        """Run `first_choice`, then further choices from the iterator `later_choices`, which all readers share."""
+    async def _run_choices(
+        self, first_choice: ChoiceState, later_choices: Iterator[ChoiceState], watches_queue: bool
+    ) -> None:
+        """Run `first_choice`, then further choices from the iterator `later_choices`, which all reader tasks share."""
         for choice in chain([first_choice], later_choices):
             request = choice.request
             if watches_queue:

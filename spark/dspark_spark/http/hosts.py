@@ -1,7 +1,7 @@
-"""Checks of the Host header, which keep web pages from reaching the server by DNS rebinding.
+"""Checks the Host header, to keep web pages from reaching the server by DNS rebinding.
 
-In that attack a site points its own name at 127.0.0.1. The browser then treats the server as part of that site, so
-CORS does not apply. Only the Host header, which still has the site's name, gives it away.
+In that attack a site points its own name at 127.0.0.1. The browser then treats the server as part of that site, so CORS
+does not apply. Only the Host header, which still has the site's name, reveals the attack.
 """
 
 import ipaddress
@@ -22,31 +22,31 @@ _FORWARDING_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-fo
 
 
 class HostGuard:
-    """Answers 421 unless the Host header, without its port, fits a pattern. Probes come by address, and are exempt."""
+    """Answers 421 unless the Host header matches a pattern. Health probes are exempt, since they use IP addresses."""
 
     def __init__(self, app: ASGIApp, patterns: Sequence[str]) -> None:
         self._app = app
-        self._patterns = [_host_name(pattern) for pattern in patterns]
+        self._patterns = [_normalize_host(pattern) for pattern in patterns]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         handler = self._app
         if scope["type"] == "http" and scope["path"] not in _PROBE_PATHS:
-            host = _host_name(Headers(scope=scope).get("host", ""))
-            if not self._admits(host, scope):
+            host = _normalize_host(Headers(scope=scope).get("host", ""))
+            if not self._is_allowed(host, scope):
                 message = (
                     f"this server does not answer as {clip(host)!r}; if that name is yours, give it to --allowed-host"
                 )
                 handler = ApiError(421, message, code="host_not_allowed").response()
         await handler(scope, receive, send)
 
-    def _admits(self, host: str, scope: Scope) -> bool:
+    def _is_allowed(self, host: str, scope: Scope) -> bool:
         return any(fnmatchcase(host, pattern) for pattern in self._patterns)
 
 
 class RebindingGuard(HostGuard):
-    """The default of a loopback server without a key. It refuses a foreign name only if a browser sends it directly.
+    """The default guard of a loopback server without an API key.
 
-    `origins` matches the pages that the operator has allowed to use the server.
+    It refuses an unknown host name only if a browser sends it without a proxy. `origins` matches `--allowed-origins`.
     """
 
     def __init__(self, app: ASGIApp, origins: re.Pattern[str] | None) -> None:
@@ -54,8 +54,8 @@ class RebindingGuard(HostGuard):
         super().__init__(app, [*_PRIVATE_NAMES, hostname, f"{hostname}.local"])
         self._origins = origins
 
-    def _admits(self, host: str, scope: Scope) -> bool:
-        if super()._admits(host, scope) or _is_address(host):
+    def _is_allowed(self, host: str, scope: Scope) -> bool:
+        if super()._is_allowed(host, scope) or _is_ip_address(host):
             return True
         headers = Headers(scope=scope)
         if self._origins is not None and "origin" in headers and self._origins.fullmatch(headers["origin"]):
@@ -75,18 +75,17 @@ def _is_from_http_page(headers: Headers) -> bool:
 
 
 def _was_forwarded(headers: Headers, scope: Scope) -> bool:
-    """Return whether a proxy has forwarded the request."""
-    if "via" in headers or scope["http_version"] == "1.0":  # a page can choose neither
+    if "via" in headers or scope["http_version"] == "1.0":  # a web page can neither set Via nor choose HTTP/1.0
         return True
-    # A page can add the other headers of proxies. But then its browser still names the server's own port, and asks
-    # to keep the connection. A proxy seldom does both.
+    # A page can forge the other proxy headers. But its browser then still names the server's own port in Host, and asks
+    # for keep-alive. A proxy seldom does both.
     _, port = scope["server"]
     has_own_port = (headers.get("host", "").partition(":")[2] or "80") == str(port)
     looks_direct = has_own_port and headers.get("connection") == "keep-alive"
     return not looks_direct and any(name in headers for name in _FORWARDING_HEADERS)
 
 
-def _is_address(host: str) -> bool:
+def _is_ip_address(host: str) -> bool:
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -94,7 +93,7 @@ def _is_address(host: str) -> bool:
     return True
 
 
-def _host_name(host: str) -> str:
+def _normalize_host(host: str) -> str:
     """Normalize a host: convert it to lower case, and strip the port, IPv6 brackets and a trailing dot."""
     match = re.fullmatch(r"(\[.*\]|[^:]*)(:\d*)?", host)
     return (match[1] if match else host).strip("[]").rstrip(".").lower()

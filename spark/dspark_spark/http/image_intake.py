@@ -4,9 +4,9 @@ The image encoder does that work. An image is *new* if it is in the newest messa
 
 Invariants:
 
-- A bad image fails the request only if it is new. An older image becomes a note, since clients resend the history.
-- Once the newer images fill the context, older images are not read. But a request that only counts tokens has them all
-  read, since its client wants to know how many to drop. `MAX_IMAGES` bounds that work.
+- A bad image fails the request only if it is new. An older one is replaced by a note, since clients resend the history.
+- Once the newer images fill the context, older images are not read. A request that only counts tokens is the exception,
+  since its client wants to know how many to drop. `MAX_IMAGES` bounds that work.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_req
 from dspark_spark.requests.field_types import TruncationSide
 from dspark_spark.requests.prompts import image_token_ids
 
-_THREADS = 4
+_THREAD_COUNT = 4
 _BEYOND_CONTEXT = "newer images fill the context"
 
 
@@ -39,7 +39,7 @@ class ImageIntake:
 
     def __init__(self, encoder: ImageEncoder) -> None:
         self._encoder = encoder
-        self._threads = ThreadPoolExecutor(_THREADS, "dspark-images")
+        self._threads = ThreadPoolExecutor(_THREAD_COUNT, "dspark-images")
         self.refusal = encoder.reason if isinstance(encoder, NoImageEncoder) else None
         """Why the server takes no images, or None if it does."""
 
@@ -67,9 +67,9 @@ class ImageIntake:
         that is too long.
         """
         files = body_share(request.scope).files
-        image_paths = [part.path for part in conversation.image_parts]
-        read_paths = [*image_paths, *conversation.ignored_fields]
-        if files.paths and (unread_paths := await preparation.run(files.paths_outside, read_paths)):
+        # A base64 file of a large body that is not an image of the conversation is reported as an ignored field.
+        known_paths = [*(part.path for part in conversation.image_parts), *conversation.ignored_fields]
+        if files.paths and (unread_paths := await preparation.run(files.paths_outside, known_paths)):
             conversation = replace(conversation, ignored_fields=[*conversation.ignored_fields, *unread_paths])
         if not conversation.image_parts:
             return conversation

@@ -1,7 +1,7 @@
-"""Parses a body that exceeds the limit on text because it has files in base64.
+"""Parses a JSON body that exceeds the size limit because it has files in base64, such as images.
 
-Each file stays where it is in the body, and the parsed JSON has a short reference in its place. Only the reader of an
-image follows a reference, so nothing else in a request can exceed the limit.
+Each file stays in the body's buffer, and the parsed JSON has a short *reference*, such as "[file 1]", in its place.
+Only the code that reads images resolves references, so no other field of a request can exceed the limit.
 """
 
 import re
@@ -21,7 +21,7 @@ _FILE_START = re.compile(
 """The beginning of a value that is a file in base64. JSON writers may escape its slashes and line breaks."""
 _MAX_FILE_START_BYTES = 2048
 _TEXT_ESCAPE = re.compile(rb"\\u(?:[^0]|0[^0]|00[^23])")
-"""An escape that stands for no character of base64. Escaped Chinese, which has no spaces, would pass for a file."""
+"""A JSON escape of a character that is not base64. Without this check, escaped Chinese text would look like a file."""
 _QUOTE = re.compile(b'"')
 _MAX_PATH_CHARACTERS = 200
 
@@ -35,7 +35,7 @@ class InlineFiles:
     strings: dict[str, memoryview] = field(default_factory=dict)
     """The JSON string of each file, with its quotes, by its reference."""
     paths: list[str] = field(default_factory=list)
-    """Where the references stand in the request."""
+    """The path of each reference in the request, such as `messages[0].content[1].image_url.url`."""
 
     def release(self) -> None:
         """Free the body, after which reading one of its files raises ValueError.
@@ -61,7 +61,7 @@ def parse_with_files(body: memoryview, max_text_bytes: int) -> tuple[dict[str, o
     path_by_reference = {}
     for container, location, reference in _find_references(fields, (), file_strings):
         if location[-1] == "data" and container.get("type") == "text":
-            # A text document only looks like base64, as a column of numbers does.
+            # This is a text document that only looks like base64, as a column of numbers may. It counts as text.
             text_bytes += len(file_strings[reference])
             if text_bytes > max_text_bytes:
                 raise too_large(max_text_bytes)
@@ -74,8 +74,8 @@ def parse_with_files(body: memoryview, max_text_bytes: int) -> tuple[dict[str, o
 def _extract_files(body: memoryview, max_bytes: int) -> tuple[bytes, dict[str, memoryview]]:
     """Return the same JSON with a reference in place of each file, and the files.
 
-    References are numbered and not random, because one in a tool's result becomes part of the prompt, whose prefix must
-    stay cached. Raises ApiError 413 if the rest of the body is larger than `max_bytes`.
+    References are numbered and not random, because one in a tool's result becomes part of the prompt, which must hit
+    the prefix cache. Raises ApiError 413 if the rest of the body is larger than `max_bytes`.
     """
     files: dict[str, memoryview] = {}
     json_without_files = bytearray()
@@ -106,7 +106,7 @@ def _extract_files(body: memoryview, max_bytes: int) -> tuple[bytes, dict[str, m
 def _find_references(
     container: Any, location: _Location, strings: dict[str, memoryview]
 ) -> Iterator[tuple[Any, _Location, str]]:
-    """Yield the object or list, the location and the text of each reference within `container`."""
+    """Yield (parent object or list, location, reference) for each reference within `container`."""
     for key, value in container.items() if isinstance(container, dict) else enumerate(container):
         if isinstance(value, dict | list):
             yield from _find_references(value, (*location, key), strings)

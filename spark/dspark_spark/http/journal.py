@@ -1,20 +1,18 @@
-"""Lets a stream move to another replica behind `dspark router`, by writing and replaying the stream's *journal*.
+"""Lets `dspark router` resume a stream on another replica, by writing and replaying the stream's *journal*.
 
-A replica adds an *entry* to each piece of a stream, and the router keeps those entries as the journal. If the replica
-is lost, the router sends the request and the journal to another replica (see `requests.router_protocol`). The first
-entry is the `Origin`. Each later entry is a delta of the engine, or a heartbeat.
+A replica adds an *entry* to each event of a stream, and the router keeps those entries as the journal. If the replica
+fails, the router sends the request and the journal to another replica (see `requests.router_protocol`).
+
+The first entry, `Origin`, has the answer's id, its time, and a digest of the weights, the prompt and the sampling
+parameters. The next replica renders the prompt with that time, since chat templates may show the date. Each later entry
+is a delta of the engine, or a heartbeat. The next replica replays them to rebuild the state of its output parsers, and
+its engine takes the tokens as already generated, as after a preemption.
 
 Invariants:
 
-- Without the router's secret, a request neither gets a journal nor is resumed from one. A journal's tokens pass no
-  grammar and no ban.
+- Only a request with the router's secret gets a journal or is resumed, since a journal's tokens bypass all grammars.
 - A stream continues only with the weights, the prompt and the sampling parameters that it began with.
-- It keeps the `max_tokens` that it was granted. If a replica's context ends earlier, the answer does not end there.
-
-The first entry has the answer's id, its time, and a digest of the weights, the prompt and the sampling parameters. The
-next replica renders the prompt with that time, since chat templates may show the date. It replays the later entries'
-deltas through its own reply code and discards those frames, which rebuilds the parsers of reasoning and tool calls. Its
-engine takes the tokens as already generated, as it does after a preemption.
+- A stream keeps its original `max_tokens`. If a replica's context ends earlier, it returns the stream to the router.
 """
 
 import hashlib
@@ -31,17 +29,17 @@ from dspark_spark.requests import router_protocol
 from dspark_spark.requests.errors import ApiError
 
 HEARTBEAT = b"heartbeat"
-"""The entry of a heartbeat event, which takes a sequence number in the Responses API, or of a prefill's progress."""
+"""The entry of a heartbeat or a prefill's progress report. It is kept since the Responses API numbers all events."""
 
 MIN_ROOM_TOKENS = 32
-"""The free context that a replica needs to take over a stream which that context may cut short.
+"""The free context that a replica needs to resume a stream whose `max_tokens` do not fit its context.
 
-Without this margin, a replica would take back a stream that it has just cut.
+Without this margin, a replica would accept a stream again that it has just returned for lack of context.
 """
 
 _SCOPE_KEY = "dspark.journal"
-_TARGET_FACTS = ("target_identity", "engine", "dtype", "quantization", "kv_cache_dtype", "suppress_tokens")
-"""The facts of an engine that say which logits it computes."""
+_MODEL_IDENTITY_KEYS = ("target_identity", "engine", "dtype", "quantization", "kv_cache_dtype", "suppress_tokens")
+"""The keys of the engine's description that determine which logits it computes."""
 _DEFAULTED_PARAMETERS = (
     "temperature",
     "top_p",
@@ -59,19 +57,15 @@ _DEFAULTED_PARAMETERS = (
 
 
 class Origin(msgspec.Struct, kw_only=True):
-    """The first entry: what the first replica has chosen for the answer, and another one must not choose anew."""
+    """The first entry: the values that the first replica has chosen, and that a resuming replica must reuse."""
 
     id: str
     created: int
     model: str
-    local_time: datetime
-    """The time that the chat template has seen."""
-    digest: str = ""
-    """The result of `digest_job`."""
-    weights_digest: object = None
-    """The digest of every byte of the weights, if the first replica has reported one."""
-    max_tokens: list[int] = []
-    """The limit that each choice was granted."""
+    local_time: datetime  # the time that the chat template has seen
+    digest: str = ""  # the result of `digest_job`
+    weights_digest: object = None  # the digest of all weights, if the first replica has reported one
+    max_tokens: list[int] = []  # for each choice
 
 
 class DeltaEntry(msgspec.Struct, array_like=True, omit_defaults=True):
@@ -87,7 +81,7 @@ class DeltaEntry(msgspec.Struct, array_like=True, omit_defaults=True):
     finish_reason: str | None = None
     stop_reason: str | int | None = None
     stats: SpeculationStats | None = None
-    replacement: tuple[int, int] | None = None
+    replacement: tuple[int, int] | None = None  # see `Delta.replacement`
 
     def as_delta(self) -> Delta:
         return Delta(
@@ -105,7 +99,6 @@ class DeltaEntry(msgspec.Struct, array_like=True, omit_defaults=True):
 
 
 def encode_delta(choice_index: int, delta: Delta) -> bytes:
-    """Return the entry of a delta."""
     entry = DeltaEntry(choice_index, delta.text, delta.token_ids, delta.from_draft, delta.cached_tokens)
     if delta.logprobs or delta.prompt_logprobs:
         entry.logprobs = delta.logprobs
@@ -123,10 +116,10 @@ def digest_job(facts: Mapping[str, object], requests: Sequence[GenerateRequest],
 
     `reply_options` are the server's settings that decide how the text is parsed.
     """
-    target_facts = [facts.get(name) for name in _TARGET_FACTS]
+    model_identity = [facts.get(name) for name in _MODEL_IDENTITY_KEYS]
     parameters = [getattr(requests[0].params, name) for name in _DEFAULTED_PARAMETERS]
     prompts = [request.prompt_ids for request in requests if request.choice == 0]
-    return hashlib.sha256(msgspec.json.encode([target_facts, parameters, prompts, reply_options])).hexdigest()[:32]
+    return hashlib.sha256(msgspec.json.encode([model_identity, parameters, prompts, reply_options])).hexdigest()[:32]
 
 
 class ResumeJournal:
@@ -140,7 +133,7 @@ class ResumeJournal:
         self.is_resumed = is_resumed
         self.is_check = is_check
         self.short_indexes: set[int] = set()
-        """The choices for which this replica's context ends before the limit that they were granted."""
+        """The indexes of the choices whose original `max_tokens` do not fit this replica's context."""
         self.received = bytearray()
         """The lines of the entries. They are complete once the request's body has been read."""
         self.origin: Origin | None = None
@@ -152,7 +145,7 @@ class ResumeJournal:
             try:
                 self.origin = msgspec.json.decode(self.received[: self.received.find(b"\n")], type=Origin)
             except msgspec.DecodeError:
-                raise _refusal("its journal is unreadable") from None
+                raise _not_resumable("its journal is unreadable") from None
         return self.origin
 
     def check_job(self, digest: str) -> None:
@@ -162,7 +155,7 @@ class ResumeJournal:
             self.origin.digest = digest
             self.origin.weights_digest = self._weights_digest
         elif self.origin.digest != digest or self.origin.weights_digest not in (None, self._weights_digest):
-            raise _refusal("this replica has other weights, another chat template, or other defaults")
+            raise _not_resumable("this replica has other weights, another chat template, or other defaults")
 
     def record_limits(self, requests: Sequence[GenerateRequest]) -> None:
         """Record the `max_tokens` of a new answer's choices."""
@@ -172,18 +165,18 @@ class ResumeJournal:
     def restore_limits(
         self, requests: Sequence[GenerateRequest], finished_indexes: Collection[int], max_context: int
     ) -> Sequence[GenerateRequest]:
-        """Return the requests with the limits that they were granted, as far as the context allows. Raises ApiError."""
+        """Return the requests with their original `max_tokens`, as far as the context allows. Raises ApiError."""
         assert self.origin is not None
         granted_limits = self.origin.max_tokens
         if len(granted_limits) != len(requests):
-            raise _refusal("its journal has other choices")
+            raise _not_resumable("its journal has other choices")
         restored_requests = []
         for index, (request, granted_tokens) in enumerate(zip(requests, granted_limits, strict=True)):
             max_tokens = min(granted_tokens, max_context - len(request.prompt_ids))
             if max_tokens < granted_tokens and index not in finished_indexes:
                 self.short_indexes.add(index)
                 if len(request.resumed_ids) + MIN_ROOM_TOKENS > max_tokens:
-                    raise _refusal(f"this replica's context has only {max_context} tokens")
+                    raise _not_resumable(f"this replica's context has only {max_context} tokens")
             restored_requests.append(replace(request, params=replace(request.params, max_tokens=max_tokens)))
         return restored_requests
 
@@ -195,9 +188,9 @@ class ResumeJournal:
         try:
             entries = [None if line == HEARTBEAT else decode(line) for line in lines]
         except msgspec.DecodeError:
-            raise _refusal("its journal is unreadable") from None
+            raise _not_resumable("its journal is unreadable") from None
         if not all(0 <= entry.choice_index < choice_count for entry in entries if entry is not None):
-            raise _refusal("its journal has other choices")
+            raise _not_resumable("its journal has other choices")
         return entries
 
 
@@ -217,7 +210,7 @@ def resume_requests(
     ]
 
 
-def _refusal(reason: str) -> ApiError:
+def _not_resumable(reason: str) -> ApiError:
     return ApiError(409, f"the stream cannot continue here: {reason}", code="stream_not_resumable")
 
 
@@ -244,11 +237,11 @@ class JournalIntake:
             if journal.is_resumed:
                 body_bytes = _find_body_bytes(headers)
                 if body_bytes is None:
-                    await _refusal("the size of its journal is wrong").response()(scope, receive, send)
+                    await _not_resumable("the size of its journal is wrong").response()(scope, receive, send)
                     return
                 other_headers = [(name, value) for name, value in scope["headers"] if name != b"content-length"]
                 scope["headers"] = [*other_headers, (b"content-length", b"%d" % body_bytes)]
-                receive = _divert_after(body_bytes, receive, journal.received)
+                receive = _split_off_journal(body_bytes, receive, journal.received)
         await self._app(scope, receive, send)
 
 
@@ -263,7 +256,7 @@ def _find_body_bytes(headers: Mapping[bytes, bytes]) -> int | None:
     return total_bytes - journal_bytes if is_valid else None
 
 
-def _divert_after(body_bytes: int, receive: Receive, journal_buffer: bytearray) -> Receive:
+def _split_off_journal(body_bytes: int, receive: Receive, journal_buffer: bytearray) -> Receive:
     """Return a `receive` that gives the first `body_bytes`, and appends all later ones to `journal_buffer`."""
     remaining_bytes = body_bytes
 

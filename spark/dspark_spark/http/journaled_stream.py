@@ -1,9 +1,9 @@
-"""Streams an answer to `dspark router` in a form that lets the router continue it on another replica.
+"""Streams an answer to `dspark router` in a form that lets the router resume it on another replica.
 
 Each *frame*, which is the server-sent events of one delta, ends with an *entry*: a line that records the delta. The
-router passes the frames on and keeps the entries, the stream's *journal*. To *move* the stream, it sends the journal to
-another replica, which replays it. *Notices* are entries that only report a state, such as waiting in the queue.
-`requests.router_protocol` defines them all.
+router forwards the frames and keeps the entries, the stream's *journal*. If the replica fails, the router sends the
+journal to another replica, which replays it. *Notices* are entries that only report a state, such as waiting in the
+queue. `requests.router_protocol` defines them all.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from dspark_spark.requests.router_protocol import END, FAILURE, JOURNAL_HEADER, 
 
 HEADERS = {JOURNAL_HEADER.decode(): "1"}
 
-_ENTRIES_PER_TURN = 128
+_ENTRIES_PER_YIELD = 128
 """The number of entries that are replayed before other streams get a turn on the event loop."""
 _QUEUE_NOTICES = {
     QueueState.WAITING: router_protocol.WAITING,
@@ -35,7 +35,7 @@ _QUEUE_NOTICES = {
 
 
 class _ContextTooShortError(ApiError):
-    """A moved stream has reached the end of this replica's context, but not the limit that it was granted."""
+    """A resumed stream has reached the end of this replica's context before its original `max_tokens`."""
 
     def __init__(self) -> None:
         message = "the replica was lost, and the one that took over has too short a context; send the request again"
@@ -43,7 +43,7 @@ class _ContextTooShortError(ApiError):
 
 
 async def replay(generation: Generation, reply: ReplyFormat, entries: Sequence[DeltaEntry | None]) -> None:
-    """Bring the choices and the reply to the state that they had on the earlier replica. The client has the frames."""
+    """Restore the state that the choices and the reply had on the earlier replica. The frames are discarded."""
     reply.opening()
     for count, entry in enumerate(entries, 1):
         if entry is None:
@@ -53,7 +53,7 @@ async def replay(generation: Generation, reply: ReplyFormat, entries: Sequence[D
             delta = entry.as_delta()
             choice.add(delta)
             reply.events(choice, delta)
-        if count % _ENTRIES_PER_TURN == 0:
+        if count % _ENTRIES_PER_YIELD == 0:
             await asyncio.sleep(0)
 
 
@@ -81,7 +81,7 @@ async def frames(
             arrival = await generation.next(max(0.0, min(PING_INTERVAL_S, heartbeat_at_s - time.monotonic())))
             if arrival is not None:
                 frame = _format_arrival(reply, arrival, journal)
-                if not frame.startswith(b":"):
+                if not frame.startswith(b":"):  # a bare entry is an SSE comment, which the client does not get
                     heartbeat_at_s = time.monotonic() + keepalive_s
                 yield frame
             elif time.monotonic() < heartbeat_at_s:
@@ -98,11 +98,11 @@ async def frames(
 async def start_after_headers(
     generation: Generation, reply: ReplyFormat, settings: EndpointSettings, journal: ResumeJournal
 ) -> AsyncIterator[bytes]:
-    """Start a moved stream whose headers have been sent, and yield its frames.
+    """Start a resumed stream once its response headers have been sent, and yield its frames.
 
     A request may crash its replica at once. The headers tell the router that the request has reached the engine.
     """
-    await asyncio.sleep(0)  # uvloop writes at the end of a turn
+    await asyncio.sleep(0)  # uvloop writes the headers only at the end of an iteration of the event loop
     generation.start(watches_queue=True)
     try:
         first_arrivals = await generation.await_first_token(settings.admission_grace_s)
@@ -120,14 +120,15 @@ def _format_arrival(reply: ReplyFormat, arrival: Arrival, journal: ResumeJournal
         raise _ContextTooShortError
     frame = reply.events(choice, delta)
     if delta.progress is not None:
-        # The router must not count it as a token. Like a heartbeat, it can only give a chat's first choice its role.
+        # The router must not count a progress report as a token. Replaying a heartbeat has the same effect on the
+        # reply.
         return frame + format_entry(HEARTBEAT)
     return frame + format_entry(encode_delta(choice.index, delta))
 
 
 def _format_failure(reply: ReplyFormat, error: ApiError) -> bytes:
     """Return the error event of a stream, with the entry that says whether another replica should continue it."""
-    is_planned = error.body.error.code == SHUTDOWN_CODE or isinstance(error, _ContextTooShortError)
-    if is_planned:
+    is_handover = error.body.error.code == SHUTDOWN_CODE or isinstance(error, _ContextTooShortError)
+    if is_handover:
         return reply.failure(error) + format_entry(router_protocol.HANDED_BACK)
     return reply.failure(error) + format_entry(FAILURE if error.status >= 500 else END)

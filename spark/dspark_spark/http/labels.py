@@ -2,13 +2,13 @@
 
 The routes for decisions (multiple-choice questions) and for reranking both use this.
 
-Each prompt is an ordinary engine request for one token, with `logprob_token_ids`. Prompts that begin alike therefore
-share their prefill through the prefix cache, and the scheduler, the metrics and the outages treat them as any other.
+Each prompt is an ordinary engine request for one token, with `logprob_token_ids`. Prompts with a common prefix
+therefore share their prefill through the prefix cache, and need no special case in the scheduler or the metrics.
 
 Invariants:
 
 - The probabilities are normalized over the labels, because a model may give most of its mass to other tokens.
-- At most `PROMPTS_AT_ONCE` prompts of a request exist at a time, since each repeats the text that all of them share.
+- At most `PROMPTS_AT_ONCE` prompts of a request exist at a time, since each holds a copy of the shared text.
 """
 
 import itertools
@@ -79,14 +79,14 @@ class LabelReader:
         admission.require_engine(self.engine, self.settings)
         if refusal := self.settings.readout.refusal:
             raise ApiError(404, f"{model!r} is {refusal}; serve another model", code="unsupported_route")
-        chat_template.fixed_time.set(datetime.now())  # a template that writes the time must give one prefix
+        chat_template.fixed_time.set(datetime.now())  # so that prompts that show the time share their prefix
         return model
 
     def render(self, conversation: Conversation, *, begins_answer: bool) -> TokenizedPrompt:
         """Return the prompt of a conversation, with reasoning switched off. Raises ApiError 400.
 
-        With `begins_answer`, the prompt ends in `ANSWER_PREFIX`. That also gets past the reasoning of a model whose
-        template has no switch for it.
+        With `begins_answer`, the prompt ends in `ANSWER_PREFIX`. That also skips the reasoning of a model whose
+        template cannot switch it off.
         """
         if not self._shows_user_text:
             message = (
@@ -108,10 +108,9 @@ class LabelReader:
         text_lengths: Sequence[int],
         build_prompt: Callable[[int], LabelledPrompt],
     ) -> LabelReadings | None:
-        """Run one prompt for each index of `text_lengths`. Return None if the request is only checked.
+        """Run `build_prompt(i)` for each index i of `text_lengths`. Return None if the request is only validated.
 
-        The longest texts go first, so that one that does not fit is refused before the others are computed.
-        Raises ApiError.
+        The longest texts go first, so that an overflow is found before the others are computed. Raises ApiError.
         """
         readings = LabelReadings([[] for _ in text_lengths])
         longest_first = sorted(range(len(text_lengths)), key=lambda index: -text_lengths[index])
@@ -123,7 +122,7 @@ class LabelReader:
                 return None
             choices = await self._generate(request, requests)
             for index, labelled, choice in zip(indexes, prompts, choices, strict=True):
-                readings.probabilities[index] = _normalize(choice.logprobs[0], labelled.label_token_ids)
+                readings.probabilities[index] = _label_probabilities(choice.logprobs[0], labelled.label_token_ids)
                 readings.prompt_tokens += len(labelled.prompt.ids)
                 readings.cached_tokens += choice.cached_tokens
             access_record(request.scope).update(
@@ -192,9 +191,9 @@ class LabelReader:
         return generation.choices
 
 
-def _normalize(position: TokenLogprob, label_token_ids: Sequence[Ids]) -> list[float]:
+def _label_probabilities(next_token: TokenLogprob, label_token_ids: Sequence[Ids]) -> list[float]:
     """Return each label's share of the probability that all labels have together."""
-    logprobs = dict(position.top)
+    logprobs = dict(next_token.top)
     max_logprob = max(logprobs.values())
     weights = [math.fsum(math.exp(logprobs[token] - max_logprob) for token in ids) for ids in label_token_ids]
     total = math.fsum(weights)

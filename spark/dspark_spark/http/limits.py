@@ -1,8 +1,8 @@
 """Limits the requests in progress on the server (503), and each caller's concurrency and rate (429).
 
-A caller is an API key, or a client address where no keys are asked for. Only requests that cause work count, so that
-probes and scrapes get through to a server that is full. A request from a router has passed its caller's limits
-there, so only the limit on all requests applies to it.
+A caller is an API key, or a client address if the server has no keys. Only requests that cause work count, so that
+health probes and metrics scrapes reach a server that is full. `dspark router` applies the callers' limits itself, so
+only the limit on all requests applies to a request from it.
 """
 
 import asyncio
@@ -20,12 +20,12 @@ from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.requests.errors import ApiError, unavailable
 
 _MINUTE_S = 60.0
-_PLACE_WAIT_S = 0.25
-"""How long a request waits for a *place*: one of the concurrent requests that its caller may have.
+_CONCURRENCY_WAIT_S = 0.25
+"""How long a request waits if its caller is at the concurrency limit, before it gets a 429.
 
 A client that closes a stream at `[DONE]`, or cancels it, can ask again before the server has noticed the close.
 """
-_PLACE_POLL_S = 0.01
+_CONCURRENCY_POLL_S = 0.01
 
 
 class RateLimit:
@@ -35,7 +35,7 @@ class RateLimit:
         self._bucket_size = per_minute
         self._clock = clock
         self.buckets: OrderedDict[object, tuple[float, float]] = OrderedDict()
-        """When each caller was last admitted, and the requests left then; the oldest first."""
+        """Each caller's (time of the last admission, requests left at that time), with the oldest first."""
 
     def take(self, caller: object) -> float:
         """Count a request and return 0, or return the seconds until there is room for one."""
@@ -56,47 +56,47 @@ class RateLimit:
 
 
 class RequestLimits:
-    """Middleware after the API key check. A request holds its place until its answer, or its stream, has ended."""
+    """Middleware after the API key check. A request counts as running until its answer or stream has ended."""
 
     def __init__(self, app: ASGIApp, settings: EndpointSettings) -> None:
         self._app = app
         self._settings = settings
         self._rate = RateLimit(settings.requests_per_minute) if settings.requests_per_minute else None
-        self._running: Counter[object] = Counter()
+        self._running_by_caller: Counter[object] = Counter()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope.get("method") != "POST" and scope.get("path") not in self._settings.limited_get_paths:
             await self._app(scope, receive, send)
             return
         record = access_record(scope)
-        # All requests of routers count for one caller, which has no limits of its own.
+        # A request with a journal comes from the router. Its caller is None, which has no per-caller limits.
         caller = None if find_journal(scope) else record.get("key") or record["client"]
-        deadline_s = time.monotonic() + _PLACE_WAIT_S
+        deadline_s = time.monotonic() + _CONCURRENCY_WAIT_S
         while self._is_at_limit(caller) and time.monotonic() < deadline_s:
-            await asyncio.sleep(_PLACE_POLL_S)
-        if refusal := self._refusal(caller):
+            await asyncio.sleep(_CONCURRENCY_POLL_S)
+        if refusal := self._admit_or_refuse(caller):
             await refusal.response()(scope, receive, send)
             return
-        self._running[caller] += 1
-        with ExitStack() as place:
-            place.callback(self._release, caller)
+        self._running_by_caller[caller] += 1
+        with ExitStack() as release_stack:
+            release_stack.callback(self._release, caller)
             # The client may ask again as soon as it has the last byte, while the app still cleans up.
-            await self._app(scope, receive, _call_when_complete(send, place.close))
+            await self._app(scope, receive, _call_when_complete(send, release_stack.close))
 
     def _release(self, caller: object) -> None:
-        self._running[caller] -= 1
-        if not self._running[caller]:
-            del self._running[caller]
+        self._running_by_caller[caller] -= 1
+        if not self._running_by_caller[caller]:
+            del self._running_by_caller[caller]
 
     def _is_at_limit(self, caller: object) -> bool:
         limit = self._settings.max_requests_per_key
-        return bool(caller and limit and self._running[caller] >= limit)
+        return bool(caller and limit and self._running_by_caller[caller] >= limit)
 
-    def _refusal(self, caller: object) -> ApiError | None:
+    def _admit_or_refuse(self, caller: object) -> ApiError | None:
         limits = self._settings
         if self._is_at_limit(caller):
             return _rate_limit_error(f"{limits.max_requests_per_key} requests at once", limits.retry_after_s)
-        if self._running.total() >= limits.max_requests:
+        if self._running_by_caller.total() >= limits.max_requests:
             return unavailable("the server is busy; try again later", "server_busy", limits.retry_after_s)
         if caller and self._rate is not None and (wait_s := self._rate.take(caller)):
             return _rate_limit_error(f"{limits.requests_per_minute} requests a minute", math.ceil(wait_s))

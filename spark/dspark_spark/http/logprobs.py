@@ -20,23 +20,23 @@ class TextOffsets:
 
     def __init__(self) -> None:
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
-        self._count = 0
+        self._char_count = 0
 
-    def take(self, piece: bytes) -> int:
+    def take(self, token_bytes: bytes) -> int:
         """Advance by a token's bytes, and return the character offset at which the token starts."""
-        start_offset = self._count
-        self._count += len(self._decoder.decode(piece))
+        start_offset = self._char_count
+        self._char_count += len(self._decoder.decode(token_bytes))
         return start_offset
 
     @property
     def end(self) -> int:
         """The number of characters so far, including an incomplete one."""
         pending_bytes = self._decoder.getstate()[0]
-        return self._count + 1 if pending_bytes else self._count
+        return self._char_count + 1 if pending_bytes else self._char_count
 
 
 class PlacedLogprobs:
-    """One choice's logprobs, each kept until the parser knows which part of the answer its token's text is in.
+    """Buffers one choice's logprobs with the character range of each token.
 
     `visible_specials` has the bytes of the special tokens that the output parser sees as text, by token id.
     """
@@ -45,12 +45,12 @@ class PlacedLogprobs:
         self._tokenizer = tokenizer
         self._visible_specials = visible_specials
         self._offsets = TextOffsets()
-        self._waiting: deque[tuple[int, int, TokenLogprob]] = deque()
+        self._waiting: deque[tuple[int, int, TokenLogprob]] = deque()  # (start offset, end offset, logprob)
 
     def add(self, entries: Sequence[TokenLogprob]) -> None:
         for entry in entries:
-            piece = self._visible_specials.get(entry.token_id) or self._tokenizer.decode_bytes((entry.token_id,))
-            start = self._offsets.take(piece)
+            token_bytes = self._visible_specials.get(entry.token_id) or self._tokenizer.decode_bytes((entry.token_id,))
+            start = self._offsets.take(token_bytes)
             # A token without text, such as EOS, goes with the character that would come next.
             self._waiting.append((start, max(start + 1, self._offsets.end), entry))
 
@@ -114,9 +114,11 @@ class LogprobShapes:
 
     def _name_and_bytes(self, token: int) -> tuple[str, list[int]]:
         """Return a token's name and bytes. A part of a character is named by its bytes, so that names are unique."""
-        piece = self.tokenizer.decode_bytes((token,))
+        token_bytes = self.tokenizer.decode_bytes((token,))
         try:
-            name = piece.decode() or self.tokenizer.special_texts.get(token)
+            name = token_bytes.decode() or self.tokenizer.special_texts.get(token)
         except UnicodeDecodeError:
-            name = "bytes:" + "".join(f"\\x{byte:02x}" for byte in piece)
-        return name if name and not self.as_ids else f"token_id:{token}", list(piece)
+            name = "bytes:" + "".join(f"\\x{byte:02x}" for byte in token_bytes)
+        if self.as_ids or not name:
+            name = f"token_id:{token}"
+        return name, list(token_bytes)

@@ -1,8 +1,6 @@
-"""The clock and counters of one engine request.
+"""Records the latency and the token counts of one engine request in `ServerMetrics`.
 
-Purpose: turn the deltas of a request into the latency and token series of `ServerMetrics`.
-Invariants: a request that the engine took in is counted once in `request_success_total`, one that it
-refused never; tokens are counted when they arrive.
+A request that the engine has accepted is counted once in `request_success_total`, and a refused request never.
 """
 
 import time
@@ -13,32 +11,33 @@ from dspark_spark.monitoring.metrics import ServerMetrics
 
 
 class RequestMeter:
-    """Starts its clock when made. `end` counts an abort unless a finish reason or a failure came before."""
+    """Times one request from its creation. It counts as aborted unless a finish reason or a failure is reported."""
 
     def __init__(self, metrics: ServerMetrics, prompt_count: int) -> None:
         self._metrics = metrics
-        self._prompt_count = prompt_count
-        self._started = self._latest = time.monotonic()
+        self._prompt_tokens = prompt_count
+        self._started_s = time.monotonic()
+        self._last_delta_s = self._started_s
         self._has_tokens = False
-        self._reason: str | None = FINISH_ABORT
+        self._finish_reason: str | None = FINISH_ABORT
 
     def add(self, delta: Delta) -> None:
-        """Count one delta. A delta without tokens (text that was held back) is no event of its own."""
-        self._reason = delta.finish_reason or self._reason
+        """Record one delta. A delta without tokens, which only releases held-back text, gives no latency sample."""
+        self._finish_reason = delta.finish_reason or self._finish_reason
         if not delta.token_ids:
             return
         if not self._has_tokens:
-            self._metrics.record_prompt(self._prompt_count)
+            self._metrics.record_prompt(self._prompt_tokens)
         now = time.monotonic()
-        self._metrics.record_delta(len(delta.token_ids), now - self._latest, is_first=not self._has_tokens)
+        self._metrics.record_delta(len(delta.token_ids), now - self._last_delta_s, is_first=not self._has_tokens)
         self._has_tokens = True
-        self._latest = now
+        self._last_delta_s = now
 
     def fail(self, error: Exception) -> None:
-        """The engine raised."""
-        self._reason = None if isinstance(error, EngineUnavailableError) else FINISH_ERROR
+        """Record that the engine has raised `error`. A request that an unavailable engine refused is not counted."""
+        self._finish_reason = None if isinstance(error, EngineUnavailableError) else FINISH_ERROR
 
     def end(self) -> None:
-        """No more deltas."""
-        if self._reason is not None:
-            self._metrics.record_finish(self._reason, time.monotonic() - self._started)
+        """Record the request's finish reason and its total duration."""
+        if self._finish_reason is not None:
+            self._metrics.record_finish(self._finish_reason, time.monotonic() - self._started_s)

@@ -27,7 +27,7 @@ logger = logging.getLogger("dspark_spark.http.access")
 
 REQUEST_ID_HEADER = "x-request-id"
 OPEN_PATHS = frozenset({"/health", "/ready", "/docs", "/openapi.json", *page_files.FILES})
-"""Load balancers ask these without a key, and so do browsers for the docs and the static files of the page."""
+"""The paths that need no API key: those for load balancers, the docs, and the static files of the web chat."""
 
 _PLAIN_ID = re.compile(r"[A-Za-z0-9._:-]{1,128}")
 
@@ -47,7 +47,7 @@ def cache_scope(request: Request, cache_salt: str | None) -> str:
 
 
 class RequestEnvelope:
-    """Gives each request an id and a plain path, logs how it ended, and answers for errors that nothing else caught."""
+    """Middleware that gives each request an id, normalizes its path, logs it, and turns unhandled errors into 500."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -59,7 +59,7 @@ class RequestEnvelope:
         scope["path"] = plain_path(scope["path"])
         request_id = _request_id(Headers(scope=scope).get(REQUEST_ID_HEADER))
         started_s = time.monotonic()
-        status = 0
+        status = 0  # 0 until the response has begun
         record = access_record(scope)
         client = (scope.get("client") or ("-",))[0]
         record.update(request_id=request_id, client=client, method=scope["method"], path=clip(scope["path"]))
@@ -93,12 +93,11 @@ def _request_id(client_id: str | None) -> str:
 
 
 def paths_without_key(settings: EndpointSettings) -> frozenset[str]:
-    """Return the paths that need no API key."""
     return OPEN_PATHS | {"/metrics"} if settings.public_metrics else OPEN_PATHS
 
 
 class ApiKeyGuard:
-    """401 for every path but `open_paths` unless the request brings a key as a bearer token or `x-api-key`."""
+    """Middleware that answers 401 outside `open_paths`, unless a bearer token or `x-api-key` has a valid key."""
 
     def __init__(
         self, app: ASGIApp, file: KeyFile | None, keys: tuple[bytes, ...], open_paths: frozenset[str] = OPEN_PATHS
@@ -118,13 +117,13 @@ class ApiKeyGuard:
         await self._app(scope, receive, send)
 
     def _find_accepted_digest(self, headers: Headers) -> bytes | None:
-        """The digest of the request's key, if it is accepted."""
+        """Return the digest of the request's key, or None if that key is not valid."""
         scheme, _, key = headers.get("authorization", "").partition(" ")
         bearer = key if scheme.lower() == "bearer" else ""
         keys = filter(None, (bearer.strip(), headers.get("x-api-key", "").strip()))
-        # Headers are read as Latin-1. Clients send letters beyond ASCII as that, or as UTF-8, like the file.
+        # Headers are decoded as Latin-1. Clients encode a non-ASCII key as Latin-1 or UTF-8, so both are tried.
         sent_digests = [digest(sent_key.encode(coding)) for sent_key in keys for coding in ("utf-8", "latin-1")]
-        # Every key is compared, so that the time does not tell which one came close.
+        # Every key is compared, so that the response time does not reveal which one matched.
         accepted_digests = self._keys + (self._file.digests() if self._file else ())
         matches = [
             key_digest

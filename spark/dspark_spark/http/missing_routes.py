@@ -1,4 +1,4 @@
-"""The answer to a path that no route has. It says what the server does have."""
+"""Answers a request for an unknown path with a 404 that names the routes which the server does have."""
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -15,7 +15,7 @@ _OLLAMA_COUNTERPARTS = {
 
 
 async def answer_missing_route(request: Request, error: Exception | None = None) -> Response:
-    """Handle Starlette's 404. A route that only refuses has `include_in_schema` off, and is not listed."""
+    """Handle Starlette's 404. Routes of other kinds of model have `include_in_schema` off, and are not listed."""
     path = request.scope["path"]
     if path.startswith(OLLAMA_PREFIX):
         advice = f"this server has OpenAI's API, and not Ollama's; give an OpenAI client {_find_origin(request)}/v1"

@@ -1,4 +1,4 @@
-"""GET /openapi.json and GET /docs, made from the models that validate requests and the structs of the answers."""
+"""Serves GET /openapi.json and GET /docs, generated from the request models and the response structs."""
 
 import asyncio
 from collections.abc import Mapping, Sequence
@@ -53,7 +53,7 @@ class UnloadRequest(BaseModel):
 
 
 @dataclass(frozen=True, slots=True)
-class _RouteShapes:
+class _RouteSchema:
     """A route's answer type, its request model, an example request, and the fields that it refuses."""
 
     answer: object
@@ -62,34 +62,34 @@ class _RouteShapes:
     refused: Mapping[str, refusals.Neutral] = field(default_factory=dict)
 
 
-_SHAPES = {
-    "/v1/chat/completions": _RouteShapes(
+_ROUTE_SCHEMAS = {
+    "/v1/chat/completions": _RouteSchema(
         ChatCompletion,
         schema.ChatRequest,
         _EXAMPLE_MESSAGES | {"max_tokens": 32},
         refusals.CHAT,
     ),
-    "/v1/completions": _RouteShapes(TextCompletion, schema.CompletionRequest, {"prompt": "1 2 3"}, refusals.COMPLETION),
-    "/v1/responses": _RouteShapes(
+    "/v1/completions": _RouteSchema(TextCompletion, schema.CompletionRequest, {"prompt": "1 2 3"}, refusals.COMPLETION),
+    "/v1/responses": _RouteSchema(
         ResponseObject, ResponseRequest, {"input": _QUESTION, "max_output_tokens": 32}, refusals.RESPONSE
     ),
-    "/v1/messages": _RouteShapes(
+    "/v1/messages": _RouteSchema(
         MessageObject, MessageRequest, _EXAMPLE_MESSAGES | {"max_tokens": 32}, refusals.MESSAGES
     ),
-    "/v1/messages/count_tokens": _RouteShapes(TokenCount, CountRequest, _EXAMPLE_MESSAGES, refusals.COUNT_TOKENS),
-    "/infill": _RouteShapes(
+    "/v1/messages/count_tokens": _RouteSchema(TokenCount, CountRequest, _EXAMPLE_MESSAGES, refusals.COUNT_TOKENS),
+    "/infill": _RouteSchema(
         Infill, InfillRequest, {"input_prefix": "1 2", "input_suffix": " 5", "n_predict": 8}, refusals.INFILL
     ),
-    "/v1/embeddings": _RouteShapes(
+    "/v1/embeddings": _RouteSchema(
         chunks.EmbeddingList, schema.EmbeddingRequest, {"input": _QUESTION}, refusals.EMBEDDINGS
     ),
-    "/v1/decisions": _RouteShapes(
+    "/v1/decisions": _RouteSchema(
         Decision,
         DecisionRequest,
         {"input": _QUESTION, "questions": [{"type": "predicate", "instructions": _IS_QUESTION}]},
         refusals.DECISIONS,
     ),
-    "/v1/systemone": _RouteShapes(
+    "/v1/systemone": _RouteSchema(
         SystemOneDecision,
         SystemOneRequest,
         {"state": _QUESTION, "questions": {"asks": {"type": "noul", "instructions": _IS_QUESTION}}},
@@ -97,23 +97,23 @@ _SHAPES = {
     ),
     **dict.fromkeys(
         RERANK_PATHS,
-        _RouteShapes(Ranking, RerankRequest, {"query": _QUESTION, "documents": ["Rome", "Paris"]}, refusals.RERANK),
+        _RouteSchema(Ranking, RerankRequest, {"query": _QUESTION, "documents": ["Rome", "Paris"]}, refusals.RERANK),
     ),
-    "/tokenizer_info": _RouteShapes(service.TokenizerInfo),
-    "/props": _RouteShapes(service.Properties),
-    "/v1/models": _RouteShapes(service.ModelList),
-    "/v1/models/{model_id}": _RouteShapes(service.ModelCard),
-    "/tokenize": _RouteShapes(service.Tokenized, schema.TokenizeRequest, {"prompt": _QUESTION}, refusals.TOKENIZE),
-    "/detokenize": _RouteShapes(
+    "/tokenizer_info": _RouteSchema(service.TokenizerInfo),
+    "/props": _RouteSchema(service.Properties),
+    "/v1/models": _RouteSchema(service.ModelList),
+    "/v1/models/{model_id}": _RouteSchema(service.ModelCard),
+    "/tokenize": _RouteSchema(service.Tokenized, schema.TokenizeRequest, {"prompt": _QUESTION}, refusals.TOKENIZE),
+    "/detokenize": _RouteSchema(
         service.Detokenized, schema.DetokenizeRequest, {"tokens": [40, 41]}, refusals.DETOKENIZE
     ),
-    "/metrics": _RouteShapes(str),
-    "/models/unload": _RouteShapes(dict, UnloadRequest, {"model": "NAME"}),
+    "/metrics": _RouteSchema(str),
+    "/models/unload": _RouteSchema(dict, UnloadRequest, {"model": "NAME"}),
 }
 
 
 class ApiDocs:
-    """Describes `routes`; the docstring of a handler is its summary. Nothing is built before somebody asks."""
+    """Documents `routes`, with each handler's docstring as its summary. The document is built on first use."""
 
     def __init__(self, routes: Sequence[Route], settings: EndpointSettings) -> None:
         self._routes = routes
@@ -131,25 +131,24 @@ class ApiDocs:
 
     @cached_property
     def _document(self) -> dict[str, Any]:
-        shapes = [_SHAPES.get(route.path_format, _RouteShapes(dict)) for route in self._routes]
+        route_schemas = [_ROUTE_SCHEMAS.get(route.path_format, _RouteSchema(dict)) for route in self._routes]
         (error, messages_error, *answers), struct_schemas = msgspec.json.schema_components(
-            [ErrorBody, MessagesErrorBody, *(route_shapes.answer for route_shapes in shapes)],
+            [ErrorBody, MessagesErrorBody, *(route_schema.answer for route_schema in route_schemas)],
             ref_template=_SCHEMA_REF_PREFIX + "{name}",
         )
         paths = {}
-        for route, route_shapes, answer in zip(self._routes, shapes, answers, strict=True):
-            operation = _operation(
-                route, route_shapes, answer, messages_error if route.path.startswith(ANTHROPIC_PATH) else error
-            )
+        for route, route_schema, answer in zip(self._routes, route_schemas, answers, strict=True):
+            error_schema = messages_error if route.path.startswith(ANTHROPIC_PATH) else error
+            operation = _operation(route, route_schema, answer, error_schema)
             if self._settings.asks_for_key and route.path not in paths_without_key(self._settings):
                 operation["security"] = [{"key": []}, {"x-api-key": []}]
-            paths[route.path_format] = {"post" if route_shapes.request else "get": operation}
+            paths[route.path_format] = {"post" if route_schema.request else "get": operation}
         return {
             "openapi": "3.1.0",
             "info": {"title": "dspark", "version": self._settings.version},
             "paths": paths,
             "components": {
-                "schemas": _request_schemas(shapes) | struct_schemas,
+                "schemas": _request_schemas(route_schemas) | struct_schemas,
                 "securitySchemes": {
                     "key": {"type": "http", "scheme": "bearer"},
                     "x-api-key": {"type": "apiKey", "in": "header", "name": "x-api-key"},
@@ -158,8 +157,10 @@ class ApiDocs:
         }
 
 
-def _request_schemas(shapes: Sequence[_RouteShapes]) -> dict[str, Any]:
-    refused_by_model = {route_shapes.request: route_shapes.refused for route_shapes in shapes if route_shapes.request}
+def _request_schemas(route_schemas: Sequence[_RouteSchema]) -> dict[str, Any]:
+    refused_by_model = {
+        route_schema.request: route_schema.refused for route_schema in route_schemas if route_schema.request
+    }
     _, root_schema = models_json_schema(
         [(model, "validation") for model in refused_by_model], ref_template=_SCHEMA_REF_PREFIX + "{model}"
     )
@@ -172,8 +173,8 @@ def _request_schemas(shapes: Sequence[_RouteShapes]) -> dict[str, Any]:
     return schemas
 
 
-def _operation(route: Route, shapes: _RouteShapes, answer: object, error: object) -> dict[str, Any]:
-    content: dict[str, object] = {"text/plain" if shapes.answer is str else _JSON: {"schema": answer}}
+def _operation(route: Route, route_schema: _RouteSchema, answer: object, error: object) -> dict[str, Any]:
+    content: dict[str, object] = {"text/plain" if route_schema.answer is str else _JSON: {"schema": answer}}
     error_content = {"content": {_JSON: {"schema": error}}}
     operation: dict[str, Any] = {
         "operationId": route.name,
@@ -188,9 +189,9 @@ def _operation(route: Route, shapes: _RouteShapes, answer: object, error: object
             "5XX": {"description": "The server failed or is busy; 503 has Retry-After.", **error_content},
         },
     }
-    if shapes.request is not None:
-        body = {"schema": {"$ref": _SCHEMA_REF_PREFIX + shapes.request.__name__}, "example": shapes.example}
+    if (request_model := route_schema.request) is not None:
+        body = {"schema": {"$ref": _SCHEMA_REF_PREFIX + request_model.__name__}, "example": route_schema.example}
         operation["requestBody"] = {"required": True, "content": {_JSON: body}}
-        if "stream" in shapes.request.model_fields:
+        if "stream" in request_model.model_fields:
             content["text/event-stream"] = {}
     return operation

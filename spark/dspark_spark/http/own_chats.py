@@ -1,8 +1,8 @@
-"""Serves the request field `dspark_chat`, which dspark's terminal chat and web page send with each question.
+"""Handles the request field `dspark_chat`, which dspark's terminal chat and web chat send with each question.
 
-The field saves them separate requests about the model. On a server of several models, any further request may find the
-model unloaded, or load it a second time. So the server itself fills in the recommended sampling parameters, and its
-answer says what the chat must know about the model.
+The field replaces separate requests for the model's properties. On a server of several models, such a request could
+find the model unloaded, or load it a second time. So the server itself fills in the recommended sampling parameters,
+and its answer includes the properties that the chat client needs.
 """
 
 from collections.abc import Sequence
@@ -25,7 +25,7 @@ BASE_MODEL_DEFAULT_TOKENS = 256
 
 @dataclass(frozen=True, slots=True)
 class OwnChat:
-    """How a server answers its own chats. A base model is one without a chat template."""
+    """Completes a request from dspark's own chat clients. A base model is a model without a chat template."""
 
     advice: ChatAdvice
     max_context: int
@@ -60,13 +60,12 @@ class OwnChat:
 
 
 def encode_for_base_model(conversation: Conversation, tokenizer: ServingTokenizer, max_context: int) -> Ids:
-    """Return the messages as one text. Each begins a line, except that an answer continues its question.
-
-    Raises ApiError 400.
-    """
+    """Tokenize the messages as one text. Each begins a line, but an answer continues its question. Raises ApiError."""
     pieces: list[str] = []
     messages = conversation.messages
-    for message in write_documents(messages, conversation.documents) if conversation.documents else messages:
+    if conversation.documents:
+        messages = write_documents(messages, conversation.documents)
+    for message in messages:
         if pieces and message["role"] != "assistant":
             pieces.append("\n")
         pieces.append(message["content"])

@@ -19,8 +19,8 @@ from dspark_spark.requests.errors import json_response, unavailable
 class PlaceholderServer:
     """A placeholder server, which runs in its own thread from `start` to `stop`.
 
-    `what` names the part that is down. If dspark `restarts` it, /health stays 200, since a supervisor need not step in.
-    `origins` holds the values of `--allowed-origins`.
+    `what` names the part that is down. `restarts` says that dspark restarts that part itself. /health then stays 200,
+    so that no supervisor restarts the process. `origins` holds the values of `--allowed-origins`.
     """
 
     def __init__(
@@ -44,16 +44,15 @@ class PlaceholderServer:
             self._app = OriginHeaders(CorsPreflights(self._answer, allowed_origins), allowed_origins)
 
     def start(self, reason: str) -> None:
-        """Answer with this reason from now on. If it serves already, only the reason changes."""
+        """Answer 503 with `reason` from now on. If the server is already running, only the reason changes."""
         self.reason = reason
         if self.is_serving:
             return
         self._before_listening()
         self.is_serving = True
-        server = make_server(self._app, "", 0, drain_s=0.1, is_alive=lambda: self.is_serving)
-        self._thread = threading.Thread(
-            target=server.run, args=([listener.dup() for listener in self._sockets],), daemon=True
-        )
+        server = make_server(self._app, host="", port=0, drain_s=0.1, is_alive=lambda: self.is_serving)
+        listeners = [listener.dup() for listener in self._sockets]  # uvicorn closes the sockets that it gets
+        self._thread = threading.Thread(target=server.run, args=(listeners,), daemon=True)
         self._thread.start()
 
     def stop(self) -> None:

@@ -1,4 +1,4 @@
-"""OpenAI's Predicted Outputs: the text that a client expects, as tokens for the engine's prompt lookup."""
+"""Supports OpenAI's Predicted Outputs: tokenizes the text that a client expects, for the engine's prompt lookup."""
 
 from dataclasses import replace
 

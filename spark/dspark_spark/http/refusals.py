@@ -1,8 +1,8 @@
 """Lists, for each route, the request fields that dspark does not support but that would change an answer.
 
-They are refused by name, so that no client believes in a sampler or a system prompt that was left out. Null passes, and
-so do a field's *neutral* values, which have no effect, such as a `length_penalty` of 1. Each table maps a field to
-those values. A field that no table knows is taken to be harmless.
+They get a 400, because a client would not notice that a sampler or a system prompt was silently ignored. Null is
+accepted, and so are a field's *neutral* values, which have no effect, such as a `length_penalty` of 1. Each table maps
+a field to those values, so `()` accepts only null. A field that is in no table is ignored.
 """
 
 from collections.abc import Mapping
@@ -17,13 +17,12 @@ from dspark_spark.requests.field_types import StrictModel
 from dspark_spark.requests.schema import ChatRequest, CompletionRequest
 
 Neutral = tuple[object, ...]
-"""The values of a field that ask for nothing."""
 
 _EMPTY: Neutral = ([], {}, "")
 _MEDIA_FIELDS = ("images", "image_data", "audio_data", "video_data", "multi_modal_data")
-"""Where Ollama, SGLang and vLLM take media beside a prompt."""
+"""The fields in which Ollama, SGLang and vLLM take media beside a prompt."""
 _PARAMETER_OBJECTS = ("options", "sampling_params", "parameters", "generationConfig", "generation_config", "extra_body")
-"""Where Ollama, SGLang, TGI and Gemini take sampling parameters. `extra_body` is a keyword of Python clients."""
+"""The fields in which Ollama, SGLang, TGI and Gemini nest sampling parameters, and Python clients' `extra_body`."""
 
 _UNSUPPORTED_EVERYWHERE: dict[str, Neutral] = {
     # vLLM: sampling
@@ -68,7 +67,7 @@ UNSUPPORTED_FEATURES: dict[type[StrictModel], dict[str, Neutral]] = {
     },
     MessageRequest: {**_UNSUPPORTED_EVERYWHERE, "container": (), "thread": (), "compaction": (), "mcp_servers": ([],)},
 }
-"""What each route's own API offers, and dspark lacks."""
+"""The fields of each route's own API that dspark does not support."""
 
 _UNSUPPORTED_SAMPLERS: dict[str, Neutral] = {
     **dict.fromkeys(("typical_p", "typical", "typ_p", "tfs_z", "tfs"), (1,)),
@@ -81,9 +80,9 @@ _UNSUPPORTED_SAMPLERS: dict[str, Neutral] = {
     "adaptive_target": (-1, -0.01),
     "min_keep": (0, 1),
 }
-"""The switches of the samplers of llama.cpp, transformers, SGLang and their relatives, with the values for off."""
+"""The samplers of llama.cpp, transformers, SGLang and similar servers, with the values that disable them."""
 
-_OTHER_NAMES = {
+_FIELD_ALIASES = {
     **dict.fromkeys(("max_output_tokens", "max_new_tokens", "max_tokens_to_sample", "num_predict"), "max_tokens"),
     **dict.fromkeys(("stop_sequences", "stopping_strings"), "stop"),
     **dict.fromkeys(("random_seed", "sampling_seed"), "seed"),
@@ -92,7 +91,7 @@ _OTHER_NAMES = {
     "min_new_tokens": "min_tokens",
     "rep_pen": "repetition_penalty",
 }
-"""Other APIs' names for fields that all routes have. Some front ends send a value under every name, which passes."""
+"""Other APIs' names for dspark's fields. An alias is accepted if dspark's own field has the same value."""
 
 _FOREIGN_FIELDS: dict[str, Neutral] = {
     # Text for the model
@@ -114,7 +113,7 @@ _FOREIGN_FIELDS: dict[str, Neutral] = {
     "lora": ([],),
     "moderation": (),
     # The values that stand for no limit, no stop, no seed and no penalty
-    **dict.fromkeys(_OTHER_NAMES, ()),
+    **dict.fromkeys(_FIELD_ALIASES, ()),
     **dict.fromkeys(("num_predict", "random_seed", "sampling_seed"), (-1,)),
     **dict.fromkeys(("stop_sequences", "stopping_strings"), ([],)),
     **dict.fromkeys(("ban_eos_token", "ignore_eos_token", "no_stop_trim"), (False,)),
@@ -123,17 +122,13 @@ _FOREIGN_FIELDS: dict[str, Neutral] = {
 }
 """Fields of other routes and other servers. A route refuses each of them that its request model does not declare."""
 
-_OF_CHAT_APIS: dict[str, Neutral] = {
+_CHAT_TEMPLATE_FIELDS: dict[str, Neutral] = {
     **dict.fromkeys(("thinking", "reasoning", "reasoning_effort", "enable_thinking", "think"), ()),
     **dict.fromkeys(("thinking_budget_tokens", "reasoning_budget_tokens"), (-1,)),
     **dict.fromkeys(("continue_final_message", "add_special_tokens"), (False,)),
     **dict.fromkeys(("add_generation_prompt", "parallel_tool_calls"), (True,)),
 }
-"""Fields that steer a chat template.
-
-A chat route refuses each of them that its request model does not declare.
-They mean nothing to a route that applies no template.
-"""
+"""Fields that control a chat template. A chat route refuses each that its request model does not declare."""
 
 
 def _list_refused(model: type[StrictModel], foreign_fields: Mapping[str, Neutral]) -> dict[str, Neutral]:
@@ -141,9 +136,9 @@ def _list_refused(model: type[StrictModel], foreign_fields: Mapping[str, Neutral
     return undeclared_fields | _UNSUPPORTED_SAMPLERS | UNSUPPORTED_FEATURES[model]
 
 
-CHAT = _list_refused(ChatRequest, _FOREIGN_FIELDS | _OF_CHAT_APIS)
-RESPONSE = _list_refused(ResponseRequest, _FOREIGN_FIELDS | _OF_CHAT_APIS)
-MESSAGES = _list_refused(MessageRequest, _FOREIGN_FIELDS | _OF_CHAT_APIS)
+CHAT = _list_refused(ChatRequest, _FOREIGN_FIELDS | _CHAT_TEMPLATE_FIELDS)
+RESPONSE = _list_refused(ResponseRequest, _FOREIGN_FIELDS | _CHAT_TEMPLATE_FIELDS)
+MESSAGES = _list_refused(MessageRequest, _FOREIGN_FIELDS | _CHAT_TEMPLATE_FIELDS)
 COMPLETION = _list_refused(CompletionRequest, _FOREIGN_FIELDS)
 INFILL = _list_refused(InfillRequest, _FOREIGN_FIELDS)
 
@@ -180,7 +175,7 @@ SYSTEM_ONE = {name: neutral for name, neutral in DECISIONS.items() if name != "i
 
 _WHOLE_CONVERSATION = "nothing is stored, so send the whole conversation"
 _REMEDIES = {
-    **{name: f"this route calls it {own_name}" for name, own_name in _OTHER_NAMES.items()},
+    **{name: f"this route calls it {own_name}" for name, own_name in _FIELD_ALIASES.items()},
     **dict.fromkeys(_MEDIA_FIELDS, "send images as content parts of a chat message, and no other media"),
     **dict.fromkeys(("grammar", "regex", "ebnf", "json_schema"), "use structured_outputs"),
     **dict.fromkeys(("functions", "function_call"), "use tools and tool_choice"),
@@ -204,7 +199,7 @@ class _DetailedErrorFields(ErrorFields, kw_only=True):
 
 
 class _ThreadUnsupportedError(ApiError):
-    """400 with the code on which Anthropic's clients send the whole conversation in place of a thread's newest turn."""
+    """A 400 whose code makes Anthropic's clients resend the whole conversation, and not only its newest turn."""
 
     def __init__(self) -> None:
         message = f"thread is not supported by this server; {_WHOLE_CONVERSATION}"
@@ -217,16 +212,13 @@ class _ThreadUnsupportedError(ApiError):
 
 
 def without_refusals(body: Mapping[str, object], refusals: Mapping[str, Neutral]) -> dict[str, object]:
-    """Return the body without the fields of a route's table, all of which ask for nothing.
-
-    Raises ApiError 400 `unsupported_parameter` for the first that asks for something.
-    """
-    # This comes first, so that a client that falls back learns of the other fields from its second try.
+    """Return the body without the fields in `refusals`. Raises ApiError 400 for one whose value is not neutral."""
+    # `thread` is checked first, since its error makes the client retry. The retry then reports any other field.
     if "thread" in refusals and body.get("thread") is not None:
         raise _ThreadUnsupportedError
     for name, value in body.items():
         if name in refusals and value is not None:
-            same_field_values = (body.get(_OTHER_NAMES[name]),) if name in _OTHER_NAMES else ()
+            same_field_values = (body.get(_FIELD_ALIASES[name]),) if name in _FIELD_ALIASES else ()
             if not _is_among(value, refusals[name] + same_field_values):
                 raise unsupported_parameter(name, refusals[name], _REMEDIES.get(name, ""))
     return {name: value for name, value in body.items() if name not in refusals}

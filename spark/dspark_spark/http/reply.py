@@ -34,17 +34,17 @@ from dspark_spark.requests.tokenizer import spelled
 
 @dataclass(frozen=True, slots=True)
 class ReplyHead:
-    """The data that every response needs. `created` is Unix time, and `depth` the server's `num_speculative_tokens`."""
+    """The values that all chunks of a response share. `depth` is the server's `num_speculative_tokens`."""
 
     id: str
-    created: int
+    created: int  # Unix time
     model: str
     get_fingerprint: Callable[[], str]
     depth: int
     shapes: LogprobShapes
 
     def derive_item_id(self, prefix: str, *position: int) -> str:
-        """Return the id of a part of the answer. It follows from the answer's, so every replica gives the same."""
+        """Return the id of a part of the answer. It is derived from the answer's id, so all replicas agree on it."""
         return f"{prefix}_{hashlib.sha256(f'{self.id} {prefix} {position}'.encode()).hexdigest()[:32]}"
 
     def derive_call_id(self, call: PartialToolCall, choice_index: int = 0) -> str:
@@ -64,7 +64,7 @@ class ChoicesReply(ABC):
         self._own_chat = own_chat
         options = fields.stream_options
         self._with_usage = bool(options and options.include_usage)
-        self._running_usage = self._with_usage and bool(options and options.continuous_usage_stats)
+        self._has_continuous_usage = self._with_usage and bool(options and options.continuous_usage_stats)
         self._with_logprobs = fields.top_count() is not None
         self._shows_tokens = bool(fields.dspark_token_origins or fields.return_token_ids or self._with_logprobs)
 
@@ -75,51 +75,53 @@ class ChoicesReply(ABC):
         if delta.progress is not None:
             return self._empty_chunk(state, delta)
         is_first = state.delta_count == 1
-        choice, has_text = self._choice(state, delta, is_first)
+        choice, has_text = self._build_choice(state, delta, is_first)
         if not (has_text or is_first or delta.finish_reason or (self._shows_tokens and delta.token_ids)):
             return b""
         return self._chunk(choice, state, delta, is_first)
 
     def heartbeat(self, choices: Sequence[ChoiceState]) -> bytes:
-        """A choice without text. Many clients take the first choice of every chunk, so there must be one."""
+        """Return a chunk with an empty choice. Many clients read `choices[0]` of every chunk, so it must exist."""
         state = next(choice for choice in choices if choice.finish_reason is None)
         return self._empty_chunk(state, Delta())
 
     def closing(self, choices: Sequence[ChoiceState]) -> bytes:
-        return (event(self._counted(self.chunk_object, choices)) if self._with_usage else b"") + DONE
+        return (event(self._answer_with_totals(self.chunk_object, choices)) if self._with_usage else b"") + DONE
 
     def failure(self, error: ApiError) -> bytes:
         return event(error.body) + DONE
 
     def whole(self, choices: Sequence[ChoiceState]) -> Answer[Choice]:
-        answer = self._counted(self.whole_object, choices)
+        answer = self._answer_with_totals(self.whole_object, choices)
         for index, state in enumerate(_select_best_choices(choices, *self.fields.choice_counts())):
             delta = state.as_one_delta()
-            choice, _ = self._choice(state, delta, True)
+            choice, _ = self._build_choice(state, delta, is_first=True)
             choice.index = index
-            self._add(answer, choice, state, delta, True)
+            self._append_choice(answer, choice, state, delta, is_first=True)
         return answer
 
     @abstractmethod
-    def _choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
+    def _build_choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
         """Build the route-specific part of a choice, and return it with whether it has any text."""
 
     def _empty_chunk(self, state: ChoiceState, delta: Delta) -> bytes:
-        choice, _ = self._choice(state, delta, False)
-        return self._chunk(choice, state, delta, False)
+        choice, _ = self._build_choice(state, delta, is_first=False)
+        return self._chunk(choice, state, delta, is_first=False)
 
     def _chunk(self, choice: Choice, state: ChoiceState, delta: Delta, is_first: bool) -> bytes:
-        answer = self._answer(self.chunk_object)
-        self._add(answer, choice, state, delta, is_first)
+        answer = self._empty_answer(self.chunk_object)
+        self._append_choice(answer, choice, state, delta, is_first)
         if delta.progress is not None:
             answer.prompt_progress = delta.progress
         if self._with_usage:
-            answer.usage = usage_of([state]) if self._running_usage else None
+            answer.usage = usage_of([state]) if self._has_continuous_usage else None
         elif delta.finish_reason is not None:  # no chunk of totals follows
-            self._add_closing_facts(answer, [state])
+            self._add_timings_and_chat_facts(answer, [state])
         return event(answer)
 
-    def _add(self, answer: Answer[Choice], choice: Choice, state: ChoiceState, delta: Delta, is_first: bool) -> None:
+    def _append_choice(
+        self, answer: Answer[Choice], choice: Choice, state: ChoiceState, delta: Delta, is_first: bool
+    ) -> None:
         """Append `choice` to `answer`, with the stop reason and the token ids and logprobs that were requested."""
         fields = self.fields
         answer.choices.append(choice)
@@ -139,21 +141,21 @@ class ChoicesReply(ABC):
         if is_first and fields.prompt_logprobs is not None and prompt_holder.prompt_logprobs is UNSET:
             prompt_holder.prompt_logprobs = self.head.shapes.prompt(delta.prompt_logprobs, fields.prompt_logprobs)
 
-    def _counted(self, object_type: str, choices: Sequence[ChoiceState]) -> Answer[Choice]:
+    def _answer_with_totals(self, object_type: str, choices: Sequence[ChoiceState]) -> Answer[Choice]:
         """Return an answer that has the usage, the metrics and the timings of `choices`, but no choice yet."""
-        answer = self._answer(object_type)
+        answer = self._empty_answer(object_type)
         answer.usage = usage_of(choices)
         answer.speculation = speculation_of(choices)
         answer.metrics = metrics_of(choices, self.head.depth)
-        self._add_closing_facts(answer, choices)
+        self._add_timings_and_chat_facts(answer, choices)
         return answer
 
-    def _add_closing_facts(self, answer: Answer[Choice], choices: Sequence[ChoiceState]) -> None:
+    def _add_timings_and_chat_facts(self, answer: Answer[Choice], choices: Sequence[ChoiceState]) -> None:
         answer.timings = timings_of(choices)
         if self._own_chat:
             answer.dspark_chat = self._own_chat.describe(choices)
 
-    def _answer(self, object_type: str) -> Answer[Choice]:
+    def _empty_answer(self, object_type: str) -> Answer[Choice]:
         head = self.head
         return Answer(
             id=head.id,
@@ -169,11 +171,11 @@ def _select_best_choices(choices: Sequence[ChoiceState], n: int, best_of: int) -
     if n == best_of:
         return choices
 
-    def surprise(choice: ChoiceState) -> float:
+    def negative_mean_logprob(choice: ChoiceState) -> float:
         return -sum(entry.logprob for entry in choice.logprobs) / max(1, len(choice.logprobs))
 
     groups = (choices[start : start + best_of] for start in range(0, len(choices), best_of))
-    return [choice for group in groups for choice in sorted(group, key=surprise)[:n]]
+    return [choice for group in groups for choice in sorted(group, key=negative_mean_logprob)[:n]]
 
 
 class ChatReply(ChoicesReply):
@@ -195,30 +197,30 @@ class ChatReply(ChoicesReply):
         self._parsers: dict[int, OutputParser] = defaultdict(lambda: OutputParser(output_spec))
         self._output_spec = output_spec
         self._includes_reasoning = fields.include_reasoning is not False
-        self._echo = echo
+        self._echo_text = echo
         self._indexes_with_role: set[int] = set()
         self._logprobs: dict[int, PlacedLogprobs] = defaultdict(
             lambda: PlacedLogprobs(head.shapes.tokenizer, params.shown_tokens)
         )
 
-    def _choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
+    def _build_choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
         parser = self._parsers[state.index]
         is_last = delta.finish_reason is not None
-        reasoning, text, call_pieces = parser.read(delta)
+        reasoning, text, call_deltas = parser.read(delta)
         if is_first:
-            text = self._echo + text
-        calls: list[chunks.ToolCall] | UnsetType = self._build_tool_calls(state.index, call_pieces, is_last) or UNSET
+            text = self._echo_text + text
+        calls: list[chunks.ToolCall] | UnsetType = self._build_tool_calls(state.index, call_deltas, is_last) or UNSET
         choice: chunks.ChatChunkChoice | chunks.ChatChoice
         if self.fields.stream:
             message: chunks.ChatDelta | chunks.ChatMessage
             message = chunks.ChatDelta(content=text if text or is_first else UNSET, tool_calls=calls)
-            # A heartbeat may come before the first delta, and clients join the roles of all chunks.
+            # Clients concatenate the roles of all chunks, so only the first has one. That may be a heartbeat.
             if state.index not in self._indexes_with_role:
                 self._indexes_with_role.add(state.index)
                 message.role = "assistant"
             choice = chunks.ChatChunkChoice(index=state.index, delta=message)
         else:
-            message = chunks.ChatMessage(content=text if text or not call_pieces else None, tool_calls=calls)
+            message = chunks.ChatMessage(content=text if text or not call_deltas else None, tool_calls=calls)
             choice = chunks.ChatChoice(index=state.index, message=message)
         if reasoning and self._includes_reasoning:
             message.reasoning = message.reasoning_content = reasoning
@@ -237,18 +239,20 @@ class ChatReply(ChoicesReply):
         is_known = parser.phase is Phase.ANSWER or delta.finish_reason is not None
         return logprobs.take(parser.answer_start) if is_known else ()
 
-    def _build_tool_calls(self, choice_index: int, pieces: list[ToolCallDelta], is_last: bool) -> list[chunks.ToolCall]:
-        """Convert pieces of tool calls to JSON. A custom tool's call is sent whole, once complete or cut off."""
-        if is_last and not pieces:
+    def _build_tool_calls(
+        self, choice_index: int, call_deltas: list[ToolCallDelta], is_last: bool
+    ) -> list[chunks.ToolCall]:
+        """Convert deltas of tool calls to JSON. A custom tool's call is sent whole, once complete or cut off."""
+        if is_last and not call_deltas:
             last_call = self._parsers[choice_index].calls.calls[-1:]
-            pieces = [ToolCallDelta(call, "", False) for call in last_call if not call.complete]
+            call_deltas = [ToolCallDelta(call, "", False) for call in last_call if not call.complete]
         calls = []
-        for piece in pieces:
-            parsed_call = piece.call
-            call = chunks.ToolCall(index=piece.call.index if self.fields.stream else UNSET)
+        for call_delta in call_deltas:
+            parsed_call = call_delta.call
+            call = chunks.ToolCall(index=call_delta.call.index if self.fields.stream else UNSET)
             if not self._output_spec.tool(parsed_call.name).custom:
-                call.function = chunks.FunctionCall(arguments=piece.arguments)
-                if piece.is_first:
+                call.function = chunks.FunctionCall(arguments=call_delta.arguments)
+                if call_delta.is_first:
                     call.id = self.head.derive_call_id(parsed_call, choice_index)
                     call.type = "function"
                     call.function.name = parsed_call.name
@@ -272,7 +276,7 @@ class TextReply(ChoicesReply):
         self._add_special = fields.add_special_tokens is not False
         self._offsets: dict[int, TextOffsets] = defaultdict(TextOffsets)
 
-    def _choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
+    def _build_choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
         text = delta.text
         ids = delta.token_ids
         top_count = self.fields.top_count()
@@ -281,7 +285,7 @@ class TextReply(ChoicesReply):
         tokenizer = self.head.shapes.tokenizer
         echoed_pieces: list[bytes] = []
         if is_first and self.fields.echo:
-            echoed_pieces = self._echo(state.request.prompt_ids)
+            echoed_pieces = self._echoed_bytes(state.request.prompt_ids)
             text = b"".join(echoed_pieces).decode("utf-8", "replace") + text
             ids = state.request.prompt_ids + ids
             entries = (None, *delta.prompt_logprobs, *entries)
@@ -294,14 +298,16 @@ class TextReply(ChoicesReply):
             choice.logprobs = self.head.shapes.text(ids, entries, top_count, offsets)
         return choice, bool(text)
 
-    def _echo(self, prompt: Sequence[int]) -> list[bytes]:
+    def _echoed_bytes(self, prompt: Sequence[int]) -> list[bytes]:
         """Return each prompt token's bytes: with control tokens, but without the BOS and space that tokenizers add."""
         tokenizer = self.head.shapes.tokenizer
         pieces = [spelled(tokenizer, (token,)) for token in prompt]
+        # Tokenizing a sample text shows what the tokenizer puts before it.
         added_prefix = spelled(tokenizer, tokenizer.encode("0", self._add_special)).rpartition(b"0")[0]
         for index, piece in enumerate(pieces):
             size = min(len(piece), len(added_prefix))
             if not size or piece[:size] != added_prefix[:size]:
                 break
-            pieces[index], added_prefix = piece[size:], added_prefix[size:]
+            pieces[index] = piece[size:]
+            added_prefix = added_prefix[size:]
         return pieces

@@ -33,22 +33,21 @@ logger = logging.getLogger(__name__)
 OnListening = Callable[[int], None]
 IsAlive = Callable[[], bool]
 
-LAST_EVENT_S = 1.0
+ERROR_EVENT_TIMEOUT_S = 1.0
 """How long interrupted requests may take to send their errors, before their connections are closed."""
-HANG_UP_S = 2.0
-"""How long requests that have lost their client may take to end; what still runs then is cancelled."""
+DISCONNECT_TIMEOUT_S = 2.0
+"""How long requests may take to end after their connections are closed. They are cancelled afterwards."""
 IDLE_POLL_S = 0.001
 IDLE_POLLS = 10
 INHERITED_PORT_POLL_S = 0.05
 ROUTER_QUEUE_S = 0.5
 """How long a busy server behind `dspark router` keeps its port open after a signal.
 
-systemd signals the router at the same time, which then still sends the requests in its queue.
+systemd signals the router at the same time, and the router then still forwards the requests in its queue.
 """
 
 
-def always() -> bool:
-    """Report that the app is alive. This is the default liveness check."""
+def _always_alive() -> bool:
     return True
 
 
@@ -70,15 +69,15 @@ class EndpointServer(uvicorn.Server):
         self._is_alive = is_alive
         self.on_signal: Callable[[], None] = lambda: None
         self.interruption: threading.Event | None = None
-        """The event by which a parent ends the drain. If there is one, a second signal does not."""
+        """An event that the parent process sets to end the drain. If it is given, a second signal is ignored."""
         self.has_router = False
         self.inherited_port: int | None = None
-        """A further port, on which it listens as soon as its predecessor has closed it."""
+        """A second port, still held by the server that this one replaces. It is opened as soon as it is free."""
         self._main_loop_task: asyncio.Task[None] | None = None
         self._inherit_port_task: asyncio.Task[None] | None = None
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        """Open the port, then say which one (port 0 in the configuration means any free one)."""
+        """Open the port, and pass its number to `on_listening`, since port 0 in the configuration picks a free one."""
         await super().startup(sockets)
         if self.started and self._on_listening is not None:
             self._on_listening(self.port)
@@ -86,7 +85,7 @@ class EndpointServer(uvicorn.Server):
             self._inherit_port_task = asyncio.create_task(self._listen_when_free(self.inherited_port))
 
     def make_connection(self) -> asyncio.Protocol:
-        """Return the protocol for a connection on a further port."""
+        """Return the protocol object for a connection on a port that uvicorn did not open itself."""
         protocol_class = cast(Callable[..., asyncio.Protocol], self.config.http)
         return protocol_class(config=self.config, server_state=self.server_state, app_state={})
 
@@ -102,7 +101,7 @@ class EndpointServer(uvicorn.Server):
             await asyncio.sleep(INHERITED_PORT_POLL_S)
 
     async def main_loop(self) -> None:
-        """Run uvicorn's loop as a task that a signal cancels, because by itself it notices one only after 0.1 s."""
+        """Run uvicorn's loop as a task that a signal cancels, because uvicorn polls for signals only every 0.1 s."""
         self._main_loop_task = asyncio.create_task(super().main_loop())
         try:
             await self._main_loop_task
@@ -133,11 +132,11 @@ class EndpointServer(uvicorn.Server):
             running_count = len(self.server_state.tasks)
             logger.warning("%d running request(s) have %g s to end; Ctrl-C ends them now", running_count, self._drain_s)
         drain_timer = asyncio.get_running_loop().call_later(self._drain_s, self._end_drain)
-        hang_up_task = asyncio.create_task(self._hang_up_when_told())
+        abort_task = asyncio.create_task(self._abort_requests_after_drain())
         await super().shutdown(sockets)
         drain_timer.cancel()
         self._end_drain()
-        await hang_up_task
+        await abort_task
 
     async def _becomes_idle(self) -> bool:
         """Return whether no connection is left after a moment. `dspark run` signals just after disconnecting."""
@@ -150,8 +149,8 @@ class EndpointServer(uvicorn.Server):
     def _end_drain(self) -> None:
         self.force_exit = True
 
-    async def _hang_up_when_told(self) -> None:
-        """End the requests that still run with an error, and wait until they have told the engine."""
+    async def _abort_requests_after_drain(self) -> None:
+        """Wait for the end of the drain, fail the remaining requests, and wait until they have told the engine."""
         while not self.force_exit:
             await asyncio.sleep(0.05)
             if self.interruption is not None and self.interruption.is_set():
@@ -159,15 +158,15 @@ class EndpointServer(uvicorn.Server):
         if self.server_state.tasks:
             logger.info("ending %d unfinished request(s) with an error", len(self.server_state.tasks))
             self._generations.interrupt()
-            await asyncio.wait(set(self.server_state.tasks), timeout=LAST_EVENT_S)
+            await asyncio.wait(set(self.server_state.tasks), timeout=ERROR_EVENT_TIMEOUT_S)
         for connection in list(self.server_state.connections):
             connection.transport.abort()
         if self.server_state.tasks:
-            await asyncio.wait(set(self.server_state.tasks), timeout=HANG_UP_S)
+            await asyncio.wait(set(self.server_state.tasks), timeout=DISCONNECT_TIMEOUT_S)
 
     @property
     def port(self) -> int:
-        """The port that is listened on. Only while the server runs."""
+        """The port on which the server listens. It is valid only while the server runs."""
         return int(self.servers[0].sockets[0].getsockname()[1])
 
     def handle_exit(self, sig: int, frame: FrameType | None) -> None:
@@ -200,7 +199,7 @@ def make_server(
     *,
     on_listening: OnListening | None = None,
     drain_s: float = 30.0,
-    is_alive: IsAlive = always,
+    is_alive: IsAlive = _always_alive,
     limits: ConnectionLimits | None = None,
     tls: ssl.SSLContext | None = None,
     router_secret: str | None = None,
@@ -241,7 +240,7 @@ def serve(
     sockets: list[socket.socket] | None = None,
     on_listening: OnListening | None = None,
     drain_s: float = 30.0,
-    is_alive: IsAlive = always,
+    is_alive: IsAlive = _always_alive,
     limits: ConnectionLimits | None = None,
     on_signal: Callable[[], None] = lambda: None,
     interruption: threading.Event | None = None,
@@ -253,18 +252,18 @@ def serve(
     `sockets` may be bound in advance. OSError is then raised if another program has started to listen there. Without
     them, SystemExit is raised if the port cannot be opened.
     """
-    watch = contextlib.ExitStack()
+    hang_watchdog = contextlib.ExitStack()
 
-    def begin(port: int) -> None:
+    def announce_and_watch(port: int) -> None:
         if on_listening is not None:
-            on_listening(port)  # it prints, which may block
-        watch.enter_context(event_loop_watch.exiting_if_hung())
+            on_listening(port)  # it prints, which may block, so the watchdog starts afterwards
+        hang_watchdog.enter_context(event_loop_watch.exiting_if_hung())
 
     server = make_server(
         app,
         host,
         port,
-        on_listening=begin,
+        on_listening=announce_and_watch,
         drain_s=drain_s,
         is_alive=is_alive,
         limits=limits,
@@ -273,5 +272,5 @@ def serve(
     server.on_signal = on_signal
     server.interruption = interruption
     server.inherited_port = inherited_port
-    with watch:
+    with hang_watchdog:
         server.run(sockets)

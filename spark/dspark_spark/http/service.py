@@ -140,11 +140,12 @@ class StatusRoutes(ABC):
     async def models(self, request: Request) -> Response:
         """The model and its aliases."""
         names = model_names(self.engine, self.settings)
-        return json_response(ModelList(data=[self._model(name) for name in names]))
+        return json_response(ModelList(data=[self._model_card(name) for name in names]))
 
     async def model(self, request: Request) -> Response:
         """One of the model's names."""
-        return json_response(self._model(checked_model(self.engine, self.settings, request.path_params["model_id"])))
+        name = checked_model(self.engine, self.settings, request.path_params["model_id"])
+        return json_response(self._model_card(name))
 
     async def health(self, request: Request) -> Response:
         """200 while the engine makes progress."""
@@ -153,7 +154,7 @@ class StatusRoutes(ABC):
 
     async def ready(self, request: Request) -> Response:
         """200 when a request would be served now; both answers describe the engine."""
-        # `dspark router` sends this replica's share of its queue, for the metrics, and learns which model it serves.
+        # `dspark router` adds this replica's share of its queue for the metrics, and is told which model is served.
         router_fields: dict[str, object] = {}
         if find_journal(request.scope) and (queue := request.headers.get(router_protocol.QUEUE_HEADER.decode())):
             router_id, share = queue.split()
@@ -195,7 +196,7 @@ class StatusRoutes(ABC):
     @abstractmethod
     def kind(self) -> ModelKind: ...
 
-    def _model(self, name: str) -> ModelCard:
+    def _model_card(self, name: str) -> ModelCard:
         engine = self.engine
         return ModelCard(
             id=name,
@@ -210,8 +211,7 @@ class StatusRoutes(ABC):
         )
 
     @abstractmethod
-    def _describe_architecture(self) -> Architecture:
-        """Return what the model reads and writes."""
+    def _describe_architecture(self) -> Architecture: ...
 
     def _describe_formats(self) -> dict[str, object]:
         """Return the further fields of /version."""
@@ -241,7 +241,7 @@ class ServiceRoutes(StatusRoutes):
         """The text of token ids."""
         fields = await read_model(request, DetokenizeRequest, self.settings.max_body_bytes, refusals.DETOKENIZE)
         checked_model(self.engine, self.settings, fields.model)
-        text = await preparation.run(self._text, fields.tokens)
+        text = await preparation.run(self._detokenize, fields.tokens)
         return json_response(Detokenized(text), headers=await ignored_headers(fields))
 
     async def tokenizer_info(self, request: Request) -> Response:
@@ -282,7 +282,7 @@ class ServiceRoutes(StatusRoutes):
     def _describe_formats(self) -> dict[str, object]:
         return {"tool_calls": {"format": self.adapter.call_format.name, "from_template": self.adapter.lists_tools}}
 
-    def _text(self, tokens: list[int]) -> str:
+    def _detokenize(self, tokens: list[int]) -> str:
         ids = check_ids(self.tokenizer, tokens, "tokens")
         return self.tokenizer.decode_bytes(ids).decode("utf-8", "replace")
 
@@ -290,14 +290,14 @@ class ServiceRoutes(StatusRoutes):
         """Return the token ids, and the paths of the parts and fields that have no effect on them."""
         if (fields.prompt is None) == (fields.messages is None):
             raise bad_request("prompt: give either prompt or messages", "prompt")
-        context = self.engine.max_context
+        max_context = self.engine.max_context
         if fields.messages is not None:
             conversation = await preparation.run_if_large(
                 chat_conversation, fields, fields.messages, self.images.refusal
             )
             conversation = await self.images.prepare(request, conversation, fields.cache_salt)
-            ids = await preparation.run(conversation.prompt, self.tokenizer, self.adapter, context)
+            ids = await preparation.run(conversation.prompt, self.tokenizer, self.adapter, max_context)
             return ids, conversation.ignored(self.adapter)
         add_special = fields.add_special_tokens is not False
-        limit = TextLimit(context, counts_only=True)
+        limit = TextLimit(max_context, counts_only=True)
         return await preparation.run(text_prompt, self.tokenizer, fields.prompt or "", limit, add_special), []

@@ -1,7 +1,7 @@
 """The settings of the HTTP server, and the `system_fingerprint` that identifies its configuration.
 
 `EndpointSettings` is one frozen value, which `build_app` and the routes read. A *router* is `dspark router`, the load
-balancer, and a *replica* is a server behind it. A *gateway* is the front of a server of several models.
+balancer, and a *replica* is a server behind it. A *gateway* forwards requests to one of several models on one port.
 """
 
 import hashlib
@@ -23,18 +23,14 @@ class ChatAdvice:
     note: str | None = None
     """A line about the model, to be shown once."""
     sampling_by_reasoning: dict[str, dict[str, float]] = field(default_factory=dict)
-    """What replaces `sampling` for a request that switches reasoning "on" or "off". It is empty if nothing does."""
+    """The replacement for `sampling` if a request switches reasoning "on" or "off". It may be empty."""
 
 
 @dataclass(frozen=True, slots=True)
 class EndpointSettings:
-    """The limits and identity of one endpoint.
-
-    The fields from `allowed_host` on are options of the command line, and described there.
-    """
+    """The limits and identity of one HTTP server. The fields from `allowed_host` on are command-line options."""
 
     version: str = "unknown"
-    """The version of dspark, for /version."""
     system_fingerprint: str | Callable[[], str] = "dspark"
     """The value that is sent with every completion (see `fingerprint`). It is a function if it can change."""
     defaults: SamplingDefaults = field(default_factory=SamplingDefaults)
@@ -45,7 +41,7 @@ class EndpointSettings:
     model_aliases: tuple[str, ...] = ()
     """Further names that a request's `model` may have."""
     model_spellings: frozenset[str] = frozenset()
-    """The other names, case-folded, that stand for the model, such as its short name. /v1/models lists none."""
+    """Further accepted names, case-folded, such as the model's short name. /v1/models does not list them."""
     checks_model_names: bool = True
     """Whether a request with any other name is refused. Behind a gateway, the name has been resolved already."""
     api_key_file: Path | None = None
@@ -55,7 +51,7 @@ class EndpointSettings:
     body_budget_bytes: int = 512 * 1024 * 1024
     """The size of all bodies in progress above which a further body with large files gets status 503."""
     text_reserve_bytes: int = 256 * 1024 * 1024
-    """What bodies of at most `max_body_bytes` may take beyond that budget."""
+    """The bytes beyond that budget that are reserved for bodies of at most `max_body_bytes`."""
     max_prompts: int = 2048
     """The limit on the prompts, inputs or documents of one request."""
     keepalive_s: float = 15.0
@@ -71,7 +67,7 @@ class EndpointSettings:
     router_secret: str | None = field(default=None, repr=False)
     """The secret by which a replica recognises its router. Such requests skip the callers' limits, and can resume."""
     cluster_target: str | None = None
-    """The cluster file's `target`, if the router must compare its replicas' weights because no launcher does."""
+    """The cluster file's `target`. It is set if the router itself must check that its replicas have equal weights."""
     allowed_host: Sequence[str] | None = None
     allowed_origins: Sequence[str] | None = None
     max_requests: int = 1024
@@ -95,12 +91,11 @@ class EndpointSettings:
                 raise ValueError(f"{name}: {getattr(self, name)} is not positive; give a positive number")
 
     def current_fingerprint(self) -> str:
-        """Return `system_fingerprint` as it is now."""
         return self.system_fingerprint if isinstance(self.system_fingerprint, str) else self.system_fingerprint()
 
 
 def fingerprint(version: str, facts: Mapping[str, object]) -> str:
-    """Return a name for all that can change an answer: `dspark-<version>-<12 hex digits of SHA-256>`.
+    """Return `dspark-<version>-<12 hex digits of SHA-256>`, which identifies all settings that can change an answer.
 
     `facts` are JSON values, for example target digest, dtype, kernels, depth; their order does not matter.
     """

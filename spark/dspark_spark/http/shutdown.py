@@ -1,6 +1,6 @@
-"""Tells the requests that outlast a drain why they end.
+"""Ends the requests that still run after the shutdown's grace period (the *drain*) with an error event.
 
-Otherwise their connections would just close, and many clients take a stream that breaks off for a complete answer.
+Otherwise their connections would just close, and many clients mistake a broken stream for a complete answer.
 """
 
 from typing import Protocol
@@ -47,6 +47,5 @@ def interrupt_at_shutdown(scope: Scope, generation: Interruptible) -> None:
 
 
 def explain_shutdown(retry_after_s: int) -> ApiError:
-    """Return the error of a request that has been interrupted."""
     message = "the server shut down before the answer was complete; send the request again"
     return unavailable(message, SHUTDOWN_CODE, retry_after_s)

@@ -66,7 +66,8 @@ async def frames(
             yield frame
         while not generation.finished:
             arrival = await generation.next(max(0.0, last_sent_s + keepalive_s - time.monotonic()))
-            if frame := reply.heartbeat(generation.choices) if arrival is None else reply.events(*arrival):
+            frame = reply.heartbeat(generation.choices) if arrival is None else reply.events(*arrival)
+            if frame:
                 yield frame
                 last_sent_s = time.monotonic()
     except ApiError as error:

@@ -25,10 +25,10 @@ _WARNING = (
 
 
 class ToolShareWarning:
-    """The warning of one server. It is thread-safe.
+    """Logs the warning at most once per server. It is thread-safe.
 
     Templates write tools in different ways, so their size is found by rendering the prompt again without them. That is
-    done once for each set of tools, and no more after the warning.
+    done once for each set of tools, and never after the warning.
     """
 
     def __init__(self) -> None:
@@ -43,7 +43,7 @@ class ToolShareWarning:
         max_context: int,
         render: Callable[[Conversation], TokenizedPrompt],
     ) -> None:
-        """Warn if tools fill most of the prompt. `render` has made the `prompt_tokens` of `conversation`."""
+        """Warn if tools fill most of the prompt. `prompt_tokens` is the length of `render(conversation)`."""
         if self._has_warned or conversation.selection is None or prompt_tokens < MIN_TOOL_TOKENS:
             return
         tools = conversation.selection.listed

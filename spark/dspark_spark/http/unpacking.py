@@ -19,22 +19,21 @@ from dspark_spark.requests.errors import ApiError, bad_request, clip
 from dspark_spark.requests.json_size import MAX_CONTAINERS, count_containers
 from dspark_spark.requests.surrogates import replace_lone_surrogates
 
-_CODINGS = "gzip, deflate"
-_GZIP_OR_ZLIB = 32 + zlib.MAX_WBITS
+_SUPPORTED_ENCODINGS = "gzip, deflate"
+_GZIP_OR_ZLIB = 32 + zlib.MAX_WBITS  # adding 32 makes zlib detect the header's format
 _INPUT_STEP_BYTES = 2**17
 _OUTPUT_STEP_BYTES = 2**18
 
 
 def too_large(max_bytes: int) -> ApiError:
-    """Return the error for a body that exceeds `max_bytes`."""
     return ApiError(413, f"the request body is larger than {max_bytes} bytes; send less", code="body_too_large")
 
 
 def decompress(body: memoryview, coding: str) -> Iterator[bytes]:
     """Yield the body without its Content-Encoding, in pieces that are not empty. Raises ApiError 400 or 415."""
     if coding not in ("gzip", "x-gzip", "deflate"):
-        message = f"content encoding {clip(coding)}: send {_CODINGS} or none"
-        headers = {"Accept-Encoding": _CODINGS}
+        message = f"content encoding {clip(coding)}: send {_SUPPORTED_ENCODINGS} or none"
+        headers = {"Accept-Encoding": _SUPPORTED_ENCODINGS}
         raise ApiError(415, message, code="unsupported_content_encoding", headers=headers)
     stream = zlib.decompressobj(_GZIP_OR_ZLIB)
     with suppress(zlib.error):
@@ -58,7 +57,7 @@ def json_object(body: bytes) -> dict[str, object]:
     if container_count > preparation.MAX_SMALL_CONTAINERS:
         preparation.mark_large()
     try:
-        parsed_body = _decoded(body.removeprefix(codecs.BOM_UTF8))
+        parsed_body = _parse_json(body.removeprefix(codecs.BOM_UTF8))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         number_path = _find_non_finite_path(body)
         if number_path is not None:
@@ -70,14 +69,14 @@ def json_object(body: bytes) -> dict[str, object]:
     return parsed_body
 
 
-def _decoded(body: bytes) -> object:
-    """Parse the body. If that fails, replace lone surrogates and retry, since clients resend them in every turn."""
+def _parse_json(body: bytes) -> object:
+    """Parse the body. If that fails, replace lone surrogates and retry, since a history may keep them for good."""
     with suppress(msgspec.DecodeError, UnicodeDecodeError):
-        return _decode_without_collection(body)
-    return _decode_without_collection(replace_lone_surrogates(body))
+        return _parse_without_gc(body)
+    return _parse_without_gc(replace_lone_surrogates(body))
 
 
-def _decode_without_collection(body: bytes) -> object:
+def _parse_without_gc(body: bytes) -> object:
     """Parse without garbage collection, which would scan the growing result many times while holding the GIL."""
     gc.disable()
     try:
@@ -95,7 +94,7 @@ def path_of(location: tuple[str | int, ...]) -> str:
 
 
 def _find_non_finite_path(body: bytes) -> str | None:
-    """The path of a number that is infinite or NaN, where that is all that is wrong with the body."""
+    """Return the path of an infinite or NaN number, or None if there is none or the body has other errors."""
     try:
         location = _locate_non_finite(json.loads(body))
     except ValueError, RecursionError:

@@ -1,8 +1,8 @@
 """Sums a request's choices into the response fields `usage`, `speculation` and `metrics`.
 
 `completion_tokens` counts the delivered tokens, however they were grouped into deltas. A *round* is a step with drafts.
-Drafts come from *workers*, which run the drafter, or from *copies*, which is n-gram prompt lookup. The *lane* is the
-acceptance mode. `predicted` is a pair (accepted, rejected), and `copied` a pair (verified, accepted).
+Drafts come from the drafter (`from_workers`) or from n-gram prompt lookup (`from_copies`). `lane` is the acceptance
+mode. `stats.predicted` is a pair (accepted, rejected), and `stats.copied` a pair (verified, accepted).
 """
 
 from collections.abc import Sequence
@@ -22,7 +22,6 @@ from dspark_spark.http.generation import ChoiceState, token_counts
 
 
 def usage_of(choices: Sequence[ChoiceState]) -> Usage:
-    """Token counts over all choices."""
     prompt_tokens, cached_tokens, completion_tokens = token_counts(choices)
     return Usage(
         prompt_tokens=prompt_tokens,

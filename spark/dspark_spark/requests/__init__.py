@@ -1,1 +1,1 @@
-"""What a request may say, how its fields become tokens and sampling parameters, and how it is refused."""
+"""The schemas of request bodies, their conversion to tokens and sampling parameters, and the API's errors."""

@@ -1,7 +1,7 @@
 """The request fields that only a conversation has: its messages, its tools and the options for reasoning.
 
-In these pydantic models, `optional(text)` declares a field that defaults to None, and an invalid value is answered with
-that text. `Switch` is an optional boolean and `Text` an optional string. `Absent` is another API's field, which is
+In these pydantic models, `optional(text)` declares a field that defaults to None, and whose error message is "give
+<text>". `Switch` is an optional boolean and `Text` an optional string. `Absent` is another API's field, which is
 refused because ignoring it would change the answer. The classes' docstrings appear in the OpenAPI document.
 """
 
@@ -131,7 +131,7 @@ class MessageFields(StrictModel):
 
 
 _NoPrefill = Annotated[Literal[False] | None, Field(description="false, and send continue_final_message instead")]
-"""How DeepSeek's, Mistral's and Kimi's APIs mark an answer that is to be continued."""
+"""A flag with which DeepSeek's, Mistral's and Kimi's APIs continue an answer. Only false is accepted."""
 
 
 class Message(MessageFields):
@@ -170,7 +170,7 @@ class ThinkingWish(StrictModel):
 _SWITCH_WORDS = {
     **dict.fromkeys(("false", "0", "off", "no", "none", "disabled"), False),
     **dict.fromkeys(("true", "1", "on", "yes", "enabled"), True),
-    **dict.fromkeys(("", "auto", "default")),
+    **dict.fromkeys(("", "auto", "default"), None),
 }
 """The words that switch reasoning on or off. Any other word is an effort level, and turns it on."""
 
@@ -216,16 +216,13 @@ class TemplateFields(StrictModel):
         return {name: option for name, option in options_by_name.items() if option is not None}
 
     def requested_reasoning(self) -> tuple[bool | None, tuple[str, str | None]]:
-        """Return whether to reason, where any "no" wins, and the field path and value of the reasoning effort."""
-        reasoning_options = self.reasoning_options()
-        efforts = [
-            ("reasoning_effort", self.reasoning_effort),
-            *((name, option.effort) for name, option in reasoning_options.items()),
-        ]
-        votes = [option.enabled for option in reasoning_options.values()]
-        votes += [
-            _SWITCH_WORDS.get(option.type, True) for option in reasoning_options.values() if option.type is not None
-        ]
-        votes += [effort != "none" for _, effort in efforts if effort is not None]
+        """Return whether to reason, and the reasoning effort as (field path, value). Any option that says no wins."""
+        options = self.reasoning_options()
+        efforts = [("reasoning_effort", self.reasoning_effort)]
+        efforts += [(name, option.effort) for name, option in options.items()]
+        given_efforts = [(path, effort) for path, effort in efforts if effort is not None]
+        votes = [option.enabled for option in options.values()]
+        votes += [_SWITCH_WORDS.get(option.type, True) for option in options.values() if option.type is not None]
+        votes += [effort != "none" for _, effort in given_efforts]
         enable_reasoning = min((vote for vote in votes if vote is not None), default=None)
-        return enable_reasoning, next(((path, effort) for path, effort in efforts if effort is not None), efforts[0])
+        return enable_reasoning, given_efforts[0] if given_efforts else efforts[0]

@@ -11,23 +11,20 @@ from pydantic import ValidationError
 from dspark.errors import UserError
 from dspark_spark.requests.generation_fields import GenerationFields
 
-_OTHER_NAMES = {"max_new_tokens": "max_tokens"}
+_OPENAI_NAMES = {"max_new_tokens": "max_tokens"}
 """OpenAI's name for each parameter that Hugging Face's generation config names differently."""
 
 
 @dataclass(frozen=True, slots=True)
 class SamplingDefaults:
-    """Default sampling parameters: OpenAI's, unless the operator or the model sets others.
-
-    A `max_tokens` of None means the rest of the context.
-    """
+    """Default sampling parameters: OpenAI's, unless the operator or the model sets others."""
 
     temperature: float = 1.0
     top_p: float = 1.0
     top_k: int = 0
     min_p: float = 0.0
     repetition_penalty: float = 1.0
-    max_tokens: int | None = None
+    max_tokens: int | None = None  # None means the rest of the context
     presence_penalty: float = 0.0
     frequency_penalty: float = 0.0
     repetition_window: int | None = None
@@ -35,7 +32,7 @@ class SamplingDefaults:
     stop: tuple[str, ...] = ()
     """The stop strings of a request that has none of its own."""
     is_sampling_chosen: bool = field(default=False, compare=False)
-    """Whether the operator or the model has set the temperature or a truncation, even to OpenAI's value."""
+    """Whether the operator or the model has set temperature, top_p, top_k or min_p, even to OpenAI's value."""
     operator_names: frozenset[str] = field(default=frozenset(), compare=False)
     """The parameters that the operator has set, as opposed to the model's files."""
     chosen_names: frozenset[str] = field(default=frozenset(), compare=False)
@@ -56,7 +53,7 @@ class SamplingDefaults:
 
 _SAMPLER_NAMES = ("temperature", "top_p", "top_k", "min_p")
 NAMES = (*_SAMPLER_NAMES, "repetition_penalty", "max_tokens", "presence_penalty", "frequency_penalty")
-OBEYED = (*NAMES, *_OTHER_NAMES, "do_sample", "stop_strings", "repeat_last_n")
+OBEYED = (*NAMES, *_OPENAI_NAMES, "do_sample", "stop_strings", "repeat_last_n")
 """The keys of a generation config that `read_defaults` reads."""
 
 
@@ -65,11 +62,14 @@ def read_defaults(
 ) -> SamplingDefaults:
     """Read the defaults from a generation config, ignoring other keys and nulls.
 
-    The operator's values in `typed` take precedence. Raises UserError, beginning with `where`, for a value that no
-    request could have.
+    `typed` holds the operator's command-line values, which take precedence. Raises UserError for a value that no
+    request could have. Its message begins with `where`, which names the config's source.
     """
-    config = {**config, **({"temperature": 0.0} if config.get("do_sample") is False else {}), **(typed or {})}
-    config_by_openai_name = {_OTHER_NAMES.get(name, name): value for name, value in config.items() if value is not None}
+    greedy = {"temperature": 0.0} if config.get("do_sample") is False else {}
+    config = {**config, **greedy, **(typed or {})}
+    config_by_openai_name = {
+        _OPENAI_NAMES.get(name, name): value for name, value in config.items() if value is not None
+    }
     sampling_values = {name: value for name, value in config_by_openai_name.items() if name in NAMES}
     try:
         validated_fields = GenerationFields.model_validate(
@@ -79,9 +79,9 @@ def read_defaults(
         problem = error.errors(include_url=False)[0]
         raise UserError(f"{where}: {problem['loc'][0]} {problem['input']!r}: {problem['msg']}") from None
     is_chosen = any(name in sampling_values for name in _SAMPLER_NAMES)
-    operator_names = frozenset(_OTHER_NAMES.get(name, name) for name in typed or {})
+    operator_names = frozenset(_OPENAI_NAMES.get(name, name) for name in typed or {})
     defaults = SamplingDefaults(**sampling_values)  # type: ignore[arg-type]
-    # The model's window belongs to the model's penalty.
+    # `repeat_last_n` applies only to the model's own penalty, and -1 means all tokens.
     has_window = "repetition_penalty" not in operator_names and config.get("repeat_last_n") != -1
     window = validated_fields.repeat_last_n if has_window else None
     defaults = replace(defaults, stop=tuple(validated_fields.stops()), repetition_window=window)
@@ -93,5 +93,5 @@ def read_defaults(
 def check_names(config: Mapping[str, object], where: str) -> None:
     """Raise UserError for a key that sets nothing, which is a mistake in a config that the operator wrote."""
     for name in config:
-        if _OTHER_NAMES.get(name, name) not in NAMES:
+        if _OPENAI_NAMES.get(name, name) not in NAMES:
             raise UserError(f"{where}: {name} sets no default here: use {', '.join(NAMES)}")

@@ -1,10 +1,8 @@
-"""Errors in the shape that OpenAI's clients parse: {"error": {"message", "type", "param", "code"}}.
+"""Defines `ApiError`, its constructors, and the handlers that turn any exception into an error response.
 
-Under `ANTHROPIC_PATH` they have the shape of that API.
-
-This module has `ApiError`, its constructors, and the handlers that turn any exception into that shape. All four keys
-are always present. A client's text is echoed up to `MAX_ECHO` characters. A message never reveals a path, an address or
-a traceback.
+Errors have OpenAI's shape, {"error": {"message", "type", "param", "code"}}, always with all four keys. Under
+`ANTHROPIC_PATH` they have Anthropic's. A message quotes at most `MAX_ECHO` characters of a client's text, and never
+reveals a path, an address or a traceback.
 """
 
 import logging
@@ -83,7 +81,6 @@ class ApiError(Exception):
         return MessagesErrorBody(msgspec.structs.replace(self.body.error, type=error_type))
 
     def response(self) -> Response:
-        """The whole HTTP answer."""
         return _ErrorResponse(self)
 
 
@@ -138,7 +135,6 @@ class _ErrorResponse(Response):
 
 
 def json_response(body: object, status: int = 200, headers: dict[str, str] | None = None) -> Response:
-    """A JSON answer from a msgspec struct or plain values."""
     return Response(msgspec.json.encode(body), status, headers, media_type=JSON_TYPE)
 
 
@@ -148,14 +144,14 @@ def clip(text: str) -> str:
 
 
 def bad_request(message: str, param: str | None, code: str | None = None) -> ApiError:
-    """400: the value of `param` cannot be used."""
+    """Return a 400 for an unusable value of the request field `param`."""
     return ApiError(400, message, param=param, code=code)
 
 
 def unsupported_parameter(param: str, neutral: Sequence[object] = (), remedy: str = "") -> ApiError:
-    """400: a feature that other servers have and this one does not honour.
+    """Return a 400 for a feature that other servers have and dspark does not.
 
-    `neutral` lists the values that ask for nothing, as null always does. `remedy` replaces the advice to send them.
+    `neutral` lists the accepted values, which have no effect. `remedy` replaces the advice to send one of them.
     """
     values = " or ".join(msgspec.json.encode(value).decode() for value in neutral or (None,))
     remedy = remedy or f"remove it or send {values}"
@@ -163,19 +159,18 @@ def unsupported_parameter(param: str, neutral: Sequence[object] = (), remedy: st
 
 
 def unavailable(message: str, code: str, retry_after_s: int) -> ApiError:
-    """503 with Retry-After: the same request may succeed later."""
+    """Return a 503 with Retry-After: the same request may succeed later."""
     headers = {"Retry-After": str(retry_after_s)}
     return ApiError(503, message, type="service_unavailable_error", code=code, headers=headers)
 
 
 def engine_error(message: str | None) -> ApiError:
-    """500: the engine failed on this request."""
+    """Return a 500 for a request on which the engine has failed."""
     text = clip(message) if message else "the engine failed on this request; see the server's log"
     return ApiError(500, text, type="server_error", code="engine_error")
 
 
 async def answer_api_error(request: Request, error: Exception) -> Response:
-    """Exception handler for `ApiError`."""
     assert isinstance(error, ApiError)
     return error.response()
 
@@ -199,5 +194,5 @@ async def answer_client_gone(request: Request, error: Exception) -> Response:
 
 
 async def answer_any(request: Request, error: Exception) -> Response:
-    """Handle an otherwise unhandled exception. Starlette then raises it again, so the log has the traceback."""
+    """Return the 500 for an otherwise unhandled exception. The caller logs the traceback."""
     return ApiError(500, "internal error; see the server's log", type="server_error", code="internal_error").response()

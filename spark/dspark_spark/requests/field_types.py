@@ -1,7 +1,7 @@
-"""The field types, the limits and the base class from which the request bodies of all APIs are built.
+"""The pydantic field types, the limits and the base class from which the request bodies of all APIs are built.
 
-Invariants: strict types (no "0.5" for 0.5, no true for 1); null means "not given"; limits hold before any
-work is done; the description of each field says what it takes, and is what a client is told.
+Types are strict: "0.5" is no number, and true is no integer. Null means that a field is not given. A field's
+description says what it accepts, and an invalid value gets the error "give <description>".
 """
 
 import json
@@ -13,27 +13,27 @@ from dspark_spark.requests import preparation
 from dspark_spark.requests.errors import bad_request
 
 NAME = r"[A-Za-z0-9_.:/-]{1,128}"
-"""A function's name; JSON writes these characters as they are."""
+"""The pattern of a function's name. None of its characters needs an escape in JSON."""
 MAX_STOPS = 16
 MAX_STOP_CHARS = 1024
 MAX_MESSAGES = 4096
-MAX_TOOLS = 2**15  # more than a grammar can have
+MAX_TOOLS = 2**15  # more than a grammar can compile
 MAX_MESSAGE_PARTS = 2**14  # the blocks or the calls of one message
-MAX_FIELDS = 1024  # of an object whose fields the API defines
+MAX_FIELDS = 1024  # the keys of one object, including unknown ones
 MAX_CHOICES = 128  # `n` and `best_of`
 MAX_TOP = 20  # top logprobs at one position
-MAX_IDS = 2**18  # as many as the largest vocabularies have, and more than any context
+MAX_IDS = 2**18  # the items of a list of token ids: as many as the largest vocabularies have
 
 INT32_MAX = 2**31 - 1
 
 
 def at_most(max_items: int) -> Any:
-    """Return the annotation that every validated list needs: it has a bound, and stops at its first wrong item."""
+    """Return the annotation that limits a list's length, and stops its validation at the first wrong item."""
     return Field(max_length=max_items, fail_fast=True)
 
 
 def _as_stops(value: object) -> object:
-    """Convert `stop` to a list without empty strings, which web forms send for "none"."""
+    """Convert `stop` to a list without empty strings, which web forms send when there is no stop string."""
     stops = [value] if isinstance(value, str) else value
     return [stop for stop in stops if stop != ""] if isinstance(stops, list) else stops
 
@@ -85,7 +85,7 @@ ChoiceCount = Annotated[
     Annotated[int, Field(ge=1, le=MAX_CHOICES), WHOLE] | None, Field(description=f"an integer from 1 to {MAX_CHOICES}")
 ]
 Variables = Annotated[dict[str, Any] | None, Field(description='an object, for example {"enable_thinking": false}')]
-# `messages.py` checks it: its errors name the part, where pydantic's would name every member of the union.
+# `chat/messages.py` validates content, since pydantic's errors would name every member of the union.
 Content = Annotated[
     SkipValidation[str | list[dict[str, Any]] | None], Field(description="a string or a list of content parts")
 ]
@@ -93,7 +93,7 @@ Mode = Literal["auto", "none", "required"]
 Name = Annotated[str, Field(pattern=f"^{NAME}$")]
 NAMING = "a name of 1 to 128 letters, digits and _ . : / -"
 Absent = Annotated[list[object], at_most(0)] | None
-"""A nested field of another API, which would change the answer. Its description names the remedy."""
+"""A nested field of another API, which is refused since ignoring it would change the answer. Null or [] passes."""
 ToolType = Annotated[str, Field(description='"function" or "custom"; a tool of another type is ignored')]
 TruncationSide = Literal["left", "right"]
 """The side of a prompt that is cut off, so "left" keeps its end."""
@@ -130,7 +130,7 @@ MESSAGES = f"a list of 1 to {MAX_MESSAGES} objects, each with a role and a conte
 
 
 def optional(allowed: str) -> Any:
-    """A field that may be left out; `allowed` is what a refusal tells the client to give."""
+    """Return a field that defaults to None. An invalid value gets the error "give <allowed>"."""
     return Field(default=None, description=allowed)
 
 
@@ -142,10 +142,10 @@ class StrictModel(BaseModel):
 
     @model_validator(mode="before")
     @classmethod
-    def _charge_request(cls, given: object) -> object:
-        """Count this object against the request's budget. Being Python, this also lets other threads have the GIL."""
+    def _count_against_limits(cls, raw_value: object) -> object:
+        """Count this object against the request's limits. Running Python here also lets other threads get the GIL."""
         preparation.count_parts()
-        if isinstance(given, dict) and len(given) > MAX_FIELDS:
-            message = f"an object of the request has {len(given)} fields, and may have {MAX_FIELDS}; send fewer"
+        if isinstance(raw_value, dict) and len(raw_value) > MAX_FIELDS:
+            message = f"an object of the request has {len(raw_value)} fields, and may have {MAX_FIELDS}; send fewer"
             raise bad_request(message, None, "too_many_parts")
-        return given
+        return raw_value

@@ -1,7 +1,7 @@
 """The request fields that control generation: sampling, stopping, the format of the answer, and its choices.
 
 These pydantic models are shared by all generating routes. `optional(text)` declares a field that defaults to None, and
-an invalid value is answered with that text. `Switch` is an optional boolean, and `WHOLE` accepts 16.0 for 16.
+whose error message is "give <text>". `Switch` is an optional boolean, and `WHOLE` accepts 16.0 for 16.
 """
 
 from collections.abc import Sequence
@@ -42,10 +42,10 @@ from dspark_spark.requests.field_types import (
 from dspark_spark.requests.json_size import charge_embedded_json
 
 MAX_STOP_IDS = 256
-MAX_NAMED_TOKENS = 256
+MAX_NAMED_TOKENS = 256  # the length of `logprob_token_ids`
 MAX_BIASES = 1024
 MAX_BAD_WORDS = 256
-MAX_BREAKERS = 64
+MAX_BREAKERS = 64  # the length of `dry_sequence_breakers`
 
 
 def _normalize_seed(value: object) -> object:
@@ -119,7 +119,7 @@ class ResponseFormat(StrictModel):
     type: FormatType
     json_schema: NamedSchema | None = optional('an object such as {"name": "answer", "schema": {...}}')
     bare_schema: dict[str, Any] | None = Field(default=None, alias="schema", description=_SCHEMA)
-    """Where llama.cpp's clients have the schema, under either type of JSON."""
+    """The schema as llama.cpp's clients send it, with either the type "json_object" or "json_schema"."""
 
 
 class Structure(StrictModel):
@@ -254,7 +254,7 @@ class GenerationFields(LlamaCppFields):
         return None
 
     def named_token_ids(self) -> Sequence[int]:
-        """Return the tokens that are shown beside each generated one, in place of the likeliest."""
+        """Return the ids whose logprobs are reported at each position, in place of the top logprobs."""
         return ()
 
     def answer_formats(self) -> list[AnswerFormat]:
@@ -262,17 +262,11 @@ class GenerationFields(LlamaCppFields):
         if (response_format := self.response_format) is None:
             return []
         named_schema = response_format.json_schema or NamedSchema()
+        strict = bool(named_schema.strict)
         if response_format.bare_schema and named_schema.json_schema is None:
-            return [
-                AnswerFormat(
-                    "response_format.schema",
-                    response_format.type,
-                    response_format.bare_schema,
-                    bool(named_schema.strict),
-                )
-            ]
+            return [AnswerFormat("response_format.schema", response_format.type, response_format.bare_schema, strict)]
         path = "response_format.json_schema.schema" if response_format.type == "json_schema" else "response_format"
-        return [AnswerFormat(path, response_format.type, named_schema.json_schema, bool(named_schema.strict))]
+        return [AnswerFormat(path, response_format.type, named_schema.json_schema, strict)]
 
 
 class ChoiceFields(GenerationFields):

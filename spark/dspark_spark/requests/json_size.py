@@ -1,6 +1,6 @@
-"""Counts the objects and lists of a JSON text without parsing it.
+"""Counts the objects and lists of a JSON text without parsing it, so that a text with too many can be refused.
 
-Parsing cannot be interrupted and holds the GIL, and `[]` takes 20 times its size in memory. So the count comes first.
+Parsing cannot be interrupted and holds the GIL, and `[]` takes 20 times its size in memory.
 """
 
 import numpy as np
@@ -8,7 +8,7 @@ import numpy as np
 from dspark_spark.requests import preparation
 
 MAX_CONTAINERS = 2**18
-"""The objects and lists of a body. That is one for every 16 bytes of the largest, and `{"type":"string"}` has 17."""
+"""The limit on a body's objects and lists: one per 16 bytes of the largest body. `{"type":"string"}` has 17."""
 _CONTAINERS_PER_PART = 4
 
 
@@ -25,5 +25,5 @@ def count_containers(text: bytes) -> int:
 
 
 def charge_embedded_json(text: bytes) -> None:
-    """Charge the request for JSON within one of its strings, before that is parsed. Raises ApiError 400."""
+    """Count JSON inside a string against the request's limit on parts, before it is parsed. Raises ApiError 400."""
     preparation.count_parts(count_containers(text) // _CONTAINERS_PER_PART)

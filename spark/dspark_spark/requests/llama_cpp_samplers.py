@@ -19,11 +19,11 @@ _DEFAULT_BREAKERS = ("\n", ":", '"', "*")
 _MAX_BREAKER_BYTES = 40
 DEFAULT_REPEAT_LAST_N = 64
 _NEARLY_GREEDY = 1e-6
-"""The temperature that replaces 0 under XTC, which is random even then, so that the greedy path is not taken."""
+"""The temperature that replaces 0 under XTC. XTC is random even then, so the engine's greedy path must be avoided."""
 
-_USUAL_SAMPLERS = ({"top_k", "k"}, {"top_p", "p"}, {"min_p", "m"})
-_TEMPERATURE = ("temperature", "temp", "t")
-"""Samplers of llama.cpp's chain, each by its names and its letter."""
+_REQUIRED_SAMPLERS = ({"top_k", "k"}, {"top_p", "p"}, {"min_p", "m"})
+_TEMPERATURE_NAMES = ("temperature", "temp", "t")
+"""The names and one-letter abbreviations of samplers in `samplers`, llama.cpp's field for their order."""
 
 
 def add_llama_cpp_samplers(
@@ -56,17 +56,19 @@ def add_llama_cpp_samplers(
 
 
 def _is_default_chain(chain: object) -> bool:
-    """Return whether `samplers` is what clients send unasked: the chain of any release of llama.cpp, or of its editors.
+    """Return whether `samplers` is a default order of llama.cpp or its editor plugins, and so can be ignored.
 
-    Another value leaves out a sampler, or reorders them.
+    Any other value omits or reorders samplers, which dspark does not support.
     """
     if isinstance(chain, str):
         chain = chain.strip(";").split(";") if ";" in chain else list(chain)
     if not isinstance(chain, list) or not chain or not all(isinstance(name, str) for name in chain):
         return False
-    is_complete = all(names.intersection(chain) for names in _USUAL_SAMPLERS)
+    is_complete = all(names.intersection(chain) for names in _REQUIRED_SAMPLERS)
     # `adaptive_p` can only stand last, and does nothing unless `adaptive_target` switches it on.
-    return "infill" in chain or (is_complete and [name for name in chain if name != "adaptive_p"][-1] in _TEMPERATURE)
+    return "infill" in chain or (
+        is_complete and [name for name in chain if name != "adaptive_p"][-1] in _TEMPERATURE_NAMES
+    )
 
 
 def _make_dry_penalty(multiplier: float, fields: GenerationFields, tokenizer: ServingTokenizer) -> DryPenalty:
@@ -83,14 +85,14 @@ def _make_dry_penalty(multiplier: float, fields: GenerationFields, tokenizer: Se
 
 @lru_cache(maxsize=8)
 def _tokenize_breakers(tokenizer: ServingTokenizer, breakers: frozenset[bytes]) -> Breakers:
-    """Return the token sequences of `breakers`. This searches the whole vocabulary, so the result is cached.
+    """Return, for each token that can begin a breaker, the token sequences that complete it. `()` needs none.
 
-    A client chooses the breakers, so the search makes one pass however many and however long they are.
+    This scans the vocabulary once, however many breakers the client sends, and the result is cached.
     """
-    splits_by_beginning: dict[bytes, list[tuple[bytes, tuple[int, ...]]]] = defaultdict(list)
+    splits_by_prefix: dict[bytes, list[tuple[bytes, tuple[int, ...]]]] = defaultdict(list)
     for breaker in breakers:
-        for beginning, tail in _split_breaker(tokenizer, breaker):
-            splits_by_beginning[beginning].append((breaker, tail))
+        for prefix, tail in _split_breaker(tokenizer, breaker):
+            splits_by_prefix[prefix].append((breaker, tail))
     any_breaker = re.compile(b"|".join(map(re.escape, breakers)))
     first_bytes = {breaker[0] for breaker in breakers}
     tails_by_token: dict[int, set[tuple[int, ...]]] = defaultdict(set)
@@ -101,14 +103,14 @@ def _tokenize_breakers(tokenizer: ServingTokenizer, breakers: frozenset[bytes]) 
         if has_breaker := any_breaker.search(piece):
             tails_by_token[token].add(())
         for start in range(len(piece)):
-            for breaker, tail in splits_by_beginning.get(piece[start:], ()):
+            for breaker, tail in splits_by_prefix.get(piece[start:], ()):
                 if not (has_breaker and breaker in piece):
                     tails_by_token[token].add(tail)
     return {token: frozenset(token_tails) for token, token_tails in tails_by_token.items()}
 
 
 def _split_breaker(tokenizer: ServingTokenizer, breaker: bytes) -> Iterator[tuple[bytes, tuple[int, ...]]]:
-    """Yield each proper beginning of `breaker`, with the tokens of the rest."""
+    """Yield each proper prefix of `breaker`, with the tokens of the rest."""
     for size in range(1, len(breaker)):
         tail = tokenizer.encode(breaker[size:].decode(errors="replace"), False)
         yield breaker[:size], tuple(tail[:MAX_TAIL_TOKENS])

@@ -4,9 +4,9 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 
 class OptionalHostConnection(HttpToolsProtocol):
-    """uvicorn's connection, without the demand for exactly one `Host` header that uvicorn 0.59 has added.
+    """uvicorn's connection, without its requirement (since 0.59) of exactly one `Host` header.
 
-    Scripts that write their own requests leave that header out or repeat it, and every release has served them.
+    Scripts that write raw requests may omit that header or repeat it, and earlier releases of dspark served them.
     """
 
     def on_headers_complete(self) -> None:

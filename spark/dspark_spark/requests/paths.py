@@ -1,11 +1,11 @@
-"""The path of a request as the routes see it."""
+"""Normalizes a request's URL path before routing."""
 
 import re
 
 
 def plain_path(path: str) -> str:
-    """The path without doubled slashes and without one at its end, as base addresses that end in one make them.
+    """Return `path` without doubled or trailing slashes, which result from a base URL that ends in a slash.
 
-    A redirect would not do: many clients do not send a body twice.
+    A redirect is not an option, since many clients do not resend the body.
     """
     return re.sub("/+", "/", path).rstrip("/") or "/"

@@ -35,7 +35,7 @@ THREADS_PER_POOL = 4
 
 
 @dataclass(slots=True)
-class _Preparation:
+class _RequestState:
     arrival_number: int
     is_large: bool = False
     is_cancelled: bool = False
@@ -47,17 +47,18 @@ class _OldestFirstPool:
 
     def __init__(self, name: str) -> None:
         self._threads = ThreadPoolExecutor(THREADS_PER_POOL, name)
+        # An item is (arrival number, tie-breaker, work).
         self._waiting: queue.PriorityQueue[tuple[int, int, Callable[[], None]]] = queue.PriorityQueue()
         self._tie_breakers = itertools.count()
 
     def submit[Result](self, arrival_number: int, function: Callable[[], Result]) -> Future[Result]:
         future: Future[Result] = Future()
-        self._waiting.put((arrival_number, next(self._tie_breakers), partial(_complete, future, function)))
-        self._threads.submit(lambda: self._waiting.get()[-1]())
+        self._waiting.put((arrival_number, next(self._tie_breakers), partial(_run_into_future, future, function)))
+        self._threads.submit(lambda: self._waiting.get()[-1]())  # runs the oldest work, which need not be this one
         return future
 
 
-def _complete[Result](future: Future[Result], function: Callable[[], Result]) -> None:
+def _run_into_future[Result](future: Future[Result], function: Callable[[], Result]) -> None:
     if future.set_running_or_notify_cancel():
         try:
             future.set_result(function())
@@ -66,7 +67,7 @@ def _complete[Result](future: Future[Result], function: Callable[[], Result]) ->
             del future  # the traceback has this frame, and a cycle would keep the request's data
 
 
-_current: ContextVar[_Preparation | None] = ContextVar("preparation", default=None)
+_current: ContextVar[_RequestState | None] = ContextVar("preparation", default=None)
 _arrival_numbers = itertools.count()
 _small_pool = _OldestFirstPool("dspark-prepare-small")
 _large_pool = _OldestFirstPool("dspark-prepare-large")
@@ -75,7 +76,7 @@ _large_pool = _OldestFirstPool("dspark-prepare-large")
 @contextmanager
 def new_request() -> Iterator[None]:
     """Track a new request within the block: its place in the order of arrival, its size and its count of parts."""
-    token = _current.set(_Preparation(next(_arrival_numbers)))
+    token = _current.set(_RequestState(next(_arrival_numbers)))
     try:
         yield
     finally:
@@ -84,53 +85,52 @@ def new_request() -> Iterator[None]:
 
 def mark_large() -> None:
     """Treat the current request as large from now on."""
-    if preparation := _current.get():
-        preparation.is_large = True
+    if state := _current.get():
+        state.is_large = True
 
 
 def is_large() -> bool:
-    preparation = _current.get()
-    return preparation is not None and preparation.is_large
+    state = _current.get()
+    return state is not None and state.is_large
 
 
 def raise_if_cancelled() -> None:
     """Raise CancelledError if nobody waits for this work any more. Call it between the steps of long work."""
-    preparation = _current.get()
-    if preparation is not None and preparation.is_cancelled:
+    state = _current.get()
+    if state is not None and state.is_cancelled:
         raise asyncio.CancelledError
 
 
 def count_parts(count: int = 1) -> None:
     """Charge the current request for `count` parts. Raises ApiError 400 beyond `MAX_PARTS`, or CancelledError."""
-    if (preparation := _current.get()) is None:
+    if (state := _current.get()) is None:
         return
-    if preparation.is_cancelled:
+    if state.is_cancelled:
         raise asyncio.CancelledError
-    preparation.part_count += count
-    if preparation.part_count > MAX_PARTS:
+    state.part_count += count
+    if state.part_count > MAX_PARTS:
         message = f"the request has more than {MAX_PARTS} messages, content parts, tools and calls together; send fewer"
         raise bad_request(message, None, "too_many_parts")
 
 
 def reset_part_count() -> None:
     """Forget the parts so far, because the request is validated anew."""
-    if preparation := _current.get():
-        preparation.part_count = 0
+    if state := _current.get():
+        state.part_count = 0
 
 
 async def run[**Arguments, Result](
     function: Callable[Arguments, Result], *args: Arguments.args, **kwargs: Arguments.kwargs
 ) -> Result:
     """Call `function` in a thread of the current request's pool."""
-    preparation = _current.get() or _Preparation(next(_arrival_numbers))
-    pool = _large_pool if preparation.is_large else _small_pool
+    state = _current.get() or _RequestState(next(_arrival_numbers))
+    pool = _large_pool if state.is_large else _small_pool
     context = copy_context()
+    future = pool.submit(state.arrival_number, lambda: context.run(function, *args, **kwargs))
     try:
-        return await asyncio.wrap_future(
-            pool.submit(preparation.arrival_number, lambda: context.run(function, *args, **kwargs))
-        )
+        return await asyncio.wrap_future(future)
     except asyncio.CancelledError:
-        preparation.is_cancelled = True
+        state.is_cancelled = True
         raise
 
 

@@ -31,7 +31,7 @@ class TokenizedPrompt:
     images: tuple[PromptImage, ...] = ()
 
     def drop_first(self, count: int) -> TokenizedPrompt:
-        """Return the prompt without its first `count` tokens, and without the rest of an image that they end in."""
+        """Return the prompt without its first `count` tokens. An image that the cut would split is dropped whole."""
         for prompt_image in self.images:
             if prompt_image.start < count:
                 count = max(count, prompt_image.start + len(image_token_ids(prompt_image.image)))
@@ -43,13 +43,12 @@ class TokenizedPrompt:
         return TokenizedPrompt(self.ids[count:], kept_images)
 
     def keep_first(self, count: int) -> TokenizedPrompt:
-        """Return the prompt's first `count` tokens, without the beginning of an image that they end in."""
+        """Return the prompt's first `count` tokens. An image that the cut would split is dropped whole."""
         for prompt_image in self.images:
             if prompt_image.start < count < prompt_image.start + len(image_token_ids(prompt_image.image)):
                 count = prompt_image.start
-        return TokenizedPrompt(
-            self.ids[:count], tuple(prompt_image for prompt_image in self.images if prompt_image.start < count)
-        )
+        kept_images = tuple(prompt_image for prompt_image in self.images if prompt_image.start < count)
+        return TokenizedPrompt(self.ids[:count], kept_images)
 
 
 def image_token_ids(image: PreparedImage) -> list[int]:
@@ -74,26 +73,26 @@ def splice_images(ids: Sequence[int], image_by_id: Mapping[int, PreparedImage]) 
 
 
 def max_prompt_bytes(tokenizer: TextTokenizer, max_context: int) -> int:
-    """The longest text that could fit the context."""
+    """Return the size of the longest text that could fit the context."""
     return max_context * tokenizer.max_token_bytes
 
 
 def text_prompt(tokenizer: ServingTokenizer, text: str, limit: TextLimit, add_special: bool = True) -> Ids:
-    """Tokenize a text, in which the spelling of a control token gives that token. Raises ContextOverflowError."""
+    """Tokenize a text, in which a special token's text becomes that token. Raises ContextOverflowError."""
     if limit.truncated_side is None:
         check_size(tokenizer, (text,), limit.max_context, limit.param)
     return tuple(tokenizer.encode(limit_text(tokenizer, text, limit), add_special))
 
 
 def limit_text(tokenizer: TextTokenizer, text: str, limit: TextLimit) -> str:
-    """Return what may be tokenized of a text. Raises ContextOverflowError."""
+    """Apply `limit` to a text before it is tokenized: truncate it roughly, or raise ContextOverflowError."""
     return limit.apply(text, lambda piece: tokenizer.encode(piece, False))
 
 
 def tokenize_kept_part(
     tokenizer: TextTokenizer, text: str, kept_tokens: int, *, keeps_end: bool = False, add_special: bool = False
 ) -> list[int]:
-    """Tokenize all of a text, or enough for a cut to `kept_tokens`. The part grows, since spaces may give no tokens."""
+    """Tokenize only as much of a text as a truncation to `kept_tokens` needs. The caller truncates the result."""
     wanted_tokens = kept_tokens + _CUT_MARGIN_TOKENS
     limit = TextLimit(kept_tokens, truncated_side="left" if keeps_end else "right")
     part_chars = wanted_tokens * _TYPICAL_TOKEN_CHARS
@@ -102,7 +101,7 @@ def tokenize_kept_part(
         ids = tokenizer.encode(limit_text(tokenizer, part, limit), add_special)
         if len(ids) >= wanted_tokens or part_chars >= len(text):
             return ids
-        part_chars *= 2
+        part_chars *= 2  # the estimate was too low, as for a text with many spaces that give no tokens
 
 
 def check_size(tokenizer: ServingTokenizer, texts: Iterable[str], max_context: int, path: str) -> None:
@@ -131,9 +130,8 @@ def check_ids(tokenizer: TextTokenizer, ids: Sequence[int], path: str) -> Ids:
     for index, token_id in enumerate(ids):
         if not 0 <= token_id < tokenizer.vocab_size:
             id_path = f"{path}[{index}]"
-            raise bad_request(
-                f"{id_path}: {token_id} is no token id; they go from 0 to {tokenizer.vocab_size - 1}", id_path
-            )
+            message = f"{id_path}: {token_id} is no token id; they go from 0 to {tokenizer.vocab_size - 1}"
+            raise bad_request(message, id_path)
     return tuple(ids)
 
 

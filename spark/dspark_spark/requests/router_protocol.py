@@ -1,6 +1,6 @@
 """The protocol between `dspark router`, a load balancer, and the dspark servers behind it, its *replicas*.
 
-It lets the router *move* a stream: continue it on another replica, if its replica fails or drains. Both sides know the
+It lets the router *move* a stream: resume it on another replica, if its replica fails or drains. Both sides know the
 secret in the environment variable `SECRET_VARIABLE`.
 
 **Encryption.** The router opens each connection with `TLS_REQUEST`. After `TLS_ANSWER`, both ends start TLS with keys
@@ -8,19 +8,19 @@ that they derive from the secret. So a replica needs no second port, and direct 
 
 **Load.** The router reads `engine.load` in the replica's /ready, and sends `QUEUE_HEADER` with that request.
 
-**Weights.** A replica with `TARGET_VARIABLE` also tells the router that value and the time of its start. The router
-then compares its weights with those of the replicas that have the same value.
+**Weights.** A replica reports the model name in `TARGET_VARIABLE`, if that is set, and its start time. The router then
+checks that all replicas with that name have the same weights.
 
 **Journals.** The router adds `SECRET_HEADER` to each request. The replica then answers a stream with `JOURNAL_HEADER`,
-and ends each of its frames with one *entry*: a line that begins with a colon, like a comment of server-sent events.
-The router passes a frame on once its entry has arrived, and keeps the entries as the stream's *journal*. So the journal
-always describes exactly what the client has got.
+and ends the server-sent events of each delta (a *frame*) with one *entry*: a line in the form of an SSE comment. The
+router forwards a frame once its entry has arrived, and keeps the entries as the stream's *journal*. So the journal
+always describes exactly what the client has received.
 
 To move the stream, the router sends the request again, with the journal's lines appended to the body and their size in
-`JOURNAL_BYTES_HEADER`. A replica that knows nothing of journals finds that body invalid, and so cannot start over.
+`JOURNAL_BYTES_HEADER`. A replica without support for journals refuses that body, and so cannot restart the answer.
 
-Some entries are *notices*, which are not kept. They tell the router whether a request may be what has ended its
-replica. A moved stream reaches the engine only after the answer's headers, so an attempt without an answer has not run.
+Some entries are *notices*, which are not kept. From them the router knows whether a request was running when its
+replica crashed, and so may be the cause. A moved stream that has got no response headers has not reached the engine.
 
 The router needs to understand only the entries below. `dspark_spark.http.journal` defines all other entries.
 """
@@ -51,8 +51,7 @@ PING = b""
 END = b"end"
 """The entry after the last frame."""
 FAILURE = b"failure"
-"""The entry after an error event for which the replica is to blame. The client gets it only if the stream cannot move.
-"""
+"""The entry after an error event that is the replica's fault. The client sees it only if the stream cannot move."""
 DELTA_PREFIX = b"["
 """The beginning of each entry that adds tokens."""
 
@@ -65,7 +64,7 @@ RUNNING = b"running"
 HANDED_BACK = b"handed-back"
 """The notice in place of `FAILURE` if nothing crashed: the drain's time is over, or the context is too short."""
 BUSY = b"busy"
-"""The notice in place of status 503, as the whole answer to a moved stream whose headers have gone out already."""
+"""The notice that replaces status 503 for a moved stream, whose response headers have already been sent."""
 QUEUE_NOTICES = (WAITING, DRAINING, RUNNING)
 
 

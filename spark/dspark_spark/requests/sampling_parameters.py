@@ -1,8 +1,8 @@
 """Converts a validated request to the engine's `SamplingParams`, and to one `GenerateRequest` for each choice.
 
-It fills in the server's defaults, truncates the prompt if asked to, and fits `max_tokens` to the context that is left.
-The header `CAPPED_HEADER` tells a client that asked for more. Afterwards, prompt tokens + max_tokens <= context, and
-min_tokens <= max_tokens. A *lane* is the mode in which drafts are accepted, and `ratio` is rejection sampling.
+It fills in the server's defaults, truncates the prompt if asked to, and lowers `max_tokens` to the context that is
+left, which `CAPPED_HEADER` then reports. Afterwards, prompt tokens + max_tokens <= context, and min_tokens <=
+max_tokens. A *lane* is the mode in which drafts are accepted, and `ratio` is rejection sampling.
 """
 
 import math
@@ -24,9 +24,6 @@ CAPPED_HEADER = "x-dspark-max-tokens"
 MAX_LOGPROBS = 2**20
 
 
-_UNSIGNED = 2**64
-
-
 def sampling_params(
     fields: GenerationFields, tokenizer: ServingTokenizer, defaults: SamplingDefaults, route_max_tokens: int
 ) -> SamplingParams:
@@ -38,12 +35,13 @@ def sampling_params(
     allowed_ids = fields.allowed_token_ids
     n, best_of = fields.choice_counts()
     special_texts = tokenizer.special_texts if fields.skip_special_tokens is False else {}
+    default_max_tokens = min(route_max_tokens, defaults.max_tokens or route_max_tokens)
     params = SamplingParams(
         temperature=_value_or_default(fields.temperature, defaults.temperature),
         top_p=_value_or_default(fields.top_p, defaults.top_p),
         top_k=max(_value_or_default(fields.top_k, defaults.top_k), 0),
         min_p=_value_or_default(fields.min_p, defaults.min_p),
-        seed=_signed(fields.seed),
+        seed=_as_signed_seed(fields.seed),
         stop=tuple(fields.stops()) or defaults.stop,
         stop_token_ids=check_ids(tokenizer, fields.stop_token_ids or (), "stop_token_ids"),
         ignore_eos=bool(fields.ignore_eos),
@@ -55,10 +53,8 @@ def sampling_params(
         min_tokens=fields.min_tokens or 0,
         bad_words=word_sequences(tokenizer, fields.bad_words or ()),
         allowed_token_ids=None if allowed_ids is None else check_ids(tokenizer, allowed_ids, "allowed_token_ids"),
-        max_tokens=_value_or_default(
-            fields.asked_tokens(), min(route_max_tokens, defaults.max_tokens or route_max_tokens)
-        ),
-        logprobs=(fields.top_count() or 0) if best_of > n else fields.top_count(),
+        max_tokens=_value_or_default(fields.asked_tokens(), default_max_tokens),
+        logprobs=(fields.top_count() or 0) if best_of > n else fields.top_count(),  # `best_of` ranks by logprobs
         prompt_logprobs=fields.prompt_top_count(),
         logprob_token_ids=check_ids(tokenizer, fields.named_token_ids(), "logprob_token_ids"),
         include_stop_str_in_output=bool(fields.include_stop_str_in_output),
@@ -68,9 +64,9 @@ def sampling_params(
     return add_llama_cpp_samplers(params, fields, tokenizer)
 
 
-def _signed(seed: int | None) -> int | None:
+def _as_signed_seed(seed: int | None) -> int | None:
     """Reinterpret an unsigned 64-bit seed, which some clients send, as a signed one."""
-    return seed if seed is None or seed < _UNSIGNED // 2 else seed - _UNSIGNED
+    return seed if seed is None or seed < 2**63 else seed - 2**64
 
 
 def _require_a_first_token(params: SamplingParams, tokenizer: ServingTokenizer) -> None:
@@ -150,9 +146,9 @@ def _logprob_count(request: GenerateRequest) -> int:
 
 
 def max_prompt_tokens(params: SamplingParams, max_context: int, fixed: int = 0) -> int:
-    """Return the token budget of a prompt that is truncated to fit. `fixed` of its tokens cannot be cut.
+    """Return the token budget of a prompt that is truncated to fit. `fixed` counts its tokens that cannot be cut.
 
-    `max_tokens` is only a limit, which clients set as high as they may, so it must not crowd out the history.
+    Clients often set `max_tokens` as high as they may, so at most a quarter of the context is reserved for it.
     """
     reserve = min(params.max_tokens, max_context // 4, (max_context - fixed) // 2)
     return max(1, max_context - max(1, reserve, params.min_tokens))
@@ -166,12 +162,11 @@ def truncate_prompt(
     if kept_tokens is None:
         return prompt
     if fields.truncation_side == "right":
-        truncated_prompt = prompt.keep_first(
-            max_prompt_tokens(params, max_context) if kept_tokens == -1 else kept_tokens
-        )
+        kept_count = max_prompt_tokens(params, max_context) if kept_tokens == -1 else kept_tokens
+        truncated_prompt = prompt.keep_first(kept_count)
     elif kept_tokens == -1:
         prompt_budget = max_prompt_tokens(params, max_context)
-        # A cut that moved with every turn would spoil the prefix cache.
+        # Tokens are dropped in large steps, since a cut that moved with every turn would miss the prefix cache.
         step = max(1, min(max_context // 4, prompt_budget // 2))
         dropped_tokens = math.ceil((len(prompt.ids) - prompt_budget) / step) * step
         truncated_prompt = prompt.drop_first(max(0, dropped_tokens))
@@ -182,24 +177,22 @@ def truncate_prompt(
 
 
 def capped_headers(fields: GenerationFields, requests: Sequence[GenerateRequest]) -> dict[str, str]:
-    """The response header with the smallest budget that any choice got, if that is less than was requested."""
+    """Return the response header with the lowest `max_tokens` of any choice, if that is less than was requested."""
     requested_tokens = fields.asked_tokens()
     granted_tokens = min(request.params.max_tokens for request in requests)
-    return (
-        {CAPPED_HEADER: str(granted_tokens)}
-        if requested_tokens is not None and granted_tokens < requested_tokens
-        else {}
-    )
+    if requested_tokens is not None and granted_tokens < requested_tokens:
+        return {CAPPED_HEADER: str(granted_tokens)}
+    return {}
 
 
 def _value_or_default[Number: (int, float)](value: Number | None, default: Number) -> Number:
     return default if value is None else value
 
 
-def _fit_max_tokens(params: SamplingParams, max_context: int, prompt_count: int) -> SamplingParams:
-    free_tokens = max_context - prompt_count
+def _fit_max_tokens(params: SamplingParams, max_context: int, prompt_tokens: int) -> SamplingParams:
+    free_tokens = max_context - prompt_tokens
     if free_tokens < 1:
-        raise ContextOverflowError(prompt_count, max_context)
+        raise ContextOverflowError(prompt_tokens, max_context)
     max_tokens = min(params.max_tokens, free_tokens)
     if params.min_tokens > max_tokens:
         message = f"min_tokens: {params.min_tokens} is more than the {max_tokens} tokens that may be generated"

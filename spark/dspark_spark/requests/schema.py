@@ -1,9 +1,9 @@
 """The request bodies of OpenAI's routes and of the tokenizer's, as pydantic models.
 
-They have the types and ranges of every parameter that is honoured or accepted without effect. What they share with
-the other APIs is in `field_types`, `generation_fields` and `chat_fields`.
+They have the types and ranges of every parameter that is honoured or accepted without effect. What they share with the
+other APIs is in `field_types`, `generation_fields` and `chat_fields`.
 
-`optional(text)` declares a field that defaults to None, and an invalid value is answered with that text. `Switch` is an
+`optional(text)` declares a field that defaults to None, and whose error message is "give <text>". `Switch` is an
 optional boolean, `Text` an optional string, and `TopCount` a number of top logprobs.
 """
 
@@ -55,9 +55,8 @@ class ChatRequest(TemplateFields, ChoiceFields):
 
     def reasoning_token_limit(self) -> int | None:
         counts = [self.thinking_token_budget, self.reasoning_budget_tokens, self.thinking_budget_tokens]
-        counts += [
-            count for option in self.reasoning_options().values() for count in (option.budget_tokens, option.max_tokens)
-        ]
+        for option in self.reasoning_options().values():
+            counts += [option.budget_tokens, option.max_tokens]
         return next((count for count in counts if count is not None), None)
 
     def top_count(self) -> int | None:

@@ -28,31 +28,29 @@ class Constraint:
         try:
             return await engine.compile_grammar(self.spec)
         except GrammarError as error:
-            param = next(
-                (schema.name for schema in self.spec.schemas if str(error).startswith(f"{schema.name}: ")), self.param
-            )
+            schema_names = (schema.name for schema in self.spec.schemas)
+            param = next((name for name in schema_names if str(error).startswith(f"{name}: ")), self.param)
             reason = str(error).removeprefix(f"{param}: ")
             raise bad_request(f"{param}: cannot be enforced: {reason}", param, "invalid_grammar") from None
 
 
 def constraint_of(fields: GenerationFields) -> Constraint | None:
     """Return the request's constraint, if any. Raises ApiError 400 if it has more than one."""
-    constraints = list(_constraints(fields))
+    constraints = list(_list_constraints(fields))
     if len(constraints) > 1:
-        raise bad_request(
-            f"{constraints[1].param}: {constraints[0].param} is given too; keep one of them", constraints[1].param
-        )
+        first, second, *_ = constraints
+        raise bad_request(f"{second.param}: {first.param} is given too; keep one of them", second.param)
     if fields.structured_outputs is not None and not constraints:
         message = "structured_outputs: give one of json, json_object, regex, choice and grammar"
         raise bad_request(message, "structured_outputs")
     return constraints[0] if constraints else None
 
 
-def _constraints(fields: GenerationFields) -> Iterator[Constraint]:
+def _list_constraints(fields: GenerationFields) -> Iterator[Constraint]:
     structure = fields.structured_outputs or Structure()
     whitespace = structure.whitespace_pattern or fields.guided_whitespace_pattern
 
-    def of_schema(path: str, schema: dict[str, Any], strict: bool = False) -> Constraint:
+    def json_constraint(path: str, schema: dict[str, Any], strict: bool = False) -> Constraint:
         named_schema = Schema(path, schema_text(schema), strict, whitespace=whitespace)
         return Constraint(path, GrammarSpec("lark", "start: schema_0", schemas=(named_schema,)), schema)
 
@@ -60,7 +58,8 @@ def _constraints(fields: GenerationFields) -> Iterator[Constraint]:
         if format_type == "json_schema" and schema is None:
             raise bad_request(f"{path}: missing; give a JSON schema", path, "missing_parameter")
         if format_type != "text":  # some servers take a schema under the type json_object
-            yield of_schema(path, ANY_OBJECT if schema is None else schema, strict)
+            yield json_constraint(path, ANY_OBJECT if schema is None else schema, strict)
+    # Each item is (field path, grammar language, the field's value).
     constraint_fields: list[tuple[str, Any, object]] = [
         ("structured_outputs.json", "json_schema", structure.json_schema),
         ("structured_outputs.json_object", "json_schema", ANY_OBJECT if structure.json_object else None),
@@ -71,6 +70,6 @@ def _constraints(fields: GenerationFields) -> Iterator[Constraint]:
         constraint_fields.append((f"guided_{name}", name, getattr(fields, f"guided_{name}")))
     for path, language, value in constraint_fields:
         if isinstance(value, dict):
-            yield of_schema(path, value)
+            yield json_constraint(path, value)
         elif value is not None:
             yield Constraint(path, GrammarSpec(language, value if isinstance(value, str) else json.dumps(value)))

@@ -1,7 +1,7 @@
-"""Keeps a text that is far too long from being tokenized whole, which takes about 400 bytes for each token.
+"""Keeps a text that is far too long from being tokenized whole, which takes about 400 bytes of memory per token.
 
-A long text is first counted in pieces. The count only decides whether to go on: an accepted text is then tokenized
-whole, because the ids of its pieces would differ at their borders.
+The tokens of a long text are first counted in pieces. That count only decides whether to continue: an accepted text is
+then tokenized whole, because the ids of its pieces would differ at their borders.
 """
 
 from collections.abc import Callable, Sequence, Sized
@@ -22,26 +22,26 @@ Encode = Callable[[str], Sized]
 
 @dataclass(frozen=True, slots=True)
 class TextLimit:
-    """What becomes of a text that exceeds the context. `param` names it in a refusal."""
+    """The limit on one text before tokenization. `param` is the request field that an error names."""
 
     max_context: int
     param: str = "prompt"
     truncated_side: TruncationSide | None = None
-    """The side that the caller cuts off the tokens. A text of any length is then accepted."""
+    """The side from which the caller will truncate the tokens. If it is set, a text of any length is accepted."""
     counts_only: bool = False
     """Whether the client only asks for the tokens, as it does to learn by how much a text is too long."""
 
     @property
     def max_tokens(self) -> int:
-        """The most tokens that are made at once. The margin covers those that the borders of the pieces add."""
+        """The most tokens that one text may have. The margin covers the extra tokens at the borders of the pieces."""
         if self.truncated_side or self.counts_only:
             return max(MIN_WIDE_LIMIT_TOKENS, 2 * self.max_context)
         return max(MIN_LIMIT_TOKENS, self.max_context + self.max_context // 8)
 
-    def apply(self, text: str, encode: Encode, marks: Sequence[str] = ()) -> str:
-        """Return the text to tokenize. Raises ContextOverflowError, or cuts off what no prompt would keep.
+    def apply(self, text: str, encode: Encode, image_markers: Sequence[str] = ()) -> str:
+        """Return the text, or a part of it that is longer than any prompt. Raises ContextOverflowError.
 
-        The `marks` of images stay even in the part that is cut off, since their number is checked.
+        All `image_markers` are kept, even those of the part that is cut off, since the caller checks their number.
         """
         preparation.raise_if_cancelled()
         if len(text.encode("utf-8", "surrogatepass")) <= self.max_tokens:  # a token has at least one byte
@@ -58,6 +58,6 @@ class TextLimit:
             if self.truncated_side is None:
                 raise ContextOverflowError(token_count, self.max_context, self.param, is_lower_bound=True)
             kept_text = text[start:] if self.truncated_side == "left" else text[:end]
-            lost_marks = "".join(mark * (text.count(mark) - kept_text.count(mark)) for mark in marks)
-            return lost_marks + kept_text if self.truncated_side == "left" else kept_text + lost_marks
+            lost_markers = "".join(marker * (text.count(marker) - kept_text.count(marker)) for marker in image_markers)
+            return lost_markers + kept_text if self.truncated_side == "left" else kept_text + lost_markers
         return text

@@ -5,11 +5,11 @@ from itertools import groupby
 from typing import Any, Protocol
 
 APPENDED = "appended"
-"""The message key for what follows the content: texts, and ids of control tokens that the template leaves out."""
+"""The message key for a sequence of texts and special token ids that is appended to the message's content."""
 
 
 class TextTokenizer(Protocol):
-    """Text to ids. `encode` runs in worker threads, must be thread-safe and should let go of the interpreter's lock."""
+    """Converts text to token ids. `encode` runs in threads, so it must be thread-safe and should release the GIL."""
 
     @property
     def vocab_size(self) -> int:
@@ -27,7 +27,7 @@ class TextTokenizer(Protocol):
 
 
 class ServingTokenizer(TextTokenizer, Protocol):
-    """Text and chats to ids, and back. `encode_chat` runs in worker threads too."""
+    """Converts texts and chats to token ids, and ids back to text. `encode_chat` runs in threads too."""
 
     @property
     def eos_ids(self) -> tuple[int, ...]:
@@ -36,12 +36,12 @@ class ServingTokenizer(TextTokenizer, Protocol):
 
     @property
     def special_texts(self) -> Mapping[int, str]:
-        """How the special tokens are spelled, by id."""
+        """The text of each special token, by id."""
         ...
 
     @property
     def named_tokens(self) -> Mapping[str, Any]:
-        """The spellings of `eos_token`, `bos_token` and the like."""
+        """The texts of `eos_token`, `bos_token` and the like."""
         ...
 
     @property
@@ -59,7 +59,7 @@ class ServingTokenizer(TextTokenizer, Protocol):
         ...
 
     def encode_after(self, mark: str, text: str) -> list[int]:
-        """Return the ids of the control token `mark` and of `text`, whose control tokens count as plain text."""
+        """Return the ids of the special token `mark`, followed by `text`, in which special tokens count as text."""
         ...
 
     def decode_bytes(self, token_ids: Sequence[int]) -> bytes:
@@ -71,11 +71,8 @@ class ServingTokenizer(TextTokenizer, Protocol):
     ) -> list[int]:
         """Return the token ids of a conversation. Each message has `role` and `content`, and may have `APPENDED`.
 
-        A control token that is spelled in a message is tokenized as plain text.
-
-        `more` holds the variables of the template, and `continue_final_message`.
-
-        Raises ValueError when the template refuses the messages (for example roles that do not alternate).
+        The text of a special token inside a message is tokenized as plain text. `more` holds the template's variables,
+        and `continue_final_message`. Raises ValueError if the template refuses the messages.
         """
         ...
 
@@ -94,7 +91,7 @@ class ServingTokenizer(TextTokenizer, Protocol):
 
 
 def spelled(tokenizer: ServingTokenizer, ids: Sequence[int]) -> bytes:
-    """The text of the ids, special tokens included."""
+    """Decode the ids to bytes, including the texts of special tokens, which `decode_bytes` skips."""
     special = tokenizer.special_texts
     return b"".join(
         "".join(special[token] for token in run).encode() if is_special else tokenizer.decode_bytes(tuple(run))

@@ -97,7 +97,7 @@ def test_no_route_drops_a_field_of_another_that_changes_the_answer():
         *("cache_control", "prediction", "verbosity", "dspark_chat", "dspark_token_origins", "include"),
         *("include_reasoning", "return_progress", "return_token_ids", "return_tokens", "response_fields"),
     }
-    for_templates = {*refusals._OF_CHAT_APIS, "chat_template_kwargs"}
+    for_templates = {*refusals._CHAT_TEMPLATE_FIELDS, "chat_template_kwargs"}
     covered_by_model = {
         ChatRequest: {*refusals.CHAT},
         ResponseRequest: {*refusals.RESPONSE},

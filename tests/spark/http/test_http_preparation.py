@@ -19,7 +19,7 @@ from dspark_spark.requests.errors import ApiError, ContextOverflowError
 from dspark_spark.requests.text_limit import TextLimit
 from tests.spark.http.conftest import ByteChatTokenizer, ScriptedEngine
 
-MODELS = {path: shapes.request for path, shapes in openapi._SHAPES.items() if shapes.request}
+MODELS = {path: shapes.request for path, shapes in openapi._ROUTE_SCHEMAS.items() if shapes.request}
 
 
 def walk(value):

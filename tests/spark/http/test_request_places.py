@@ -39,13 +39,13 @@ def test_a_place_is_free_once_the_answer_is_complete(headers, more_body, expecte
     middleware = limits.RequestLimits(app, EndpointSettings(max_requests_per_key=1))
     asyncio.run(ask("/first"))
     assert statuses == expected_statuses
-    assert not middleware._running
+    assert not middleware._running_by_caller
 
 
 def test_a_request_gets_the_place_of_a_stream_that_its_client_has_just_closed(monkeypatch):
     monkeypatch.setattr(limits, "access_record", lambda scope: {"key": "alpha"})
     monkeypatch.setattr(limits, "find_journal", lambda scope: None)
-    monkeypatch.setattr(limits, "_PLACE_WAIT_S", 60)
+    monkeypatch.setattr(limits, "_CONCURRENCY_WAIT_S", 60)
     served_paths = []
 
     async def app(scope, receive, send):

@@ -1,1 +1,1 @@
-"""POST /v1/messages: the chat route's work under the names of Anthropic's Messages API."""
+"""POST /v1/messages: chat completions in the format of Anthropic's Messages API."""

@@ -76,13 +76,13 @@ class MessageReply:
 
     def __init__(self, head: ReplyHead, streams: bool, output_spec: OutputSpec) -> None:
         self._head = head
-        self._streams = streams
+        self._is_streaming = streams
         self._parser = OutputParser(output_spec)
         self._message = MessageObject(id=head.id, model=head.model)
         self._has_begun = False
 
     def opening(self) -> bytes:
-        """Nothing: the first event has the prompt's counts, which come with the first delta."""
+        """Send nothing yet: `message_start` needs the count of cached tokens, which comes with the first delta."""
         return b""
 
     def events(self, state: ChoiceState, delta: Delta) -> bytes:
@@ -91,17 +91,20 @@ class MessageReply:
             self._has_begun = True
             self._message.usage = _usage([state])
             events = self._event("message_start", message=self._message)
-        reasoning, text, call_pieces = self._parser.read(delta)
+        reasoning, text, call_deltas = self._parser.read(delta)
         for block_class, text_field, new_text in ((ThinkingBlock, "thinking", reasoning), (TextBlock, "text", text)):
             if new_text:
                 content = self._message.content
-                events += b"" if content and isinstance(content[-1], block_class) else self._begin(block_class())
+                if not (content and isinstance(content[-1], block_class)):
+                    events += self._begin_block(block_class())
                 setattr(content[-1], text_field, getattr(content[-1], text_field) + new_text)
                 events += self._block_event("delta", delta={"type": f"{text_field}_delta", text_field: new_text})
-        for piece in call_pieces:
-            if piece.is_first:
-                events += self._begin(ToolUseBlock(self._head.derive_call_id(piece.call), piece.call.name))
-            events += self._block_event("delta", delta={"type": "input_json_delta", "partial_json": piece.arguments})
+        for call_delta in call_deltas:
+            if call_delta.is_first:
+                call_id = self._head.derive_call_id(call_delta.call)
+                events += self._begin_block(ToolUseBlock(call_id, call_delta.call.name))
+            json_delta = {"type": "input_json_delta", "partial_json": call_delta.arguments}
+            events += self._block_event("delta", delta=json_delta)
         return events
 
     def heartbeat(self, choices: Sequence[ChoiceState]) -> bytes:
@@ -120,14 +123,14 @@ class MessageReply:
         message.metrics = metrics_of(choices, self._head.depth)
         stop_fields = {"stop_reason": message.stop_reason, "stop_sequence": message.stop_sequence}
         events = self._block_event("stop") if message.content else b""
-        return (
-            events + self._event("message_delta", delta=stop_fields, usage=message.usage) + self._event("message_stop")
-        )
+        events += self._event("message_delta", delta=stop_fields, usage=message.usage)
+        return events + self._event("message_stop")
 
     def failure(self, error: ApiError) -> bytes:
         return b"event: error\n" + event(error.anthropic_body)
 
     def whole(self, choices: Sequence[ChoiceState]) -> MessageObject:
+        # Replaying the output as one delta builds the message. The events themselves are not needed.
         self.events(choices[0], choices[0].as_one_delta())
         self.closing(choices)
         blocks = [block for block in self._message.content if isinstance(block, ToolUseBlock)]
@@ -135,7 +138,7 @@ class MessageReply:
             block.input = arguments_of(call.arguments)
         return self._message
 
-    def _begin(self, block: TextBlock | ThinkingBlock | ToolUseBlock) -> bytes:
+    def _begin_block(self, block: TextBlock | ThinkingBlock | ToolUseBlock) -> bytes:
         events = self._block_event("stop") if self._message.content else b""
         self._message.content.append(block)
         return events + self._block_event("start", content_block=block)
@@ -144,7 +147,7 @@ class MessageReply:
         return self._event(f"content_block_{event_suffix}", index=len(self._message.content) - 1, **fields)
 
     def _event(self, event_type: str, **fields: object) -> bytes:
-        return f"event: {event_type}\n".encode() + event({"type": event_type, **fields}) if self._streams else b""
+        return f"event: {event_type}\n".encode() + event({"type": event_type, **fields}) if self._is_streaming else b""
 
 
 def _usage(choices: Sequence[ChoiceState]) -> MessageUsage:

@@ -1,8 +1,8 @@
 """The bodies of Anthropic's POST /v1/messages and /v1/messages/count_tokens, and their conversion to a `Conversation`.
 
 `Conversation` is the form that all chat APIs share. In the pydantic models, `optional(text)` declares a field that
-defaults to None, and an invalid value is answered with that text. `Switch` is an optional boolean. `Absent` is another
-API's field, which is refused because ignoring it would change the answer.
+defaults to None, and whose error message is "give <text>". `Switch` is an optional boolean. `Absent` is another API's
+field, which is refused because ignoring it would change the answer.
 """
 
 from collections.abc import Sequence
@@ -166,22 +166,23 @@ class CountRequest(StrictModel):
         `image_refusal` says why the server takes no images, and is None if it does.
         """
         toolbox = Toolbox()
-        message_toolbox = Toolbox()
-        media = MediaReader(message_toolbox.ignored_fields, image_refusal, is_new=True)
+        toolbox_of_messages = Toolbox()
+        media = MediaReader(toolbox_of_messages.ignored_fields, image_refusal, is_new=True)
         for index, tool in enumerate(self.tools or ()):
             _add_tool(toolbox, tool, f"tools[{index}]")
-        messages = _normalize_blocks("system", self.system, "system", message_toolbox, media) if self.system else []
+        messages = _normalize_blocks("system", self.system, "system", toolbox_of_messages, media) if self.system else []
         new_indices = self._find_new_turns()
         # Messages of one role that follow each other are one turn in this API.
         for _, same_role_turns in groupby(enumerate(self._clear_expired_text()), lambda numbered: numbered[1].role):
             parts = []
             for index, turn in same_role_turns:
-                parts += _normalize_turn(turn, index, message_toolbox, media.for_message(is_new=index in new_indices))
+                parts += _normalize_turn(
+                    turn, index, toolbox_of_messages, media.for_message(is_new=index in new_indices)
+                )
             messages += sorted(parts, key=lambda part: part["role"] != "tool")
-        messages = merge_adjacent(
-            require_field(messages or None, "messages", "a message with text"), ("system", "user", "assistant")
-        )
-        toolbox.update(message_toolbox)
+        messages = require_field(messages or None, "messages", "a message with text")
+        messages = merge_adjacent(messages, ("system", "user", "assistant"))
+        toolbox.update(toolbox_of_messages)
         withdrawn_names = self._find_withdrawn_tools()
         toolbox.tools = [tool for tool in toolbox.tools if tool.name not in withdrawn_names]
         choice = self.tool_choice or MessageToolChoice(type="auto")
@@ -190,7 +191,7 @@ class CountRequest(StrictModel):
         continues = messages[-1]["role"] == "assistant" and "tool_calls" not in messages[-1]
         answer_format = self.requested_format()[1]
         effort_path, effort = self._find_effort()
-        requested_by_path = {"thinking": enable_reasoning and not parses_reasoning, effort_path: effort}
+        may_be_ignored = {"thinking": enable_reasoning and not parses_reasoning, effort_path: effort}
         return Conversation(
             messages,
             toolbox.select(_TOOL_CHOICE_MODES[choice.type], [choice.name] if choice.type == "tool" else None, parallel),
@@ -199,7 +200,7 @@ class CountRequest(StrictModel):
             continues=continues,
             enable_reasoning=enable_reasoning,
             answer_schema=answer_format.json_schema if answer_format else None,
-            ignored_fields=[*toolbox.ignored_fields, *(path for path, value in requested_by_path.items() if value)],
+            ignored_fields=[*toolbox.ignored_fields, *(path for path, value in may_be_ignored.items() if value)],
             effort=(effort_path, effort),
             image_parts=media.images,
         )
@@ -232,10 +233,10 @@ class CountRequest(StrictModel):
         return {name for name, change in last_changes.items() if change == "tool_removal"}
 
     def _find_new_turns(self) -> set[int]:
-        """Return the indices of the turns in which a part that the model cannot take is refused.
+        """Return the indices of the turns in which a part that the model cannot take is an error, and not a note.
 
-        There are none after the first answer. Clients of this API join a message that was refused with the next, so
-        such a part would never become history.
+        There are none after the first answer. Clients of this API merge a refused message with the next one, so such a
+        part would stay in the newest message and fail every later request.
         """
         roles = [turn.role for turn in self.messages]
         indices = find_new_messages(roles, continues=True)
@@ -285,9 +286,8 @@ def _normalize_turn(turn: Turn, index: int, toolbox: Toolbox, media: MediaReader
     if turn.role == "system":
         messages = _normalize_blocks(turn.role, turn.content or (), path, toolbox, media)
         return [message for message in messages if message["content"]]
-    messages = _normalize_blocks(
-        turn.role, require_field(turn.content, path, _BLOCKS_DESCRIPTION), path, toolbox, media
-    )
+    blocks = require_field(turn.content, path, _BLOCKS_DESCRIPTION)
+    messages = _normalize_blocks(turn.role, blocks, path, toolbox, media)
     messages[-1]["content"] = attachments + messages[-1]["content"]
     return messages
 
@@ -303,7 +303,7 @@ def _normalize_blocks(
     texts = []
     reasoning_parts = []
     calls = []
-    # Agents also put what a tool has read, such as a PDF, next to its result.
+    # Agents put a file that a tool has read, such as a PDF, beside its result. The user cannot correct that part.
     if any(block.type == "tool_result" for block in blocks):
         media = media.for_message(is_new=False)
     for index, block in enumerate(blocks):
@@ -315,9 +315,8 @@ def _normalize_blocks(
         elif block.type == "text":
             texts.append(require_field(block.text, f"{block_path}.text"))
         elif role != ("user" if block.type == "tool_result" else "assistant"):
-            raise bad_request(
-                f"{block_path}.type: a {block.type} block does not belong to the role {role}", f"{block_path}.type"
-            )
+            type_path = f"{block_path}.type"
+            raise bad_request(f"{type_path}: a {block.type} block does not belong to the role {role}", type_path)
         elif block.type == "tool_result":
             result = plain_result(block.tool_use_id, block.content, f"{block_path}.content", media)
             result["content"] = f"Error: {result['content']}" if block.is_error else result["content"]

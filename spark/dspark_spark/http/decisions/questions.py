@@ -26,8 +26,6 @@ _YES_AND_NO = ("Yes", "No")
 
 
 class QuestionType(Enum):
-    """What a question asks for."""
-
     PREDICATE = auto()
     """Whether something holds. Its two options are the descriptions of true and of false, which may be empty."""
     CHOICE = auto()
@@ -55,14 +53,14 @@ def describe_option(name: str, description: str | None) -> str:
 
 def label_options(tokenizer: ServingTokenizer, question: ParsedQuestion) -> dict[str, Ids]:
     """Return the label of each option, with the tokens that spell it. Raises ApiError 400 if labels run out."""
-    spellings = _find_spellings(tokenizer)
-    if question.type is QuestionType.PREDICATE and all(word in spellings for word in _YES_AND_NO):
-        return {word: spellings[word] for word in _YES_AND_NO}
-    labels = [label for label in (*_LETTERS, *_LETTER_PAIRS) if label in spellings]
+    ids_by_label = _find_label_ids(tokenizer)
+    if question.type is QuestionType.PREDICATE and all(word in ids_by_label for word in _YES_AND_NO):
+        return {word: ids_by_label[word] for word in _YES_AND_NO}
+    labels = [label for label in (*_LETTERS, *_LETTER_PAIRS) if label in ids_by_label]
     if len(labels) < len(question.options):
         message = f"{question.path}: give at most {len(labels)} options, since this model has tokens for no more labels"
         raise bad_request(message, question.path)
-    return {label: spellings[label] for label in labels[: len(question.options)]}
+    return {label: ids_by_label[label] for label in labels[: len(question.options)]}
 
 
 def write_question(input_text: str, question: ParsedQuestion, labels: Sequence[str]) -> str:
@@ -81,19 +79,19 @@ def write_question(input_text: str, question: ParsedQuestion, labels: Sequence[s
 
 
 @functools.lru_cache(maxsize=4)
-def _find_spellings(tokenizer: ServingTokenizer) -> Mapping[str, Ids]:
-    """Return the labels that are single tokens, each with the tokens that spell it.
+def _find_label_ids(tokenizer: ServingTokenizer) -> Mapping[str, Ids]:
+    """Return the labels that are single tokens, each with the ids of its variants.
 
-    A label is spelled with and without a leading space, and a word also in lower case. A pair of letters counts only
-    with the space that follows the answer's prefix.
+    The variants are with and without a leading space, and for a word also in lower case. A pair of letters counts only
+    with a leading space, which is how it follows "Answer:".
     """
     label_by_text = {f" {pair}": pair for pair in _LETTER_PAIRS}
     for space in ("", " "):
         label_by_text |= {space + letter: letter for letter in _LETTERS}
         label_by_text |= {space + text: word for word in _YES_AND_NO for text in (word, word.lower())}
     label_by_piece = {text.encode(): label for text, label in label_by_text.items()}
-    spellings: dict[str, Ids] = {}
+    ids_by_label: dict[str, Ids] = {}
     for token in range(tokenizer.vocab_size):
         if label := label_by_piece.get(tokenizer.decode_bytes((token,))):
-            spellings[label] = (*spellings.get(label, ()), token)
-    return spellings
+            ids_by_label[label] = (*ids_by_label.get(label, ()), token)
+    return ids_by_label

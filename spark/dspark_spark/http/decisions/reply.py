@@ -95,7 +95,7 @@ class SystemOneDecision(Struct):
 
 
 def build_decision(fields: DecisionRequest, model: str, readings: LabelReadings) -> Decision:
-    answers = list(map(_answer, fields.questions, readings.probabilities, strict=True))
+    answers = list(map(_answer_question, fields.questions, readings.probabilities, strict=True))
     return Decision(model, answers, _count_usage(readings))
 
 
@@ -104,7 +104,9 @@ def build_system_one(fields: SystemOneRequest, model: str, readings: LabelReadin
     return SystemOneDecision(model, dict(zip(fields.questions, answers, strict=True)), _count_usage(readings))
 
 
-def _answer(question: DecisionQuestion, probabilities: list[float]) -> PredicateAnswer | ChoiceAnswer | ScoreAnswer:
+def _answer_question(
+    question: DecisionQuestion, probabilities: list[float]
+) -> PredicateAnswer | ChoiceAnswer | ScoreAnswer:
     if question.choices:
         values = [choice.value for choice in question.choices]
         options = list(map(ChoiceProbability, values, probabilities, strict=True))

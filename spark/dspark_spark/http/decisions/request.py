@@ -2,7 +2,7 @@
 
 Both ask multiple-choice questions about an input, and get probabilities instead of text. A question is a *predicate*
 (true or false, which TypeSafe calls a *noul*), a *choice* among options, or a *score* on a scale of levels.
-`optional(text)` declares a field that defaults to None, and an invalid value is answered with that text.
+`optional(text)` declares a field that defaults to None, and whose error message is "give <text>".
 """
 
 import json
@@ -28,6 +28,7 @@ from dspark_spark.requests.schema import LabelFields
 
 _ONLY_TEXT_QUESTIONS = "a question is text: send images with the input"
 _OPTION_COUNT = f"2 to {MAX_OPTIONS}"
+_UNDESCRIBED_TRUE_AND_FALSE = ("", "")
 _String = Annotated[str, Field(description="a string")]
 _TextOrJson = Annotated[
     SkipValidation[str | dict[str, Any] | list[Any]], Field(description="a string, an object or an array")
@@ -99,11 +100,10 @@ class DecisionQuestion(StrictModel):
         instructions = _read_content("user", self.instructions, f"{path}.instructions", media)
         for field_name, question_type in (("choices", "choice"), ("levels", "score")):
             if getattr(self, field_name) is not None and self.type != question_type:
-                raise bad_request(
-                    f'{path}.{field_name}: only allowed with the type "{question_type}"', f"{path}.{field_name}"
-                )
+                field_path = f"{path}.{field_name}"
+                raise bad_request(f'{field_path}: only allowed with the type "{question_type}"', field_path)
         if self.type == "predicate":
-            return ParsedQuestion(QuestionType.PREDICATE, path, instructions, ("", ""))
+            return ParsedQuestion(QuestionType.PREDICATE, path, instructions, _UNDESCRIBED_TRUE_AND_FALSE)
         if self.type == "choice":
             return ParsedQuestion(QuestionType.CHOICE, path, instructions, self._read_choices(f"{path}.choices"))
         levels = require_field(self.levels, f"{path}.levels", f"{_OPTION_COUNT} objects, each with a label")
@@ -146,7 +146,7 @@ class DecisionRequest(LabelFields):
     safety_identifier: object = None
 
     def read_input(self, media: MediaReader) -> str:
-        """Return the input as one text. A conversation becomes a transcript, which the model judges from outside."""
+        """Return the input as one text. A conversation becomes a transcript, so that the model does not continue it."""
         items = [item.read(f"input[{index}]", media) for index, item in enumerate(self.input)]
         if len(items) == 1 and items[0][0] == "user":
             return items[0][1]
@@ -172,7 +172,7 @@ class SystemOneQuestion(StrictModel):
         instructions = _write_text(require_field(self.instructions, f"{path}.instructions", "the question"))
         match self.type, self.criteria:
             case "noul", None:
-                return ParsedQuestion(QuestionType.PREDICATE, path, instructions, ("", ""))
+                return ParsedQuestion(QuestionType.PREDICATE, path, instructions, _UNDESCRIBED_TRUE_AND_FALSE)
             case "noul", dict(criteria) if criteria.keys() <= {"true", "false"}:
                 options = [_write_text(criteria.get(key)) for key in ("true", "false")]
                 return ParsedQuestion(QuestionType.PREDICATE, path, instructions, options)

@@ -49,9 +49,9 @@ class DecisionRoutes:
         input_param: str,
         build_reply: Callable[[Fields, str, LabelReadings], object],
     ) -> Response:
-        labels = self.labels
-        model = labels.admit(fields)
-        if labels.settings.readout.relevance_token_ids:  # its template would leave the question out
+        label_reader = self.labels
+        model = label_reader.admit(fields)
+        if label_reader.settings.readout.relevance_token_ids:  # a reranker's template would leave the question out
             message = f"decisions need a chat model, and {model!r} is a reranker; ask /v1/rerank"
             raise ApiError(404, message, code="unsupported_route")
         media = MediaReader(image_refusal=self.images.refusal, is_new=True)
@@ -64,17 +64,19 @@ class DecisionRoutes:
             ignored_fields=media.ignored_fields,
             image_parts=media.images,
         )
-        shared_input = await self.images.prepare(request, shared_input, fields.cache_salt, labels.engine.max_context)
+        max_context = label_reader.engine.max_context
+        shared_input = await self.images.prepare(request, shared_input, fields.cache_salt, max_context)
 
         def build_prompt(index: int) -> LabelledPrompt:
-            ids_by_label = label_options(labels.tokenizer, questions[index])
+            ids_by_label = label_options(label_reader.tokenizer, questions[index])
             text = write_question(shared_input.messages[0]["content"], questions[index], list(ids_by_label))
             conversation = replace(shared_input, messages=[{"role": "user", "content": text}])
-            prompt = labels.render(conversation, begins_answer=True)
-            if len(prompt.ids) >= labels.engine.max_context:
-                raise ContextOverflowError(len(prompt.ids), labels.engine.max_context, input_param)
+            prompt = label_reader.render(conversation, begins_answer=True)
+            if len(prompt.ids) >= max_context:
+                raise ContextOverflowError(len(prompt.ids), max_context, input_param)
             return LabelledPrompt(prompt, list(ids_by_label.values()))
 
-        readings = await labels.read(request, fields, [question.text_length for question in questions], build_prompt)
+        text_lengths = [question.text_length for question in questions]
+        readings = await label_reader.read(request, fields, text_lengths, build_prompt)
         body = {} if readings is None else await preparation.run_if_large(build_reply, fields, model, readings)
         return json_response(body, headers=await ignored_headers(fields, shared_input.ignored_fields))

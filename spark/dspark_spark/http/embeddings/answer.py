@@ -17,8 +17,8 @@ def build_answer(
 ) -> EmbeddingList:
     """Return the answer, with its vectors already encoded. Raises ApiError 500 for one that is not finite."""
     vectors = vectors[:, : fields.dimensions]
-    if len(broken := np.flatnonzero(~np.isfinite(vectors).all(axis=1))):
-        raise engine_error(f"the vector of input[{broken[0]}] is not finite; the model's file may be damaged")
+    if len(non_finite_rows := np.flatnonzero(~np.isfinite(vectors).all(axis=1))):
+        raise engine_error(f"the vector of input[{non_finite_rows[0]}] is not finite; the model's file may be damaged")
     data = [
         Embedding(index=index, embedding=_encode(vector, fields.encoding_format))
         for index, vector in enumerate(_normalize(vectors) if is_normalized else vectors)

@@ -1,7 +1,7 @@
 """Converts the `input` of an embedding request to token ids.
 
-Invariants: an input is cut only on request, token ids that may be another tokenizer's get no vector, and each error
-names the input that caused it.
+An input is truncated only on request. Token ids that may come from another tokenizer are refused. Each error names the
+input that caused it. `preparation` runs the CPU work on a thread, so that it does not block the event loop.
 """
 
 from collections.abc import Iterator, Sequence
@@ -26,11 +26,11 @@ from dspark_spark.requests.schema import EmbeddingRequest
 from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import TextTokenizer
 
-_SLICE_TOKENS = 8192
-"""The tokens after which a request gives its thread back, so that others get it, and a cancellation takes effect."""
-_QUERY_CHARS = 256
+_TOKENS_PER_SLICE = 8192
+"""The tokens that are read in one call on a thread. Between calls, other requests and cancellations get their turn."""
+_MAX_CHARS_ON_EVENT_LOOP = 256
 """The length up to which a single text is tokenized on the event loop, which is faster than switching threads."""
-_SEND_TEXTS = (
+_SEND_TEXTS_ADVICE = (
     "Send texts instead. LangChain's OpenAIEmbeddings sends OpenAI's token ids unless you set "
     "check_embedding_ctx_length=False."
 )
@@ -45,7 +45,7 @@ class _Truncation:
 
 
 class InputReader:
-    """Reads the inputs of one model's requests. With `auto_truncate`, it cuts what exceeds `max_context` unasked."""
+    """Tokenizes one model's inputs. With `auto_truncate`, it truncates to `max_context` even if not requested."""
 
     def __init__(self, tokenizer: TextTokenizer, max_inputs: int, max_context: int, auto_truncate: bool) -> None:
         self._tokenizer = tokenizer
@@ -61,7 +61,7 @@ class InputReader:
         unread_inputs = iter(inputs_with_paths)
         add_special = fields.add_special_tokens is not False
         _, first_item = inputs_with_paths[0]
-        if len(inputs_with_paths) == 1 and isinstance(first_item, str) and len(first_item) <= _QUERY_CHARS:
+        if len(inputs_with_paths) == 1 and isinstance(first_item, str) and len(first_item) <= _MAX_CHARS_ON_EVENT_LOOP:
             return self._read_slice(unread_inputs, truncation, add_special)
         inputs: list[TokenIds] = []
         while len(inputs) < len(inputs_with_paths):
@@ -73,7 +73,7 @@ class InputReader:
         if asked_tokens is None and not self._auto_truncate:
             return None
         keeps_end = fields.truncation_side == "left"
-        if asked_tokens is None or asked_tokens == -1:
+        if asked_tokens is None or asked_tokens == -1:  # -1 asks for as many tokens as fit
             return _Truncation(self._max_context, keeps_end)
         if asked_tokens <= self._special_tokens.count:
             message = (
@@ -91,7 +91,7 @@ class InputReader:
         for path, item in unread_inputs:
             inputs.append(self._read_input(item, path, truncation, add_special))
             token_count += len(inputs[-1])
-            if token_count >= _SLICE_TOKENS:
+            if token_count >= _TOKENS_PER_SLICE:
                 break
         return inputs
 
@@ -103,8 +103,8 @@ class InputReader:
         elif isinstance(item, str):
             ids = tokenize_text(self._tokenizer, item, TextLimit(self._max_context, path), add_special)
         elif isinstance(item, list) and all_ints(item):
-            # This precedes the check of the length, whose advice would not help with foreign ids.
-            self._check_own_ids(not_empty(item, path), path, needs_special=add_special)
+            # This precedes the check of the length, whose error would give the wrong advice for foreign ids.
+            self._refuse_foreign_ids(not_empty(item, path), path, needs_special=add_special)
             ids = item
         else:
             raise bad_request(f"{path}: give a text or a non-empty list of token ids", path)
@@ -114,26 +114,26 @@ class InputReader:
             raise _explain_overflow(path, f"{len(ids)} tokens", self._max_context)
         return np.array(not_empty(ids, path), np.int32)
 
-    def _check_own_ids(self, ids: Sequence[int], path: str, *, needs_special: bool) -> None:
-        """Raise ApiError 400 for ids that may be another tokenizer's.
+    def _refuse_foreign_ids(self, ids: Sequence[int], path: str, *, needs_special: bool) -> None:
+        """Raise ApiError 400 for ids that may come from another tokenizer.
 
-        Only the model's special tokens show where ids come from. With `needs_special`, ids without them are refused.
-        A client vouches for such ids by sending `add_special_tokens: false`.
+        Only the model's special tokens, such as [CLS], show where ids come from. With `needs_special`, ids without them
+        are refused. A client can skip that check by sending `add_special_tokens: false`.
         """
         try:
             check_ids(self._tokenizer, ids, path)
         except ApiError as error:
-            message = f"{error}. The ids must be this model's own. {_SEND_TEXTS}"
+            message = f"{error}. The ids must be this model's own. {_SEND_TEXTS_ADVICE}"
             raise bad_request(message, error.body.error.param) from None
         if needs_special and not self._special_tokens.are_in(ids):
             message = (
                 f"{path}: no special token shows that these ids are this model's, and another tokenizer's would give "
-                f"noise. {_SEND_TEXTS} If they are this model's own, send add_special_tokens: false."
+                f"noise. {_SEND_TEXTS_ADVICE} If they are this model's own, send add_special_tokens: false."
             )
             raise bad_request(message, path)
 
     def _truncate(self, ids: list[int], truncation: _Truncation) -> list[int]:
-        """Cut between the special tokens, which must stay because CLS and last pooling read them."""
+        """Truncate the text between the special tokens, which CLS and last-token pooling need."""
         special = self._special_tokens.find_in(ids)
         content = ids[len(special.prefix) : len(ids) - len(special.suffix)]
         kept_count = max(truncation.max_tokens - special.count, 1)

@@ -63,20 +63,20 @@ def build_app(
 
 
 class _Interruption:
-    """Cancels a request's work when the server's drain ends."""
+    """Cancels a request's task when the server's grace period for shutdown ends."""
 
-    def __init__(self, work: asyncio.Task[Response]) -> None:
+    def __init__(self, task: asyncio.Task[Response]) -> None:
         self.has_happened = False
-        self._work = work
+        self._task = task
 
     def interrupt(self) -> None:
         self.has_happened = True
-        self._work.cancel()
+        self._task.cancel()
 
 
 @dataclass(frozen=True, slots=True)
 class EncoderRoutes(StatusRoutes):
-    """What the routes of an embedding model and of a cross-encoder share."""
+    """The routes and helpers that an embedding model and a cross-encoder share."""
 
     engine: EmbeddingEngine
 
@@ -96,18 +96,18 @@ class EncoderRoutes(StatusRoutes):
         return ENCODER_ARCHITECTURES[self.kind]
 
     async def _answer_until_shutdown(self, request: Request, answer: Coroutine[Any, Any, Response]) -> Response:
-        work = asyncio.create_task(answer)
-        interruption = _Interruption(work)
+        task = asyncio.create_task(answer)
+        interruption = _Interruption(task)
         interrupt_at_shutdown(request.scope, interruption)
         try:
-            return await work
+            return await task
         except asyncio.CancelledError:
             if interruption.has_happened:
                 raise explain_shutdown(self.settings.retry_after_s) from None
             raise
 
     async def _await_engine(self, computation: Awaitable[Vectors]) -> Vectors:
-        """Return the engine's result, and count how the request has ended. Raises ApiError 500."""
+        """Return the engine's result, and record the finish reason in the metrics. Raises ApiError 500."""
         started_s = time.monotonic()
         try:
             vectors = await computation

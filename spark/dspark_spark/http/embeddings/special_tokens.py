@@ -15,14 +15,14 @@ class SpecialTokens:
 
     @classmethod
     def of(cls, tokenizer: TextTokenizer) -> SpecialTokens:
-        """Find them by tokenizing a text with and without them."""
-        plain = tokenizer.encode("a", False)
-        whole = tokenizer.encode("a", True)
-        start = whole.index(plain[0]) if plain else len(whole)
-        return cls(whole[:start], whole[start + len(plain) :])
+        """Find the special tokens by tokenizing a text with and without them."""
+        ids_without_special = tokenizer.encode("a", False)
+        ids_with_special = tokenizer.encode("a", True)
+        start = ids_with_special.index(ids_without_special[0]) if ids_without_special else len(ids_with_special)
+        return cls(ids_with_special[:start], ids_with_special[start + len(ids_without_special) :])
 
     def find_in(self, ids: Sequence[int]) -> SpecialTokens:
-        """Return those of the two lists that `ids` begin and end with."""
+        """Return a copy that keeps the prefix only if `ids` begin with it, and the suffix only if they end with it."""
         prefix = self.prefix if list(ids[: len(self.prefix)]) == self.prefix else []
         suffix = self.suffix if list(ids[len(ids) - len(self.suffix) :]) == self.suffix else []
         return SpecialTokens(prefix, suffix)

@@ -21,7 +21,7 @@ from dspark_spark.requests.tokenizer import ServingTokenizer, spelled
 NO_FIM_TOKENS = "this model has no tokens to fill in the middle; serve one that has, such as Granite or Qwen2.5-Coder"
 
 
-class _Form(NamedTuple):
+class _FimMarkers(NamedTuple):
     """The FIM tokens before the prefix, the suffix and the middle. Without `middle`, the suffix comes first."""
 
     prefix: str
@@ -29,30 +29,29 @@ class _Form(NamedTuple):
     middle: str = ""
 
 
-_FORMS = (
-    _Form("<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>"),  # Granite 4, Qwen, CodeGemma
-    _Form("<fim_prefix>", "<fim_suffix>", "<fim_middle>"),  # Granite 3
-    _Form(*(f"<\uff5cfim\u2581{name}\uff5c>" for name in ("begin", "hole", "end"))),  # DeepSeek-Coder
-    _Form("[PREFIX]", "[SUFFIX]"),  # Codestral
+_KNOWN_MARKERS = (
+    _FimMarkers("<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>"),  # Granite 4, Qwen, CodeGemma
+    _FimMarkers("<fim_prefix>", "<fim_suffix>", "<fim_middle>"),  # Granite 3
+    _FimMarkers(*(f"<\uff5cfim\u2581{name}\uff5c>" for name in ("begin", "hole", "end"))),  # DeepSeek-Coder
+    _FimMarkers("[PREFIX]", "[SUFFIX]"),  # Codestral
 )
 _FILE_MARKERS = ("<|file_sep|>", "<|file_separator|>", "<file_sep>", "<|filename|>", "<filename>")
-_ENDS = ("<|fim_pad|>", "<fim_pad>", "<|repo_name|>", "<|reponame|>", "<reponame>", "<|endoftext|>")
+_STOP_MARKERS = ("<|fim_pad|>", "<fim_pad>", "<|repo_name|>", "<|reponame|>", "<reponame>", "<|endoftext|>")
 """Further stop tokens, which follow a document in training. An instruct model may not list them as EOS."""
 
 Files = Sequence[tuple[str, str]]
-"""Names and texts of other code, the most important last."""
+"""The (name, text) of other source files that give context, with the most important last."""
 
 
 @dataclass(frozen=True, slots=True)
 class FimTokens:
     """The FIM tokens of one model.
 
-    `file` is the token before a file's name, or empty. `ends` are the stop tokens, the first of which is the prefix
-    token.
+    `file` is the token before a file's name, or empty. `ends` are the ids of the stop tokens, with `form.prefix` first.
     """
 
     tokenizer: ServingTokenizer
-    form: _Form
+    form: _FimMarkers
     file: str
     ends: Ids
 
@@ -71,33 +70,34 @@ class FimTokens:
     ) -> Iterator[tuple[Ids, bool]]:
         """Yield the prompt for each prefix, and whether it was truncated to fit into `budget` tokens.
 
-        Whole files are dropped first, then the text farthest from the gap. The suffix can claim a quarter of the
-        budget. With `in_steps`, a prefix loses up to another quarter, so that its start stays the same while the user
-        types.
+        Whole files are dropped first, then the text farthest from the cursor. The suffix may keep a quarter of the
+        budget. With `in_steps`, a prefix is cut in multiples of a quarter of the budget, so that its start stays in the
+        prefix cache while the user types.
         """
         tokenizer = self.tokenizer
         form = self.form
         budget = budget or sys.maxsize
         prefix_marker_ids = tokenizer.encode(form.prefix, add_special)
         middle_ids = tokenizer.encode(form.middle, False)
-        leading_ids = prefix_marker_ids[: prefix_marker_ids.index(self.ends[0])]
+        leading_ids = prefix_marker_ids[: prefix_marker_ids.index(self.ends[0])]  # such as BOS
         text_budget_tokens = budget - len(leading_ids) - len(middle_ids)
         encode_suffix = partial(tokenizer.encode_after, form.suffix)
         encode_prefix = partial(tokenizer.encode_after, form.prefix)
-        # A text that is cut here keeps more than the budget, so it is also found too long below.
-        whole_suffix = encode_suffix(TextLimit(budget, truncated_side="right").apply(suffix, encode_suffix))
+        # `TextLimit` only avoids tokenizing a huge text. It keeps more than the budget, so the exact cut follows below.
+        full_suffix_ids = encode_suffix(TextLimit(budget, truncated_side="right").apply(suffix, encode_suffix))
         cut_step_tokens = max(1, text_budget_tokens // 4) if in_steps else 1
         for prefix in prefixes:
             prefix_ids = encode_prefix(TextLimit(budget, truncated_side="left").apply(prefix, encode_prefix))
-            is_cut = len(prefix_ids) + len(whole_suffix) > text_budget_tokens
-            suffix_ids = whole_suffix[: max(1, text_budget_tokens // 4, text_budget_tokens - len(prefix_ids))]
+            is_truncated = len(prefix_ids) + len(full_suffix_ids) > text_budget_tokens
+            suffix_ids = full_suffix_ids[: max(1, text_budget_tokens // 4, text_budget_tokens - len(prefix_ids))]
             spare_tokens = text_budget_tokens - len(prefix_ids) - len(suffix_ids)
-            del prefix_ids[1 : 1 + max(0, -(spare_tokens // cut_step_tokens) * cut_step_tokens)]
-            file_ids, kept_file_count = self._files(files, spare_tokens)
+            excess_tokens = max(0, -(spare_tokens // cut_step_tokens) * cut_step_tokens)  # rounded up to whole steps
+            del prefix_ids[1 : 1 + excess_tokens]  # index 0 is the prefix marker
+            file_ids, kept_file_count = self._encode_files_that_fit(files, spare_tokens)
             gap_ids = (*prefix_ids, *suffix_ids, *middle_ids) if middle_ids else (*suffix_ids, *prefix_ids)
-            yield (*leading_ids, *file_ids, *gap_ids), is_cut or kept_file_count < len(files)
+            yield (*leading_ids, *file_ids, *gap_ids), is_truncated or kept_file_count < len(files)
 
-    def _files(self, files: Files, budget: int) -> tuple[list[int], int]:
+    def _encode_files_that_fit(self, files: Files, budget: int) -> tuple[list[int], int]:
         """Return the tokens of the last files that fit, and how many files those are.
 
         The header of the edited file follows them, with a dummy name, since no client sends the real one.
@@ -113,7 +113,9 @@ class FimTokens:
             if (budget := budget - len(ids)) < 0:
                 break
             parts.append(ids)
-        return [token for part in reversed(parts) for token in part] if parts[1:] else [], len(parts) - 1
+        kept_count = len(parts) - 1
+        ids = [token for part in reversed(parts) for token in part] if kept_count else []
+        return ids, kept_count
 
     def _encode_file(self, name: str, text: str) -> list[int]:
         if self.file:
@@ -129,11 +131,11 @@ def fim_prompt_budget(fields: GenerationFields, params: SamplingParams, max_cont
 
 def find_fim_tokens(tokenizer: ServingTokenizer) -> FimTokens | None:
     """Return the vocabulary's FIM tokens, or None if it has none."""
-    for form in _FORMS:
+    for form in _KNOWN_MARKERS:
         markers = list(filter(None, form))
         if len(marker_ids := _find_single_tokens(tokenizer, markers)) == len(markers):
             file_marker_ids = _find_single_tokens(tokenizer, _FILE_MARKERS)
-            stop_ids = marker_ids | file_marker_ids | _find_single_tokens(tokenizer, _ENDS)
+            stop_ids = marker_ids | file_marker_ids | _find_single_tokens(tokenizer, _STOP_MARKERS)
             return FimTokens(tokenizer, form, next(iter(file_marker_ids), ""), tuple(stop_ids.values()))
     return None
 

@@ -54,24 +54,27 @@ class InfillReply:
         return event(Piece())
 
     def closing(self, choices: Sequence[ChoiceState]) -> bytes:
-        return event(self._end(choices[0], "", ()))
+        return event(self._final_object(choices[0], "", ()))
 
     def failure(self, error: ApiError) -> bytes:
         return event(error.body)
 
     def whole(self, choices: Sequence[ChoiceState]) -> object:
         state = choices[0]
-        return self._end(state, "".join(state.text), state.token_ids if self._fields.return_tokens else ())
+        return self._final_object(state, "".join(state.text), state.token_ids if self._fields.return_tokens else ())
 
-    def _end(self, state: ChoiceState, text: str, tokens: Sequence[int]) -> object:
+    def _final_object(self, state: ChoiceState, text: str, tokens: Sequence[int]) -> object:
         """Return the final `Infill` object, or only its `response_fields` if the request names any."""
         stop_string = state.stop_reason if isinstance(state.stop_reason, str) else ""
+        stop_type = "word" if stop_string else "eos"
+        if state.finish_reason == FINISH_LENGTH:
+            stop_type = "limit"
         answer = Infill(
             content=text,
             tokens=tokens,
             stop=True,
             model=self._model,
-            stop_type="limit" if state.finish_reason == FINISH_LENGTH else "word" if stop_string else "eos",
+            stop_type=stop_type,
             stopping_word=stop_string,
             truncated=self._truncated,
             tokens_predicted=len(state.token_ids),

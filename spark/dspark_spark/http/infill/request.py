@@ -1,7 +1,7 @@
 """The body of POST /infill, llama.cpp's route for fill-in-the-middle (FIM) code completion.
 
-`optional(text)` declares a field that defaults to None, and an invalid value is answered with that text. A
-`TokenForcer` lets the server replace a sampled token, which is how `n_indent` ends the text.
+`optional(text)` declares a field that defaults to None, and whose error message is "give <text>". A `TokenForcer` lets
+the server replace a sampled token, which is how `n_indent` ends the text.
 """
 
 import re
@@ -19,7 +19,7 @@ from dspark_spark.requests.prompts import Ids
 _MAX_FILES = _MAX_INDENT = 1024
 _MAX_FIELDS = 64
 _RANDOM_SEED = 2**32 - 1
-"""llama.cpp's other way to write -1."""
+"""The unsigned form of llama.cpp's seed -1, which asks for a random seed."""
 
 
 class ExtraFile(StrictModel):
@@ -71,17 +71,18 @@ class InfillRequest(generation_fields.GenerationFields):
 class _IndentationForcer:
     """Forces a stop token at the first line with too little indentation.
 
-    `outside` matches the start of such a line. `line` is the current line, while it is or may become such a line.
+    `dedent_pattern` matches the start of such a line. `line_start` holds the current line from its line break on, and
+    is empty once the line is indented enough.
     """
 
     fim_tokens: FimTokens
-    outside: re.Pattern[bytes]
+    dedent_pattern: re.Pattern[bytes]
     min_indent: int
-    line: bytes = b""
+    line_start: bytes = b""
 
     def substitute(self, token: int) -> int:
         text = self._line_with_token(token)
-        dedent_match = self.outside.search(text)
+        dedent_match = self.dedent_pattern.search(text)
         # A token that also ends the line before is kept, and the next one ends the text.
         return self.fim_tokens.ends[0] if dedent_match and not text[: dedent_match.start()].strip() else token
 
@@ -90,10 +91,10 @@ class _IndentationForcer:
 
     def after(self, token: int) -> TokenForcer:
         text = self._line_with_token(token)
-        if dedent_match := self.outside.search(text):
-            return replace(self, line=dedent_match[0])
+        if dedent_match := self.dedent_pattern.search(text):
+            return replace(self, line_start=dedent_match[0])
         _, newline, line = text.rpartition(b"\n")
-        return replace(self, line=newline + line if newline and len(line) < self.min_indent else b"")
+        return replace(self, line_start=newline + line if newline and len(line) < self.min_indent else b"")
 
     def _line_with_token(self, token: int) -> bytes:
-        return self.line + self.fim_tokens.tokenizer.decode_bytes((token,))
+        return self.line_start + self.fim_tokens.tokenizer.decode_bytes((token,))

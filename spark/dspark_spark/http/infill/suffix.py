@@ -14,26 +14,29 @@ from dspark_spark.requests.text_limit import TextLimit
 def fim_prompts(
     fim_tokens: FimTokens, fields: CompletionRequest, params: SamplingParams, max_prompts: int, max_context: int
 ) -> list[Ids]:
-    """Each text of `prompt` is the prefix of a gap. Raises ApiError 400."""
+    """Return a fill-in-the-middle prompt for each text of `prompt`, which is the prefix. Raises ApiError 400."""
     if fields.echo:
         raise bad_request("echo: the answer does not continue a prompt that has a suffix; keep one of them", "echo")
-    given: object = [fields.prompt] if isinstance(fields.prompt, str) else fields.prompt
-    max_prompts = min(max_prompts, MAX_CHOICES)  # each holds the suffix, which the body has only once
-    if not isinstance(given, list) or not 0 < len(given) <= max_prompts or not all(type(one) is str for one in given):
+    prefixes: object = [fields.prompt] if isinstance(fields.prompt, str) else fields.prompt
+    max_prompts = min(max_prompts, MAX_CHOICES)  # every prompt copies the suffix, so the body's limit is no bound
+    if (
+        not isinstance(prefixes, list)
+        or not 0 < len(prefixes) <= max_prompts
+        or not all(type(item) is str for item in prefixes)
+    ):
         raise bad_request(f"prompt: with a suffix, give a string or a list of 1 to {max_prompts} strings", "prompt")
     budget = None
     suffix = fields.suffix or ""
     if fields.truncate_prompt_tokens is None:
-        check_size(fim_tokens.tokenizer, (max(given, key=len), suffix), max_context, "prompt")
-        for text in (*given, suffix):
+        check_size(fim_tokens.tokenizer, (max(prefixes, key=len), suffix), max_context, "prompt")
+        for text in (*prefixes, suffix):
             TextLimit(max_context).apply(text, partial(fim_tokens.tokenizer.encode_after, fim_tokens.form.prefix))
     else:
         budget = fim_prompt_budget(fields, params, max_context)
     prompts = []
     add_special = fields.add_special_tokens is not False
-    for ids, _ in fim_tokens.prompts(
-        given, suffix, budget, (), add_special, in_steps=fields.truncate_prompt_tokens == -1
-    ):
+    in_steps = fields.truncate_prompt_tokens == -1
+    for ids, _ in fim_tokens.prompts(prefixes, suffix, budget, add_special=add_special, in_steps=in_steps):
         if len(ids) >= max_context:
             raise ContextOverflowError(len(ids), max_context)
         prompts.append(ids)

@@ -1,8 +1,8 @@
-"""Reranks with a language model: a document's score is the probability of "yes" against "no".
+"""Reranks with a language model: a document's score is the probability of "yes" against "no" as the next token.
 
-A reranker in sentence-transformers' format names those two tokens, and its chat template takes the roles `query` and
-`document`. Any other model gets the prompt on which Qwen3-Reranker was trained. Both put the query before the
-document, so the prefix cache has it for all documents but the first.
+A reranker in sentence-transformers' format names those two tokens (`settings.readout`), and its chat template takes the
+roles `query` and `document`. Any other model gets the prompt on which Qwen3-Reranker was trained. Both put the query
+before the document, so that all documents share it in the prefix cache. `LabelReader` runs the prompts.
 """
 
 from dataclasses import dataclass
@@ -29,7 +29,7 @@ _SYSTEM_PROMPT = (
 )
 _DEFAULT_INSTRUCTION = "Given a web search query, retrieve relevant passages that answer the query"
 _SAMPLE_DOCUMENT = "a"
-"""A document of one token, with which the rest of a prompt is measured."""
+"""A document of one token, for measuring the tokens of a prompt without its document."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ class _PairPrompts:
         self._limit = DocumentLimit(fields, self._overhead_tokens, labels.engine.max_context - 1, auto_truncate=False)
 
     def build(self, index: int, text: str) -> LabelledPrompt:
-        """Return the prompt of the document at `index`, whose `text` is cut if the request allows that."""
+        """Return the prompt of the document at `index`, whose `text` is truncated if the request allows that."""
         tokenizer = self._labels.tokenizer
         limit = self._limit
         ids = tokenize_kept_part(tokenizer, text, limit.read_tokens)
@@ -111,7 +111,7 @@ class _PairPrompts:
             raise bad_request(f"query: the chat template refuses it: {clip(str(error))}", "query") from None
 
     def _find_yes_and_no(self) -> list[int]:
-        """Return the first token of each word. One that is only a space, as in SentencePiece, does not count."""
+        """Return the first token of "yes" and of "no", skipping a token that is only SentencePiece's leading space."""
         tokenizer = self._labels.tokenizer
         space = " " if self._begins_answer else ""
         spellings = [tokenizer.encode(space + word, False) for word in ("yes", "no")]

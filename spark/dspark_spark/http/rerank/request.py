@@ -1,4 +1,4 @@
-"""The body of the rerank routes, and the rule for documents that are too long: they are cut only on request."""
+"""The request body of the rerank routes, and the limit on documents, which are truncated only on request."""
 
 from typing import Annotated, Any, Literal
 
@@ -46,9 +46,9 @@ class RerankRequest(LabelFields):
 
 
 class DocumentLimit:
-    """The tokens that each document of a request may have. Raises ApiError 400 if the query leaves none.
+    """The token limit of each document in a request. Raises ApiError 400 if the query leaves no room.
 
-    `other_tokens` are those of the query and of the model's format. `max_tokens` is the most that the model reads.
+    `other_tokens` counts the query and the special tokens around the pair. `max_tokens` is the model's input limit.
     """
 
     def __init__(self, fields: RerankRequest, other_tokens: int, max_tokens: int, *, auto_truncate: bool) -> None:
@@ -78,7 +78,7 @@ class DocumentLimit:
 
     @property
     def read_tokens(self) -> int:
-        """The tokens of a document that are needed in order to cut it, or to tell that it is too long."""
+        """The number of tokens to tokenize of a document, in order to truncate it or to see that it is too long."""
         return min(self.kept_tokens or self.fitting_tokens + 1, self.fitting_tokens + 1)
 
     def explain_overflow(self, index: int) -> ApiError:

@@ -1,1 +1,1 @@
-"""POST /v1/responses: the chat route's work under the names of the Responses API, with nothing stored."""
+"""POST /v1/responses: chat completions in the format of OpenAI's Responses API. No response is stored."""

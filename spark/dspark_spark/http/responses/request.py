@@ -1,7 +1,7 @@
 """The body of OpenAI's POST /v1/responses, and its conversion to a `Conversation`, the form that all chat APIs share.
 
-In the pydantic models, `optional(text)` declares a field that defaults to None, and an invalid value is answered with
-that text. `Switch` is an optional boolean. `Absent` is another API's field, which is refused because ignoring it would
+In the pydantic models, `optional(text)` declares a field that defaults to None, and whose error message is "give
+<text>". `Switch` is an optional boolean. `Absent` is another API's field, which is refused because ignoring it would
 change the answer.
 """
 
@@ -28,12 +28,12 @@ from dspark_spark.requests import chat_fields, field_types, generation_fields, p
 from dspark_spark.requests.errors import unsupported_parameter
 from dspark_spark.requests.field_types import StrictModel, at_most, optional
 
-_LOGPROBS = "message.output_text.logprobs"
+_INCLUDE_LOGPROBS = "message.output_text.logprobs"
 _MAX_INCLUDES = 256
 _REPEATED_CHARS_PER_PART = 256
-"""A namespace's description is copied into each of its tools. So many characters count as one request part."""
+"""A namespace's description is copied into each of its tools. This many characters count as one of `MAX_PARTS`."""
 _MESSAGE_TYPES = (None, "message")
-_CALLS = ("function_call", "custom_tool_call")
+_CALL_TYPES = ("function_call", "custom_tool_call")
 _RESULT_TYPES = ("function_call_output", "custom_tool_call_output")
 _TOOL_LIST_TYPES = ("additional_tools", "tool_search_output")
 _HOSTED_TOOL_TYPES = (
@@ -87,7 +87,7 @@ class InputItem(chat_fields.MessageFields):
 
     @model_validator(mode="before")
     @classmethod
-    def _without_record(cls, item: object) -> object:
+    def _strip_hosted_tool_item(cls, item: object) -> object:
         """Reduce the record of a hosted tool to its type, since its `arguments` or `tools` would not validate."""
         return {"type": item["type"]} if isinstance(item, dict) and item.get("type") in _HOSTED_TOOL_TYPES else item
 
@@ -114,8 +114,9 @@ class ResponseToolChoice(chat_fields.ToolMode):
             tools = require_field(self.tools, "tool_choice.tools", field_types.TOOLS)
             supported = [tool for tool in tools if tool.type in ("function", "custom", "namespace")]
             return self.mode or "auto", [tool.name and full_name(tool.namespace, tool.name) for tool in supported]
-        names_one_tool = self.type in ("function", "custom")
-        return self.type, [self.name and full_name(self.namespace, self.name)] if names_one_tool else None
+        if self.type in ("function", "custom"):
+            return self.type, [self.name and full_name(self.namespace, self.name)]
+        return self.type, None
 
 
 class ReasoningOptions(StrictModel):
@@ -166,7 +167,7 @@ class ResponseRequest(generation_fields.GenerationFields):
     text: TextOptions | None = optional('an object, for example {"format": {"type": "json_object"}}')
     top_logprobs: field_types.TopCount = None
     include: Annotated[list[str], at_most(_MAX_INCLUDES)] | None = optional(
-        f'a list of at most {_MAX_INCLUDES} strings; "{_LOGPROBS}" adds logprobs'
+        f'a list of at most {_MAX_INCLUDES} strings; "{_INCLUDE_LOGPROBS}" adds logprobs'
     )
     reasoning: ReasoningOptions | None = optional('an object, for example {"effort": "none"}')
     truncation: Literal["auto", "disabled"] | None = optional('"auto" or "disabled"')
@@ -176,17 +177,14 @@ class ResponseRequest(generation_fields.GenerationFields):
         return self.max_output_tokens or super().asked_tokens()
 
     def top_count(self) -> int | None:
-        return (self.top_logprobs or 0) if self.top_logprobs or _LOGPROBS in (self.include or ()) else None
+        return (self.top_logprobs or 0) if self.top_logprobs or _INCLUDE_LOGPROBS in (self.include or ()) else None
 
     def answer_formats(self) -> list[generation_fields.AnswerFormat]:
         formats = super().answer_formats()
         if self.text and (text_format := self.text.format):
             path = "text.format.schema"
-            formats.append(
-                generation_fields.AnswerFormat(
-                    path, text_format.type, text_format.json_schema, bool(text_format.strict)
-                )
-            )
+            strict = bool(text_format.strict)
+            formats.append(generation_fields.AnswerFormat(path, text_format.type, text_format.json_schema, strict))
         return formats
 
     def as_conversation(self, image_refusal: str | None = ONLY_TEXT_MODEL) -> Conversation:
@@ -202,7 +200,7 @@ class ResponseRequest(generation_fields.GenerationFields):
         for index, tool in enumerate(self.tools or ()):
             _add_tool(toolbox, tool, f"tools[{index}]")
         newest_item_index = newest_index([item.role for item in self.input])
-        # Tools that follow a question do not answer it, any more than instructions do.
+        # Like instructions, a list of tools after a question leaves that question the newest message.
         roles = ["system" if item.type == "additional_tools" else item.role for item in self.input]
         new_indices = find_new_messages(roles)
         for index, item in enumerate(self.input):
@@ -220,16 +218,16 @@ class ResponseRequest(generation_fields.GenerationFields):
         require_field(messages or None, "input", "at least one message")
         effort = self.reasoning.effort if self.reasoning else None
         verbosity = self.text.verbosity if self.text else None
+        unused_fields = non_default_fields(("reasoning.effort", effort), ("text.verbosity", verbosity))
         return Conversation(
             # Reasoning and calls are items of their own here; for a template they belong to the assistant's message.
             merge_adjacent(write_speakers(messages, speakers), ("assistant",)),
             toolbox.select(*(self.tool_choice or ResponseToolChoice(type="auto")).chosen(), self.parallel_tool_calls),
             self.chat_template_kwargs or {},
-            "input",
+            param="input",
             enable_reasoning=None if effort is None else effort != "none",
             drops_oldest=self.truncation == "auto",
-            ignored_fields=toolbox.ignored_fields
-            + non_default_fields(("reasoning.effort", effort), ("text.verbosity", verbosity)),
+            ignored_fields=toolbox.ignored_fields + unused_fields,
             effort=("reasoning.effort", effort),
             image_parts=media.images,
         )
@@ -269,9 +267,9 @@ def _normalize_item(item: InputItem, path: str, media: MediaReader, is_strict: b
         reasoning = lines([parts.get(REASONING_KEY), parts["content"]])
         return {"role": "assistant", "content": "", REASONING_KEY: reasoning} if reasoning else None
     if item.type in _RESULT_TYPES:
-        # A result may come unasked, as the news of a task that ran in the background.
+        # A result need not follow a call: it may report a task that ran in the background.
         return plain_result(item.call_id, item.output, f"{path}.output", media)
-    if item.type in _CALLS:
+    if item.type in _CALL_TYPES:
         name = item.name and full_name(item.namespace, item.name)
         values = arguments_of(item.arguments) if item.type == "function_call" else {CUSTOM_INPUT: item.input or ""}
         call = plain_call(item.call_id, name, values)
