@@ -1,7 +1,7 @@
 """The routes of the built-in chat page at `/`, and of the engine's step timeline at `/trace`.
 
 The page's files are static and need no API key; all that it shows comes from routes that do. Its content security
-policy lets it load nothing from another origin, and make no HTML of a string.
+policy forbids loading anything from another origin, and parsing a string as HTML.
 """
 
 from functools import partial
@@ -43,7 +43,9 @@ def routes(
     """
 
     def trace_file(request: Request) -> Response:
-        return _json(trace.as_chrome_trace(), {"content-disposition": 'attachment; filename="dspark-trace.json"'})
+        return _json_response(
+            trace.as_chrome_trace(), {"content-disposition": 'attachment; filename="dspark-trace.json"'}
+        )
 
     def state(request: Request) -> Response:
         facts = engine.describe()
@@ -51,7 +53,7 @@ def routes(
         served_model = {"model": engine.model_name, "takes_images": takes_images}
         machines = {"workers": pool_view.views(facts), "stages": pool_view.stage_views(facts)}
         speedup = pool_view.describe_speedup(facts)
-        return _json({**served_model, "engine": facts, **machines, "speedup": speedup, "rounds": rounds})
+        return _json_response({**served_model, "engine": facts, **machines, "speedup": speedup, "rounds": rounds})
 
     all_routes = [Route("/trace", trace_file)]
     if page:
@@ -62,13 +64,13 @@ def routes(
 def page_routes(max_body_bytes: int) -> list[Route]:
     """Return the routes that need no engine: the page's static files, and the limits on what the page may attach."""
     limits = {"max_text_bytes": max_body_bytes, "max_image_bytes": MAX_FILE_BYTES}
-    files = [Route(path, partial(_file, *entry)) for path, entry in FILES.items()]
-    return [*files, Route("/ui/limits", lambda request: _json(limits))]
+    files = [Route(path, partial(_file_response, *entry)) for path, entry in FILES.items()]
+    return [*files, Route("/ui/limits", lambda request: _json_response(limits))]
 
 
-def _file(name: str, media_type: str, request: Request) -> Response:
+def _file_response(name: str, media_type: str, request: Request) -> Response:
     return Response((FOLDER / name).read_bytes(), headers=_HEADERS, media_type=media_type)
 
 
-def _json(value: object, headers: dict[str, str] | None = None) -> Response:
+def _json_response(value: object, headers: dict[str, str] | None = None) -> Response:
     return Response(msgspec.json.encode(value), headers=_HEADERS | (headers or {}), media_type=JSON_TYPE)

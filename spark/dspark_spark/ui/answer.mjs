@@ -1,43 +1,43 @@
-// Shows a model's answer, also while it grows. Its text becomes text nodes only.
+// Renders a model's answer as Markdown, also while it streams. Its text reaches the DOM only as text nodes.
 //
 // An answer is a list of pieces, each [part, text, isDrafted]. The part is "text" or "thought" (reasoning), and
-// `isDrafted` marks text from accepted draft tokens, which the page highlights.
-// markdown.mjs turns the text into nodes of `tag`, `own` (properties) and `children`, or with a `job` for typeset.mjs.
+// `isDrafted` marks text from accepted draft tokens, which the page highlights. markdown.mjs turns the text into
+// virtual nodes with `tag`, `own` (the element's properties) and `children`, or with a `job` for typeset.mjs.
 
 import { $, element } from "./dom.mjs";
 import { parse } from "./markdown.mjs";
 import { typeset } from "./typeset.mjs";
 
-const kinds = new WeakMap(); // the tag and the properties that an element was made with
+const signatures = new WeakMap(); // the tag and the properties with which each DOM node was created
 
-// Makes `old` and the nodes after it equal to `wanted`. What fits stays, so that selections and clicks last.
-function patch(parent, wanted, old = parent.firstChild) {
-  for (const one of wanted) {
-    const isText = typeof one === "string";
-    const kind = isText ? "" : one.tag + JSON.stringify(one.own);
-    if (kinds.get(old) !== kind) {
-      const made = isText ? new Text() : Object.assign(document.createElement(one.tag), one.own);
-      kinds.set(made, kind);
-      if (old) old.replaceWith(made);
-      else parent.append(made);
-      old = made;
+// Updates the DOM nodes from `domNode` on to match `virtualNodes`. Matching nodes are reused, so selections survive.
+function patch(parent, virtualNodes, domNode = parent.firstChild) {
+  for (const wanted of virtualNodes) {
+    const isText = typeof wanted === "string";
+    const signature = isText ? "" : wanted.tag + JSON.stringify(wanted.own);
+    if (signatures.get(domNode) !== signature) {
+      const created = isText ? new Text() : Object.assign(document.createElement(wanted.tag), wanted.own);
+      signatures.set(created, signature);
+      if (domNode) domNode.replaceWith(created);
+      else parent.append(created);
+      domNode = created;
     }
-    if (one.job?.latex) old.dataset.source = one.job.source; // for selection.mjs
-    if (one.job) typeset(old, one.job);
-    else if (!isText) patch(old, one.children);
-    else if (!one.startsWith(old.data)) old.data = one;
-    else if (one.length > old.length) old.appendData(one.slice(old.length));
-    old = old.nextSibling;
+    if (wanted.job?.latex) domNode.dataset.source = wanted.job.source; // for selection.mjs
+    if (wanted.job) typeset(domNode, wanted.job);
+    else if (!isText) patch(domNode, wanted.children);
+    else if (!wanted.startsWith(domNode.data)) domNode.data = wanted;
+    else if (wanted.length > domNode.length) domNode.appendData(wanted.slice(domNode.length));
+    domNode = domNode.nextSibling;
   }
-  while (old?.nextSibling) old.nextSibling.remove();
-  old?.remove();
+  while (domNode?.nextSibling) domNode.nextSibling.remove();
+  domNode?.remove();
 }
 
-// Only the blocks that may still change are parsed again.
+// Renders one growing Markdown text. Blocks that can no longer change are "done", and are not parsed again.
 class MarkdownView {
   node = element("div", "markdown");
   #text = "";
-  #drafted = "";
+  #drafted = ""; // a "1" or a "0" for each character of the text
   #doneCharacters = 0;
   #lastDone = null;
 
@@ -70,7 +70,7 @@ export class AnswerView {
 
   // Draws what `pieces` has gained since the last call. The reasoning is unfolded until the text begins.
   draw(pieces) {
-    if (pieces !== this.#pieces) this.#clear(); // reasoning that filled the context begins again
+    if (pieces !== this.#pieces) this.#clear(); // the answer was restarted, since its reasoning filled the context
     this.#pieces = pieces;
     const changedParts = new Set();
     for (let index = Math.max(this.#shownPieces - 1, 0); index < pieces.length; index++) {

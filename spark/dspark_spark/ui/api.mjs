@@ -37,9 +37,10 @@ export async function call(path, options = {}) {
 
 export const getJson = async (path, signal) => (await call(path, { signal })).json();
 
-// A server of one model ignores the query.
+// Adds the model's name to a path. A server of one model ignores it.
 export const forModel = (path, name) => `${path}?model=${encodeURIComponent(name)}`;
 
+// Yields the JSON chunks of a stream of server-sent events. Throws if it ends without `[DONE]`.
 export async function* chunksOf(response) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";

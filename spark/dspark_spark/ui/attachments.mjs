@@ -1,5 +1,5 @@
 // Reads the images and text files of a message, within the server's limits.
-// Images are data URLs, since the page loads none from elsewhere. An error's message continues the file's name.
+// Images are data URLs, since the page loads none from elsewhere. Error messages are shown after the file's name.
 
 import { getJson } from "./api.mjs";
 import { joinPrompts, promptOf, promptText } from "./messages.mjs";
@@ -32,7 +32,7 @@ export async function checkTextSize(prompt) {
   if (new TextEncoder().encode(JSON.stringify(promptText(prompt))).length > maxBytes) throw tooMuchText(maxBytes);
 }
 
-function read(file, readerMethod) {
+function readFile(file, readerMethod) {
   return new Promise((resolve, reject) => {
     const reader = new FileReader();
     reader.onload = () => resolve(reader.result);
@@ -41,16 +41,16 @@ function read(file, readerMethod) {
   });
 }
 
-// Returns a prompt of this file alone, if it can be added to the `unsent` prompt.
+// Returns a prompt that has only this file. Throws if the file is unusable, or too large together with `unsent`.
 export async function readAttachment(file, unsent) {
   const { max_text_bytes: maxTextBytes, max_image_bytes: maxImageBytes } = await fetchLimits();
   if (IMAGE_TYPES.includes(file.type)) {
     if (file.size > maxImageBytes) throw tooLarge(maxImageBytes, "for an image");
-    return promptOf({ images: [await read(file, "readAsDataURL")] });
+    return promptOf({ images: [await readFile(file, "readAsDataURL")] });
   }
-  // Text is known by its bytes, since browsers take a `.ts` file for a video.
+  // Text is recognised by its bytes and not its media type, since browsers take a `.ts` file for a video.
   if (file.size > MAX_SHRINK_FACTOR * maxTextBytes) throw tooMuchText(maxTextBytes);
-  const text = decodeTextFile(new Uint8Array(await read(file, "readAsArrayBuffer")));
+  const text = decodeTextFile(new Uint8Array(await readFile(file, "readAsArrayBuffer")));
   const attachment = promptOf({ files: [{ name: file.name, text }] });
   await checkTextSize(joinPrompts(unsent, attachment));
   return attachment;

@@ -1,6 +1,6 @@
-// The saved chats, in the browser's IndexedDB. A write that fails leaves the earlier version whole.
-// A record has `id`, `revision`, `savedAtMs`, `title`, `model`, `settings` and `turns`.
-// Each attachment is stored once, and is deleted with the last chat whose `attachmentIds` have it.
+// Reads and writes saved chats in the browser's IndexedDB. A write that fails leaves the earlier version intact.
+// A chat's record has `id`, `revision`, `savedAtMs`, `title`, `model`, `settings` and `turns`.
+// Each attachment is stored once, and is deleted with the last chat whose `attachmentIds` list it.
 
 import { attachContents, detachContents, listContents } from "./stored_attachments.mjs";
 import { upgradeTurn } from "./turns.mjs";
@@ -11,7 +11,7 @@ const DATABASE_VERSION = 2;
 // Its messages are the ids of the records that other tabs have written or deleted.
 export const otherTabs = new BroadcastChannel(DATABASE);
 
-let knownIds = new Map(); // by content, for the chat that was stored last, so that a turn compares only what it adds
+let knownIds = new Map(); // the attachment ids of the chat that was saved last, by content, to avoid comparing them again
 
 // `crypto.randomUUID` is missing on plain HTTP.
 export const randomId = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
@@ -35,7 +35,7 @@ function upgrade({ target, oldVersion }) {
   }
 }
 
-// Returns the result of `work` once its transaction is committed, since a full storage shows only then.
+// Returns the result of `work` once its transaction is committed, since a full storage is reported only then.
 async function transact(mode, work) {
   const opening = indexedDB.open(DATABASE, DATABASE_VERSION);
   opening.onupgradeneeded = upgrade;
@@ -73,8 +73,8 @@ async function keepAttachment(content, attachments) {
   return resultOf(attachments.add(content, prefix + randomId()));
 }
 
-// Stores the record and returns "written", unless another tab has "changed" or "deleted" it since this tab's version.
-// That version has one of the `knownRevisions`, and has been stored before if `wasStored`.
+// Stores the record and returns "written". If another tab got there first, returns "changed" or "deleted" instead.
+// `knownRevisions` are the revisions that this tab may overwrite. `wasStored` says that the record should exist.
 export async function writeChat(record, knownRevisions, wasStored) {
   const outcome = await transact("readwrite", async (chats, attachments) => {
     const stored = await resultOf(chats.get(record.id));

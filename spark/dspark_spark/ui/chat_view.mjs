@@ -1,5 +1,5 @@
-// Shows the turns of one conversation. It holds nothing that the conversation lacks, so it can be dropped at any time.
-// A long chat opens with its last turns, and gets the earlier ones in steps that do not hold up the page.
+// Shows the turns of one conversation. All state is in the conversation, so this view can be dropped at any time.
+// A long chat opens with its last turns, and adds the earlier ones in small steps, to keep the page responsive.
 //
 // A turn is a prompt with its answer. The conversation's `attempt` is the answer that is running, or has just failed.
 
@@ -13,7 +13,7 @@ const MAX_DRAW_PAUSE_MS = 1000;
 
 export class ChatView {
   conversation;
-  #views = new Map(); // by turn
+  #turnViews = new Map(); // by turn
   #firstDrawnIndex = 0;
   #followedAttempt = null;
   #progressTimer = null;
@@ -39,11 +39,11 @@ export class ChatView {
     this.#followedAttempt = attempt;
   }
 
-  // Draws what the running answer has gained, now or soon.
+  // Schedules a redraw of the running answer, unless one is already scheduled.
   drawProgress() {
     const draw = () => {
       const beganMs = performance.now();
-      following(() => this.#views.get(this.conversation.attempt?.turn)?.draw());
+      following(() => this.#turnViews.get(this.conversation.attempt?.turn)?.draw());
       const pauseMs = Math.min(DRAW_PAUSE_FACTOR * (performance.now() - beganMs), MAX_DRAW_PAUSE_MS);
       this.#nextDrawMs = performance.now() + pauseMs;
       this.#progressTimer = null;
@@ -55,14 +55,14 @@ export class ChatView {
     const { turns, shownTurns, edit, isRunning } = this.conversation;
     const box = $("messages");
     // If another tab has changed the chat, all of its turns are new, and it opens again from its end.
-    if (!this.#views.has(shownTurns[this.#firstDrawnIndex])) {
+    if (!this.#turnViews.has(shownTurns[this.#firstDrawnIndex])) {
       this.#firstDrawnIndex = Math.max(shownTurns.length - TURNS_PER_STEP, 0);
     }
     const drawnTurns = new Set(shownTurns.slice(this.#firstDrawnIndex));
-    for (const [turn, view] of this.#views) {
+    for (const [turn, view] of this.#turnViews) {
       if (drawnTurns.has(turn)) continue;
       view.node.remove();
-      this.#views.delete(turn);
+      this.#turnViews.delete(turn);
     }
     const latest = turns.findLast((turn) => !turn.isRepetition);
     let next = box.firstChild;
@@ -81,8 +81,8 @@ export class ChatView {
   }
 
   #viewOf(turn) {
-    if (!this.#views.has(turn)) this.#views.set(turn, new TurnView(this.conversation, turn));
-    return this.#views.get(turn);
+    if (!this.#turnViews.has(turn)) this.#turnViews.set(turn, new TurnView(this.conversation, turn));
+    return this.#turnViews.get(turn);
   }
 
   #drawEarlierTurns() {
@@ -90,7 +90,7 @@ export class ChatView {
     const pixelsToEnd = box.scrollHeight - box.scrollTop;
     this.#stepTimer = null;
     this.#firstDrawnIndex = Math.max(this.#firstDrawnIndex - TURNS_PER_STEP, 0);
-    this.#viewOf(this.conversation.shownTurns[this.#firstDrawnIndex]);
+    this.#viewOf(this.conversation.shownTurns[this.#firstDrawnIndex]); // else `#drawTurns` would restart at the end
     this.#drawTurns();
     box.scrollTop = box.scrollHeight - pixelsToEnd;
   }

@@ -1,8 +1,8 @@
-// The conversations that this tab holds, and which of them is shown. It needs no document.
-// The tab holds the shown one, and each that is running, has unsent work or is not saved. The others are in the database.
+// The conversations that are open in this browser tab, and which of them is shown. This module uses no DOM.
+// A conversation stays open while it is shown, running, unsaved or has unsent work. The others are only in IndexedDB.
 //
-// Each conversation has a keeper (keeper.mjs), which writes it to the tab's storage and to its record in IndexedDB.
-// A keeper is dispensable if the tab can forget its conversation without a loss.
+// Each open conversation has a `Keeper` (keeper.mjs), which writes it to sessionStorage and to its IndexedDB record.
+// A keeper is dispensable if closing its conversation would lose nothing.
 
 import { deleteChat, listChats, otherTabs, randomId, readChat } from "./chat_store.mjs";
 import { Keeper } from "./keeper.mjs";
@@ -11,7 +11,7 @@ import { readEntries, readShownId, writeShownId } from "./tab_store.mjs";
 export class Chats {
   keepers = [];
   shown = null; // a keeper
-  onChange = () => {}; // is called as for a conversation, but with "progress" only for the shown one
+  onChange = () => {}; // gets the kinds of `Conversation.onChange`, but "progress" only for the shown conversation
 
   async restore() {
     for (const [id, entry] of readEntries()) {
@@ -28,7 +28,7 @@ export class Chats {
     this.#show(this.keepers.find(({ id }) => id === shownId) ?? this.keepers[0] ?? this.#add({}));
   }
 
-  // Whether closing or reloading the page now would cut off an answer, or lose what no storage has taken.
+  // Whether closing or reloading the page now would cut off an answer, or lose changes that are not stored.
   get wouldLoseWork() {
     return this.keepers.some((keeper) => keeper.conversation.isRunning || keeper.isAtRisk || keeper.isWritePending);
   }
@@ -44,11 +44,12 @@ export class Chats {
   async list(onDatabaseError) {
     const records = await listChats().catch((error) => onDatabaseError(error) ?? []);
     const saved = records.map((record) => ({ ...record, keeper: this.#keeperOf(record.id) }));
-    const unsaved = this.keepers.filter((keeper) => !keeper.isDispensable && !saved.some((one) => one.keeper === keeper));
+    const isSaved = (keeper) => saved.some((chat) => chat.keeper === keeper);
+    const unsaved = this.keepers.filter((keeper) => !keeper.isDispensable && !isSaved(keeper));
     return [...unsaved.map((keeper) => ({ id: keeper.id, title: keeper.conversation.title, keeper })).reverse(), ...saved];
   }
 
-  // This and the next two methods take an `id` of the list.
+  // `open`, `read` and `erase` take an `id` from `list`.
   async open(id) {
     const stored = this.#keeperOf(id) ? null : await this.read(id);
     this.#show(this.#keeperOf(id) ?? this.#add({ ...stored, record: { id, revisions: [stored.revision], isStored: true } }));
@@ -65,9 +66,9 @@ export class Chats {
   async erase(id) {
     const keeper = this.#keeperOf(id);
     await (keeper ? keeper.erase() : deleteChat(id));
-    this.keepers = this.keepers.filter((one) => one !== keeper);
+    this.keepers = this.keepers.filter((other) => other !== keeper);
     if (keeper === this.shown) this.#show(this.#add({ model: keeper.conversation.model }));
-    // What did not fit may fit now.
+    // This has freed storage, so writes that failed for lack of room are retried.
     this.saveIfWanted();
     this.keepInTab();
   }
@@ -98,8 +99,8 @@ export class Chats {
   }
 
   #show(shown) {
-    const left = this.shown;
-    if (left !== shown && left?.conflict === "changed") left.conflict = null; // the user has seen the note
+    const previous = this.shown;
+    if (previous !== shown && previous?.conflict === "changed") previous.conflict = null; // the user has seen its note
     this.shown = shown;
     this.#closeDispensable();
     writeShownId(shown.id);
@@ -108,7 +109,7 @@ export class Chats {
 
   #closeDispensable() {
     const isNeeded = (keeper) => keeper === this.shown || !keeper.isDispensable || keeper.conflict === "changed";
-    for (const keeper of this.keepers.filter((one) => !isNeeded(one))) keeper.close();
+    for (const keeper of this.keepers.filter((other) => !isNeeded(other))) keeper.close();
     this.keepers = this.keepers.filter(isNeeded);
   }
 }

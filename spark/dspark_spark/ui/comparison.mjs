@@ -1,25 +1,26 @@
 // Shows the same answer generated without and with speculative decoding: whether the texts agree, and the speedup.
 // Drafts are the speculated tokens. An answer is a list of pieces of "text" and "thought" (reasoning), and its result
-// has its counts and times.
+// has its token counts and times. Index 0 is the run without drafts, and index 1 the run with them.
 
 import { element } from "./dom.mjs";
 import { inSeconds, rateOf, usedOnlyLookup, waitOf } from "./results.mjs";
 import { timingOf, tokensPerSecond } from "./timing.mjs";
 import { joinPieces } from "./turns.mjs";
 
-const EVEN = 1.05; // rates that differ by less than this factor count as equal
+const MIN_NOTABLE_SPEEDUP = 1.05; // rates that differ by less than this factor count as equal
 
-function verdictOn([first, second], [alone, drafted]) {
+function describeVerdict([first, second], [withoutDrafts, withDrafts]) {
   if (["text", "thought"].some((part) => joinPieces(first, part) !== joinPieces(second, part))) {
     return [element("b", "bad", "The texts differ."), " In bf16 and on GPUs a near-tie can fall the other way."];
   }
-  const same = element("span", "same", "✓ The text is the same");
-  if (![alone, drafted].every(tokensPerSecond)) return [element("b", "", "The answer is too short to be timed"), same];
-  if (!drafted.speculation?.verified) return [element("b", "", "No drafts were used: the server's log says why"), same];
-  const gain = tokensPerSecond(drafted) / tokensPerSecond(alone);
-  const what = usedOnlyLookup(drafted.speculation) ? "with prompt lookup alone" : "with drafts";
-  if (gain > EVEN) return [element("b", "good", `${gain.toFixed(2)} times as fast ${what}`), same];
-  return [element("b", "", gain < 1 / EVEN ? `Slower ${what} this time` : `About as fast ${what}`), same];
+  const sameText = element("span", "same", "✓ The text is the same");
+  const verdict = (className, text) => [element("b", className, text), sameText];
+  if (![withoutDrafts, withDrafts].every(tokensPerSecond)) return verdict("", "The answer is too short to be timed");
+  if (!withDrafts.speculation?.verified) return verdict("", "No drafts were used: the server's log says why");
+  const speedup = tokensPerSecond(withDrafts) / tokensPerSecond(withoutDrafts);
+  const method = usedOnlyLookup(withDrafts.speculation) ? "with prompt lookup alone" : "with drafts";
+  if (speedup > MIN_NOTABLE_SPEEDUP) return verdict("good", `${speedup.toFixed(2)} times as fast ${method}`);
+  return verdict("", speedup < 1 / MIN_NOTABLE_SPEEDUP ? `Slower ${method} this time` : `About as fast ${method}`);
 }
 
 // The answers without and with drafts side by side, above their decoding times.
@@ -65,6 +66,6 @@ export class Comparison {
 
   conclude({ answers, results }) {
     results.forEach((result, index) => this.ended(index, result));
-    this.#verdict.replaceChildren(...(results.length === 2 ? verdictOn(answers, results) : []));
+    this.#verdict.replaceChildren(...(results.length === 2 ? describeVerdict(answers, results) : []));
   }
 }

@@ -15,7 +15,8 @@ const COMMON_FIELDS = {
   dspark_chat: true,
 };
 
-// Cuts a chunk's text at its tokens, from the end: it may begin with bytes that the server had held back.
+// Splits a chunk's text into a [text, isDrafted] for each token. It works backwards, since the text may begin with
+// bytes of earlier tokens that the server had held back.
 function piecesOf(text, origins) {
   const characters = [...text];
   const tokenBytes = origins?.token_bytes ?? [];
@@ -53,7 +54,7 @@ export async function stream(modelName, fields, pieces, signal, onChunk) {
     stopwatch.follow(chunk, result.seconds);
     prefill = chunk.prompt_progress ?? prefill;
     for (const { delta, dspark, finish_reason } of chunk.choices) {
-      // The stream may have moved to a replica of a release that reports no progress.
+      // Text ends the prefill, even if the last progress report never came, as from a replica of an older release.
       if (delta.content || delta.reasoning) prefill = null;
       add("thought", delta.reasoning, delta.content ? null : dspark);
       add("text", delta.content, dspark);

@@ -11,7 +11,7 @@ const INPUT_METHOD_KEY_CODE = 229;
 let conversation = null;
 let drawnPrompt = {};
 
-// Safari ends a composition before the keydown of the key that has ended it, so only the key code tells.
+// Safari ends an IME composition before the keydown of the key that ends it, so only the key code identifies that key.
 const belongsToInputMethod = (event) => event.isComposing || event.keyCode === INPUT_METHOD_KEY_CODE;
 
 const attach = (files) => conversation.attach([...files], readAttachment);
@@ -21,8 +21,8 @@ function setValue(id, value) {
   if ($(id).value !== value) $(id).value = value;
 }
 
-// `kind` is "images" or "files".
-function removable(preview, kind, index) {
+// Returns an attachment's preview with a button that removes it. `kind` is "images" or "files".
+function withRemoveButton(preview, kind, index) {
   const remove = action("", "Remove this attachment", () => {
     conversation.changeUnsent({ [kind]: conversation.unsent[kind].toSpliced(index, 1) });
     $("prompt").focus();
@@ -35,8 +35,8 @@ function showAttachments({ images, files }) {
   if (images === drawnPrompt.images && files === drawnPrompt.files) return;
   drawnPrompt = { images, files };
   $("attachments").replaceChildren(
-    ...images.map((url, index) => removable(thumbnail(url), "images", index)),
-    ...files.map((file, index) => removable(fileLabel(file), "files", index)),
+    ...images.map((url, index) => withRemoveButton(thumbnail(url), "images", index)),
+    ...files.map((file, index) => withRemoveButton(fileLabel(file), "files", index)),
   );
 }
 
@@ -59,7 +59,7 @@ export function showComposer(shown) {
   setAvailable("send", conversation.canSend);
 }
 
-// Only a narrow screen folds them.
+// Shows or hides the settings. The style sheet hides them only on a narrow screen.
 function unfoldSettings(isUnfolded) {
   $("settings").classList.toggle("unfolded", isUnfolded);
   $("unfold").ariaExpanded = isUnfolded;
@@ -89,7 +89,7 @@ $("files").onchange = () => {
   $("files").value = ""; // or the same file could not be chosen again
   $("prompt").focus();
 };
-// Pasting and dropping work with any server, since one that takes no images answers with the reason and the remedy.
+// Images are accepted even for a text model, since the server's error then explains the reason and the remedy.
 document.onpaste = ({ clipboardData }) => {
   // Office programs copy an image of the text along with it, which must not get in the way of a text model.
   if (!takesImages && clipboardData.getData("text/plain")) return;

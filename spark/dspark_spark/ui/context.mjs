@@ -1,5 +1,5 @@
 // Keeps a conversation within the model's context, by the same rules as the terminal's chat.
-// Dropping a turn changes the prompt's prefix, which then misses the prefix cache. So half of the history goes at once.
+// Dropping a turn changes the prompt's prefix, which misses the prefix cache. So half of the history is dropped at once.
 
 import { promptText, userMessage } from "./messages.mjs";
 import { joinResults } from "./results.mjs";
@@ -27,7 +27,7 @@ export class ContextWindow {
     return [...messages, userMessage(this.prompt)];
   }
 
-  // Names the larger of the two parts that are always sent.
+  // Returns the error text, which blames the larger of the system prompt and the new message.
   describeOverflow() {
     const isSystemLarger = this.system.length > charactersOf({ prompt: this.prompt, answerText: "" });
     if (isSystemLarger) return "The system prompt leaves no room for this message, even without any earlier turns.";
@@ -56,13 +56,14 @@ export async function sendWhatFits(context, send) {
     } catch (error) {
       if (!TOO_LONG_CODES.includes(error.code)) throw error;
       if (context.dropOldTurns()) continue;
-      context.droppedTurns = droppedTurns; // a huge paste must not cost the history
+      context.droppedTurns = droppedTurns; // the message itself is too long, so the history is kept
       throw new NothingLeftToDrop(`${context.describeOverflow()} ${error.message}`);
     }
   }
 }
 
-// Does the same, and also makes room for an answer that runs into the end of the context. `send` adds to `answer`.
+// Like `sendWhatFits`, but if the answer reaches the end of the context, drops old turns and continues it.
+// `send` appends to `answer`, which has the `text` so far and can be `clear`ed.
 export async function answerInFull(context, send, answer, maxTokens) {
   let latest = await sendWhatFits(context, send);
   let total = latest;

@@ -1,10 +1,8 @@
-// A conversation, which owns its turns, draft, attachments, model, settings and running answer. It needs no document.
+// The state of one conversation: its turns, unsent prompt, model, settings and running answer. It uses no DOM.
 //
-// A turn is a prompt with its answer. The `draft` is the unsent prompt, and has nothing to do with draft tokens.
-//
-// Invariants:
-// - An answer grows in the `attempt`, outside of `turns`. It replaces a turn only once it is complete, or by `keepAttempt`.
-// - What the user typed or attached is in one of `draft`, `edit`, the running attempt and `turns`, until the user removes it.
+// A turn is a prompt with its answer. `draft` is the unsent prompt, and has nothing to do with draft tokens.
+// `attempt` holds a turn while its answer is running, or after it has failed. It enters `turns` only if it is usable.
+// Whatever the user has typed or attached stays in `draft`, `edit`, `attempt` or `turns` until the user removes it.
 
 import { EMPTY_PROMPT, isBlank, joinPrompts, promptOf } from "./messages.mjs";
 import { hasAnswerText, isComparison, isComplete } from "./turns.mjs";
@@ -18,11 +16,11 @@ export class Conversation {
   settings;
   draft; // the prompt of the next turn
   edit; // null, or the `index` of the turn that is being rewritten, with its new `prompt`
-  // Null, or the running answer, or the last one if it has ended without becoming a turn. Its `turn` takes the place
-  // of `replacedCount` turns at `index`. Its `origin` is "draft" or "edit" if its prompt goes back there when no answer comes.
+  // Null, or { turn, index, replacedCount, origin, isRunning, askedModel }. `turn` will replace `replacedCount` turns at
+  // `index`. If no answer comes, its prompt returns to the field that `origin` names, "draft" or "edit", if any.
   attempt;
   fileProblems = []; // why files were not attached to the unsent prompt
-  // Is called with "content" for the turns, model and settings, "progress" for a growing answer, and otherwise "unsent".
+  // Gets the kind of each change: "content" (turns, model or settings), "progress" (a growing answer), or "unsent".
   onChange = () => {};
   #generate;
   #controller = null;
@@ -68,7 +66,7 @@ export class Conversation {
     return !this.isRunning && !this.#filesBeingRead && !isBlank(this.unsent);
   }
 
-  // A running answer stands where it will be, and one that has failed stands below the turns that it was to replace.
+  // The turns with the attempt: in its future place while it runs, and at the end if it has failed.
   get shownTurns() {
     if (!this.attempt) return this.turns;
     const { turn, index, replacedCount } = this.attempt;
@@ -135,7 +133,7 @@ export class Conversation {
     await this.#run({ turn: newTurn(prompt, compares), index, replacedCount: this.turns.length - index, origin });
   }
 
-  // Asks a question that did not come from the message box. If no answer comes, it goes there.
+  // Asks a question that did not come from the message box. If it gets no answer, it is put into that box.
   async ask(question) {
     await this.#run({ turn: newTurn({ question }, false), index: this.turns.length, replacedCount: 0, origin: "draft" });
   }
@@ -145,7 +143,7 @@ export class Conversation {
     await this.#run({ turn: newTurn(promptOf(turn), isComparison(turn)), index, replacedCount: 1 });
   }
 
-  // Has the model that wrote this turn's answer write it twice more, without and with drafts.
+  // Generates this turn's answer twice more with the same model, without and with speculative decoding.
   async repeat(original) {
     const turn = { ...newTurn({ question: original.question }, true), isRepetition: true };
     await this.#run({ turn, index: this.turns.length, replacedCount: 0 }, original);
@@ -155,7 +153,7 @@ export class Conversation {
   stop() {
     if (!this.isRunning) return;
     this.#controller?.abort();
-    this.#conclude();
+    this.#finishAttempt();
   }
 
   // Lets the incomplete answer of a failed attempt replace its turns after all.
@@ -167,13 +165,13 @@ export class Conversation {
     this.#commit();
   }
 
-  // Forgets a failed attempt. Its prompt is already back in the message box, or is that of a turn.
+  // Forgets a failed attempt. Its prompt is not lost: it is back in the message box, or belongs to an existing turn.
   dismissAttempt() {
     this.attempt = null;
     this.onChange("unsent");
   }
 
-  // Takes the content that another tab has stored. Its turns are others, so an edit or a sent prompt goes to the draft.
+  // Takes the content that another tab has stored. Indices are then invalid, so an edit or a sent prompt becomes the draft.
   replaceContent(content) {
     if (this.isRunning && this.attempt.origin) this.draft = joinPrompts(promptOf(this.attempt.turn), this.draft);
     this.attempt = null;
@@ -214,13 +212,13 @@ export class Conversation {
     } catch (error) {
       if (!signal.aborted) attempt.turn.failure = error.message;
     }
-    if (!signal.aborted) this.#conclude();
+    if (!signal.aborted) this.#finishAttempt();
   }
 
-  #conclude() {
+  #finishAttempt() {
     const { turn, index, replacedCount, origin } = this.attempt;
     this.attempt.isRunning = false;
-    // A turn with reasoning alone would be on the screen, while no later request had its question and files.
+    // A turn with only reasoning is not kept: it would be shown, although later requests leave it out of the history.
     const isAnswered = hasAnswerText(turn) || (turn.isRepetition && isComplete(turn));
     const isUsable = isAnswered && (isComplete(turn) || !replacedCount);
     if (isUsable) return this.#commit();

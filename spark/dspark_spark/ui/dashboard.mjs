@@ -3,7 +3,7 @@
 import { call, forModel } from "./api.mjs";
 import { $, download, element, fill } from "./dom.mjs";
 
-const MEANINGS = {
+const TOOLTIPS = {
   accepted: "Its accepted draft tokens, of those that the model has verified of this drafter",
   speedup: "The estimated speed over no drafts, in the rounds that it has drafted",
   drafter: "Its drafter's folder, and the end of that drafter's name in the handshake",
@@ -20,7 +20,7 @@ const MEANINGS = {
 function figureList(figures) {
   const cells = Object.entries(figures).filter(([, value]) => value).map(([title, value]) => {
     const cell = element("div", "", element("dt", "quiet", title), element("dd", "", value));
-    return Object.assign(cell, { title: MEANINGS[title] ?? "" });
+    return Object.assign(cell, { title: TOOLTIPS[title] ?? "" });
   });
   return element("dl", "", ...cells);
 }
@@ -33,7 +33,8 @@ function workerRow({ name, state, is_down, is_drafting, figures, why }) {
 }
 
 const milliseconds = (microseconds) => `${(microseconds / 1000).toFixed(1)} ms`;
-const lengthOf = (round) => round.spans.reduce((sum, [, , duration]) => sum + duration, 0);
+// Each span of a round is [stage, start, duration].
+const totalMicroseconds = (round) => round.spans.reduce((sum, [, , duration]) => sum + duration, 0);
 
 function roundRow(round, longest) {
   const bar = element("div", "bar");
@@ -45,13 +46,13 @@ function roundRow(round, longest) {
   const { accepted, verified } = round.counts;
   const drafts = element("span", "", verified ? `${accepted}/${verified}` : "–");
   drafts.title = Object.entries(round.counts).map((entry) => entry.join(" ")).join(", ");
-  return element("div", "round quiet", bar, milliseconds(lengthOf(round)), drafts);
+  return element("div", "round quiet", bar, milliseconds(totalMicroseconds(round)), drafts);
 }
 
 // `state` is the answer of `ui/state`, or null with the `reason` why there is none.
 export function showDashboard(state, reason) {
   const { engine = {}, stages = [], workers = [], speedup = "", rounds = [] } = state ?? {};
-  const longest = Math.max(...rounds.map(lengthOf));
+  const longest = Math.max(...rounds.map(totalMicroseconds));
   const alarms = Object.entries(engine.alarms ?? {});
   fill("alarms", alarms.map(([name, reason]) => element("p", "", element("b", "bad", name), ` ${reason}`)));
   $("raised").hidden = !alarms.length;

@@ -3,9 +3,9 @@
 export const $ = (id) => document.getElementById(id);
 
 export function element(tag, className, ...children) {
-  const made = Object.assign(document.createElement(tag), { className });
-  made.append(...children);
-  return made;
+  const node = Object.assign(document.createElement(tag), { className });
+  node.append(...children);
+  return node;
 }
 
 // Returns a button. Its label is drawn by the style sheet, so that it is no part of a selected text.
@@ -15,7 +15,7 @@ export function action(name, title, onclick) {
   return button;
 }
 
-// Leaves a panel alone while it is unchanged, so that selections and tooltips last.
+// Sets the children of the element `id`. Equal content is left alone, so that selections and tooltips survive.
 export function fill(id, rows) {
   const panel = $(id).cloneNode();
   panel.append(...rows);
@@ -27,12 +27,12 @@ export function setAvailable(id, isAvailable) {
   $(id).ariaDisabled = !isAvailable;
 }
 
-// Follows the end of the chat, unless the reader has scrolled away from it.
+// Runs `change`, and scrolls to the end of the chat afterwards if it was at its end before.
 export function following(change) {
   const box = $("messages");
-  const follows = box.scrollHeight - box.scrollTop - box.clientHeight < 40;
+  const wasAtEnd = box.scrollHeight - box.scrollTop - box.clientHeight < 40;
   change();
-  if (follows) box.scrollTop = box.scrollHeight;
+  if (wasAtEnd) box.scrollTop = box.scrollHeight;
 }
 
 export function download(name, blob) {
@@ -54,7 +54,7 @@ async function copy(text) {
   if (!isCopied) throw new Error("The browser did not copy.");
 }
 
-// The button says for a moment how it went.
+// Copies `text`, and briefly shows on `button` whether that has worked.
 export async function copyWith(button, text) {
   button.dataset.said = await copy(text).then(() => "Copied", () => "Not copied");
   setTimeout(() => delete button.dataset.said, 1500);

@@ -21,7 +21,7 @@ const SIGNS_OF_REGEX = [
   /\[(?:a-z|A-Z|0-9)(?:a-[fz]|A-[FZ]|0-9|\\[a-z]|[^A-Za-z0-9\]]){0,40}\]/, // a whole character class, unlike [0-99]
   /^\$[,;]/, // the end of one pattern in a list
 ];
-// A command such as \frac outweighs them. The \b of a regular expression may be followed by a word too.
+// A command such as \frac proves LaTeX despite these signs. Most that begin with \b are left out: that is a word boundary.
 const LATEX_COMMAND = /\\(?:[ac-z][A-Za-z]+|begin|beta|binom|boxed)/;
 const START_OF_REGEX = /(?:\^|\bs\/)$/;
 // Code spans and other escapes are matched only to skip them.
@@ -42,7 +42,7 @@ function looksLikeMaths(text) {
   return hasOperand && !hasWord;
 }
 
-// Returns the `match` of the formula that lies between `start` and `end` and begins at once, with `isDisplay`, or null.
+// Returns the `match` and `isDisplay` of a formula that begins exactly at `start` and ends by `end`, or null.
 function matchFormula(text, start, end) {
   if (!"$\\".includes(text[start]) || START_OF_REGEX.test(text.slice(Math.max(start - 3, 0), start))) return null;
   for (const { pattern, isDisplay } of FORMS) {
@@ -74,7 +74,7 @@ function readFormula(state, silent) {
   return true;
 }
 
-// Returns the delimiter that a display formula still waits for after this line, or null.
+// Returns the closing delimiter of the display formula that is open after this line, or null. `closer` is that before it.
 function closerAfter(line, closer) {
   for (const [delimiter] of line.matchAll(DISPLAY_DELIMITERS)) {
     if (delimiter === closer) closer = null;

@@ -1,5 +1,4 @@
-// Requests the answer for a conversation's `attempt`, which is the turn (a prompt with its answer) that is being
-// written.
+// Requests the answer for a conversation's `attempt`, the turn (a prompt with its answer) that is being generated.
 // A comparison answers twice, without and with speculative decoding. A repetition is a comparison of an earlier turn.
 // Dropped turns are the oldest turns, which no longer fit into the model's context.
 
@@ -19,17 +18,17 @@ function requestFields({ temperature, length, reasoning }) {
   };
 }
 
-// Another model, or a longer context, may have room for the turns that were dropped.
+// Returns how many old turns stay dropped. Another model, or a longer context, may have room for them again.
 function countStillDropped(turn, history) {
   const previous = history.at(-1);
   if (previous?.model !== turn.model) return 0;
   // The card of a model that is not loaded may lack the context length.
   const contextTokens = turn.contextTokens ?? previous.contextTokens;
-  const dropping = history.findLast((one) => one.notice) ?? previous;
-  return contextTokens > dropping.contextTokens ? 0 : previous.droppedTurns;
+  const lastDroppingTurn = history.findLast((earlier) => earlier.notice) ?? previous;
+  return contextTokens > lastDroppingTurn.contextTokens ? 0 : previous.droppedTurns;
 }
 
-// The answers of a comparison run one after the other, so that neither takes the other's cores.
+// The answers of a comparison run one after the other, so that they do not compete for cores.
 async function compare(turn, context, send) {
   const [seed, ...salts] = crypto.getRandomValues(new Uint32Array(3));
   for (const [index, salt] of salts.entries()) {
@@ -55,7 +54,7 @@ export async function generate({ attempt, history, repeatedTurn, settings, signa
   attempt.progress = { isLoading: !isLoaded };
   onProgress();
 
-  const exchanges = history.map((one) => ({ prompt: one, answerText: answerText(one) }));
+  const exchanges = history.map((earlier) => ({ prompt: earlier, answerText: answerText(earlier) }));
   const context = new ContextWindow(settings.system, exchanges, repeatedTurn ?? turn, turn.droppedTurns);
   const onChunk = (progress) => {
     // A drop counts only once the server has accepted the shorter prompt.

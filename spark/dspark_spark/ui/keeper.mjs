@@ -1,10 +1,9 @@
-// Keeps one conversation from being lost. The API key is never stored.
+// Persists one conversation in two stores. The API key is never stored.
 //
-// There are two stores: the tab's sessionStorage, and the database (IndexedDB), in which a saved chat has a record.
-// The tab's storage has all that is not saved: the unsent prompt (`draft`), a turn being edited, the running answer
-// (`attempt`), and any content that the database lacks.
-// The content goes to the database only if the user asks for that, since the next person at the computer would find it.
-// No write replaces a version that this tab has not seen, and none brings back a chat that another tab has deleted.
+// The tab's sessionStorage has everything that is not saved: the unsent prompt (`draft`), a turn being edited, the
+// running answer (`attempt`), and any unsaved content. A saved chat has a `record` in the database (IndexedDB).
+// Content is saved there only if the user asks for that, since the next person at the computer would find it.
+// No write replaces a revision that this tab has not seen, and none restores a chat that another tab has deleted.
 
 import { deleteChat, randomId, readChat, writeChat } from "./chat_store.mjs";
 import { Conversation } from "./conversation.mjs";
@@ -25,7 +24,7 @@ export class Keeper {
   hasUnsavedChanges;
   conflict; // null, or what another tab has done to the record: "changed" or "deleted"
   saveError = null;
-  fitsTab = true;
+  fitsTab = true; // whether the last write to sessionStorage has succeeded
   mayStayInTab; // the user has agreed that the tab keeps it unsaved behind other chats
   #onChange;
   #queue = Promise.resolve();
@@ -66,13 +65,13 @@ export class Keeper {
     return Boolean(this.record) && this.hasUnsavedChanges;
   }
 
-  // The content of a saved chat need not fit into the tab, since it is on its way to the database.
+  // Whether a reload would lose it: it does not fit into sessionStorage, and is not being saved to the database.
   get isAtRisk() {
     const isBeingSaved = this.isWritePending && !this.saveError;
     return !this.fitsTab && !isBeingSaved && !this.isDispensable;
   }
 
-  // Whether it is as a new chat, apart from its model and settings.
+  // Whether it equals a new chat, apart from its model and settings.
   get isBlank() {
     return !this.conversation.turns.length && !this.conversation.hasUnsentWork && !this.conflict;
   }
@@ -84,7 +83,7 @@ export class Keeper {
     return !hasUnsentWork && (this.isSaved || !(turns.length || hasOwnSystemPrompt));
   }
 
-  // Whether it would stay in the browser, out of sight, although the user has not asked for that.
+  // Whether leaving it would keep an unsaved chat hidden in the browser, without the user's consent.
   get wouldStayUnasked() {
     return !this.isDispensable && !this.#isSavingWanted && !this.mayStayInTab;
   }
@@ -103,12 +102,13 @@ export class Keeper {
     if (this.#isSavingWanted) this.save();
   }
 
-  // Looks at what another tab has done to the record.
+  // Loads the record again, in case another tab has changed or deleted it.
   followOtherTab() {
     const follow = async () => this.record?.isStored && this.#takeStoredVersion(await readChat(this.record.id), true);
     this.#enqueue(follow).catch(() => {}); // the next write checks the record too, and reports its error
   }
 
+  // Writes the conversation to sessionStorage now.
   keepInTab() {
     clearTimeout(this.#timer);
     this.#timer = null;
@@ -134,7 +134,7 @@ export class Keeper {
     });
   }
 
-  // Accesses take turns, since each builds on the revision of the one before.
+  // Runs database accesses one after the other, since each builds on the revision that the previous one wrote.
   #enqueue(access) {
     const result = this.#queue.then(() => this.#isClosed || access());
     this.#queue = result.catch(() => {});
@@ -185,7 +185,7 @@ export class Keeper {
     const { id, revisions, isStored } = this.record;
     const { title, content } = this.conversation;
     const revision = randomId();
-    // The tab notes the revision first, or after a reload in mid-write it would take it for another tab's.
+    // The revision is stored in the tab first. Otherwise, after a reload during the write, it would look like another tab's.
     revisions.push(revision);
     this.keepInTab();
     try {

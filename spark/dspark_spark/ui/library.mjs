@@ -81,18 +81,18 @@ export class Library {
     if ($("library").open) this.#drawList();
   }
 
-  // Calls `showAnother`, unless the user cancels or a save fails. No chat stays in the browser out of sight unasked.
+  // Calls `showAnother`, unless the user cancels or a save fails. Before that, it asks what to do with an unsaved chat.
   async #leaveShownChat(showAnother) {
-    const left = this.#chats.shown;
-    const choice = left.wouldStayUnasked ? await askAboutUnsavedChat(left.conversation) : null;
-    if (choice === "save") await left.save();
-    if (choice === "cancel" || (choice === "save" && left.saveError)) return;
+    const shownKeeper = this.#chats.shown;
+    const choice = shownKeeper.wouldStayUnasked ? await askAboutUnsavedChat(shownKeeper.conversation) : null;
+    if (choice === "save") await shownKeeper.save();
+    if (choice === "cancel" || (choice === "save" && shownKeeper.saveError)) return;
     if (choice === "keep") {
-      left.mayStayInTab = true;
-      left.keepInTab();
+      shownKeeper.mayStayInTab = true;
+      shownKeeper.keepInTab();
     }
     await showAnother();
-    if (choice === "discard") await this.#chats.erase(left.id);
+    if (choice === "discard") await this.#chats.erase(shownKeeper.id);
   }
 
   async #download(id) {

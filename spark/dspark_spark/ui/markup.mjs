@@ -1,5 +1,5 @@
-// Reads the markup that KaTeX and highlight.js write, since the page lets the browser parse no string as HTML.
-// Only tags and attributes that can neither run nor load anything get through, whatever the libraries do.
+// Parses the markup that KaTeX and highlight.js write, since the page's security policy forbids parsing strings as HTML.
+// Only tags and attributes that can neither run nor load anything are accepted, whatever the libraries produce.
 
 const TAGS = new Set(["span", "svg", "path", "line"]);
 const ATTRIBUTES = new Set("class style width height viewBox preserveAspectRatio d x1 x2 y1 y2 stroke-width".split(" "));
@@ -16,19 +16,19 @@ function readAttributes(text) {
 // Returns a list of strings and of nodes with `tag`, `attributes` and `children`.
 // Throws at any other tag, and at a tree so large or deep that its layout would hold up the page.
 export function readMarkup(markup, maxElements) {
-  const open = [{ children: [] }];
+  const openNodes = [{ children: [] }];
   let elements = 0;
   for (const [text, endSlash, tag, attributes] of markup.matchAll(/<(\/?)(\w+)([^>]*)>|[^<]+/g)) {
-    if (!tag) open.at(-1).children.push(decodeEntities(text));
-    else if (endSlash) open.pop();
+    if (!tag) openNodes.at(-1).children.push(decodeEntities(text));
+    else if (endSlash) openNodes.pop();
     else {
       elements++;
       if (!TAGS.has(tag)) throw new Error(`<${tag}> is not allowed.`);
-      if (elements > maxElements || open.length > MAX_DEPTH) throw new Error("It is too large.");
+      if (elements > maxElements || openNodes.length > MAX_DEPTH) throw new Error("It is too large.");
       const node = { tag, attributes: readAttributes(attributes), children: [] };
-      open.at(-1).children.push(node);
-      if (!attributes.endsWith("/")) open.push(node);
+      openNodes.at(-1).children.push(node);
+      if (!attributes.endsWith("/")) openNodes.push(node);
     }
   }
-  return open[0].children;
+  return openNodes[0].children;
 }

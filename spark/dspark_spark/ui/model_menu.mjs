@@ -1,14 +1,13 @@
 // Shows which model answers the conversation on the screen: in the header's menu, and in the notes around the chat.
 //
-// A card is a model's entry in /v1/models. Advice is a note that the server has on its model, which a browser shows
-// once.
+// A card is a model's entry in /v1/models. Advice is the server's note about its model, which each browser shows once.
 
 import { forModel, getJson } from "./api.mjs";
 import { $, element, fill } from "./dom.mjs";
 import { answeringModel, cardOf, cards, hasSeveralModels } from "./models.mjs";
 import { readPreference, writePreference } from "./preferences.mjs";
 
-let advice = null; // the `text` of the server's advice on a model, and the `turns` under which it is shown
+let advice = null; // its `text`, and the `turns` of the conversation below which it is shown
 let adviceAskedFor = null; // a model's name
 
 // Leaves out the organisation where that is unambiguous, since a phone would have room for little else.

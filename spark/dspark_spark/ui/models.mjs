@@ -1,5 +1,5 @@
-// What the page knows of the server's models.
-// On a server of several, only sending a message loads a model: an open page must not evict the models of other users.
+// Tracks the server's models. A card is a model's entry in /v1/models, and has a `status` only on a server of several.
+// There, only sending a message loads a model, since an open page must not evict the models of other users.
 
 import { forModel, getJson } from "./api.mjs";
 

@@ -20,7 +20,7 @@ let view = null;
 let latestRefresh = 0;
 
 const shownConversation = () => chats.shown.conversation;
-const showTrouble = (error) => fill("trouble", [error.message]);
+const showError = (error) => fill("trouble", [error.message]);
 
 function openView() {
   view?.close();
@@ -63,7 +63,7 @@ async function refresh() {
 }
 
 async function poll() {
-  if (!document.hidden) await refresh().catch(showTrouble);
+  if (!document.hidden) await refresh().catch(showError);
   setTimeout(poll, POLL_MS);
 }
 
@@ -74,7 +74,7 @@ function setColours(colours) {
 
 function useKey() {
   setApiKey($("key").value);
-  refresh().catch(showTrouble);
+  refresh().catch(showError);
 }
 
 // The first click of a double click may have put another button under the pointer, or given this one another meaning.
@@ -114,10 +114,10 @@ $("colours").onchange = ({ target }) => {
 };
 $("models").onchange = ({ target }) => {
   shownConversation().setModel(target.value);
-  refresh().catch(showTrouble);
+  refresh().catch(showError);
 };
 $("skip").onclick = () => $("prompt").focus();
-$("trace").onclick = () => saveTrace(answeringModel(shownConversation().model)).catch(showTrouble);
+$("trace").onclick = () => saveTrace(answeringModel(shownConversation().model)).catch(showError);
 window.onbeforeunload = (event) => {
   chats.keepInTab();
   if (chats.wouldLoseWork) event.preventDefault();

@@ -1,4 +1,4 @@
-// The few choices that all tabs share. They hold nothing that the user has written.
+// Stores the preferences that all tabs share, in localStorage. They hold nothing that the user has written.
 
 const keyOf = (name) => `dspark ${name} ${location.pathname}`; // one proxy may have several servers behind it
 

@@ -15,8 +15,8 @@ export function rateOf(result) {
 
 export const usedOnlyLookup = (speculation) => speculation.from_workers?.verified === 0;
 
-// A chat that the browser has kept may be from an earlier release, which did not say.
-function sources(speculation) {
+// A result that an earlier release has stored lacks the sources.
+function describeDraftSources(speculation) {
   const { from_workers: workers, from_copies: lookup } = speculation;
   if (!workers) return "";
   if (usedOnlyLookup(speculation)) return ", all from prompt lookup";
@@ -35,7 +35,7 @@ export function counts(result) {
   const time = tokensPerSecond(result) ? ` in ${inSeconds(timingOf(result).decodeSeconds)}` : "";
   const parts = [`${usage.completion_tokens} tokens${time}${describeCut(result)}`, waitOf(result)];
   if (speculation?.verified) {
-    parts.push(`${speculation.accepted} of ${speculation.verified} drafts accepted${sources(speculation)}`);
+    parts.push(`${speculation.accepted} of ${speculation.verified} drafts accepted${describeDraftSources(speculation)}`);
     parts.push(`acceptance length ${speculation.mean_tokens_per_step.toFixed(2)}`);
   } else parts.push("no drafts");
   return parts.join(" · ");

@@ -1,6 +1,5 @@
-// What only this tab knows of its conversations, in `sessionStorage`, which outlasts a reload and ends with the tab.
-// Each conversation has one entry, so a write that fails leaves the earlier version whole. keeper.mjs defines an entry.
-//
+// Stores this tab's conversations in `sessionStorage`, which survives a reload and ends with the tab.
+// Each conversation has one entry, so a write that fails leaves the earlier version intact. keeper.mjs defines an entry.
 // An entry has the turns, the unsent prompt (`draft`), a turn being edited, and the running answer (`attempt`).
 // Its `contents` are the attached images and files, which the prompts refer to by id.
 
@@ -64,7 +63,7 @@ export function readEntries() {
 export function writeEntry(id, entry) {
   const { turns = [], draft, edit, attempt } = entry;
   const contents = [...listContents([...turns, draft, edit?.prompt ?? {}, attempt?.turn ?? {}])];
-  // Without this check, every pause in typing would copy all of a chat's photos in vain.
+  // Without this check, every pause in typing would serialise all of a chat's images, only for the write to fail.
   if (contents.reduce((sum, content) => sum + content.length, 0) > MAX_CHARACTERS) return false;
   const ids = new Map(contents.map((content, index) => [content, `${index}`]));
   const detached = changePrompts(entry, (prompts) => detachContents(prompts, ids));

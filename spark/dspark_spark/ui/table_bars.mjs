@@ -1,4 +1,4 @@
-// A markdown-it plugin that keeps a vertical bar in its table's cell if it belongs to code or a formula.
+// A markdown-it plugin that keeps a `|` inside code or a formula from splitting a table's cell.
 // The parser splits a row at every bar before any inline rule sees it. So these bars are masked while it finds the blocks.
 // The terminal has the same rules in dspark/app/chat/table_bars.py.
 
@@ -12,7 +12,7 @@ const BAR_BESIDE_TEXT = /(?<=[^\s\\])\||(?<=\s)\|(?=\S)/g;
 
 const countCells = (row) => row.trimEnd().replace(/^[> \t]*\|?|\|$/g, "").split(BORDER).length;
 
-// `spans` are matches in the row.
+// Masks the bars within `spans`, which are regex matches in the row, as long as the row has more cells than columns.
 function maskSpans(row, spans, columnCount, { isLatex }) {
   let surplus = countCells(row) - columnCount;
   let result = "";
@@ -34,7 +34,7 @@ function maskRow(row, columnCount) {
   row = maskSpans(row, row.matchAll(CODE_SPAN), columnCount, { isLatex: false });
   row = maskSpans(row, findFormulas(row), columnCount, { isLatex: true });
   if (countCells(row) <= columnCount) return row;
-  // If the borders have spaces on both sides, the bar in a plain `P(A|B)` is none.
+  // If the cell borders have spaces on both sides, a bar without spaces, as in `P(A|B)`, is not a border.
   const start = row.search(/[^> \t]/) + 1;
   const end = row.trimEnd().length - 1;
   const masked = row.slice(0, start) + row.replace(BAR_BESIDE_TEXT, MASK).slice(start, end) + row.slice(end);

@@ -12,7 +12,7 @@ function decodeStrictly(bytes) {
   }
 }
 
-// Returns the text with plain line ends. An error's message continues the file's name.
+// Returns the text with Unix line ends. Error messages are shown after the file's name.
 export function decodeTextFile(bytes) {
   const decoded = decodeStrictly(bytes).replaceAll("\ufeff", "");
   // A binary file or a PDF may happen to be valid UTF-8.

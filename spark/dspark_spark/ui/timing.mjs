@@ -10,7 +10,7 @@ export class Stopwatch {
   timing = { waitSeconds: 0, decodeSeconds: 0, decodedTokens: 0 };
   #firstChunkTokens = 0;
 
-  // `seconds` is the time since the request.
+  // Updates the timing with a chunk that has arrived `seconds` after the request.
   follow(chunk, seconds) {
     const { timing } = this;
     const tokens = chunk.choices.reduce((sum, choice) => sum + countTokens(choice), 0);
@@ -19,6 +19,7 @@ export class Stopwatch {
       this.#firstChunkTokens = tokens;
     } else if (tokens) timing.decodeSeconds = seconds - timing.waitSeconds;
     if (!chunk.usage || !this.#firstChunkTokens) return;
+    // The longer time counts: ours falls short behind a buffering proxy, and the server's after a failover.
     const lastTokenSeconds = timing.waitSeconds + timing.decodeSeconds;
     timing.decodeSeconds = Math.max(timing.decodeSeconds, (chunk.timings?.predicted_ms ?? 0) / 1000);
     timing.waitSeconds = Math.max(0, lastTokenSeconds - timing.decodeSeconds);

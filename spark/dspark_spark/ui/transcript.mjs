@@ -7,7 +7,7 @@ import { answerText } from "./turns.mjs";
 
 export function downloadTranscript({ title, settings, turns }) {
   const blocks = settings.system ? ["## System", settings.system] : [];
-  for (const turn of turns.filter((one) => !one.isRepetition)) {
+  for (const turn of turns.filter((candidate) => !candidate.isRepetition)) {
     const images = (turn.images ?? []).map((url) => `![An attached image](${url})`);
     blocks.push("## User", ...images, promptText(turn));
     blocks.push(`## ${turn.model ?? "Assistant"}`, answerText(turn));

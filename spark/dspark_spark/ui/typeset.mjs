@@ -27,10 +27,10 @@ export function typeset(target, job) {
   if (job.source.startsWith(shownSource)) target.append(job.source.slice(shownSource.length));
   else target.replaceChildren(job.source);
   waitingElements.add(target);
-  if (!isWorking) workOffQueue();
+  if (!isWorking) processQueue();
 }
 
-async function workOffQueue() {
+async function processQueue() {
   isWorking = true;
   while (waitingElements.size) {
     await new Promise((resolve) => setTimeout(resolve, PAUSE_MS));
@@ -80,12 +80,12 @@ function nextReply(deadlineMs) {
 
 function build(node) {
   if (typeof node === "string") return node;
-  const made = node.tag === "span" ? document.createElement("span") : document.createElementNS(SVG_NAMESPACE, node.tag);
+  const domNode = node.tag === "span" ? document.createElement("span") : document.createElementNS(SVG_NAMESPACE, node.tag);
   for (const [name, value] of Object.entries(node.attributes)) {
     // The content security policy forbids the attribute, but not the property.
-    if (name === "style") made.style.cssText = value;
-    else made.setAttribute(name, value);
+    if (name === "style") domNode.style.cssText = value;
+    else domNode.setAttribute(name, value);
   }
-  made.append(...node.children.map(build));
-  return made;
+  domNode.append(...node.children.map(build));
+  return domNode;
 }

@@ -1,12 +1,12 @@
 // A markdown-it plugin that keeps paths, globs, regular expressions and code in prose as they were written.
-// A sign is markup only where it is unlikely to be anything else, because a stray sign misleads less than a missing one.
-// Emphasis needs no space beside it, which Chinese, Japanese and Korean do not have.
-// The terminal has the same rules in dspark/app/chat/verbatim.py. tests/support/markdown_examples.toml binds both.
-// The docstring of verbatim.py states them, with the texts that remain ambiguous.
+// A sign such as `*`, `_` or `\` counts as markup only where it is unlikely to be anything else, since a stray sign
+// misleads less than a missing one. Emphasis needs no space beside it, which Chinese, Japanese and Korean do not have.
+// dspark/app/chat/verbatim.py has the same rules for the terminal, and explains them. Both are tested against
+// tests/support/markdown_examples.toml.
 
 const { raw } = String;
 const CONTEXT_CHARACTERS = 100; // how far the rules look to either side of a sign, which keeps their time linear
-const HERE = "\0"; // stands for the sign in its context; the parser has replaced this character in the text
+const HERE = "\0"; // replaces the sign under test in the text that the patterns see; the parser's input never has it
 
 // Digits, and the Latin, Greek and Cyrillic letters. Other scripts put emphasis directly beside their letters.
 const OPERAND = "[A-Za-z0-9°²³\u00c0-\u052f]";
@@ -120,7 +120,7 @@ function judgeMarkers(markers, context) {
   return [lacks(DOUBLE_CANNOT_OPEN), lacks(DOUBLE_CANNOT_CLOSE) || !lacks(BOLD_START_OF_WORD)];
 }
 
-// Decides anew on a run of markers that the parser has `scanned`.
+// Overrides markdown-it's decision (`scanned`) on whether a run of markers can open or close a style.
 function rescanMarkers(text, start, scanned) {
   const { length } = scanned;
   let [canOpen, canClose] = judgeMarkers(text.slice(start, start + length), contextOf(text, start, start + length));
