@@ -22,17 +22,17 @@ _NON_MODEL_SECTIONS = ("datasets", "spaces", "collections", "papers", "blog", "d
 def to_name(address: str) -> str | None:
     """Return the ORG/NAME[:TAG] of a model's page or file on the hub, or None for any other text.
 
-    Raise ModelConfigError for an address of the hub that no name can stand for.
+    Raise ModelConfigError for a hub address that no name can express, such as one of a dataset or an old revision.
     """
-    parts = _ADDRESS.fullmatch(address.strip())
-    if parts is None or (parts["host"] and parts["host"].lower() not in _list_hub_hosts()):
+    match = _ADDRESS.fullmatch(address.strip())
+    if match is None or (match["host"] and match["host"].lower() not in _list_hub_hosts()):
         return None
-    repository = parts["repository"].removesuffix(".git")
+    repository = match["repository"].removesuffix(".git")
     if repository.partition("/")[0] in _NON_MODEL_SECTIONS:
         raise ModelConfigError(f"{address} is not a model's page: open the model on the hub, and copy that address")
-    path = unquote(parts["path"] or "").strip("/")
-    path = parse_qs(parts["query"] or "").get("show_file_info", [path])[0]
-    tag = parts["tag"]
+    path = unquote(match["path"] or "").strip("/")
+    path = parse_qs(match["query"] or "").get("show_file_info", [path])[0]
+    tag = match["tag"]
     if path.endswith(".gguf"):
         tag = gguf_names.file_tag(path)
     elif path.endswith(".safetensors") and "/" in path:
@@ -44,10 +44,10 @@ def to_name(address: str) -> str | None:
     elif "/tree/" in address:
         tag = path
     name = f"{repository}:{tag}" if tag and tag != "latest" else repository
-    if parts["revision"] not in (None, "main"):
+    if match["revision"] not in (None, "main"):
         raise ModelConfigError(
             f"{address} names a revision, and dspark downloads only the newest: give {name}, or run "
-            f"`dspark hf download {repository} --revision {unquote(parts['revision'])} --local-dir DIR` and give DIR"
+            f"`dspark hf download {repository} --revision {unquote(match['revision'])} --local-dir DIR` and give DIR"
         )
     return name
 
@@ -56,15 +56,15 @@ def list_addresses(name: str) -> list[str]:
     """Return the addresses of ORG/NAME[:TAG] that the hub's pages and other programs show."""
     repository, _, tag = name.partition(":")
     if not tag:
-        endings = ["", "/", ":latest", ".git", "/tree/main"]
+        suffixes = ["", "/", ":latest", ".git", "/tree/main"]
     elif tag.endswith(".gguf"):
         pages = [f"/blob/main/{tag}", f"/resolve/main/{tag}", f"/resolve/main/{tag}?download=true"]
-        endings = [f":{tag}", f"/{tag}", f"?show_file_info={tag}", f"?show_file_info={quote(tag, safe='')}", *pages]
+        suffixes = [f":{tag}", f"/{tag}", f"?show_file_info={tag}", f"?show_file_info={quote(tag, safe='')}", *pages]
     else:
-        endings = [f":{tag}", f"/tree/main/{tag}"]
+        suffixes = [f":{tag}", f"/tree/main/{tag}"]
     schemes = ("", "https://", "http://", "www.", "https://www.")
-    beginnings = ["hf://", *(f"{scheme}{host}/" for scheme in schemes for host in _list_hub_hosts())]
-    return [beginning + repository + ending for beginning in beginnings for ending in endings]
+    prefixes = ["hf://", *(f"{scheme}{host}/" for scheme in schemes for host in _list_hub_hosts())]
+    return [prefix + repository + suffix for prefix in prefixes for suffix in suffixes]
 
 
 def _list_hub_hosts() -> list[str]:

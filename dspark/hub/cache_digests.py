@@ -13,7 +13,8 @@ DIGEST = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 LARGEST_IN_GIT = 10 << 20
 """The size of the largest file that the hub keeps in git. A larger file's git id is the hash of its LFS pointer."""
 _MAX_GIT_OBJECT_BYTES = 1 << 30
-"""A generous bound on files outside LFS, which keeps damaged weights from being hashed twice."""
+"""An upper bound on files outside LFS. A larger file whose SHA-256 is wrong is not hashed again as a git object."""
+_SHA1_HEX_DIGITS = 40
 
 
 def matches(file: Path, digest: str) -> bool:
@@ -23,7 +24,7 @@ def matches(file: Path, digest: str) -> bool:
     a header, and is a SHA-1 or a SHA-256, depending on the repository's format.
     """
     git_header = b"blob %d\0" % file.stat().st_size
-    if len(digest) == 40:
+    if len(digest) == _SHA1_HEX_DIGITS:
         return _hash_file(file, "sha1", git_header) == digest
     if _hash_file(file, "sha256") == digest:
         return True
@@ -45,7 +46,7 @@ def blob_of(file: Path) -> Path | None:
 def recorded_digest(file: Path) -> str | None:
     """Return the hub's digest, if known, of a file in the cache or from `hf download --local-dir`."""
     if blob := blob_of(file):
-        return _digest_in(blob.name, blob)
+        return _digest_from_etag(blob.name, blob)
     with suppress(OSError, ValueError, IndexError):
         digest = (file.parent / ".cache/huggingface/download" / f"{file.name}.metadata").read_text("ascii").split()[1]
         return digest if DIGEST.fullmatch(digest) else None
@@ -54,11 +55,11 @@ def recorded_digest(file: Path) -> str | None:
 
 def confirm(file: Path, digest: str, etag: str) -> bool:
     """Return whether a file matches the `digest` that the hub lists, or else its ETag. Without either, it passes."""
-    expected_digest = digest or _digest_in(etag, file)
+    expected_digest = digest or _digest_from_etag(etag, file)
     return not expected_digest or matches(file, expected_digest)
 
 
-def _digest_in(etag: str, file: Path) -> str | None:
+def _digest_from_etag(etag: str, file: Path) -> str | None:
     """Return the ETag if it is a digest of the file's content, and not the digest of its LFS pointer."""
-    is_pointer = len(etag) == 40 and file.is_file() and file.stat().st_size > LARGEST_IN_GIT
+    is_pointer = len(etag) == _SHA1_HEX_DIGITS and file.is_file() and file.stat().st_size > LARGEST_IN_GIT
     return etag if DIGEST.fullmatch(etag) and not is_pointer else None

@@ -12,7 +12,7 @@ TESTED_ALTERNATIVE = "The tested choice is `dspark run HuggingFaceTB/SmolLM2-1.7
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PublishedDrafter:
-    """A drafter that was trained for a model of the catalog, and lies in another repository."""
+    """A drafter that was trained for a model of the catalog, and is published in another repository."""
 
     name: str
     method: str
@@ -39,7 +39,7 @@ class CatalogModel:
     """The part of the download that stays on disk and needs no RAM, which is a table of n-gram embeddings."""
     drafter: PublishedDrafter | None = None
     yields_short_name: bool = False
-    """Whether its short name (FAMILY:SIZE) goes to another downloaded model that fits it, as in earlier releases."""
+    """Whether a downloaded model with the same short name (FAMILY:SIZE) takes precedence over this one."""
     recommended_on: Literal["any", "GPU"] | None = None
     """The hardware on which the model may be the recommendation. With "GPU", all of it must fit into VRAM."""
     sampling: dict[str, float] = field(default_factory=dict)

@@ -1,16 +1,13 @@
-"""Records which model of a Hugging Face repository each tag stands for, so that a name keeps its meaning offline.
+"""Records which model of a Hugging Face repository each tag selects, so that a name keeps its meaning offline.
 
-In `ORG/NAME:Q4_K_M`, the *tag* `Q4_K_M` selects one GGUF. A name without a tag has the empty tag. The file that a tag
-selects is its *choice*, and a *listing* is the hub's list of one commit's files. `notes` keeps both on disk.
+In `ORG/NAME:Q4_K_M`, the *tag* `Q4_K_M` selects one GGUF, which is the tag's *choice*. A name without a tag has the
+empty tag. A *listing* is the hub's list of one commit's files. `notes` stores choices and listings on disk, and
+`versions.find` returns the cached commit folder (*snapshot*) that has a model.
 
-Invariant: a choice is recorded only if it was made among all of the repository's files. A choice among cached files
-would depend on earlier downloads: `:Q4_K_M` also matches `m-UD-Q4_K_M.gguf`. Releases up to 0.6.0 recorded such choices
-too, so their records are guesses until the hub has confirmed them.
-
-If only another program or an earlier release has fetched from a repository, dspark has seen only its cached files.
-
-If the hub does not answer when a tag is first used, dspark goes by the files that it has seen, and says which file it
-takes.
+A choice is recorded only if it was made among all of the repository's files. A choice among cached files would depend
+on earlier downloads: `:Q4_K_M` also matches `m-UD-Q4_K_M.gguf`. Releases up to 0.6.0 recorded such choices too, so
+their records are guesses until the hub has confirmed them. If the hub is unreachable when a tag is first used, dspark
+guesses from the cached and recorded files, and prints its guess.
 """
 
 from collections.abc import Collection
@@ -35,7 +32,7 @@ def has_safetensors(names: Collection[str]) -> bool:
 def record(listed: CommitListing, tag: str, model: str) -> None:
     """Record the model that was chosen from a listing, and the files among which it was chosen. Raises OSError."""
     record_listing(listed)
-    notes.write(listed.repository, "choice", _key(tag), [model])
+    notes.write(listed.repository, "choice", _note_key(tag), [model])
 
 
 def record_listing(listed: CommitListing) -> None:
@@ -55,11 +52,11 @@ def find_gguf(repository: str, tag: str) -> Path | None:
     name = _read_choice(repository, tag)
     if tag and not name:
         matching_names = gguf_names.find_by_name(list_known_files(repository), tag)
-        # Without a listing, another folder may have a file of the same name.
-        if len(matching_names) == 1 and (
-            notes.read_all(repository, "listing") or gguf_names.file_tag(matching_names[0]) == tag
-        ):
-            name = matching_names[0]
+        if len(matching_names) == 1:
+            # Without a listing, another folder may have a file of the same name.
+            has_listing = notes.read_all(repository, "listing")
+            if has_listing or gguf_names.file_tag(matching_names[0]) == tag:
+                name = matching_names[0]
     snapshot = versions.find(repository, name) if name.endswith(".gguf") else None
     return snapshot / name if snapshot else None
 
@@ -86,20 +83,17 @@ def find_outdated_choice(repository: str, tag: str, listed: CommitListing | None
     """Return a cached GGUF that an earlier release chose, if the publisher has since renamed or deleted it."""
     name = notes.read_earlier_choice(repository, tag)
     published_names = listed.files if listed else notes.read_all(repository, "listing")
-    if (
-        not published_names
-        or name in published_names
-        or _read_choice(repository, tag)
-        or not gguf_names.pick([name], tag)
-    ):
+    if not published_names or name in published_names:
+        return None
+    if _read_choice(repository, tag) or not gguf_names.pick([name], tag):
         return None
     return name if versions.find(repository, name) else None
 
 
 def list_tags(repository: str, name: str, known_names: list[str]) -> list[str]:
-    """Return the tags that stand for a GGUF and for no other known file, beginning with the tag that `ls` shows."""
+    """Return the tags that select the GGUF `name` and no other file. The first is the one that `dspark ls` shows."""
 
-    def is_tag(tag: str) -> bool:
+    def selects_only_this_file(tag: str) -> bool:
         if chosen_path := find_gguf(repository, tag):
             return chosen_path == hub_cache.snapshot_of(repository, chosen_path) / name
         with suppress(ModelConfigError):  # it is ambiguous
@@ -109,10 +103,10 @@ def list_tags(repository: str, name: str, known_names: list[str]) -> list[str]:
     short_name = gguf_names.short_name(name)
     file_tag = gguf_names.file_tag(name)
     quantisations = [match[0] for match in gguf_names.QUANTISATION.finditer(short_name)]
-    namesakes = [other for other in gguf_names.models(known_names) if gguf_names.short_name(other) == short_name]
-    display_tags = [file_tag] if "/" in file_tag or len(namesakes) > 1 else [*quantisations, file_tag]
+    same_named_ggufs = [other for other in gguf_names.models(known_names) if gguf_names.short_name(other) == short_name]
+    display_tags = [file_tag] if "/" in file_tag or len(same_named_ggufs) > 1 else [*quantisations, file_tag]
     other_tags = [*quantisations, short_name, name.rpartition("/")[2], name.removesuffix(".gguf")]
-    return [*filter(is_tag, display_tags), name, *filter(is_tag, other_tags)]
+    return [*filter(selects_only_this_file, display_tags), name, *filter(selects_only_this_file, other_tags)]
 
 
 def list_downloaded(repository: str) -> list[str]:
@@ -126,14 +120,14 @@ def list_downloaded(repository: str) -> list[str]:
 
 
 def _read_choice(repository: str, tag: str) -> str:
-    if recorded := notes.read(repository, "choice", _key(tag)):
+    if recorded := notes.read(repository, "choice", _note_key(tag)):
         return recorded[0]
     if tag or versions.find(repository, versions.CHECKPOINT):
         return ""
-    # Without a tag, earlier releases always asked the hub. But they could take a drafter for the model.
+    # Releases up to 0.6.0 chose among all files if there was no tag, so their record holds unless it is a drafter.
     name = notes.read_earlier_choice(repository, tag)
     return "" if gguf_names.in_head_folder(name) or gguf_names.is_last_resort(name) else name
 
 
-def _key(tag: str) -> str:
+def _note_key(tag: str) -> str:
     return tag if tag.endswith(".gguf") else tag.lower()  # two files' names may differ only in case

@@ -22,7 +22,7 @@ from dspark.process.calls.parent import ChildConnection, ChildError
 
 IN_THREAD_MAX_BYTES = 32 << 20
 """The size up to which files are fetched one by one in the caller's thread, which is faster than starting a process."""
-_ABANDONED_S = 60
+_ABANDONED_AFTER_S = 60
 """The time without a write after which a partial file counts as abandoned."""
 PLAIN_PROGRESS_S = 10
 """The time between two lines of progress where there is no terminal for a bar."""
@@ -32,10 +32,7 @@ Progress = Callable[[str, int], None]
 
 
 def fetch(listed: CommitListing, names: Sequence[str]) -> Path:
-    """Download the files in `names` that the snapshot lacks, and return the snapshot.
-
-    `hub_api.diagnosis` explains the errors that this raises.
-    """
+    """Download the files in `names` that the snapshot lacks, and return it. `hub_api.diagnosis` explains any error."""
     from huggingface_hub import constants
 
     snapshot = listed.snapshot
@@ -46,7 +43,7 @@ def fetch(listed: CommitListing, names: Sequence[str]) -> Path:
         job = DownloadJob(constants.ENDPOINT, str(folder), listed.repository, listed.commit, files)
         is_small = all(file.size for file in files) and sum(file.size for file in files) <= IN_THREAD_MAX_BYTES
         download = _download_in_thread if is_small else _download_in_child
-        with hub_cache.mark_downloading(listed.repository), _bar(files) as show:
+        with hub_cache.mark_downloading(listed.repository), _bar_for_files(files) as show:
             download(job, show)
         _delete_partial_files(folder)
     return snapshot
@@ -61,13 +58,13 @@ def delete_outdated_partial_files(newest_listing: CommitListing) -> None:
         blob = partial.with_name(partial.name.removesuffix(PARTIAL_SUFFIX))
         if blob.name not in digests:
             with suppress(OSError), hub_cache.lock_blob(blob, timeout_s=0.01):
-                # The download of an older commit holds no lock on its blob while it waits out an outage.
+                # During an outage, a download of an older commit holds no lock. So only an old file is safe to delete.
                 if time.time() - partial.stat().st_mtime > 2 * MAX_OUTAGE_S:
                     partial.unlink()
 
 
 def _names_blobs_by_digest(listed: CommitListing) -> bool:
-    """Return whether the listing tells the names of its weights' blobs. A mirror may omit them, or send other ETags."""
+    """Return whether the listed digests are the names of the weights' blobs. With a mirror, they may not be."""
     for file in listed.files.values():
         link = listed.snapshot / file.name
         is_known = file.digest and (not link.is_symlink() or link.readlink().name == file.digest)
@@ -77,11 +74,10 @@ def _names_blobs_by_digest(listed: CommitListing) -> bool:
 
 
 def _delete_partial_files(folder: Path) -> None:
-    """Delete the partial files that nobody will resume.
+    """Delete the partial files that no download will resume.
 
-    The hub's client, which earlier releases used, never resumes its partial files. dspark's partial files are needless
-    once another program has fetched the blob. A file's age is checked too, because some file systems only pretend to
-    lock.
+    huggingface_hub never resumes its own partial files. dspark's are obsolete once another program has fetched the
+    blob. A file's age is checked too, because locks have no effect on some file systems.
     """
     for file in (folder / "blobs").glob("*.*.incomplete"):
         blob = file.with_name(file.name.rsplit(".", 2)[0])
@@ -89,7 +85,7 @@ def _delete_partial_files(folder: Path) -> None:
             continue
         with suppress(OSError), hub_cache.lock_blob(blob, timeout_s=0.01):
             hub_cache.create_repository(folder)
-            if time.time() - file.stat().st_mtime > _ABANDONED_S:
+            if time.time() - file.stat().st_mtime > _ABANDONED_AFTER_S:
                 file.unlink()
 
 
@@ -101,7 +97,7 @@ def _missing_bytes(folder: Path, files: Sequence[HubFile]) -> int:
     total_bytes = 0
     for file in files:
         pattern = f"{file.digest}*" if file.digest else f"*{PARTIAL_SUFFIX}"
-        with suppress(FileNotFoundError):  # it has just become whole
+        with suppress(FileNotFoundError):  # another process has just completed and renamed it
             sizes = [path.stat().st_size for path in (folder / "blobs").glob(pattern)]
             total_bytes += max(0, file.size - max(sizes, default=0))
     return total_bytes
@@ -145,15 +141,15 @@ def bar(total: int) -> Iterator[Callable[[int], None]]:
 
 
 @contextmanager
-def _bar(files: Sequence[HubFile]) -> Iterator[Progress]:
+def _bar_for_files(files: Sequence[HubFile]) -> Iterator[Progress]:
     bytes_by_file = {}
 
     def show(name: str, size: int) -> None:
         bytes_by_file[name] = size
-        show_all(sum(bytes_by_file.values()))
+        show_total(sum(bytes_by_file.values()))
 
     try:
-        with bar(sum(file.size for file in files)) as show_all:
+        with bar(sum(file.size for file in files)) as show_total:
             yield show
     except KeyboardInterrupt:
         print("the download is stopped; run the command again to resume it", file=sys.stderr, flush=True)

@@ -28,8 +28,8 @@ def _download(_: bytes, job_fields: list[Any]) -> CallReply:
     job = job._replace(files=[HubFile(*file) for file in job.files])
     downloader = Downloader(job, _downloaded_bytes.__setitem__, allows_xet=True)
     with ThreadPoolExecutor(PARALLEL_FILES) as pool:
-        downloads = [pool.submit(downloader.download, file) for file in job.files]
-        if error := next(filter(None, (one.exception() for one in as_completed(downloads))), None):
+        futures = [pool.submit(downloader.download, file) for file in job.files]
+        if error := next(filter(None, (future.exception() for future in as_completed(futures))), None):
             pool.shutdown(wait=False, cancel_futures=True)
             failure = hub_api.diagnosis(error)
             return CallReply([failure.cause, str(failure)])

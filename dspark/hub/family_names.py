@@ -1,6 +1,6 @@
-"""Reads a model's family and size out of its name, and finds the models of the catalog that have the same.
+"""Parses a model's family and size from its name, and finds the matching models in dspark's built-in catalog.
 
-Nothing here looks at the disk, so the results are the same on every machine.
+Nothing here depends on the downloaded models, so the results are the same on every machine.
 """
 
 import re
@@ -8,11 +8,11 @@ import re
 from dspark.hub import catalog
 
 SIZE = r"e?\d+(?:\.\d+)?[bm]|(?:(?<=inkling-2[-:])|(?<=inkling2[-:]))mini"
-"""The word for a model's size. Inkling 2 has no number. In other families, `mini` is part of the family's name."""
+"""The pattern of a model's size, such as `4b` or `e2b`. `mini` is a size only in Inkling 2, which has no number."""
 _NEUTRAL_WORD = r"instruct|it|chat|gguf|mtp|a[\d.]+[bm]|v[\d.]+|\d{4}"
 """The words that may follow the size. Any other, such as `Base` or `DFlash`, makes it another model or a drafter."""
 _FORMAT_WORD = r"ud|i?q\d\w*|b?f16|(mx|nv)?fp\d+|int\d|qat|mlx|cloud"
-"""The words by which the name of a file, or a tag of Ollama, says in which form it has the model."""
+"""The words for a quantisation or file format in a file name or an Ollama tag."""
 _FULL_NAME = re.compile(rf"[\w.-]+/(?P<family>[a-z][\w.-]*?)-(?P<size>{SIZE})(-({_NEUTRAL_WORD}))*(:.+)?")
 _NAME_OF_A_COPY = re.compile(
     rf"(?P<family>[a-z][\w.-]*?)[-:](?P<size>{SIZE})([-.]({_NEUTRAL_WORD}|{_FORMAT_WORD}))*([:@].+)?"
@@ -31,9 +31,9 @@ def normalize(name: str) -> str:
 
 
 def find_namesake(name: str) -> catalog.CatalogModel | None:
-    """Return the catalog's model of which `name` seems to be a copy, whatever its publisher and its quantisation.
+    """Return the catalog's model with the same family and size as `name`, whatever its publisher and quantisation.
 
-    The name may be one of the hub, of Ollama or of LM Studio, or that of a folder or a file without its suffix.
+    `name` may come from the hub, Ollama or LM Studio, or be that of a folder or of a file without its suffix.
     """
     parts = _NAME_OF_A_COPY.fullmatch(name.lower().rpartition("/")[2])
     if parts is None:

@@ -62,12 +62,12 @@ def _stream_xet(metadata: HfFileMetadata, offset: int) -> Iterator[bytes]:
     import hf_xet
     from huggingface_hub import utils
 
-    client: Any = utils  # it does not list what it exports
+    hub_utils: Any = utils  # the module declares no exports, so mypy would refuse its attributes
     assert metadata.xet_file_data is not None
     with _XET_SESSION_LOCK:
         session = _xet_session()
     group = session.new_download_stream_group(
-        token_refresh_url=metadata.xet_file_data.refresh_route, token_refresh_headers=client.build_hf_headers()
+        token_refresh_url=metadata.xet_file_data.refresh_route, token_refresh_headers=hub_utils.build_hf_headers()
     )
     file = hf_xet.XetFileInfo(metadata.xet_file_data.file_hash, metadata.size)
     yield from group.download_stream(file, start=offset, end=metadata.size)

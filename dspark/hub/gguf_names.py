@@ -1,4 +1,4 @@
-"""Decides which of a repository's GGUF files a tag stands for, by the rule of llama.cpp's `-hf`.
+"""Decides which of a repository's GGUF files a tag selects, by the rule of llama.cpp's `-hf`.
 
 In `ORG/NAME:Q4_K_M`, the *tag* is `Q4_K_M`. It never selects an image encoder (`mmproj`), calibration data (`imatrix`)
 or a drafter (`mtp-`, `dflash-`, `eagle3-`, `dspark-`), which are known by these words in their names. Unlike in
@@ -29,20 +29,20 @@ _FLOAT_TYPES = frozenset({"F16", "BF16", "F32"})
 
 
 def is_last_resort(name: str) -> bool:
-    """Return whether a file passes llama.cpp's rule, but looks like no model or has a type that llama.cpp lacks."""
+    """Return whether a file should be chosen last, since it is probably no model or llama.cpp cannot load it."""
     return any(pattern.search(PurePosixPath(name).name) for pattern in (_PROBABLY_NO_MODEL, _NOT_FOR_LLAMA_CPP))
 
 
 def in_head_folder(name: str) -> bool:
-    """Return whether a file is in `MTP/`, where Unsloth keeps heads and drafters whose names a tag would match too."""
+    """Return whether a file is in `MTP/`, where Unsloth keeps MTP heads and drafters that a tag would match too."""
     return PurePosixPath(name).parent.name.upper() == "MTP"
 
 
 def models(names: Sequence[str], *, is_whole_list: bool = True) -> list[str]:
     """Return the GGUFs that are models, with a split GGUF represented by its first part.
 
-    `is_whole_list` says that `names` are all the repository's files. If each of them then looks like a drafter or
-    calibration data, that word is just part of the model's name.
+    `is_whole_list` says that `names` are all the repository's files. If every one of them then has a word such as
+    `mtp-`, that word is taken to be part of the model's name.
     """
     return _ggufs_without_words(names, _NON_MODEL_WORDS) or (
         _ggufs_without_words(names, [_NEVER_A_MODEL]) if is_whole_list else []
@@ -50,10 +50,9 @@ def models(names: Sequence[str], *, is_whole_list: bool = True) -> list[str]:
 
 
 def pick(names: Sequence[str], tag: str, *, is_whole_list: bool = True) -> str | None:
-    """Return the GGUF that a tag stands for, or its first part.
+    """Return the GGUF that a tag selects, or its first part. Raise ModelConfigError if several files have that name.
 
-    In addition to llama.cpp's rule, a whole name wins, a tag may begin with a folder, and `_` may stand before the tag.
-    Raise ModelConfigError if the tag is the name of several files.
+    Beyond llama.cpp's rule, an exact file name wins, a tag may begin with a folder, and `_` may precede the tag.
     """
     if exact_matches := find_by_name(names, tag):
         if len(exact_matches) > 1:
@@ -71,9 +70,9 @@ def pick(names: Sequence[str], tag: str, *, is_whole_list: bool = True) -> str |
 
 
 def _pick_ternary(model_names: Sequence[str]) -> str | None:
-    """Return the best packing of a ternary model, with its MTP head if possible, or None for any other model.
+    """Return the best file of a ternary model, preferring one with an MTP head. Return None for any other model.
 
-    A model is taken to be ternary if it has no other quantisation. Its files in floats then hold the same weights.
+    A model counts as ternary if it has no other quantisation. Its float files then hold the same weights.
     """
     candidates = []
     for name in model_names:
@@ -85,7 +84,7 @@ def _pick_ternary(model_names: Sequence[str]) -> str | None:
             candidates.append((lacks_head, min(map(_TERNARY_PACKINGS.index, packings)), name))
         elif not words & _FLOAT_TYPES:
             return None
-    return min(candidates)[-1] if candidates else None
+    return min(candidates)[-1] if candidates else None  # the last item of a candidate is its name
 
 
 def _find_by_word(model_names: Sequence[str], tag: str) -> str | None:
@@ -144,7 +143,6 @@ def short_name(name: str) -> str:
 def _ggufs_without_words(names: Sequence[str], words: Iterable[str]) -> list[str]:
     """Return the first part of each GGUF that is neither hidden nor in `MTP/`, and has none of `words` in its name."""
     first_parts = (name for name in names if name.endswith(".gguf") and gguf_files(name)[0] == name)
-    visible_names = (
-        name for name in first_parts if not in_head_folder(name) and not PurePosixPath(name).name.startswith(".")
-    )
+    own_names = (name for name in first_parts if not in_head_folder(name))
+    visible_names = (name for name in own_names if not PurePosixPath(name).name.startswith("."))
     return [name for name in visible_names if not any(word in PurePosixPath(name).name for word in words)]

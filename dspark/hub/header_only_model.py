@@ -25,7 +25,7 @@ from dspark.models.files.weight_digests import END_BYTES
 
 FIRST_BYTES = 1 << 18
 """The size of the first request. A GGUF does not say how long its header is, so each further request is larger."""
-_LAST_NORM = re.compile(r"((model|language_model)\.)*norm\.weight")
+_FINAL_NORM_NAME = re.compile(r"((model|language_model)\.)*norm\.weight")
 
 
 class _DiskError(Exception):
@@ -38,9 +38,9 @@ def header_only_model(
 ) -> Iterator[Path | None]:
     """Yield a temporary directory with sparse copies of `weights`, or None if the hub or the disk does not allow it.
 
-    `listed` is the hub's list of the commit's files. The cached files in `whole`, such as config.json, are copied too.
-    A copy that the caller will keep is made in `kept_in`. It also gets the first and last `END_BYTES` of each file,
-    which are hashed to identify the model. The errors of huggingface_hub pass through.
+    `listed` is the hub's list of the commit's files. The cached files in `whole`, such as config.json, are copied in
+    full. If the caller will keep the copy, `kept_in` is its parent folder. It then also gets the first and last
+    `END_BYTES` of each file, which are hashed to identify the model. The errors of huggingface_hub pass through.
     """
     files = listed.named(list(weights))
     with ExitStack() as stack:
@@ -51,7 +51,8 @@ def header_only_model(
                     shutil.copyfile(file, _prepare_path(folder, file.relative_to(listed.snapshot).as_posix()))
             for hub_file in files:
                 sparse_file = _SparseFile(listed, hub_file.name, folder, END_BYTES if kept_in else FIRST_BYTES)
-                (_fill_gguf_header if hub_file.name.endswith(".gguf") else _fill_safetensors_header)(sparse_file)
+                fill_header = _fill_gguf_header if hub_file.name.endswith(".gguf") else _fill_safetensors_header
+                fill_header(sparse_file)
                 if kept_in and sparse_file.size > END_BYTES:
                     sparse_file.fill(max(END_BYTES, sparse_file.size - END_BYTES), END_BYTES)
         except NoRangesError, _DiskError:
@@ -126,7 +127,7 @@ def _fill_safetensors_header(file: _SparseFile) -> None:
     header_end = min(safetensors_file.header_bytes(file.start), file.size)
     if header_end > fetched_bytes:
         file.fill(fetched_bytes, header_end - fetched_bytes)
-    with suppress(ModelConfigError):  # its reader says what is wrong
+    with suppress(ModelConfigError):  # the model's loader reports a damaged header later
         for name, byte_range in safetensors_file.places(file.path).items():
-            if _LAST_NORM.fullmatch(name):
+            if _FINAL_NORM_NAME.fullmatch(name):
                 file.fill(*byte_range)

@@ -1,15 +1,14 @@
 """Finds and downloads models by their Hugging Face name: `ORG/NAME`, or `ORG/NAME:Q8_0` for one GGUF of a repository.
 
-The part after the colon is the *tag*. A *listing* (`CommitListing`) is the hub's list of one commit's files, and a
-*snapshot* is that commit's folder in the cache. A model is *whole* once all its files are there. The *target* is the
-model to serve, as opposed to its drafter.
+The part after the colon is the *tag*. A *listing* (`CommitListing`, in variables `listed`) is the hub's list of one
+commit's files, and a *snapshot* is that commit's folder in the cache. A model is *whole* once all its files are there.
 
-Files go into the cache that other tools share, and the `HF_*` variables of its client apply. A model that is whole in
-the cache neither needs a network nor changes between two starts: `choices` records which model a name stands for, and
-`versions` which version of it is in use.
+Files go into huggingface_hub's cache, and its `HF_*` variables apply. A model that is whole in the cache neither needs
+a network nor changes between two starts: `choices` records which model a name stands for, and `versions` which commit
+of it is in use (its *pin*).
 
-A shard that holds only Qwen's vision tower is not downloaded. Unlike the hub's client, dspark stores a file twice if
-two repositories have it.
+A shard that holds only Qwen's vision tower is not downloaded. Unlike huggingface_hub, dspark stores a file twice if two
+repositories have it.
 """
 
 import hashlib
@@ -93,11 +92,11 @@ class UnavailableError(ModelConfigError):
 class _Role(NamedTuple):
     """Whether a model is a target or a drafter.
 
-    Errors call it `option`. Besides its weights, it must have one file of each group in `needed`.
+    Errors call the model `option`. Besides its weights, it must have one file of each group in `required_files`.
     """
 
     option: str
-    needed: tuple[tuple[str, ...], ...]
+    required_files: tuple[tuple[str, ...], ...]
 
     def refusal(self, repository: str, reason: str) -> UnavailableError:
         """Return the error which says why `repository` is not available in this role."""
@@ -112,7 +111,7 @@ _DRAFTER = _Role("the drafter", (("config.json",),))
 class LocatedModel:
     """A model that has been found, but perhaps not yet downloaded.
 
-    `path` is its file or directory, which is complete once `download` has fetched the `weights` of `listed`.
+    `path` is its file or directory. `listed` is None if that is complete. Otherwise `download` fetches the `weights`.
     """
 
     path: Path
@@ -121,13 +120,12 @@ class LocatedModel:
     tag: str = ""
     role: _Role = _TARGET
     is_staged: bool = False
-    """Whether this is an update, which the model's name stands for only after `activate`."""
+    """Whether this is a pending update: the model's name refers to it only after `activate`."""
     _header_only_folders: list[Path] = field(default_factory=list, compare=False)
-    _temporary: ExitStack = field(default_factory=ExitStack, compare=False)
+    _header_cleanup: ExitStack = field(default_factory=ExitStack, compare=False)
 
     @property
     def is_whole(self) -> bool:
-        """Whether all files are on this disk, so that nothing is left to download."""
         return self.listed is None
 
     @property
@@ -136,18 +134,18 @@ class LocatedModel:
         return self.weights[0] if self.path.suffix == ".gguf" else versions.CHECKPOINT
 
     def headers(self, gguf: str | None = None) -> Path | None:
-        """Return a `header_only_model` of `path`, or of another `gguf` of the listing, that lasts until the download.
+        """Return a sparse copy of the model with only its files' headers, which is deleted after the download.
 
-        Return None if the hub serves no byte ranges. Raise ModelConfigError if a request fails.
+        `gguf` selects another GGUF of the repository. Return None if the hub serves no byte ranges. Raise
+        ModelConfigError if a request fails.
         """
         assert self.listed is not None
         weights = gguf_files(gguf) if gguf else self.weights
         is_gguf = gguf or self.path.suffix == ".gguf"
-        description_files = (
-            [] if is_gguf else [self.path / name for name in DESCRIPTIONS if (self.path / name).is_file()]
-        )
+        description_names = [] if is_gguf else DESCRIPTIONS
+        description_files = [self.path / name for name in description_names if (self.path / name).is_file()]
         with explained(self.listed.repository, self.tag, self.role):
-            folder = self._temporary.enter_context(header_only_model(self.listed, weights, description_files))
+            folder = self._header_cleanup.enter_context(header_only_model(self.listed, weights, description_files))
         if folder is None:
             return None
         self._header_only_folders.append(folder)
@@ -159,8 +157,9 @@ class LocatedModel:
         try:
             yield
         except ModelConfigError as error:
-            for folder in self._header_only_folders if self.listed else ():
-                error.args = (str(error).replace(str(folder), cast(CommitListing, self.listed).repository),)
+            if self.listed:
+                for folder in self._header_only_folders:
+                    error.args = (str(error).replace(str(folder), self.listed.repository),)
             raise
 
     def smaller_ggufs(self, max_bytes: float) -> str:
@@ -182,7 +181,7 @@ class LocatedModel:
             if not self.is_staged:
                 self.activate(listed)
             self.listed = None
-            self._temporary.close()
+            self._header_cleanup.close()
         return self.path
 
     def activate(self, listed: CommitListing) -> None:
@@ -198,21 +197,21 @@ class LocatedModel:
                 if self.role is _TARGET or self.tag:
                     choices.record(listed, self.tag, self.model)
             except OSError:
-                if self.is_staged:  # otherwise the model can be served, as from a cache that another user has filled
+                if self.is_staged:  # only an update needs the records; a model in a read-only cache can be served
                     raise
         download.delete_outdated_partial_files(listed)
 
 
 def locate_drafter(where: str | Path, check: Check | None = None) -> LocatedModel:
-    """Find a drafter. A path such as `run/checkpoint` is never a hub name if `run` exists, as during a training."""
+    """Find a drafter. A path such as `run/checkpoint` is not looked up on the hub if the folder `run` exists."""
     path = Path(where).expanduser()
     return LocatedModel(path) if path.parent.is_dir() else locate(str(where), _DRAFTER, check)
 
 
 def on_disk(where: str) -> Path | None:
-    """Return the path that a name is, or the GGUF that Ollama or LM Studio has under it. Raises ModelConfigError.
+    """Return `where` as a local path, or the GGUF that Ollama or LM Studio has under that name, or else None.
 
-    A broken link is such a path too, so that no namesake on the hub takes its place.
+    A broken link counts as a path, so that no hub model of the same name is used instead. Raises ModelConfigError.
     """
     if stores.names_path(where):
         return local_paths.find(where) or Path(os.path.expanduser(where))
@@ -227,10 +226,7 @@ def on_disk(where: str) -> Path | None:
 
 
 def canonical_name(where: str) -> str:
-    """Return ORG/NAME[:TAG] for a name that stands for a model of the hub, and any other name unchanged.
-
-    Raises ModelConfigError.
-    """
+    """Return ORG/NAME[:TAG] for a model of the hub, and any other name unchanged. Raises ModelConfigError."""
     resolved = model_names.resolve(where)
     return resolved.name if resolved.store is ModelStore.HUB else where
 
@@ -273,13 +269,13 @@ def _may_be_embedding_model(repository: str, snapshot: Path) -> bool:
 
 
 def _pin_cached(repository: str, path: Path) -> None:
-    """Pin a model that another program may have fetched, which would hide it with its next download."""
+    """Pin a model that another program may have fetched, so that its later downloads do not hide this version."""
     with suppress(OSError):  # a cache may be read-only
-        versions.adopt(repository, _model_at(repository, path), hub_cache.snapshot_of(repository, path))
+        versions.adopt(repository, _model_id_at(repository, path), hub_cache.snapshot_of(repository, path))
 
 
-def _model_at(repository: str, path: Path) -> str:
-    """Return the model at a path in the cache, as `versions` identifies it."""
+def _model_id_at(repository: str, path: Path) -> str:
+    """Return the id of the model at a path in the cache: its GGUF's name, or `versions.CHECKPOINT`."""
     snapshot = hub_cache.snapshot_of(repository, path)
     return versions.CHECKPOINT if path == snapshot else path.relative_to(snapshot).as_posix()
 
@@ -300,7 +296,7 @@ def _fetch_if_missing(repository: str, snapshot: Path, *names: str) -> None:
     ]
     if not missing:
         return
-    with suppress(Exception):  # offline: the model starts, and says what it lacks
+    with suppress(Exception):  # offline: the start continues, and reports a file that it needs
         listed = hub_api.listing(repository, snapshot.name, patient=False)
         for name in missing:
             if name in listed.files:
@@ -314,10 +310,10 @@ def indexed_weights(repository: str, snapshot: Path) -> list[str]:
     """Return the weight files of a snapshot with an index. If none is cached, ask the hub if the index is stale."""
     names = listed_weights(snapshot)
     if not any((snapshot / name).is_file() for name in names) and not absence(snapshot, SINGLE).exists():
-        with suppress(Exception):  # offline: the index counts
+        with suppress(Exception):  # offline: the index is trusted
             listed = hub_api.listing(repository, snapshot.name, patient=False)
             if SINGLE in listed.files:
-                return _weights_in(listed)
+                return _list_weight_files(listed)
             shared_files.put_bytes(absence(snapshot, SINGLE), b"")
     return names
 
@@ -332,7 +328,7 @@ def _cached(repository: str, tag: str, role: _Role) -> Path | None:
     if tag or gguf:
         return gguf
     folder = versions.find(repository, versions.CHECKPOINT)
-    if folder and all(any((folder / name).is_file() for name in group) for group in role.needed):
+    if folder and all(any((folder / name).is_file() for name in group) for group in role.required_files):
         return folder
     return None
 
@@ -341,16 +337,16 @@ def _on_hub(repository: str, tag: str, role: _Role, check: Check | None) -> Loca
     name = f"{repository}:{tag}" if tag else repository
     guessed_gguf = choices.guess_gguf(repository, tag) if tag or role is _TARGET else None
     try:
-        listed = _list_unless_silent(repository) if guessed_gguf else hub_api.listing(repository)
-    except Exception as error:  # as in `explained`
+        listed = _list_unless_timed_out(repository) if guessed_gguf else hub_api.listing(repository)
+    except Exception as error:  # huggingface_hub's error types vary by release
         if guessed_gguf is None:
             raise
-        file = _model_at(repository, guessed_gguf)
+        file = _model_id_at(repository, guessed_gguf)
         reason = hub_api.diagnosis(error)
         say_once(f"taking {file} from the cache, since the hub cannot be asked which file {name} means ({reason})")
         return LocatedModel(guessed_gguf)
     model = choices.find_outdated_choice(repository, tag, listed) or _choose_model(listed, tag, role)
-    if guessed_gguf and (file := _model_at(repository, guessed_gguf)) != model:
+    if guessed_gguf and (file := _model_id_at(repository, guessed_gguf)) != model:
         say_once(f"{name} does not stand for the cached {file}, which is {repository}:{gguf_names.file_tag(file)}")
         with suppress(OSError):  # a cache may be read-only
             choices.record_listing(listed)
@@ -363,18 +359,18 @@ def _on_hub(repository: str, tag: str, role: _Role, check: Check | None) -> Loca
     return _locate_in_listing(listed, tag, role, check)
 
 
-def _list_unless_silent(repository: str) -> CommitListing:
+def _list_unless_timed_out(repository: str) -> CommitListing:
     """List a repository without retries, or raise the client's error.
 
     A timeout is remembered for a day. Otherwise a firewall that drops packets would delay every start.
     """
-    note = _refusal_note(f"the listing of {repository}")
+    note = _failure_note_path(f"the listing of {repository}")
     with suppress(OSError):
         if 0 <= time.time() - note.stat().st_mtime < REMEMBERED_S:
             raise HubError("silence", "it has timed out within the last day; `dspark pull --update` asks again")
     try:
         return hub_api.listing(repository, patient=False)
-    except Exception as error:  # as in `explained`
+    except Exception as error:  # huggingface_hub's error types vary by release
         if hub_api.diagnosis(error).cause == "silence":
             with suppress(OSError):  # a cache may be read-only
                 shared_files.put_bytes(note, b"")
@@ -383,7 +379,7 @@ def _list_unless_silent(repository: str) -> CommitListing:
 
 def _choose_model(listed: CommitListing, tag: str, role: _Role) -> str:
     is_checkpoint = not tag and choices.has_safetensors(listed.files)
-    return versions.CHECKPOINT if is_checkpoint else _chosen_gguf(listed, tag, role)
+    return versions.CHECKPOINT if is_checkpoint else _choose_gguf(listed, tag, role)
 
 
 def _locate_in_listing(listed: CommitListing, tag: str, role: _Role, check: Check | None) -> LocatedModel:
@@ -395,10 +391,10 @@ def _locate_in_listing(listed: CommitListing, tag: str, role: _Role, check: Chec
     folder = download.fetch(listed, [name for name in DESCRIPTIONS if name in listed.files and name != redundant_name])
     if check:
         check(read_json(folder / "config.json"))
-    return LocatedModel(folder, listed, for_text(folder, _weights_in(listed)), tag, role)
+    return LocatedModel(folder, listed, for_text(folder, _list_weight_files(listed)), tag, role)
 
 
-def _chosen_gguf(listed: CommitListing, tag: str, role: _Role) -> str:
+def _choose_gguf(listed: CommitListing, tag: str, role: _Role) -> str:
     message_start = "the repository has"
     if not tag and role is not _TARGET:
         raise role.refusal(listed.repository, f"{message_start} no config.json with safetensors weights")
@@ -410,9 +406,8 @@ def _chosen_gguf(listed: CommitListing, tag: str, role: _Role) -> str:
     if default_gguf := gguf_names.pick(list(listed.files), ""):
         example = f"{listed.repository}:{gguf_names.file_tag(default_gguf)}"
         offered_tags = ", ".join(map(gguf_names.file_tag, gguf_names.models(list(listed.files))))
-        raise role.refusal(
-            listed.repository, f"{message_start} no GGUF for :{tag}: name one as in {example}; it has {offered_tags}"
-        )
+        reason = f"{message_start} no GGUF for :{tag}: name one as in {example}; it has {offered_tags}"
+        raise role.refusal(listed.repository, reason)
     if ADAPTER_CONFIG in listed.files:
         raise role.refusal(listed.repository, f"{message_start} {wrong_names.ONLY_AN_ADAPTER}")
     missing_files = "no GGUF file" if tag else "neither a config.json with safetensors weights nor a GGUF file"
@@ -433,7 +428,7 @@ def fetch_weights(listed: CommitListing, what: str, names: Sequence[str]) -> Non
     download.fetch(listed, names)
 
 
-def _weights_in(listed: CommitListing) -> list[str]:
+def _list_weight_files(listed: CommitListing) -> list[str]:
     """Return the shards that the index names, or the single file if the index names shards that no longer exist."""
     names = shards(listed.snapshot) if INDEX in listed.files else []
     is_stale = SINGLE in listed.files and not listed.files.keys() >= set(names)
@@ -443,10 +438,10 @@ def _weights_in(listed: CommitListing) -> list[str]:
 def download_obstacle(repository: str, *, ask_again: bool) -> HubError | None:
     """Return why a model cannot be downloaded, or None if one small request succeeds.
 
-    A refusal, and the silence of a firewall, are remembered for a day, or until the hub's address or the token changes.
-    `ask_again` ignores such a remembered failure.
+    A refusal or a timeout is remembered for a day, or until the hub's address or the token changes. `ask_again` ignores
+    such a remembered failure.
     """
-    note = _refusal_note(repository)
+    note = _failure_note_path(repository)
     with suppress(OSError, ValueError):
         age_s = time.time() - note.stat().st_mtime
         if not ask_again and 0 <= age_s < REMEMBERED_S:
@@ -455,7 +450,7 @@ def download_obstacle(repository: str, *, ask_again: bool) -> HubError | None:
     try:
         with suppress(hub_api.NoRangesError):
             hub_api.part_of(repository, "main", "config.json", 0, 1)
-    except Exception as error:  # as in `explained`
+    except Exception as error:  # huggingface_hub's error types vary by release
         failure = hub_api.diagnosis(error)
         if failure.cause == "gated":
             failure = HubError("gated", "it is gated")
@@ -468,7 +463,7 @@ def download_obstacle(repository: str, *, ask_again: bool) -> HubError | None:
     return None
 
 
-def _refusal_note(request: str) -> Path:
+def _failure_note_path(request: str) -> Path:
     """Return the path at which the failure of a request is remembered, for this hub and this token."""
     from huggingface_hub import constants, get_token
 
@@ -485,8 +480,8 @@ def explained(repository: str, tag: str = "", role: _Role = _TARGET) -> Iterator
         raise
     except Exception as error:  # the client passes on its HTTP library's errors, which vary by release
         failure = hub_api.diagnosis(error)
-        if trouble := _disk_trouble(failure):
-            raise role.refusal(repository, trouble) from None
+        if disk_problem := _explain_disk_failure(failure):
+            raise role.refusal(repository, disk_problem) from None
         include_option = f' --include "*{tag}*"' if tag else ""
         local_path = "DIR/FILE.gguf" if tag else "DIR"
         advice_by_cause = {
@@ -503,12 +498,11 @@ def explained(repository: str, tag: str = "", role: _Role = _TARGET) -> Iterator
             f"`dspark hf download {repository}{include_option} --local-dir DIR`, then name {local_path} instead"
         )
         message_start = f"it is not on this disk ({Path(repository).absolute()}), and"
-        raise role.refusal(
-            repository, f"{message_start} {advice_by_cause.get(failure.cause, default_advice)}"
-        ) from None
+        advice = advice_by_cause.get(failure.cause, default_advice)
+        raise role.refusal(repository, f"{message_start} {advice}") from None
 
 
-def _disk_trouble(failure: HubError) -> str | None:
+def _explain_disk_failure(failure: HubError) -> str | None:
     """Return the problem and its remedy if the cache's disk is at fault, or None if it is the network."""
     from huggingface_hub import constants
 

@@ -24,7 +24,7 @@ PUBLIC_TIMEOUT_S = 5.0
 MAX_REFUSED_URLS = 3
 """The number of signed URLs in a row that the CDN may refuse before a download fails."""
 _BUSY_STATUSES = (408, 429, 500, 502, 503, 504)
-"""The HTTP statuses after which a `patient` request is sent again."""
+"""The HTTP statuses after which a request with `patient=True` is retried."""
 
 Cause = Literal["gated", "unknown name", "refused", "limit", "silence", "outage", "proxy", "full", "read-only", "other"]
 """The kind of a failure. "limit" is a rate limit, "silence" a timeout, and "full" and "read-only" are the disk's."""
@@ -35,7 +35,7 @@ _DISK_CAUSES: dict[int | None, Cause] = {
 
 
 class HubError(Exception):
-    """Why a request or a download failed, in a form that one process can tell another."""
+    """A failed request or download, as two strings, so that a child process can pass it to its parent."""
 
     def __init__(self, cause: Cause, reason: str) -> None:
         super().__init__(reason)
@@ -43,7 +43,7 @@ class HubError(Exception):
 
 
 class NoRangesError(OSError):
-    """Some mirrors send whole files only."""
+    """The server ignores byte ranges and sends whole files only, as some mirrors do."""
 
 
 class HubFile(NamedTuple):
@@ -74,7 +74,7 @@ class CommitListing(NamedTuple):
 
 
 def assets_folder(name: str) -> Path:
-    """Return the path of one of dspark's folders in Hugging Face's assets cache, which lies next to the hub's cache."""
+    """Return the path of one of dspark's folders in Hugging Face's assets cache, which is next to the hub's cache."""
     from huggingface_hub import constants
 
     return Path(constants.HF_ASSETS_CACHE, "dspark", name)
@@ -102,18 +102,18 @@ def get(
     timeout_s = PUBLIC_TIMEOUT_S if public else TIMEOUT_S
     if is_download:
         timeout_s = min(max(timeout_s, constants.HF_HUB_DOWNLOAD_TIMEOUT), MAX_TIMEOUT_S)
-    client: Any = utils  # it does not list what it exports
-    with client.http_stream_backoff(
+    hub_utils: Any = utils  # the module declares no exports, so mypy would refuse its attributes
+    with hub_utils.http_stream_backoff(
         "GET",
         url,
-        headers=client.build_hf_headers(token=False if public else None) | headers,
+        headers=hub_utils.build_hf_headers(token=False if public else None) | headers,
         follow_redirects=True,
         timeout=timeout_s,
         base_wait_time=RETRY_S,
         retry_on_exceptions=(),
         retry_on_status_codes=_BUSY_STATUSES if patient else (),
     ) as reply:
-        client.hf_raise_for_status(reply)
+        hub_utils.hf_raise_for_status(reply)
         yield reply
 
 
@@ -130,7 +130,7 @@ def listing(repository: str, revision: str | None = None, *, patient: bool = Tru
     if not info.get("sha") or info.get("siblings") is None:
         raise OSError("the hub's listing lacks the commit or the files")
     files = {entry["rfilename"]: _parse_file_entry(entry) for entry in info["siblings"] if entry.get("rfilename")}
-    # Names and commit become parts of paths.
+    # The names and the commit become local paths, so they must not lead out of the cache.
     safe_files = {name: file for name, file in files.items() if ".." not in Path(name).parts and not Path(name).anchor}
     return CommitListing(repository, Path(info["sha"]).name, safe_files)
 
@@ -165,10 +165,7 @@ def part_of(
 
 
 def public_part(repository: str, commit: str, name: str, start: int, count: int) -> Iterator[bytes]:
-    """Stream a byte range without retries or the user's token, for a caller that has another source.
-
-    It raises the same errors as `part_of`.
-    """
+    """Stream a byte range without retries or the user's token. It raises the same errors as `part_of`."""
     with _request_range(repository, commit, name, start, count, patient=False, public=True) as (_, reply):
         for chunk in reply.iter_raw():
             count -= len(chunk)
@@ -179,13 +176,13 @@ def public_part(repository: str, commit: str, name: str, start: int, count: int)
 
 @contextmanager
 def _request_range(
-    repository: str, commit: str, name: str, start: int, count: int, **how: bool
+    repository: str, commit: str, name: str, start: int, count: int, **request_options: bool
 ) -> Iterator[tuple[int, Any]]:
     """Request a byte range, and yield the file's size and the response."""
     from huggingface_hub import hf_hub_url
 
     headers = {"Range": f"bytes={start}-{start + count - 1}", "Accept-Encoding": "identity"}
-    with get(hf_hub_url(repository, name, revision=commit), headers, **how) as reply:
+    with get(hf_hub_url(repository, name, revision=commit), headers, **request_options) as reply:
         size = reply.headers.get("Content-Range", "").rpartition("/")[2]
         if not size.isdecimal():
             raise NoRangesError("the server does not send parts of files")
@@ -225,6 +222,5 @@ def diagnosis(error: BaseException) -> HubError:
     if isinstance(error, errors.HfHubHTTPError):
         by_status: dict[int, Cause] = {401: "refused", 403: "refused", 404: "refused", 429: "limit"}
         return HubError(by_status.get(error.response.status_code, "other"), reason)
-    return HubError(
-        "silence" if any("Timeout" in type(linked_error).__name__ for linked_error in error_chain) else "other", reason
-    )
+    is_timeout = any("Timeout" in type(linked_error).__name__ for linked_error in error_chain)
+    return HubError("silence" if is_timeout else "other", reason)

@@ -102,7 +102,7 @@ def cached_snapshot(repository: str, revision: str | None = None) -> Path | None
 
 
 def refer_to(listed: CommitListing, revision: str | None = None) -> None:
-    """Let the revision stand for the listing's commit. Raises OSError."""
+    """Point `refs/<revision>`, by default `refs/main`, at the listing's commit. Raises OSError."""
     if cached_snapshot(listed.repository, revision) != listed.snapshot:
         shared_files.put_bytes(folder_of(listed.repository) / "refs" / (revision or "main"), listed.commit.encode())
 

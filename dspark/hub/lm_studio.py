@@ -1,7 +1,7 @@
 """Finds the GGUFs that LM Studio has downloaded, by the names that `lms ls` shows. Its folders are only read.
 
-Files lie in PUBLISHER/REPOSITORY/. A name of its catalogue, such as `qwen/qwen3-8b`, is a `model.yaml` whose `base`
-points at such folders or at another name. A quantisation may follow after `@`.
+Its files are in PUBLISHER/REPOSITORY/. A name in its catalogue, such as `qwen/qwen3-8b`, is a `model.yaml` whose `base`
+points at such folders or at another name. A name is a *key*, optionally followed by `@` and a quantisation.
 """
 
 import glob
@@ -37,12 +37,12 @@ def find(name: str) -> Path | None:
     models_folder = _models_folder(home)
     # Catalogue names are in lower case. On macOS and Windows, whose paths ignore case, the hub's `Qwen/Qwen3-8B`
     # would otherwise be mistaken for the catalogue's `qwen/qwen3-8b`.
-    bases = tuple(_bases(home, key, _MAX_BASE_DEPTH)) if key.islower() else ()
-    folders = (folder for folder in _list_repositories(models_folder) if _may_hold(folder, key, bases))
+    base_folders = tuple(_resolve_base_folders(home, key, _MAX_BASE_DEPTH)) if key.islower() else ()
+    folders = (folder for folder in _list_repositories(models_folder) if _may_contain_model(folder, key, base_folders))
     paths = (file for folder in folders for file in visible_files(models_folder / folder, "**/*.gguf"))
     files = sorted(file.relative_to(models_folder).as_posix() for file in paths)
-    matching_files = [file for file in files if f"{file.lower()}/".startswith(bases)]
-    matching_files = matching_files or [file for file in files if key in _keys(file)]
+    matching_files = [file for file in files if f"{file.lower()}/".startswith(base_folders)]
+    matching_files = matching_files or [file for file in files if key in _keys_of_file(file)]
     # Match the tag only below PUBLISHER/REPOSITORY/, because those names may contain a quantisation too.
     # Of two files with the same name, the reversal keeps the first.
     by_name = {file.split("/", 2)[2]: file for file in reversed(matching_files)}
@@ -71,10 +71,10 @@ def list_spellings(listed_name: str) -> list[str]:
     catalogue = home / "hub" / "models"
     entries = [file.parent.relative_to(catalogue).as_posix() for file in visible_files(catalogue, "*/*/model.yaml")]
     path = f"{listed_name.lower()}/"
-    keys = [
-        *_keys(listed_name),
-        *(key for key in entries if path.startswith(tuple(_bases(home, key, _MAX_BASE_DEPTH)))),
+    catalogue_keys = [
+        key for key in entries if path.startswith(tuple(_resolve_base_folders(home, key, _MAX_BASE_DEPTH)))
     ]
+    keys = [*_keys_of_file(listed_name), *catalogue_keys]
     return [*keys, *(f"{key}@{tag}" for key in keys for tag in gguf_names.list_quantisations(listed_name))]
 
 
@@ -104,24 +104,21 @@ def _list_repositories(models_folder: Path) -> list[str]:
     return [f"{publisher}/{repository}" for publisher in list_visible("") for repository in list_visible(publisher)]
 
 
-def _may_hold(folder: str, key: str, bases: tuple[str, ...]) -> bool:
-    """Return whether PUBLISHER/REPOSITORY can have a file that `key` or one of its `bases` selects."""
+def _may_contain_model(folder: str, key: str, base_folders: tuple[str, ...]) -> bool:
+    """Return whether PUBLISHER/REPOSITORY can have a file that `key` or one of its `base_folders` selects."""
     prefix = f"{folder.lower()}/"
-    is_base = prefix.startswith(bases) or any(base.startswith(prefix) for base in bases)
+    is_base = prefix.startswith(base_folders) or any(base.startswith(prefix) for base in base_folders)
     return is_base or folder.partition("/")[2].lower().removesuffix("-gguf") in key.lower()
 
 
-def _keys(file: str) -> tuple[str, ...]:
-    """Return the names that select a file.
-
-    For `Org/Tiny-GGUF/a.gguf` they are that path, `Org/Tiny-GGUF`, `org/tiny` and `tiny`.
-    """
+def _keys_of_file(file: str) -> tuple[str, ...]:
+    """Return the keys that select a file: for `Org/Tiny-GGUF/a.gguf`, it, `Org/Tiny-GGUF`, `org/tiny` and `tiny`."""
     publisher, repository, _ = file.split("/", 2)
     short_name = repository.lower().removesuffix("-gguf")
     return file, f"{publisher}/{repository}", f"{publisher.lower()}/{short_name}", short_name
 
 
-def _bases(home: Path, key: str, depth: int) -> Iterator[str]:
+def _resolve_base_folders(home: Path, key: str, depth: int) -> Iterator[str]:
     """Yield the folders that a catalogue name points at, in lower case and with a trailing slash."""
     if not depth or not os.path.isfile(file := home / "hub" / "models" / key / "model.yaml"):
         return
@@ -132,7 +129,7 @@ def _bases(home: Path, key: str, depth: int) -> Iterator[str]:
         base = yaml.safe_load(read_text(file))["base"]
         for base_key in [base] if isinstance(base, str) else [entry["key"] for entry in base]:
             yield f"{base_key.lower()}/"
-            yield from _bases(home, base_key, depth - 1)
+            yield from _resolve_base_folders(home, base_key, depth - 1)
 
 
 def _user_home() -> Path:
@@ -155,9 +152,7 @@ def _models_folder(home: Path) -> Path:
     app_data_folders = (_user_home() / "Library" / "Application Support", _user_home() / ".config")
     for folder in (home, *(app_data / "LM Studio" for app_data in app_data_folders)):
         with suppress(ModelConfigError):
-            if (
-                isinstance(custom_folder := read_json(folder / "settings.json").get("downloadsFolder"), str)
-                and custom_folder
-            ):
+            custom_folder = read_json(folder / "settings.json").get("downloadsFolder")
+            if isinstance(custom_folder, str) and custom_folder:
                 return Path(custom_folder)
     return home / "models"

@@ -8,10 +8,7 @@ from dspark.models.files.weight_files import gguf_files, visible_files
 
 
 def find(where: str) -> Path | None:
-    """Return the model's file or directory, or None if the path does not exist.
-
-    A folder whose only model is a GGUF stands for that file.
-    """
+    """Return the model's file or directory, or None if it does not exist. A folder with one GGUF means that file."""
     path = Path(os.path.expanduser(where))
     if not os.path.exists(path):
         return None
@@ -31,9 +28,9 @@ def list_ggufs(folder: Path, pattern: str = "*.gguf") -> list[Path]:
 
 
 def _find_split_gguf(path: Path) -> Path | None:
-    """Follow symbolic links to a part of a split GGUF that has the other parts beside it, or return None.
+    """Follow symbolic links until a part of a split GGUF has its other parts beside it, or return None.
 
-    Links are followed one at a time, because in the hub's cache the last one leads to a file without that name.
+    Links are followed one at a time, because in the hub's cache the last link leads to a blob named by its digest.
     """
     parts = gguf_files(path.name)
     if len(parts) > 1 and all(path.with_name(part).is_file() for part in parts):

@@ -1,9 +1,8 @@
 """Gives access to a checkpoint's files, in a directory or on the Hugging Face hub, and downloads each on demand.
 
-So a drafter's process, which needs only a few of the served model's tensors, need not download all shards. A *snapshot*
-is one commit's folder in the hub's cache. A model's *identity* is the digest of its weights, by which two processes
-check that they have the same model. An *outline*, which `dspark outline` writes, is a stub of a model without most
-weights.
+A worker needs only a few of the target's tensors, and so need not download all shards. A *snapshot* is one commit's
+folder in the hub's cache. A model's *identity* is the digest of its weights, by which two processes check that they
+have the same model. An *outline*, which `dspark outline` writes, is a stub of a model without most weights.
 """
 
 import hashlib
@@ -61,15 +60,15 @@ _WEIGHT_PATTERNS = ("*.safetensors", "pytorch_model*.bin", "*.pt", "*.pth")
 
 
 class OnlyGgufError(ModelConfigError):
-    """A name on the hub stands for a GGUF, though it has no tag."""
+    """A hub name without a tag refers to a repository of GGUFs, where safetensors were expected."""
 
 
 @dataclass
 class ModelFiles:
     """The files of one model.
 
-    With a `repository`, `directory` is its snapshot in the cache, which is named after the commit. With `parts`, it is
-    a folder of sparse copies (see `partial_model`), and only `holding` returns files whose tensors can be read.
+    If `repository` is set, `directory` is its snapshot in the cache, and its name is the commit. If `parts` is set,
+    `directory` has sparse copies of the files (see `partial_model`), and `holding` downloads the tensors to be read.
     """
 
     directory: Path
@@ -78,7 +77,7 @@ class ModelFiles:
 
     def first_of(self, patterns: Sequence[str]) -> Path:
         """Return the first file that matches one of the patterns, or raise ModelConfigError."""
-        matching_files = _matching(self.directory, patterns)
+        matching_files = _first_matching_files(self.directory, patterns)
         if not matching_files:
             raise ModelConfigError(f"{self.directory} has none of {', '.join(patterns)}: fetch the model's file")
         return matching_files[0]
@@ -86,7 +85,10 @@ class ModelFiles:
     def descriptions(self) -> list[Path]:
         """Return the files other than the weights, such as the config and the tokenizer, that are on this disk."""
         candidate_files = {self.directory / name for name in hub.DESCRIPTIONS}
-        candidate_files |= {*_matching(self.directory, CONFIGS), *_matching(self.directory, VOCABULARIES)}
+        candidate_files |= {
+            *_first_matching_files(self.directory, CONFIGS),
+            *_first_matching_files(self.directory, VOCABULARIES),
+        }
         return sorted(filter(Path.is_file, candidate_files))
 
     def weights(self) -> list[str]:
@@ -97,8 +99,8 @@ class ModelFiles:
         if is_single_in_cache(self.directory):
             return [SINGLE]
         if self.repository is None:
-            self.first_of(_WEIGHT_PATTERNS)
-        local_names = [file.name for file in _matching(self.directory, _WEIGHT_PATTERNS)]
+            self.first_of(_WEIGHT_PATTERNS)  # raises if the directory has no weights
+        local_names = [file.name for file in _first_matching_files(self.directory, _WEIGHT_PATTERNS)]
         try:
             return local_names if self.repository is None else self._weights_on_hub(self.repository)
         except ModelConfigError:  # offline: without an index, nothing says whether the snapshot lacks a file
@@ -109,9 +111,7 @@ class ModelFiles:
     def _weights_on_hub(self, repository: str) -> list[str]:
         with hub.explained(repository):
             listed = hub_api.listing(repository, self.directory.name)
-        return next(
-            filter(None, (_top_level_files(listed, [pattern]) for pattern in (SINGLE, *_WEIGHT_PATTERNS))), [SINGLE]
-        )
+        return _first_listed_files(listed, (SINGLE, *_WEIGHT_PATTERNS)) or [SINGLE]
 
     def tensors(self) -> dict[str, str]:
         """Return the name of each tensor's file, by the tensor's name. Only safetensors are read."""
@@ -142,18 +142,12 @@ class ModelFiles:
             with hub.explained(self.repository):
                 listed = hub_api.listing(self.repository, commit)
                 sizes = {file.name: file.size for file in listed.files.values()}
-                missing_bytes, total_bytes = (
-                    sum(sizes.get(name, 0) for name in part) for part in (missing_names, all_names)
-                )
+                missing_bytes = sum(sizes.get(name, 0) for name in missing_names)
+                total_bytes = sum(sizes.get(name, 0) for name in all_names)
                 unit, label = (1e9, "GB") if missing_bytes >= 1e9 else (1e6, "MB")
                 size_text = f"{missing_bytes / unit:,.1f} of {total_bytes / unit:,.1f} {label}"
-                logger.info(
-                    "downloading %d of the %d weight files of %s (%s)",
-                    len(missing_names),
-                    len(all_names),
-                    self.repository,
-                    size_text,
-                )
+                message = "downloading %d of the %d weight files of %s (%s)"
+                logger.info(message, len(missing_names), len(all_names), self.repository, size_text)
                 download.fetch(listed, missing_names)
         return [self.path(name) for name in names]
 
@@ -185,12 +179,12 @@ class ModelFiles:
         if note.is_file() and (stored_digest := note.read_text("utf-8")):
             return stored_digest
         with hub.explained(self.repository):
-            digest = ends_digest(self._ends(self.repository, name) for name in names)
+            digest = ends_digest(self._fetch_file_ends(self.repository, name) for name in names)
         with suppress(OSError):  # a cache may be read-only
             shared_files.put_bytes(note, digest.encode())
         return digest
 
-    def _ends(self, repository: str, name: str) -> tuple[int, bytes, bytes]:
+    def _fetch_file_ends(self, repository: str, name: str) -> tuple[int, bytes, bytes]:
         """Return the size, the beginning and the end of a file on the hub, by two range requests."""
         size, first_bytes = hub_api.part_of(repository, self.directory.name, name, 0, END_BYTES)
         _, last_bytes = hub_api.part_of(repository, self.directory.name, name, max(0, size - END_BYTES), END_BYTES)
@@ -230,7 +224,12 @@ def _top_level_files(listed: hub_api.CommitListing, patterns: Sequence[str]) -> 
     return sorted(name for name in names if any(map(Path(name).match, patterns)))
 
 
-def _matching(directory: Path, patterns: Sequence[str]) -> list[Path]:
+def _first_listed_files(listed: hub_api.CommitListing, patterns: Sequence[str]) -> list[str]:
+    """Return the listing's top-level files of the first pattern that matches any."""
+    return next(filter(None, (_top_level_files(listed, [pattern]) for pattern in patterns)), [])
+
+
+def _first_matching_files(directory: Path, patterns: Sequence[str]) -> list[Path]:
     """Return the files of the first pattern that matches any."""
     return next(filter(None, (visible_files(directory, pattern) for pattern in patterns)), [])
 
@@ -241,9 +240,9 @@ def find_files(where: str, revision: str | None = None) -> ModelFiles | None:
     Raise ModelConfigError if the hub fails.
     """
     path = local_paths.find(where) or Path(where)
-    repository = where if _is_untagged(where) else None
-    folder = _snapshot(repository, revision) if repository else path
-    if not (folder and _matching(folder, CONFIGS)):
+    repository = where if _is_untagged_hub_name(where) else None
+    folder = _find_or_fetch_snapshot(repository, revision) if repository else path
+    if not (folder and _first_matching_files(folder, CONFIGS)):
         return None
     return ModelFiles(folder, repository or _find_repository_of_missing_shards(folder))
 
@@ -256,7 +255,7 @@ def _find_repository_of_missing_shards(folder: Path) -> str | None:
     return None if all((folder / name).is_file() for name in listed_weights(folder)) else repository
 
 
-def _is_untagged(where: str) -> bool:
+def _is_untagged_hub_name(where: str) -> bool:
     return bool(hub.NAME.fullmatch(where)) and ":" not in where and not hub.on_disk(where)
 
 
@@ -266,29 +265,31 @@ def described(where: str, revision: str | None = None) -> dict[str, Any]:
     cached = None if stores.names_path(where) else versions.find_checkpoint(where, revision)
     if cached is not None and (cached / "config.json").is_file():
         folder = cached
-    # `run/checkpoint` of a training that has not ended is no name on the hub.
-    elif not folder.parent.is_dir() and _is_untagged(where):
-        if (snapshot := _snapshot(where, revision)) is None:
+    # If the folder `run` exists, `run/checkpoint` is the future output of a training, and not a hub name.
+    elif not folder.parent.is_dir() and _is_untagged_hub_name(where):
+        if (snapshot := _find_or_fetch_snapshot(where, revision)) is None:
             raise OnlyGgufError(f"{where} has GGUF files only")
-        folder = snapshot if _matching(snapshot, CONFIGS) else folder
+        folder = snapshot if _first_matching_files(snapshot, CONFIGS) else folder
     return read_json(folder / "config.json")
 
 
-def _snapshot(repository: str, revision: str | None) -> Path | None:
+def _find_or_fetch_snapshot(repository: str, revision: str | None) -> Path | None:
     """Return the snapshot with all files but the weights, or None for a GGUF. Ask the hub only if files are missing."""
     folder = versions.find_checkpoint(repository, revision)
     gguf = choices.find_gguf(repository, "")
     if gguf and not revision:
         return None
     has_gguf = gguf or partial_model.gguf_note(repository, "").is_file()
-    if has_gguf and not (folder and _matching(folder, _WEIGHT_PATTERNS)):
+    if has_gguf and not (folder and _first_matching_files(folder, _WEIGHT_PATTERNS)):
         return None
-    if folder and all(_matching(folder, patterns) for patterns in (CONFIGS, VOCABULARIES, (INDEX, *_WEIGHT_PATTERNS))):
+    if folder and all(
+        _first_matching_files(folder, patterns) for patterns in (CONFIGS, VOCABULARIES, (INDEX, *_WEIGHT_PATTERNS))
+    ):
         return folder
     if folder and partial_model.checkpoint_folder(repository, folder).is_dir():
         return folder
     if folder and versions.is_whole(folder, versions.CHECKPOINT):
-        revision = folder.name  # a drafter has no vocabulary, and looking for one must not update it
+        revision = folder.name  # a drafter has no vocabulary, and the search for one must not change its commit
     return _fetch_descriptions(repository, revision, folder)
 
 
@@ -300,20 +301,17 @@ def _fetch_descriptions(repository: str, revision: str | None, folder: Path | No
     with hub.explained(repository):
         try:
             listed = hub_api.listing(repository, revision)
-        except Exception:  # offline: what the cache has must do
-            if choices.guess_gguf(repository, "") and not (folder and _matching(folder, _WEIGHT_PATTERNS)):
+        except Exception:  # offline: use what the cache has
+            if choices.guess_gguf(repository, "") and not (folder and _first_matching_files(folder, _WEIGHT_PATTERNS)):
                 return None
-            if folder and _matching(folder, CONFIGS):
+            if folder and _first_matching_files(folder, CONFIGS):
                 return folder
             raise
-        if gguf_names.models(list(listed.files)) and not (
-            choices.has_safetensors(listed.files) or _top_level_files(listed, _WEIGHT_PATTERNS)
-        ):
+        has_checkpoint = choices.has_safetensors(listed.files) or _top_level_files(listed, _WEIGHT_PATTERNS)
+        if gguf_names.models(list(listed.files)) and not has_checkpoint:
             return None
-        # With the chat template too: `hub.locate` takes a snapshot for complete once its weights are there.
-        vocabulary: list[str] = next(
-            filter(None, (_top_level_files(listed, [pattern]) for pattern in VOCABULARIES)), []
-        )
+        vocabulary = _first_listed_files(listed, VOCABULARIES)
+        # All of `DESCRIPTIONS` are fetched, since `hub.locate` treats a snapshot as complete once it has its weights.
         description_names = {*hub.DESCRIPTIONS, *_top_level_files(listed, CONFIGS), *vocabulary} & listed.files.keys()
         if download.fetch(listed, sorted(description_names)).is_dir():
             versions.move_reference(listed, revision)

@@ -1,11 +1,11 @@
-"""Decides which model a name stands for. Every command and every server asks `resolve`, and only compares its result.
+"""Resolves a model's name to the model that it stands for. All commands and servers use `resolve` for that.
 
 The first of these meanings applies:
 
 1. `embedded`, the small model that is installed with dspark.
 2. A file or a folder.
 3. ORG/NAME[:TAG], if the Hugging Face cache has any file of that repository. The tag selects one of its GGUFs. This
-   comes before 4, because a name such as `openai/gpt-oss-20b` exists in LM Studio too.
+comes before 4, because a name such as `openai/gpt-oss-20b` exists in LM Studio too.
 4. A model of Ollama, or else of LM Studio.
 5. A short name such as `qwen3.5:4b`, the address of a page on the hub, or any other ORG/NAME[:TAG].
 
@@ -85,16 +85,16 @@ def resolve(name: str) -> ResolvedName:
 def resolve_stored(name: str) -> ResolvedName:
     """Return the model of a name that was resolved earlier, or that `dspark ls` shows. Raises as `resolve` does.
 
-    In such a name a path is absolute, so the files of the working directory cannot take it over.
+    Only an absolute path counts as a path here, so a file in the working directory cannot shadow the name.
     """
     return ResolvedName(name, ModelStore.PATH) if os.path.isabs(name) else _resolve_in_stores(name)
 
 
 def resolve_requested(name: str) -> ResolvedName:
-    """Return the model that a client of a server means. Raises ModelConfigError as `resolve` does.
+    """Return the model that an HTTP request's `model` means. Raises ModelConfigError as `resolve` does.
 
-    A request can neither name a path nor start a download. So where a command would download the usual GGUF of a
-    repository without a tag, a request means the repository's only downloaded model.
+    A request can neither name a path nor start a download. So ORG/NAME without a tag means the repository's only
+    downloaded model, even where a command would download the default GGUF.
     """
     if len(name) > _MAX_REQUESTED_NAME_CHARACTERS or not name.isprintable():
         return ResolvedName(name, ModelStore.NONE)

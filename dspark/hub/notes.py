@@ -1,4 +1,4 @@
-"""Reads and writes the small files in which dspark records its choices, in a repository's folder of the hub's cache."""
+"""Reads and writes *notes*: small files with dspark's own records, in a repository's folder of the hub's cache."""
 
 import hashlib
 from collections.abc import Sequence
@@ -13,7 +13,7 @@ from dspark.process.files import shared_files
 FOLDER = "dspark-chosen"
 
 Kind = Literal["choice", "pin", "listing"]
-"""A note holds the model that a tag stands for, the version of a model, or the names of a commit's files."""
+"""What a note holds: the model that a tag selects, the commit of a model in use, or a commit's file names."""
 
 
 def read(repository: str, kind: Kind, key: str) -> list[str]:
@@ -34,7 +34,8 @@ def read_all(repository: str, kind: Kind) -> list[str]:
 
 def read_earlier_choice(repository: str, tag: str) -> str:
     """Return the GGUF that a release up to 0.6.0 has recorded for a tag, or an empty string."""
-    return _read_earlier_note(folder_of(repository) / FOLDER / f"tag-{tag.lower()}")[1]
+    _, name = _read_earlier_note(folder_of(repository) / FOLDER / f"tag-{tag.lower()}")
+    return name
 
 
 def list_earlier_commits(repository: str, gguf: str) -> list[str]:
@@ -50,7 +51,7 @@ def _read_earlier_note(file: Path) -> tuple[str, str]:
 
 
 def _path(repository: str, kind: Kind, key: str) -> Path:
-    # A key can hold slashes, and be longer than a file's name may be.
+    # The key is hashed, since it may have slashes, or be too long for a file name.
     return folder_of(repository) / FOLDER / f"{kind}-{hashlib.sha256(key.encode()).hexdigest()[:16]}"
 
 

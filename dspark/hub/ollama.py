@@ -1,8 +1,8 @@
 """Finds the models that Ollama has downloaded, by the names that `ollama list` shows. Its folders are only read.
 
-A name is the path of a manifest, HOST/NAMESPACE/MODEL/TAG. As in a container image, the manifest names its *layers*
-(weights, system prompt, parameters and so on) by their digests, under which they lie in `blobs/`. It may instead list
-further manifests, one for each of Ollama's inference backends (*runners*).
+A name is the path of a manifest, HOST/NAMESPACE/MODEL/TAG. As in a container image, the manifest lists its *layers*
+(weights, system prompt, parameters and so on) by their digests, which are their file names in `blobs/`. It may instead
+list further manifests, one for each of Ollama's inference backends (*runners*).
 """
 
 import os
@@ -27,7 +27,7 @@ _MANIFEST_FOLDERS = ("manifests-v2", "manifests")
 """The folders of the current and the older layout, in the order in which Ollama searches them."""
 _OLLAMA_HOST = re.compile(r"(.+\.)?ollama\.(ai|com)")
 _NAME = re.compile(r"(?:(?:(\w[\w.:-]*)/)?(\w[\w.-]*)/)?(\w[\w.-]*)(?::(\w[\w.-]*))?")
-"""Host, namespace, model and tag."""
+"""The pattern of a name, whose groups are the host, the namespace, the model and the tag."""
 _OF_THE_SERVICE = Path("/usr/share/ollama/.ollama/models")
 """The model folder of Ollama's systemd service on Linux."""
 _LAYER_TYPE_PREFIX = "application/vnd.ollama.image."
@@ -110,11 +110,12 @@ def find_projector(name: str, gguf: Path) -> Path | None:
 
 
 def _find_manifest(name: str) -> _Manifest | None:
-    """Return a model's manifest, or None. Letter case decides only between names that differ in nothing else."""
-    if (parts := _NAME.fullmatch(name.lower())) is None:
+    """Return a model's manifest, or None. Case is ignored, but an exact match is preferred."""
+    if (match := _NAME.fullmatch(name.lower())) is None:
         return None
-    listed_name = _short_name(*parts.groups())
-    case_insensitive_glob = "".join(f"[{letter}{letter.upper()}]" for letter in parts[3])
+    listed_name = _as_listed_name(*match.groups())
+    _, _, model, _ = match.groups()
+    case_insensitive_glob = "".join(f"[{letter}{letter.upper()}]" for letter in model)
     matches = [manifest for manifest in _list_manifests(case_insensitive_glob) if manifest.name.lower() == listed_name]
     same_case = [manifest for manifest in matches if manifest.name in (name, f"{name}:latest")]
     return next(iter(same_case or matches), None)
@@ -123,14 +124,15 @@ def _find_manifest(name: str) -> _Manifest | None:
 def list_models(only: str | None = None) -> dict[str, list[Path]]:
     """Return the weight files of each model that has a GGUF, or just of the model `only`, by its name."""
     models: dict[str, list[Path]] = {}
-    for name, root, manifest in _list_manifests() if only is None else filter(None, [_find_manifest(only)]):
+    manifests = _list_manifests() if only is None else filter(None, [_find_manifest(only)])
+    for name, root, manifest in manifests:
         with suppress(ModelConfigError):
             if blobs := _read_layers(root, manifest).get("model"):
                 models.setdefault(name, blobs)
     return models
 
 
-def _short_name(host: str | None, namespace: str | None, model: str, tag: str | None) -> str:
+def _as_listed_name(host: str | None, namespace: str | None, model: str, tag: str | None) -> str:
     """Return a name as `ollama list` shows it, without the default host and namespace."""
     name = f"{model}:{tag or 'latest'}"
     if host and not _OLLAMA_HOST.fullmatch(host):
@@ -145,7 +147,7 @@ def _list_manifests(model_pattern: str = "*") -> Iterator[_Manifest]:
         root = Path(os.path.expanduser(folder))  # unlike `Path.home`, this does not fail for a user without a home
         for layout in _MANIFEST_FOLDERS:
             for manifest in visible_files(root / layout, f"*/*/{model_pattern}/*"):
-                yield _Manifest(_short_name(*manifest.parts[-4:]), root, manifest)
+                yield _Manifest(_as_listed_name(*manifest.parts[-4:]), root, manifest)
 
 
 def _read_desktop_setting() -> list[str]:
@@ -165,7 +167,7 @@ def _read_desktop_setting() -> list[str]:
 def _read_layers(root: Path, manifest: Path) -> dict[str, list[Path]]:
     """Return the blobs of a model by their kind, such as `model` or `adapter`. Raises ModelConfigError.
 
-    Of a list of manifests, Ollama downloads only some. The manifest for llama.cpp is preferred.
+    If the manifest lists several runners, Ollama downloads only some. A downloaded one for llama.cpp is preferred.
     """
 
     def blob_of(reference: dict[str, Any]) -> Path:
@@ -202,35 +204,36 @@ def _find_servable_gguf(name: str, root: Path, manifest: Path) -> Path:
             f"name {blob} for the weights alone"
         )
     if further_parts:
-        raise ModelConfigError(
-            f"Ollama keeps {name} in several parts, which dspark cannot join: {_suggest_source([name])}"
-        )
+        advice = _suggest_source([name])
+        raise ModelConfigError(f"Ollama keeps {name} in several parts, which dspark cannot join: {advice}")
     if not os.access(blob, os.R_OK):
         problem = f"{blob} is missing or closed to this user: run `ollama pull {name}`, or allow reading"
-        namesakes = _describe_namesakes(name)
-        raise ModelConfigError(f"{problem}, or {namesakes}" if namesakes else problem)
-    _read_modelfile(name, layers)
+        catalog_advice = _suggest_catalog_copy(name)
+        raise ModelConfigError(f"{problem}, or {catalog_advice}" if catalog_advice else problem)
+    _read_modelfile(name, layers)  # raises if it is unreadable
     return blob
 
 
 def check_layout(name: str, file: GgufContainer) -> None:
     """Raise ModelConfigError for a model that Ollama has converted in its own way, which llama.cpp refuses too."""
     architecture = file.optional("general.architecture", "")
-    signs = [f"the architecture {architecture}"] if architecture in _OLLAMA_ONLY_ARCHITECTURES else []
-    signs += (f"the tensor {tensor}" for tensor in file.tensors if _OLLAMA_ONLY_TENSORS.fullmatch(tensor))
-    signs += (f"the key {key}" for prefix in _OLLAMA_ONLY_KEYS for key in file.keys_under(f"{architecture}.{prefix}"))
+    evidence = [f"the architecture {architecture}"] if architecture in _OLLAMA_ONLY_ARCHITECTURES else []
+    evidence += (f"the tensor {tensor}" for tensor in file.tensors if _OLLAMA_ONLY_TENSORS.fullmatch(tensor))
+    evidence += (
+        f"the key {key}" for prefix in _OLLAMA_ONLY_KEYS for key in file.keys_under(f"{architecture}.{prefix}")
+    )
     if _CHARSMAP_KEY in file.keys_under(_CHARSMAP_KEY) and file.types_of(_CHARSMAP_KEY)[-1].name == "STRING":
-        signs.append(f"text in the key {_CHARSMAP_KEY}")
-    if signs and "token_embd.weight" in file.tensors:
+        evidence.append(f"text in the key {_CHARSMAP_KEY}")
+    if evidence and "token_embd.weight" in file.tensors:
         # The caller may know the file only by its path.
         listed_names = [listed_name for listed_name, blobs in list_models().items() if file.path in blobs]
         raise ModelConfigError(
-            f"{name} is in Ollama's own layout (it has {signs[0]}), which neither dspark nor llama.cpp reads: "
+            f"{name} is in Ollama's own layout (it has {evidence[0]}), which neither dspark nor llama.cpp reads: "
             + _suggest_source([name, *listed_names], architecture)
         )
 
 
-def _describe_namesakes(name: str) -> str | None:
+def _suggest_catalog_copy(name: str) -> str | None:
     """Return the advice to take the catalog's copy of an Ollama model, or None if the catalog has none.
 
     The advice gives the full name, because the short name still means Ollama's model. If the catalog lacks the tag's
@@ -251,7 +254,7 @@ def _describe_namesakes(name: str) -> str | None:
 def _suggest_source(names: Iterable[str], architecture: str = "") -> str:
     """Return the advice on where to get a readable copy of the model that has these names."""
     for name in names:
-        if namesakes := _describe_namesakes(name):
-            return namesakes
+        if catalog_advice := _suggest_catalog_copy(name):
+            return catalog_advice
     example = _EXAMPLE_REPOSITORIES.get(architecture.removesuffix("moe"), "ORG/NAME-GGUF")
     return f"name a repository of its GGUFs on the Hugging Face hub, in the manner of {example}"

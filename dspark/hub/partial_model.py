@@ -38,20 +38,20 @@ class PartialModel:
 
     def fetch(self, files: Sequence[Path], is_wanted: Callable[[str], bool]) -> None:
         """Fill in the tensors of these files whose names are wanted. Raises ModelConfigError."""
-        pieces = [(file, *piece) for file in files for piece in _pieces(file, is_wanted)]
+        pieces = [(file, start, count) for file in files for start, count in _ranges_to_fetch(file, is_wanted)]
         missing_pieces = [piece for piece in pieces if not _done_marker(*piece).exists()]
-        missing_mb = sum(count for *_, count in missing_pieces) / 1e6
+        missing_mb = sum(count for _, _, count in missing_pieces) / 1e6
         if missing_mb >= 1:
             logger.info("downloading %s MB of %s, which drafting needs", f"{missing_mb:,.0f}", self.repository)
         with hub.explained(self.repository):
             for file, start, count in missing_pieces:
-                _fill(self, file, start, count)
+                _download_range(self, file, start, count)
                 _done_marker(file, start, count).touch()
 
 
 def checkpoint_folder(repository: str, snapshot: Path) -> Path:
     """Return the folder for the partial model of a snapshot in safetensors. It may not exist."""
-    return _folder(repository, snapshot.name, "checkpoint")
+    return _partial_model_folder(repository, snapshot.name, "checkpoint")
 
 
 def of_checkpoint(
@@ -62,25 +62,22 @@ def of_checkpoint(
     `described` lists the snapshot's files other than the weights. `weights` returns the names of the weight files.
     """
     model = PartialModel(repository, checkpoint_folder(repository, snapshot))
-    with suppress(Exception):  # whole files are tried then, and say what is wrong
+    with suppress(Exception):  # the caller then downloads whole files, which reports the error
         if hub.is_cached(repository) and versions.find_checkpoint(repository) == snapshot:
             return None
         names = [] if model.folder.is_dir() else weights()
         if all(name.endswith(".safetensors") for name in names) and not all((snapshot / n).is_file() for n in names):
-            _make(model.folder, hub_api.listing(repository, snapshot.name), names, described)
+            _create_partial_model(model.folder, hub_api.listing(repository, snapshot.name), names, described)
     return model if model.folder.is_dir() else None
 
 
 def gguf_note(repository: str, tag: str) -> Path:
     """Return the path of the note that records the commit and the file that a tag stands for."""
-    return _folder(repository, "", f"tag-{tag.lower().replace('/', '+')}").with_name("chosen")
+    return _partial_model_folder(repository, "", f"tag-{tag.lower().replace('/', '+')}").with_name("chosen")
 
 
 def of_gguf(where: str) -> tuple[PartialModel, Path] | None:
-    """Return a partial model of a GGUF, and its first file.
-
-    Return None if the cache has the whole GGUF, or the hub serves no byte ranges.
-    """
+    """Return a GGUF's partial model and first file, or None if it is cached whole or the hub serves no byte ranges."""
     repository, _, tag = where.partition(":")
     if hub.on_disk(where) or not hub.NAME.fullmatch(where):
         return None
@@ -88,30 +85,34 @@ def of_gguf(where: str) -> tuple[PartialModel, Path] | None:
         return None
     note = gguf_note(repository, tag)
     variant_folder = note.parent.name
-    with suppress(Exception):  # the whole file is tried then, and says what is wrong
+    with suppress(Exception):  # the caller then downloads the whole file, which reports the error
         if not note.is_file():
             listed = hub_api.listing(repository, patient=False)
             if (name := gguf_names.pick(list(listed.files), tag)) is None:
                 return None
             if versions.find(repository, name) or hub_cache.is_whole(listed.snapshot, name):
                 return None
-            if not _make(_folder(repository, listed.commit, variant_folder), listed, gguf_files(name)):
+            if not _create_partial_model(
+                _partial_model_folder(repository, listed.commit, variant_folder), listed, gguf_files(name)
+            ):
                 return None
             shared_files.put_bytes(note, f"{listed.commit}/{name}".encode())
         commit, _, name = note.read_text("utf-8").partition("/")
-        model = PartialModel(repository, _folder(repository, commit, variant_folder))
+        model = PartialModel(repository, _partial_model_folder(repository, commit, variant_folder))
         return (model, model.folder / name) if (model.folder / name).is_file() else None
     return None
 
 
-def _folder(repository: str, commit: str, variant_folder: str) -> Path:
+def _partial_model_folder(repository: str, commit: str, variant_folder: str) -> Path:
     return hub_api.assets_folder("parts") / hub_api.folder_of(repository).name / variant_folder / "snapshots" / commit
 
 
-def _make(folder: Path, listed: CommitListing, weights: Sequence[str], copied_files: Sequence[Path] = ()) -> bool:
+def _create_partial_model(
+    folder: Path, listed: CommitListing, weights: Sequence[str], copied_files: Sequence[Path] = ()
+) -> bool:
     """Create a partial model in `folder`, and return whether it exists now.
 
-    The folder gets its name only when it has all headers and ends, because concurrent workers each make a copy.
+    It is built in a temporary folder and then renamed, because several workers may create it at the same time.
     """
     folder.parent.mkdir(parents=True, exist_ok=True)
     with header_only_model(listed, weights, copied_files, kept_in=folder.parent) as header_only:
@@ -123,10 +124,9 @@ def _make(folder: Path, listed: CommitListing, weights: Sequence[str], copied_fi
     return folder.is_dir()
 
 
-def _fill(model: PartialModel, file: Path, start: int, count: int) -> None:
-    _, content = hub_api.part_of(
-        model.repository, model.folder.name, file.relative_to(model.folder).as_posix(), start, count
-    )
+def _download_range(model: PartialModel, file: Path, start: int, count: int) -> None:
+    name = file.relative_to(model.folder).as_posix()
+    _, content = hub_api.part_of(model.repository, model.folder.name, name, start, count)
     with file.open("r+b") as out:
         out.seek(start)
         out.write(content)
@@ -144,13 +144,13 @@ def places_in(file: Path) -> dict[str, tuple[int, int]]:
     return (places_in_header(file, file.stat().st_size) or {}) if is_gguf(file) else safetensors_file.places(file)
 
 
-def _pieces(file: Path, is_wanted: Callable[[str], bool]) -> Iterator[tuple[int, int]]:
+def _ranges_to_fetch(file: Path, is_wanted: Callable[[str], bool]) -> Iterator[tuple[int, int]]:
     """Yield the start and length of each byte range that must be requested for the wanted tensors."""
-    spans: list[list[int]] = []
+    spans: list[list[int]] = []  # [start, end] of each run of nearby tensors
     for start, count in sorted(byte_range for name, byte_range in places_in(file).items() if is_wanted(name)):
         if spans and start - spans[-1][1] <= GAP_BYTES:
             spans[-1][1] = start + count
         else:
             spans.append([start, start + count])
-    for first, end in spans:
-        yield from ((start, min(PIECE_BYTES, end - start)) for start in range(first, end, PIECE_BYTES))
+    for span_start, end in spans:
+        yield from ((start, min(PIECE_BYTES, end - start)) for start in range(span_start, end, PIECE_BYTES))

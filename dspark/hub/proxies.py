@@ -1,4 +1,4 @@
-"""Makes the proxy settings that desktops export usable for the hub's client."""
+"""Converts the proxy settings that Linux desktops export to a form that huggingface_hub accepts."""
 
 import os
 import re

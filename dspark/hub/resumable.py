@@ -1,25 +1,22 @@
-"""Downloads a file into the hub's cache so that a later process can resume it, which the hub's client cannot do.
+"""Downloads a file into the hub's cache so that a later process can resume it, which huggingface_hub cannot do.
 
-The client, huggingface_hub, still sends the requests, and the cache keeps its layout and its locks: a commit's
-*snapshot* folder links to *blobs*, which are named by their digests.
+huggingface_hub still sends the requests, and the cache keeps its layout and its locks: a commit's *snapshot* folder
+links to *blobs*, which are named by their digests.
 
 Invariants:
 
-- A partial file is named after the content's digest, and holds a prefix of that content. Its length is all the state
-  that there is, so the process may be killed at any moment.
+- A partial file is named after the content's digest, and holds a prefix of that content. Its length is the only state,
+  so the process may be killed at any moment.
 - Bytes are written at their offsets, and never appended. So two writers do no harm where locks have no effect, as on
   some network file systems.
 - A file enters a snapshot only after its digest has been checked, if the hub reports one.
 
-Failures are handled so:
+Failures:
 
-- Before the first byte of a download, there are only four tries. When the hub limits requests, the wait is as long as
-  it asks.
-- A 403 from the CDN gets a new URL. After three refusals in a row the download gives up, and can be resumed later.
-- If the disk fills up, the partial file is deleted. So is a file whose digest is wrong. If that file was resumed,
-  it is downloaded once more from the start.
-- If the publisher has replaced a file, the next download or update from that repository deletes its partial file, once
-  that is an hour old.
+- Before its first byte, a download is tried only four times. At a rate limit, it waits as long as the hub asks.
+- A 403 from the CDN is retried with a new URL. After three in a row the download fails, and can be resumed later.
+- A partial file is deleted if the disk fills up or its digest is wrong. A resumed one is then downloaded once more.
+- The partial file of a replaced version is deleted by the repository's next download, once it is an hour old.
 """
 
 import os
@@ -42,7 +39,7 @@ if TYPE_CHECKING:
 
 PARTIAL_SUFFIX = ".dspark.incomplete"
 MAX_OUTAGE_S = 30 * 60
-"""The sum of the pauses after which a download that gets no further gives up."""
+"""The total wait without progress after which a download fails."""
 MAX_FIRST_WAIT_S = 7
 """The same limit before any byte has arrived. A firewall is then more likely than an outage."""
 _MAX_PAUSE_S = 10
@@ -61,7 +58,7 @@ class DownloadJob(NamedTuple):
 
 @dataclass
 class Downloader:
-    """The downloader of a job's files, which several threads may share."""
+    """Downloads the files of one job. Several threads may call `download` at once."""
 
     job: DownloadJob
     on_progress: Callable[[str, int], None]
@@ -82,7 +79,7 @@ class Downloader:
         while True:
             earlier_offset = self._received_up_to.get(file.name)
             try:
-                self._attempt(file)
+                self._try_download(file)
                 break
             except Exception as error:
                 is_refused = hub_api.is_refused_url(error)
@@ -106,7 +103,7 @@ class Downloader:
         if file.size:
             self.on_progress(file.name, file.size)
 
-    def _attempt(self, file: HubFile) -> None:
+    def _try_download(self, file: HubFile) -> None:
         from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url
 
         job = self.job
@@ -117,7 +114,8 @@ class Downloader:
         except Exception as error:
             if hub_api.diagnosis(error).cause != "limit":
                 raise
-            # Only now, since the client's own retries would fill the terminal during an outage.
+            # huggingface_hub's retries are used only for a rate limit, since they would flood the terminal in an
+            # outage.
             metadata = get_hf_file_metadata(url, timeout=timeout_s, endpoint=job.endpoint, retry_on_errors=True)
         blob_name = metadata.etag or file.digest
         if not re.fullmatch(r"[\w+=-][\w.+=-]*", blob_name):
@@ -148,7 +146,7 @@ class Downloader:
         partial = blob.with_name(blob.name + PARTIAL_SUFFIX)
         is_resumed = partial.exists()
         try:
-            self._complete(partial, file, url, metadata)
+            self._fetch_missing_bytes(partial, file, url, metadata)
         except OSError as error:
             if hub_api.diagnosis(error).cause == "full":  # a disk that stays full would break other programs
                 partial.unlink(missing_ok=True)
@@ -162,11 +160,11 @@ class Downloader:
         say(f"the resumed {file.name} has a wrong digest, so it is downloaded again")  # as after a power cut
         self._download_blob(file, url, metadata, blob)
 
-    def _complete(self, partial: Path, file: HubFile, url: str, metadata: HfFileMetadata) -> None:
+    def _fetch_missing_bytes(self, partial: Path, file: HubFile, url: str, metadata: HfFileMetadata) -> None:
         """Fetch the bytes that the partial file lacks."""
         partial.touch()
         size_bytes = file.size or metadata.size
-        # A range that starts at an unknown end would be an error.
+        # Without a known size the download starts again, since a range that begins at the file's end is an error.
         end_offset = partial.stat().st_size if size_bytes else 0
         reported_offset = end_offset
         self.on_progress(file.name, end_offset)
@@ -206,7 +204,7 @@ def _is_transient(error: Exception) -> bool:
     from huggingface_hub import errors, utils
     from socksio import SOCKSError
 
-    client: Any = utils  # it does not list what it exports
+    hub_utils: Any = utils  # the module declares no exports, so mypy would refuse its attributes
     if isinstance(error, errors.HfHubHTTPError):
         return error.response.status_code >= 500 or error.response.status_code == 408
-    return isinstance(error, (client.httpx.TransportError, ConnectionError, SOCKSError))
+    return isinstance(error, (hub_utils.httpx.TransportError, ConnectionError, SOCKSError))

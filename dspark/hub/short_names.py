@@ -1,4 +1,4 @@
-"""Finds what a short name in Ollama's style, such as `qwen3.5:4b` or `smollm2`, means, for `model_names.resolve`.
+"""Resolves a short name in Ollama's style, such as `qwen3.5:4b` or `smollm2`, for `model_names.resolve`.
 
 A short name is FAMILY[:SIZE]. It *fits* a Hugging Face model whose ORG/NAME shortens to it. The *catalog* is dspark's
 built-in list of suggested models.
@@ -53,9 +53,7 @@ def select(name: str, full_names: Iterable[str]) -> list[str]:
 def list_downloaded(name: str) -> list[str]:
     """Return the complete models in the hub's cache that a short name fits, under their names in `dspark ls`."""
     short_name = normalize(name)
-    repositories = [
-        cached_name for cached_name in hub_cache.list_repository_names() if short_name in _list_short_names(cached_name)
-    ]
+    repositories = [cached for cached in hub_cache.list_repository_names() if short_name in _list_short_names(cached)]
     return [full_name for repository in repositories for full_name in choices.list_downloaded(repository)]
 
 

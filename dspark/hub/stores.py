@@ -1,4 +1,4 @@
-"""The places that a model's name can refer to, and the lookup of a name in those that come before the hub."""
+"""Defines the places where a model can be stored, and looks a name up in those that take precedence over the hub."""
 
 import os
 from enum import StrEnum
@@ -6,9 +6,9 @@ from enum import StrEnum
 from dspark.hub import lm_studio, ollama
 
 STORED_TARGET_VARIABLE = "DSPARK_STORED_TARGET"
-"""The name of a model that a parent process has found in a store. No file of the working directory may take it over.
+"""The environment variable with a model name that must not be read as a relative path.
 
-It is in the environment because the workers of a model server resolve the name too.
+A parent process sets it for a name that it has found in a store, since its children resolve that name again.
 """
 
 
@@ -31,9 +31,9 @@ def names_path(name: str) -> bool:
 
 
 def find_in_other_programs(name: str) -> tuple[str, ModelStore] | None:
-    """Return the name under which `dspark ls` shows this model of Ollama or LM Studio, and the program, or None.
+    """Return (name as `dspark ls` shows it, store) for a model of Ollama or LM Studio, or None.
 
-    A model counts even if dspark cannot read it, so that its name never passes to another model.
+    A model counts even if dspark cannot read it, so that its name never refers to another model.
     """
     if listed_name := ollama.find_listed_name(name):
         return listed_name, ModelStore.OLLAMA

@@ -60,10 +60,10 @@ def find_checkpoint(repository: str, revision: str | None = None) -> Path | None
 
 
 def pin(repository: str, model: str, snapshot: Path, *, ignoring: Iterable[str] = ()) -> None:
-    """Put this snapshot's version of a model into use. Raises OSError.
+    """Make this snapshot's version of a model the one in use. Raises OSError.
 
-    The pin lists its commit first. After it come the commits that must not count as another program's update when
-    `refs/main` names them: the commits that already have the model, and the commits in `ignoring`.
+    The pin's first line is the snapshot's commit. The other lines are commits that `find` must not take for another
+    program's update if `refs/main` names them: those that already have the model, and those in `ignoring`.
     """
     ignored_commits = {other.name for other in hub_cache.list_snapshots(repository) if is_whole(other, model)}
     ignored_commits.update(ignoring, notes.read(repository, "pin", model))
@@ -71,22 +71,22 @@ def pin(repository: str, model: str, snapshot: Path, *, ignoring: Iterable[str] 
 
 
 def adopt(repository: str, model: str, snapshot: Path) -> None:
-    """Pin a version that `find` has returned, unless a pin knows it already. Raises OSError.
+    """Pin a version that `find` has returned, unless the pin already lists its commit. Raises OSError.
 
-    So a server that starts cannot undo an update that ends at the same time.
+    That exception keeps a starting server from undoing an update that finishes at the same time.
     """
     if snapshot.name not in notes.read(repository, "pin", model):
         pin(repository, model, snapshot)
 
 
 def keep(listed: CommitListing, model: str) -> None:
-    """Keep a model at its version while the listing's snapshot gets new files. Raises OSError."""
+    """Pin a model to its current version, before the listing's snapshot gets new files. Raises OSError."""
     if snapshot := find(listed.repository, model):
         pin(listed.repository, model, snapshot, ignoring=[listed.commit])
 
 
 def move_reference(listed: CommitListing, revision: str | None) -> None:
-    """Let a revision stand for the commit from which a checkpoint's files have been fetched. Raises OSError."""
+    """Point `refs/<revision>` at the commit from which a checkpoint's files have been fetched. Raises OSError."""
     if revision in (None, "main"):
         move_main(listed, may_hide_files=True)
     else:
@@ -107,6 +107,7 @@ def move_main(listed: CommitListing, *, may_hide_files: bool) -> None:
         unchanged_names = [name for name in missing_names if is_unchanged(main_snapshot, listed, name)]
         if unchanged_names != missing_names and not may_hide_files:
             return
+        # Pin every cached model first, so that moving the reference changes none of them.
         for model in (CHECKPOINT, *hub_cache.list_ggufs(repository)):
             if model in unchanged_names or (listed.snapshot / model).is_file():
                 keep(listed, model)

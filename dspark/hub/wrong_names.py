@@ -17,16 +17,16 @@ ONLY_AN_ADAPTER = (
     f"has its own, and name the folder `merged` ({MERGING_GUIDE})"
 )
 _ADAPTER_FILES = (ADAPTER_CONFIG, ADAPTER_WEIGHTS, "adapter_model.bin")
-_HOW_TO_FIND = "`dspark ls` lists the models on this machine, and `dspark ls --suggest` some to download"
+_HOW_TO_FIND_MODELS = "`dspark ls` lists the models on this machine, and `dspark ls --suggest` some to download"
 _MIN_SIMILARITY = 0.8
-_MAX_NAMED_FILES = 5
+_MAX_LISTED_MODELS = 5
 
 
 def explain(name: str) -> str:
     """Return the cause and the remedy for a name that is neither a model on disk nor of the form ORG/NAME."""
     path = Path(os.path.expanduser(name))
     if "://" in name:
-        return f"it is not the address of a model on the Hugging Face hub{near_match(name)}: {_HOW_TO_FIND}"
+        return f"it is not the address of a model on the Hugging Face hub{near_match(name)}: {_HOW_TO_FIND_MODELS}"
     try:
         path.stat()
     except PermissionError:
@@ -49,7 +49,7 @@ def has_only_an_adapter(folder: Path) -> bool:
 
 
 def describe_adapter_beside_weights(folder: Path, published_names: Iterable[str] | None = None) -> str | None:
-    """Return the refusal of a checkpoint that comes with a LoRA adapter, which transformers would apply, or None.
+    """Return the error text for a checkpoint that includes a LoRA adapter, which transformers would apply, or None.
 
     dspark downloads no adapter, so a hub model is judged by `published_names`, or else by its recorded file list.
     """
@@ -99,7 +99,7 @@ def _explain_missing(name: str, path: Path) -> str:
         return f"there is no file or folder {path.absolute()}{near_match(name, neighbours)}"
     return (
         f"no file or folder has this name, and neither Ollama nor LM Studio has downloaded it{near_match(name)}. "
-        f"dspark downloads from the Hugging Face hub, where a name is ORG/NAME: {_HOW_TO_FIND}"
+        f"dspark downloads from the Hugging Face hub, where a name is ORG/NAME: {_HOW_TO_FIND_MODELS}"
     )
 
 
@@ -110,6 +110,6 @@ def _explain_folder(folder: Path) -> str:
     for pattern in ("*/config.json", "snapshots/*/config.json"):
         models += [config.parent for config in visible_files(folder, pattern)]
     if not models:
-        return f"this folder has neither a config.json nor a GGUF of a language model: {_HOW_TO_FIND}"
-    names = ", ".join(map(str, models[:_MAX_NAMED_FILES]))
+        return f"this folder has neither a config.json nor a GGUF of a language model: {_HOW_TO_FIND_MODELS}"
+    names = ", ".join(map(str, models[:_MAX_LISTED_MODELS]))
     return f"name one of the models in this folder, such as {names}"

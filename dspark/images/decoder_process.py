@@ -1,6 +1,6 @@
 """The child process that decodes image files.
 
-It is separate from the vision tower's, because only a process that holds neither weights nor a GPU's address space can
+It is separate from the image encoder's process, because only a process without weights or a GPU's address space can
 have a tight limit on its memory.
 """
 
@@ -14,12 +14,12 @@ from dspark.images.tone_mapping import ToneMapping
 from dspark.process.calls.child import Handler, serve
 from dspark.process.calls.messages import CallReply
 
-MAX_MEMORY_BYTES = 3 << 29
+MAX_MEMORY_BYTES = 1536 * 2**20
 """Enough for the largest permitted WebP file, whose decoder keeps several copies of the image."""
 
 
 def _measure(file: bytes) -> CallReply:
-    """Decode the whole file, so that any damage shows. Return its size, and its tone mapping if not the default."""
+    """Decode the whole file, to detect any damage. Reply with width, height and tone mapping ("" for the default)."""
     pixels, tone_mapping = decode_with_tone_mapping(file)
     height, width, _ = pixels.shape
     return CallReply([width, height, "" if tone_mapping == ToneMapping() else str(astuple(tone_mapping))])

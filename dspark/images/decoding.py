@@ -52,7 +52,7 @@ _MAX_TIFF_FRAMES = 32
 _TIFF_PREVIEW_OR_MASK = 0b101
 """The bits of a TIFF's NewSubfileType that mark a reduced copy or a transparency mask."""
 _BMP_RUN_LENGTH_CODINGS = (1, 2)
-_UPRIGHT_BY_ORIENTATION = {
+_TRANSPOSE_BY_EXIF_ORIENTATION = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
     3: Image.Transpose.ROTATE_180,
     4: Image.Transpose.FLIP_TOP_BOTTOM,
@@ -61,7 +61,7 @@ _UPRIGHT_BY_ORIENTATION = {
     7: Image.Transpose.TRANSVERSE,
     8: Image.Transpose.ROTATE_90,
 }
-_DAMAGED = "the image file is damaged or incomplete; save it again and resend it"
+_DAMAGED_MESSAGE = "the image file is damaged or incomplete; save it again and resend it"
 
 
 class DecodedImage(NamedTuple):
@@ -82,7 +82,7 @@ class _LimitedReader(io.BytesIO):
     def read(self, size: int | None = -1, /) -> bytes:
         self.reads_left -= 1
         if self.reads_left < 0:
-            raise ImageError(_DAMAGED)
+            raise ImageError(_DAMAGED_MESSAGE)
         return super().read(size)
 
 
@@ -110,7 +110,7 @@ def decode_with_tone_mapping(file: ImageFile, max_pixels: int = MAX_DECODED_PIXE
     except MemoryError:
         raise ImageError("the server has too little memory to decode this image; scale it down") from None
     except Exception as error:  # a damaged file makes Pillow raise errors of many types
-        raise ImageError(_DAMAGED) from error
+        raise ImageError(_DAMAGED_MESSAGE) from error
 
 
 def check_file(file: ImageFile) -> str:
@@ -192,15 +192,13 @@ def _decode_unterminated_jpeg(file: bytes, max_pixels: int) -> DecodedImage:
     assert trailer is not None
     scans = file[: trailer.start()]
     if is_progressive and not _ends_with_finest_scan(scans):
-        raise ImageError(_DAMAGED)
+        raise ImageError(_DAMAGED_MESSAGE)
     # Only a progressive JPEG needs the marker. Without it, a baseline JPEG fails if cut at a restart marker.
     end_marker = _JPEG_END if is_progressive else b""
-    first_decoding, second_decoding = (
-        _decode_intact(scans + padding + end_marker, max_pixels) for padding in _JPEG_PADDINGS
-    )
-    if not np.array_equal(first_decoding.pixels, second_decoding.pixels):
-        raise ImageError(_DAMAGED)
-    return first_decoding
+    decodings = [_decode_intact(scans + padding + end_marker, max_pixels) for padding in _JPEG_PADDINGS]
+    if not np.array_equal(decodings[0].pixels, decodings[1].pixels):
+        raise ImageError(_DAMAGED_MESSAGE)
+    return decodings[0]
 
 
 def _ends_with_finest_scan(jpeg: bytes) -> bool:
@@ -260,6 +258,6 @@ def _reduction_factor(image: Image.Image, max_pixels: int) -> int:
 
 def _upright_transposition(image: Image.Image) -> Image.Transpose | None:
     try:
-        return _UPRIGHT_BY_ORIENTATION.get(image.getexif().get(ExifTags.Base.Orientation, 1))
+        return _TRANSPOSE_BY_EXIF_ORIENTATION.get(image.getexif().get(ExifTags.Base.Orientation, 1))
     except Exception:  # viewers show an image whose EXIF data is damaged
         return None

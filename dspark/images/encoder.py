@@ -1,21 +1,18 @@
 """Turns image files into embeddings with libmtmd, llama.cpp's multimodal library.
 
-No image is decoded or encoded in the server's process. Two children do that, `decoder_process` and `tower_process`.
-The first image starts them, so a server that gets only text pays nothing for them.
+No image is decoded or encoded in the server's process. Two children do that, `decoder_process` and `tower_process`. The
+first image starts them, so a server that gets only text never runs them.
 
 The vision *tower* is the encoder network, whose weights are in the *mmproj* file. It cuts an image into *tiles*. An
-image's *layout* is its `Pieces`: the tiles, and the ids of the text tokens around them. A *scope* is a partition of the
-prefix cache, which keeps clients apart.
+image's *layout* is its `Pieces`: the tiles, and the ids of the text tokens around them. Layouts are cached by the
+file's SHA-256 and the *scope*, a partition like vLLM's `cache_salt`. A cancelled encoding stops after the current tile.
 
 Invariants:
 
-- `prepare` never waits for an encoding, and it asks no child about a file recently seen in the same scope.
+- `prepare` never waits for an encoding, and calls no child for a file whose layout is cached.
 - A file is copied before it is sent to a child, because its request may end and release it in the middle of the write.
 - Each tile is encoded alone, so its embeddings do not depend on other requests.
-- A child's crash or hang fails only the request that caused it. A call that merely shared the child is repeated.
-
-A request that is cancelled stops the encoding after the current tile. Files are remembered by their SHA-256, so a file
-that a client sends again is not decoded again unless it has to be encoded.
+- A child's crash or hang fails only the request that caused it. Other requests' calls to that child are retried.
 """
 
 import hashlib
@@ -58,7 +55,7 @@ MAX_ASPECT_RATIO = 200
 LOAD_TIMEOUT_S = 300.0
 CALL_TIMEOUT_S = 60.0
 TIMEOUT_S_PER_TOKEN = 0.5
-"""The time that a tile may take in addition. It is generous, because a large tower on a few cores takes minutes."""
+"""The time per token that encoding a tile may take beyond `CALL_TIMEOUT_S`. On a few cores it can take minutes."""
 
 Pieces = tuple[int | ImageTile, ...]
 
@@ -85,7 +82,7 @@ class _Image:
 
 
 def _list_arguments(settings: TowerSettings) -> list[str]:
-    """Return the tower's arguments, which name the files as they were at the server's start. Raises EncoderError."""
+    """Return the tower process's arguments, with the model files as of the server's start. Raises EncoderError."""
     try:
         paths = {"mmproj": kept_files.locate_name(settings.mmproj), "target": kept_files.locate_name(settings.target)}
     except WeightsChangedError as error:
@@ -96,9 +93,8 @@ def _list_arguments(settings: TowerSettings) -> list[str]:
 def _child_process(title: str, module: str, list_arguments: Callable[[], Sequence[str]] = tuple) -> ChildProcess:
     # numpy's BLAS is not used there, and would reserve a buffer for each core.
     environment = {"OPENBLAS_NUM_THREADS": "1"}
-    return ChildProcess(
-        title, module, list_arguments, expected_errors=(ImageError, EncoderError), environment=environment
-    )
+    errors = (ImageError, EncoderError)
+    return ChildProcess(title, module, list_arguments, expected_errors=errors, environment=environment)
 
 
 @contextmanager
@@ -157,7 +153,7 @@ class MtmdEncoder:
             self._layouts.move_to_end(key)
             if len(self._layouts) > MAX_REMEMBERED_FILES:
                 self._layouts.popitem(last=False)
-        # The disk tier may hold a prefix from a release that chose another tone mapping for the same file.
+        # The digest includes the tone mapping, since the prefix cache on disk may be from a release that chose another.
         digest = hashlib.sha256(self._identity + file_hash + layout.tone_mapping.encode()).digest()
         return _Image(digest, layout.pieces, file, self)
 
@@ -184,7 +180,7 @@ class MtmdEncoder:
             raise EncoderError(f"the image encoder's file cannot be read ({error.strerror})") from None
         build = library.PINNED + user_build.identify()
         digest_inputs = [weights_digest, build, settings.max_tokens, settings.on_gpu, settings.flash_attention]
-        if settings.min_tokens:  # without it, stored prefixes keep the digests of earlier releases
+        if settings.min_tokens:  # added only if set, so that prefixes stored by earlier releases keep their digests
             digest_inputs.append(settings.min_tokens)
         return hashlib.sha256(json.dumps(digest_inputs).encode()).digest()
 
@@ -201,7 +197,7 @@ class MtmdEncoder:
                 f"the image has {width} x {height} pixels, and one side may be at most {MAX_ASPECT_RATIO} times the "
                 "other; crop or pad it"
             )
-        reply = _repeat_for_bystander(
+        reply = _retry_if_child_lost(
             lambda: self._connect_tower().call("lay_out", width, height, timeout_s=CALL_TIMEOUT_S)
         )
         pieces = _read_pieces(reply.value)
@@ -232,7 +228,7 @@ class MtmdEncoder:
         with suppress(InvalidStateError):  # it has been cancelled
             try:
                 with _child_errors_as_encoder_errors():
-                    embeddings = _repeat_for_bystander(lambda: self._encode(image, future.cancelled))
+                    embeddings = _retry_if_child_lost(lambda: self._encode(image, future.cancelled))
             except (ImageError, EncoderError) as error:
                 future.set_exception(error)
             except Exception as error:  # the request would otherwise wait for ever, and so would later requests
@@ -262,7 +258,7 @@ class MtmdEncoder:
         return embeddings
 
 
-def _repeat_for_bystander[Result](work: Callable[[], Result]) -> Result:
+def _retry_if_child_lost[Result](work: Callable[[], Result]) -> Result:
     """Run `work`, and run it once more if it failed only because another request's call has ended the child."""
     try:
         return work()

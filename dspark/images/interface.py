@@ -24,7 +24,7 @@ class ImageError(ValueError):
 
 
 class EncoderError(RuntimeError):
-    """The encoder failed or crashed. That costs only the request that it worked for."""
+    """The encoder has failed or crashed. Only the request that it was working for fails."""
 
 
 @dataclass(frozen=True, slots=True)

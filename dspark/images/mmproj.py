@@ -1,10 +1,11 @@
 """Finds the mmproj file, which holds the image encoder of a GGUF, on disk or in the model's hub repository.
 
-Another model's encoder with the same embedding size would load and give nonsense. So in a folder with several models,
-a file must show by its name or its metadata that it belongs to the target, which is the served model. A file that is
-named after another of those models is never taken.
+Another model's encoder with the same embedding size would load and give nonsense. So in a folder with several models, a
+file must show by its name or its metadata that it belongs to the target. A file named after another model is never
+used.
 
-A *snapshot* is one commit's folder in the Hugging Face cache, and a *listing* is the hub's list of that commit's files.
+A *snapshot* is one commit's folder in the Hugging Face cache, and a *listing* (`listed`) is the hub's list of its
+files.
 """
 
 import re
@@ -23,8 +24,8 @@ from dspark.targets.source import GgufSource, LocatedTarget
 _MMPROJ_WORD = "mmproj"
 _PREFERRED_TYPES = ("q8_0", "f16", "bf16", "f32")
 """The number formats of an mmproj, from the smallest that loses little to the largest."""
-_ANONYMOUS_BASE_NAMES = ("", "model")
-"""The values of `_base_name` for files that name no model, such as `mmproj-F16.gguf` and `mmproj-model-f16.gguf`."""
+_ANONYMOUS_NAMES = ("", "model")
+"""The simplified names of files that name no model, such as `mmproj-F16.gguf` and `mmproj-model-f16.gguf`."""
 _VARIANT_SUFFIX = re.compile(r"(?i)(^|[-._])((UD|i1|imat|imatrix|MTP)[-._])*(P?[IT]?Q\d|B?FP?(16|32)|[A-Z]{2}FP4).*")
 """The end of a file's name, from its quantisation on, by which the files of one model differ."""
 
@@ -64,7 +65,7 @@ def find(target: LocatedTarget) -> Mmproj | None:
     if find_snapshot(path):
         return find_in_repository(target.files)
     projector = ollama.find_projector(target.name, path)
-    return _first_usable([projector] if projector else _list_beside(path, source.file.container))
+    return _first_usable([projector] if projector else _find_beside_model(path, source.file.container))
 
 
 def find_in_repository(model: hub.LocatedModel) -> Mmproj | None:
@@ -74,7 +75,7 @@ def find_in_repository(model: hub.LocatedModel) -> Mmproj | None:
         return None
     repository = hub_cache.repository_of(snapshot)
     assert repository is not None
-    # The cached files alone may lack this model's encoder, and the model to which a cached encoder belongs.
+    # The published names are needed too, since the cache may have an encoder without the model that it belongs to.
     published_names = model.listed.files if model.listed else choices.list_known_files(repository, snapshot.name)
     known_names = sorted({*published_names, *hub_cache.list_files(snapshot)})
     names = _rank_in_repository(known_names, model.path.relative_to(snapshot).as_posix())
@@ -103,7 +104,7 @@ def find_on_hub(model: Path) -> Mmproj | None:
 
 
 def find_snapshot(file: Path) -> Path | None:
-    """Return the snapshot of the hub's cache that a file lies in, or None."""
+    """Return the snapshot of the hub's cache that contains a file, or None."""
     snapshots = (folder for folder in file.parents if folder.parent.name == "snapshots")
     return next((folder for folder in snapshots if hub_cache.repository_of(folder)), None)
 
@@ -123,12 +124,12 @@ def _rank_encoders(names: Iterable[str], model: str, other_models: Sequence[str]
     """Return the mmproj files that are not named after another model, the best first."""
 
     def belongs_to_other(name: str) -> bool:
-        return _base_name(name) not in _ANONYMOUS_BASE_NAMES and any(
-            _is_named_after(name, other) for other in other_models
-        )
+        is_anonymous = _name_without_quantisation(name) in _ANONYMOUS_NAMES
+        return not is_anonymous and any(_is_named_after(name, other) for other in other_models)
 
     def rank(name: str) -> tuple[bool, bool, int, str]:
-        return _base_name(name) != _base_name(model), not _is_named_after(name, model), _rank_type(name), name
+        has_other_name = _name_without_quantisation(name) != _name_without_quantisation(model)
+        return has_other_name, not _is_named_after(name, model), _rank_type(name), name
 
     encoders = (name for name in names if _is_mmproj_name(name) and not belongs_to_other(name))
     return sorted(encoders, key=rank)
@@ -136,22 +137,23 @@ def _rank_encoders(names: Iterable[str], model: str, other_models: Sequence[str]
 
 def _list_other_models(names: Sequence[str], model: str) -> list[str]:
     """Return the models that differ from `model` by more than their quantisation."""
-    return [name for name in gguf_names.models(names) if _model_name(name) != _model_name(model)]
+    return [name for name in gguf_names.models(names) if _name_without_variant(name) != _name_without_variant(model)]
 
 
 def _is_named_after(encoder: str, model: str) -> bool:
-    return _base_name(encoder) in (_base_name(model), _model_name(model))
+    return _name_without_quantisation(encoder) in (_name_without_quantisation(model), _name_without_variant(model))
 
 
-def _model_name(name: str) -> str:
+def _name_without_variant(name: str) -> str:
     """Return the letters and digits that all quantisations of a model have in their names."""
     return re.sub(r"[\W_]", "", _VARIANT_SUFFIX.sub("", gguf_names.short_name(name))).lower()
 
 
-def _list_beside(model: Path, header: GgufContainer) -> Iterator[Path]:
+def _find_beside_model(model: Path, header: GgufContainer) -> Iterator[Path]:
     """Yield the mmproj files near the model that belong to it, the best first."""
     folders = [model.parent]
-    if not _base_name(f"{model.parent.name}.gguf"):  # a split GGUF often has a folder named after its quantisation
+    # A split GGUF is often in a folder that is named only after its quantisation.
+    if not _name_without_quantisation(f"{model.parent.name}.gguf"):
         folders.append(model.parent.parent)
     title = header.optional("general.name", "")
     hidden_size = header.optional(f"{header.optional('general.architecture', '')}.embedding_length", 0)
@@ -161,11 +163,11 @@ def _list_beside(model: Path, header: GgufContainer) -> Iterator[Path]:
         names += [file.name for file in nested_files if gguf_names.is_quantisation(file.parent.name)]
         other_models = _list_other_models(names, model.name)
         for name in _rank_encoders(names, model.name, other_models):
-            facts = _read_mmproj_header(folder / name)
-            if facts is None or facts.width not in (None, hidden_size):
+            mmproj_header = _read_mmproj_header(folder / name)
+            if mmproj_header is None or mmproj_header.width not in (None, hidden_size):
                 continue
-            has_same_title = bool(title) and facts.title == title
-            is_anonymous = _base_name(name) in _ANONYMOUS_BASE_NAMES
+            has_same_title = bool(title) and mmproj_header.title == title
+            is_anonymous = _name_without_quantisation(name) in _ANONYMOUS_NAMES
             if _is_named_after(name, model.name) or has_same_title or (is_anonymous and not other_models):
                 yield folder / name
 
@@ -197,7 +199,7 @@ def _is_mmproj_name(name: str) -> bool:
     return _MMPROJ_WORD in file_name and file_name.endswith(".gguf") and not file_name.startswith(".")
 
 
-def _base_name(name: str) -> str:
+def _name_without_quantisation(name: str) -> str:
     """Return the letters and digits of a GGUF's name, without its quantisation and the word for an encoder."""
     stem = re.sub(rf"(?i)[-._]?{_MMPROJ_WORD}", "", gguf_names.short_name(name))
     return re.sub(r"[\W_]", "", gguf_names.QUANTISATION.sub("", f"-{stem}")).lower()

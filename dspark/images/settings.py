@@ -1,4 +1,4 @@
-"""The settings that the server passes to the vision tower's process."""
+"""The settings that the server passes to the process of the image encoder (the vision tower)."""
 
 from dataclasses import dataclass
 
@@ -14,10 +14,10 @@ class TowerSettings:
     on_gpu: bool = False
     flash_attention: str = "auto"
     min_tokens: int | None = None
-    """The tokens to which an encoder with a variable resolution scales an image up, or None for its default."""
+    """The minimum tokens of an image, to which a variable-resolution encoder scales it up. None is its default."""
     max_tokens: int | None = None
-    """The tokens to which an encoder with a variable resolution scales an image down, or None for its default."""
+    """The maximum tokens of an image, to which a variable-resolution encoder scales it down. None is its default."""
     max_tile_tokens: int | None = None
-    """The longest tile that the target takes, or None if it does not need a tile in one pass."""
+    """The most tokens of one image tile, if the target must compute a tile in one forward pass, and else None."""
     width: int | None = None
-    """The values for each token that the target takes, or None if that is whatever llama.cpp says."""
+    """The embedding size per image token that the target requires, or None to accept the encoder's."""

@@ -15,11 +15,11 @@ _BAND_ROWS = 256
 _USUAL_WHITE_LEVELS = (1, 2**8 - 1, 2**10 - 1, 2**12 - 1, 2**16 - 1)
 """The values that commonly mean white: in floats from 0 to 1, and in integers of 8, 10, 12 and 16 bits."""
 _MIN_USED_SHARE_OF_RANGE = 1 / 16
-"""A usual white level applies only if the brightest pixel reaches this share of it."""
+"""A usual white level applies only if the brightest pixel reaches this fraction of it."""
 _MIN_CONTRAST = 48
 """The difference in luma, of 255, below which a pixel counts as hidden by the background."""
 _MAX_HIDDEN_SHARE = 0.05
-"""The share of an image's outline or content that a background may hide."""
+"""The fraction of an image's outline or content that a background may hide."""
 _TIFF_WHITE_IS_ZERO = 0
 
 
@@ -94,6 +94,7 @@ def _choose_background(image: Image.Image, mapping: ToneMapping) -> str:
     content_histogram = np.zeros(256, np.int64)
     for band in _cut_into_bands(image):
         luma, alpha = _convert_to_8_bits(band, mapping).convert("RGBA").convert("LA").split()
+        # The outline is where a pixel is more opaque than a diagonal neighbour.
         neighbour_alpha = ImageChops.darker(ImageChops.offset(alpha, 1), ImageChops.offset(alpha, -1))
         outline_histogram += luma.histogram(mask=ImageChops.subtract(alpha, neighbour_alpha))
         content_histogram += luma.histogram(mask=alpha)

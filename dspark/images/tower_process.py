@@ -18,11 +18,11 @@ from dspark.models.engines.llama_cpp.library.mtmd import CROSSED_LIMITS, Tokeniz
 from dspark.process.calls.child import Handler, serve
 from dspark.process.calls.messages import CallReply
 
-_TRIAL_SIZE = (1024, 768)
+_SELF_TEST_IMAGE_SIZE = (1024, 768)
 """The size of an image that is laid out after loading. It is large enough to be cut into several tiles."""
 
 
-class _Service:
+class _TowerService:
     """The functions that the parent calls. Each gets the call's binary payload as its first argument.
 
     For one image at a time, the parent calls `open`, and then `encode` for each tile.
@@ -52,7 +52,7 @@ class _Service:
 
     def open(self, pixels: bytes, width: int, height: int) -> CallReply:
         """Cut an RGB image into tiles, keep them for `encode`, and reply with its pieces."""
-        self._image = None
+        self._image = None  # frees the previous image first
         self._image = self._tokenize(width, height, pixels)
         return CallReply(self._image.pieces)
 
@@ -100,14 +100,14 @@ def _load_tower(settings: TowerSettings) -> VisionTower:
         raise ModelConfigError(f"it gives {tower.width} values for each token, and the engine takes {settings.width}")
     if tower.is_bidirectional and settings.max_tile_tokens is None:
         raise ModelConfigError("dspark has no bidirectional attention over images for this architecture")
-    pieces = tower.tokenize(*_TRIAL_SIZE).pieces
+    pieces = tower.tokenize(*_SELF_TEST_IMAGE_SIZE).pieces
     if any(isinstance(piece, int) and piece < 0 for piece in pieces):
         raise ModelConfigError("it is another model's mmproj, because this model lacks its tokens that mark an image")
     return tower
 
 
 def _make_handlers() -> dict[str, Handler]:
-    service = _Service(TowerSettings(**json.loads(sys.argv[1])))
+    service = _TowerService(TowerSettings(**json.loads(sys.argv[1])))
     return {"load": service.load, "lay_out": service.lay_out, "open": service.open, "encode": service.encode}
 
 

@@ -4,9 +4,9 @@ Each prompt (a *row*) becomes a request of the HTTP API, which is sent through p
 
 Invariants:
 
-- A prompt is converted only when the engine has room for it, so the images that still wait take no memory.
-- If an invalid prompt would end the batch, it does so before anything is generated.
-- Whatever exception ends a batch carries the results so far.
+- A prompt is converted only when the engine can accept it, so the images of waiting prompts take no memory.
+- With `raise_errors`, all prompts are validated before anything is generated.
+- Any exception that ends a batch has the results so far in its attribute `results`.
 """
 
 import threading
@@ -39,7 +39,7 @@ _ProgressBar.set_lock(threading.RLock())
 
 @dataclass(frozen=True, slots=True)
 class OfflineRow:
-    """A prompt or a conversation as the caller gave it, with its parameters, also as request fields."""
+    """One prompt or conversation. `sampling_fields` holds its `params` as fields of an HTTP request."""
 
     prompt: Any
     params: SamplingParams
@@ -53,10 +53,7 @@ class OfflineRow:
 
 @dataclass
 class OfflineBatch:
-    """The rows of a call, and their results.
-
-    `path` is the HTTP route, and `read_prompt` converts a row's prompt to the fields of a request.
-    """
+    """The rows of a call, and their results. `read_prompt` converts a prompt to request fields for the route `path`."""
 
     engine: EngineClient
     path: str
@@ -135,9 +132,7 @@ class OfflineBatch:
         if not entries:
             return
         token_ids = {token_id for token_id, _ in entries}
-        requests = (
-            (token_id, InProcessRequest("/detokenize", encode({"tokens": [token_id]}))) for token_id in token_ids
-        )
+        requests = ((token, InProcessRequest("/detokenize", encode({"tokens": [token]}))) for token in token_ids)
         replies: dict[int, InProcessReply] = {}
         self.engine.exchange(requests, replies.__setitem__)
         for token_id, logprob in entries:

@@ -30,7 +30,7 @@ from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
 MAX_CHOICES_IN_FLIGHT = 128
 """The most completions (the sum of `n`) submitted at once. The engine refuses requests if its queue is full."""
 MAX_BYTES_IN_FLIGHT = 64 << 20
-"""The size of the bodies that are submitted at once. The engine keeps a request's images until it has answered."""
+"""The limit on the total size of submitted bodies. The engine keeps a request's images until it has answered."""
 STOP_TIMEOUT_S = 30.0
 _USER_ERROR_STATUS = 2
 
@@ -82,7 +82,7 @@ class EngineClient:
         self._is_closed = False
         self._request_ids = itertools.count()
         self._batch_lock = threading.Lock()
-        self._outgoing: queue.SimpleQueue[str | None] = queue.SimpleQueue()
+        self._outgoing: queue.SimpleQueue[str | None] = queue.SimpleQueue()  # None ends the writing thread
         self._incoming: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         encoded_options = encode({**options, "parent_pid": self._owner_pid})
         command = child_processes.module_command("dspark.offline.engine_process", encoded_options)
@@ -106,10 +106,10 @@ class EngineClient:
     def exchange(
         self, requests: Iterable[tuple[int, InProcessRequest]], on_reply: Callable[[int, InProcessReply], None]
     ) -> None:
-        """Send the requests as the engine has room, and call `on_reply` with each key and reply.
+        """Send each (key, request) as soon as the engine has room, and call `on_reply` with each key and reply.
 
-        An exception cancels the running requests. The replies that have arrived by then are still delivered, and an
-        interrupted delivery is repeated.
+        An exception cancels the running requests. The replies that have arrived by then are still delivered, and a
+        delivery that Ctrl-C has interrupted is repeated.
         """
         if os.getpid() != self._owner_pid:
             raise RuntimeError("an LLM works only in the process that created it")
@@ -191,7 +191,7 @@ class EngineClient:
                 pipe.flush()
 
     def _receive_reply(self, line: str) -> None:
-        with suppress(ValueError):  # the output of a `sitecustomize`, or the last line of a killed engine
+        with suppress(ValueError):  # a line that is not JSON: from `sitecustomize`, or cut off by a kill
             self._incoming.put(json.loads(line))
 
     def _relay_log(self, line: str) -> None:

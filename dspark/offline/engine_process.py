@@ -1,16 +1,16 @@
-"""The process behind an `LLM`: `dspark serve`, with pipes in place of its port.
+"""The engine process behind the Python API's `LLM`: `dspark serve`, with pipes in place of its port.
 
     python -m dspark.offline.engine_process OPTIONS_AS_JSON
 
-Requests go through the HTTP endpoint's own ASGI application, so validation, defaults and results cannot differ from
-those over HTTP. Each message is a line of JSON, in which `body` is the text of an HTTP body:
+Requests go through the HTTP server's own ASGI application, so validation, defaults and results cannot differ from those
+over HTTP. Each message is a line of JSON, in which `body` is the text of an HTTP body:
 
-- Standard input brings the fields of `engine_client.InProcessRequest` with an `id`, and `{"cancel": [ids]}`.
-- Standard output takes `{"id", "status", "body", "ignored"}`, where `ignored` names the fields that had no effect.
-  It also takes `{"ready": true}`, unless the parent hears of that through `dspark.process.children.link`.
+- Standard input receives the fields of `engine_client.InProcessRequest` with an `id`, and `{"cancel": [ids]}`.
+- Standard output sends `{"id", "status", "body", "ignored"}`, where `ignored` names the fields that had no effect. It
+  also sends `{"ready": true}`, unless that goes through `link`, the usual channel from a child to its parent.
 
-The process ends on SIGTERM, and with the process that the option `parent_pid` names. The end of its input would not
-show that, because the parent's forks keep the pipe open.
+The process ends on SIGTERM, or when the process `parent_pid` ends. It does not wait for EOF on its input, because the
+parent's forks keep the pipe open.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ POLL_INTERVAL_S = 0.2
 LAST_REPLIES_S = 2.0
 """The time that running requests get to report the engine's failure themselves."""
 _BUSY_CODES = ("server_busy", "rate_limit_exceeded")
-"""The errors of a request that only has to wait for a limit."""
+"""The error codes of a request that has hit a limit, and is retried."""
 
 
 class PipeTransport:
@@ -55,7 +55,7 @@ class PipeTransport:
         self._replies = os.fdopen(output_descriptor, "w", encoding="utf-8")
         self._inbox: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         """The messages that are not dispatched yet. They wait here while a group of ranks restarts."""
-        self._wake: Callable[[], object] = lambda: None
+        self._schedule_dispatch: Callable[[], object] = lambda: None
         self._running: dict[int, asyncio.Task[None]] = {}
         self._request_ended = asyncio.Condition()
         self._outbox: queue.Queue[str] = queue.Queue()
@@ -74,14 +74,14 @@ class PipeTransport:
         async def run() -> None:
             loop = asyncio.get_running_loop()
             self._request_ended = asyncio.Condition()  # a condition belongs to one event loop
-            self._wake = lambda: loop.call_soon_threadsafe(self._dispatch, app)
+            self._schedule_dispatch = lambda: loop.call_soon_threadsafe(self._dispatch, app)
             if not link.send(link.ChildEvent.READY):
                 self._send({"ready": True})
             self._dispatch(app)
             with event_loop_watch.exiting_if_hung():
                 while is_alive() and not is_stopping:
                     await asyncio.sleep(POLL_INTERVAL_S)
-            self._wake = lambda: None
+            self._schedule_dispatch = lambda: None
             if self._running and not is_stopping:
                 await asyncio.wait(list(self._running.values()), timeout=LAST_REPLIES_S)
 
@@ -96,7 +96,7 @@ class PipeTransport:
         for line in self._requests:
             self._inbox.put(json.loads(line))
             with suppress(RuntimeError):  # the loop has just closed
-                self._wake()
+                self._schedule_dispatch()
 
     def _dispatch(self, app: ASGIApp) -> None:
         while not self._inbox.empty():
@@ -108,7 +108,7 @@ class PipeTransport:
                 self._running[message["id"]] = asyncio.create_task(self._answer(app, message))
 
     async def _answer(self, app: ASGIApp, request: Mapping[str, Any]) -> None:
-        """Send a reply whatever happens, because the caller waits for one."""
+        """Run one request, and send a reply even if it fails, because the caller waits for one."""
         reply = _error_reply(500, "the engine gave no answer: see its log")
         try:
             if request["chat_template"]:
@@ -124,7 +124,7 @@ class PipeTransport:
 
     async def _call_when_admitted(self, app: ASGIApp, request: Mapping[str, Any]) -> dict[str, object]:
         """Call the application until it is not busy. A request that ends lets a waiting request retry at once."""
-        while _is_busy(reply := await _call(app, request)):
+        while _is_busy(reply := await _call_app(app, request)):
             with suppress(TimeoutError):
                 async with self._request_ended, asyncio.timeout(POLL_INTERVAL_S):
                     await self._request_ended.wait()
@@ -148,7 +148,7 @@ class PipeTransport:
 def _with_chat_template(app: Any, template: str) -> ASGIApp:
     """Return an application for the same engine with another chat template. Raises UserError for a bad template.
 
-    Over HTTP a request cannot bring a template, since that is a program. Here the caller owns the process.
+    An HTTP request may not supply a template, since that is code. Here the caller owns the process anyway.
     """
     from dspark.models.text.chat_template import ChatTemplate
 
@@ -166,7 +166,7 @@ def _is_busy(reply: Mapping[str, Any]) -> bool:
     return reply["status"] in (429, 503) and json.loads(reply["body"])["error"]["code"] in _BUSY_CODES
 
 
-async def _call(app: ASGIApp, request: Mapping[str, Any]) -> dict[str, object]:
+async def _call_app(app: ASGIApp, request: Mapping[str, Any]) -> dict[str, object]:
     """Call the application as an HTTP server would, and return the fields of the reply."""
     from dspark_spark.http.admission import VALIDATE_ONLY  # numpy must not be imported before its threads are set
 
@@ -205,8 +205,8 @@ def to_arguments(options: Mapping[str, Any]) -> list[str]:
         flag = aliases.canonical_flag(aliases.as_flag(name), declared_options) or aliases.as_flag(name)
         option = declared_options.get(flag)
         if option is not None and option.is_flag and isinstance(value, bool):
-            opposites = option.secondary_opts if flag in option.opts else option.opts
-            arguments += [flag] if value else opposites[:1]
+            negated_flags = option.secondary_opts if flag in option.opts else option.opts  # such as --no-NAME
+            arguments += [flag] if value else negated_flags[:1]
             continue
         is_repeated = option is not None and option.multiple and isinstance(value, list)
         for item in value if is_repeated else [value]:

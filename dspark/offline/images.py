@@ -40,11 +40,11 @@ def _inline_part(part: object) -> object:
 
 
 def _to_base64(image: object) -> str:
-    return base64.b64encode(_read_file(image)).decode()
+    return base64.b64encode(_to_file_bytes(image)).decode()
 
 
-def _read_file(image: Any) -> bytes:
-    """Return the bytes of an image file for a PIL image, a path, or such bytes."""
+def _to_file_bytes(image: Any) -> bytes:
+    """Return the bytes of an image file, given a PIL image, a path, or those bytes."""
     if isinstance(image, bytes | bytearray):
         return bytes(image)
     if isinstance(image, os.PathLike):

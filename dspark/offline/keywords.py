@@ -11,9 +11,9 @@ _PAIRING_OPTIONS = ("invite", "join_listen", "lenders", "compute")
 
 
 def to_engine_options(keywords: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the engine's options. Raises ValueError for one that only a server has.
+    """Return the options for `dspark serve`. Raises ValueError for one that only an HTTP server has.
 
-    Harmless keywords cause one Python warning here, since the engine's log may be hidden.
+    Keywords without effect cause one Python warning here, since the engine's log may be hidden.
     """
     given = {name: value for name, value in keywords.items() if value is not None}
     if "dtype" in given:
@@ -30,7 +30,7 @@ def to_engine_options(keywords: Mapping[str, Any]) -> dict[str, Any]:
     if ignored:
         warnings.warn("\n".join(ignored), stacklevel=3)
     if not any(options.get(name) for name in _PAIRING_OPTIONS):
-        options["join_listen"] = "off"  # a script must not take the port, and the paired machines, of a server
+        options["join_listen"] = "off"  # else a script would take a server's port for `dspark join`, and its machines
     return options
 
 

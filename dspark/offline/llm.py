@@ -148,11 +148,12 @@ class LLM:
 
     def _make_rows(self, prompts: Sequence[object], params: Params, *, is_chat: bool) -> list[OfflineRow]:
         rows = []
-        fields_by_id: dict[int, dict[str, Any]] = {}  # making a pydantic model's schema is too slow for every prompt
+        # Converting parameters may build a pydantic schema, which is too slow to repeat for every prompt.
+        fields_by_params_id: dict[int, dict[str, Any]] = {}
         for prompt, row_params in zip(prompts, _params_for_each(params, len(prompts)), strict=True):
-            if id(row_params) not in fields_by_id:
-                fields_by_id[id(row_params)] = row_params.to_request_fields(is_chat=is_chat)
-            fields = fields_by_id[id(row_params)]
+            if id(row_params) not in fields_by_params_id:
+                fields_by_params_id[id(row_params)] = row_params.to_request_fields(is_chat=is_chat)
+            fields = fields_by_params_id[id(row_params)]
             if self._seeds is not None and fields.get("seed") in (None, -1):
                 fields = {**fields, "seed": self._seeds.getrandbits(_SEED_BITS)}
             rows.append(OfflineRow(prompt, row_params, fields))
@@ -166,14 +167,13 @@ def _params_for_each(params: Params, prompt_count: int) -> Sequence[SamplingPara
     if not all(isinstance(row_params, SamplingParams) for row_params in params_list):
         raise TypeError("sampling_params must be dspark's SamplingParams, or a list of them")
     if len(params_list) != prompt_count:
-        raise ValueError(
-            f"there are {prompt_count} prompts and {len(params_list)} SamplingParams: give one, or one for each"
-        )
+        message = f"there are {prompt_count} prompts and {len(params_list)} SamplingParams: give one, or one for each"
+        raise ValueError(message)
     return params_list
 
 
 def _read_prompt(prompt: Any) -> dict[str, Any]:
-    """Return a request's text or token ids. Nothing else may pass, since the route takes a nested list for a batch."""
+    """Return the request field for one prompt. A nested list is refused, since the route would take it for a batch."""
     if isinstance(prompt, str) or _is_token_ids(prompt):
         return {"prompt": prompt}
     if isinstance(prompt, Mapping) and "multi_modal_data" in prompt:

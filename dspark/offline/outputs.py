@@ -72,14 +72,14 @@ def read_answer(answer: Mapping[str, Any], prompt: str | None, top_count: int) -
     first_choice = answer["choices"][0]
     prompt_fields = answer if "message" in first_choice else first_choice
     prompt_logprobs = prompt_fields.get("prompt_logprobs")
+    if prompt_logprobs is not None:
+        prompt_logprobs = [_read_prompt_position(position) for position in prompt_logprobs]
     return RequestOutput(
         prompt=prompt,
         request_id=answer["id"],
         prompt_token_ids=prompt_fields["prompt_token_ids"],
         outputs=[_read_choice(choice, top_count) for choice in answer["choices"]],
-        prompt_logprobs=None
-        if prompt_logprobs is None
-        else [_read_prompt_position(position) for position in prompt_logprobs],
+        prompt_logprobs=prompt_logprobs,
         num_cached_tokens=answer["usage"]["prompt_tokens_details"]["cached_tokens"],
         speculation=answer.get("speculation") or {},
     )

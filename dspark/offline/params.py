@@ -78,7 +78,6 @@ class SamplingParams:
     """Any further fields of the HTTP API, such as `{"dspark_speculate": False}`."""
 
     def clone(self) -> Self:
-        """Return a copy that can be changed independently."""
         return deepcopy(self)
 
     def to_request_fields(self, *, is_chat: bool) -> dict[str, Any]:
@@ -87,7 +86,7 @@ class SamplingParams:
         fields.pop("detokenize", None)
         fields.pop("spaces_between_special_tokens", None)
         if self.max_tokens is None:
-            fields["max_tokens"] = -1
+            fields["max_tokens"] = -1  # the HTTP API's value for the rest of the context
         elif self.max_tokens == "auto":
             del fields["max_tokens"]
         if isinstance(self.structured_outputs, StructuredOutputsParams):

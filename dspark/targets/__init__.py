@@ -1,1 +1,1 @@
-"""A target by its name: its files on disk or on the hub, opened whole or as the outline that drafting needs."""
+"""Opens a target model by its name, on disk or on the hub: whole, or only the parts that a drafter needs."""

@@ -23,7 +23,7 @@ FILE: Final = "generation_config.json"
 EMBEDDED_SAMPLING: Final[Mapping[str, Any]] = {"temperature": 0.2, "top_p": 0.9, "max_new_tokens": 256}
 """The sampling defaults of the target `embedded`, the SmolLM2-135M that comes with dspark.
 
-A model of this size wanders off at temperature 1, and may then never end.
+At temperature 1, a model of this size loses its topic, and may never end its answer.
 """
 
 _GGUF_SAMPLING_PREFIX = "general.sampling."
@@ -77,14 +77,9 @@ def read_ollama_parameters(target: str) -> dict[str, Any]:
 
 
 def _read_gguf_defaults(file: GgufContainer) -> dict[str, Any]:
-    """Return a GGUF's sampling defaults.
-
-    Its floats have 32 bits, and the shortest decimal of each is what the publisher wrote in the JSON file.
-    """
-    defaults = {
-        _GGUF_KEYS.get(key, _GGUF_SAMPLING_PREFIX + key): value
-        for key, value in file.under(_GGUF_SAMPLING_PREFIX).items()
-    }
+    """Return a GGUF's sampling defaults, with each fp32 value as its shortest decimal, such as 0.7."""
+    stored_defaults = file.under(_GGUF_SAMPLING_PREFIX)
+    defaults = {_GGUF_KEYS.get(key, _GGUF_SAMPLING_PREFIX + key): value for key, value in stored_defaults.items()}
     return {
         name: float(str(np.float32(default))) if isinstance(default, float) else default
         for name, default in defaults.items()

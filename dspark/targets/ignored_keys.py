@@ -1,8 +1,7 @@
 """Finds the sampling and tokenizer keys that a model's publisher has set, and that dspark ignores.
 
-The server reports them, since its output may then differ from what the publisher intended.
-
-An unknown key counts as ignored. A key with a neutral value does not, nor a key that cannot change the output.
+The server reports them, since its output may then differ from what the publisher intended. An unknown key counts as
+ignored, unless its value has no effect or the key cannot change the output.
 """
 
 import re
@@ -23,9 +22,9 @@ _NEUTRAL_VALUES = {
     "max_length": 20,  # transformers writes its own default into the file
     "seed": -1,
 }
-"""The values that ask for nothing, besides null, false, zero and an empty list."""
+"""The values that have no effect, besides null, false, zero and an empty list."""
 _MODEL_LEVEL_KEYS = ("eos_token_id", "suppress_tokens")
-"""The keys that are no request defaults. They are read from the target's own files, whatever the options say."""
+"""The keys that dspark always reads from the target's own files, and never from `--generation-config`."""
 _SUPPORTED_TOKENIZER_KEYS = re.compile(
     r"tokenizer\.chat_templates?|tokenizer\.ggml\.(model|pre|tokens|token_type|scores|merges|suppress_tokens"
     r"|normalizer\.nfc"
@@ -60,7 +59,7 @@ def of_tokenizer(file: GgufContainer, *, by_llama_cpp: bool, has_fim_tokens: boo
     def is_ignored(key: str) -> bool:
         if _FIM_KEYS.fullmatch(key):
             return not has_fim_tokens
-        if key == "tokenizer.ggml.add_bos_token":
+        if key == "tokenizer.ggml.add_bos_token":  # Gemma 4 gets a BOS even if the file says otherwise
             return model == "gemma4" and not file.required(key)
         if _SUPPORTED_TOKENIZER_KEYS.fullmatch(key) or (by_llama_cpp and key.startswith("tokenizer.ggml.")):
             return False

@@ -1,4 +1,4 @@
-"""Load a target in one call, as benchmarks, checks and training want it."""
+"""Loads a target model in one call, for benchmarks, checks and training."""
 
 from dspark.models.engines import register
 from dspark.models.engines.engine import AUTO, ModelEngineOptions
@@ -21,14 +21,13 @@ def load_for_serving(
     share: RankShare | None = None,
     keep_logits: bool = False,
 ) -> tuple[Target, str]:
-    """Load the target on the first engine that takes it, and return it with its dtype. Raise ModelConfigError for none.
+    """Load the target on the first engine that supports it, and return it with its dtype. Raises ModelConfigError.
 
-    With `share`, only this rank's part is loaded. With `keep_logits`, it is loaded as for a verifier, which can verify
-    drafts from `DeviceLogits`.
+    With `share`, only this tensor-parallel rank's part is loaded. With `keep_logits`, it is loaded as for a verifier,
+    which keeps the logits on the device to verify drafts there.
     """
     ranks = share.ranks.size if share else 1
-    options = ModelEngineOptions(
-        AUTO, device, dtype, quantization, kv_cache_dtype, threads, ranks, "verifier" if keep_logits else None
-    )
+    role = "verifier" if keep_logits else None
+    options = ModelEngineOptions(AUTO, device, dtype, quantization, kv_cache_dtype, threads, ranks, role)
     engine = register.choose(source, options)
     return engine.load(max_positions, share), engine.dtype

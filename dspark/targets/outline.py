@@ -45,12 +45,13 @@ _NAME_PATTERNS = {
 _TEXT_MODEL_PREFIX = (
     r"((model|language_model|text_model|llm|thinker|transformer|decoder|gpt_neox|backbone|embedding)\.)*"
 )
-_TEXT_CONFIGS = ("thinker_config", "text_config", "llm_config", "language_config")
-_SIZES = (
+_TEXT_CONFIG_KEYS = ("thinker_config", "text_config", "llm_config", "language_config")
+_SIZE_KEYS = (
     ("hidden_size", "n_embd", "d_model", "dim"),
     ("vocab_size", "padded_vocab_size"),
     ("num_hidden_layers", "n_layer", "num_layers", "n_layers"),
 )
+"""The config keys under which families state the hidden size, the vocabulary size and the number of layers."""
 
 
 class TargetOutline(Protocol):
@@ -76,10 +77,10 @@ class TargetOutline(Protocol):
 
 
 class SourceOutline:
-    """The outline of a target whose files are already open. Its tokenizer is read once, and may be an engine's.
+    """The outline of a target whose files are already open.
 
-    `parts` is given if a GGUF has only some of its tensors. `awaited` is the pending download, if the source may
-    so far have only the headers.
+    `parts` is set if only some tensors of the GGUF are downloaded, and fetches more on demand. `awaited` is the model's
+    pending download, if `source` so far has only the files' headers.
     """
 
     def __init__(
@@ -135,14 +136,13 @@ class DirectoryOutline:
         file = self.files.first_of(CONFIGS)
         text_config = config_json = read_json(file)
         is_gemma = "gemma" in f"{text_config.get('architectures')} {text_config.get('model_type')}".lower()
-        for part in _TEXT_CONFIGS:
-            if isinstance(text_config.get(part), dict):
-                text_config = {
-                    key: text_config[key] for key in text_config.keys() & {"tie_word_embeddings"}
-                } | text_config[part]
+        for key in _TEXT_CONFIG_KEYS:  # a multimodal config nests the text model's, which inherits only the tying
+            if isinstance(text_config.get(key), dict):
+                inherited = {name: text_config[name] for name in text_config.keys() & {"tie_word_embeddings"}}
+                text_config = inherited | text_config[key]
         text_config = {**families.defaults_of(config_json), **text_config}
         with add_path_to_errors(file):
-            hidden, vocab, layers = (_read_size(text_config, names, file) for names in _SIZES)
+            hidden, vocab, layers = (_read_size(text_config, names, file) for names in _SIZE_KEYS)
             return TargetSizes(hidden, vocab, layers, bool(text_config.get("tie_word_embeddings")), is_gemma)
 
     def tokenizer(self) -> ChatTokenizer | bytes:
@@ -157,26 +157,26 @@ class DirectoryOutline:
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         """Yield the embedding, the LM head and the final norm, under Llama's names."""
-        for name, stored_name, located in self._locate(only or _NAME_PATTERNS):
-            # A drafter may pass on only a matrix's values, so an FP8 matrix must come with its scale applied.
+        for name, stored_name, located in self._fetch_tensors(only or _NAME_PATTERNS):
+            # A drafter may use only the matrix's values, so an FP8 matrix is returned with its scale already applied.
             yield name, quantized_tensors.read_all(located, with_factors=False)[stored_name]
 
     @cached_property
     def has_own_head(self) -> bool:
-        """Whether it stores an LM head that differs from its embedding. To tell, this may download both."""
+        """Whether the model stores an LM head that differs from its embedding. Checking that may download both."""
         if not quantized_tensors.tensors_of(_HEAD, self.files.tensors()):
             return False
-        located = {name: tensors for name, _, tensors in self._locate({_HEAD, _EMBEDDING})}
+        located = {name: tensors for name, _, tensors in self._fetch_tensors({_HEAD, _EMBEDDING})}
         return lm_head.differs_from_embedding(located[_HEAD], located.get(_EMBEDDING, {}))
 
-    def _locate(self, names: Collection[str]) -> Iterator[tuple[str, str, quantized_tensors.Located]]:
+    def _fetch_tensors(self, names: Collection[str]) -> Iterator[tuple[str, str, quantized_tensors.Located]]:
         """Fetch each tensor in `names` that the model has, with its scales.
 
         Yield the tensor's name, its name in the files, and the tensors that it is stored in.
         """
         files_by_tensor = self.files.tensors()
         for name in sorted(_NAME_PATTERNS.keys() & names):
-            if (stored_name := _stored_as(name, files_by_tensor)) is None:
+            if (stored_name := _resolve_stored_name(name, files_by_tensor)) is None:
                 continue
             parts = quantized_tensors.tensors_of(stored_name, files_by_tensor)
             if self.files.parts:
@@ -205,14 +205,12 @@ class DirectoryOutline:
         record = identity_record(self.files, self.digest_whole_files, has_drafter=bool(drafter_files))
         tensors: dict[str, RawTensor] = {}
         for path in self.files.fetch(drafter_files):
-            tensors |= {
-                name: raw for name, raw in safetensors_file.raw(path).items() if name.startswith(DRAFTER_PREFIX)
-            }
-        for name, _, located in self._locate(_NAME_PATTERNS.keys() - ({_HEAD} if is_tied(self) else set())):
+            file_tensors = safetensors_file.raw(path)
+            tensors |= {name: raw for name, raw in file_tensors.items() if name.startswith(DRAFTER_PREFIX)}
+        for name, _, located in self._fetch_tensors(_NAME_PATTERNS.keys() - ({_HEAD} if is_tied(self) else set())):
             quantized_tensors.read_all(located)  # refuses here what a worker could not read
-            tensors |= {
-                name.removesuffix("weight") + part.rpartition(".")[2]: raw for part, (_, raw) in located.items()
-            }
+            module_prefix = name.removesuffix("weight")
+            tensors |= {module_prefix + part.rpartition(".")[2]: raw for part, (_, raw) in located.items()}
         directory.mkdir(parents=True, exist_ok=True)
         (directory / IDENTITY).write_bytes(record)
         safetensors_file.write(directory / SINGLE, tensors)
@@ -221,9 +219,9 @@ class DirectoryOutline:
 
 
 def is_tied(target: TargetOutline) -> bool:
-    """Return whether the verifier takes the embedding for the head, which the tensors decide as in `DirectorySource`.
+    """Return whether the target uses its embedding as its LM head. As in `DirectorySource`, the tensors decide.
 
-    An outline's `config` has only what is stated, since a list of the tensors may cost a download.
+    An outline's `config` only repeats config.json, since listing the tensors may need a download.
     """
     if not isinstance(target, DirectoryOutline):
         return target.config.tied_embeddings
@@ -258,7 +256,7 @@ def tensor_filter(target: TargetOutline, names: Collection[str]) -> Callable[[st
     if isinstance(target, SourceOutline) and target.gguf is not None:
         return lambda tensor: tensor.startswith(_gguf_prefixes(names))
     files_by_tensor = ModelFiles(path_of(target)).tensors()
-    stored_names = filter(None, (_stored_as(name, files_by_tensor) for name in names))
+    stored_names = filter(None, (_resolve_stored_name(name, files_by_tensor) for name in names))
     return {part for name in stored_names for part in quantized_tensors.tensors_of(name, files_by_tensor)}.__contains__
 
 
@@ -274,7 +272,7 @@ def _gguf_prefixes(only: Collection[str] | None) -> tuple[str, ...]:
     )
 
 
-def _stored_as(name: str, files_by_tensor: Mapping[str, str]) -> str | None:
+def _resolve_stored_name(name: str, files_by_tensor: Mapping[str, str]) -> str | None:
     """Return the name that a tensor has in the files, or None. For a quantised tensor, that is `MODULE.weight`.
 
     Many families tie their embeddings without saying so. A head in AWQ or GPTQ has tensors of other names.
@@ -323,8 +321,9 @@ def _open_partial_outline(where: str, files: ModelFiles | None) -> TargetOutline
     if files is None:
         if (parts_and_path := partial_model.of_gguf(where)) is None:
             return None
-        source = GgufSource(where, parts_and_path[1])
-        return SourceOutline(source, source.file.sizes(), parts_and_path[0])
+        gguf_parts, path = parts_and_path
+        source = GgufSource(where, path)
+        return SourceOutline(source, source.file.sizes(), gguf_parts)
     # DeepSeek-V4's drafter downloads whole shards itself.
     if not files.repository or has_drafter(read_json(files.first_of(CONFIGS))):
         return None

@@ -79,7 +79,7 @@ class DirectorySource:
             config = replace(families.from_hf(self._config_json), eos_ids=self._eos_ids())
             families.check_modelopt_file(self._folder, self._config_json)
             if self._is_wrapped:
-                # A wrapper and its text model each say whether they are tied, and in published models the two disagree.
+                # A wrapper and its text model each have `tie_word_embeddings`, and may disagree. So the tensors decide.
                 return replace(config, tied_embeddings=not quantized_tensors.tensors_of(HEAD, self._located_tensors()))
             return replace(config, tied_embeddings=config.tied_embeddings and not self._has_own_head())
 
@@ -95,7 +95,7 @@ class DirectorySource:
 
     @property
     def _folder(self) -> Path:
-        """The folder in which the files are now."""
+        """The folder that has the model's files now, even if they were moved."""
         return kept_files.locate(self.path)
 
     def tokenizer(self) -> ChatTokenizer:
@@ -132,7 +132,7 @@ class DirectorySource:
         return kept_files.read(self.path, self._map_tensors)
 
     def _map_tensors(self, folder: Path) -> quantized_tensors.Located:
-        """Map the text model's tensors. A model that was taken out of its wrapper may keep the wrapper's names."""
+        """Return the file and the memory-mapped data of each tensor of the text model, without a wrapper's prefix."""
         located_tensors = {}
         is_wrapped = self._is_wrapped
         for file in weight_files(folder):
@@ -164,7 +164,7 @@ class DirectorySource:
         """Do nothing, because no file stays open."""
 
     def identity(self) -> str:
-        """Return the digest of all shards, downloaded or not: a peer may have them, and both must agree."""
+        """Return the digest of all shards, even those left on the hub, since a worker may have them all."""
         if not self.lacks_tower:
             return kept_files.read(self.path, lambda path: file_digest(weight_files(path), self.digest_whole_files))
         return weights_identity(ModelFiles(self.path, hub_cache.repository_of(self.path)), self.digest_whole_files)
@@ -189,8 +189,8 @@ class LocatedTarget:
             self._keep_files()
         headers = None if files.is_whole else files.headers()
         if headers is None and not files.is_whole:
-            _remember_identity(self._source(files.download(), digest_whole_files))
-        self.source = self._source(headers or files.path, digest_whole_files)
+            _remember_identity(self._open_source(files.download(), digest_whole_files))
+        self.source = self._open_source(headers or files.path, digest_whole_files)
 
     @property
     def on_disk(self) -> str:
@@ -199,12 +199,9 @@ class LocatedTarget:
         return self.name if needs_name else str(self.files.path)
 
     def download(self) -> TargetSource:
-        """Download the weights if they are missing, and return the whole source.
-
-        Raise ModelConfigError if that fails.
-        """
+        """Download the weights if they are missing, and return the whole source. Raises ModelConfigError."""
         if not self.files.is_whole:
-            self.source = self._source(self.files.download(), self.source.digest_whole_files)
+            self.source = self._open_source(self.files.download(), self.source.digest_whole_files)
             self._keep_files()
             _remember_identity(self.source)
         return self.source
@@ -212,7 +209,7 @@ class LocatedTarget:
     def _keep_files(self) -> None:
         kept_files.keep(self.files.path, self.name, resolve=partial(_find_path, self.name))
 
-    def _source(self, path: Path, digest_whole_files: bool) -> TargetSource:
+    def _open_source(self, path: Path, digest_whole_files: bool) -> TargetSource:
         if self.name == EMBEDDED:
             return GgufSource("smollm2-135m-instruct", path, digest_whole_files)
         named_path = Path(os.path.expanduser(self.name))
@@ -223,10 +220,8 @@ class LocatedTarget:
             return _check_gguf_layout(GgufSource(hub_name or local_name, path, digest_whole_files))
         if not os.path.isfile(path / "config.json") or wrong_names.has_only_an_adapter(path):
             raise ModelConfigError(wrong_names.explain(self.name), option="--target", value=repr(self.name))
-        hub_listing = self.files.listed
-        if adapter := wrong_names.describe_adapter_beside_weights(
-            self.files.path, hub_listing.files if hub_listing else None
-        ):
+        published_names = self.files.listed.files if self.files.listed else None
+        if adapter := wrong_names.describe_adapter_beside_weights(self.files.path, published_names):
             raise ModelConfigError(f"it has {adapter}", option="--target", value=repr(self.name))
         return DirectorySource(hub_name or path.resolve().name.lower(), path, digest_whole_files)
 

@@ -1,4 +1,4 @@
-"""A tokenizer's vocabulary in a form that loads much faster than the tokenizer, for comparing a drafter's with it.
+"""A tokenizer's vocabulary in a form that loads fast, for comparing a draft model's vocabulary with the target's.
 
 Building a tokenizer takes seconds for a large vocabulary, mostly for its merges. Comparing two vocabularies needs no
 merges. So the bytes of all tokens are cached on disk, under the digest of the files that they come from.
@@ -49,7 +49,7 @@ class TokenTable(msgspec.Struct, dict=True):
     special_texts: dict[int, str]
     eos_ids: tuple[int, ...]
     word_splitter_json: str | None
-    """The tokenizer's rules for splitting a text into words, or None if `encode` cannot replace the tokenizer's."""
+    """The pre-tokenizer, which splits a text into words. It is None if `encode` fails to match the tokenizer."""
 
     @classmethod
     def from_tokenizer(cls, tokenizer: ChatTokenizer | bytes) -> TokenTable:
@@ -91,7 +91,7 @@ class TokenTable(msgspec.Struct, dict=True):
 
     @cached_property
     def ids(self) -> dict[bytes, int]:
-        """The token of each piece."""
+        """The id of each token, by its bytes."""
         return {piece: token for token, piece in enumerate(self.pieces) if piece}
 
     @cached_property

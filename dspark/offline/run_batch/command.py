@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
     app.command("run-batch")(run_batch)
 
 
@@ -71,10 +70,11 @@ def _connect(url: str, api_key_file: Path | None) -> Iterator[ServerClient]:
     from dspark.app.launcher import local_keys
     from dspark.offline.run_batch.server_client import ServerClient
 
-    if key := key_to_send(api_key_file) if api_key_file else os.environ.get("DSPARK_API_KEY"):
+    key = key_to_send(api_key_file) if api_key_file else os.environ.get("DSPARK_API_KEY")
+    if key:
         yield ServerClient(url, key)
     else:
-        access = local_keys.find_access(url)
+        access = local_keys.find_access(url)  # a server or cluster that this user has started may have a saved key
         yield ServerClient(access.url, access.api_key)
 
 

@@ -92,7 +92,7 @@ def _parse_line(number: int, text: str, seen_ids: set[CustomId]) -> BatchLine:
     custom_id = None
     try:
         record = json.loads(text)
-        custom_id = _claim_id(record, seen_ids)
+        custom_id = _register_id(record, seen_ids)
         if _UNDECODED_BYTE.search(text):
             raise ValueError("it has bytes that are not UTF-8: save the file as UTF-8")
         return _read_request(number, custom_id, record)
@@ -105,7 +105,7 @@ def _parse_line(number: int, text: str, seen_ids: set[CustomId]) -> BatchLine:
     return BatchLine(number, custom_id, problem=f"line {number}: {problem}")
 
 
-def _claim_id(record: object, seen_ids: set[CustomId]) -> CustomId:
+def _register_id(record: object, seen_ids: set[CustomId]) -> CustomId:
     """Return the record's id, and add it to `seen_ids`. Raises ValueError."""
     if not isinstance(record, dict):
         raise ValueError("it is not a JSON object")

@@ -37,9 +37,9 @@ def check_has_requests(source: InputFile) -> None:
 
 
 class BatchFileJob:
-    """The lines of `source` that `output` has no successful reply to.
+    """Sends the lines of `source` that have no successful reply in `output`.
 
-    The constructor changes nothing. It raises UserError if `output` has replies to other requests of the same ids.
+    The constructor writes nothing. It raises UserError if `output` has replies to other requests with the same ids.
     """
 
     def __init__(self, source: InputFile, output: OutputFile) -> None:
@@ -56,7 +56,7 @@ class BatchFileJob:
                 continue
             if line.custom_id not in answered_digests:
                 self._pending_ids.add(line.custom_id)
-            elif answered_digests[line.custom_id] in (line.digest, None):
+            elif answered_digests[line.custom_id] in (line.digest, None):  # None: another program wrote the reply
                 self._skipped_count += 1
             else:
                 raise UserError(
@@ -84,10 +84,8 @@ class BatchFileJob:
     def summarize(self) -> list[str]:
         """Return the lines that say how far the batch has come."""
         answered_count = self._skipped_count + self._ended_count - self.failed_count
-        earlier_runs_phrase = f", {self._skipped_count:,} of them by earlier runs" if self._skipped_count else ""
-        lines = [
-            f"{self._output.path}: {answered_count:,} of {self.line_count:,} lines are answered{earlier_runs_phrase}"
-        ]
+        by_earlier_runs = f", {self._skipped_count:,} of them by earlier runs" if self._skipped_count else ""
+        lines = [f"{self._output.path}: {answered_count:,} of {self.line_count:,} lines are answered{by_earlier_runs}"]
         if self._ignored_fields:
             lines.append(f"warning: these parameters had no effect: {', '.join(sorted(self._ignored_fields))}")
         if self.failed_count or self.left_count:
@@ -109,7 +107,7 @@ class BatchFileJob:
 
     def _store_reply(self, number: int, reply: InProcessReply) -> None:
         line = self._in_flight.pop(number, None)
-        if line is None:  # a delivery that Ctrl-C has interrupted comes again
+        if line is None:  # `exchange` repeats a delivery that Ctrl-C has interrupted
             return
         self._output.append_reply(line, reply)
         self._ignored_fields.update(reply.ignored_fields.replace(",", " ").split())
@@ -126,8 +124,8 @@ class BatchFileJob:
         if self.failed_count:
             text += f", {self.failed_count:,} failed"
         if answered_count := self._ended_count - self.failed_count:
-            line_s = (time.monotonic() - self._started_s) / answered_count
-            text += f", about {timedelta(seconds=round(self.left_count * line_s))} left"
+            seconds_per_line = (time.monotonic() - self._started_s) / answered_count
+            text += f", about {timedelta(seconds=round(self.left_count * seconds_per_line))} left"
         return text
 
 

@@ -31,7 +31,7 @@ _LINE_START = f'{{"id": "{ID_PREFIX}'.encode()
 
 @dataclass(frozen=True, slots=True)
 class _StoredReply:
-    """What matters of a line that the output has already."""
+    """The parts of an existing output line that are needed to resume."""
 
     custom_id: CustomId | None
     digest: str | None
@@ -45,11 +45,11 @@ class OutputFile:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._is_stream = path.exists() and not path.is_file()  # a pipe or a terminal, which cannot be read back
-        self._has_half_line = False
+        self._has_partial_line = False
         self._file = self._open(path)
 
     def close(self) -> None:
-        with suppress(OSError):  # `_append` has reported it
+        with suppress(OSError):  # `_append` has already reported a failed write
             self._file.close()
 
     def read_answered(self) -> dict[CustomId, str | None]:
@@ -71,8 +71,8 @@ class OutputFile:
 
         with self._explaining_errors():
             if any(is_outdated(reply) for _, reply in self._read_lines()):
-                self._replace_with(raw for raw, reply in self._read_lines() if not is_outdated(reply))
-            self._end_last_line()
+                self._replace_with(raw_line for raw_line, reply in self._read_lines() if not is_outdated(reply))
+            self._repair_last_line()
 
     def append_reply(self, line: BatchLine, reply: InProcessReply) -> None:
         """Append the server's reply to a line."""
@@ -87,15 +87,15 @@ class OutputFile:
         self._append(line, None, {"code": "invalid_line", "message": line.problem})
 
     def _append(self, line: BatchLine, response: dict[str, Any] | None, error: dict[str, Any] | None) -> None:
-        if self._has_half_line:  # after a failed write, as on a full disk, that half must stay the last line
+        if self._has_partial_line:  # a write has failed, as on a full disk, and its fragment must stay the last line
             return
         record = {"id": ID_PREFIX + line.digest, "custom_id": line.custom_id, "response": response, "error": error}
-        raw = f"{json.dumps(record)}\n".encode()
-        self._has_half_line = True
+        raw_line = f"{json.dumps(record)}\n".encode()
+        self._has_partial_line = True
         with self._explaining_errors():
-            self._file.write(raw)
+            self._file.write(raw_line)
             self._file.flush()
-        self._has_half_line = False
+        self._has_partial_line = False
 
     def _open(self, path: Path) -> IO[bytes]:
         with self._explaining_errors():
@@ -111,20 +111,20 @@ class OutputFile:
         if self._is_stream:
             return
         self._file.seek(0)
-        for number, raw in enumerate(self._file, 1):
-            reply = _parse_reply(raw)
-            if reply is None and raw.strip() and not _is_half_line(raw):
+        for number, raw_line in enumerate(self._file, 1):
+            reply = _parse_reply(raw_line)
+            if reply is None and raw_line.strip() and not _is_partial_line(raw_line):
                 raise UserError(f"--output-file {self.path}: line {number} is no reply of a batch: name another file")
-            yield raw, reply
+            yield raw_line, reply
 
-    def _end_last_line(self) -> None:
-        last_raw, last_reply = b"\n", None
-        for last_raw, last_reply in self._read_lines():  # noqa: B007
+    def _repair_last_line(self) -> None:
+        last_line, last_reply = b"\n", None
+        for last_line, last_reply in self._read_lines():  # noqa: B007
             pass
-        if last_raw.endswith(b"\n"):
+        if last_line.endswith(b"\n"):
             return
         if last_reply is None:
-            self._file.truncate(self._file.seek(-len(last_raw), os.SEEK_END))
+            self._file.truncate(self._file.seek(-len(last_line), os.SEEK_END))
         else:
             self._file.write(b"\n")
 
@@ -138,14 +138,14 @@ class OutputFile:
                 new_file.flush()
                 os.fsync(descriptor)
             shutil.copymode(real_path, new_name)
-            # Windows replaces no open file. Elsewhere the lock must last until the file is gone.
+            # Windows cannot replace an open file. Elsewhere it stays open, so that the lock lasts until it is replaced.
             if not IS_POSIX:
                 self._file.close()
             os.replace(new_name, real_path)
             self._file.close()
         finally:
             Path(new_name).unlink(missing_ok=True)
-        self._file = self._open(real_path)  # the path of a redirected stream still means the old file
+        self._file = self._open(real_path)  # `self.path` may be /dev/stdout, which still refers to the old file
 
     @contextmanager
     def _explaining_errors(self) -> Iterator[None]:
@@ -160,9 +160,9 @@ def _lock(descriptor: int, path: Path) -> bool:
     return try_lock(descriptor) and os.path.samestat(os.fstat(descriptor), path.stat())
 
 
-def _parse_reply(raw: bytes) -> _StoredReply | None:
+def _parse_reply(raw_line: bytes) -> _StoredReply | None:
     try:
-        record = json.loads(raw.decode("utf-8-sig"))
+        record = json.loads(raw_line.decode("utf-8-sig"))
         custom_id = record["custom_id"]
         response = record["response"] or {}
         is_success = not record["error"] and response.get("status_code") == HTTPStatus.OK
@@ -174,6 +174,6 @@ def _parse_reply(raw: bytes) -> _StoredReply | None:
     return _StoredReply(custom_id, digest if is_ours else None, is_success)
 
 
-def _is_half_line(raw: bytes) -> bool:
+def _is_partial_line(raw_line: bytes) -> bool:
     """Return whether this is what a killed run leaves of its last line. A power cut may pad that with NUL bytes."""
-    return not raw.endswith(b"\n") and _LINE_START.startswith(raw.rstrip(b"\0")[: len(_LINE_START)])
+    return not raw_line.endswith(b"\n") and _LINE_START.startswith(raw_line.rstrip(b"\0")[: len(_LINE_START)])

@@ -1,7 +1,7 @@
 """Sends a batch to a running server or a cluster, with a thread for each request in flight.
 
-A request that meets a busy, restarting or unreachable server is sent again. A request that keeps failing on a healthy
-server gets its error instead, so that it cannot hold up the batch.
+A request is retried if the server is busy, restarting or unreachable. A request that keeps failing on a healthy server
+gets its error instead, so that it cannot hold up the batch.
 
 The threads are daemons, so Ctrl-C ends the process at once. Closing their connections cancels their requests.
 """
@@ -34,7 +34,7 @@ _RETRIED_STATUSES = (*_BUSY_STATUSES, HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY
 
 
 class ServerClient:
-    """The connection to the server at `url`. The constructor raises UserError unless it answers and takes the key."""
+    """A client of the server at `url`. The constructor raises UserError unless that answers and accepts the key."""
 
     def __init__(self, url: str, api_key: str | None) -> None:
         self._url = http_client.to_base_url(url)
@@ -127,7 +127,7 @@ class ServerClient:
 
 
 def _read_reply(status: int, raw: bytes, ignored_fields: str) -> InProcessReply:
-    """Return the reply, with an error in the API's shape in place of anything else, such as a proxy's page."""
+    """Parse a response. A body that is not in the API's format, such as a proxy's page, becomes an API error."""
     try:
         body = json.loads(raw)
     except ValueError:

@@ -319,7 +319,7 @@ def test_the_bar_counts_bytes_only_where_the_hub_tells_sizes(monkeypatch, capsys
     monkeypatch.setenv("TTY_COMPATIBLE", "1")
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("TERM", "xterm")
-    with download._bar([hub_api.HubFile(SINGLE, size, "")]):
+    with download._bar_for_files([hub_api.HubFile(SINGLE, size, "")]):
         pass
     bar = capsys.readouterr().err
     assert ("bytes" in bar, "0:00:" in bar) == (bool(size), not size)
