@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 DIGEST = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
-LARGEST_IN_GIT = 10 << 20
+MAX_NON_LFS_BYTES = 10 << 20
 """The size of the largest file that the hub keeps in git. A larger file's git id is the hash of its LFS pointer."""
 _MAX_GIT_OBJECT_BYTES = 1 << 30
 """An upper bound on files outside LFS. A larger file whose SHA-256 is wrong is not hashed again as a git object."""
@@ -53,7 +53,7 @@ def recorded_digest(file: Path) -> str | None:
     return None
 
 
-def confirm(file: Path, digest: str, etag: str) -> bool:
+def matches_if_known(file: Path, digest: str, etag: str) -> bool:
     """Return whether a file matches the `digest` that the hub lists, or else its ETag. Without either, it passes."""
     expected_digest = digest or _digest_from_etag(etag, file)
     return not expected_digest or matches(file, expected_digest)
@@ -61,5 +61,5 @@ def confirm(file: Path, digest: str, etag: str) -> bool:
 
 def _digest_from_etag(etag: str, file: Path) -> str | None:
     """Return the ETag if it is a digest of the file's content, and not the digest of its LFS pointer."""
-    is_pointer = len(etag) == _SHA1_HEX_DIGITS and file.is_file() and file.stat().st_size > LARGEST_IN_GIT
+    is_pointer = len(etag) == _SHA1_HEX_DIGITS and file.is_file() and file.stat().st_size > MAX_NON_LFS_BYTES
     return etag if DIGEST.fullmatch(etag) and not is_pointer else None

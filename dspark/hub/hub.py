@@ -36,7 +36,7 @@ from dspark.hub import (
 )
 from dspark.hub.header_only_model import header_only_model
 from dspark.hub.hub_api import CommitListing, HubError
-from dspark.hub.hub_cache import absence
+from dspark.hub.hub_cache import missing_file_marker
 from dspark.hub.stores import ModelStore
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.files import embedding_checkpoints, sentence_modules
@@ -233,7 +233,6 @@ def canonical_name(where: str) -> str:
 
 @cache
 def say_once(line: str) -> None:
-    """Print a line to stderr, unless this process has already printed it."""
     print(line, file=sys.stderr, flush=True)
 
 
@@ -291,9 +290,8 @@ def stage_update(name: str) -> LocatedModel:
 
 def _fetch_if_missing(repository: str, snapshot: Path, *names: str) -> None:
     """Fetch missing files that such a model usually has. The hub is not asked again for a file that it lacks."""
-    missing = [
-        name for name in names if not (tokenizer_file(snapshot, name).is_file() or absence(snapshot, name).exists())
-    ]
+    uncached = [name for name in names if not tokenizer_file(snapshot, name).is_file()]
+    missing = [name for name in uncached if not missing_file_marker(snapshot, name).exists()]
     if not missing:
         return
     with suppress(Exception):  # offline: the start continues, and reports a file that it needs
@@ -303,18 +301,18 @@ def _fetch_if_missing(repository: str, snapshot: Path, *names: str) -> None:
                 print(f"missing in the cache: {name} of {repository}; fetching it", file=sys.stderr, flush=True)
                 download.fetch(listed, [name])
             else:
-                shared_files.put_bytes(absence(snapshot, name), b"")
+                shared_files.put_bytes(missing_file_marker(snapshot, name), b"")
 
 
 def indexed_weights(repository: str, snapshot: Path) -> list[str]:
     """Return the weight files of a snapshot with an index. If none is cached, ask the hub if the index is stale."""
     names = listed_weights(snapshot)
-    if not any((snapshot / name).is_file() for name in names) and not absence(snapshot, SINGLE).exists():
+    if not any((snapshot / name).is_file() for name in names) and not missing_file_marker(snapshot, SINGLE).exists():
         with suppress(Exception):  # offline: the index is trusted
             listed = hub_api.listing(repository, snapshot.name, patient=False)
             if SINGLE in listed.files:
                 return _list_weight_files(listed)
-            shared_files.put_bytes(absence(snapshot, SINGLE), b"")
+            shared_files.put_bytes(missing_file_marker(snapshot, SINGLE), b"")
     return names
 
 

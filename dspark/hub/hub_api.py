@@ -142,7 +142,7 @@ def _parse_file_entry(entry: dict[str, Any]) -> HubFile:
         size = lfs.get("size") or size
         digest = lfs.get("sha256")
     else:
-        digest = entry.get("blobId") if (size or 0) <= cache_digests.LARGEST_IN_GIT else None
+        digest = entry.get("blobId") if (size or 0) <= cache_digests.MAX_NON_LFS_BYTES else None
     is_known = size and cache_digests.DIGEST.fullmatch(digest or "")
     return HubFile(entry["rfilename"], size or 0, digest if is_known else "")
 

@@ -101,7 +101,7 @@ def cached_snapshot(repository: str, revision: str | None = None) -> Path | None
     return folder if commit and folder.is_dir() else None  # a ref is empty while another tool writes it
 
 
-def refer_to(listed: CommitListing, revision: str | None = None) -> None:
+def write_ref(listed: CommitListing, revision: str | None = None) -> None:
     """Point `refs/<revision>`, by default `refs/main`, at the listing's commit. Raises OSError."""
     if cached_snapshot(listed.repository, revision) != listed.snapshot:
         shared_files.put_bytes(folder_of(listed.repository) / "refs" / (revision or "main"), listed.commit.encode())
@@ -119,7 +119,7 @@ def repository_of(snapshot: Path) -> str | None:
     return repository if repository.count("/") == 1 and snapshot.parent == folder_of(repository) / "snapshots" else None
 
 
-def absence(snapshot: Path, name: str) -> Path:
+def missing_file_marker(snapshot: Path, name: str) -> Path:
     """Return the path of the marker with which the client records that the hub has no such file."""
     return snapshot.parent.parent / ".no_exist" / snapshot.name / name
 

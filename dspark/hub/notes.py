@@ -28,7 +28,6 @@ def write(repository: str, kind: Kind, key: str, lines: Sequence[str]) -> None:
 
 
 def read_all(repository: str, kind: Kind) -> list[str]:
-    """Return the lines of all notes of one kind."""
     return [line for note in visible_files(folder_of(repository) / FOLDER, f"{kind}-*") for line in _read_lines(note)]
 
 

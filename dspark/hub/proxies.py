@@ -18,7 +18,6 @@ def normalize_environment() -> None:
 
 
 def uses_socks(url: str) -> bool:
-    """Return whether the proxy for this URL's scheme is a SOCKS proxy."""
     proxies = getproxies()
     proxy = proxies.get(url.partition(":")[0]) or proxies.get("all", "")
     return proxy.lower().startswith("socks")

@@ -134,7 +134,7 @@ class Downloader:
             hub_cache.create_repository(self._folder)
             try:
                 # Another commit may have left this blob, and it may have been damaged since.
-                is_new = not (blob.is_file() and cache_digests.confirm(blob, file.digest, blob.name))
+                is_new = not (blob.is_file() and cache_digests.matches_if_known(blob, file.digest, blob.name))
                 if is_new:
                     self._download_blob(file, url, metadata, blob)
                 _add_to_snapshot(blob, snapshot_file, is_new=is_new)
@@ -151,7 +151,7 @@ class Downloader:
             if hub_api.diagnosis(error).cause == "full":  # a disk that stays full would break other programs
                 partial.unlink(missing_ok=True)
             raise
-        if cache_digests.confirm(partial, file.digest, blob.name):
+        if cache_digests.matches_if_known(partial, file.digest, blob.name):
             partial.replace(blob)
             return
         partial.unlink()
@@ -161,7 +161,6 @@ class Downloader:
         self._download_blob(file, url, metadata, blob)
 
     def _fetch_missing_bytes(self, partial: Path, file: HubFile, url: str, metadata: HfFileMetadata) -> None:
-        """Fetch the bytes that the partial file lacks."""
         partial.touch()
         size_bytes = file.size or metadata.size
         # Without a known size the download starts again, since a range that begins at the file's end is an error.

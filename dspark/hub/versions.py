@@ -90,7 +90,7 @@ def move_reference(listed: CommitListing, revision: str | None) -> None:
     if revision in (None, "main"):
         move_main(listed, may_hide_files=True)
     else:
-        hub_cache.refer_to(listed, revision)
+        hub_cache.write_ref(listed, revision)
 
 
 def move_main(listed: CommitListing, *, may_hide_files: bool) -> None:
@@ -116,7 +116,7 @@ def move_main(listed: CommitListing, *, may_hide_files: bool) -> None:
         is_all_linked = link_files(main_snapshot, listed.snapshot, unchanged_names)
         if not is_all_linked and not may_hide_files:
             return
-    hub_cache.refer_to(listed)
+    hub_cache.write_ref(listed)
 
 
 def is_unchanged(snapshot: Path, listed: CommitListing, name: str) -> bool:

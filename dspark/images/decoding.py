@@ -96,7 +96,6 @@ def decode_image(file: ImageFile, max_pixels: int = MAX_DECODED_PIXELS) -> Pixel
 
 
 def decode_with_tone_mapping(file: ImageFile, max_pixels: int = MAX_DECODED_PIXELS) -> DecodedImage:
-    """Decode a file as `decode_image` does, and also return its tone mapping."""
     check_file(file)
     try:
         with warnings.catch_warnings():

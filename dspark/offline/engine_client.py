@@ -146,7 +146,6 @@ class EngineClient:
                 raise
 
     def get(self, path: str) -> dict[str, Any]:
-        """Return the answer to a GET request."""
         replies: list[InProcessReply] = []
         self.exchange([(0, InProcessRequest(path))], lambda _, reply: replies.append(reply))
         (reply,) = replies

@@ -215,7 +215,6 @@ def to_arguments(options: Mapping[str, Any]) -> list[str]:
 
 
 def main() -> None:
-    """Run `dspark serve` on the pipes."""
     link.connect()
     handover.receive()
     transport = PipeTransport()

@@ -54,7 +54,7 @@ def run_batch(
             raise UserError(f"--output-file {output_file} is the input: name another file")
         with closing(OutputFile(output_file)) as output:
             job = BatchFileJob(source, output)
-            if job.left_count:
+            if job.remaining_count:
                 with _connect(url, api_key_file) if url else _start_engine(model, config) as client:
                     try:
                         job.run(client)
@@ -62,7 +62,7 @@ def run_batch(
                         console.note("\n".join(job.summarize()))
             else:
                 console.note("\n".join(job.summarize()))
-    raise typer.Exit(1 if job.failed_count or job.left_count else 0)
+    raise typer.Exit(1 if job.failed_count or job.remaining_count else 0)
 
 
 @contextmanager

@@ -70,8 +70,7 @@ class BatchFileJob:
         self._started_s = time.monotonic()
 
     @property
-    def left_count(self) -> int:
-        """The number of lines that have neither a reply nor an error yet."""
+    def remaining_count(self) -> int:
         return self.line_count - self._skipped_count - self._ended_count
 
     def run(self, client: EngineClient | ServerClient) -> None:
@@ -82,13 +81,12 @@ class BatchFileJob:
             client.exchange(self._make_requests(), self._store_reply)
 
     def summarize(self) -> list[str]:
-        """Return the lines that say how far the batch has come."""
         answered_count = self._skipped_count + self._ended_count - self.failed_count
         by_earlier_runs = f", {self._skipped_count:,} of them by earlier runs" if self._skipped_count else ""
         lines = [f"{self._output.path}: {answered_count:,} of {self.line_count:,} lines are answered{by_earlier_runs}"]
         if self._ignored_fields:
             lines.append(f"warning: these parameters had no effect: {', '.join(sorted(self._ignored_fields))}")
-        if self.failed_count or self.left_count:
+        if self.failed_count or self.remaining_count:
             lines[0] += ". The same command sends the others again."
         if self.failed_count:
             lines.append(f"{self.failed_count:,} failed, such as {self._first_error}")
@@ -120,12 +118,12 @@ class BatchFileJob:
             self._first_error = self._first_error or error
 
     def _describe_progress(self) -> str:
-        text = f"{self.line_count - self.left_count:,} of {self.line_count:,} lines"
+        text = f"{self.line_count - self.remaining_count:,} of {self.line_count:,} lines"
         if self.failed_count:
             text += f", {self.failed_count:,} failed"
         if answered_count := self._ended_count - self.failed_count:
             seconds_per_line = (time.monotonic() - self._started_s) / answered_count
-            text += f", about {timedelta(seconds=round(self.left_count * seconds_per_line))} left"
+            text += f", about {timedelta(seconds=round(self.remaining_count * seconds_per_line))} left"
         return text
 
 

@@ -75,7 +75,6 @@ class OutputFile:
             self._repair_last_line()
 
     def append_reply(self, line: BatchLine, reply: InProcessReply) -> None:
-        """Append the server's reply to a line."""
         response = {"status_code": reply.status, "request_id": reply.body.get("id", line.digest), "body": reply.body}
         error = None
         if reply.status != HTTPStatus.OK:

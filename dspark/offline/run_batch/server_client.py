@@ -27,7 +27,7 @@ MAX_OUTAGE_S = 600.0
 """The time without any reply after which a failing request is not sent again."""
 FIRST_RETRY_DELAY_S = 0.25
 MAX_RETRY_DELAY_S = 10.0
-MAX_OWN_FAILURES = 3
+MAX_FAILURES_WHILE_HEALTHY = 3
 """How often a request may fail on a server that is healthy and not busy. It may be too slow for a proxy, say."""
 _BUSY_STATUSES = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
 _RETRIED_STATUSES = (*_BUSY_STATUSES, HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY_TIMEOUT)
@@ -96,7 +96,7 @@ class ServerClient:
                 reply = _make_error_reply(HTTPStatus.BAD_GATEWAY, f"the connection has failed: {error}")
             if reply.status in _RETRIED_STATUSES and reply.status not in _BUSY_STATUSES and self._is_healthy():
                 healthy_server_failures += 1
-            if reply.status not in _RETRIED_STATUSES or healthy_server_failures == MAX_OWN_FAILURES:
+            if reply.status not in _RETRIED_STATUSES or healthy_server_failures == MAX_FAILURES_WHILE_HEALTHY:
                 self._last_reply_s = time.monotonic()
                 return reply
             failure = reply.error_message

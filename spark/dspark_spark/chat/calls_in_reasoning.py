@@ -8,7 +8,7 @@ import re
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
-from dspark_spark.chat.markers import as_bytes, split_at_marker
+from dspark_spark.chat.markers import split_at_marker, to_byte_chars
 from dspark_spark.chat.tools.formats import ToolCallFormat
 
 _MAX_HEADER_BYTES = 200
@@ -23,7 +23,7 @@ class _Stage(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class CallWatch:
+class CallDetector:
     """The state of the search for tool calls in reasoning. `pending` is text that cannot be classified yet.
 
     A call begins with `marker`, such as `<tool_call>`. `head` matches the call's header, which reaches from the marker
@@ -44,7 +44,7 @@ class CallWatch:
     def may_be_complete(self) -> bool:
         return self.stage is (_Stage.AFTER_CALL if self.end else _Stage.ARGUMENTS)
 
-    def after(self, text: str) -> tuple[CallWatch, list[tuple[bool, str]]]:
+    def after(self, text: str) -> tuple[CallDetector, list[tuple[bool, str]]]:
         """Consume `text`, and return the new state and the classified spans, as (may be part of a call, text).
 
         A span with False, even an empty one, also shows that all earlier spans were reasoning and not a call.
@@ -86,12 +86,12 @@ class CallWatch:
         return replace(self, stage=stage, pending=rest), spans
 
 
-def call_watch(call_format: ToolCallFormat | None) -> CallWatch | None:
+def make_call_detector(call_format: ToolCallFormat | None) -> CallDetector | None:
     """Return the initial state for a tool call format, or None if its marker cannot identify a call in reasoning."""
     if call_format is None or call_format.first_only or call_format.in_header or not call_format.may_end_reasoning:
         return None
-    return CallWatch(
-        as_bytes(call_format.markers[0]),
-        re.compile(as_bytes(call_format.first_head.pattern)),
-        as_bytes(call_format.end),
+    return CallDetector(
+        to_byte_chars(call_format.markers[0]),
+        re.compile(to_byte_chars(call_format.first_head.pattern)),
+        to_byte_chars(call_format.end),
     )

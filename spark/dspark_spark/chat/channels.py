@@ -8,7 +8,7 @@ The subclasses in `harmony` and `muse` interpret the headers. Some tokenizers, s
 special token. If a header has such spaces, the space before the message's text is dropped too.
 
 The parser turns streamed text into *spans*, each with a `Phase`: reasoning, answer, tool call, or markup to drop
-(`GAP`). The grammar restricts the sampled tokens when a request has tools or structured output. Both have immutable
+(`MARKUP`). The grammar restricts the sampled tokens when a request has tools or structured output. Both have immutable
 states, since speculative decoding may reject the tokens that led to a state.
 """
 
@@ -41,7 +41,7 @@ class ChannelState:
     """The parser state within one message.
 
     `body_phase` is the phase of the message's text, or None within its header. `pending` is text that cannot be
-    classified yet. `has_answer` says that the content for the user has a grammar, as structured output does.
+    classified yet. `has_answer_grammar` says that the content for the user has a grammar, as structured output does.
     `drops_space` says that the message's text has not begun, and that a leading space is markup.
 
     `constrained` says that the request has tools or structured output. Only then are tool calls recognized, and only
@@ -51,7 +51,7 @@ class ChannelState:
 
     parser: ChannelReasoningParser
     constrained: bool
-    has_answer: bool
+    has_answer_grammar: bool
     body_phase: Phase | None = None
     pending: str = ""
     has_begun_answer: bool = False
@@ -65,37 +65,38 @@ class ChannelState:
         state: ParserState = self
         spans: Spans = []
         rest = self.pending + text
-        parser = self.parser
+        header_prefixes = self.parser.header_prefixes
         end = self.parser.end
         while isinstance(state, ChannelState):
             if state.drops_space and rest:
-                spans += [(Phase.GAP, " ")] if rest[0] == " " else []
+                spans += [(Phase.MARKUP, " ")] if rest[0] == " " else []
                 rest = rest.removeprefix(" ")
                 state = replace(state, drops_space=False)
             next_marker = end + START if state.body_phase else MESSAGE
             text_before, marker, rest = split_at_marker(rest, (next_marker,), is_last and not state.body_phase)
             if state.body_phase is not None:
-                spans += [(state.body_phase, text_before), (Phase.GAP, marker)]
+                spans += [(state.body_phase, text_before), (Phase.MARKUP, marker)]
                 if not marker and is_last:
-                    return state, [*spans, (Phase.GAP if rest == end else state.body_phase, rest)]
+                    return state, [*spans, (Phase.MARKUP if rest == end else state.body_phase, rest)]
                 if not marker:
                     return replace(state, pending=rest), spans
                 # `<|start|>` stays in the unread text, so that what follows is recognized as a header.
-                spans[-1] = (Phase.GAP, end)
+                spans[-1] = (Phase.MARKUP, end)
                 rest = START + rest
                 state = replace(state, body_phase=None, pending="")
-            elif not any(word.startswith((text_before + marker + rest)[: len(word)]) for word in parser.first_words):
+            elif not any(start.startswith((text_before + marker + rest)[: len(start)]) for start in header_prefixes):
                 # The text cannot be a header, so the model has begun its answer without one.
                 state = replace(state, body_phase=Phase.ANSWER, has_begun_answer=True)
                 rest = text_before + marker + rest
             elif not marker:
-                return replace(state, pending=text_before + rest), [*spans, (Phase.GAP, text_before if is_last else "")]
-            elif self.constrained and (call_index := parser.call_start(text_before)) >= 0:
-                spans.append((Phase.GAP, text_before[:call_index]))
+                spans.append((Phase.MARKUP, text_before if is_last else ""))
+                return replace(state, pending=text_before + rest), spans
+            elif self.constrained and (call_index := self.parser.call_start(text_before)) >= 0:
+                spans.append((Phase.MARKUP, text_before[:call_index]))
                 state = IN_CALL
                 rest = text_before[call_index:] + marker + rest
             else:
-                spans.append((Phase.GAP, text_before + marker))
+                spans.append((Phase.MARKUP, text_before + marker))
                 state = state.after_header(text_before)
         state, final_spans = state.after(rest, is_last)
         return state, spans + final_spans
@@ -106,7 +107,7 @@ class ChannelState:
         state = replace(self, drops_space=space_count > 0)
         if not self.parser.is_for_user(header):
             # The APIs cannot represent reasoning after the answer, so it is dropped.
-            return replace(state, body_phase=Phase.GAP if self.has_begun_answer else Phase.REASONING)
+            return replace(state, body_phase=Phase.MARKUP if self.has_begun_answer else Phase.REASONING)
         if self.parser.is_last(header, self):
             return _AnswerAfterSpace() if state.drops_space else ANSWER
         return replace(state, body_phase=Phase.ANSWER, has_begun_answer=True)
@@ -121,7 +122,7 @@ class _AnswerAfterSpace:
         if not text:
             return self, []
         answer = text.removeprefix(" ")
-        return ANSWER, [(Phase.GAP, text.removesuffix(answer)), (Phase.ANSWER, answer)]
+        return ANSWER, [(Phase.MARKUP, text.removesuffix(answer)), (Phase.ANSWER, answer)]
 
 
 class ChannelReasoningParser(ReasoningParser):
@@ -131,7 +132,7 @@ class ChannelReasoningParser(ReasoningParser):
     the role, such as `<|channel|>`. After that text, the model chooses between reasoning, a call and the answer.
     """
 
-    first_words: tuple[str, ...]
+    header_prefixes: tuple[str, ...]
     """What a header can begin with."""
 
     def __init__(self, tokenizer: ServingTokenizer, call_format: ToolCallFormat, end: str, choice: str = "") -> None:
@@ -164,14 +165,14 @@ class ChannelReasoningParser(ReasoningParser):
         self, prompt: Sequence[int], continued_text: str | None, constrained: bool, calls: ToolCallFormat | None = None
     ) -> ParserState:
         """Return the initial state. Templates render a continued message as one for the user."""
-        has_calls_in_content = calls is not None and not calls.in_header
-        state = ChannelState(self, constrained or calls is not None, has_answer=constrained or has_calls_in_content)
+        has_answer_grammar = constrained or (calls is not None and not calls.in_header)
+        state = ChannelState(self, constrained or calls is not None, has_answer_grammar)
         return state if continued_text is None else replace(state, body_phase=Phase.ANSWER, has_begun_answer=True)
 
     def is_reasoning(self, state: ParserState) -> bool:
         if not isinstance(state, ChannelState):
             return False
-        return state.body_phase in (Phase.REASONING, Phase.GAP) and state.pending != self.end
+        return state.body_phase in (Phase.REASONING, Phase.MARKUP) and state.pending != self.end
 
     def closing_tokens(self, state: ParserState, token: int) -> tuple[int, ...]:
         """Return the tokens that end the reasoning, up to the model's choice between a tool call and the answer."""
@@ -188,7 +189,8 @@ class ChannelReasoningParser(ReasoningParser):
             mask = self.text_mask(size)
             mask[list(self._tokenizer.eos_ids)] = may_end
             if pending is not None:
-                mask[[token for token, piece in self.closing.items() if self.end + START in pending + piece]] = False
+                separator = self.end + START
+                mask[[token for token, piece in self.marker_end_pieces.items() if separator in pending + piece]] = False
                 mask[self.ids[self.end]] = True
             self._masks[pending, may_end] = mask
         return self._masks[pending, may_end]

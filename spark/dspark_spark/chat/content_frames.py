@@ -3,7 +3,7 @@
     reasoning <|content_text|>the answer<|end_message|><|message_model|> calls
 
 That pair of markers is the *frame* (`ContentFrame`). The parser drops it from every answer, and turns streamed text
-into spans, each with a `Phase`: answer, tool call, or markup to drop (`GAP`). The grammar makes the model write the
+into spans, each with a `Phase`: answer, tool call, or markup to drop (`MARKUP`). The grammar makes the model write the
 frame around a structured answer. The module `reasoning` parses the text before the frame.
 """
 
@@ -14,7 +14,7 @@ from enum import Enum, auto
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark_spark.chat.markers import TAG, as_bytes, is_cut_marker, split_at_longest_marker, split_at_marker
+from dspark_spark.chat.markers import TAG, is_truncated_marker, split_at_longest_marker, split_at_marker, to_byte_chars
 from dspark_spark.chat.reasoning import (
     IN_CALL,
     THINK,
@@ -77,7 +77,7 @@ class ContentState:
 
     @property
     def phase(self) -> Phase:
-        return Phase.GAP if self.position in (_Position.BEFORE, _Position.OPENED) else Phase.ANSWER
+        return Phase.MARKUP if self.position in (_Position.BEFORE, _Position.OPENED) else Phase.ANSWER
 
     def after(self, text: str, is_last: bool = False) -> tuple[ParserState, Spans]:
         state: ParserState = self
@@ -104,7 +104,7 @@ class ContentState:
             state = replace(self, position=_Position.TEXT) if close else self
             # Where calls may follow, the closing marker is also the beginning of the next part's header.
             size = len(dropped if self.further_parts else dropped + close)
-            return (state, Phase.GAP, size) if dropped or close else None
+            return (state, Phase.MARKUP, size) if dropped or close else None
         if self.is_structured and self.position is _Position.TEXT:
             return self._step_structured(text, is_last)
         return self._step_in_content(text, is_last)
@@ -113,18 +113,18 @@ class ContentState:
         opening = self.frame.opening
         marker = self.call_marker
         if text.startswith(opening):
-            return replace(self, position=_Position.OPENED), Phase.GAP, len(opening)
+            return replace(self, position=_Position.OPENED), Phase.MARKUP, len(opening)
         if self.reasoning and self.reasoning.open in self.further_parts and text.startswith(self.reasoning.open):
-            return replace(self, position=_Position.LATE_REASONING), Phase.GAP, len(self.reasoning.open)
+            return replace(self, position=_Position.LATE_REASONING), Phase.MARKUP, len(self.reasoning.open)
         if text.startswith("\n"):
-            return self, Phase.GAP, 1
+            return self, Phase.MARKUP, 1
         may_open = any(part.startswith(text) for part in (opening, *self.further_parts))
         if may_open or (marker and marker != text and marker.startswith(text)):
             if not is_last:
                 return None
         elif marker is not None and text.startswith(marker):
-            return IN_CALL, Phase.GAP, 0
-        return replace(self, position=_Position.TEXT), Phase.GAP, 0
+            return IN_CALL, Phase.MARKUP, 0
+        return replace(self, position=_Position.TEXT), Phase.MARKUP, 0
 
     def _step_in_content(self, text: str, is_last: bool) -> tuple[ParserState, Phase, int] | None:
         frame = self.frame
@@ -139,15 +139,15 @@ class ContentState:
         if content:
             return replace(self, position=_Position.TEXT), Phase.ANSWER, len(content)
         if marker == call_trigger:
-            return IN_CALL, Phase.GAP, len(frame.before_calls)
+            return IN_CALL, Phase.MARKUP, len(frame.before_calls)
         if marker:
             if self.reasoning is not None and marker.endswith(self.reasoning.open):
-                return replace(self, position=_Position.LATE_REASONING), Phase.GAP, len(marker)
-            return self, Phase.GAP, len(marker)
+                return replace(self, position=_Position.LATE_REASONING), Phase.MARKUP, len(marker)
+            return self, Phase.MARKUP, len(marker)
         if not is_last:
             return None
-        ends_in_markup = any(is_cut_marker(rest, candidate) for candidate in stop_markers)
-        return self, Phase.GAP if ends_in_markup else Phase.ANSWER, len(rest)
+        ends_in_markup = any(is_truncated_marker(rest, candidate) for candidate in stop_markers)
+        return self, Phase.MARKUP if ends_in_markup else Phase.ANSWER, len(rest)
 
     def _step_structured(self, text: str, is_last: bool) -> tuple[ParserState, Phase, int] | None:
         """Classify `text` as the answer, except for the frame's closing marker at the very end of the output."""
@@ -156,7 +156,9 @@ class ContentState:
         size = next(index for index in range(first_possible, len(text) + 1) if close.startswith(text[index:]))
         if size:
             return self, Phase.ANSWER, size
-        return (self, Phase.GAP if is_cut_marker(text, close) else Phase.ANSWER, len(text)) if is_last else None
+        if not is_last:
+            return None
+        return self, Phase.MARKUP if is_truncated_marker(text, close) else Phase.ANSWER, len(text)
 
 
 class FramedReasoningParser(MarkerReasoningParser):
@@ -174,7 +176,7 @@ class FramedReasoningParser(MarkerReasoningParser):
         self._can_reason = markers is not None
         self._closing_tags = TAG.findall(self._markers.close)[1:]
         self.reasoning_opening = self.reasoning_opening if markers else ""
-        self._frame = ContentFrame(*map(as_bytes, (frame.opening, frame.close, frame.before_calls)))
+        self._frame = ContentFrame(*map(to_byte_chars, (frame.opening, frame.close, frame.before_calls)))
 
     def initial_state(
         self,
@@ -185,8 +187,8 @@ class FramedReasoningParser(MarkerReasoningParser):
     ) -> ParserState:
         markers = self._markers
         frame = self._frame
-        call_marker = None if calls is None else as_bytes(calls.markers[0])
-        further_parts = () if calls is None else tuple(map(as_bytes, calls.further_parts))
+        call_marker = None if calls is None else to_byte_chars(calls.markers[0])
+        further_parts = () if calls is None else tuple(map(to_byte_chars, calls.further_parts))
         content = ContentState(frame, call_marker, constrained, markers if self._can_reason else None, further_parts)
         tail = self._tail(prompt, len(markers.open + markers.close + frame.opening))
         if continued_text is not None or (frame.opening and tail.endswith(frame.opening.rstrip())):
@@ -195,7 +197,8 @@ class FramedReasoningParser(MarkerReasoningParser):
         is_closed = tail.endswith(markers.close) and tail.removesuffix(markers.close).rstrip().endswith(markers.open)
         if is_closed or not self._can_reason:
             return content
-        return MarkerState(Phase.REASONING if tail.endswith(markers.prompted) else Phase.START, markers, answer=content)
+        phase = Phase.REASONING if tail.endswith(markers.prompt_openings) else Phase.START
+        return MarkerState(phase, markers, answer=content)
 
     def is_reasoning(self, state: ParserState) -> bool:
         if isinstance(state, ContentState):
@@ -208,8 +211,8 @@ class FramedReasoningParser(MarkerReasoningParser):
         piece = self.piece(token)
         text = state.pending + piece
         # The content's opening may be the last part of the reasoning's closing marker.
-        is_opening = is_cut_marker(text, self._frame.opening) or piece in self._closing_tags
-        is_frame = is_opening or is_cut_marker(text, self._frame.close)
+        is_opening = is_truncated_marker(text, self._frame.opening) or piece in self._closing_tags
+        is_frame = is_opening or is_truncated_marker(text, self._frame.close)
         return (is_frame and not self._markers.close.startswith(text)) or super().leaves_reasoning(state, token)
 
     def closing_tokens(self, state: ParserState, token: int) -> tuple[int, ...]:
@@ -217,7 +220,7 @@ class FramedReasoningParser(MarkerReasoningParser):
             state = MarkerState(Phase.REASONING, self._markers, state.pending)
         return super().closing_tokens(state, token)
 
-    def before(self, start: ParserState, grammar: GrammarState) -> GrammarState:
+    def wrap_grammar(self, start: ParserState, grammar: GrammarState) -> GrammarState:
         """Extend `grammar` by the reasoning and the frame. A grammar with tools already includes the frame."""
         content = start.answer if isinstance(start, MarkerState) else start
         assert isinstance(content, ContentState)
@@ -225,10 +228,10 @@ class FramedReasoningParser(MarkerReasoningParser):
         is_opened = content.position is _Position.OPENED
         if content.call_marker is None:
             close = tuple(self.ids_of(self._frame.close.rstrip()))
-            grammar = _FixedTokens.before(() if is_opened else opening, _MayClose(grammar, close, self.ends[0]))
+            grammar = _FixedTokens.before(() if is_opened else opening, _MayClose(grammar, close, self.eos_ids[0]))
         elif is_opened:
             grammar = advance_grammar(grammar, opening) or grammar
-        return super().before(start, grammar) if isinstance(start, MarkerState) else grammar
+        return super().wrap_grammar(start, grammar) if isinstance(start, MarkerState) else grammar
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -31,7 +31,7 @@ from dspark_spark.requests.prompts import (
     Ids,
     TokenizedPrompt,
     check_size,
-    not_empty,
+    require_tokens,
     splice_images,
 )
 from dspark_spark.requests.sampling_parameters import max_prompt_tokens
@@ -250,7 +250,7 @@ class Conversation:
                 prompt = self._encode(tokenizer, adapter, messages, variables)
         except (ValueError, RecursionError) as error:  # Hermes's template recurses for ever on a list of types
             raise _TemplateRefusedError(error) from None
-        not_empty(prompt.ids, self.param)
+        require_tokens(prompt.ids, self.param)
         return prompt
 
     def _encode(

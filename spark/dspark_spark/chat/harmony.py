@@ -27,7 +27,7 @@ _CONTENT_TYPE = r"/[A-Za-z][A-Za-z0-9_.+\/-]{0,31}/"
 
 
 class HarmonyReasoningParser(ChannelReasoningParser):
-    first_words = (START, CHANNEL, " to=")
+    header_prefixes = (START, CHANNEL, " to=")
     reasoning_opening = f"{CHANNEL}analysis{MESSAGE}"
 
     def __init__(self, tokenizer: ServingTokenizer) -> None:

@@ -18,22 +18,22 @@ def split_at_marker(text: str, markers: Sequence[str], is_last: bool = False) ->
         return text.partition(min(found)[1])
     if is_last:
         return text, "", ""
-    before = without_cut_marker(text, markers)
+    before = strip_partial_marker(text, markers)
     return before, "", text[len(before) :]
 
 
-def without_cut_marker(text: str, markers: Sequence[str]) -> str:
+def strip_partial_marker(text: str, markers: Sequence[str]) -> str:
     """Return `text` without the suffix that may still grow into one of `markers`."""
     partial_length = max(size for marker in markers for size in range(len(marker)) if text.endswith(marker[:size]))
     return text[: len(text) - partial_length]
 
 
-def as_bytes(text: str) -> str:
+def to_byte_chars(text: str) -> str:
     """Return one character per UTF-8 byte. The parsers work on this form, since a token may be part of a character."""
     return text.encode().decode("latin-1")
 
 
-def from_bytes(text: str) -> str:
+def from_byte_chars(text: str) -> str:
     return text.encode("latin-1").decode("utf-8", "replace")
 
 
@@ -57,6 +57,6 @@ def split_at_longest_marker(text: str, markers: Sequence[str], is_last: bool) ->
     return text, "", ""
 
 
-def is_cut_marker(text: str, marker: str) -> bool:
+def is_truncated_marker(text: str, marker: str) -> bool:
     """Return whether `text` is a prefix of `marker` with at least one complete tag. It then counts as markup."""
     return marker.startswith(text) and TAG.match(text) is not None

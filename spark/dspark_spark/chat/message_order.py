@@ -11,13 +11,13 @@ import json
 from collections.abc import Callable
 from itertools import groupby, pairwise, takewhile
 
-from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, lines, merge_adjacent, plain_call
+from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, join_lines, merge_adjacent, plain_call
 
 Messages = list[PlainMessage]
 OrderFix = Callable[[Messages], Messages]
 
 SAMPLE_FUNCTION = "sample_function"
-RETURNED = "The function returned: "
+RESULT_PREFIX = "The function returned: "
 """The prefix of a tool result. It is prose, because a small model that sees a result in tags answers in tags."""
 _SYSTEM_PREFIX = "System message: "
 _CALL_CONTENT_PREFIX = "You said with this call: "
@@ -34,7 +34,7 @@ def move_results_after_calls(messages: Messages) -> Messages:
             fixed += sorted(run, key=lambda message: message["role"] != "tool")
         else:
             fixed += (
-                _user_message(RETURNED + message["content"]) if message["role"] == "tool" else message
+                _user_message(RESULT_PREFIX + message["content"]) if message["role"] == "tool" else message
                 for message in run
             )
     return fixed
@@ -64,7 +64,6 @@ def inline_later_system(messages: Messages) -> Messages:
 
 
 def move_system_into_user(messages: Messages) -> Messages:
-    """Move the system prompt to the start of the first user message."""
     system_messages, rest = _split_system_prompt(messages)
     merged_count = 1 if rest and rest[0]["role"] == "user" else 0
     return (
@@ -168,7 +167,7 @@ def write_as_transcript(messages: Messages) -> Messages:
     paragraphs = []
     for turn in turns:
         calls = [json.dumps(call["function"], ensure_ascii=False) for call in turn.get("tool_calls", ())]
-        paragraphs.append(f"{turn['role'].capitalize()}: {lines([turn['content'], *calls])}")
+        paragraphs.append(f"{turn['role'].capitalize()}: {join_lines([turn['content'], *calls])}")
     return [*system_messages, _user_message("\n\n".join(paragraphs)), *final_answer]
 
 

@@ -72,7 +72,8 @@ def _normalize_message(message: Message, path: str, media: MediaReader, is_stric
             _normalize_call(call, f"{path}.tool_calls[{i}]") for i, call in enumerate(message.tool_calls)
         ]
     # Clients may send the same reasoning under several field names, so duplicates are removed.
-    if reasoning := lines(dict.fromkeys([message.reasoning, message.reasoning_content, normalized.get(REASONING_KEY)])):
+    reasoning_texts = dict.fromkeys([message.reasoning, message.reasoning_content, normalized.get(REASONING_KEY)])
+    if reasoning := join_lines(reasoning_texts):
         normalized[REASONING_KEY] = reasoning
     return normalized
 
@@ -86,16 +87,17 @@ def merge_adjacent(messages: Iterable[PlainMessage], roles: Container[str]) -> l
             turns += run
             continue
         texts = [message["content"] for message in run]
-        turn: PlainMessage = {"role": role, "content": join_answers(texts) if role == "assistant" else lines(texts)}
+        content = join_answers(texts) if role == "assistant" else join_lines(texts)
+        turn: PlainMessage = {"role": role, "content": content}
         if calls := [call for message in run for call in message.get("tool_calls", ())]:
             turn["tool_calls"] = calls
-        if reasoning := lines(message.get(REASONING_KEY) for message in run):
+        if reasoning := join_lines(message.get(REASONING_KEY) for message in run):
             turn[REASONING_KEY] = reasoning
         turns.append(turn)
     return turns
 
 
-def lines(texts: Iterable[str | None]) -> str:
+def join_lines(texts: Iterable[str | None]) -> str:
     return "\n".join(filter(None, texts))
 
 
@@ -104,7 +106,7 @@ def _normalize_call(call: EarlierCall, path: str) -> dict[str, Any]:
         custom = require_field(call.custom, f"{path}.custom", "an object with name and input")
         return plain_call(call.id, custom.name, {CUSTOM_INPUT: custom.input or ""})
     function = require_field(call.function, f"{path}.function", "an object with name and arguments")
-    return plain_call(call.id, function.name, arguments_of(function.arguments))
+    return plain_call(call.id, function.name, parse_arguments(function.arguments))
 
 
 def plain_message(role: str, content: object, path: str, media: MediaReader, *, is_strict: bool) -> PlainMessage:
@@ -160,7 +162,7 @@ def plain_call(call_id: str | None, name: str | None, arguments: dict[str, Any])
     return {"id": call_id or "", "type": "function", "function": {"name": name or "unknown", "arguments": arguments}}
 
 
-def arguments_of(text: str | None) -> dict[str, Any]:
+def parse_arguments(text: str | None) -> dict[str, Any]:
     """Parse the arguments of an earlier tool call. This accepts any text, since clients resend the call in every turn.
 
     Truncated JSON is parsed as far as it goes. Any other text that is not an object is kept as a string.
@@ -176,7 +178,7 @@ def arguments_of(text: str | None) -> dict[str, Any]:
 
 def custom_input(arguments: str) -> str:
     """Return the input text from the JSON arguments of a custom tool's call."""
-    return str(arguments_of(arguments).get(CUSTOM_INPUT, ""))
+    return str(parse_arguments(arguments).get(CUSTOM_INPUT, ""))
 
 
 def require_field[Value](value: Value | None, path: str, allowed: str = "a string") -> Value:

@@ -25,7 +25,7 @@ _RESERVED_RECIPIENTS = ("self", *_USER_RECIPIENTS)
 
 
 class MuseReasoningParser(ChannelReasoningParser):
-    first_words = (START, MESSAGE, _TO_PREFIX)
+    header_prefixes = (START, MESSAGE, _TO_PREFIX)
     reasoning_opening = f"{_TO_PREFIX}self{MESSAGE}"
 
     def __init__(self, tokenizer: ServingTokenizer) -> None:
@@ -38,7 +38,7 @@ class MuseReasoningParser(ChannelReasoningParser):
         return _recipient(header) in _USER_RECIPIENTS
 
     def is_last(self, header: str, state: ChannelState) -> bool:
-        return state.has_answer
+        return state.has_answer_grammar
 
     def tokens_to_answer(
         self, state: ParserState, token: int, must_call: bool, names: Sequence[str]

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from dspark_spark.chat.markers import as_bytes, from_bytes, split_at_marker
+from dspark_spark.chat.markers import from_byte_chars, split_at_marker, to_byte_chars
 from dspark_spark.chat.reasoning import ANSWER, MarkerState, ParserState, Phase, RequestReasoning, Spans
 from dspark_spark.chat.reasoning_budget import ReasoningBudget
 from dspark_spark.chat.tools.formats import DERIVED, ToolCallFormat
@@ -129,7 +129,7 @@ class OutputParser:
         """Split `text` into spans, as (phase, text, whether it is the last span of the output)."""
         if self._state is ANSWER:
             return [(Phase.ANSWER, text, is_last)]
-        state, parsed_spans = self._state.after(as_bytes(text), is_last and not ends_turn)
+        state, parsed_spans = self._state.after(to_byte_chars(text), is_last and not ends_turn)
         ends_in_call = ends_turn and isinstance(state, MarkerState) and state.may_end_in_call
         final_spans: Spans = []
         if ends_in_call:
@@ -142,7 +142,7 @@ class OutputParser:
         # A possible call inside reasoning is held back, and takes the phase of the next span that is certain.
         for phase, span in (*parsed_spans, *final_spans):
             self._undecided_spans.append(span)
-            if phase is not Phase.OPEN_CALL:
-                spans.append((phase, from_bytes("".join(self._undecided_spans))))
+            if phase is not Phase.POSSIBLE_CALL:
+                spans.append((phase, from_byte_chars("".join(self._undecided_spans))))
                 self._undecided_spans.clear()
         return [(phase, span, is_last and number == len(spans)) for number, (phase, span) in enumerate(spans, 1)]

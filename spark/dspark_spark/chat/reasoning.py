@@ -23,8 +23,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.sampling.schemas.pieces import split_by_tokens
-from dspark_spark.chat.calls_in_reasoning import CallWatch, call_watch
-from dspark_spark.chat.markers import TAG, as_bytes, from_bytes, is_cut_marker, split_at_marker
+from dspark_spark.chat.calls_in_reasoning import CallDetector, make_call_detector
+from dspark_spark.chat.markers import TAG, from_byte_chars, is_truncated_marker, split_at_marker, to_byte_chars
 from dspark_spark.chat.tools.formats import ToolCallFormat
 from dspark_spark.engine.api import GrammarError, GrammarState, SubstitutedToken
 from dspark_spark.requests.tokenizer import ServingTokenizer, spelled
@@ -51,17 +51,17 @@ class ReasoningMarkers:
         return self.opening + self.name
 
     @property
-    def prompted(self) -> tuple[str, ...]:
+    def prompt_openings(self) -> tuple[str, ...]:
         """The markers with which a prompt may open the reasoning."""
         return self.open.rstrip(), *(opening for opening, _ in self.by_effort)
 
     @property
-    def closes(self) -> tuple[str, ...]:
+    def closing_markers(self) -> tuple[str, ...]:
         """The markers that end the reasoning. A model does not always write the marker of its effort level."""
         return self.close, *(close for _, close in self.by_effort)
 
     @property
-    def starts(self) -> tuple[str, ...]:
+    def first_markers(self) -> tuple[str, ...]:
         """The markers with which an output may begin."""
         return (self.open, self.close) if self.may_skip else (self.open,)
 
@@ -78,12 +78,12 @@ class Phase(Enum):
     START = auto()
     """Reasoning may still begin. Text in this phase is a marker or whitespace."""
     REASONING = auto()
-    GAP = auto()
+    MARKUP = auto()
     """Markup or whitespace that is dropped, such as the closing marker and the line breaks after it."""
     ANSWER = auto()
     CALL = auto()
     """A tool call that is known to be one from a message header, or from its place after the content's markers."""
-    OPEN_CALL = auto()
+    POSSIBLE_CALL = auto()
     """A possible call inside reasoning. It is a call if the turn ends there, and reasoning if more reasoning follows.
     """
 
@@ -107,7 +107,7 @@ class MarkerState:
     """The parser state for reasoning between two markers.
 
     `pending` is text that may be the beginning of a marker. `breaks` counts the line breaks since the closing marker.
-    `watch` looks for tool calls inside the reasoning, if calls are allowed. `answer` is the state that takes over after
+    `detector` finds tool calls inside the reasoning, if calls are allowed. `answer` is the state that takes over after
     the reasoning, if the answer has markers of its own.
     """
 
@@ -115,17 +115,17 @@ class MarkerState:
     markers: ReasoningMarkers = THINK
     pending: str = ""
     breaks: int = 0
-    watch: CallWatch | None = None
+    detector: CallDetector | None = None
     answer: ParserState | None = None
 
     @property
     def in_call(self) -> bool:
-        return self.watch is not None and self.watch.in_call
+        return self.detector is not None and self.detector.in_call
 
     @property
     def may_end_in_call(self) -> bool:
         """Whether the reasoning ends with what may be a whole call, which EOS would then confirm."""
-        return self.watch is not None and self.watch.may_be_complete
+        return self.detector is not None and self.detector.may_be_complete
 
     def after(self, text: str, is_last: bool = False) -> tuple[ParserState, Spans]:
         phase = self.phase
@@ -135,23 +135,25 @@ class MarkerState:
         spans: Spans = []
         if phase is Phase.START:
             leading_breaks = _count_line_breaks(rest, len(_BREAKS_AFTER_REASONING))
-            if start := next((marker for marker in markers.starts if rest.startswith(marker, leading_breaks)), None):
+            found_markers = (marker for marker in markers.first_markers if rest.startswith(marker, leading_breaks))
+            if start := next(found_markers, None):
                 spans.append((phase, rest[: leading_breaks + len(start)]))
-                phase = Phase.REASONING if start == markers.open else Phase.GAP
+                phase = Phase.REASONING if start == markers.open else Phase.MARKUP
                 rest = rest[leading_breaks + len(start) :]
-            elif not is_last and any(marker.startswith(rest[leading_breaks:]) for marker in markers.starts):
-                return MarkerState(phase, markers, rest, watch=self.watch, answer=self.answer), []
+            elif not is_last and any(marker.startswith(rest[leading_breaks:]) for marker in markers.first_markers):
+                return MarkerState(phase, markers, rest, detector=self.detector, answer=self.answer), []
         if phase is Phase.REASONING:
             reasoning, close, rest = self._split_at_close(rest, is_last)
-            watch, parts = self.watch.after(reasoning) if self.watch else (None, [(False, reasoning)])
-            spans += [(Phase.OPEN_CALL if is_call else phase, part) for is_call, part in parts]
-            if watch and (close or is_last):
-                spans.append((phase, watch.pending))
+            detector, parts = self.detector.after(reasoning) if self.detector else (None, [(False, reasoning)])
+            spans += [(Phase.POSSIBLE_CALL if is_call else phase, part) for is_call, part in parts]
+            if detector and (close or is_last):
+                spans.append((phase, detector.pending))
             if not close:
-                return MarkerState(phase, markers, rest, watch=None if is_last else watch, answer=self.answer), spans
-            phase = Phase.GAP
+                detector = None if is_last else detector
+                return MarkerState(phase, markers, rest, detector=detector, answer=self.answer), spans
+            phase = Phase.MARKUP
             spans.append((phase, close))
-        if phase is Phase.GAP:
+        if phase is Phase.MARKUP:
             count = _count_line_breaks(rest, len(_BREAKS_AFTER_REASONING) - breaks)
             spans.append((phase, rest[:count]))
             rest = rest[count:]
@@ -162,10 +164,10 @@ class MarkerState:
 
     def _split_at_close(self, text: str, is_last: bool) -> tuple[str, str, str]:
         """Split `text` at the closing marker. If that has several tags, the output may end after the first."""
-        reasoning, close, rest = split_at_marker(text, self.markers.closes)
+        reasoning, close, rest = split_at_marker(text, self.markers.closing_markers)
         if close or not is_last:
             return reasoning, close, rest
-        return (reasoning, rest, "") if is_cut_marker(rest, self.markers.close) else (text, "", "")
+        return (reasoning, rest, "") if is_truncated_marker(rest, self.markers.close) else (text, "", "")
 
     def _begin_answer(self, text: str, spans: Spans, is_last: bool) -> tuple[ParserState, Spans]:
         if self.answer is not None:
@@ -199,16 +201,15 @@ def _parse_answer_with_markers(
         content, marker, rest = split_at_marker(rest, (markers.opening, markers.close), is_last)
         spans.append((Phase.ANSWER, content))
         if marker == markers.opening and markers.close not in rest:
-            open_end: Spans = [(Phase.GAP, marker + rest)] if is_last else []
+            open_end: Spans = [(Phase.MARKUP, marker + rest)] if is_last else []
             return MarkerState(Phase.ANSWER, markers, marker + rest), spans + open_end
         if not marker:
             return MarkerState(Phase.ANSWER, markers, rest), spans
         dropped, close, rest = rest.partition(markers.close) if marker == markers.opening else ("", "", rest)
-        spans.append((Phase.GAP, marker + dropped + close))
+        spans.append((Phase.MARKUP, marker + dropped + close))
 
 
 def _count_line_breaks(text: str, limit: int) -> int:
-    """Count the leading line breaks of `text`, up to `limit`."""
     return min(len(text) - len(text.lstrip("\n")), limit)
 
 
@@ -223,13 +224,13 @@ class ReasoningParser(ABC):
     derived_markers: tuple[str, ...] = ()
     """The markers, if dspark knows them only from analysing the chat template (see `derivation`)."""
     reasoning_opening = ""
-    """The markup with which an output begins its reasoning, encoded by `as_bytes`. It is empty if there is none."""
+    """The markup with which an output begins its reasoning, encoded by `to_byte_chars`. It may be empty."""
 
     def __init__(
         self, tokenizer: ServingTokenizer, markers: Iterable[str], call_tokens: Mapping[int, bytes] | None = None
     ) -> None:
         self._tokenizer = tokenizer
-        self.ends = list(tokenizer.eos_ids)
+        self.eos_ids = list(tokenizer.eos_ids)
         special = tokenizer.special_texts
         marker_ids = (token for marker in markers for token in tokenizer.encode(marker, False))
         self.special_markers = {token: special[token].encode() for token in marker_ids if token in special}
@@ -245,11 +246,11 @@ class ReasoningParser(ABC):
     @cached_property
     def _is_text(self) -> NDArray[np.bool_]:
         is_text = np.array([bool(piece) for piece in self._pieces])
-        is_text[[token for token in (*self.ends, *self._special_texts) if token < len(is_text)]] = False
+        is_text[[token for token in (*self.eos_ids, *self._special_texts) if token < len(is_text)]] = False
         return is_text
 
     @cached_property
-    def closing(self) -> dict[int, str]:
+    def marker_end_pieces(self) -> dict[int, str]:
         """The pieces, by token id, that contain the last character of a marker."""
         last_characters = self._marker_end_chars
         return {token: piece for token, piece in enumerate(self._pieces) if not last_characters.isdisjoint(piece)}
@@ -287,11 +288,11 @@ class ReasoningParser(ABC):
         if self.initial_state(prompt, None, False).phase is Phase.REASONING:
             return []
         ids = {text.decode(): token for token, text in self.special_markers.items()}
-        return [ids.get(part, part) for part in split_by_tokens(from_bytes(self.reasoning_opening), ids)]
+        return [ids.get(part, part) for part in split_by_tokens(from_byte_chars(self.reasoning_opening), ids)]
 
     def leaves_reasoning(self, state: ParserState, token: int) -> bool:
         """Return whether `token`, chosen inside the reasoning, shows that the model has left it without closing it."""
-        return token in self.ends and not (isinstance(state, MarkerState) and state.may_end_in_call)
+        return token in self.eos_ids and not (isinstance(state, MarkerState) and state.may_end_in_call)
 
     @abstractmethod
     def is_reasoning(self, state: ParserState) -> bool:
@@ -337,9 +338,9 @@ class MarkerReasoningParser(ReasoningParser):
         super().__init__(tokenizer, chain(self.stray_markers, other_markers, *markers.by_effort), call_tokens)
         self.derived_markers = self.stray_markers if is_derived else ()
         self._is_known_to_reason = is_known_to_reason
-        by_effort = tuple((as_bytes(opening), as_bytes(close)) for opening, close in markers.by_effort)
+        by_effort = tuple((to_byte_chars(opening), to_byte_chars(close)) for opening, close in markers.by_effort)
         self._markers = replace(
-            markers, opening=as_bytes(markers.opening), close=as_bytes(markers.close), by_effort=by_effort
+            markers, opening=to_byte_chars(markers.opening), close=to_byte_chars(markers.close), by_effort=by_effort
         )
         self._marker_end_chars |= {self._markers.opening[-1], self._markers.close[-1]}
         self.opening_marker = self._markers.opening
@@ -362,16 +363,15 @@ class MarkerReasoningParser(ReasoningParser):
         return {pending: ids for pending, ids in suffixes.items() if pending + "".join(map(self.piece, ids)) == close}
 
     @cached_property
-    def breaks(self) -> dict[int, str]:
-        """The tokens that begin with a line break."""
+    def line_break_pieces(self) -> dict[int, str]:
         return {token: piece for token, piece in enumerate(self._pieces) if piece.startswith("\n")}
 
     @cached_property
-    def opening(self) -> dict[str, list[int]]:
+    def opening_tokens(self) -> dict[str, list[int]]:
         """The tokens that continue the output's first marker, by the prefix of it that has been generated."""
         pieces = self._pieces
         tokens: dict[str, list[int]] = {}
-        for marker in self._markers.starts:
+        for marker in self._markers.first_markers:
             ending_pieces = {token: piece for token, piece in enumerate(pieces) if marker[-1] in piece}
             inner_pieces = {token: piece for token, piece in enumerate(pieces) if piece and piece in marker}
             # If the marker or its first tag is one token, shorter tokens that would spell it out are not allowed.
@@ -388,11 +388,11 @@ class MarkerReasoningParser(ReasoningParser):
         return tokens
 
     @cached_property
-    def completing_opening(self) -> dict[str, list[int]]:
+    def reopening_tokens(self) -> dict[str, list[int]]:
         """The tokens that complete the opening marker without its name, by the prefix of it that the text ends with."""
         marker = self._markers.opening
         return {
-            marker[:size]: [token for token, piece in self.closing.items() if marker in marker[:size] + piece]
+            marker[:size]: [token for token, piece in self.marker_end_pieces.items() if marker in marker[:size] + piece]
             for size in range(len(marker))
         }
 
@@ -407,17 +407,17 @@ class MarkerReasoningParser(ReasoningParser):
         # A grammar allows no markers in the answer.
         markers = replace(self._markers, may_recur=False) if constrained or calls else self._markers
         tail = self._tail(prompt, len(markers.open + markers.close))
-        if tail.endswith(markers.prompted) or (
+        if tail.endswith(markers.prompt_openings) or (
             continued_text and continued_text.rfind(markers.open) > continued_text.rfind(markers.close)
         ):
-            return MarkerState(Phase.REASONING, markers, watch=call_watch(calls))
+            return MarkerState(Phase.REASONING, markers, detector=make_call_detector(calls))
         if self.derived_markers and continued_text is None and tail.endswith(markers.close):
             # Some templates leave the line break after an empty reasoning to the model.
             has_gap = spelled(self._tokenizer, prompt[-1:])[-1:].isspace()
-            return ANSWER if has_gap else MarkerState(Phase.GAP, markers)
+            return ANSWER if has_gap else MarkerState(Phase.MARKUP, markers)
         if tail.endswith(markers.close) or continued_text:
             return MarkerState(Phase.ANSWER, markers) if markers.may_recur else ANSWER
-        return MarkerState(Phase.START, markers, watch=call_watch(calls))
+        return MarkerState(Phase.START, markers, detector=make_call_detector(calls))
 
     def _tail(self, prompt: Sequence[int], marker_bytes: int) -> str:
         """Return the end of the prompt without its final white space. It is long enough for markers of this size."""
@@ -440,13 +440,14 @@ class MarkerReasoningParser(ReasoningParser):
         EOS is allowed, since the `ReasoningBudget` closes the reasoning in its place.
         """
         pending = state.pending
-        may_call = state.watch is not None
+        may_call = state.detector is not None
         key = (pending, may_call)
         if key not in self._masks:
             mask = self.text_mask(size)
-            mask[[*self.ends, *(self._special_texts if may_call else self.special_markers)]] = True
-            for close in self._markers.closes:
-                after_close = {token: (pending + piece).partition(close)[2] for token, piece in self.closing.items()}
+            mask[[*self.eos_ids, *(self._special_texts if may_call else self.special_markers)]] = True
+            for close in self._markers.closing_markers:
+                end_pieces = self.marker_end_pieces.items()
+                after_close = {token: (pending + piece).partition(close)[2] for token, piece in end_pieces}
                 mask[[token for token, text in after_close.items() if not _BREAKS_AFTER_REASONING.startswith(text)]] = (
                     False
                 )
@@ -454,15 +455,15 @@ class MarkerReasoningParser(ReasoningParser):
         return self._masks[key]
 
     def ids_of(self, pieces: str) -> Sequence[int]:
-        """Tokenize text that is encoded by `as_bytes`."""
-        return self._ids(from_bytes(pieces))
+        """Tokenize text that is encoded by `to_byte_chars`."""
+        return self._ids(from_byte_chars(pieces))
 
-    def before(self, start: ParserState, grammar: GrammarState) -> GrammarState:
+    def wrap_grammar(self, start: ParserState, grammar: GrammarState) -> GrammarState:
         """Return a grammar that lets the model reason first, and then follows `grammar`."""
         assert isinstance(start, MarkerState)
         # A model that does not reason would use the opening marker to escape the grammar, and never close it.
         may_not_reason = start.phase is Phase.START and not self._is_known_to_reason
-        if may_not_reason and not grammar.allowed()[self.opening[""]].any():
+        if may_not_reason and not grammar.allowed()[self.opening_tokens[""]].any():
             return grammar
         return ReasoningGrammar(self, start, grammar, grammar if start.phase is Phase.START else None)
 
@@ -494,7 +495,7 @@ class ReasoningGrammar:
 
     @property
     def _opening_token_ids(self) -> list[int]:
-        return self.parser.opening[self.state.pending.lstrip("\n")]
+        return self.parser.opening_tokens[self.state.pending.lstrip("\n")]
 
     @cached_property
     def _mask(self) -> NDArray[np.bool_]:
@@ -503,14 +504,14 @@ class ReasoningGrammar:
         answer_mask = self.answer.allowed()
         if state.phase is Phase.REASONING:
             mask = parser.reasoning_mask(state, answer_mask.size)
-            if state.may_end_in_call and not advance_grammar(self.call, parser.ends[:1]):
+            if state.may_end_in_call and not advance_grammar(self.call, parser.eos_ids[:1]):
                 mask = mask.copy()
-                mask[parser.ends] = False
+                mask[parser.eos_ids] = False
             return mask
-        if state.phase is Phase.GAP:
+        if state.phase is Phase.MARKUP:
             mask = answer_mask.copy()
-            mask[list(parser.breaks)] = [
-                _BREAKS_AFTER_REASONING[state.breaks :].startswith(piece) for piece in parser.breaks.values()
+            mask[list(parser.line_break_pieces)] = [
+                _BREAKS_AFTER_REASONING[state.breaks :].startswith(piece) for piece in parser.line_break_pieces.values()
             ]
             return mask
         mask = np.zeros_like(answer_mask) if self.direct is None else self.direct.allowed().copy()
@@ -521,7 +522,7 @@ class ReasoningGrammar:
         if not self._mask[token]:
             raise GrammarError(f"token {token} is not allowed before the answer")
         piece = self.parser.piece(token)
-        if self.state.phase is Phase.REASONING and token in self.parser.ends:
+        if self.state.phase is Phase.REASONING and token in self.parser.eos_ids:
             return self.call.after(token) if self.call is not None and self.state.may_end_in_call else self
         state, spans = self.state.after(piece)
         is_in_frame = not isinstance(state, MarkerState) and self.state.answer not in (None, state)
@@ -539,13 +540,13 @@ class ReasoningGrammar:
         return ReasoningGrammar(self.parser, state, self.answer, direct, call)
 
     def _next_call_state(self, token: int, state: MarkerState, spans: Spans) -> GrammarState | None:
-        if state.watch is None or not state.in_call:
+        if state.detector is None or not state.in_call:
             return None
-        if all(phase is Phase.OPEN_CALL for phase, _ in spans):
+        if all(phase is Phase.POSSIBLE_CALL for phase, _ in spans):
             return advance_grammar(self.call, (token,))
         # The marker may have begun within a token.
-        call_spans = reversed(list(takewhile(lambda span: span[0] is Phase.OPEN_CALL, reversed(spans))))
-        text = "".join(part for _, part in call_spans) + state.watch.pending + state.pending
+        call_spans = reversed(list(takewhile(lambda span: span[0] is Phase.POSSIBLE_CALL, reversed(spans))))
+        text = "".join(part for _, part in call_spans) + state.detector.pending + state.pending
         return advance_grammar(self.answer, self.parser.ids_of(text))
 
 
@@ -583,7 +584,7 @@ class ReasoningTokenCounter:
             if previous_phase not in (Phase.START, Phase.REASONING):
                 return
             in_call = isinstance(self._state, MarkerState) and self._state.in_call
-            if in_call and token in self._parser.ends:
+            if in_call and token in self._parser.eos_ids:
                 self.count = self._tokens_before_call
                 self._state = ANSWER
                 return

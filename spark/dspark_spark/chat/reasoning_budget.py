@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from dspark_spark.chat.content_frames import ContentState
-from dspark_spark.chat.markers import as_bytes, split_at_marker
+from dspark_spark.chat.markers import split_at_marker, to_byte_chars
 from dspark_spark.chat.reasoning import (
     ANSWER,
     IN_CALL,
@@ -117,7 +117,7 @@ class EmptyAnswerBan:
     others: TokenBan | None
 
     def banned(self) -> Sequence[int]:
-        return [*self.parser.ends, *self.parser.stray_tokens, *(self.others.banned() if self.others else ())]
+        return [*self.parser.eos_ids, *self.parser.stray_tokens, *(self.others.banned() if self.others else ())]
 
     def after(self, token: int) -> TokenBan | None:
         state, spans = self.state.after(self.parser.piece(token))
@@ -141,7 +141,7 @@ def make_reopening_ban(
         return None
     # With `further_parts`, the call marker may also begin more reasoning, so it must not end the ban.
     call_markers = calls.triggers if calls and not calls.further_parts else ()
-    return ReopeningBan(budget.parser, budget, tuple(map(as_bytes, call_markers)))
+    return ReopeningBan(budget.parser, budget, tuple(map(to_byte_chars, call_markers)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +164,7 @@ class ReopeningBan:
         if self.budget is not None:
             return ()
         _, _, marker_prefix = split_at_marker(self.pending, (self.parser.opening_marker,))
-        return self.parser.completing_opening[marker_prefix]
+        return self.parser.reopening_tokens[marker_prefix]
 
     def after(self, token: int) -> ReopeningBan | None:
         if self.budget is None:

@@ -56,7 +56,7 @@ def explain_wrong_route(path: str, model_name: str, kind: ModelKind) -> ApiError
     return ApiError(404, message, code="unsupported_route")
 
 
-def is_only_checked(request: Request) -> bool:
+def is_validate_only(request: Request) -> bool:
     """Return whether the caller wants only validation, as the Python API and `dspark router` can ask for."""
     journal = find_journal(request.scope)
     return bool(request.scope.get(VALIDATE_ONLY)) or (journal is not None and journal.is_check)

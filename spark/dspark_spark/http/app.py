@@ -24,7 +24,7 @@ from dspark_spark.http.body_budget import BodyBudget, LingeringClose
 from dspark_spark.http.completions import CompletionRoutes
 from dspark_spark.http.cross_origin import CorsPreflights, OriginHeaders
 from dspark_spark.http.decisions.routes import DecisionRoutes
-from dspark_spark.http.disconnect import EndWithClient
+from dspark_spark.http.disconnect import CancelOnDisconnect
 from dspark_spark.http.hosts import HostGuard, RebindingGuard
 from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.infill.fim_tokens import find_fim_tokens
@@ -138,7 +138,6 @@ def _tokenizer_routes(service: ServiceRoutes) -> list[Route]:
 
 
 def _status_routes(service: StatusRoutes) -> list[Route]:
-    """Return the routes that a server has for any kind of model."""
     return [
         Route("/v1/models", service.models, methods=["GET"]),
         Route("/v1/models/{model_id:path}", service.model, methods=["GET"]),
@@ -169,5 +168,5 @@ def _middleware(settings: EndpointSettings, weights_digest: object) -> list[Midd
         Middleware(LingeringClose),
         Middleware(RequestLimits, settings=settings),
         Middleware(BodyBudget, settings=settings),
-        Middleware(EndWithClient),
+        Middleware(CancelOnDisconnect),
     ]

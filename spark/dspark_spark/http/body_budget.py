@@ -62,7 +62,6 @@ class BodyShare:
 
 
 def body_share(scope: Scope) -> BodyShare:
-    """Return the share that `BodyBudget` has given this request."""
     share: BodyShare = scope[_SHARE_KEY]
     return share
 

@@ -163,7 +163,7 @@ class ChatJobs:
                     self.engine, channel_parser, start, self.adapter, header_tools, answer_grammar
                 )
             case RequestReasoning(MarkerReasoningParser() as tag_parser, start) if answer_grammar:
-                return tag_parser.before(start, answer_grammar), SchemaGaps()
+                return tag_parser.wrap_grammar(start, answer_grammar), SchemaGaps()
         return answer_grammar, SchemaGaps()
 
     def render(

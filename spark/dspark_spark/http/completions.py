@@ -26,7 +26,7 @@ from dspark_spark.chat.reasoning import ReasoningParser
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import AsyncEngine, GenerateRequest, SamplingParams
 from dspark_spark.http import journaled_stream, refusals
-from dspark_spark.http.admission import check_priority, checked_model, is_only_checked, require_engine
+from dspark_spark.http.admission import check_priority, checked_model, is_validate_only, require_engine
 from dspark_spark.http.answer_checks import AnswerChecks
 from dspark_spark.http.anthropic.reply import MessageReply, TokenCount
 from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
@@ -39,7 +39,7 @@ from dspark_spark.http.infill.reply import InfillReply
 from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.infill.suffix import fim_prompts
 from dspark_spark.http.journal import Origin, digest_job, find_journal, resume_requests
-from dspark_spark.http.logprobs import LogprobShapes
+from dspark_spark.http.logprobs import LogprobFormatter
 from dspark_spark.http.middleware import access_record, cache_scope
 from dspark_spark.http.own_chats import BASE_MODEL_DEFAULT_TOKENS, OwnChat, encode_for_base_model
 from dspark_spark.http.prediction import with_prediction
@@ -157,7 +157,7 @@ class CompletionRoutes:
             raise bad_request(f"suffix: {NO_FIM_TOKENS}", "suffix", "unsupported_parameter")
         else:
             prompts = await preparation.run(fim_prompts, self.fim_tokens, fields, params, *limits)
-            params = self.fim_tokens.ending(params)
+            params = self.fim_tokens.with_stop_tokens(params)
         job = await self._completion_job(fields, prompts, params)
         if fields.suffix:
             job = _ignore_truncation_side(job, fields)
@@ -172,8 +172,8 @@ class CompletionRoutes:
         head = self._admit(request, "infill-", fields)
         max_context = self.engine.max_context
         params = replace(
-            self.fim_tokens.ending(await self._resolve_sampling_params(fields, max_context)),
-            token_forcer=fields.within_block(self.fim_tokens),
+            self.fim_tokens.with_stop_tokens(await self._resolve_sampling_params(fields, max_context)),
+            token_forcer=fields.make_indentation_forcer(self.fim_tokens),
         )
         budget_tokens = fim_prompt_budget(fields, params, max_context)
         prompt, is_truncated = await preparation.run(fields.fitted_prompt, self.fim_tokens, budget_tokens)
@@ -220,7 +220,7 @@ class CompletionRoutes:
             model=origin.model,
             get_fingerprint=self.settings.current_fingerprint,
             depth=self.depth,
-            shapes=LogprobShapes(self.tokenizer, bool(fields.return_tokens_as_token_ids)),
+            logprob_formatter=LogprobFormatter(self.tokenizer, bool(fields.return_tokens_as_token_ids)),
         )
 
     async def _chat_job(self, request: Request, fields: GenerationFields, conversation: Conversation) -> ChatJob:
@@ -251,7 +251,7 @@ class CompletionRoutes:
         headers = await ignored_headers(fields, job.ignored_fields) | capped_headers(fields, requests)
         if isinstance(fields, ChatRequest) and fields.prediction is not None:
             requests = await preparation.run(with_prediction, requests, fields.prediction, self.tokenizer, max_context)
-        if is_only_checked(request):
+        if is_validate_only(request):
             return json_response({}, headers=headers)
         journal = find_journal(request.scope)
         if fields.stream and journal is not None and journal.is_resumed:

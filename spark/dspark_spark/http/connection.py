@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 
 MIN_WANTED_CONNECTIONS = 8192
 _STALLED_AFTER_S = 1.0
-"""At the connection limit, a request that has been arriving for this long is evicted for a new connection."""
+"""The age from which an incomplete request is evicted for a new connection, when all connections are in use."""
 _TLS_CLOSE_TIMEOUT_S = 2.0
 
 

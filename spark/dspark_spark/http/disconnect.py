@@ -12,7 +12,7 @@ from dspark_spark.requests.errors import CLIENT_GONE_STATUS
 logger = logging.getLogger(__name__)
 
 
-class EndWithClient:
+class CancelOnDisconnect:
     """The innermost middleware. It cancels the route, and its work on `preparation`'s threads, at a disconnect.
 
     It calls `receive` from the end of the request's body to the end of the answer, so no route may do so in that time.

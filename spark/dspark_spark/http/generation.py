@@ -84,7 +84,6 @@ class ChoiceState:
             self.stats = delta.stats
 
     def as_one_delta(self) -> Delta:
-        """Return the whole output so far as a single delta."""
         return Delta(
             "".join(self.text),
             tuple(self.token_ids),

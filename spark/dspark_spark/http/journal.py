@@ -31,7 +31,7 @@ from dspark_spark.requests.errors import ApiError
 HEARTBEAT = b"heartbeat"
 """The entry of a heartbeat or a prefill's progress report. It is kept since the Responses API numbers all events."""
 
-MIN_ROOM_TOKENS = 32
+MIN_FREE_CONTEXT_TOKENS = 32
 """The free context that a replica needs to resume a stream whose `max_tokens` do not fit its context.
 
 Without this margin, a replica would accept a stream again that it has just returned for lack of context.
@@ -81,7 +81,7 @@ class DeltaEntry(msgspec.Struct, array_like=True, omit_defaults=True):
     finish_reason: str | None = None
     stop_reason: str | int | None = None
     stats: SpeculationStats | None = None
-    replacement: tuple[int, int] | None = None  # see `Delta.replacement`
+    replacement: tuple[int, int] | None = None  # of a forced token: (its index, the token that the model had chosen)
 
     def as_delta(self) -> Delta:
         return Delta(
@@ -132,7 +132,7 @@ class ResumeJournal:
         self._weights_digest = weights_digest
         self.is_resumed = is_resumed
         self.is_check = is_check
-        self.short_indexes: set[int] = set()
+        self.shortened_choices: set[int] = set()
         """The indexes of the choices whose original `max_tokens` do not fit this replica's context."""
         self.received = bytearray()
         """The lines of the entries. They are complete once the request's body has been read."""
@@ -174,8 +174,8 @@ class ResumeJournal:
         for index, (request, granted_tokens) in enumerate(zip(requests, granted_limits, strict=True)):
             max_tokens = min(granted_tokens, max_context - len(request.prompt_ids))
             if max_tokens < granted_tokens and index not in finished_indexes:
-                self.short_indexes.add(index)
-                if len(request.resumed_ids) + MIN_ROOM_TOKENS > max_tokens:
+                self.shortened_choices.add(index)
+                if len(request.resumed_ids) + MIN_FREE_CONTEXT_TOKENS > max_tokens:
                     raise _not_resumable(f"this replica's context has only {max_context} tokens")
             restored_requests.append(replace(request, params=replace(request.params, max_tokens=max_tokens)))
         return restored_requests

@@ -116,7 +116,7 @@ async def start_after_headers(
 def _format_arrival(reply: ReplyFormat, arrival: Arrival, journal: ResumeJournal) -> bytes:
     """Return the frame of a delta, if it has any, and its entry. Raises ApiError if it would end the answer early."""
     choice, delta = arrival
-    if delta.finish_reason == FINISH_LENGTH and choice.index in journal.short_indexes:
+    if delta.finish_reason == FINISH_LENGTH and choice.index in journal.shortened_choices:
         raise _ContextTooShortError
     frame = reply.events(choice, delta)
     if delta.progress is not None:

@@ -118,7 +118,7 @@ class LabelReader:
         for indexes in itertools.batched(longest_first, PROMPTS_AT_ONCE, strict=False):
             prompts = [await preparation.run(build_prompt, index) for index in indexes]
             requests = [self._build_request(labelled, fields.priority or 0, scope) for labelled in prompts]
-            if admission.is_only_checked(request):
+            if admission.is_validate_only(request):
                 return None
             choices = await self._generate(request, requests)
             for index, labelled, choice in zip(indexes, prompts, choices, strict=True):

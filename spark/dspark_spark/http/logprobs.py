@@ -1,6 +1,6 @@
 """Formats the engine's logprobs for the chat and completions APIs, and matches them to the parsed text.
 
-A chat's `logprobs` cover only its content, and not its reasoning. So `PlacedLogprobs` tracks each token's character
+A chat's `logprobs` cover only its content, and not its reasoning. So `LogprobBuffer` tracks each token's character
 offset, and holds its logprob back until the output parser knows which part the token belongs to.
 """
 
@@ -35,7 +35,7 @@ class TextOffsets:
         return self._char_count + 1 if pending_bytes else self._char_count
 
 
-class PlacedLogprobs:
+class LogprobBuffer:
     """Buffers one choice's logprobs with the character range of each token.
 
     `visible_specials` has the bytes of the special tokens that the output parser sees as text, by token id.
@@ -65,7 +65,7 @@ class PlacedLogprobs:
 
 
 @dataclass(frozen=True, slots=True)
-class LogprobShapes:
+class LogprobFormatter:
     """Formats logprobs for each route. With `as_ids`, tokens are named like "token_id:7", which is unambiguous."""
 
     tokenizer: ServingTokenizer

@@ -14,7 +14,7 @@ from dspark_spark.chat.reasoning_switches import ReasoningSwitches
 from dspark_spark.http.chunks import ChatFacts
 from dspark_spark.http.generation import ChoiceState
 from dspark_spark.http.settings import ChatAdvice
-from dspark_spark.requests.prompts import Ids, not_empty, text_prompt
+from dspark_spark.requests.prompts import Ids, require_tokens, text_prompt
 from dspark_spark.requests.schema import ChatRequest
 from dspark_spark.requests.text_limit import TextLimit
 from dspark_spark.requests.tokenizer import ServingTokenizer
@@ -70,4 +70,4 @@ def encode_for_base_model(conversation: Conversation, tokenizer: ServingTokenize
             pieces.append("\n")
         pieces.append(message["content"])
     ids = text_prompt(tokenizer, "".join(pieces), TextLimit(max_context, conversation.param))
-    return not_empty(ids, conversation.param)
+    return require_tokens(ids, conversation.param)

@@ -21,7 +21,7 @@ from dspark_spark.engine.api import Delta, SamplingParams, TokenLogprob
 from dspark_spark.http import chunks
 from dspark_spark.http.chunks import Answer, Choice
 from dspark_spark.http.generation import ChoiceState
-from dspark_spark.http.logprobs import LogprobShapes, PlacedLogprobs, TextOffsets
+from dspark_spark.http.logprobs import LogprobBuffer, LogprobFormatter, TextOffsets
 from dspark_spark.http.own_chats import OwnChat
 from dspark_spark.http.stream import DONE, event
 from dspark_spark.http.timings import timings_of
@@ -41,7 +41,7 @@ class ReplyHead:
     model: str
     get_fingerprint: Callable[[], str]
     depth: int
-    shapes: LogprobShapes
+    logprob_formatter: LogprobFormatter
 
     def derive_item_id(self, prefix: str, *position: int) -> str:
         """Return the id of a part of the answer. It is derived from the answer's id, so all replicas agree on it."""
@@ -130,7 +130,7 @@ class ChoicesReply(ABC):
         if fields.dspark_token_origins:
             choice.dspark = chunks.Origins(token_ids=list(delta.token_ids), from_draft=list(delta.from_draft))
             if self._own_chat:
-                tokenizer = self.head.shapes.tokenizer
+                tokenizer = self.head.logprob_formatter.tokenizer
                 choice.dspark.token_bytes = [len(tokenizer.decode_bytes((token,))) for token in delta.token_ids]
         if fields.return_token_ids:
             choice.token_ids = delta.token_ids
@@ -139,7 +139,8 @@ class ChoicesReply(ABC):
         if is_first and fields.return_token_ids:
             prompt_holder.prompt_token_ids = state.request.prompt_ids
         if is_first and fields.prompt_logprobs is not None and prompt_holder.prompt_logprobs is UNSET:
-            prompt_holder.prompt_logprobs = self.head.shapes.prompt(delta.prompt_logprobs, fields.prompt_logprobs)
+            formatter = self.head.logprob_formatter
+            prompt_holder.prompt_logprobs = formatter.prompt(delta.prompt_logprobs, fields.prompt_logprobs)
 
     def _answer_with_totals(self, object_type: str, choices: Sequence[ChoiceState]) -> Answer[Choice]:
         """Return an answer that has the usage, the metrics and the timings of `choices`, but no choice yet."""
@@ -199,8 +200,8 @@ class ChatReply(ChoicesReply):
         self._includes_reasoning = fields.include_reasoning is not False
         self._echo_text = echo
         self._indexes_with_role: set[int] = set()
-        self._logprobs: dict[int, PlacedLogprobs] = defaultdict(
-            lambda: PlacedLogprobs(head.shapes.tokenizer, params.shown_tokens)
+        self._logprobs: dict[int, LogprobBuffer] = defaultdict(
+            lambda: LogprobBuffer(head.logprob_formatter.tokenizer, params.shown_tokens)
         )
 
     def _build_choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
@@ -226,7 +227,8 @@ class ChatReply(ChoicesReply):
             message.reasoning = message.reasoning_content = reasoning
         choice.finish_reason = parser.calls.finish_reason(delta.finish_reason)
         if self._with_logprobs:
-            choice.logprobs = chunks.ChatLogprobs(self.head.shapes.chat(self._select_logprobs(state.index, delta)))
+            logprobs = self._select_logprobs(state.index, delta)
+            choice.logprobs = chunks.ChatLogprobs(self.head.logprob_formatter.chat(logprobs))
         return choice, bool(text or calls or message.reasoning)
 
     def _select_logprobs(self, index: int, delta: Delta) -> Sequence[TokenLogprob]:
@@ -282,7 +284,7 @@ class TextReply(ChoicesReply):
         top_count = self.fields.top_count()
         entries: Sequence[TokenLogprob | None] = delta.logprobs
         shown_tokens = state.request.params.shown_tokens
-        tokenizer = self.head.shapes.tokenizer
+        tokenizer = self.head.logprob_formatter.tokenizer
         echoed_pieces: list[bytes] = []
         if is_first and self.fields.echo:
             echoed_pieces = self._echoed_bytes(state.request.prompt_ids)
@@ -295,12 +297,12 @@ class TextReply(ChoicesReply):
                 shown_tokens.get(token) or tokenizer.decode_bytes((token,)) for token in delta.token_ids
             ]
             offsets = [self._offsets[state.index].take(piece) for piece in pieces]
-            choice.logprobs = self.head.shapes.text(ids, entries, top_count, offsets)
+            choice.logprobs = self.head.logprob_formatter.text(ids, entries, top_count, offsets)
         return choice, bool(text)
 
     def _echoed_bytes(self, prompt: Sequence[int]) -> list[bytes]:
         """Return each prompt token's bytes: with control tokens, but without the BOS and space that tokenizers add."""
-        tokenizer = self.head.shapes.tokenizer
+        tokenizer = self.head.logprob_formatter.tokenizer
         pieces = [spelled(tokenizer, (token,)) for token in prompt]
         # Tokenizing a sample text shows what the tokenizer puts before it.
         added_prefix = spelled(tokenizer, tokenizer.encode("0", self._add_special)).rpartition(b"0")[0]

@@ -10,11 +10,11 @@ from typing import Annotated, Any, Literal
 from pydantic import BeforeValidator, Field
 
 from dspark_spark.requests.field_types import (
-    FEW_ENOUGH,
     MAX_MESSAGE_PARTS,
     MAX_MESSAGES,
     MESSAGES,
-    NAMING,
+    NAME_DESCRIPTION,
+    TOOL_LIMIT,
     TOOLS,
     Absent,
     Arguments,
@@ -47,7 +47,7 @@ class Prediction(StrictModel):
 class FunctionName(StrictModel):
     """Names a function."""
 
-    name: Annotated[Name, Field(description=NAMING)]
+    name: Annotated[Name, Field(description=NAME_DESCRIPTION)]
 
 
 class Function(FunctionName):
@@ -90,7 +90,7 @@ class AllowedTools(StrictModel):
     """The prompt lists all tools, and only these may be called."""
 
     mode: Annotated[Literal["auto", "required"], Field(description='"auto" or "required"')]
-    tools: Annotated[list[Tool], FEW_ENOUGH, Field(description=TOOLS)]
+    tools: Annotated[list[Tool], TOOL_LIMIT, Field(description=TOOLS)]
 
 
 class ToolChoice(ToolMode):
@@ -191,7 +191,7 @@ _ReasoningOption = Annotated[
 class TemplateFields(StrictModel):
     """What shapes a conversation's prompt, besides its messages."""
 
-    tools: Annotated[list[Tool], FEW_ENOUGH] | None = optional(TOOLS)
+    tools: Annotated[list[Tool], TOOL_LIMIT] | None = optional(TOOLS)
     tool_choice: Annotated[ToolChoice, BeforeValidator(as_mode, json_schema_input_type=Mode | ToolChoice)] | None = (
         optional('"auto", "none", "required" or {"type": "function", "function": {"name": NAME}}')
     )

@@ -23,7 +23,7 @@ CLIENT_GONE_STATUS = 499
 """The status that the access log shows for a client that has left before its answer."""
 
 ANTHROPIC_PATH = "/v1/messages"
-OVERFLOW = "context_length_exceeded"
+CONTEXT_OVERFLOW_CODE = "context_length_exceeded"
 
 _ANTHROPIC_TYPES = {
     401: "authentication_error",
@@ -110,7 +110,7 @@ class ContextOverflowError(ApiError):
         )
         if cause:
             message += f" The cause is that {cause}."
-        super().__init__(400, message, param=param, code=OVERFLOW)
+        super().__init__(400, message, param=param, code=CONTEXT_OVERFLOW_CODE)
         self._anthropic_message = f"prompt is too long: {tokens} tokens > {max_context - 1} maximum"
         if is_lower_bound:
             self._anthropic_message += " (a lower bound, since not all of it was read)"

@@ -91,7 +91,7 @@ Content = Annotated[
 ]
 Mode = Literal["auto", "none", "required"]
 Name = Annotated[str, Field(pattern=f"^{NAME}$")]
-NAMING = "a name of 1 to 128 letters, digits and _ . : / -"
+NAME_DESCRIPTION = "a name of 1 to 128 letters, digits and _ . : / -"
 Absent = Annotated[list[object], at_most(0)] | None
 """A nested field of another API, which is refused since ignoring it would change the answer. Null or [] passes."""
 ToolType = Annotated[str, Field(description='"function" or "custom"; a tool of another type is ignored')]
@@ -123,7 +123,7 @@ Arguments = Annotated[
 # These texts are field descriptions. An error tells the client to give what they describe.
 BUDGET = f"an integer from 1 to {INT32_MAX}, or -1 for the rest of the context"
 TOOLS = f"a list of at most {MAX_TOOLS} functions"
-FEW_ENOUGH = at_most(MAX_TOOLS)
+TOOL_LIMIT = at_most(MAX_TOOLS)
 """The bound on a list of tools."""
 MODEL = "the model's name, a string of at most 256 characters"
 MESSAGES = f"a list of 1 to {MAX_MESSAGES} objects, each with a role and a content"

@@ -253,7 +253,7 @@ class GenerationFields(LlamaCppFields):
         """Return the number of top logprobs for each prompt token, or None without prompt logprobs."""
         return None
 
-    def named_token_ids(self) -> Sequence[int]:
+    def extra_logprob_ids(self) -> Sequence[int]:
         """Return the ids whose logprobs are reported at each position, in place of the top logprobs."""
         return ()
 
@@ -305,5 +305,5 @@ class ChoiceFields(GenerationFields):
     def prompt_top_count(self) -> int | None:
         return self.prompt_logprobs
 
-    def named_token_ids(self) -> Sequence[int]:
+    def extra_logprob_ids(self) -> Sequence[int]:
         return self.logprob_token_ids or ()

@@ -84,7 +84,6 @@ def new_request() -> Iterator[None]:
 
 
 def mark_large() -> None:
-    """Treat the current request as large from now on."""
     if state := _current.get():
         state.is_large = True
 

@@ -140,7 +140,7 @@ def _one_prompt(
 ) -> Ids:
     if isinstance(item, str):
         limit = TextLimit(max_context, path, fields.truncated_side())
-        return not_empty(text_prompt(tokenizer, item, limit, fields.add_special_tokens is not False), path)
+        return require_tokens(text_prompt(tokenizer, item, limit, fields.add_special_tokens is not False), path)
     if isinstance(item, list) and item and all_ints(item):
         return check_ids(tokenizer, item, path)
     raise bad_request(f"{path}: give a text or a non-empty list of token ids", path)
@@ -150,7 +150,7 @@ def all_ints(items: Sequence[object]) -> bool:
     return all(type(item) is int for item in items)
 
 
-def not_empty(ids: Sequence[int], path: str) -> Ids:
+def require_tokens(ids: Sequence[int], path: str) -> Ids:
     """Return the ids as a tuple. Raises ApiError 400, naming `path`, if there are none."""
     if not ids:
         raise bad_request(f"{path}: the prompt has no tokens; give at least one", path)

@@ -17,7 +17,7 @@ from dspark_spark.requests.field_types import MAX_CHOICES
 from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.llama_cpp_samplers import add_llama_cpp_samplers
 from dspark_spark.requests.logit_fields import bias_by_id, word_sequences
-from dspark_spark.requests.prompts import TokenizedPrompt, check_ids, not_empty
+from dspark_spark.requests.prompts import TokenizedPrompt, check_ids, require_tokens
 from dspark_spark.requests.tokenizer import ServingTokenizer
 
 CAPPED_HEADER = "x-dspark-max-tokens"
@@ -56,7 +56,7 @@ def sampling_params(
         max_tokens=_value_or_default(fields.asked_tokens(), default_max_tokens),
         logprobs=(fields.top_count() or 0) if best_of > n else fields.top_count(),  # `best_of` ranks by logprobs
         prompt_logprobs=fields.prompt_top_count(),
-        logprob_token_ids=check_ids(tokenizer, fields.named_token_ids(), "logprob_token_ids"),
+        logprob_token_ids=check_ids(tokenizer, fields.extra_logprob_ids(), "logprob_token_ids"),
         include_stop_str_in_output=bool(fields.include_stop_str_in_output),
         shown_tokens={token: text.encode() for token, text in special_texts.items()},
     )
@@ -172,7 +172,7 @@ def truncate_prompt(
         truncated_prompt = prompt.drop_first(max(0, dropped_tokens))
     else:
         truncated_prompt = prompt.drop_first(max(0, len(prompt.ids) - kept_tokens))
-    not_empty(truncated_prompt.ids, "truncate_prompt_tokens")  # all that was kept may be part of an image
+    require_tokens(truncated_prompt.ids, "truncate_prompt_tokens")  # all that was kept may be part of an image
     return truncated_prompt
 
 

@@ -60,7 +60,7 @@ class ChatRequest(TemplateFields, ChoiceFields):
         return next((count for count in counts if count is not None), None)
 
     def top_count(self) -> int | None:
-        return (len(self.named_token_ids()) or self.top_logprobs or 0) if self.logprobs else None
+        return (len(self.extra_logprob_ids()) or self.top_logprobs or 0) if self.logprobs else None
 
 
 class CompletionRequest(ChoiceFields):
@@ -83,7 +83,7 @@ class CompletionRequest(ChoiceFields):
             raise bad_request(message, "logprob_token_ids")
 
     def top_count(self) -> int | None:
-        return None if self.logprobs is None else len(self.named_token_ids()) or self.logprobs
+        return None if self.logprobs is None else len(self.extra_logprob_ids()) or self.logprobs
 
     def prompt_top_count(self) -> int | None:
         if self.echo and self.logprobs is not None:

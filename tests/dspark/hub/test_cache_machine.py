@@ -45,7 +45,7 @@ def move_main_away_from_the_checkpoint(monkeypatch):
             usual(repository, model, snapshot, **options)
 
     monkeypatch.setattr(versions, "pin", pin_only_ggufs)
-    monkeypatch.setattr(versions, "move_main", lambda listed, **_: hub_cache.refer_to(listed))
+    monkeypatch.setattr(versions, "move_main", lambda listed, **_: hub_cache.write_ref(listed))
 
 
 def remove_namesakes(monkeypatch):

@@ -308,7 +308,7 @@ def test_a_damaged_file_of_another_commit_is_not_taken_over(hub):
 
 
 def test_a_mirror_may_name_a_large_file_by_its_pointer(hub, monkeypatch):
-    monkeypatch.setattr(cache_digests, "LARGEST_IN_GIT", 100_000)
+    monkeypatch.setattr(cache_digests, "MAX_NON_LFS_BYTES", 100_000)
     monkeypatch.setattr("tests.dspark.hub.local_hub.digest_of", lambda _: hashlib.sha1(b"a pointer").hexdigest())
     file = download.fetch(hub_api.listing("org/Tiny"), [SINGLE]) / SINGLE
     assert (file.read_bytes(), cache_digests.recorded_digest(file)) == (hub.files[SINGLE], None)

@@ -121,7 +121,7 @@ def test_marks_that_are_tokens_and_tokens_that_cross_a_mark(add):
     tokenizer = model(add)
     tokens, ids = MarkerReasoningParser(tokenizer), tokenizer.encode
     answer = GrammarCompiler(tokenizer, tokenizer.vocab_size + 3).compile(GrammarSpec("regex", "[ab]"))
-    state = tokens.before(tokens.initial_state(ids("hello"), None), answer)
+    state = tokens.wrap_grammar(tokens.initial_state(ids("hello"), None), answer)
     assert set(state.allowed().nonzero()[0]) == {*ids("a"), *ids("b"), *ids("<think>")}
     for token in ids("<think>x</think"):
         state = state.after(token)

@@ -72,7 +72,7 @@ def test_a_model_that_may_not_think_gets_no_way_around_a_grammar(template, parse
     tokenizer = model(template)
     tokens = detect_reasoning_parser(tokenizer, parser)
     answer = GrammarCompiler(tokenizer, tokenizer.vocab_size).compile(GrammarSpec("regex", regex))
-    state = tokens.before(tokens.initial_state(tokenizer.encode_chat(USER), None), answer)
+    state = tokens.wrap_grammar(tokens.initial_state(tokenizer.encode_chat(USER), None), answer)
     assert (state is not answer, state.allowed()[tokenizer.encode("<think>")[0]]) == (may_think, may_think)
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from dspark_spark.engine.api import Delta, TokenLogprob
 from dspark_spark.http import EndpointSettings
-from dspark_spark.http.logprobs import PlacedLogprobs
+from dspark_spark.http.logprobs import LogprobBuffer
 from tests.spark.http.answers import CITY, USER, call, events_of, rounds
 from tests.spark.http.conftest import ByteChatTokenizer, running_endpoint
 
@@ -116,7 +116,7 @@ def test_a_failure_leaves_a_finished_item_completed(endpoint, text, last):
 
 def test_a_token_that_crosses_an_edge_of_the_message_belongs_to_it():
     pieces = dict(enumerate([b"</think>", b"\n\n\xc3", b"\xa9", b".\n<", b"tool_call>"]))
-    logprobs = PlacedLogprobs(ByteChatTokenizer(), pieces)
+    logprobs = LogprobBuffer(ByteChatTokenizer(), pieces)
     logprobs.add([TokenLogprob(token, -1.0, 1, ()) for token in pieces])
     start = len("</think>\n\n")
     assert [entry.token_id for entry in logprobs.take(start, start + len("é."))] == [1, 2, 3]

@@ -25,7 +25,7 @@ from dspark_spark.chat.derivation.samples import (
     CALL_IDS,
     CONTENT,
     FUNCTIONS,
-    TWO_TEXTS,
+    STRING_ARGUMENTS,
     TemplateSampleRenderer,
     sample_answer,
 )
@@ -38,7 +38,7 @@ _MIN_MARKER_CHARS = 3
 _JSON_WITH_KEY = r'\[?\s*\{\s*"\w+"'
 _WORD_BEFORE_JSON = re.compile(r'\w\[?\{\s*"\w+"')
 _TAG_NAME = re.compile(r'<[^\s<>"=]+')
-_SAMPLE_CALLS = [(name, TWO_TEXTS) for name in FUNCTIONS]
+_SAMPLE_CALLS = [(name, STRING_ARGUMENTS) for name in FUNCTIONS]
 _READABLE_WORDS = {FUNCTIONS[0]: "function_name", "arg_a": "a_parameter", "arg_b": "another", "Text7qa": "its value"}
 
 

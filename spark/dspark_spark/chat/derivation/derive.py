@@ -58,12 +58,12 @@ def _derive(tokenizer: ServingTokenizer, variables: Mapping[str, Any]) -> Derive
     from dspark_spark.chat.derivation.calls import find_calls
     from dspark_spark.chat.derivation.layout import find_layout, find_off_variables
     from dspark_spark.chat.derivation.samples import FUNCTIONS, TemplateSampleRenderer
-    from dspark_spark.chat.derivation.verification import are_calls_right, is_layout_right
+    from dspark_spark.chat.derivation.verification import parses_plain_answers, parses_tool_calls
 
     renderer = TemplateSampleRenderer(tokenizer, variables, MAX_CPU_SECONDS)
     renderer.find_dialect()
     layout = find_layout(renderer)
-    if not is_layout_right(renderer, layout):
+    if not parses_plain_answers(renderer, layout):
         return DerivedFormat()
     off_variables = find_off_variables(renderer) if layout.reasoning else {}
     lists_tools = FUNCTIONS[1] in renderer.as_text(renderer.render(None))
@@ -76,7 +76,7 @@ def _derive(tokenizer: ServingTokenizer, variables: Mapping[str, Any]) -> Derive
         calls, layout = find_calls(renderer, layout)
     except DerivationError:
         return without_calls
-    if not are_calls_right(renderer, layout, calls.as_format(layout.frame)):
+    if not parses_tool_calls(renderer, layout, calls.as_format(layout.frame)):
         return without_calls
 
     def render_with_tool(tool: ToolDefinition) -> str:

@@ -13,8 +13,8 @@ from dspark_spark.chat.derivation.samples import (
     CONTENT,
     FUNCTIONS,
     OFF,
+    STRING_ARGUMENTS,
     THOUGHT,
-    TWO_TEXTS,
     TemplateSampleRenderer,
     sample_answer,
 )
@@ -22,7 +22,7 @@ from dspark_spark.chat.reasoning import INNER, MISTRAL, THINK, ReasoningMarkers
 from dspark_spark.chat.reasoning_switches import OTHER_SWITCHES
 from dspark_spark.chat.tools.formats import ContentFrame
 
-_CALLS = [(FUNCTIONS[0], TWO_TEXTS)]
+_CALLS = [(FUNCTIONS[0], STRING_ARGUMENTS)]
 
 
 def find_layout(renderer: TemplateSampleRenderer) -> AnswerMarkers:

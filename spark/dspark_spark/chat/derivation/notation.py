@@ -12,7 +12,7 @@ from typing import Any
 
 from dspark.sampling.schemas.tags import CDATA_START, Tags
 from dspark_spark.chat.derivation.description import DerivationError
-from dspark_spark.chat.derivation.samples import FUNCTIONS, TWO_TEXTS, VALUES, TemplateSampleRenderer
+from dspark_spark.chat.derivation.samples import FUNCTIONS, STRING_ARGUMENTS, VALUES, TemplateSampleRenderer
 from dspark_spark.engine.api import Notation
 
 _JSON_TYPE_NAMES = {str: "string", int: "number", float: "number", bool: "boolean", list: "array", dict: "object"}
@@ -24,12 +24,12 @@ _ELEMENTS = re.compile(
 
 
 def find_notation(renderer: TemplateSampleRenderer) -> tuple[Notation, str]:
-    """Return the notation, and the sample arguments `TWO_TEXTS` as the template writes them. Raises DerivationError."""
-    text = renderer.turn(calls=[(FUNCTIONS[0], TWO_TEXTS)])
+    """Return the notation, and `STRING_ARGUMENTS` as the template writes them. Raises DerivationError."""
+    text = renderer.turn(calls=[(FUNCTIONS[0], STRING_ARGUMENTS)])
     for brace in re.finditer(r"\{", text):
         with suppress(ValueError):
             value, end = json.JSONDecoder().raw_decode(text, brace.start())
-            if value == TWO_TEXTS:
+            if value == STRING_ARGUMENTS:
                 return "json", text[brace.start() : end]
     if arguments_match := _PYTHON_CALL.search(text):
         return "python", arguments_match[0]

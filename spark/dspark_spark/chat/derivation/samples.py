@@ -38,7 +38,7 @@ VALUES: dict[str, Any] = {
     "arg_h": None,
 }
 """A value of each type. The keys are in alphabetical order, since some templates sort them."""
-TWO_TEXTS = {key: VALUES[key] for key in ("arg_a", "arg_b")}
+STRING_ARGUMENTS = {key: VALUES[key] for key in ("arg_a", "arg_b")}
 ON = {"enable_thinking": True, "thinking": True}
 OFF = dict.fromkeys(ON, False)
 _MAX_ANSWER_CHARS = 30_000
@@ -165,7 +165,7 @@ class TemplateSampleRenderer:
         if has_eos:
             return ""
         after_content = self.atoms(_text_of(tokens).partition(CONTENT)[2])
-        calls = [(name, TWO_TEXTS) for name in FUNCTIONS]
+        calls = [(name, STRING_ARGUMENTS) for name in FUNCTIONS]
         tokens = (
             self._tokens_until_eos(sample_answer(calls=calls))[0]
             or self._tokens_until_eos(sample_answer(calls=calls[:1]))[0]
@@ -199,7 +199,7 @@ class TemplateSampleRenderer:
 
     def find_dialect(self) -> None:
         """Set `dialect` to the simplest one with which the template renders calls and reasoning."""
-        call = sample_answer(calls=[(FUNCTIONS[0], TWO_TEXTS)])
+        call = sample_answer(calls=[(FUNCTIONS[0], STRING_ARGUMENTS)])
         needs_reasoning = not self.render(sample_answer(content=CONTENT))
         best_dialect = self._find_shape_of_calls(Dialect(needs_reasoning=needs_reasoning))
         self.dialect = best_dialect
@@ -217,8 +217,8 @@ class TemplateSampleRenderer:
 
         def render_call(dialect: Dialect) -> str:
             self.dialect = dialect
-            text = self.after_question(sample_answer(calls=[(FUNCTIONS[0], TWO_TEXTS)]))
-            return text if TWO_TEXTS["arg_b"] in text and repr(TWO_TEXTS) not in text else ""
+            text = self.after_question(sample_answer(calls=[(FUNCTIONS[0], STRING_ARGUMENTS)]))
+            return text if STRING_ARGUMENTS["arg_b"] in text and repr(STRING_ARGUMENTS) not in text else ""
 
         for needs_filling, has_text_arguments in product((False, True), repeat=2):
             base = replace(initial, has_text_arguments=has_text_arguments)

@@ -32,12 +32,12 @@ _ARGUMENTS: dict[str, Any] = {
 }
 
 
-def is_layout_right(renderer: TemplateSampleRenderer, layout: AnswerMarkers) -> bool:
+def parses_plain_answers(renderer: TemplateSampleRenderer, layout: AnswerMarkers) -> bool:
     """Return whether the parser recovers answers without tool calls exactly."""
     return all(_parses_back(renderer, layout, None, {}, thought, _CONTENT, ()) for thought in (_THOUGHT, ""))
 
 
-def are_calls_right(renderer: TemplateSampleRenderer, layout: AnswerMarkers, call_format: ToolCallFormat) -> bool:
+def parses_tool_calls(renderer: TemplateSampleRenderer, layout: AnswerMarkers, call_format: ToolCallFormat) -> bool:
     """Return whether the parser recovers answers with tool calls exactly, and the grammar accepts them."""
     # An argument contains the call marker, which must stay text there. Only the tag that ends a value is removed.
     value_end = call_format.tags.value_end if call_format.tags else "\0"
@@ -55,9 +55,8 @@ def are_calls_right(renderer: TemplateSampleRenderer, layout: AnswerMarkers, cal
     parameter_types = dict.fromkeys(_NAMES, xml_wrapping.parameter_kinds(schema))
     calls = [(_NAMES[1], arguments), (_NAMES[0], {})]
     call_lists = [calls[:1], calls[1:]] if call_format.between is None else [calls, calls[::-1]]
-    # Each answer is (thought, content, calls).
-    answers: list[tuple[str, str, Sequence[Call]]] = [(_THOUGHT, "", call_lists[0]), ("", "", call_lists[1])]
-    answers.append(("", _CONTENT, ()))
+    answers: list[tuple[str, str, Sequence[Call]]]  # (thought, content, calls)
+    answers = [(_THOUGHT, "", call_lists[0]), ("", "", call_lists[1]), ("", _CONTENT, ())]
     # Many templates have no place for content before calls.
     if _NAMES[1] in renderer.turn("", _CONTENT, call_lists[0]).partition(_CONTENT)[2]:
         answers.append((_THOUGHT, _CONTENT, call_lists[0]))

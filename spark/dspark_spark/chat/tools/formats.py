@@ -120,7 +120,7 @@ class ToolCallFormat:
             if isinstance(piece, str)
         }
 
-    def is_in(self, history: str, name: str) -> bool:
+    def has_sample_call(self, history: str, name: str) -> bool:
         """Return whether the rendered `history` contains the sample call `name(x=1)` in this format."""
         if name not in self.first_head.findall(history):
             return False

@@ -70,7 +70,7 @@ async def call_grammar(
         return grammar, grammar.gaps  # both the answer and a call begin with a marker, so the mask favours neither
     if answer is not None and not selection.required:
         opening = _find_json_opening(tokenizer, await answer.compile(engine), grammar)
-        start = grammar if opening is None else CallOrAnswer(grammar, opening)
+        start: GrammarState = grammar if opening is None else CallOrAnswer(grammar, opening)
         return start, grammar.gaps
     if selection.required or call_format.first_only:
         return grammar, grammar.gaps

@@ -7,7 +7,7 @@ begin the next. A grammar has already constrained the calls, so nothing is repai
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from dspark_spark.chat.markers import without_cut_marker
+from dspark_spark.chat.markers import strip_partial_marker
 from dspark_spark.chat.tools.arguments import ArgumentReader, GemmaReader, JsonReader, PythonReader, XmlReader
 from dspark_spark.chat.tools.element_reader import ElementReader
 from dspark_spark.chat.tools.formats import ToolCallFormat
@@ -92,7 +92,7 @@ class ToolParser:
             self._call_format = None  # the answer does not begin with a call, so all further text is content
             return self._consume(len(pending))
         # Trailing whitespace is held back too, because it is dropped if a call follows.
-        content = self._consume(len(without_cut_marker(pending, call_format.markers).rstrip()))
+        content = self._consume(len(strip_partial_marker(pending, call_format.markers).rstrip()))
         self._has_content |= bool(content)
         return content
 

@@ -25,8 +25,8 @@ from dspark_spark.chat.derivation.derive import cache_key, derive_format
 from dspark_spark.chat.derivation.description import NAMED_SYNTAXES, AnswerMarkers, DerivedFormat, Dialect
 from dspark_spark.chat.image_templates import ImageSupport, probe_image_support
 from dspark_spark.chat.markers import TAG
-from dspark_spark.chat.message_order import RETURNED, SAMPLE_FUNCTION, OrderFix, find_order_fixes, move_system_into_user
-from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, lines, merge_adjacent, plain_call
+from dspark_spark.chat.message_order import SAMPLE_FUNCTION, OrderFix, find_order_fixes, move_system_into_user
+from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, join_lines, merge_adjacent, plain_call
 from dspark_spark.chat.reasoning import ReasoningParser
 from dspark_spark.chat.reasoning_switches import ReasoningSwitches, probe_switches, without_switches
 from dspark_spark.chat.tools.formats import (
@@ -286,7 +286,7 @@ def _detect_tool_format(tokenizer: ServingTokenizer, variables: Mapping[str, Any
     ]
     named_formats = [syntax.as_format(None) for syntax in NAMED_SYNTAXES.values() if syntax.marker in history]
     for call_format in (*candidates, *named_formats, GRANITE):
-        writes_calls = call_format.markers[0] in history and call_format.is_in(history, name)
+        writes_calls = call_format.markers[0] in history and call_format.has_sample_call(history, name)
         is_known = writes_calls or (call_format is GRANITE and call_format.markers[0] in prompt_with_tools)
         if name in prompt_with_tools and is_known and special_ids.keys() >= set(call_format.tokens):
             two_calls = call_message | {"tool_calls": [call, call]}
@@ -312,7 +312,7 @@ def _detect_tool_format(tokenizer: ServingTokenizer, variables: Mapping[str, Any
         special = _special_ids_of_format(tokenizer, LFM2, special_ids)
         return replace(base_adapter, call_format=LFM2, lists_tools=True, special=special)
     # DeepSeek-R1's lists no tools, and writes only calls of a shape that the sample does not have.
-    has_own_calls = not knows_no_calls and not HERMES.is_in(history, name)
+    has_own_calls = not knows_no_calls and not HERMES.has_sample_call(history, name)
     if name not in prompt_with_tools and not has_own_calls:
         return base_adapter
     return with_derived_format(tokenizer, replace(base_adapter, has_unknown_format=True))
@@ -400,11 +400,11 @@ def _calls_as_text(messages: list[PlainMessage], after_results: str) -> list[Pla
         text = message["content"]
         if role == "tool":
             role = "user"
-            text = RETURNED + text
+            text = message_order.RESULT_PREFIX + text
             text += f"\n{after_results}" if after_results and next_role not in ("tool", "user") else ""
         calls = [f"<tool_call>\n{_safe_json(call['function'])}\n</tool_call>" for call in message.get("tool_calls", ())]
         earlier_results = rewritten.pop()["content"] if previous_role == "tool" and role == "user" else ""
-        rewritten.append({"role": role, "content": lines([earlier_results, text, *calls])})
+        rewritten.append({"role": role, "content": join_lines([earlier_results, text, *calls])})
         if REASONING_KEY in message:
             rewritten[-1][REASONING_KEY] = message[REASONING_KEY]
         previous_role = message["role"]
@@ -426,7 +426,7 @@ def _move_content_to_reasoning(message: PlainMessage, key: str) -> PlainMessage:
     """
     if "tool_calls" not in message:
         return message
-    reasoning = lines([message.get(REASONING_KEY), message["content"]])
+    reasoning = join_lines([message.get(REASONING_KEY), message["content"]])
     without_content = {"role": "assistant", "content": "", "tool_calls": message["tool_calls"]}
     return without_content | {key: reasoning} if reasoning else without_content
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec import UNSET, Struct, UnsetType, field
 
-from dspark_spark.chat.messages import arguments_of
+from dspark_spark.chat.messages import parse_arguments
 from dspark_spark.chat.output_parser import OutputParser, OutputSpec
 from dspark_spark.engine.api import Delta
 from dspark_spark.http.chunks import RequestMetrics, Speculation
@@ -135,7 +135,7 @@ class MessageReply:
         self.closing(choices)
         blocks = [block for block in self._message.content if isinstance(block, ToolUseBlock)]
         for block, call in zip(blocks, self._parser.calls.calls, strict=True):
-            block.input = arguments_of(call.arguments)
+            block.input = parse_arguments(call.arguments)
         return self._message
 
     def _begin_block(self, block: TextBlock | ThinkingBlock | ToolUseBlock) -> bytes:

@@ -17,9 +17,9 @@ from dspark_spark.chat.media import ONLY_TEXT_MODEL, MediaReader, find_new_messa
 from dspark_spark.chat.messages import (
     REASONING_KEY,
     PlainMessage,
-    arguments_of,
-    lines,
+    join_lines,
     merge_adjacent,
+    parse_arguments,
     plain_call,
     plain_result,
     require_field,
@@ -40,10 +40,10 @@ class MessageTool(StrictModel):
     """A function. One of another `type`, whose schema only Anthropic knows, is ignored."""
 
     type: field_types.Text = None
-    name: field_types.Name | None = optional(field_types.NAMING)
+    name: field_types.Name | None = optional(field_types.NAME_DESCRIPTION)
     description: field_types.Text = None
     input_schema: dict[str, Any] | None = optional("the JSON schema of an object")
-    input_examples: Annotated[list[dict[str, Any]], field_types.FEW_ENOUGH] | None = optional("a list of objects")
+    input_examples: Annotated[list[dict[str, Any]], field_types.TOOL_LIMIT] | None = optional("a list of objects")
     strict: field_types.Switch = None
     parameters: field_types.Absent = optional("null, and send the schema as input_schema")
     cache_control: object = None
@@ -145,7 +145,7 @@ class CountRequest(StrictModel):
         list[Turn], at_most(field_types.MAX_MESSAGES), Field(min_length=1, description=field_types.MESSAGES)
     ]
     system: _Blocks | None = optional(_BLOCKS_DESCRIPTION)
-    tools: Annotated[list[MessageTool], field_types.FEW_ENOUGH] | None = optional(field_types.TOOLS)
+    tools: Annotated[list[MessageTool], field_types.TOOL_LIMIT] | None = optional(field_types.TOOLS)
     tool_choice: MessageToolChoice | None = optional('an object, for example {"type": "auto"}')
     thinking: ThinkingSwitch | None = optional('an object, for example {"type": "disabled"}')
     output_config: OutputConfig | None = optional("an object with a format or an effort")
@@ -272,7 +272,7 @@ def _add_tool(toolbox: Toolbox, tool: MessageTool, path: str) -> None:
     if tool.type in (None, "custom"):
         name = require_field(tool.name, f"{path}.name")
         examples = [f"Example input: {field_types.as_text(example)}" for example in tool.input_examples or ()]
-        text = lines([tool.description, *examples])
+        text = join_lines([tool.description, *examples])
         toolbox.tools.append(ToolDefinition(name, text, tool.input_schema, bool(tool.strict), path, "input_schema"))
     elif tool.type == "function":
         raise bad_request(f"{path}.type: remove it, and give the tool as name and input_schema", f"{path}.type")
@@ -322,7 +322,7 @@ def _normalize_blocks(
             result["content"] = f"Error: {result['content']}" if block.is_error else result["content"]
             results.append(result)
         elif block.type == "tool_use":
-            calls.append(plain_call(block.id, block.name, arguments_of(block.input)))
+            calls.append(plain_call(block.id, block.name, parse_arguments(block.input)))
         elif block.thinking:
             reasoning_parts.append(block.thinking)
     message: PlainMessage = {"role": role, "content": join_parts(texts)}

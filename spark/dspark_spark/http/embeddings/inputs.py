@@ -13,13 +13,13 @@ import numpy as np
 from dspark_spark.engine.embedding_engine import TokenIds
 from dspark_spark.http.embeddings.special_tokens import SpecialTokens
 from dspark_spark.requests import preparation
-from dspark_spark.requests.errors import OVERFLOW, ApiError, ContextOverflowError, bad_request
+from dspark_spark.requests.errors import CONTEXT_OVERFLOW_CODE, ApiError, ContextOverflowError, bad_request
 from dspark_spark.requests.prompts import (
     all_ints,
     check_ids,
     limit_text,
     max_prompt_bytes,
-    not_empty,
+    require_tokens,
     tokenize_kept_part,
 )
 from dspark_spark.requests.schema import EmbeddingRequest
@@ -104,7 +104,7 @@ class InputReader:
             ids = tokenize_text(self._tokenizer, item, TextLimit(self._max_context, path), add_special)
         elif isinstance(item, list) and all_ints(item):
             # This precedes the check of the length, whose error would give the wrong advice for foreign ids.
-            self._refuse_foreign_ids(not_empty(item, path), path, needs_special=add_special)
+            self._refuse_foreign_ids(require_tokens(item, path), path, needs_special=add_special)
             ids = item
         else:
             raise bad_request(f"{path}: give a text or a non-empty list of token ids", path)
@@ -112,7 +112,7 @@ class InputReader:
             ids = self._truncate(ids, truncation)
         if len(ids) > self._max_context:
             raise _explain_overflow(path, f"{len(ids)} tokens", self._max_context)
-        return np.array(not_empty(ids, path), np.int32)
+        return np.array(require_tokens(ids, path), np.int32)
 
     def _refuse_foreign_ids(self, ids: Sequence[int], path: str, *, needs_special: bool) -> None:
         """Raise ApiError 400 for ids that may come from another tokenizer.
@@ -169,4 +169,4 @@ def _explain_overflow(path: str, length: str, max_context: int) -> ApiError:
         "Please split it into shorter texts. To have it cut instead, send truncate_prompt_tokens: -1 to "
         "/v1/embeddings, or start the server with --auto-truncate."
     )
-    return bad_request(message, path, OVERFLOW)
+    return bad_request(message, path, CONTEXT_OVERFLOW_CODE)

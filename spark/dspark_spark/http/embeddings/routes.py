@@ -179,7 +179,7 @@ class CrossEncoderRoutes(EncoderRoutes):
         # This engine serves requests in turn, without priorities.
         ignored_fields = ["priority"] if fields.priority else []
         headers = await ignored_headers(fields, ignored_fields)
-        if admission.is_only_checked(request):
+        if admission.is_validate_only(request):
             return json_response({}, headers=headers)
         scores = to_scores(await self._await_engine(self.engine.score(pairs))) if pairs else []
         return json_response(build_ranking(fields, model, texts, scores, token_count), headers=headers)

@@ -47,17 +47,17 @@ Files = Sequence[tuple[str, str]]
 class FimTokens:
     """The FIM tokens of one model.
 
-    `file` is the token before a file's name, or empty. `ends` are the ids of the stop tokens, with `form.prefix` first.
+    `file` is the token before a file's name, or empty. `stop_ids` has the stop tokens, with `form.prefix` first.
     """
 
     tokenizer: ServingTokenizer
     form: _FimMarkers
     file: str
-    ends: Ids
+    stop_ids: Ids
 
-    def ending(self, params: SamplingParams) -> SamplingParams:
+    def with_stop_tokens(self, params: SamplingParams) -> SamplingParams:
         """Return `params` with the FIM stop tokens added, unless the request ignores EOS."""
-        return params if params.ignore_eos else replace(params, stop_token_ids=(*params.stop_token_ids, *self.ends))
+        return params if params.ignore_eos else replace(params, stop_token_ids=(*params.stop_token_ids, *self.stop_ids))
 
     def prompts(
         self,
@@ -79,7 +79,7 @@ class FimTokens:
         budget = budget or sys.maxsize
         prefix_marker_ids = tokenizer.encode(form.prefix, add_special)
         middle_ids = tokenizer.encode(form.middle, False)
-        leading_ids = prefix_marker_ids[: prefix_marker_ids.index(self.ends[0])]  # such as BOS
+        leading_ids = prefix_marker_ids[: prefix_marker_ids.index(self.stop_ids[0])]  # such as BOS
         text_budget_tokens = budget - len(leading_ids) - len(middle_ids)
         encode_suffix = partial(tokenizer.encode_after, form.suffix)
         encode_prefix = partial(tokenizer.encode_after, form.prefix)

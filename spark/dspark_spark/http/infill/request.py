@@ -60,7 +60,7 @@ class InfillRequest(generation_fields.GenerationFields):
         in_steps = self.truncate_prompt_tokens in (None, -1)
         return next(fim_tokens.prompts([prefix], self.input_suffix, budget, files, in_steps=in_steps))
 
-    def within_block(self, fim_tokens: FimTokens) -> TokenForcer | None:
+    def make_indentation_forcer(self, fim_tokens: FimTokens) -> TokenForcer | None:
         """Return a forcer that ends the text at a line with less indentation than `n_indent`, if that is set."""
         if not self.n_indent or self.ignore_eos:
             return None
@@ -84,7 +84,7 @@ class _IndentationForcer:
         text = self._line_with_token(token)
         dedent_match = self.dedent_pattern.search(text)
         # A token that also ends the line before is kept, and the next one ends the text.
-        return self.fim_tokens.ends[0] if dedent_match and not text[: dedent_match.start()].strip() else token
+        return self.fim_tokens.stop_ids[0] if dedent_match and not text[: dedent_match.start()].strip() else token
 
     def replacing(self, token: int, ban: TokenBan | None) -> tuple[TokenForcer, TokenBan | None]:
         return self, ban

@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, SkipValidation
 
-from dspark_spark.requests.errors import OVERFLOW, ApiError, bad_request
+from dspark_spark.requests.errors import CONTEXT_OVERFLOW_CODE, ApiError, bad_request
 from dspark_spark.requests.field_types import WHOLE, Count, Positive, Switch, Text, optional
 from dspark_spark.requests.schema import LabelFields
 
@@ -61,7 +61,7 @@ class DocumentLimit:
                 f"This model's maximum context length is {max_tokens} tokens. However, the query takes {other_tokens}, "
                 "which leaves none for a document. Please shorten the query."
             )
-            raise bad_request(message, "query", OVERFLOW)
+            raise bad_request(message, "query", CONTEXT_OVERFLOW_CODE)
         cut_lengths = [fields.max_tokens_per_doc] if fields.max_tokens_per_doc else []
         if asked_tokens is not None or auto_truncate:
             cut_lengths.append(self.fitting_tokens)
@@ -88,4 +88,4 @@ class DocumentLimit:
             f"{self.fitting_tokens} that are left beside the query. Please split it into shorter texts. To have it cut "
             f"instead, send truncate_prompt_tokens: -1, or max_tokens_per_doc: {self.fitting_tokens} or less."
         )
-        return bad_request(message, path, OVERFLOW)
+        return bad_request(message, path, CONTEXT_OVERFLOW_CODE)

@@ -16,7 +16,7 @@ from dspark_spark.chat.reasoning import Phase
 from dspark_spark.chat.tools.parser import ToolCallDelta
 from dspark_spark.engine.api import Delta, SamplingParams, TokenLogprob
 from dspark_spark.http.generation import ChoiceState
-from dspark_spark.http.logprobs import PlacedLogprobs
+from dspark_spark.http.logprobs import LogprobBuffer
 from dspark_spark.http.reply import ReplyHead
 from dspark_spark.http.responses.objects import (
     OutputCall,
@@ -34,7 +34,7 @@ from dspark_spark.http.responses.settings import begin_response
 from dspark_spark.http.stream import event
 from dspark_spark.http.usage import metrics_of, speculation_of, usage_of
 from dspark_spark.monitoring.finish_reasons import FINISH_LENGTH
-from dspark_spark.requests.errors import OVERFLOW, ApiError, ContextOverflowError
+from dspark_spark.requests.errors import CONTEXT_OVERFLOW_CODE, ApiError, ContextOverflowError
 
 
 class ResponseReply:
@@ -51,7 +51,7 @@ class ResponseReply:
         self._text_part = OutputText()
         self._reasoning_part = ReasoningText()
         self._last_call_arguments = ""
-        self._logprobs = PlacedLogprobs(head.shapes.tokenizer, params.shown_tokens)
+        self._logprobs = LogprobBuffer(head.logprob_formatter.tokenizer, params.shown_tokens)
         self._response = begin_response(head, fields, params)
 
     def opening(self) -> bytes:
@@ -99,7 +99,9 @@ class ResponseReply:
         response = self._response
         response.status = "failed"
         code = "server_error" if error.status >= 500 else "invalid_prompt"
-        response.error = {"code": OVERFLOW if isinstance(error, ContextOverflowError) else code, "message": str(error)}
+        if isinstance(error, ContextOverflowError):
+            code = CONTEXT_OVERFLOW_CODE
+        response.error = {"code": code, "message": str(error)}
         if response.output:
             response.output[-1].status = "completed" if self._is_last_item_complete(was_cut=True) else "incomplete"
         return self._event("failed", response=response)
@@ -144,7 +146,7 @@ class ResponseReply:
             events = self._begin_item(message)
             events += self._item_event("content_part.added", content_index=0, part=self._text_part)
             message.content.append(self._text_part)
-        logprobs = self._head.shapes.chat(entries)
+        logprobs = self._head.logprob_formatter.chat(entries)
         self._text_part.text += text
         self._text_part.logprobs += logprobs
         return events + self._item_event("output_text.delta", content_index=0, delta=text, logprobs=logprobs)

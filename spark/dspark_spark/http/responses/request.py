@@ -14,9 +14,9 @@ from dspark_spark.chat.media import ONLY_TEXT_MODEL, MediaReader, find_new_messa
 from dspark_spark.chat.messages import (
     REASONING_KEY,
     PlainMessage,
-    arguments_of,
-    lines,
+    join_lines,
     merge_adjacent,
+    parse_arguments,
     plain_call,
     plain_message,
     plain_result,
@@ -47,7 +47,7 @@ class InnerTool(StrictModel):
     """A function or a custom tool. The server runs no tools of its own: one of another type is ignored."""
 
     type: field_types.ToolType
-    name: field_types.Name | None = optional(field_types.NAMING)
+    name: field_types.Name | None = optional(field_types.NAME_DESCRIPTION)
     description: field_types.Text = None
     parameters: dict[str, Any] | None = optional("the JSON schema of an object")
     strict: field_types.Switch = None
@@ -58,7 +58,7 @@ class InnerTool(StrictModel):
 class ResponseTool(InnerTool):
     """A function, a custom tool or, with the type "namespace", a group of them."""
 
-    tools: Annotated[list[InnerTool], field_types.FEW_ENOUGH] | None = optional(field_types.TOOLS)
+    tools: Annotated[list[InnerTool], field_types.TOOL_LIMIT] | None = optional(field_types.TOOLS)
 
 
 class InputItem(chat_fields.MessageFields):
@@ -79,7 +79,7 @@ class InputItem(chat_fields.MessageFields):
     input: field_types.Arguments = None
     namespace: field_types.Text = None
     output: field_types.Content = None
-    tools: Annotated[list[ResponseTool], field_types.FEW_ENOUGH] | None = optional(field_types.TOOLS)
+    tools: Annotated[list[ResponseTool], field_types.TOOL_LIMIT] | None = optional(field_types.TOOLS)
     tool_calls: field_types.Absent = optional("null, and send each call as an item of the type function_call")
     summary: object = None
     id: object = None
@@ -106,7 +106,7 @@ class ResponseToolChoice(chat_fields.ToolMode):
     name: field_types.Text = None
     namespace: field_types.Text = None
     mode: Literal["auto", "required"] | None = optional('"auto" or "required"')
-    tools: Annotated[list[NamedTool], field_types.FEW_ENOUGH] | None = optional(field_types.TOOLS)
+    tools: Annotated[list[NamedTool], field_types.TOOL_LIMIT] | None = optional(field_types.TOOLS)
 
     def chosen(self) -> tuple[str, list[str | None] | None]:
         """Return the tool choice's mode and the names of the allowed tools, as `Toolbox.select` takes them."""
@@ -161,7 +161,7 @@ class ResponseRequest(generation_fields.GenerationFields):
     ]
     instructions: field_types.Text = None
     max_output_tokens: field_types.TokenBudget | None = optional(field_types.BUDGET)
-    tools: Annotated[list[ResponseTool], field_types.FEW_ENOUGH] | None = optional(field_types.TOOLS)
+    tools: Annotated[list[ResponseTool], field_types.TOOL_LIMIT] | None = optional(field_types.TOOLS)
     tool_choice: _Choice | None = optional('"auto", "none", "required" or {"type": "function", "name": NAME}')
     parallel_tool_calls: field_types.Switch = None
     text: TextOptions | None = optional('an object, for example {"format": {"type": "json_object"}}')
@@ -238,11 +238,11 @@ def _add_tool(toolbox: Toolbox, tool: InnerTool, path: str, group: InnerTool | N
     if not is_group and tool.type not in ("function", "custom"):
         toolbox.omit(path)
         return
-    name = require_field(tool.name, f"{path}.name", field_types.NAMING)
+    name = require_field(tool.name, f"{path}.name", field_types.NAME_DESCRIPTION)
     namespace = group.name if group else None
     shared_text = group.description if group else None
     preparation.count_parts(len(shared_text or "") // _REPEATED_CHARS_PER_PART)  # the body has it only once
-    text = lines([shared_text, tool.description])
+    text = join_lines([shared_text, tool.description])
     if is_group and isinstance(tool, ResponseTool):
         for index, inner in enumerate(require_field(tool.tools, f"{path}.tools", field_types.TOOLS)):
             _add_tool(toolbox, inner, f"{path}.tools[{index}]", tool)
@@ -264,14 +264,14 @@ def _normalize_item(item: InputItem, path: str, media: MediaReader, is_strict: b
         media.ignored_fields.append(f"{path}.images")
     if item.type in ("reasoning", "thinking"):
         parts = plain_message("assistant", item.content, f"{path}.content", media, is_strict=False)
-        reasoning = lines([parts.get(REASONING_KEY), parts["content"]])
+        reasoning = join_lines([parts.get(REASONING_KEY), parts["content"]])
         return {"role": "assistant", "content": "", REASONING_KEY: reasoning} if reasoning else None
     if item.type in _RESULT_TYPES:
         # A result need not follow a call: it may report a task that ran in the background.
         return plain_result(item.call_id, item.output, f"{path}.output", media)
     if item.type in _CALL_TYPES:
         name = item.name and full_name(item.namespace, item.name)
-        values = arguments_of(item.arguments) if item.type == "function_call" else {CUSTOM_INPUT: item.input or ""}
+        values = parse_arguments(item.arguments) if item.type == "function_call" else {CUSTOM_INPUT: item.input or ""}
         call = plain_call(item.call_id, name, values)
         return {"role": "assistant", "content": "", "tool_calls": [call]}
     # The history may hold calls of a tool that only another server offers.
