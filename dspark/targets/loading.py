@@ -1,5 +1,7 @@
 """Loads a target model in one call, for benchmarks, checks and training."""
 
+from typing import Literal
+
 from dspark.models.engines import register
 from dspark.models.engines.engine import AUTO, ModelEngineOptions
 from dspark.models.engines.engine import PACKED as PACKED
@@ -27,7 +29,7 @@ def load_for_serving(
     which keeps the logits on the device to verify drafts there.
     """
     ranks = share.ranks.size if share else 1
-    role = "verifier" if keep_logits else None
+    role: Literal["verifier"] | None = "verifier" if keep_logits else None
     options = ModelEngineOptions(AUTO, device, dtype, quantization, kv_cache_dtype, threads, ranks, role)
     engine = register.choose(source, options)
     return engine.load(max_positions, share), engine.dtype
