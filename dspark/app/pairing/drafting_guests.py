@@ -1,8 +1,8 @@
 """Presents a server's paired machines as draft workers to the verifier, which chooses the machine that drafts.
 
 The *host* is the server, and a *guest* is a paired machine that runs `dspark join`. A guest gets a *task*, the
-drafter's files and options, and reports its *phase* in that task. The verifier's *verdict* says why a guest's worker is
-not used, and is passed on to that guest's user.
+drafter's files and options, and reports its *phase*, such as "ready". If the verifier does not use a guest's worker,
+its reason (the *verdict*) is sent to that guest, which prints it.
 """
 
 import logging
@@ -45,7 +45,8 @@ class DraftingGuests:
             return DraftingMachine(WorkerStatus(guest.name, "away", 0, None, note=f"It is away{because}."))
 
         task = self._host.task
-        phase: Phase = guest.status.phase if task is not None and guest.status.task == task.number else "idle"
+        has_current_task = task is not None and guest.status.task == task.number
+        phase: Phase = guest.status.phase if has_current_task else "idle"
         note = _describe_phase(phase, guest.status)
         round_trip_ms = None if guest.round_trip_ms is None else round(guest.round_trip_ms, 2)
         error = guest.status.reason if phase == "failed" else None
@@ -53,8 +54,8 @@ class DraftingGuests:
             self._log_failure(guest, error)
         status = WorkerStatus(guest.name, "connecting", 0, error, note=note, round_trip_ms=round_trip_ms)
         endpoint = self._endpoint_for(guest.key, DRAFTS) if phase == "ready" else None
-        # Without a worker, the verdict is about an earlier worker, and would hide why this guest has none.
-        on_verdict = partial(self._pass_verdict_on, guest) if endpoint else None
+        # Without an endpoint, any verdict would be about an earlier worker, and would hide the guest's real problem.
+        on_verdict = partial(self._send_verdict, guest) if endpoint else None
         return DraftingMachine(status, endpoint, joined_for_speed=COMPUTE in guest.services, on_verdict=on_verdict)
 
     def _log_failure(self, guest: GuestState, reason: str) -> None:
@@ -66,13 +67,13 @@ class DraftingGuests:
         extra = logs.event("guest_failed", guest=guest.name)
         logger.warning("%s cannot draft: %s%s", guest.name, reason, remedy, extra=extra)
 
-    def _pass_verdict_on(self, guest: GuestState, rejection_reason: str | None) -> None:
+    def _send_verdict(self, guest: GuestState, rejection_reason: str | None) -> None:
         if rejection_reason and guest.key not in self._keys_told_unused:
             self._keys_told_unused.add(guest.key)
             self._host.tell_unused(guest.key, rejection_reason)
         elif not rejection_reason and guest.key in self._keys_told_unused:
             self._keys_told_unused.remove(guest.key)
-            self._host.tell_unused(guest.key, "")
+            self._host.tell_unused(guest.key, reason="")  # the worker is used again
 
 
 def _describe_phase(phase: Phase, status: Status) -> str:

@@ -1,4 +1,4 @@
-"""Downloads a model's files for `dspark join`, as far as the server's task lists them.
+"""Downloads the parts of a model's files that the server asks `dspark join` to have.
 
 The *host* is the server, and this machine is its *guest*. A *task* is what the host asks a guest to run: model files
 and worker options. A *piece* is a byte range of such a file, with its SHA-256 digest.
@@ -8,7 +8,7 @@ Each piece comes from the first source that has it: another file on this disk, t
 Invariants:
 
 - A piece is written into its model file only after its digest has been checked.
-- Until then it grows in a partial file, whose length tells where to resume after a lost link or a restart.
+- Until then it is stored in a partial file, whose length tells where to resume after a lost link or a restart.
 - No more than a piece's declared size is written, whatever a source sends.
 """
 
@@ -38,7 +38,7 @@ FROM_HUB = "from the hub"
 FROM_HOST = "over the link"
 
 OpenStream = Callable[[str, bytes, int], socket.socket]
-"""A function like `Guest.open`, which opens a stream to the host given a service, a piece's digest and an offset."""
+"""A function like `PairingGuest.open`, which takes a service's name, a piece's digest and an offset."""
 
 
 class TaskDownload:

@@ -1,4 +1,4 @@
-"""Answers 503 while a start waits for the machines without which it cannot even plan the memory."""
+"""Answers HTTP requests with 503 while a starting server waits for the paired machines that its model needs."""
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -11,13 +11,13 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class FirstWait:
-    """A placeholder server on the port of `endpoint`, which starts with the first `report`. /health fails meanwhile."""
+    """A placeholder HTTP server on the port of `endpoint`. The first `report` starts it, and its /health fails."""
 
     endpoint: BoundEndpoint | None = None
     _placeholder: PlaceholderServer | None = None
 
     def report(self, reason: str) -> None:
-        """Answer with this reason from now on."""
+        """Answer requests with 503 and this `reason` from now on."""
         if self.endpoint is None:
             return
         if self._placeholder is None:
@@ -27,7 +27,7 @@ class FirstWait:
         self._placeholder.start(reason)
 
     def report_arrival(self) -> None:
-        """Report that the wait is over, if the server had to wait."""
+        """Tell clients that enough machines have joined, if the server had to wait for any."""
         if self._placeholder is not None:
             self.report("the server waits for no further machine, and is preparing it")
 

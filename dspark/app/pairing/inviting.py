@@ -40,6 +40,7 @@ def hosting(
 def _open_host(
     joining: JoiningOptions, services: Mapping[str, Service], on_change: Callable[[], None]
 ) -> PairingHost | None:
+    """Start a `PairingHost` if a machine is paired or invited. Failing is fatal only if an option asks for pairing."""
     from dspark.app.pairing.network.addresses import parse_address
     from dspark.app.pairing.network.store import PairingStore
 
@@ -49,6 +50,7 @@ def _open_host(
         listen_address = parse_address(joining.join_listen)
     except UserError as error:
         raise UserError(f"--join-listen {error}") from None
+    has_pairing_options = joining != JoiningOptions()
     try:
         store = PairingStore()
         guests = store.pairings("guest")
@@ -60,13 +62,13 @@ def _open_host(
         try:
             host = PairingHost(store, listen_address, services, on_change, invite=joining.invite)
         except PortError as error:
-            if joining.invite or joining.lenders or (error.is_in_use and joining != JoiningOptions()):
+            if joining.invite or joining.lenders or (error.is_in_use and has_pairing_options):
                 raise
             # The usual causes are a second server on this machine, and a laptop that is away from that network.
             say(f"warning: paired machines cannot join this server until it gets its port: {error}")
             return PairingHost(store, listen_address, services, on_change, waits_for_port=True)
     except UserError as error:
-        if joining.invite or joining != JoiningOptions():
+        if joining.invite or has_pairing_options:
             raise
         # Nobody asked for pairing, so the server starts anyway.
         say(f"warning: paired machines cannot join this server: {error}")
@@ -83,22 +85,22 @@ def invitation_lines(host: PairingHost) -> list[str]:
     return [] if code is None else format_invitation(host.address, code)
 
 
-def format_invitation(listening: HostAddress, code: PairingCode) -> list[str]:
-    """Return the lines that tell the user how to join the server at the address `listening` with this code."""
+def format_invitation(listen_address: HostAddress, code: PairingCode) -> list[str]:
+    """Return the lines that tell the user how to join the server at `listen_address` with this code."""
     from dspark.app.pairing.network.addresses import ALL_INTERFACES, DEFAULT_PORT, HostAddress
     from dspark.app.pairing.network.discovery import local_addresses
 
-    addresses = local_addresses() if listening.host in (ALL_INTERFACES, "::") else [listening.host]
-    hosts = [
-        address if listening.port == DEFAULT_PORT else str(HostAddress(address, listening.port))
-        for address in addresses
+    ips = local_addresses() if listen_address.host in (ALL_INTERFACES, "::") else [listen_address.host]
+    host_arguments = [
+        address if listen_address.port == DEFAULT_PORT else str(HostAddress(address, listen_address.port))
+        for address in ips
     ]
-    if listening.is_local:
-        return [f"On the other machine, run:  dspark join {hosts[0]} {code}"]
-    if len(hosts) == 1:
-        arguments = f"{hosts[0]} {code}"
+    if listen_address.is_local:
+        return [f"On the other machine, run:  dspark join {host_arguments[0]} {code}"]
+    if len(host_arguments) == 1:
+        arguments = f"{host_arguments[0]} {code}"
     else:
-        arguments = f"HOST {code}, where HOST is {' or '.join(hosts) or 'this one'}"
+        arguments = f"HOST {code}, where HOST is {' or '.join(host_arguments) or 'this one'}"
     return [
         f"On the other machine, run:  dspark join {code}",
         f"  The code is good once, for ten minutes. If that finds no machine, run: dspark join {arguments}",

@@ -99,9 +99,12 @@ class JoinClient:
         services = {DRAFTS: self._connect_to_worker, **(extra_services or {})}
         self._compute: ComputeService | None = None
         self._shares_cores = False
+        """Whether the worker was last started beside a rank, with which it shares the cores."""
         self._departure_line = ""
+        """The terminal's status line while the host copies this machine's KV cache."""
         self._is_connected = False
         self._part_wanted_at_s = -math.inf
+        """When the host last may have wanted this machine to compute. Its cached part is protected for a while."""
         if compute:
             from dspark.app.pairing.compute import service
 
@@ -136,7 +139,7 @@ class JoinClient:
         return activity.line(self._host.name) if activity and self._host else ""
 
     def leave(self) -> None:
-        """Let the host take over the caches of the layers that this machine computes, and wait for that."""
+        """Let the host copy the KV cache of the layers that this machine computes, and wait for that."""
         if self._compute is None or self._host is None:
             return
         name = self._host.name
@@ -201,7 +204,7 @@ class JoinClient:
                 self._report_status(event.status)
 
     def _restart_task_on_rank_change(self) -> None:
-        """Restart the worker when a rank starts or ends here, because it may work ahead only on idle cores."""
+        """Restart the worker when a rank starts or ends here, because it may draft ahead only on idle cores."""
         if self._compute is None or self._compute.is_rank_running == self._shares_cores:
             return
         self._shares_cores = not self._shares_cores

@@ -1,7 +1,7 @@
-"""The guest's side of layer offload: `dspark join --lend` runs llama.cpp's RPC server for the host.
+"""`dspark join --lend`: runs llama.cpp's RPC server, to which the paired server offloads layers of its model.
 
-Tensors of 64 KiB or more are cached, and the least recently used are evicted. The SHA-256 of each is checked at every
-load, and a damaged tensor is sent again.
+The RPC server caches tensors of 64 KiB or more on disk, and evicts the least recently used. The SHA-256 of each is
+checked at every load, and a damaged tensor is sent again.
 """
 
 from collections.abc import Iterator
@@ -24,7 +24,7 @@ TRUST_WARNING = (
 
 @contextmanager
 def open_services(lend: LendOptions, options: ModelOptions) -> Iterator[dict[str, Service]]:
-    """Yield the services that --lend adds to a guest, or none without that option.
+    """Yield the services that --lend offers to the paired server, by name. Without that option there are none.
 
     Raises UserError if llama.cpp's RPC server is not available.
     """
@@ -54,4 +54,4 @@ def secret_store(lend: LendOptions, arguments: list[str]) -> SecretStore | None:
         return None
     if not lend.lend or len(arguments) != 1:
         raise UserError("--secret-file is for `dspark join HOST --lend`: to draft with a secret, run `dspark worker`")
-    return SecretStore(lend.secret_file, lender_name(lend.lender_number), "host", [VERIFIER])
+    return SecretStore(lend.secret_file, lender_name(lend.lender_number), peer_role="host", peer_names=[VERIFIER])

@@ -6,8 +6,8 @@ guest to run: model files and worker options. A *piece* is a byte range of such 
 
 Invariants:
 
-- A guest asks for a piece by its digest, and can read no bytes other than the pieces of the tasks, and the pieces of
-  the target while a guest is its rank. Only that guest is told their digests.
+- A guest asks for a piece by its digest, and can read nothing but published pieces. The target's full weights are
+  published only for guests that are to compute a part of it, and only those guests are told the digests.
 - No file is hashed before a guest has connected.
 - Files are hashed and read in background threads, never in the link's thread, which also carries the drafts.
 """
@@ -63,7 +63,7 @@ class TaskPublisher:
 
     @contextmanager
     def serve_weights(self, files: Sources) -> Iterator[None]:
-        """Serve the pieces of `files` too, during the block."""
+        """Also serve the target's weights in `files` during the block, for guests that compute a part of the target."""
         self._target_pieces_by_digest = _locate_pieces(files)
         try:
             yield
@@ -135,7 +135,7 @@ class TaskPublisher:
                 f"{drafter_config.location} runs on no other machine: name another with --drafter"
             )
 
-        # Open the target again for a moment, as a worker would, because the verifier has released a GGUF's header.
+        # Reopen the target as a worker would, because the verifier has already freed its GGUF header.
         target_path = pair.outline.path
         required_tensors = drafter_config.needs(open_outline(str(target_path), task_options.digest_whole_files))
         target_files, drafter_files = task_files.describe_files(

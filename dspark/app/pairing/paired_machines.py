@@ -43,7 +43,7 @@ class PairedMachines:
     joining: JoiningOptions
     publisher: TaskPublisher
     fixed_split: FixedSplit | None = None
-    """The guests without which the target does not fit, once `describe_target` has found them."""
+    """The first split of a target that is too large for this machine. `describe_target` sets it."""
     first_wait: FirstWait = field(default_factory=FirstWait)
     """Reports why the server cannot answer yet, while it waits for guests at start-up."""
 
@@ -60,7 +60,7 @@ class PairedMachines:
         return inviting.invitation_lines(self.host)
 
     def describe_target(self, options: ModelOptions, place: RankPlacement) -> tuple[ModelOptions, DescribedTarget]:
-        """Describe the target, and wait for guests that compute or lend if it does not fit. Raises UserError."""
+        """Read the target's config. If it does not fit, wait for guests that compute or lend. Raises UserError."""
         target = None
         is_forced = self.joining.compute is not ComputeMode.AUTO
         rank_may_come = (
@@ -95,7 +95,7 @@ class PairedMachines:
         mode = self.joining.compute
         has_image_encoder = not isinstance(verifier.model.image_encoder, NoImageEncoder)
         obstacles = find_obstacles(verifier.model.pair.engine, mode, has_image_encoder=has_image_encoder)
-        if self.fixed_split:  # the start may also have found this machine too small for its pipeline stage
+        if self.fixed_split:  # its obstacles may also say that this machine is too small to be a pipeline stage
             obstacles = self.fixed_split.planner.obstacles
         refusal = obstacles.of_all
         if not self.allows_compute:
@@ -115,7 +115,7 @@ class PairedMachines:
         supervisor.serve(endpoint, self.first_wait.end)
 
     def refuse_compute(self, reason: str, facts: dict[str, object] | None = None) -> AbstractContextManager[None]:
-        """Return a context in which offers to compute are refused for `reason`. The refusals are listed in `facts`."""
+        """Return a context in which offers to compute are refused for `reason`. /ready shows them from `facts`."""
         from dspark.app.pairing.compute.refusing import refuse_offers
         from dspark.app.pairing.compute.roster import GuestRoster
 

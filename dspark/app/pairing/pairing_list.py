@@ -28,10 +28,10 @@ def revoke(store: PairingStore, name_or_key: str) -> str:
     """Revoke the pairings with a machine, and return the message for the user. Raises UserError."""
     pairings_with_key = [pairing for pairing in store.pairings() if fingerprint(pairing.public_key) == name_or_key]
     lines = []
-    for pairing in pairings_with_key or _find_with_namesakes(store, name_or_key):
+    for pairing in pairings_with_key or _find_all_keys_of_machine(store, name_or_key):
         name = pairing.name
         lines.append(f"the pairing with {name} is revoked")
-        # The host is told first. A running `dspark join` would otherwise do that, and this attempt be refused.
+        # Tell the host before deleting. Else a running `dspark join` would tell it first, and this call would fail.
         try:
             if pairing.role == "host" and not tell_revoked(store, pairing):
                 lines.append(f"{name} could not be told, and still trusts this machine: revoke the pairing there too")
@@ -40,20 +40,20 @@ def revoke(store: PairingStore, name_or_key: str) -> str:
     return "\n".join(dict.fromkeys(lines))  # a machine may be both a host and a guest
 
 
-def _find_with_namesakes(store: PairingStore, name: str) -> list[Pairing]:
+def _find_all_keys_of_machine(store: PairingStore, name: str) -> list[Pairing]:
     """Return the pairings with the machine `name` under all its keys. Raises UserError if the name is ambiguous.
 
     A machine `laptop` that pairs again becomes `laptop-2`, and `laptop` stands for both. But `node-2` and `node-3` may
     as well be two machines.
     """
     pairings_with_name = _find_by_name(store, name, "--revoke")
-    namesakes = [
+    similarly_named = [
         other for other in store.pairings() if any(pairing.is_namesake(other) for pairing in pairings_with_name)
     ]
-    if all(other.name.startswith(f"{name}-") for other in namesakes):
-        return [*pairings_with_name, *namesakes]
+    if all(other.name.startswith(f"{name}-") for other in similarly_named):
+        return [*pairings_with_name, *similarly_named]
     lines = [f"--revoke {name}: nothing is revoked, since these may be one machine. Revoke each by its key:"]
-    for pairing in (*pairings_with_name, *namesakes):
+    for pairing in (*pairings_with_name, *similarly_named):
         key = fingerprint(pairing.public_key)
         lines.append(f"  dspark pairings --revoke {key}  # {pairing.name}, {pairing.describe_last_seen()}")
     raise UserError("\n".join(lines))

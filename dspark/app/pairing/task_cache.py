@@ -9,8 +9,8 @@ model loaders open it unchanged.
 Several processes may share the cache. A process holds a lock on the folder that it uses, and a locked folder is neither
 shared nor evicted. The modification time of the lock file records the last use.
 
-A guest that offers to compute is also asked to draft, until the host has measured it. Its drafter must not evict its
-part of the model meanwhile, or a guest whose part fills the cache would download that at every start.
+A guest that offers to compute is also asked to draft, until the host has measured it. Downloading that drafter must not
+evict the cached part of the target. Otherwise a part that fills the cache would be downloaded again at every start.
 """
 
 import hashlib
@@ -40,7 +40,7 @@ _LOCK_FILE = "lock"
 _PART_FILE = "part-of"
 """The file that marks a folder as a part of a model, and holds that model's name."""
 _RESERVED_BYTES = PIECE_BYTES_MAX + MIN_FREE_BYTES
-"""The disk space that a download needs beside its task. One piece at a time is also in a partial file."""
+"""The disk space that a download needs beyond its task's size: a partial file for one piece, and the free reserve."""
 _MAX_CAPACITY_BYTES = 1 << 62
 
 
@@ -49,9 +49,10 @@ class RefusedTaskError(UserError):
 
 
 class DiskSpace(NamedTuple):
-    """The two limits on the size of a task, which are --cache-gib and the disk, and whether holes take no space."""
+    """The limits on the size of a task."""
 
     capacity_bytes: int
+    """The value of --cache-gib."""
     free_bytes: int
     has_sparse_files: bool
 
@@ -127,14 +128,14 @@ class TaskCache:
             return
 
         drafter_bytes = _count_task_bytes(drafter_task, is_sparse=_supports_sparse_files(self.root))
-        fault = f"its {drafter_bytes / GIB:.2f} GiB do not fit beside the part of the model that this machine keeps"
-        fault += f" for {PROTECT_PART_S:g} s after the server has last wanted it"
+        shortage = f"its {drafter_bytes / GIB:.2f} GiB do not fit beside the part of the model that this machine keeps"
+        shortage += f" for {PROTECT_PART_S:g} s after the server has last wanted it"
         if drafter_bytes + _full_size_bytes(part_folder) > self._capacity_gib * GIB:
             raise RefusedTaskError(
-                f"{fault}: give `dspark join` more than --cache-gib {self._capacity_gib:g}, or leave out --compute"
+                f"{shortage}: give `dspark join` more than --cache-gib {self._capacity_gib:g}, or leave out --compute"
             )
         if drafter_bytes + _count_stored_bytes(part_folder) > self.measure_space().free_bytes:
-            raise UserError(f"{fault}: free some disk space, or leave out --compute")
+            raise UserError(f"{shortage}: free some disk space, or leave out --compute")
         (part_folder / _LOCK_FILE).touch()  # now every other folder is evicted first
 
     def ensure_disk_space(self, folder: Path, extra_bytes: int) -> None:
@@ -212,6 +213,7 @@ def _supports_sparse_files(folder: Path) -> bool:
 
 
 def _full_size_bytes(folder: Path) -> int:
+    """Return the size of a folder after its whole download, which is a part of its name."""
     return int(folder.name.split("-")[1])
 
 

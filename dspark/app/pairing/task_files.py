@@ -66,7 +66,7 @@ def hash_range(path: Path, offset: int, size: int) -> bytes:
 
 
 def describe_files(target: Path, needs: RequiredTensors, digest_whole_files: bool) -> tuple[Sources, Sources]:
-    """Return the target's files and the drafter's. The drafter has none if the target's files contain it.
+    """Return (the target's files, the drafter's files). The latter are empty if the target's files contain the drafter.
 
     `needs` says where the drafter is, and which tensors of both models it reads.
     With `digest_whole_files`, a model's identity covers all bytes of its weight files and not only their two ends.
@@ -94,8 +94,8 @@ def describe_model(
 ) -> Sources:
     """Return the files of the GGUF or the model folder at `path`.
 
-    `is_outline` says that the worker opens the model as an outline (a model stub). It then reads a folder's identity
-    from a record, and does not hash the weights. `list_cuts` returns the offsets in a weight file that no piece may
+    `is_outline` says that the worker opens the model as a stub without layers. It then reads a folder's identity
+    from the `IDENTITY` file, without hashing. `list_cuts` returns the offsets in a weight file that no piece may
     cross, which are multiples of `BLOCK_BYTES`.
     """
     path = kept_files.locate(path)
@@ -120,6 +120,7 @@ def describe_model(
 
     sources = {_describe_file(name, source): source for name, source in metadata_sources.items()}
     for name, weight_path in weight_paths.items():
+        # How many bytes at each end of the file the worker hashes for the model's identity.
         if is_outline and IDENTITY in metadata_sources:
             identity_bytes = 0
         elif digest_whole_files:

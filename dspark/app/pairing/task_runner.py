@@ -47,7 +47,7 @@ RESTART_POLICY = RestartPolicy(delays_s=(1, 2, 4, 8, 16, 32, 64, 128, 256, 300),
 LOAD_TIMEOUT_S = 600.0
 """The time after which a worker that is still loading counts as hung, and is replaced."""
 _DRAFTER_PREFIXES = {AS_GIVEN: "", AS_HEAD: mtp.PREFIX}
-"""The prefix of the worker's `--drafter` argument for each form of task that this release supports."""
+"""The prefix of the worker's `--drafter` argument, by the task's `form`: a plain drafter, or an MTP head."""
 OFFLINE_ENVIRONMENT = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_IMPLICIT_TOKEN": "1"}
 """The variables that keep the worker off the hub, so that nothing in the host's files can trigger a download."""
 
@@ -182,8 +182,7 @@ class DraftTaskRunner:
                 yield from _repeat_status(Status(task=self.task.number, phase="ready"), POLL_INTERVAL_S)
         except WorkerStartError:
             if self._ready_worker is None:
-                # This machine may lack the memory for the host's context length, so let the next worker choose a
-                # length.
+                # This machine may lack the memory for the host's context length, so let the next worker choose.
                 self._max_context = self._options.max_context
             raise
         finally:

@@ -14,7 +14,7 @@ On the host:
 
 - `decisions` is the policy, without I/O: when to measure, change the layout, wait and dismiss. It returns `steps`,
   keeps the `backoffs`, and takes its messages from `explanations`.
-- `supervisor` executes the steps in a running server. `paired_parts` passes its groups to the `SplitServer`.
+- `supervisor` executes the steps in a running server. `paired_parts` passes the new groups to the `SplitServer`.
 - `oversized` finds out at start-up whether the target needs guests, and `gathering` waits for them.
 - `layouts` predicts and chooses the layout, from the measurements of `probes`. `shares` sizes the shards of two ranks.
 - `speedups` estimates a layout's speedup from the passes that `pass_log` has recorded before and after the split.
@@ -26,7 +26,7 @@ On the host:
 On a guest, `service` answers the host and downloads the weights. `rank_process` starts `rank_main`, which computes.
 
 If the target fits the host, the server starts alone, and reloads the target when a guest joins or is lost. So the
-speedup is measured and not assumed, and a fallback always fits.
+speedup can be measured against the unsplit target, and the server can always fall back to that target.
 
 A lost guest ends its group. The other guests keep their negotiation and their files, and start a new process for the
 next group. If the target fits the host, it is loaded whole first, so that requests do not wait while the guests

@@ -20,8 +20,8 @@ _BACKOFF_FACTOR = 4
 class _GuestBackoff:
     since_s: float
     wait_s: float
-    link: str | None
-    """The link address to which the backoff applies, or None if it also applies after the guest reconnects."""
+    link_address: str | None
+    """The backoff ends when the guest's link no longer has this address. With None, it also survives reconnecting."""
     is_standby: bool = False
     """Whether the guest waits until it is needed. `wait_s` then only remembers its previous backoff."""
 
@@ -37,7 +37,9 @@ class GuestBackoffs:
         """Record the address of each connected guest that offers to compute, and clear the backoffs of closed links."""
         self._link_addresses = dict(links)
         self._backoffs = {
-            key: backoff for key, backoff in self._backoffs.items() if backoff.link in (None, links.get(key))
+            key: backoff
+            for key, backoff in self._backoffs.items()
+            if backoff.link_address is None or backoff.link_address == links.get(key)
         }
 
     def list_due(self, now_s: float, max_wait_s: float = math.inf) -> list[bytes]:
@@ -52,13 +54,13 @@ class GuestBackoffs:
 
     def add_failure(self, now_s: float, key: bytes, *, outlasts_link: bool) -> None:
         """Back off from a guest after a failure. With `outlasts_link`, reconnecting does not clear the backoff."""
-        link = None if outlasts_link else self._link_addresses.get(key, "")
-        self._backoffs[key] = _GuestBackoff(now_s, self._next_wait_s(key), link)
+        link_address = None if outlasts_link else self._link_addresses.get(key, "")
+        self._backoffs[key] = _GuestBackoff(now_s, self._next_wait_s(key), link_address)
 
     def add_refusal(self, now_s: float, key: bytes, *, is_hopeless: bool) -> bool:
         """Back off from a guest with too low a speedup, and return whether this is its first refusal in a row.
 
-        With `is_hopeless`, the backoff lasts until the guest reconnects.
+        With `is_hopeless`, the speedup was far too low, and the backoff lasts until the guest reconnects.
         """
         is_first = self._current_wait_s(key) < DECLINED_RETRY_S
         wait_s = math.inf if is_hopeless else max(self._next_wait_s(key), DECLINED_RETRY_S)

@@ -2,9 +2,10 @@
 
 The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. Together they form a
 *group*, in which the target is split into tensor-parallel ranks or pipeline stages. Each such split is a *layout*.
+A *task* is the list of model files that a guest has to download for a layout.
 
     host                           guest
-    Release                  <->   Release
+    Release (dspark version) <->   Release
     Invite                    ->
                              <-    Offer
       (the guest dials once, and they measure the link)
@@ -44,14 +45,13 @@ from dspark.parallel.group import RankGroup
 from dspark_proto.join.fields import shown
 
 SHARE_PARTS = 16
-"""The unit of a rank's share is 1/16 of the model. It is coarse, so that similar machines get equal shares."""
+"""A rank's shard is counted in *parts* of 1/16 of the model. Coarse parts give similar machines equal shards."""
 MAX_GUESTS = 7
-"""The maximum number of guests in a pipeline."""
 ANSWER_TIMEOUT_S = 120.0
 GUEST_STOPPED = "`dspark join` was stopped"
 GUEST_LEAVES = "its `dspark join` was stopped, or moves to a better route"
 _UNLIMITED_BYTES = 1 << 62
-"""The default for a limit that the guest does not report. No disk reaches it."""
+"""The default for a disk limit that the guest does not report."""
 _MAX_MESSAGE_BYTES = 2 << 20
 _LENGTH_PREFIX = struct.Struct("<I")
 
@@ -93,9 +93,9 @@ class Offer(ComputeMessage, frozen=True):
     products_per_s: Rate
     """The guest's decode and prefill speeds, as in `probes.MachineSpeed`."""
     cache_bytes: Count = _UNLIMITED_BYTES
-    """The guest's --cache-gib, in bytes."""
+    """The limit of the guest's download cache on disk (--cache-gib), in bytes."""
     free_disk_bytes: Count = _UNLIMITED_BYTES
-    """The guest's free disk space, counting unused tasks as evicted."""
+    """The guest's free disk space, including the space of earlier downloads that it can evict."""
     has_sparse_files: bool = True
     """Whether its file system has sparse files. Otherwise any part of a model takes as much disk space as the whole."""
     is_memory_capped: bool = False
@@ -223,7 +223,7 @@ _LINK_ENDED = "the link between the machines has ended"
 
 
 class ControlChannel:
-    """An end of the stream to the `compute` service. Sending and receiving raise StoppedError."""
+    """One end of the stream between the host and a guest's `compute` service. Its I/O raises StoppedError."""
 
     def __init__(self, stream: socket.socket) -> None:
         self.has_reader = False
@@ -245,16 +245,16 @@ class ControlChannel:
 
     def send(self, message: ComputeMessage) -> None:
         try:
-            self._stream.sendall(_frame(message))
+            self._stream.sendall(_encode_with_length(message))
         except OSError:
             if not self.has_reader:
                 self.check()  # the peer may have said why before it left
             raise StoppedError(self._stop_reason or _LINK_ENDED) from None
 
     def notify(self, message: ComputeMessage) -> None:
-        """Send a short message from any thread. If the stream has ended, the thread that receives finds that out."""
+        """Send a short message from any thread, ignoring errors. The receiving thread notices an ended stream."""
         with suppress(OSError):
-            self._stream.sendall(_frame(message))
+            self._stream.sendall(_encode_with_length(message))
 
     def receive[Expected: ComputeMessage](self, *kinds: type[Expected]) -> Expected:
         """Return the next message, which must have a type in `kinds`."""
@@ -278,7 +278,7 @@ class ControlChannel:
             return bool(selector.select(timeout_s))
 
     def check(self, timeout_s: float | None = 0) -> None:
-        """Raise StoppedError if the peer stops within `timeout_s`. Call this only while no message is due."""
+        """Raise StoppedError if the peer stops within `timeout_s`. Call this only while no message is expected."""
         if self.wait(timeout_s):
             self.receive()
 
@@ -307,6 +307,6 @@ class ControlChannel:
         return data
 
 
-def _frame(message: ComputeMessage) -> bytes:
+def _encode_with_length(message: ComputeMessage) -> bytes:
     body = msgspec.msgpack.encode(message)
     return _LENGTH_PREFIX.pack(len(body)) + body

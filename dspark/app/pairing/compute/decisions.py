@@ -1,26 +1,26 @@
 """Decides when a server measures its guests, changes the layout of its target, waits, and dismisses a guest.
 
 The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. A *layout* splits the
-target across host and guests, as tensor-parallel ranks or as pipeline stages.
-A *group* is the set of processes that runs a layout. A *negotiation* is the control session with one guest.
-A *hand-over* copies the cached prefixes of a guest's layers to the host before the group ends.
+target across them, as tensor-parallel ranks or as pipeline stages, and a *group* is the processes that run a layout.
+A *negotiation* is the control session with one guest. Guests are identified by their public keys.
+The target is *down* while it is too large for the host and has no layout.
 
-It does no I/O and reads no clock. The caller, which is the `supervisor` or the simulator, gets the next step from
-`decide`, executes it, and reports the outcome to the `on_*` methods.
+This module does no I/O and reads no clock. The caller, which is the `supervisor` or the simulator, gets the next step
+from `LayoutPolicy.decide`, executes it, and reports the outcome to the `on_*` methods.
 
 Invariants:
 
 - No weights move before all links and machines have been measured, and a speedup is predicted or not required.
-- The current layout computes until the next layout's guests have their files. Only a lost guest ends it unplanned.
-- A step that pauses the server first lets the running requests finish, for up to `IDLE_WAIT_S`. A guest that was lost
-  does not get to interrupt the same requests again.
-- If the target fits the host, a new layout has two trials. First, unbalanced ranks or stages are rebalanced, once per
+- The current layout computes until the next layout's guests have their files, unless a guest is lost.
+- A step that pauses the server first lets the running requests finish, for up to `IDLE_WAIT_S`. A lost guest rejoins
+  only after the requests that its loss interrupted have finished.
+- If the target fits the host, a new layout is tested twice. First, unbalanced ranks or stages are rebalanced, once per
   negotiation. Then the passes are timed, and again every few minutes. A split with too low a speedup is undone.
 - If tensor parallelism is too slow or fails with a guest, pipeline stages are tried, and vice versa.
 - While the target is down, every connected guest is tried at least once in `REMEASURING_INTERVAL_S`.
 
 A layout with too low a speedup is tried without its newest guest. A declined guest is measured again when it
-reconnects. After a near miss, that also happens ten minutes later, and then at growing intervals.
+reconnects. Unless its speedup was below `HOPELESS_SPEEDUP`, it is also retried with a backoff of ten minutes or more.
 """
 
 import math
@@ -49,21 +49,21 @@ from dspark.errors import UserError
 IDLE_WAIT_S = 30.0
 """The longest time for which a step that pauses the server waits for the running requests to end."""
 INTERRUPTED_WAIT_S = 3600.0
-"""How long a lost guest's return waits for the requests that its loss interrupted. They may have caused the loss."""
+"""The longest time for which a lost guest is kept out while requests that may have caused its loss still run."""
 RECHECK_INTERVAL_S = 300.0
 """The time between two timings of a split. After this long without a loss, its guests' backoffs are reset."""
 RETIMING_PAUSES_S = (3.0, 10.0)
 """The pauses before a slow split is timed again. A machine may be busy for a moment, as after its download."""
 REMEASURING_INTERVAL_S = 60.0
-"""The time after which a target that is down tries its guests again, since their owners may have made room."""
+"""The time after which a target that is down tries its guests again, since memory may have been freed there."""
 GATHERING_S = 10.0
-"""The time for which a starting server still waits for other guests that have computed for it before."""
+"""How long a starting server, after measuring a guest, waits for other guests that have computed for it before."""
 HOPELESS_SPEEDUP = 0.6
-"""The predicted speedup of decoding below which a refusal is not attributed to measurement noise."""
+"""A predicted decode speedup below this is not measurement noise, so the guest is retried only after reconnecting."""
 MAX_FAILED_LOADS = 2
 """The number of loads in a row that may fail with a guest, before the other kind of layout is tried with it."""
 _FETCH_TIME_FRACTION = 0.25
-"""The share of a departing guest's remaining time that other guests get for downloads. The hand-over needs the rest."""
+"""The share of a departing guest's remaining time that other guests get for downloads. Copying its KV cache follows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ class ComputeOffer:
 
 
 @dataclass(frozen=True, slots=True)
-class _RequestHold:
+class _RequestWait:
     """A wait that lasts until all of `requests` have finished, or until `until_s`."""
 
     requests: frozenset[Hashable]
@@ -86,33 +86,34 @@ class _RequestHold:
         return now_s >= self.until_s or self.requests.isdisjoint(running)
 
 
-class _RequestWaits:
+class _PauseGate:
     """Delays steps that would pause the server, until the running requests have finished."""
 
     def __init__(self) -> None:
-        self.holds: dict[type[LayoutStep], _RequestHold] = {}
+        self.waits_by_step: dict[type[LayoutStep], _RequestWait] = {}
         self.newly_lost_keys: list[bytes] = []
-        self._running: frozenset[Hashable] = frozenset()
-        self._interruptions: dict[bytes, _RequestHold] = {}
-        """The requests that each guest's latest loss has interrupted."""
+        """The guests that were lost since the last call of `note_requests`."""
+        self._running_requests: frozenset[Hashable] = frozenset()
+        self._waits_by_lost_guest: dict[bytes, _RequestWait] = {}
+        """For each lost guest, the wait for the requests that its latest loss has interrupted."""
 
     def note_requests(self, now_s: float, running: frozenset[Hashable]) -> bool:
         """Record the running requests, and return whether any request has finished since the last call."""
         while self.newly_lost_keys:
-            self._interruptions[self.newly_lost_keys.pop()] = _RequestHold(running, now_s + INTERRUPTED_WAIT_S)
-        has_ended = not self._running <= running
-        self._running = running
-        return has_ended
+            self._waits_by_lost_guest[self.newly_lost_keys.pop()] = _RequestWait(running, now_s + INTERRUPTED_WAIT_S)
+        has_request_finished = not self._running_requests <= running
+        self._running_requests = running
+        return has_request_finished
 
     def must_wait(self, now_s: float, step: type[LayoutStep]) -> bool:
-        """Return whether a step still waits for the requests that ran when it became due."""
-        hold = self.holds.setdefault(step, _RequestHold(self._running, now_s + IDLE_WAIT_S))
-        return not hold.is_over(now_s, self._running)
+        """Return whether a step must still wait for the requests that were running when it was first asked about."""
+        wait = self.waits_by_step.setdefault(step, _RequestWait(self._running_requests, now_s + IDLE_WAIT_S))
+        return not wait.is_over(now_s, self._running_requests)
 
     def would_interrupt_again(self, now_s: float, keys: Collection[bytes]) -> bool:
         """Return whether a request that was interrupted by the loss of any of these guests is still running."""
-        holds = [self._interruptions[key] for key in keys if key in self._interruptions]
-        return not all(hold.is_over(now_s, self._running) for hold in holds)
+        waits = [self._waits_by_lost_guest[key] for key in keys if key in self._waits_by_lost_guest]
+        return not all(wait.is_over(now_s, self._running_requests) for wait in waits)
 
 
 @dataclass(slots=True)
@@ -125,26 +126,25 @@ class _LayoutChange:
 
 @dataclass(slots=True)
 class _CurrentSplit:
-    """The current layout, and the progress of its trials."""
+    """The current layout, and the progress of its rebalancing and timing."""
 
     layout: Layout
-    earlier_keys: Collection[bytes]
-    """The keys of the guests of the previous layout."""
+    previous_guest_keys: Collection[bytes]
     stable_at_s: float
     """The time from which the split counts as stable, which resets its guests' backoffs."""
-    timing_at_s: float
-    """The time at which its passes are timed next."""
+    next_timing_at_s: float
     failed_timings: int = 0
     is_balance_due: bool = False
+    """Whether the guests' speeds in real passes are still to be measured, to rebalance the layout."""
     is_accepted: bool = False
     """Whether the split has passed its timing, or needs none."""
     is_announced: bool = False
     end_by_s: float = math.inf
-    """The deadline at which the split ends even if the next layout is not ready. It is infinite unless it must end."""
+    """When the split ends even if the next layout is not ready. It is finite if a guest leaves or is too slow."""
 
 
 class LayoutPolicy:
-    """The layout policy for a target.
+    """The state machine that decides how a target is split.
 
     `make_planner` is called only once a guest has been measured. With `is_forced`, the target is split even if that is
     slower. Without `fits_alone`, any layout is accepted, and the target is down while there is none.
@@ -164,7 +164,7 @@ class LayoutPolicy:
         """The guests of the most recently loaded layout, even after its group has ended."""
         self._is_choice_due = False
         self._measured_at_s = -math.inf
-        self._waits = _RequestWaits()
+        self._pause_gate = _PauseGate()
         self._departures: dict[bytes, DismissStep] = {}
         """The pending dismissal of each guest that computes only until the next change of layout."""
         self._faults: dict[bytes, str] = {}
@@ -188,7 +188,7 @@ class LayoutPolicy:
     @property
     def is_settled(self) -> bool:
         """Whether nothing is pending: no change of layout, and no choice or measurement that could lead to a change."""
-        return self._change is None and not self._is_choice_due and MeasureStep not in self._waits.holds
+        return self._change is None and not self._is_choice_due and MeasureStep not in self._pause_gate.waits_by_step
 
     @property
     def _is_down(self) -> bool:
@@ -205,10 +205,10 @@ class LayoutPolicy:
         """Return the next step. `running` has the ids of the requests that run or wait.
 
         `offers` has the connected guests, by key.
-        With `awaits`, a further guest is expected soon, for which the choice of a layout waits a little.
+        With `awaits`, a further guest is expected soon, so the choice of a layout is delayed by up to `GATHERING_S`.
         """
         self._backoffs.note_links({key: offer.link for key, offer in offers.items()})
-        has_request_finished = self._waits.note_requests(now_s, frozenset(running))
+        has_request_finished = self._pause_gate.note_requests(now_s, frozenset(running))
         if self._split and (now_s >= self._split.stable_at_s or (has_request_finished and not self._needs_speedup)):
             for key in set(_list_guest_keys(self.layout)) - self._departures.keys():  # the split is stable
                 self._backoffs.reset(key)
@@ -236,7 +236,7 @@ class LayoutPolicy:
         """Record that a `MeasureStep` has succeeded."""
         self.machines[machine.key] = machine
         self._measured_at_s = now_s
-        self._choose_again()  # together with the newcomer, a guest on standby may be worth a stage
+        self._schedule_layout_choice()  # together with the newcomer, a guest on standby may be worth a stage
 
     def on_failed(self, now_s: float, key: bytes, reason: str, *, has_paused_server: bool = True) -> None:
         """Record that a guest's negotiation has failed or ended. If the guest is in the group, the group is lost."""
@@ -244,21 +244,21 @@ class LayoutPolicy:
             self.on_lost(now_s, key, reason)
             return
         if key in self.machines:
-            self._choose_again()
+            self._schedule_layout_choice()
         self._dismiss_failed(now_s, key, reason, has_paused_server=has_paused_server)
 
     def on_leaving(self, now_s: float, key: bytes, within_s: float) -> None:
         """Record that a guest is leaving, and computes for at most `within_s` more."""
         if key not in self.machines or key in self._departures:
             return
-        dismissal = _dismiss_departing(key)
+        dismissal = _make_departure_dismissal(key)
         if self._split is not None and key in _list_guest_keys(self.layout):
             self._departures[key] = dismissal
             self._split.end_by_s = min(self._split.end_by_s, now_s + _FETCH_TIME_FRACTION * within_s)
         else:
             self._backoffs.add_failure(now_s, key, outlasts_link=False)
             self._dismiss(dismissal)
-        self._choose_again()
+        self._schedule_layout_choice()
 
     def on_refused(self, now_s: float, key: bytes, reason: str) -> None:
         """Record that a guest cannot download its part of the next layout. Its negotiation stays open."""
@@ -271,7 +271,7 @@ class LayoutPolicy:
         # A smaller part may still fit: a pipeline stage stores only its layers, while a rank stores the whole model.
         self.machines[key] = self._make_planner().after_refusal(machine, layout, reason)
         self._refusals[key] = reason
-        self._choose_again()
+        self._schedule_layout_choice()
 
     # Events of a pending change.
 
@@ -285,7 +285,7 @@ class LayoutPolicy:
         computing_keys = _list_guest_keys(self.layout)
         for key in [key for key in self.machines if key not in computing_keys]:
             self._faults[key] = reason
-            self._dismiss(_decline(self._backoffs, now_s, key, reason))
+            self._dismiss(_back_off_and_decline(self._backoffs, now_s, key, reason))
         self._is_choice_due = False
         self._change = _LayoutChange(None) if self._split and math.isfinite(self._split.end_by_s) else None
         if self._split is not None:
@@ -293,18 +293,18 @@ class LayoutPolicy:
 
     def on_loaded(self, now_s: float, layout: Layout | None) -> None:
         """Record that a `LoadStep` has succeeded."""
-        earlier_keys = _list_guest_keys(self.layout)
+        previous_guest_keys = _list_guest_keys(self.layout)
         has_departures = bool(self._departures)
         self._drop_split(now_s)
         if layout is None:
-            self._choose_again()
+            self._schedule_layout_choice()
             return
         self._last_guests = layout.guests
         self._split = _CurrentSplit(
             layout,
-            earlier_keys,
+            previous_guest_keys,
             stable_at_s=now_s + RECHECK_INTERVAL_S,
-            timing_at_s=now_s if self._fits_alone else math.inf,  # only an unsplit target gives a baseline
+            next_timing_at_s=now_s if self._fits_alone else math.inf,  # only an unsplit target gives a baseline
             is_balance_due=self._fits_alone and not self._rebalanced_keys.issuperset(_list_guest_keys(layout)),
             is_accepted=not self._fits_alone,
         )
@@ -324,7 +324,7 @@ class LayoutPolicy:
         `key` is the guest at fault. If that guest `is_leaving`, the failure counts against neither it nor the layout.
         """
         if key is not None and is_leaving:
-            self._departures[key] = _dismiss_departing(key)
+            self._departures[key] = _make_departure_dismissal(key)
         else:
             for blamed_key in _list_guest_keys(layout) if key is None else [key]:
                 self._failed_loads[blamed_key, type(layout)] += 1
@@ -359,9 +359,9 @@ class LayoutPolicy:
         if speedup.is_worthwhile or not self._needs_speedup:
             split.is_accepted = True
             split.failed_timings = 0
-            split.timing_at_s = now_s + RECHECK_INTERVAL_S if self._needs_speedup else math.inf
+            split.next_timing_at_s = now_s + RECHECK_INTERVAL_S if self._needs_speedup else math.inf
         elif split.failed_timings < len(RETIMING_PAUSES_S):
-            split.timing_at_s = now_s + RETIMING_PAUSES_S[split.failed_timings]
+            split.next_timing_at_s = now_s + RETIMING_PAUSES_S[split.failed_timings]
             split.failed_timings += 1
         else:
             self._end_slow_split(now_s, split, speedup)
@@ -377,11 +377,11 @@ class LayoutPolicy:
         if split.is_accepted and not split.is_announced:
             split.is_announced = True
             return AnnounceStep(split.layout)
-        if now_s < split.timing_at_s:
+        if now_s < split.next_timing_at_s:
             return None if split.is_accepted else WaitStep()
-        if split.is_accepted and not split.failed_timings and self._waits.must_wait(now_s, TimePassesStep):
+        if split.is_accepted and not split.failed_timings and self._pause_gate.must_wait(now_s, TimePassesStep):
             return None
-        self._waits.holds.pop(TimePassesStep, None)
+        self._pause_gate.waits_by_step.pop(TimePassesStep, None)
         return TimePassesStep(split.layout)
 
     def _decide_measurement(self, now_s: float) -> LayoutStep | None:
@@ -395,9 +395,9 @@ class LayoutPolicy:
         max_wait_s = REMEASURING_INTERVAL_S if self._is_down else math.inf
         due_keys = [key for key in self._backoffs.list_due(now_s, max_wait_s) if key not in self.machines]
         if not due_keys:
-            self._waits.holds.pop(MeasureStep, None)
+            self._pause_gate.waits_by_step.pop(MeasureStep, None)
             return None
-        if self._needs_speedup and self._waits.must_wait(now_s, MeasureStep):
+        if self._needs_speedup and self._pause_gate.must_wait(now_s, MeasureStep):
             return WaitStep()
         return MeasureStep(due_keys[0])
 
@@ -410,23 +410,23 @@ class LayoutPolicy:
         if self._is_down or math.isfinite(end_by_s):
             return LoadStep(change.layout)
         keys = _list_guest_keys(change.layout)
-        if self._waits.would_interrupt_again(now_s, keys):
+        if self._pause_gate.would_interrupt_again(now_s, keys):
             return WaitStep()
-        # A loss or a load has just interrupted the requests, so the same guests may as well go on at once.
+        # A loss or a load has just interrupted the requests, so a reload with the same guests need not wait.
         has_newcomers = not {machine.key for machine in self._last_guests}.issuperset(keys)
-        has_no_accepted_split = self._split is None or not self._split.is_accepted
-        if (has_newcomers or not has_no_accepted_split) and self._waits.must_wait(now_s, LoadStep):
+        has_accepted_split = self._split is not None and self._split.is_accepted
+        if (has_newcomers or has_accepted_split) and self._pause_gate.must_wait(now_s, LoadStep):
             return WaitStep()
         return LoadStep(change.layout)
 
     # Choosing the layout.
 
-    def _choose_again(self) -> None:
+    def _schedule_layout_choice(self) -> None:
         """Cancel any pending change, and consider all guests again."""
         if self._change is not None and self._split is not None:
             self._split.is_announced = False  # if it stays, its guests' statuses must say so again
         self._change = None
-        self._waits.holds.pop(LoadStep, None)
+        self._pause_gate.waits_by_step.pop(LoadStep, None)
         self._is_choice_due = True
         self._backoffs.wake_standby()
 
@@ -464,38 +464,43 @@ class LayoutPolicy:
                 best_layout = planner.predict_best(machine)
                 is_hopeless = best_layout is not None and best_layout.speedup.chat < HOPELESS_SPEEDUP
                 reason = explanations.explain_refusal(planner, machine)
-                self._dismiss(_decline(self._backoffs, now_s, key, reason, is_hopeless=is_hopeless))
+                self._dismiss(_back_off_and_decline(self._backoffs, now_s, key, reason, is_hopeless=is_hopeless))
             else:
                 self._faults.pop(key, None)
 
     def _end_slow_split(self, now_s: float, split: _CurrentSplit, speedup: LayoutSpeedup) -> None:
         """End a layout that is too slow. Decline its newest and slowest guest, or try the other layout type."""
         layout = split.layout
-        suspect_guest = min(layout.guests, key=lambda guest: (guest.key in split.earlier_keys, guest.prefill_speed))
+        suspect_guest = min(
+            layout.guests, key=lambda guest: (guest.key in split.previous_guest_keys, guest.prefill_speed)
+        )
         suspect_guest = replace(suspect_guest, failed_kinds=suspect_guest.failed_kinds | {type(layout)})
         if len(layout.guests) == 1 and self._make_planner().choose([suspect_guest]):
             self.machines[suspect_guest.key] = suspect_guest
         else:
             reason = f"the split model's passes made only {speedup}: a faster link or idle machines would help"
-            self._departures[suspect_guest.key] = _decline(self._backoffs, now_s, suspect_guest.key, reason)
+            self._departures[suspect_guest.key] = _back_off_and_decline(
+                self._backoffs, now_s, suspect_guest.key, reason
+            )
         split.end_by_s = min(split.end_by_s, now_s + IDLE_WAIT_S)
-        self._choose_again()
+        self._schedule_layout_choice()
 
     # Dismissing.
 
     def _lose(self, now_s: float, layout: Layout, key: bytes | None, reason: str) -> None:
+        """Drop a group that has failed, and dismiss the guest `key` that is at fault, or all guests for None."""
         for lost_key in _list_guest_keys(layout) if key is None else [key]:
             if lost_key not in self._departures:
-                self._waits.newly_lost_keys.append(lost_key)
+                self._pause_gate.newly_lost_keys.append(lost_key)
                 self._dismiss_failed(now_s, lost_key, reason)
         self._drop_split(now_s)
-        self._choose_again()
+        self._schedule_layout_choice()
 
     def _drop_split(self, now_s: float) -> None:
         """Forget the group that has ended, and dismiss the guests that were waiting to leave it."""
         self._split = None
         self._change = None
-        self._waits.holds.clear()
+        self._pause_gate.waits_by_step.clear()
         for dismissal in list(self._departures.values()):
             if dismissal.state == "lost":  # its link may last a moment longer
                 self._backoffs.add_failure(now_s, dismissal.key, outlasts_link=False)
@@ -530,12 +535,11 @@ def _list_guest_keys(layout: Layout | None) -> list[bytes]:
     return [machine.key for machine in layout.guests] if layout else []
 
 
-def _dismiss_departing(key: bytes) -> DismissStep:
-    """Return the dismissal of a guest that has announced its departure."""
+def _make_departure_dismissal(key: bytes) -> DismissStep:
     return DismissStep(key, "lost", GUEST_LEAVES, is_news=False)
 
 
-def _decline(
+def _back_off_and_decline(
     backoffs: GuestBackoffs, now_s: float, key: bytes, reason: str, *, is_hopeless: bool = False
 ) -> DismissStep:
     """Back off from a guest with too low a speedup, and return its dismissal."""
@@ -552,11 +556,13 @@ def _find_best_layout(
     """Return the best layout, if possible of a kind that has not kept failing to load with its guests."""
 
     def avoid_failing_kind(machine: MeasuredGuest) -> MeasuredGuest:
-        ranks = failed_loads[machine.key, RankLayout]
-        stages = failed_loads[machine.key, StageLayout]
-        if abs(ranks - stages) < MAX_FAILED_LOADS:
+        rank_failures = failed_loads[machine.key, RankLayout]
+        stage_failures = failed_loads[machine.key, StageLayout]
+        if abs(rank_failures - stage_failures) < MAX_FAILED_LOADS:
             return machine
-        return replace(machine, failed_kinds=machine.failed_kinds | {RankLayout if ranks > stages else StageLayout})
+        return replace(
+            machine, failed_kinds=machine.failed_kinds | {RankLayout if rank_failures > stage_failures else StageLayout}
+        )
 
     restricted_machines = [avoid_failing_kind(machine) for machine in machines]
     if restricted_machines != machines and (layout := planner.choose(restricted_machines, current)):

@@ -1,8 +1,7 @@
 """Lets the thread that splits the target across paired machines (`supervisor`) time passes in a running engine.
 
 Only the engine thread may call the target, so each measurement is queued there and runs between two engine steps.
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. A *layout* splits the
-target across host and guests, as tensor-parallel ranks or as pipeline stages.
+The *host* is the server, the *guests* are the paired machines, and a *layout* is a split into ranks or pipeline stages.
 """
 
 from collections.abc import Callable, Sequence
@@ -27,9 +26,9 @@ class EngineAccess:
     """Runs probes in the engine thread of the verifier `spark`. Waiting for a result raises UserError after `close`."""
 
     def __init__(self, spark: LoadedVerifier) -> None:
-        self.whole_log = PassLog()
+        self.unsplit_log = PassLog()
         """The passes of the unsplit target."""
-        self.log = self.whole_log
+        self.log = self.unsplit_log
         """The passes of the current target."""
         self._runner = spark.engine
         self._is_closed = False
@@ -49,7 +48,7 @@ class EngineAccess:
     def list_requests(self) -> list[str]:
         """Return the ids of running and waiting requests.
 
-        Parked requests, which wait for a larger KV pool, are left out: a change of layout must not wait for them.
+        Requests that are parked until the KV cache grows are left out, since they wait for the change of layout.
         """
         scheduler = self._runner.core.scheduler
         request_ids = [sequence.request.request_id for sequence in scheduler.list_requests()]
@@ -90,22 +89,23 @@ class EngineAccess:
         """Begin to log the passes of a target that is about to be loaded in this layout, or unsplit."""
 
         def extrapolate_s() -> float | None:
-            """Estimate a pass of the unsplit target from the time for one layer of the host's pipeline stage."""
+            """Estimate the unsplit target's pass time: the host's time per layer, times the number of layers."""
             target = self._runner.core.model
             if not (isinstance(layout, StageLayout) and isinstance(target, PipelineTarget)):
                 return None
-            return target.stages[-1].layer_s * layout.layers[-1].stop
+            host_stage = target.stages[-1]
+            return host_stage.layer_s * layout.layers[-1].stop
 
-        self.log = PassLog(extrapolate_s=extrapolate_s) if layout else self.whole_log
+        self.log = PassLog(extrapolate_s=extrapolate_s) if layout else self.unsplit_log
         self.log.record_pause()
         self._runner.on_pass = self.log.record_pass
 
     def gather_exchange_times(self) -> list[float] | None:
-        """Return the seconds that each tensor-parallel rank has spent in exchanges, or None in another layout."""
+        """Return the seconds that each tensor-parallel rank has spent communicating, or None in another layout."""
         return self.call(lambda target: target.gather_exchange_times() if isinstance(target, GroupTarget) else None)
 
     def drop_lost_target(self) -> None:
-        """Make the engine notice a group that has ended. Otherwise the next guest's measurement would get its error."""
+        """Make the engine notice that its rank group has ended, so that a later probe does not get that error."""
         with suppress(GroupBrokenError):
             self.call(lambda target: target.check() if isinstance(target, DistributedTarget) else None)
 

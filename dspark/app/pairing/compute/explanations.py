@@ -1,4 +1,7 @@
-"""The sentences that say why a guest does not compute, and why a target is down."""
+"""The messages that say why a paired machine (a *guest*) does not compute, or why the target cannot be loaded.
+
+A *layout* splits the target across the server and its guests, as tensor-parallel ranks or as pipeline stages.
+"""
 
 import math
 from collections.abc import Collection, Mapping
@@ -8,15 +11,17 @@ from dspark.app.pairing.compute.control import MAX_GUESTS
 from dspark.app.pairing.compute.layouts import Layout, LayoutPlanner, MeasuredGuest, RankLayout, list_names
 from dspark.startup.memory_use import GIB
 
-_JOIN = "to run `dspark join --compute`"
+_TO_RUN_JOIN = "to run `dspark join --compute`"
 
 
 def explain_refusal(planner: LayoutPlanner, machine: MeasuredGuest) -> str:
     """Return why no layout with this guest is worthwhile, and what would help."""
-    best = planner.predict_best(machine)
-    if best is None:
+    best_layout = planner.predict_best(machine)
+    if best_layout is None:
         return f"no part of the model fits its {machine.usable_bytes / GIB:.1f} GiB: it needs {machine.memory_remedy}"
-    return f"with {machine.link}, splitting the model would make {best.speedup}: {planner.suggest_remedy(machine)}"
+    return (
+        f"with {machine.link}, splitting the model would make {best_layout.speedup}: {planner.suggest_remedy(machine)}"
+    )
 
 
 def explain_standby(planner: LayoutPlanner, machine: MeasuredGuest, layout: Layout) -> str:
@@ -44,9 +49,9 @@ def explain_shortage(
     """
     if faults:
         causes = "; ".join(f"{name} does not compute, because {fault}" for name, fault in faults.items())
-        return f"{causes}. It waits for {' or '.join(faults)} to recover, or another machine {_JOIN}"
-    wanted = f"{list_names(missing)} or another machine" if missing else "a further machine"
-    reason = f"the connected machines cannot hold it, so it waits for {wanted} {_JOIN}"
+        return f"{causes}. It waits for {' or '.join(faults)} to recover, or another machine {_TO_RUN_JOIN}"
+    awaited_machines = f"{list_names(missing)} or another machine" if missing else "a further machine"
+    reason = f"the connected machines cannot hold it, so it waits for {awaited_machines} {_TO_RUN_JOIN}"
     for remedy in dict.fromkeys(machine.memory_remedy for machine in present):
         names = list_names([machine for machine in present if machine.memory_remedy == remedy])
         reason += f", or for {remedy} on {names}"

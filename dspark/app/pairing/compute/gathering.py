@@ -1,9 +1,8 @@
 """Waits at start-up for enough paired machines to hold a target that is too large for this machine.
 
 The server cannot start before that, because the size of its KV cache depends on their memory.
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. A *layout* splits the
-target across host and guests, as tensor-parallel ranks or as pipeline stages.
-A *lender* is a guest that offers a llama.cpp RPC server instead, and is left to `borrowing`.
+The *host* is the server, and a *guest* is a paired machine. A *layout* splits the target across them, as
+tensor-parallel ranks or as pipeline stages. A *lender* offers a llama.cpp RPC server instead (see `borrowing`).
 """
 
 import math
@@ -29,8 +28,8 @@ POLL_INTERVAL_S = 0.2
 class StartupGuestSearch:
     """Waits for enough guests to hold the target.
 
-    With `invites`, a new pairing code is printed after each new guest that is not enough. `report_wait` gets the reason
-    why the server cannot answer yet.
+    With `invites`, a new pairing code is printed whenever the target still does not fit after a guest has joined.
+    `report_wait` gets the reason why the server cannot answer yet.
     """
 
     def __init__(
@@ -41,8 +40,8 @@ class StartupGuestSearch:
         self._planner = planner
         self._report_wait = report_wait
         self._invites = invites
-        self._introduced_keys: set[bytes] = set()
-        self._has_newcomers = False
+        self._announced_keys: set[bytes] = set()
+        self._has_new_guests = False
         self._last_shortage: str | None = None
         self._arrival_deadline_s = 0.0
 
@@ -61,7 +60,7 @@ class StartupGuestSearch:
                     COMPUTE in guest.last_services and guest.address is None for guest in self._host.guests
                 )
                 match step := policy.decide(time.monotonic(), negotiations.list_offers(), awaits=is_guest_expected):
-                    case steps.FetchStep(layout):
+                    case steps.FetchStep(layout):  # the running server negotiates again, and starts the downloads
                         negotiations.close("the server is still preparing the model")
                         return layout
                     case steps.MeasureStep(key):
@@ -89,29 +88,29 @@ class StartupGuestSearch:
     def _announce_new_guests(self, machines: Collection[MeasuredGuest]) -> None:
         """Print the speed and link of each guest that is new."""
         for machine in machines:
-            if machine.key not in self._introduced_keys:
-                self._introduced_keys.add(machine.key)
-                self._has_newcomers = True
+            if machine.key not in self._announced_keys:
+                self._announced_keys.add(machine.key)
+                self._has_new_guests = True
                 say(f"{machine.name} has {machine.decode_speed:.0%} of this machine's speed, with {machine.link}")
 
     def _report_shortage(self, shortage: str, *, has_guests: bool) -> None:
-        """Pass the reason to clients, and print it whenever the connected guests change it."""
+        """Tell clients why the target does not fit yet. Print that too, if it has changed or a guest is new."""
         self._report_wait(shortage)
-        if has_guests and (self._has_newcomers or shortage != self._last_shortage):
+        if has_guests and (self._has_new_guests or shortage != self._last_shortage):
             say(f"the model does not fit yet: {shortage}{self._suggest_further_guest()}")
-        self._has_newcomers = False
+        self._has_new_guests = False
         self._last_shortage = shortage
 
     def _suggest_further_guest(self) -> str:
         if self._planner.obstacles.stages:
             return f". It can take only one machine, because {self._planner.obstacles.stages}"
-        if self._invites and self._has_newcomers and not self._host.code:
+        if self._invites and self._has_new_guests and not self._host.code:
             with suppress(PortError):
                 self._host.invite()
         remedy = "" if self._host.code else ", with a code from `dspark pairings --invite` if it is not paired"
-        return f". On a further machine, run:  {format_join(self._host)}{remedy}"
+        return f". On a further machine, run:  {format_join_command(self._host)}{remedy}"
 
 
-def format_join(host: PairingHost) -> str:
+def format_join_command(host: PairingHost) -> str:
     """Return the command that a guest has to run, with the pairing code if an invitation is open."""
     return f"dspark join {host.code} --compute" if host.code else "dspark join --compute"

@@ -3,8 +3,8 @@
 The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`.
 The list is sent as a *task*, which describes each file as *pieces*: byte ranges with a SHA-256 digest.
 
-The pieces are cut wherever a file passes from one layer to another, whatever layers a guest is to get. So the host
-hashes the target once, and a guest whose range moves finds the pieces of its earlier layers on its disk.
+Pieces end at the boundaries between layers, and are the same for all guests. So the host hashes the target only once,
+and a guest that is assigned another range of layers can reuse the pieces that it has on its disk.
 """
 
 from collections.abc import Iterator
@@ -27,8 +27,9 @@ from dspark_proto.join.task import BLOCK_BYTES, WEIGHTS, Task, TaskFile
 
 _TOO_LARGE_MESSAGE = "the model's files exceed what a link can transfer: use --nnodes instead"
 _EVERY_STAGE = -1
-_NO_GUEST = -2
-"""Pseudo layer numbers: for the header and the rotary tables, and for the tensors that only the host reads."""
+"""The pseudo layer number of the file's header and the rotary tables, which every stage needs."""
+_HOST_ONLY = -2
+"""The pseudo layer number of tensors outside the layers, such as the embedding, which only the host reads."""
 
 
 class _Span(NamedTuple):
@@ -54,14 +55,14 @@ class LayerFiles:
             raise UserError(_TOO_LARGE_MESSAGE) from None
 
     def build_task(self, layers: range | None) -> Task:
-        """Return the task of a pipeline stage with these layers, or for None the task of a rank, which reads all."""
-        files = [self._select(file, layers) if layers else file for file in self.sources]
+        """Return the download task for a pipeline stage's `layers`. None stands for a rank, which needs all files."""
+        files = [self._keep_pieces_of_layers(file, layers) if layers else file for file in self.sources]
         try:
             return Task(number=0, target=self._name, target_files=tuple(files)).numbered()
         except ValueError:
             raise UserError(_TOO_LARGE_MESSAGE) from None
 
-    def _select(self, file: TaskFile, layers: range) -> TaskFile:
+    def _keep_pieces_of_layers(self, file: TaskFile, layers: range) -> TaskFile:
         path = self.sources[file]
         if not WEIGHTS.fullmatch(file.name) or not isinstance(path, Path):
             return file
@@ -74,9 +75,9 @@ class LayerFiles:
         return file.model_copy(update={"pieces": tuple(pieces)})
 
     def _list_cuts(self, path: Path) -> set[int]:
-        """Return the block boundaries around each change of layer.
+        """Return the offsets at which a file is cut into pieces: each layer boundary, rounded down and up to a block.
 
-        A block that two layers share is a separate piece.
+        So a block of `BLOCK_BYTES` that two layers share becomes a separate piece.
         """
         spans = self._spans[path] = list(_find_spans(path, self._config))
         edges = {edge for span in spans for edge in (span.start, span.stop)}
@@ -84,13 +85,16 @@ class LayerFiles:
 
 
 def _find_spans(path: Path, config: DecoderConfig) -> Iterator[_Span]:
-    tensors = sorted(
-        (offset, size, _find_tensor_layer(name, config)) for name, (offset, size) in places_in(path).items()
-    )
-    yield _Span(_EVERY_STAGE, 0, tensors[0][0] if tensors else path.stat().st_size)
-    for layer, group in groupby(tensors, key=lambda tensor: tensor[2]):
-        byte_ranges = [(offset, offset + size) for offset, size, _ in group]
-        yield _Span(layer, byte_ranges[0][0], max(stop for _, stop in byte_ranges))
+    """Yield the span of a weight file's header, and then a span for each run of tensors of the same layer."""
+    tensors = [
+        _Span(_find_tensor_layer(name, config), offset, offset + size)
+        for name, (offset, size) in places_in(path).items()
+    ]
+    tensors.sort(key=lambda tensor: (tensor.start, tensor.stop, tensor.layer))
+    yield _Span(_EVERY_STAGE, 0, tensors[0].start if tensors else path.stat().st_size)
+    for layer, group in groupby(tensors, key=lambda tensor: tensor.layer):
+        run = list(group)
+        yield _Span(layer, run[0].start, max(tensor.stop for tensor in run))
 
 
 def _find_tensor_layer(name: str, config: DecoderConfig) -> int:
@@ -100,4 +104,4 @@ def _find_tensor_layer(name: str, config: DecoderConfig) -> int:
     if config.ngrams and name in (GGUF_TABLE, GGUF_SCALE):
         return config.ngrams.layer
     layers = (find_block(name), find_layer(tensor_names.unwrapped(name) or name))
-    return next((layer for layer in layers if layer is not None), _NO_GUEST)
+    return next((layer for layer in layers if layer is not None), _HOST_ONLY)

@@ -11,9 +11,9 @@ The planner tries every subset of the guests that has the memory and the disk sp
 1. A context length of up to 32K tokens, and at least the length that the server has advertised. Guests add context only
    if the target does not fit the host, or has a short context there.
 2. If splitting is forced, as many guests as possible.
-3. A fast *turn*, which is the prefill of a long prompt plus its answer (see `speedups`). A layout needs a speedup of
-   1.1 for the turn, and of 0.9 for the answer alone (*chat*). So does each further pipeline stage, and a layout that
-   replaces the current layout. Between ranks and stages, the kind that a guest had last gets a bonus of 10 %.
+3. A fast *turn*, which is the prefill of a long prompt plus the decode of its answer (see `speedups`). A layout needs a
+   speedup of 1.1 for the turn, and of 0.9 for the decode alone (*chat*). Each further pipeline stage must gain as much,
+   and so must a change of layout. The kind of layout (ranks or stages) that a guest had last gets a bonus of 10 %.
 """
 
 import math
@@ -46,15 +46,15 @@ from dspark_spark.stages import micro_batches
 _UNSPLIT_FRACTION = 0.06
 """The part of a pass that both ranks compute in full, for example norms and routers."""
 _EXCHANGE_OVERHEAD_S = 50e-6
-"""The time that an exchange between two ranks spends in Python, TLS and the kernel."""
+"""The time that an exchange of activations between two ranks spends in Python, TLS and the kernel."""
 _STAGE_OVERHEAD_S = 1e-3
 """The overhead of sending a micro-batch to a pipeline stage and back, for which several threads must wake up."""
 _CABLES = {
-    "gigabit Ethernet": LinkSpeed(0.25e-3, 117e6),
-    "2.5-gigabit Ethernet": LinkSpeed(0.2e-3, 294e6),
-    "10-gigabit Ethernet": LinkSpeed(0.08e-3, 1170e6),
+    "gigabit Ethernet": LinkSpeed(round_trip_s=0.25e-3, bytes_per_s=117e6),
+    "2.5-gigabit Ethernet": LinkSpeed(round_trip_s=0.2e-3, bytes_per_s=294e6),
+    "10-gigabit Ethernet": LinkSpeed(round_trip_s=0.08e-3, bytes_per_s=1170e6),
 }
-"""The links that a refusal may recommend, with their assumed speeds."""
+"""The cables that may be recommended to a user whose link is too slow, with their assumed speeds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,7 +68,7 @@ class MeasuredGuest:
     usable_bytes: float
     link: LinkSpeed
     margin_bytes: float = 0
-    """The memory that it offers beyond `usable_bytes`. It refuses any work that needs more."""
+    """The safety margin: memory that the guest offers beyond `usable_bytes`. It refuses work that exceeds both."""
     is_memory_capped: bool = False
     """Whether its --memory-gib limits what it offers, so that freeing memory there would not help."""
     disk_bytes: float = math.inf
@@ -99,7 +99,7 @@ class RankLayout:
     """The guest's share of the model, in units of 1 / `SHARE_PARTS`."""
     speedup: LayoutSpeedup
     trial_prefill_speedup: float
-    """The predicted speedup of a prefill of `PREFILL_TOKENS`. A short trial checks the prediction against it."""
+    """The predicted speedup of a prefill of `PREFILL_TOKENS`. Timing such a prefill checks the prediction."""
 
     def __str__(self) -> str:
         return f"two tensor-parallel ranks with {self.guests[0].name}"
@@ -137,11 +137,11 @@ class LayoutPlanner:
     obstacles: LayoutObstacles
     is_forced: bool = False
     host_bytes: float = math.inf
-    """The memory that the host can give the target. It is infinite if all caches fit there at their largest."""
+    """The memory that the host can give the target. It is infinite if the largest useful KV cache fits there too."""
     fits_host: bool = False
-    """Whether the host can serve alone although `host_bytes` is finite, with the caches of the memory plan."""
+    """Whether the host can serve the target alone, with a smaller KV cache, although `host_bytes` is finite."""
     is_starting: bool = False
-    """Whether the memory plan is still to be made, and will take its context from the chosen layout."""
+    """Whether the server is still starting, and will derive its context length from the chosen layout."""
 
     @property
     def needs_guests(self) -> bool:
@@ -171,11 +171,10 @@ class LayoutPlanner:
     def is_better(self, layout: Layout, current: Layout) -> bool:
         """Return whether `layout` is worth loading the target again."""
         wanted_tokens = self._find_wanted_context(current)
-        gained_tokens = self._round_held_context(layout, wanted_tokens) - self._round_held_context(
-            current, wanted_tokens
-        )
-        if gained_tokens:
-            return gained_tokens > 0
+        new_tokens = self._round_held_context(layout, wanted_tokens)
+        current_tokens = self._round_held_context(current, wanted_tokens)
+        if new_tokens != current_tokens:
+            return new_tokens > current_tokens
         if self.is_forced and len(layout.guests) > len(current.guests):
             return True
         # The baseline may have changed since the current layout was planned.
@@ -333,16 +332,12 @@ class LayoutPlanner:
 
         layouts.sort(key=lambda layout: (len(layout.guests), -layout.speedup.turn))
         best_layout = layouts[0] if layouts and self.needs_guests else None
-        first_speedup = best_layout.speedup if best_layout else NO_SPEEDUP
+        min_chat_speedup = MIN_CHAT_SPEEDUP * (best_layout.speedup if best_layout else NO_SPEEDUP).chat
         for layout in layouts:
+            best_speedup = best_layout.speedup if best_layout else NO_SPEEDUP
             further_guests = len(layout.guests) - (len(best_layout.guests) if best_layout else 0)
-            needed_turn_speedup = (
-                best_layout.speedup if best_layout else NO_SPEEDUP
-            ).turn * MIN_TURN_SPEEDUP**further_guests
-            if (
-                layout.speedup.turn > needed_turn_speedup
-                and layout.speedup.chat >= MIN_CHAT_SPEEDUP * first_speedup.chat
-            ):
+            needed_turn_speedup = best_speedup.turn * MIN_TURN_SPEEDUP**further_guests
+            if layout.speedup.turn > needed_turn_speedup and layout.speedup.chat >= min_chat_speedup:
                 best_layout = layout
         return best_layout
 
@@ -409,13 +404,11 @@ class LayoutPlanner:
         needed_bytes = self.sizes.needed_bytes
         fitting_parts = shares.find_fitting_parts(needed_bytes, min(self.host_bytes, needed_bytes), guest.usable_bytes)
         smallest_cache = self.sizes.caches.smallest
-        # KV heads are not split, which can exceed its share of the KV cache
+        # A rank holds whole KV heads, so its part of the KV cache can be larger than its share of the weights.
         while fitting_parts and not self.needs_guests:
             spaces = self._list_rank_spaces(guest, fitting_parts[-1])
-            if (
-                stage_caches.count_held_tokens(spaces, smallest_cache.slots, borrows_margin=True)
-                >= smallest_cache.kv_cache_tokens
-            ):
+            held_tokens = stage_caches.count_held_tokens(spaces, smallest_cache.slots, borrows_margin=True)
+            if held_tokens >= smallest_cache.kv_cache_tokens:
                 break
             fitting_parts = fitting_parts[:-1]
         if not fitting_parts:
@@ -433,9 +426,8 @@ def _list_subsets(machines: Sequence[MeasuredGuest]) -> Iterator[Sequence[Measur
 
     With more than `MAX_GUESTS` machines, yield only the subsets of the fastest, and the groups with the most memory.
     """
-    fastest_machines = sorted(machines, key=lambda machine: (-machine.prefill_speed, machine.link.round_trip_s))[
-        :MAX_GUESTS
-    ]
+    machines_by_speed = sorted(machines, key=lambda machine: (-machine.prefill_speed, machine.link.round_trip_s))
+    fastest_machines = machines_by_speed[:MAX_GUESTS]
     for count in range(len(fastest_machines), 0, -1):
         yield from combinations(fastest_machines, count)
     if len(machines) > MAX_GUESTS:
@@ -504,7 +496,7 @@ class _PipelineTimes:
             unsplit_batch_s * products / self.sizes.layer_products for products in self._divide_products(speeds)
         ]
         first_batch_s = sum(stages_s) + sum(self._predict_trip_s(guest, micro_batch_tokens) for guest in self.guests)
-        # all share the host's link
+        # The transfers of all guests share the host's link.
         relay_s = sum(self._predict_transfer_s(guest, micro_batch_tokens) for guest in self.guests)
         return first_batch_s + (micro_batch_count - 1) * max(*stages_s, relay_s)
 

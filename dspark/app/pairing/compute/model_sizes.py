@@ -1,7 +1,6 @@
 """The target's sizes from which the speed of a split is predicted, and the obstacles that rule a kind of split out.
 
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. A *layout* splits the
-target across host and guests, as tensor-parallel ranks or as pipeline stages.
+The server (the *host*) splits its target with paired machines (*guests*), as tensor-parallel ranks or pipeline stages.
 Compute is counted in *products*: multiplications per token. `position_bytes` is the KV cache per token, and
 `slot_bytes` the memory per running request. A model's `ends` are its embedding and its LM head.
 """
@@ -32,7 +31,7 @@ _ATTENTION_PRODUCT_COST = 2
 
 
 class LayoutObstacles(NamedTuple):
-    """Why each kind of layout is ruled out, or None if it is possible."""
+    """Why tensor-parallel `ranks` and why pipeline `stages` are ruled out. Each is None if that split is possible."""
 
     ranks: str | None
     stages: str | None
@@ -46,7 +45,7 @@ class LayoutObstacles(NamedTuple):
 
 
 def find_obstacles(engine: ModelEngine, mode: ComputeMode, *, has_image_encoder: bool = False) -> LayoutObstacles:
-    """Return what rules out the layouts of this engine's target."""
+    """Return the reasons why this engine's target cannot be split into ranks, or into stages."""
     if common_obstacle := _find_common_obstacle(engine):
         return LayoutObstacles(common_obstacle, common_obstacle)
     rank_obstacle = None
@@ -54,7 +53,7 @@ def find_obstacles(engine: ModelEngine, mode: ComputeMode, *, has_image_encoder:
     try:
         check_ranks(engine.source.config, 2)
     except UserError as error:
-        rank_obstacle = error.reason  # without the option, which the user has not given
+        rank_obstacle = error.reason  # the full message names an option that the user has not given
     try:
         check_stages(engine.source.config, 2)
     except UserError as error:
@@ -94,7 +93,7 @@ class ModelSizes:
     stage_bytes_per_token: int
     """The bytes per token that go to a pipeline stage, and again back."""
     kv_shares_by_parts: Mapping[int, tuple[float, float]] = field(default_factory=dict)
-    """The host's and the guest's fraction of the KV cache as ranks, by the guest's parts. KV heads stay whole."""
+    """The (host, guest) fractions of the KV heads under tensor parallelism, by the guest's sixteenths of the model."""
 
     @classmethod
     def of(cls, engine: ModelEngine, caches: CacheSizes) -> ModelSizes:
@@ -104,6 +103,7 @@ class ModelSizes:
         stored_tensors = dict(engine.source.stored())
         costs = _add_file_bytes(engine.list_costs(caches.largest.max_context), config, stored_tensors)
         products = sum(layer.products for layer in costs.layers)
+        # At this context length, attention costs as much as the products with the weights.
         doubling_tokens = products / (_ATTENTION_PRODUCT_COST * _count_attention_products(config))
         return cls(
             costs=costs,
@@ -148,6 +148,7 @@ class ModelSizes:
 
 
 def _add_file_bytes(costs: ModelCosts, config: DecoderConfig, stored_tensors: Mapping[str, StoredTensor]) -> ModelCosts:
+    """Return `costs` with the size on disk of each layer and of the ends."""
     file_bytes: Counter[int | None] = Counter()
     for name, tensor in stored_tensors.items():
         if not (config.tied_embeddings and name.startswith("lm_head.")):

@@ -43,7 +43,7 @@ class GuestNegotiation:
     """The control session with a guest that may compute a part of the target. Call `connect` and `measure_link` first.
 
     The methods raise UserError or OSError. With `stops_drafting`, the guest does not draft between `connect` and
-    `close`: its drafter would disturb the measurements, and the host's cores are free between two passes anyway.
+    `close`. Its drafter would disturb the measurements, and the host can draft, as it is idle between two passes.
     """
 
     offer: control.Offer
@@ -60,8 +60,8 @@ class GuestNegotiation:
         self._task_number: int | None = None
         self._fetched_task_number: int | None = None
         self._refusal: control.Refused | None = None
-        self._progress_at_s = 0.0
-        self._has_started = False
+        self._last_progress_at_s = 0.0
+        self._has_started_process = False
         self._is_in_group = False
         """Whether the guest computed in the current group when it was last assigned a task."""
         self._stop_reason: str | None = None
@@ -78,7 +78,7 @@ class GuestNegotiation:
             self.stop(reason)
 
     def stop(self, reason: str) -> None:
-        """End the negotiation, and any group with this guest. Any thread may call this, and the first reason stands."""
+        """End the negotiation, and any group with this guest. Any thread may call this. The first reason is kept."""
         self._channel.stop(reason)
 
     def check(self) -> None:
@@ -97,8 +97,8 @@ class GuestNegotiation:
     def call_on_leave(self, listener: Callable[[], None] | None) -> None:
         """Call `listener` when the guest announces its departure. It replaces any earlier listener.
 
-        The guest then keeps computing until `close`, or until `leaves_at_s`. Without a listener nobody wants its KV
-        cache, so the announcement ends the negotiation.
+        The guest then keeps computing until `close`, or until `leaves_at_s`. Without a listener, nobody would copy
+        the guest's KV cache, so the announcement ends the negotiation at once.
         """
         with self._leave_lock:
             self._on_leave = listener
@@ -143,10 +143,10 @@ class GuestNegotiation:
             self._fetched_task_number = None
             self._refusal = None
             self.fetched_bytes = 0
-            self._set_awaiting_reply(not is_in_group)  # the sending may block
+            self._set_awaiting_reply(not is_in_group)  # before sending, which may block
             self._channel.send(control.Assign(encode(task)))
         self._set_awaiting_reply(not is_in_group and self._fetched_task_number != task.number)
-        self._progress_at_s = time.monotonic()
+        self._last_progress_at_s = time.monotonic()
 
     def has_fetched(self) -> bool:
         """Return whether the guest has the latest task. Raises TaskRefusedError or StoppedError."""
@@ -157,7 +157,7 @@ class GuestNegotiation:
         if self._fetched_task_number == self._task_number:
             return True
         deadline_s = self._guests.ranks.load_deadline_s
-        if time.monotonic() - self._progress_at_s > deadline_s:
+        if time.monotonic() - self._last_progress_at_s > deadline_s:
             raise control.StoppedError(f"its download has made no progress for {deadline_s:g} s")
         return False
 
@@ -169,13 +169,13 @@ class GuestNegotiation:
             work = on_failure.enter_context(listener.accept(self._tls_context, self.check))
             heartbeats = listener.accept(self._tls_context, self.check)
             on_failure.pop_all()
-        self._has_started = True
+        self._has_started_process = True
         self._set_awaiting_reply(False)
         return work, heartbeats
 
     def _set_awaiting_reply(self, is_waiting: bool) -> None:
-        """Let the link survive an outage only while the guest has a process, and the host awaits no reply from it."""
-        self._guests.host.set_computing(self.guest.key, self._has_started and not is_waiting)
+        """Choose the link's timeout: it outlasts a network outage only if the guest computes and owes no reply."""
+        self._guests.host.set_computing(self.guest.key, self._has_started_process and not is_waiting)
 
     def _listen(self, port: int | None = None) -> closing[tls.RankListener]:
         """Open the group's port. It is closed between its uses, since other guests need it too."""
@@ -197,7 +197,7 @@ class GuestNegotiation:
                     self._note_departure(message)
                 elif isinstance(message, control.Progress) and message.done_bytes != self.fetched_bytes:
                     self.fetched_bytes = message.done_bytes
-                    self._progress_at_s = time.monotonic()
+                    self._last_progress_at_s = time.monotonic()
         except control.StoppedError as error:
             self._stop_reason = str(error)
             self._on_stop(self._stop_reason)

@@ -1,9 +1,8 @@
 """Runs the server's control sessions (*negotiations*) with all machines that offer to compute a part of the target.
 
-It measures the machines, assigns their downloads, and forms the `RankGroup`. `decisions` says when to do which.
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. A *layout* splits the
-target across host and guests, as tensor-parallel ranks or as pipeline stages. Guests are identified by their public
-keys.
+It measures the machines, assigns their downloads, and forms the `RankGroup`. `LayoutPolicy` decides when.
+The *host* is the server, and a *guest* is a paired machine, identified by its public key. A *layout* splits the target
+across host and guests, as tensor-parallel ranks or as pipeline stages.
 """
 
 import logging
@@ -50,18 +49,19 @@ class GuestFailedError(UserError):
 
 
 class GuestNegotiations:
-    """The open negotiations for `engine`'s target. It reports their outcomes to `decisions`.
+    """The open negotiations for `engine`'s target. It reports their outcomes to `policy`.
 
     It is not thread-safe, except for `stop`.
     """
 
     def __init__(
-        self, guests: PairedGuests, engine: ModelEngine, decisions: LayoutPolicy, *, stops_drafting: bool
+        self, guests: PairedGuests, engine: ModelEngine, policy: LayoutPolicy, *, stops_drafting: bool
     ) -> None:
-        self.roster = GuestRoster({})
+        self.roster = GuestRoster(facts={})
+        """The guests' statuses, which /ready and /version show."""
         self._guests = guests
         self._engine = engine
-        self._decisions = decisions
+        self._policy = policy
         self._stops_drafting = stops_drafting
         self._negotiations: dict[bytes, GuestNegotiation] = {}
         self._layout_being_fetched: Layout | None = None
@@ -91,17 +91,17 @@ class GuestNegotiations:
         }
 
     def watch(self) -> None:
-        """Tell `decisions` about each guest that is about to leave, or has ended its negotiation."""
+        """Tell the policy about each guest that is about to leave, or has ended its negotiation."""
         now_s = time.monotonic()
-        for key in list(self._decisions.machines):
+        for key in list(self._policy.machines):
             negotiation = self._negotiations[key]
             if negotiation.leaves_at_s is not None:
-                self._decisions.on_leaving(now_s, key, negotiation.leaves_at_s - now_s)
+                self._policy.on_leaving(now_s, key, negotiation.leaves_at_s - now_s)
             try:
                 negotiation.check()
             except UserError as error:
-                if key in self._decisions.machines:
-                    self._decisions.on_failed(now_s, key, str(error))
+                if key in self._policy.machines:
+                    self._policy.on_failed(now_s, key, str(error))
 
     def list_departure_times_s(self) -> list[float]:
         """Return the monotonic times by which the guests that have announced their departure will be gone."""
@@ -121,16 +121,17 @@ class GuestNegotiations:
         if negotiation:
             negotiation.close(dismissal.reason)
         paired_guest = next((guest for guest in self._guests.host.guests if guest.key == dismissal.key), None)
-        # its stream has then ended as if the link were lost
+        # A withdrawn permission ends the stream just as a lost link does, so the reason has to be corrected.
         if paired_guest and COMPUTE in paired_guest.denied_services:
             remedy = f"`dspark pairings --allow-compute {paired_guest.name}` grants it again"
             dismissal = replace(dismissal, reason=f"its permission was withdrawn: {remedy}")
-        if guest := negotiation.guest if negotiation else paired_guest:
+        guest = negotiation.guest if negotiation else paired_guest
+        if guest:
             self.roster.report_dismissal(guest, dismissal)
 
     # Measuring.
 
-    def measure(self, key: bytes, measure_here: HostProbe) -> None:
+    def measure(self, key: bytes, measure_link_and_host: HostProbe) -> None:
         """Open a negotiation with the guest that has `key`, and report its measured speeds (a `MeasureStep`)."""
         negotiation = None
         try:
@@ -140,10 +141,10 @@ class GuestNegotiations:
             )
             self.roster.report(guest, state="measuring", note=f"{guest.name} offers to compute, and is being measured")
             negotiation.connect()
-            link, host_speed = measure_here(negotiation)
+            link, host_speed = measure_link_and_host(negotiation)
         except Exception as error:
             has_paused_server = negotiation is not None and negotiation.is_connected
-            self._decisions.on_failed(time.monotonic(), key, describe(error), has_paused_server=has_paused_server)
+            self._policy.on_failed(time.monotonic(), key, describe(error), has_paused_server=has_paused_server)
             return
         machine = MeasuredGuest(
             name=guest.name,
@@ -151,11 +152,11 @@ class GuestNegotiations:
             decode_speed=negotiation.offer.weights_per_s / host_speed.weights_per_s,
             prefill_speed=negotiation.offer.products_per_s / host_speed.products_per_s,
             link=link,
-            remembered_parts=self._remembered_part(key).read_share(),
-            was_stage=self._remembered_part(key).was_stage(),
+            remembered_parts=self._open_remembered_part(key).read_share(),
+            was_stage=self._open_remembered_part(key).was_stage(),
             **offers.read_offer(negotiation.offer),
         )
-        self._decisions.on_measured(time.monotonic(), machine)
+        self._policy.on_measured(time.monotonic(), machine)
         self.report(
             machine,
             speed=round(machine.decode_speed, 2),
@@ -195,14 +196,14 @@ class GuestNegotiations:
         """Store each guest's role in an accepted layout, so that later starts choose the same layout."""
         for machine in layout.guests:
             if isinstance(layout, RankLayout):
-                self._remembered_part(machine.key).write_share(layout.guest_parts)
+                self._open_remembered_part(machine.key).write_share(layout.guest_parts)
             else:
-                self._remembered_part(machine.key).write_stage()
+                self._open_remembered_part(machine.key).write_stage()
 
     # Forming a group.
 
     def fetch(self, layout: Layout) -> str | None:
-        """Advance a `FetchStep` without waiting. Return a note on an unfinished download, or None."""
+        """Start or poll the guests' downloads for a `FetchStep`. Return a progress message while any is unfinished."""
         try:
             if layout is not self._layout_being_fetched:
                 self._assign_downloads(layout)
@@ -210,21 +211,21 @@ class GuestNegotiations:
         except GuestFailedError as error:
             self._layout_being_fetched = None
             is_refusal = isinstance(error.__cause__, TaskRefusedError)
-            report_failure = self._decisions.on_refused if is_refusal else self._decisions.on_failed
+            report_failure = self._policy.on_refused if is_refusal else self._policy.on_failed
             report_failure(time.monotonic(), error.key, str(error))
             return None
         if not any(notes):
             self._layout_being_fetched = None
             self._serving_weights.close()
             self._is_serving_weights = False
-            self._decisions.on_fetched()
+            self._policy.on_fetched()
             for machine in layout.guests:
                 if machine.key not in self._list_computing_keys():
                     self.report(machine, state="loading", note=f"{machine.name} waits for running requests to end")
         return next(filter(None, notes), None)
 
     def _list_computing_keys(self) -> list[bytes]:
-        current_layout = self._decisions.layout
+        current_layout = self._policy.layout
         return [machine.key for machine in current_layout.guests] if current_layout else []
 
     def _assign_downloads(self, layout: Layout) -> None:
@@ -302,14 +303,14 @@ class GuestNegotiations:
             "step_deadline_s": self._guests.ranks.step_deadline_s,
         }
 
-    def _remembered_part(self, guest_key: bytes) -> shares.RememberedPart:
+    def _open_remembered_part(self, guest_key: bytes) -> shares.RememberedPart:
         return shares.RememberedPart(guest_key, self._engine.source.name)
 
     @staticmethod
     def _tie_to_group(negotiation: GuestNegotiation, group: RankGroup, rank: int) -> None:
         # While the group loads, its heartbeats would take minutes to notice that the negotiation has ended.
         negotiation.call_on_stop(lambda reason: group.heartbeats.end(reason, rank))
-        # with a listener the guest keeps computing, and `watch` sees its announcement
+        # Any listener keeps a departing guest computing. `watch` then handles the departure.
         negotiation.call_on_leave(lambda: None)
 
 

@@ -1,4 +1,4 @@
-"""Reads what a guest's offer says about its memory and its disk."""
+"""Converts the `Offer` of a paired machine (a *guest*) into the memory and disk limits that the planner uses."""
 
 from typing import TypedDict
 

@@ -1,9 +1,9 @@
 """Finds out at start-up whether the target is too large for this machine, and if so waits for machines to share it.
 
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. A *layout* splits the
-target across host and guests, as tensor-parallel ranks or as pipeline stages.
-The KV cache is planned with the memory of the first guests that suffice. An oversized target is split however slow the
-network is, since there is nothing to fall back to. A *lender* offers a llama.cpp RPC server instead (`borrowing`).
+The *host* is the server, and a *guest* is a paired machine. A *layout* splits the target across them, as
+tensor-parallel ranks or as pipeline stages. A *lender* offers a llama.cpp RPC server instead (see `borrowing`).
+The KV cache is sized for the memory of the first guests that suffice. An oversized target is split however slow the
+network is, since there is nothing to fall back to.
 """
 
 import math
@@ -14,7 +14,7 @@ from dspark.app.console import say
 from dspark.app.options.settings import ComputeMode, JoiningOptions
 from dspark.app.pairing.compute import probes
 from dspark.app.pairing.compute.control import SHARE_PARTS
-from dspark.app.pairing.compute.gathering import StartupGuestSearch, format_join
+from dspark.app.pairing.compute.gathering import StartupGuestSearch, format_join_command
 from dspark.app.pairing.compute.layouts import Layout, LayoutPlanner, RankLayout
 from dspark.app.pairing.compute.model_sizes import ModelSizes, find_obstacles
 from dspark.app.pairing.compute.negotiation import NO_DRAFTING, PairedGuests
@@ -28,7 +28,7 @@ from dspark.startup.stage_caches import CacheSizes
 from dspark.startup.stage_cuts import count_layer_bytes
 
 PATIENCE_S = 120.0
-"""The time for which a server waits for guests although its RAM could hold the target, by swapping other programs."""
+"""How long a server waits for guests if it could also fit the target alone, by pushing other programs into swap."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class FixedSplit:
 
     @property
     def memory(self) -> MemoryAmount:
-        """The memory of a single machine that could hold as much as the layout's machines can."""
+        """The machines' pooled memory, from which the KV cache is sized as if they were a single machine."""
         host_bytes = self.planner.host_bytes
         guest_bytes = sum(machine.usable_bytes for machine in self.layout.guests)
         if isinstance(self.layout, RankLayout):
@@ -54,14 +54,14 @@ class FixedSplit:
         else:
             sizes = self.planner.sizes
             layer_bytes = max(count_layer_bytes(layer, sizes.caches.smallest) for layer in sizes.costs.layers)
-            lost_bytes = len(self.layout.guests) * layer_bytes  # a layer cannot be split between stages
-            pooled_bytes = max(host_bytes + guest_bytes - lost_bytes, sizes.needed_bytes)
-        margin_bytes = min(MARGIN_BYTES, pooled_bytes / 3)  # the memory plan subtracts it again
+            unusable_bytes = len(self.layout.guests) * layer_bytes  # a layer cannot be split between stages
+            pooled_bytes = max(host_bytes + guest_bytes - unusable_bytes, sizes.needed_bytes)
+        margin_bytes = min(MARGIN_BYTES, pooled_bytes / 3)  # sizing the KV cache subtracts this safety margin again
         return MemoryAmount(int(pooled_bytes + margin_bytes))
 
 
-def _bound_caches(footprint: Footprint, request: MemoryRequest) -> CacheSizes:
-    """Return the sizes between which the memory plan will choose the KV cache, once the guests are known."""
+def _find_cache_size_bounds(footprint: Footprint, request: MemoryRequest) -> CacheSizes:
+    """Return the smallest and largest KV cache sizes. The actual size is chosen once the guests are known."""
     sizes = CacheSizes.of(spread.find_smallest_shape(footprint, request))
     longest_tokens = given_or(request.max_context, given_or(request.kv_cache_tokens, footprint.max_context))
     longest_tokens = min(longest_tokens, footprint.max_context)
@@ -79,7 +79,7 @@ def wait_for_guests(
     *,
     has_image_encoder: bool,
 ) -> FixedSplit | None:
-    """Wait for guests with which the target fits, if it needs any. `report_wait` gets the reason meanwhile.
+    """Wait for guests with which the target fits, if it needs any. `report_wait` is told why the server waits.
 
     Return None if the target fits this machine, if no guest can come to compute, or if a lender comes first.
     """
@@ -94,7 +94,7 @@ def wait_for_guests(
     if needed_bytes <= local_bytes:
         return None
 
-    sizes = ModelSizes.of(engine, _bound_caches(footprint, request))
+    sizes = ModelSizes.of(engine, _find_cache_size_bounds(footprint, request))
     host_bytes = count_usable_bytes(memory.free_memory("cpu"))
     if host_bytes < sizes.min_host_bytes and not obstacles.stages:
         reason = (
@@ -108,7 +108,7 @@ def wait_for_guests(
 
     say(
         f"the model needs {needed_bytes / GIB:.1f} GiB, and this machine can give it {local_bytes / GIB:.1f}: waiting "
-        f"for a second machine. There, run:  {format_join(guests.host)} (or --lend, for a GPU)"
+        f"for a second machine. There, run:  {format_join_command(guests.host)} (or --lend, for a GPU)"
     )
     host_speed = probes.measure_speed(engine.options.threads or 1)
     planner = LayoutPlanner(
@@ -119,13 +119,13 @@ def wait_for_guests(
         host_bytes=host_bytes,
         is_starting=True,
     )
-    fits_ram = needed_bytes <= spread.local_capacity_bytes(footprint, memory.free_memory("cpu", total=True))
+    fits_total_ram = needed_bytes <= spread.local_capacity_bytes(footprint, memory.free_memory("cpu", total=True))
     guest_search = StartupGuestSearch(guests, planner, report_wait, invites=joining.invite)
-    layout = guest_search.find_layout(engine, host_speed, PATIENCE_S if fits_ram else math.inf)
+    layout = guest_search.find_layout(engine, host_speed, PATIENCE_S if fits_total_ram else math.inf)
     if layout is None:
         return None
     say(f"the model will be split into {layout}. Whoever computes can read and change the texts")
-    if not isinstance(layout, RankLayout):  # until they compute, they would download a drafter in vain
+    if not isinstance(layout, RankLayout):  # otherwise they would download a drafter that they never use
         for machine in layout.guests:
             guests.host.exclude_from_drafting(machine.key, NO_DRAFTING)
     return FixedSplit(layout, planner, host_speed)

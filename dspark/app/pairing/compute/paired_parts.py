@@ -1,8 +1,8 @@
 """Passes the rank groups that `supervisor` forms with paired machines (*guests*) to the thread that loads the target.
 
-The loading thread is the main thread until there is an engine, and then the engine thread. It decides nothing.
-A *layout* says how a group splits the target: as tensor-parallel ranks or as pipeline stages. A *delivery* is a group
-with its layout. `SplitServer` is the server that reloads its target for each new group, and asks a `PartSource` for it.
+The loading thread is the main thread until there is an engine, and then the engine thread. It runs the `SplitServer`,
+which reloads the target for each new group, and gets that group from a `PartSource`. `PairedParts` is such a source.
+A *layout* says how a group splits the target: as tensor-parallel ranks or as pipeline stages.
 """
 
 import logging
@@ -35,7 +35,7 @@ POLL_INTERVAL_S = 0.2
 
 @dataclass(slots=True)
 class GroupDelivery:
-    """A group on its way to the loading thread. Without a `layout`, the current group only has to end."""
+    """A new group and its layout, for the loading thread. Without a `layout`, the current group only has to end."""
 
     layout: Layout | None
     group: RankGroup | None
@@ -43,7 +43,7 @@ class GroupDelivery:
     failure: Future[str | None] = field(default_factory=Future)
     """Resolves to the reason why the load has failed, or to None once it has succeeded."""
     replacement: Future[None] | None = None
-    """The engine's task that would fetch this delivery, unless a load that is under way does so first."""
+    """The queued request that the engine reload its target. It is cancelled once any load has taken this delivery."""
     _abort_reason: str | None = None
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -55,7 +55,7 @@ class GroupDelivery:
                 self.group.heartbeats.end(reason, rank_at_fault)
 
     def confirm(self) -> None:
-        """Report a successful load. After `abandon` it raises GroupBrokenError, so the engine keeps its prefixes."""
+        """Report a successful load. After `abandon`, raise GroupBrokenError, so the engine keeps its prefix cache."""
         with self._lock:
             self.report(self._abort_reason)
         if self._abort_reason is not None:
@@ -68,13 +68,10 @@ class GroupDelivery:
 
 
 class PairedParts(PartSource):
-    """Supplies a `SplitServer` with groups of guests.
+    """Supplies a `SplitServer` with groups of guests. `unsplit_limits` is None if the target cannot run unsplit."""
 
-    `whole_limits` are the unsplit target's cache limits, if it fits.
-    """
-
-    def __init__(self, roster: GuestRoster, whole_limits: CacheLimits | None, load_deadline_s: float) -> None:
-        self.can_serve_alone = whole_limits is not None
+    def __init__(self, roster: GuestRoster, unsplit_limits: CacheLimits | None, load_deadline_s: float) -> None:
+        self.can_serve_alone = unsplit_limits is not None
         self.max_wait_s = load_deadline_s
         self._roster = roster
         self.access: EngineAccess | None = None
@@ -82,12 +79,12 @@ class PairedParts(PartSource):
         self.shortage: str | None = None
         """Why no group can be formed, or None."""
         self.progress = "its machines are being measured"
-        """What a target that is down waits for, if there is no `shortage`."""
+        """What clients are told while no target is loaded and there is no `shortage`."""
         self.load_count = 0
         """The number of loads that have begun, including reloads of the unsplit target after a lost guest."""
         self.settled_load_count: int | None = None
         """The `load_count` at which the supervisor found no change of layout pending, or None while one may be."""
-        self._unsplit_limits = whole_limits
+        self._unsplit_limits = unsplit_limits
         self._delivery: GroupDelivery | None = None
         self._delivery_condition = threading.Condition()
 
@@ -124,10 +121,11 @@ class PairedParts(PartSource):
                 group.close()
 
     def _await_delivery(self, server: SplitServer) -> GroupDelivery:
+        """Return the next delivery. If none is pending, fall back to the unsplit target if that fits, or else wait."""
         while True:
             with self._delivery_condition:
                 if self._delivery is None and self._unsplit_limits is not None:
-                    return GroupDelivery(None, None, self._unsplit_limits)
+                    return GroupDelivery(layout=None, group=None, limits=self._unsplit_limits)
                 if self._delivery is None:
                     server.report_wait(self.shortage or self.progress, refuses_requests=self.shortage is not None)
                     self._delivery_condition.wait(POLL_INTERVAL_S)
@@ -145,15 +143,19 @@ class PairedParts(PartSource):
 
     @contextmanager
     def watch(self, server: SplitServer, spark: LoadedVerifier) -> Iterator[None]:
+        """Connect the supervisor to the running engine of the verifier `spark` during the block."""
         self._roster.publish_in(spark.group_facts)
-        overlong = spark.engine.core.overlong
-        overlong.max_wait_s = self.max_wait_s
-        overlong.expects_other_target = lambda: self.settled_load_count != self.load_count and not server.is_draining
+        # Requests that are too long for the KV cache wait as long as a change of layout may still enlarge it.
+        overlong_requests = spark.engine.core.overlong
+        overlong_requests.max_wait_s = self.max_wait_s
+        overlong_requests.expects_other_target = lambda: (
+            self.settled_load_count != self.load_count and not server.is_draining
+        )
         self.access = EngineAccess(spark)
         try:
             yield
         finally:
-            overlong.expects_other_target = lambda: False
+            overlong_requests.expects_other_target = lambda: False
             self.access.close()
             self.access = None
 

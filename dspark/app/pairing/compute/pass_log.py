@@ -1,8 +1,7 @@
 """Records the times of a target's forward passes, before and after it is split across paired machines.
 
-`speedups` compares the two logs to find out whether the split pays. *Chat* stands for the decode phase of a request
-that runs alone, including its drafting. The *host* is the server's machine, and a *layout* is one way to split the
-target.
+`speedups` compares the two logs to find out whether the split is faster. A *chat step* is a decode step of a request
+that runs alone, including its drafting.
 """
 
 import time
@@ -13,7 +12,7 @@ from typing import NamedTuple
 from dspark_spark.engine.batch import ForwardBatch
 
 MIN_CHAT_STEPS = 64
-"""The number of decode steps that a chat speedup needs. Fewer would mostly show momentary noise."""
+"""The number of chat steps from which a decode speedup is computed. Fewer would mostly show momentary noise."""
 MIN_PROMPT_TOKENS = 256
 """The size from which a prefill pass counts as a long prompt. Pipeline stages speed shorter prompts up less."""
 _KEPT_DECODE_PASSES = 1024
@@ -26,15 +25,15 @@ class TimedPass(NamedTuple):
     tokens: int
     position: int
     pass_s: float
-    whole_s: float | None = None
-    """The time that all layers would have taken at the speed of the host's pipeline stage, or None without stages."""
+    all_layers_s: float | None = None
+    """The time that all layers would have taken at the speed of this machine's pipeline stage, if there is one."""
 
 
 class ChatStep(NamedTuple):
     """A decode pass of a request that ran alone, with the time and the tokens since its previous pass."""
 
     timed: TimedPass
-    unsplit_s: float
+    between_passes_s: float
     """The time between the two passes, which is mostly drafting."""
     committed_tokens: int
 
@@ -49,7 +48,7 @@ class PassLog:
     """A target's latest passes. The engine thread records them, and any thread may copy the deques.
 
     Passes with several requests are left out, because layouts are compared by single-request latency. `extrapolate_s`
-    returns the `whole_s` of the latest pass.
+    estimates the `all_layers_s` of the latest pass.
     """
 
     def __init__(
@@ -63,8 +62,7 @@ class PassLog:
         self._previous_pass: _PreviousPass | None = None
 
     @property
-    def knows_chats(self) -> bool:
-        """Whether the log has enough decode steps for a chat speedup."""
+    def has_enough_chat_steps(self) -> bool:
         return len(self.chat_steps) >= MIN_CHAT_STEPS
 
     def record_pass(self, batch: ForwardBatch, pass_s: float) -> None:
@@ -84,8 +82,8 @@ class PassLog:
         end_s = self._clock()
         self.decode_passes.append(timed_pass)
         if previous_pass is not None and previous_pass.request_id == sequence.request.request_id:
-            unsplit_s = end_s - pass_s - previous_pass.end_s
-            self.chat_steps.append(ChatStep(timed_pass, unsplit_s, timed_pass.position - previous_pass.position))
+            between_passes_s = end_s - pass_s - previous_pass.end_s
+            self.chat_steps.append(ChatStep(timed_pass, between_passes_s, timed_pass.position - previous_pass.position))
         self._previous_pass = _PreviousPass(sequence.request.request_id, timed_pass.position, end_s)
 
     def record_pause(self) -> None:

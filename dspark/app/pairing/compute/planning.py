@@ -24,34 +24,34 @@ if TYPE_CHECKING:
 _NOMINAL_SPEED = probes.MachineSpeed(weights_per_s=1e10, products_per_s=1e11)
 """A stand-in for the host's speed, until real passes have been timed."""
 _TAP_BYTES = 4
-"""The bytes per value of the hidden states that a drafter reads: bf16 for the request, and for the prefix cache."""
+"""The bytes per value of the hidden states that a drafter reads: two bf16 copies, for request and prefix cache."""
 
 
 def make_planner(
-    verifier: VerifierRunner, start: FixedSplit | None, obstacles: LayoutObstacles, *, is_forced: bool
+    verifier: VerifierRunner, first_split: FixedSplit | None, obstacles: LayoutObstacles, *, is_forced: bool
 ) -> LayoutPlanner:
     """Return the planner of a server's target.
 
-    `start` is the first layout of a target that does not fit this machine, or None if the target fits.
-    With None, the caller replaces the planner's baseline with a fit to real passes.
+    `first_split` is the first layout of a target that does not fit this machine, or None if the target fits.
+    With None, the caller must replace the planner's `baseline` (the unsplit pass times) with measured times.
     """
     model = verifier.model
     caches = model.cache_sizes
-    if start is None:
-        # The planned context must fit every layout. Within that limit, layers are divided by the machines' speeds.
+    if first_split is None:
+        # Every layout must hold one request of the planned context length. Beyond that, only speed matters.
         one_context_shape = CacheShape(model.planned.slots, model.planned.max_context, model.planned.max_context)
         caches = replace(caches, smallest=one_context_shape, preferred=one_context_shape)
     else:
-        offloaded_tokens = int(caches.planned.offload_bytes / max(1, start.planner.sizes.position_bytes))
+        offloaded_tokens = int(caches.planned.offload_bytes / max(1, first_split.planner.sizes.position_bytes))
         preferred_shape = caches.preferred._replace(kv_cache_tokens=caches.planned.kv_cache_tokens + offloaded_tokens)
-        caches = replace(caches, smallest=start.planner.sizes.caches.smallest, preferred=preferred_shape)
+        caches = replace(caches, smallest=first_split.planner.sizes.caches.smallest, preferred=preferred_shape)
     sizes = ModelSizes.of(model.pair.engine, caches)
-    model.pair.engine.source.close()  # the sizes have read a GGUF's large header again
+    model.pair.engine.source.close()  # frees the large GGUF header that `ModelSizes.of` has read again
     drafter_bytes, drafter_position_bytes = _count_drafter_bytes(verifier)
     ends = sizes.costs.ends._replace(position_bytes=drafter_position_bytes)
     sizes = replace(sizes, costs=sizes.costs._replace(ends=ends))
 
-    if start is None:
+    if first_split is None:
         return LayoutPlanner(
             sizes=sizes,
             baseline=estimate_baseline(sizes.work, sizes.costs, _NOMINAL_SPEED),
@@ -60,12 +60,12 @@ def make_planner(
             host_bytes=math.inf if caches.largest == caches.planned else _count_planned_bytes(sizes),
             fits_host=True,
         )
-    # The server must not wait for more guests than it has asked for. So the drafter's smallest KV cache comes from the
-    # safety margin, and so do its weights if the first guests leave no room for them.
-    host_bytes = start.planner.host_bytes + drafter_position_bytes * caches.smallest.kv_cache_tokens
-    planner = replace(start.planner, sizes=sizes, obstacles=obstacles, host_bytes=host_bytes, is_starting=False)
+    # The first guests must still suffice with the drafter. So the drafter's smallest KV cache is taken from the host's
+    # safety margin, and so are the drafter's weights if they do not fit otherwise.
+    host_bytes = first_split.planner.host_bytes + drafter_position_bytes * caches.smallest.kv_cache_tokens
+    planner = replace(first_split.planner, sizes=sizes, obstacles=obstacles, host_bytes=host_bytes, is_starting=False)
     planner_with_drafter = replace(planner, host_bytes=host_bytes - drafter_bytes)
-    return planner_with_drafter if planner_with_drafter.choose(start.layout.guests) else planner
+    return planner_with_drafter if planner_with_drafter.choose(first_split.layout.guests) else planner
 
 
 def _count_drafter_bytes(verifier: VerifierRunner) -> tuple[float, int]:
@@ -80,7 +80,7 @@ def _count_drafter_bytes(verifier: VerifierRunner) -> tuple[float, int]:
         footprint = drafter_config.footprint(process_setup.draft_engine_options(model.requested))
         weight_bytes = footprint.weight_bytes
         position_bytes += int(footprint.position_bytes)
-    # a draft window keeps both within the safety margin
+    # With a draft context window, the per-token memory is bounded, and fits into the safety margin.
     return weight_bytes, 0 if drafter_config.draft_window else position_bytes
 
 

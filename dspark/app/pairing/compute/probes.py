@@ -1,4 +1,4 @@
-"""The measurements from which a server predicts whether splitting its target with a paired machine pays.
+"""The measurements from which a server predicts whether splitting its target with a paired machine is faster.
 
 They cover the network link, each machine's speed, and the passes of a loaded target. The first two need no weights, so
 a machine that is too slow is declined before it downloads anything.
@@ -27,18 +27,18 @@ VERIFIED_TOKENS = 4
 PREFILL_TOKENS = 64
 """The tokens of a timed prefill pass. Requests wait while it runs, so it is short."""
 EXPECTED_DURATION_S = 5.0
-"""The time for which a probe may repeat its work, however small the model is. The watchdog allows ten times as much."""
+"""How long a probe is expected to block the engine, even with a tiny model. The watchdog allows ten times as much."""
 MAX_LINK_PROBE_S = 20.0
 """The timeout of the link probe. Requests wait meanwhile, and a socket's timeout catches only a total stall."""
 
 _PROBE_HEADER = struct.Struct("<II")
-"""The number of bytes that follow, and the number to send back. A request for no bytes ends the measurement."""
+"""The number of bytes that follow, and the number to send back. Asking for 0 bytes back ends the measurement."""
 _MIN_TRANSFER_BYTES = 64 << 10
 _MAX_TRANSFER_BYTES = 4 << 20
 _MIN_TRANSFER_S = 0.1
-_MIN_BALANCED_PASS_S = 0.03
+_MIN_COMPARABLE_DECODE_S = 0.03
 """The shortest decode pass from which the speeds of two ranks are compared."""
-_MIN_BALANCED_PREFILL_S = 0.3
+_MIN_COMPARABLE_PREFILL_S = 0.3
 """The shortest prefill pass from which the speeds of pipeline stages are compared."""
 _MATRIX_WIDTH = 4096
 _MATRIX_COUNT = 16
@@ -88,15 +88,15 @@ def measure_link(connection: socket.socket) -> LinkSpeed:
     """Measure a connection whose other end runs `answer_link_probe`. Raises OSError."""
     deadline_s = time.monotonic() + MAX_LINK_PROBE_S
 
-    def request(sent_bytes: int, received_bytes: int) -> None:
+    def request(*, sent_bytes: int, received_bytes: int) -> None:
         _send(connection, _PROBE_HEADER.pack(sent_bytes, received_bytes) + bytes(sent_bytes), deadline_s)
         _receive(connection, received_bytes, deadline_s)
 
-    round_trips_s = _time_calls(lambda: request(0, 1), max_calls=100, budget_s=0.3)
+    round_trips_s = _time_calls(lambda: request(sent_bytes=0, received_bytes=1), max_calls=100, budget_s=0.3)
     round_trip_s = statistics.median(round_trips_s)
-    upload_bytes_per_s = _measure_rate(lambda size: request(size, 1), round_trip_s)
-    download_bytes_per_s = _measure_rate(lambda size: request(0, size), round_trip_s)
-    request(0, 0)
+    upload_bytes_per_s = _measure_rate(lambda size: request(sent_bytes=size, received_bytes=1), round_trip_s)
+    download_bytes_per_s = _measure_rate(lambda size: request(sent_bytes=0, received_bytes=size), round_trip_s)
+    request(sent_bytes=0, received_bytes=0)
     return LinkSpeed(round_trip_s, min(upload_bytes_per_s, download_bytes_per_s))
 
 
@@ -113,7 +113,7 @@ def answer_link_probe(connection: socket.socket) -> None:
 
 
 def _measure_rate(transfer: Callable[[int], None], round_trip_s: float) -> float:
-    """Return the best rate of transfers that grow until they take long enough, which also opens TCP's window."""
+    """Return the best rate in bytes per second. Transfers first double in size, which also opens TCP's window."""
     transfer_bytes = _MIN_TRANSFER_BYTES
     while True:
         started_s = time.perf_counter()
@@ -152,7 +152,8 @@ def _receive(connection: socket.socket, size: int, deadline_s: float = math.inf)
 def measure_speed(threads: int) -> MachineSpeed:
     """Measure this machine. Only the fastest of many short matrix products count, since noise only slows them."""
     durations_s = _time_calls(_prepare_reference_product(threads), max_calls=4000, budget_s=1.0)
-    weights_per_s = _MATRIX_WIDTH**2 / statistics.quantiles(durations_s, n=20, method="inclusive")[0]
+    fifth_percentile_s = statistics.quantiles(durations_s, n=20, method="inclusive")[0]
+    weights_per_s = _MATRIX_WIDTH**2 / fifth_percentile_s
     return MachineSpeed(weights_per_s, measure_products_per_s(threads))
 
 
@@ -178,7 +179,7 @@ def time_passes(target: Target, decode_tokens: int, threads: int) -> ProbedPassT
         reference_s.append(statistics.mean(_time_calls(multiply, max_calls=100, budget_s=decode_s[-1] / 4)))
 
     _time_calls(sample_decode_pass, max_calls=32, budget_s=3.0)
-    # The minimum would flatter a split, because it is the rare pass in which neither machine is held up.
+    # The minimum would overrate a split, because it is the rare pass in which neither machine is delayed.
     return ProbedPassTimes(statistics.median_low(decode_s), min(prefill_s), statistics.median(reference_s))
 
 
@@ -221,7 +222,7 @@ def measure_imbalance(target: GroupTarget, decode_tokens: int) -> float | None:
     """
     cache = target.new_cache(1, decode_tokens)
     segments = [Segment(0, 0, list(range(decode_tokens)))]
-    if min(_time_calls(lambda: target.forward(cache, segments), max_calls=4, budget_s=0.1)) < _MIN_BALANCED_PASS_S:
+    if min(_time_calls(lambda: target.forward(cache, segments), max_calls=4, budget_s=0.1)) < _MIN_COMPARABLE_DECODE_S:
         return None
     earlier_waits_s = target.gather_exchange_times()
     total_s = sum(_time_calls(lambda: target.forward(cache, segments), max_calls=32, budget_s=3.0))
@@ -241,7 +242,7 @@ def measure_stage_speeds(target: PipelineTarget) -> list[float] | None:
         run_pass(PREFILL_TOKENS, is_decode=False)
         layer_times_s.append([stage.layer_s for stage in target.stages])
 
-    if min(_time_calls(sample_pass, max_calls=8, budget_s=4.0)) < _MIN_BALANCED_PREFILL_S:
+    if min(_time_calls(sample_pass, max_calls=8, budget_s=4.0)) < _MIN_COMPARABLE_PREFILL_S:
         return None
     # The median leaves out a pass during which a machine has slept.
     *guests_s, host_s = [statistics.median_low(times_s) for times_s in zip(*layer_times_s, strict=True)]
@@ -251,7 +252,7 @@ def measure_stage_speeds(target: PipelineTarget) -> list[float] | None:
 def _time_calls(call: Callable[[], object], *, max_calls: int, budget_s: float) -> list[float]:
     """Repeat `call` until either limit is reached, and return each duration in seconds.
 
-    There are at least two calls, since the first pays for page faults and for TCP's slow start.
+    There are at least two calls, since the first is slowed by page faults and by TCP's slow start.
     """
     durations_s: list[float] = []
     while len(durations_s) < 2 or (len(durations_s) < max_calls and sum(durations_s) < budget_s):

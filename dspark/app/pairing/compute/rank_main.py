@@ -2,8 +2,8 @@
 
 The *guest* is this machine, which runs `dspark join --compute`. The *host* is the server, and rank 0 of their group.
 
-It reads its `RankJob` from standard input, and exits when that pipe closes. Its last line of output says why it has
-ended. Once it is in the group, it exits as soon as the group ends, with the status of a GroupBrokenError.
+The process reads its `RankJob` from standard input, and exits when that pipe closes. Its last line of output says
+why it has ended. It also exits as soon as its group ends, with the exit status of a GroupBrokenError.
 """
 
 import os
@@ -39,18 +39,19 @@ class RankJob:
 
 
 def main() -> None:
-    # systemd sends SIGTERM to all processes of a unit, but this process must last until the host has taken its caches.
+    # systemd sends SIGTERM to all processes of a unit, but this process must last until the host has its KV cache.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     job = msgspec.json.decode(sys.stdin.buffer.readline(), type=RankJob)
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     try:
         with system.prevent_idle_sleep("it computes a part of a model for another machine"):
-            _follow_host(job)
+            _compute_for_host(job)
     except UserError as error:
         sys.exit(" ".join(str(error).split()))
 
 
-def _follow_host(job: RankJob) -> None:
+def _compute_for_host(job: RankJob) -> None:
+    """Open the target, and run the forward passes that the host asks for until the group ends."""
     settings = job.settings
     options = ModelOptions(
         target=job.target,
@@ -65,32 +66,33 @@ def _follow_host(job: RankJob) -> None:
     process_setup.prepare(options)
     engine = model_setup.open_engine(options)
     if isinstance(settings, RankSettings):
-        _follow_as_rank(job, settings, engine)
+        _run_rank(job, settings, engine)
     else:
-        _follow_as_stage(job, settings, engine)
+        _run_stage(job, settings, engine)
 
 
-def _follow_as_rank(job: RankJob, settings: RankSettings, engine: ModelEngine) -> None:
+def _run_rank(job: RankJob, settings: RankSettings, engine: ModelEngine) -> None:
     from dspark_spark.ranks import group_target
 
     cache_bytes = _count_spare_bytes(job, engine.weight_bytes() * settings.guest_parts / SHARE_PARTS)
-    group = settings.create_group(1, job.dialer.connect(), job.dialer.connect())
-    with _exiting_with(group):
+    group = settings.create_group(rank=1, work=job.dialer.connect(), heartbeats=job.dialer.connect())
+    with _exiting_when_group_ends(group):
         group_target.follow(group, engine.source.config, settings.sampler, engine.load, max_bytes=cache_bytes)
 
 
-def _follow_as_stage(job: RankJob, settings: StageSettings, unsplit_engine: ModelEngine) -> None:
+def _run_stage(job: RankJob, settings: StageSettings, unsplit_engine: ModelEngine) -> None:
     from dspark.models.engines.packed.engine import PackedEngine
     from dspark_spark.stages import follower
 
-    # The longest image span sizes the ring buffers of sliding windows, and must be the host's.
+    # The most tokens of an image tile determine the size of sliding-window KV caches, which must equal the host's.
     engine = PackedEngine(
         unsplit_engine.source, replace(unsplit_engine.options, image_span_tokens=settings.image_span_tokens)
     )
     layer_costs = engine.list_costs().layers[settings.first_layer : settings.end_layer]
     cache_bytes = _count_spare_bytes(job, sum(layer.weight_bytes for layer in layer_costs))
-    group = settings.create_group(settings.rank, [(job.dialer.connect(), job.dialer.connect())])
-    with _exiting_with(group):
+    work_and_heartbeats = (job.dialer.connect(), job.dialer.connect())
+    group = settings.create_group(settings.rank, [work_and_heartbeats])
+    with _exiting_when_group_ends(group):
         follower.follow(group, engine, max_bytes=cache_bytes, fetched_layers=settings.layers)
 
 
@@ -102,7 +104,7 @@ def _count_spare_bytes(job: RankJob, weight_bytes: float) -> float:
 
 
 @contextmanager
-def _exiting_with(group: RankGroup) -> Iterator[None]:
+def _exiting_when_group_ends(group: RankGroup) -> Iterator[None]:
     """Exit when the group ends, even in the middle of a load, since the next group's process needs the memory."""
 
     def exit_at_once(_reason: str) -> None:
@@ -114,7 +116,7 @@ def _exiting_with(group: RankGroup) -> Iterator[None]:
 
 
 def _exit_with_parent() -> None:
-    os.read(sys.stdin.fileno(), 1)
+    os.read(sys.stdin.fileno(), 1)  # returns when the parent closes the pipe or dies
     os._exit(0)
 
 

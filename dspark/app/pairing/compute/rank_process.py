@@ -3,7 +3,7 @@
 Each process belongs to one *group* of tensor-parallel ranks or pipeline stages, which the server (the *host*) leads.
 
 A rank is a child process, so that its memory is returned when its group ends, and so that it does not share the GIL
-with the link. Like a drafter's worker, it cannot reach the hub, and never runs the target's chat template.
+with the network I/O. Like a drafter's worker, it cannot reach Hugging Face, and never runs the target's chat template.
 """
 
 import logging
@@ -37,8 +37,9 @@ class RankProcesses:
     def start(self, job: rank_main.RankJob) -> None:
         """Start a process. Raises OSError."""
         ended_processes = [process for process in self._processes if process.has_ended]
-        # The host gives up a group that has not loaded, so of several that still run, only the oldest can be computing.
-        abandoned_processes = [process for process in self._processes if process not in ended_processes][1:]
+        running_processes = [process for process in self._processes if process not in ended_processes]
+        # Only the oldest running process can be computing. Later ones belong to groups that never finished loading.
+        abandoned_processes = running_processes[1:]
         for process in ended_processes + abandoned_processes:
             self._processes.remove(process)
             process.close()
@@ -66,7 +67,7 @@ class _RankProcess:
             )
             stack.callback(child.kill)
             assert child.stdin is not None
-            child.stdin.write(msgspec.json.encode(job) + b"\n")  # other users could read the key from a command line
+            child.stdin.write(msgspec.json.encode(job) + b"\n")  # a command line would expose the job's TLS key
             child.stdin.flush()
             self._stack = stack.pop_all()
 
@@ -82,9 +83,9 @@ class _RankProcess:
         lines = self._output.read().decode(errors="replace").splitlines()
         for line in lines:
             logger.debug("the rank said: %s", line)
-        raise UserError(
-            lines[-1] if lines and self._child.returncode > 0 else f"the rank has ended with status {status}"
-        )
+        if lines and self._child.returncode > 0:  # a negative code means a signal, which leaves no message
+            raise UserError(lines[-1])
+        raise UserError(f"the rank has ended with status {status}")
 
     def close(self) -> None:
         self._stack.close()

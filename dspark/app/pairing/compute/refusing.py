@@ -1,4 +1,4 @@
-"""Refuses offers to compute on a server that cannot split its target, so that both machines can say why."""
+"""Refuses paired machines (*guests*) that offer to compute if the server cannot split its target, and says why."""
 
 import threading
 from collections.abc import Iterator

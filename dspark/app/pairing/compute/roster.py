@@ -1,4 +1,4 @@
-"""Keeps and publishes the status of each guest that offers to compute."""
+"""Keeps and publishes the status of each paired machine (*guest*) that offers to compute a part of the target."""
 
 import logging
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ logger = logging.getLogger(__name__)
 
 
 class GuestRoster:
-    """The guests' statuses, published in `facts` for /ready and /version. Only a single thread may change them."""
+    """The guests' statuses, copied into the dict `facts` that /ready and /version show. It is not thread-safe."""
 
     def __init__(self, facts: dict[str, object]) -> None:
         self._facts = facts
@@ -36,7 +36,7 @@ class GuestRoster:
 
     def report(self, guest: GuestState, **changes: Any) -> None:
         """Change some fields of a guest's status."""
-        previous = self._statuses.get(guest.key) or ComputeStatus(guest.name, "measuring", "")
+        previous = self._statuses.get(guest.key) or ComputeStatus(guest.name, state="measuring", note="")
         self._statuses[guest.key] = replace(previous, **changes)
         self._publish()
 
@@ -44,8 +44,10 @@ class GuestRoster:
         """Say why a guest does not compute, in its status and in the log."""
         note = f"{guest.name} does not compute, because {dismissal.reason}"
         self.report(guest, state=dismissal.state, note=note, **dict.fromkeys(LAYOUT_FIELDS))
-        level = logging.WARNING if dismissal.is_news and dismissal.state != "standby" else logging.INFO
-        if dismissal.state == "declined" and not dismissal.is_news:
+        level = logging.INFO
+        if dismissal.is_news and dismissal.state != "standby":
+            level = logging.WARNING
+        elif dismissal.state == "declined":  # a repeated refusal
             level = logging.DEBUG
         logger.log(level, "%s", note, extra=logs.event(f"compute_{dismissal.state}", guest=guest.name))
 

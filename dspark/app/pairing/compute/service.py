@@ -2,7 +2,7 @@
 
 The server is the *host*, and this machine its *guest*. In a *negotiation*, whose messages are in `control`, the service
 answers the host's speed probes, downloads weights, and starts the process of a rank or pipeline stage.
-Before it leaves, it lets the host take over its KV cache, so that cached prefixes survive.
+Before this machine leaves, it lets the host copy its KV cache, so that cached prefixes survive.
 """
 
 import math
@@ -41,9 +41,10 @@ _MAX_NEGOTIATIONS = 2
 
 
 class ComputeService:
-    """Answers the host's negotiations, in sequence. `get_host` returns the current link.
+    """Answers the host's negotiations, one at a time. Raises UserError if this machine cannot be a rank.
 
-    It offers at most `memory_gib` of the free memory. Raises UserError if this machine cannot be a rank.
+    It offers at most `memory_gib` of the free memory. `cache` stores the downloaded weights, and `open_stream` fetches
+    them. `get_host` returns the connected host, if any.
     """
 
     def __init__(
@@ -67,11 +68,11 @@ class ComputeService:
         self._is_closed = False
         self._departing_channels: list[control.ControlChannel] = []
         self.is_rank_running = False
-        """Whether the current negotiation has started a process for a rank or a pipeline stage."""
+        """Whether the current negotiation has started a rank or stage. It stays true after that process has ended."""
 
     @property
     def is_computing(self) -> bool:
-        """Whether a process holds a part of the model. `is_rank_running` also stays true between two processes."""
+        """Whether a process holds a part of the model at this moment."""
         return self._processes.is_computing
 
     @property
@@ -80,7 +81,7 @@ class ComputeService:
         return any(thread.is_alive() for thread in self._negotiations)
 
     def connect(self, request: Open) -> socket.socket:
-        """Start a negotiation, and return the link's end of its stream. Raises OSError to refuse it."""
+        """Start a negotiation, and return the socket to tunnel to the host. Raises OSError to refuse it."""
         if self._is_closed:
             raise OSError(control.GUEST_STOPPED)
         open_negotiations = {thread: channel for thread, channel in self._negotiations.items() if thread.is_alive()}
@@ -143,7 +144,7 @@ class ComputeService:
         offer = self._make_offer(identity)
         channel.send(offer)
         system.trim_heap()
-        while (host := self._get_host()) is None:  # the main thread may not have heard of the link yet
+        while (host := self._get_host()) is None:  # the main thread may not have processed the new link yet
             channel.check(POLL_INTERVAL_S)
         # The host names only a port, so it cannot make this machine connect to a third machine.
         dialer = tls.RankDialer(host.address.host, invite.port, identity, invite.certificate)
@@ -220,7 +221,7 @@ class _Downloads:
             raise UserError("the server has named no model")
         if self._latest_task is not None and self._latest_task is not self._task_in_use:
             self._latest_task.lock.close()
-        # a second lock would get a separate folder
+        # Reuse the running process's folder. Locking the same task again would create a second folder.
         if self._task_in_use is not None and self._task_in_use.task == task:
             self._latest_task = self._task_in_use
             channel.send(control.Fetched(task.number))

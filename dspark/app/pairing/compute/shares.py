@@ -3,11 +3,9 @@
 The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`.
 A share is counted in *parts*, of which the model has `SHARE_PARTS`. `guest_speed` is relative to the host's speed.
 
-The shares decide the order of sums, and so the last bits of the logits. They are remembered, so that the noise of a
-measurement cannot change a greedy text between starts.
-
-The server remembers the share for each machine and model, in `shares/` beside its pairings. It keeps that share while
-it fits and the machines' speeds stay about the same.
+The shares decide the order of floating-point sums, and so the last bits of the logits. Measurement noise must not
+change a greedy text between starts. So the server stores the share for each machine and model, in `shares/` beside its
+pairings, and keeps that share while it fits and the machines' speeds stay about the same.
 """
 
 import hashlib
@@ -25,7 +23,7 @@ from dspark.startup.memory_use import GIB
 _MAX_DRIFT_PARTS = 1.5
 """How far a new measurement may differ from the remembered share before it replaces that share."""
 _NEARLY_EQUAL_PARTS = 0.75
-"""The tolerance for equal shares. Speeds within a fifth may differ only by noise, and KV heads divide evenly."""
+"""Within this distance of a half, the model is halved: speeds within 20 % may be noise, and KV heads divide evenly."""
 
 
 def find_fitting_parts(model_bytes: float, host_bytes: float, guest_bytes: float) -> range:
@@ -47,14 +45,14 @@ def choose_parts(guest_speed: float, fitting_parts: range, remembered_parts: int
 
     `fitting_parts` are the shares that the memory allows. `remembered_parts` is kept if it is close to the best share.
     """
-    ideal_parts = min(max(_balance_parts(guest_speed), fitting_parts[0]), fitting_parts[-1])
+    ideal_parts = min(max(_count_balanced_parts(guest_speed), fitting_parts[0]), fitting_parts[-1])
     for preferred_parts, tolerance in ((remembered_parts, _MAX_DRIFT_PARTS), (SHARE_PARTS // 2, _NEARLY_EQUAL_PARTS)):
         if preferred_parts and preferred_parts in fitting_parts and abs(preferred_parts - ideal_parts) <= tolerance:
             return preferred_parts
     return round(ideal_parts)
 
 
-def _balance_parts(guest_speed: float) -> float:
+def _count_balanced_parts(guest_speed: float) -> float:
     return SHARE_PARTS * guest_speed / (1 + guest_speed)
 
 
@@ -91,5 +89,5 @@ class RememberedPart:
 
     def _write(self, file: Path, content: bytes) -> None:
         with suppress(OSError):
-            file.parent.mkdir(exist_ok=True)  # not its parent, since an empty pairing folder would revoke all pairings
+            file.parent.mkdir(exist_ok=True)  # never the pairing folder: an empty one would revoke all pairings
             shared_files.put_bytes(file, content)

@@ -6,11 +6,11 @@ Layouts are compared by the time of a *turn*: prefill of a long prompt plus deco
 or a chat about a document. *Chat* stands for the decode phase alone, with drafting and sampling.
 
 A server that has split its target cannot also time it unsplit. So it fits a `HostBaseline` to its passes from before
-the split, and asks what each later pass would have taken. The time between two passes is the same in both cases.
+the split, and predicts from it how long each later pass would have taken unsplit.
 
-At first the speedup comes from the prediction and a short trial. If the server decoded nothing before the split, trial
-passes make the baseline. If it prefilled no long prompt, pipeline stages are compared with the speed of the host's
-stage. Later the speedup comes from the latest 1,024 decode steps and 32 passes of long prompts.
+At first the speedup comes from the prediction and from a *trial*, which times a few passes with made-up tokens. Later
+it comes from the latest 1,024 decode steps and 32 prefill passes of long prompts. If the server decoded nothing before
+the split, a trial gives the baseline. If it prefilled no long prompt, the host's pipeline stage is extrapolated.
 
 Other load on the server before the split can distort the speedup, and so can a later change of the host's speed. Only
 requests that ran alone count. What a guest could have added by drafting is left out.
@@ -36,8 +36,8 @@ MIN_CHAT_SPEEDUP = 0.9
 """The lowest chat speedup that a layout may have."""
 _USUAL_TOKENS_PER_STEP = 2.5
 _USUAL_DRAFTING_SHARE = 0.25
-"""Drafting time divided by target pass time. It and the tokens per step assume a draft model, until a chat has run."""
 _USUAL_SAMPLING_SHARE = 0.03
+"""Assumed until a chat has run: the acceptance length, and the time of drafting or sampling relative to a pass."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class LayoutSpeedup:
         )
 
 
-NO_SPEEDUP = LayoutSpeedup(1, 1, 1, 1)
+NO_SPEEDUP = LayoutSpeedup(decode=1, prefill=1, chat=1, turn=1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,15 +93,15 @@ class HostBaseline:
 
     work: PassWork
     token_s: float
-    """The seconds per unit of `work`."""
-    knows_prompts: bool
+    """The seconds per unit of `work`, which is one prefilled token without context."""
+    has_real_prompts: bool
     """Whether `token_s` comes from real prompts, and not only from a short trial."""
     decode_s_by_tokens: Mapping[int, float]
     """The seconds of a decode pass without attention, by its number of tokens."""
     step_tokens: float
     """The tokens in a typical decode pass: the last committed token and the draft tokens."""
     committed_tokens_per_step: float
-    unsplit_s: float
+    between_passes_s: float
     """The time between two decode passes, which splitting does not shorten."""
 
     @classmethod
@@ -110,37 +110,37 @@ class HostBaseline:
         prefill_passes = log.prefill_passes.copy()
         total_work = sum(work.count_prefill(timed.tokens, timed.position) for timed in prefill_passes)
         token_s = sum(timed.pass_s for timed in prefill_passes) / total_work
-        times_s: dict[int, list[float]] = defaultdict(list)
+        decode_times_s: dict[int, list[float]] = defaultdict(list)
         for timed in log.decode_passes.copy():
             attention_s = token_s * work.count_attention(timed.tokens, timed.position)
-            times_s[timed.tokens].append(max(timed.pass_s - attention_s, timed.pass_s / 2))
+            decode_times_s[timed.tokens].append(max(timed.pass_s - attention_s, timed.pass_s / 2))
         baseline = cls(
             work=work,
             token_s=token_s,
-            knows_prompts=any(timed.tokens >= MIN_PROMPT_TOKENS for timed in prefill_passes),
-            decode_s_by_tokens={tokens: statistics.median(times_s[tokens]) for tokens in sorted(times_s)},
+            has_real_prompts=any(timed.tokens >= MIN_PROMPT_TOKENS for timed in prefill_passes),
+            decode_s_by_tokens={tokens: statistics.median(decode_times_s[tokens]) for tokens in sorted(decode_times_s)},
             step_tokens=VERIFIED_TOKENS if has_drafter else 1,
             committed_tokens_per_step=_USUAL_TOKENS_PER_STEP if has_drafter else 1,
-            unsplit_s=0.0,
+            between_passes_s=0.0,
         )
-        unsplit_share = _USUAL_DRAFTING_SHARE if has_drafter else _USUAL_SAMPLING_SHARE
-        return replace(baseline, unsplit_s=unsplit_share * baseline.usual_decode_s).with_chats_of(log)
+        between_passes_share = _USUAL_DRAFTING_SHARE if has_drafter else _USUAL_SAMPLING_SHARE
+        return replace(baseline, between_passes_s=between_passes_share * baseline.usual_decode_s).with_mean_step_of(log)
 
     @property
     def usual_decode_s(self) -> float:
         """The time of a typical decode pass without context."""
         return self.predict_decode_s(self.step_tokens, position=0)
 
-    def with_chats_of(self, log: PassLog) -> HostBaseline:
+    def with_mean_step_of(self, log: PassLog) -> HostBaseline:
         """Return a copy with the log's mean decode step as the typical step, if the log has enough steps."""
-        if not log.knows_chats:
+        if not log.has_enough_chat_steps:
             return self
         steps = log.chat_steps.copy()
         return replace(
             self,
             step_tokens=statistics.fmean(step.timed.tokens for step in steps),
             committed_tokens_per_step=max(1.0, statistics.fmean(step.committed_tokens for step in steps)),
-            unsplit_s=statistics.fmean(step.unsplit_s for step in steps),
+            between_passes_s=statistics.fmean(step.between_passes_s for step in steps),
         )
 
     def predict_decode_s(self, tokens: float, position: int) -> float:
@@ -159,8 +159,8 @@ class HostBaseline:
     ) -> LayoutSpeedup:
         """Combine pass speedups into chat and turn speedups. Give `chat_speedup` if it has been measured."""
         pass_s = self.predict_decode_s(self.step_tokens, TURN_PROMPT_TOKENS)
-        step_s = pass_s + self.unsplit_s
-        chat_speedup = chat_speedup or step_s / (pass_s / decode_speedup + self.unsplit_s)
+        step_s = pass_s + self.between_passes_s
+        chat_speedup = chat_speedup or step_s / (pass_s / decode_speedup + self.between_passes_s)
         prompt_s = self.predict_prefill_s(TURN_PROMPT_TOKENS)
         answer_s = step_s * TURN_ANSWER_TOKENS / self.committed_tokens_per_step
         turn_speedup = (prompt_s + answer_s) / (prompt_s / prefill_speedup + answer_s / chat_speedup)
@@ -177,21 +177,21 @@ class HostBaseline:
         if prefill_passes := split_log.prefill_passes.copy():
             host_alone_s = sum(map(self._estimate_prefill_s, prefill_passes))
             prefill_speedup = host_alone_s / sum(timed.pass_s for timed in prefill_passes)
-        if not split_log.knows_chats:
+        if not split_log.has_enough_chat_steps:
             return self.combine_speedups(expected.decode, prefill_speedup)
 
         steps = split_log.chat_steps.copy()
         split_s = sum(step.timed.pass_s for step in steps)
         host_alone_s = min(sum(self._predict_decode_pass_s(step.timed) for step in steps), max_decode_speedup * split_s)
-        between_passes_s = sum(step.unsplit_s for step in steps)
+        between_passes_s = sum(step.between_passes_s for step in steps)
         chat_speedup = (host_alone_s + between_passes_s) / (split_s + between_passes_s)
-        return self.with_chats_of(split_log).combine_speedups(host_alone_s / split_s, prefill_speedup, chat_speedup)
+        return self.with_mean_step_of(split_log).combine_speedups(host_alone_s / split_s, prefill_speedup, chat_speedup)
 
     def _estimate_prefill_s(self, timed: TimedPass) -> float:
         """Return the unsplit time of a prefill pass. Extrapolating from the host's stage beats a short trial."""
-        if timed.whole_s is None or self.knows_prompts:
+        if timed.all_layers_s is None or self.has_real_prompts:
             return self.predict_prefill_s(timed.tokens, timed.position)
-        return timed.whole_s
+        return timed.all_layers_s
 
     def _predict_decode_pass_s(self, timed: TimedPass) -> float:
         return self.predict_decode_s(timed.tokens, timed.position)

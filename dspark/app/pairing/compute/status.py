@@ -10,7 +10,7 @@ LAYOUT_FIELDS = ("share", "layers", "decode_gain", "prefill_gain", "chat_gain", 
 
 @dataclass(frozen=True, slots=True)
 class ComputeStatus:
-    """The state of a guest. A figure is None until it is known."""
+    """The state of a paired machine (the *guest*) of this server (the *host*). A figure is None until it is known."""
 
     name: str
     state: Literal["measuring", "fetching", "loading", "computing", "standby", "declined", "lost"]
@@ -33,4 +33,4 @@ class ComputeStatus:
     layers: tuple[int, int] | None = None
     """The first and the last layer of a guest that is a pipeline stage."""
     exchange_seconds: list[float] | None = None
-    """The time that the host and the guest have each spent in exchanges, waiting for the link or for each other."""
+    """The time that the host and the guest have each spent exchanging activations, including waits for each other."""

@@ -2,9 +2,8 @@
 
 `LayoutPolicy.decide` returns a step, and the `supervisor` executes it. Each docstring names the policy's methods to
 which the outcome must be reported.
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. A *layout* splits the
-target across host and guests, as tensor-parallel ranks or as pipeline stages.
-A *negotiation* is the control session with a guest, whose public key is its `key`.
+The *host* is the server, and a *guest* is a paired machine, whose public key is its `key`. A *negotiation* is the
+control session with a guest. A *layout* splits the target across them, as tensor-parallel ranks or as pipeline stages.
 """
 
 from dataclasses import dataclass
@@ -15,7 +14,7 @@ from dspark.app.pairing.compute.layouts import Layout
 
 @dataclass(frozen=True, slots=True)
 class WaitStep:
-    """Do nothing for a moment. `shortage` says why the target is down, if the guests cannot hold it."""
+    """Do nothing for a moment. `shortage` says why no target is loaded, if the machines cannot hold it."""
 
     shortage: str | None = None
 
@@ -50,10 +49,10 @@ class FetchStep:
 
 @dataclass(frozen=True, slots=True)
 class LoadStep:
-    """Hand the cached prefixes over, end the current group, and load the target in `layout`.
+    """Copy the guests' cached prefixes to the host, end the current rank group, and load the target in `layout`.
 
-    Without a layout, the host loads the target unsplit if it fits, and otherwise leaves it down. Report `on_loaded` or
-    `on_load_failed`. If the current target is still there, report `on_failed`, `on_leaving` or `on_host_failed`.
+    Without a layout, the host loads the target unsplit if it fits, and otherwise unloads it. Report `on_loaded` or
+    `on_load_failed`. If the step fails before unloading, report `on_failed`, `on_leaving` or `on_host_failed`.
     """
 
     layout: Layout | None
@@ -75,7 +74,7 @@ class TimePassesStep:
 
 @dataclass(frozen=True, slots=True)
 class AnnounceStep:
-    """Say that the guests compute in this layout, which has passed its trials. Nothing is reported."""
+    """Say that the guests compute in this layout, which has been found fast enough. Nothing is reported."""
 
     layout: Layout
 

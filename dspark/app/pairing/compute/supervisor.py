@@ -11,10 +11,10 @@ Invariants:
 - Whatever ends a group, running requests continue from their committed tokens: on the unsplit target if that fits the
   host, and otherwise on the next group.
 - A request that the current target's KV pool cannot hold waits until no change of layout is pending.
-- No download and no new group begins while a guest of the current group misses heartbeats, since that would
-  cost its caches.
-- Requests do not wait for the load of a layout with a guest that has announced its departure, or is known to be frozen.
-- A server that drains changes nothing more, so its group lasts even if the guests were told to stop too.
+- No download and no new group begins while a guest of the current group misses heartbeats, since that guest's cached
+  prefixes would be lost.
+- A load is aborted if one of its guests announces its departure, or is known to be frozen, so requests do not wait.
+- A draining server changes its layout no more, so its group lasts even if the guests were told to stop too.
 """
 
 import logging
@@ -52,7 +52,7 @@ logger = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 0.2
 _HAND_OVER_MARGIN_S = 2.0
-"""The part of a departing guest's remaining time that a hand-over leaves unused, as a safety margin."""
+"""Copying a departing guest's cached prefixes to the host (a *hand-over*) ends this long before the guest leaves."""
 
 
 class ComputeSupervisor:
@@ -72,16 +72,16 @@ class ComputeSupervisor:
     ) -> None:
         self._verifier = verifier
         self._obstacles = obstacles
-        self._start = start
+        self._first_split = start
         self._is_forced = is_forced
-        self._decisions = LayoutPolicy(self._make_planner, is_forced=is_forced, fits_alone=start is None)
-        # The memory of an oversized target's guests was planned for their parts alone.
+        self._policy = LayoutPolicy(self._make_planner, is_forced=is_forced, fits_alone=start is None)
+        # Guests do not draft if the host does, or if the target is so large that it needs all their memory.
         stops_drafting = verifier.drafts_locally or start is not None
         self._negotiations = GuestNegotiations(
-            guests, verifier.model.pair.engine, self._decisions, stops_drafting=stops_drafting
+            guests, verifier.model.pair.engine, self._policy, stops_drafting=stops_drafting
         )
-        whole_limits = None if start else verifier.model.planned
-        self._parts = PairedParts(self._negotiations.roster, whole_limits, guests.ranks.load_deadline_s)
+        unsplit_limits = None if start else verifier.model.planned
+        self._group_source = PairedParts(self._negotiations.roster, unsplit_limits, guests.ranks.load_deadline_s)
         self._layout_and_group: tuple[Layout, RankGroup] | None = None
         self._stop = threading.Event()
 
@@ -90,7 +90,7 @@ class ComputeSupervisor:
 
         `on_taking_port` is passed on to the `SplitServer`.
         """
-        self._server = SplitServer(self._parts, self._verifier, endpoint, on_taking_port)
+        self._server = SplitServer(self._group_source, self._verifier, endpoint, on_taking_port)
         thread = threading.Thread(target=self._supervise, name="compute", daemon=True)
         thread.start()
         try:
@@ -101,14 +101,14 @@ class ComputeSupervisor:
             thread.join(timeout=2.0)  # it may be hashing a large file
 
     def _supervise(self) -> None:
-        while self._start is None and self._parts.access is None and not self._stop.wait(POLL_INTERVAL_S):
+        while self._first_split is None and self._group_source.access is None and not self._stop.wait(POLL_INTERVAL_S):
             pass  # a target that fits is served alone first
         while not (self._stop.is_set() or self._server.is_draining):
             try:
                 is_waiting = self._take_step()
             except Exception as error:  # the model's files may be gone, for example
                 if not (self._stop.is_set() or self._report_lost_group()):
-                    self._decisions.on_host_failed(time.monotonic(), describe(error))
+                    self._policy.on_host_failed(time.monotonic(), describe(error))
                 is_waiting = True
             if is_waiting:
                 self._stop.wait(POLL_INTERVAL_S)
@@ -118,15 +118,16 @@ class ComputeSupervisor:
     def _take_step(self) -> bool:
         """Execute the next step, and return whether there is nothing more to do for the moment."""
         negotiations = self._negotiations
-        load_count = self._parts.load_count  # read first, so that a loss that has caused a load is not overlooked below
+        # Read this first. If a lost group causes a reload during this step, the new target must not count as settled.
+        load_count = self._group_source.load_count
         self._report_lost_group()
         negotiations.watch()
         self._end_abandoned_group()
-        access = self._parts.access
+        access = self._group_source.access
         request_ids = access.list_requests() if access else ()
-        step = self._decisions.decide(time.monotonic(), negotiations.list_offers(), request_ids)
-        is_settled = isinstance(step, steps.WaitStep) and self._decisions.is_settled
-        self._parts.settled_load_count = load_count if is_settled else None
+        step = self._policy.decide(time.monotonic(), negotiations.list_offers(), request_ids)
+        is_settled = isinstance(step, steps.WaitStep) and self._policy.is_settled
+        self._group_source.settled_load_count = load_count if is_settled else None
         if isinstance(step, steps.FetchStep | steps.LoadStep) and step.layout is not None and self._is_a_guest_silent():
             return True  # wait until the guest answers, or its group declares it lost
         match step:
@@ -140,9 +141,9 @@ class ComputeSupervisor:
             case steps.DismissStep():
                 negotiations.dismiss(step)
             case steps.FetchStep(layout):
-                self._parts.shortage = None
+                self._group_source.shortage = None
                 note = negotiations.fetch(layout)
-                self._parts.progress = note or "its machines are starting"
+                self._group_source.progress = note or "its machines are starting"
                 return note is not None
             case steps.LoadStep(layout):
                 self._load(layout)
@@ -161,41 +162,41 @@ class ComputeSupervisor:
         return any(group.heartbeats.is_silent(rank) for rank in range(1, group.size))
 
     def _run_trial(self, step: steps.MeasureRealSpeedsStep | steps.TimePassesStep) -> None:
-        """Time the group. After a lost guest the result is discarded, since the fallback may have been timed."""
+        """Time the group. If a guest is lost meanwhile, discard the result, which may be the unsplit target's."""
         try:
             if isinstance(step, steps.MeasureRealSpeedsStep):
                 speeds = self._trials.measure_real_speeds(step.layout)
-                if not self._report_lost_group() and self._decisions.on_real_speeds(speeds):
+                if not self._report_lost_group() and self._policy.on_real_speeds(speeds):
                     message = "the model is being divided anew, to suit the machines' speeds in real passes"
                     logger.info(message, extra=logs.event("compute_measuring"))
             else:
                 speedup = self._trials.time_passes(step.layout)
                 if not self._report_lost_group():
-                    self._decisions.on_timed(time.monotonic(), speedup)
+                    self._policy.on_timed(time.monotonic(), speedup)
         except Exception as error:
             if not (self._stop.is_set() or self._report_lost_group()):
-                self._decisions.on_lost(time.monotonic(), None, describe(error))
+                self._policy.on_lost(time.monotonic(), None, describe(error))
 
     # Measuring and planning.
 
     @cached_property
     def _planner(self) -> LayoutPlanner:
-        return planning.make_planner(self._verifier, self._start, self._obstacles, is_forced=self._is_forced)
+        return planning.make_planner(self._verifier, self._first_split, self._obstacles, is_forced=self._is_forced)
 
     @cached_property
     def _trials(self) -> LayoutTrials:
         """The trials of a target that fits the host. Its engine lasts as long as the server."""
-        assert self._parts.access is not None
-        return LayoutTrials(self._parts.access, self._verifier.model, self._planner.sizes.work)
+        assert self._group_source.access is not None
+        return LayoutTrials(self._group_source.access, self._verifier.model, self._planner.sizes.work)
 
     def _make_planner(self) -> LayoutPlanner:
-        return self._planner if self._start else replace(self._planner, baseline=self._trials.fit_baseline())
+        return self._planner if self._first_split else replace(self._planner, baseline=self._trials.fit_baseline())
 
     def _measure_link_and_host(self, negotiation: GuestNegotiation) -> tuple[LinkSpeed, MachineSpeed]:
-        if self._start is not None:
-            return negotiation.measure_link(), self._start.host_speed
+        if self._first_split is not None:
+            return negotiation.measure_link(), self._first_split.host_speed
         # The host is measured again unless other guests' speeds are relative to it, since its load may have changed.
-        return self._trials.measure_here(negotiation, is_first=not self._decisions.machines)
+        return self._trials.measure_link_and_host(negotiation, is_first=not self._policy.machines)
 
     # Changing the layout.
 
@@ -208,14 +209,14 @@ class ComputeSupervisor:
         try:
             group = self._negotiations.start(layout) if layout else None
         except GuestFailedError as error:
-            self._decisions.on_failed(time.monotonic(), error.key, str(error))
+            self._policy.on_failed(time.monotonic(), error.key, str(error))
             return
         if layout and group and self._negotiations.find_departing_guest(layout):
             group.close()
             self._negotiations.watch()  # reports the departure; the current layout computes until the next is ready
             return
         delivery = GroupDelivery(layout, group, limits)
-        self._parts.deliver(delivery, self._server, hand_over)
+        self._group_source.deliver(delivery, self._server, hand_over)
         while not wait([delivery.failure], POLL_INTERVAL_S).done:
             if self._stop.is_set():
                 raise UserError(STOPPED)
@@ -223,20 +224,20 @@ class ComputeSupervisor:
         self._forget_group()
         failure = delivery.failure.result()
         if layout is None or group is None:
-            self._decisions.on_loaded(time.monotonic(), None)
+            self._policy.on_loaded(time.monotonic(), None)
         elif failure is None:
             self._layout_and_group = (layout, group)
-            self._decisions.on_loaded(time.monotonic(), layout)
+            self._policy.on_loaded(time.monotonic(), layout)
         else:
             faulty_guest_key = _find_faulty_guest_key(layout, group)
             departing_guest = self._negotiations.find_departing_guest(layout)
             is_leaving = departing_guest is not None and departing_guest.key == faulty_guest_key
-            self._decisions.on_load_failed(time.monotonic(), layout, faulty_guest_key, failure, is_leaving=is_leaving)
+            self._policy.on_load_failed(time.monotonic(), layout, faulty_guest_key, failure, is_leaving=is_leaving)
             self._report_ended(layout)
 
     def _abort_load_if_unneeded(self, delivery: GroupDelivery) -> None:
         """Abort a load if nobody will use its result. It could otherwise wait for minutes."""
-        access = self._parts.access
+        access = self._group_source.access
         if access is None:  # no request waits
             return
         if self._server.is_draining and access.is_stopping:
@@ -261,7 +262,7 @@ class ComputeSupervisor:
         """Return the budget for moving cached prefixes into `layout`, or None if they cannot be reused there."""
         if isinstance(layout, RankLayout):  # tensor parallelism computes different bits
             return None
-        current_layout = self._decisions.layout
+        current_layout = self._policy.layout
         guests = [guest for split in (current_layout, layout) if split for guest in split.guests]
         times_left_s = [
             time_s - time.monotonic() - _HAND_OVER_MARGIN_S for time_s in self._negotiations.list_departure_times_s()
@@ -279,23 +280,23 @@ class ComputeSupervisor:
         layout, group = self._layout_and_group
         if (reason := group.heartbeats.reason) is None:
             return False
-        self._decisions.on_lost(time.monotonic(), _find_faulty_guest_key(layout, group), reason)
+        self._policy.on_lost(time.monotonic(), _find_faulty_guest_key(layout, group), reason)
         self._end_abandoned_group()
         return True
 
     def _end_abandoned_group(self) -> None:
         """End the group if the policy counts it as lost, and make sure that the engine knows."""
-        if self._layout_and_group is None or self._decisions.layout is not None:
+        if self._layout_and_group is None or self._policy.layout is not None:
             return
         _, group = self._layout_and_group
         group.heartbeats.end("one of its machines has left")
         self._forget_group()
-        if self._start is None and self._parts.access is not None:
+        if self._first_split is None and self._group_source.access is not None:
             with suppress(UserError):  # the server is stopping
-                self._parts.access.drop_lost_target()
+                self._group_source.access.drop_lost_target()
 
     def _forget_group(self) -> None:
-        if self._layout_and_group is not None and self._decisions.layout is None:
+        if self._layout_and_group is not None and self._policy.layout is None:
             self._report_ended(self._layout_and_group[0])
         self._layout_and_group = None
 
@@ -308,7 +309,7 @@ class ComputeSupervisor:
     def _announce(self, layout: Layout) -> None:
         self._negotiations.remember(layout)
         event = logs.event("compute_started", guest=",".join(machine.name for machine in layout.guests))
-        if self._start is not None:
+        if self._first_split is not None:
             self._negotiations.report_computing(layout, ", since the model fits no single machine")
             logger.info("the model fits no single machine, and is split into %s", layout, extra=event)
             return
@@ -317,16 +318,16 @@ class ComputeSupervisor:
         logger.info(message, layout, self._trials.expected_speedup, extra=event)
 
     def _report_speedup(self) -> None:
-        if self._start is None and (layout := self._decisions.announced_layout):
+        if self._first_split is None and (layout := self._policy.announced_layout):
             self._trials.report_speedup(layout, self._negotiations, is_due=False)
 
     def _report_shortage(self, shortage: str | None) -> None:
-        if shortage is not None and shortage != self._parts.shortage:
+        if shortage is not None and shortage != self._group_source.shortage:
             logger.warning("%s; new requests get 503", shortage, extra=logs.event("compute_waiting"))
-            for machine in self._decisions.machines.values():
+            for machine in self._policy.machines.values():
                 remark = f"can give {machine.usable_bytes / GIB:.1f} GiB, and waits for further machines"
                 self._negotiations.report_waiting(machine, remark)
-        self._parts.shortage = shortage
+        self._group_source.shortage = shortage
 
 
 def _find_faulty_guest_key(layout: Layout, group: RankGroup) -> bytes | None:

@@ -1,12 +1,11 @@
 """Mutually authenticated TLS 1.3 connections between the host and the process that computes on a guest.
 
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. These connections
-carry the activations of ranks or pipeline stages, for which the tunnel of the *paired link* is too slow. A
-*negotiation* is the control session that sets them up.
+The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. Their control messages
+use the *paired link*, an encrypted ZeroMQ tunnel. That is too slow for activations, which use these connections.
 
-For each negotiation both machines make a new self-signed certificate, and exchange it over their paired link. Each
-trusts the peer's certificate and nothing else, so the pairing authenticates these connections too. The guest dials, as
-it does for the link, and the host's port is open only while it expects a connection.
+For each control session, both machines make a new self-signed certificate, and exchange it over the link. Each
+trusts the peer's certificate and nothing else, so the pairing authenticates these connections too. The guest connects,
+as it does for the link, and the host's port is open only while it expects a connection.
 
 The port is the `--join-listen` port plus two, or a free port if that is taken. Guests never talk to each other.
 """
@@ -25,7 +24,7 @@ from dspark_proto.transports import TransportError
 from dspark_proto.transports.tls_identity import TlsIdentity
 
 PORT_OFFSET = 2
-"""The distance of the ranks' port from that of the link. The port between them is the invitation's."""
+"""The distance of the ranks' port from that of the link. The port between them is used for pairing."""
 TIMEOUT_S = 10.0
 _ACCEPT_TIMEOUT_S = 120.0
 _POLL_INTERVAL_S = 0.2
@@ -89,7 +88,7 @@ class RankListener:
                 connection, address = self._socket.accept()
                 with connection:
                     if _parse_ip(address[0]) != self._guest_ip:
-                        continue  # a silent stranger would otherwise hold up the guest's handshake
+                        continue  # another client that sends nothing would delay the guest's handshake
                     connection.settimeout(TIMEOUT_S)
                     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                     return context.wrap_socket(connection, server_side=True)

@@ -1,10 +1,9 @@
 """Times a target's passes before and after it is split across paired machines, and reports the speedup.
 
-A *trial* is such a timing with made-up tokens. It shows whether a split pays before real requests have measured that,
-and so applies only to a target that also fits the server's machine alone.
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`. A *layout* splits the
-target across host and guests, as tensor-parallel ranks or as pipeline stages.
-`speedups` defines the *baseline*, and the speedups of a *chat* and of a *turn*.
+A *trial* is such a timing with made-up tokens. It shows whether a split is faster before real requests have done so,
+and applies only to a target that also fits the server's machine (the *host*) alone. The paired machines are *guests*.
+A *layout* is a split into tensor-parallel ranks or pipeline stages. The *baseline* models the unsplit pass times.
+A *chat* is the decode phase of a single request, and a *turn* is a long prompt plus its answer.
 """
 
 import logging
@@ -37,9 +36,10 @@ class _SpeedupReportState:
 
     log: PassLog
     next_at_s: float = 0.0
-    is_due: bool = True
-    passes: list[TimedPass] = field(default_factory=list)
-    """The latest pass of each kind at the time of the last report."""
+    was_busy: bool = True
+    """Whether requests have run since the last report."""
+    reported_passes: list[TimedPass] = field(default_factory=list)
+    """The latest decode pass and prefill pass at the time of the last report."""
     has_logged_chats: bool = False
 
 
@@ -48,7 +48,7 @@ class LayoutTrials:
 
     def __init__(self, access: EngineAccess, model: ResolvedModel, work: PassWork) -> None:
         self.expected_speedup = NO_SPEEDUP
-        """The speedup by the prediction and the latest trial, which applies until real requests have measured it."""
+        """The speedup estimated from the prediction and the latest trial. It is used until real requests have run."""
         self._access = access
         self._work = work
         self._threads = model.pair.engine.options.threads or 1
@@ -58,17 +58,17 @@ class LayoutTrials:
         self._unsplit_times: probes.ProbedPassTimes | None = None
         self._report = _SpeedupReportState(access.log)
 
-    def measure_here(
+    def measure_link_and_host(
         self, negotiation: GuestNegotiation, *, is_first: bool
     ) -> tuple[probes.LinkSpeed, probes.MachineSpeed]:
         """Return the speeds of a guest's link and of the host. For the first guest, also time the unsplit target."""
         access = self._access
         link = access.call(lambda target: negotiation.measure_link())
         if is_first or self._host_speed is None:
-            log = access.whole_log
+            log = access.unsplit_log
             self._unsplit_times = access.time_passes(self._decode_tokens, self._threads)
             log.prefill_passes.append(TimedPass(probes.PREFILL_TOKENS, 0, self._unsplit_times.prefill_s))
-            if not log.knows_chats:
+            if not log.has_enough_chat_steps:
                 decode_timings = access.time_decode_passes(_TRIAL_DECODE_TOKENS)
                 log.decode_passes.extend(TimedPass(tokens, 0, pass_s) for tokens, pass_s in decode_timings)
             self._host_speed = access.call(lambda target: probes.measure_speed(self._threads))
@@ -76,14 +76,15 @@ class LayoutTrials:
 
     def fit_baseline(self) -> HostBaseline:
         """Return the baseline that fits the logged passes of the unsplit target."""
-        return HostBaseline.fit(self._work, self._access.whole_log, has_drafter=self._has_drafter)
+        return HostBaseline.fit(self._work, self._access.unsplit_log, has_drafter=self._has_drafter)
 
     def measure_real_speeds(self, layout: Layout) -> list[float] | None:
         """Return each guest's speed relative to the host in real passes, or None if that cannot be measured."""
         if not isinstance(layout, RankLayout):
             return self._access.measure_stage_speeds()
         imbalance = self._access.measure_imbalance(self._decode_tokens)
-        return None if imbalance is None else [layout.guest_parts / (SHARE_PARTS - layout.guest_parts) / imbalance]
+        guest_to_host_work = layout.guest_parts / (SHARE_PARTS - layout.guest_parts)
+        return None if imbalance is None else [guest_to_host_work / imbalance]
 
     def time_passes(self, layout: Layout) -> LayoutSpeedup:
         """Time the passes of the split target, and return the expected speedup."""
@@ -91,6 +92,7 @@ class LayoutTrials:
         predicted_speedup = layout.speedup
         split_times = self._access.time_passes(self._decode_tokens, self._threads)
         unsplit_times = self._unsplit_times.at_speed_of(split_times)
+        # The trial's prompt is short, so scale the prediction for long prompts by the ratio of measured to predicted.
         prefill_speedup = (
             predicted_speedup.prefill * unsplit_times.prefill_s / split_times.prefill_s / layout.trial_prefill_speedup
         )
@@ -109,13 +111,14 @@ class LayoutTrials:
         if self._report.log is not log:
             self._report = _SpeedupReportState(log)
         report_state = self._report
-        report_state.is_due |= access.is_busy
+        report_state.was_busy |= access.is_busy
         latest_passes = [passes[-1] for passes in (log.decode_passes, log.prefill_passes) if passes]
-        can_wait = access.is_busy and time.monotonic() < report_state.next_at_s
-        if not is_due and (can_wait or (latest_passes == report_state.passes and not report_state.is_due)):
+        is_too_early = access.is_busy and time.monotonic() < report_state.next_at_s
+        is_unchanged = latest_passes == report_state.reported_passes and not report_state.was_busy
+        if not is_due and (is_too_early or is_unchanged):
             return
-        report_state.passes = latest_passes
-        report_state.is_due = access.is_busy
+        report_state.reported_passes = latest_passes
+        report_state.was_busy = access.is_busy
         report_state.next_at_s = time.monotonic() + BUSY_REPORT_INTERVAL_S
         # Pipeline stages run a decode pass in sequence, so their speeds bound its speedup.
         max_decode_speedup = math.inf if isinstance(layout, RankLayout) else layout.speedup.decode
@@ -125,10 +128,10 @@ class LayoutTrials:
             f", which makes {speedup}",
             decode_gain=round(speedup.decode, 2),
             prefill_gain=round(speedup.prefill, 2),
-            chat_gain=round(speedup.chat, 2) if log.knows_chats else None,
+            chat_gain=round(speedup.chat, 2) if log.has_enough_chat_steps else None,
             turn_gain=round(speedup.turn, 2),
             exchange_seconds=access.gather_exchange_times() if isinstance(layout, RankLayout) else None,
         )
-        if log.knows_chats and not report_state.has_logged_chats:
+        if log.has_enough_chat_steps and not report_state.has_logged_chats:
             logger.info("by the first answers, %s make %s", layout, speedup)
             report_state.has_logged_chats = True

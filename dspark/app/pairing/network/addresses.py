@@ -1,4 +1,7 @@
-"""The address of a host, which uses two consecutive TCP ports: one for the link, and the next for pairing."""
+"""The address of a server that accepts paired machines (a *host*).
+
+It has two consecutive TCP ports: the first for the encrypted connection (the *link*), and the second for pairing.
+"""
 
 import ipaddress
 import re
@@ -35,7 +38,7 @@ class HostAddress(NamedTuple):
 
     @property
     def invitation_port(self) -> int:
-        """The port for pairing. It cannot be the link's, where a client needs the host's key for its first message."""
+        """The port for pairing. The link's port cannot serve, since a client must already know the host's key there."""
         return self.port + 1
 
     @property

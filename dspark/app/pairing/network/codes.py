@@ -1,6 +1,6 @@
 """Generates and parses pairing codes, such as 7-copper-violin.
 
-The number is public, and tells a guest which host to try. The two words are the secret.
+The number is public, and tells `dspark join` which server (*host*) to try. The two words are the secret.
 """
 
 import difflib
@@ -30,8 +30,8 @@ compass harp meteor
 """.split()  # noqa: SIM905
 """The 256 words, of which a code has two.
 
-An attacker gets three guesses at the host, and three more from each `dspark join` by posing as its host. With one
-`dspark join`, the probability of success is 6 / 256**2, or about 1 in 10,900.
+An attacker gets three guesses against the host, and three more against each `dspark join` by posing as its host.
+With one `dspark join`, the probability of success is 6 / 256**2, or about 1 in 10,900.
 """
 
 _SEPARATOR = r"[\s\u2010-\u2015\u2212_-]+"

@@ -33,11 +33,11 @@ class PairingConnection:
     ) -> None:
         self.address = address
         self.source_ip = networks.find_source_ip(address.host)
-        """This machine's address in the connection, which keeps it on that interface when a better one comes up."""
+        """This machine's IP address in the connection. It stays the same even if a better interface comes up."""
         self.is_refused = False
         """Whether the peer has rejected this machine's key."""
         self.link: PairedLink | None = None
-        """The receiver of incoming frames, which the owner sets after the handshake."""
+        """The link that receives the incoming frames. The caller sets it after the handshake."""
         self.handshake: asyncio.Future[PairingConnection | None] = asyncio.get_running_loop().create_future()
         """Resolves to this connection if the handshake succeeds, and to None if the attempt fails."""
 
@@ -65,13 +65,13 @@ class PairingConnection:
             self.link.receive(parts[-1].buffer)
 
     def _on_monitor_event(self, parts: list[zmq.Frame]) -> None:
-        event = int.from_bytes(parts[0].bytes[:2], sys.byteorder)
+        event = int.from_bytes(parts[0].bytes[:2], sys.byteorder)  # a monitor message starts with a 16-bit event id
         if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
             self.is_refused = True
         if not self.handshake.done():
             self.handshake.set_result(self if event == zmq.EVENT_HANDSHAKE_SUCCEEDED else None)
         elif self.link is not None:
-            # Wait a moment, because a BYE with the real reason may still be unread.
+            # Wait a moment, because the host's BYE message with the real reason may still be unread.
             asyncio.get_running_loop().call_later(0.1, self.link.end, JoinError("the connection has ended"))
 
     def close(self) -> None:

@@ -5,7 +5,7 @@ A new guest looks for the host that knows its pairing code. A paired guest knows
 A guest dials all candidates at once: the address that the user gave, the address that worked last, and the results of
 mDNS. Only the owner of the host's key can complete ZeroMQ's CURVE handshake, so a wrong address costs one connection.
 
-All servers of one user on a machine have the same key, and only their ports differ. So a guest keeps to one port.
+All servers of one user on a machine have the same key, and only their ports differ. So a guest dials only one port.
 """
 
 import asyncio
@@ -45,7 +45,7 @@ async def redeem_code(code: PairingCode, identity: Party, given: HostAddress | N
         if destination := await _search_for_code(client, code):
             return destination
     elif host := await client.try_address(given):
-        return DialedHost(host, given, given)
+        return DialedHost(host, given=given, last=given)
     not_found = (
         f"no machine nearby has a code that begins with {code.number}. A code is good once, and for ten minutes. "
         f"If this one is fresh, the network blocks mDNS: run `dspark join HOST {code}`"
@@ -68,12 +68,9 @@ async def _search_for_code(client: PairingClient, code: PairingCode) -> DialedHo
                 await asyncio.sleep(ATTEMPT_INTERVAL_S)
                 for address in [address for address, attempt in running_attempts.items() if attempt.done()]:
                     if host := running_attempts.pop(address).result():
-                        return DialedHost(host, None, address)
-                if (
-                    client.has_connected
-                    and not running_attempts
-                    and all(address in attempt_counts for address in discovered)
-                ):
+                        return DialedHost(host, given=None, last=address)
+                has_tried_all = not running_attempts and all(address in attempt_counts for address in discovered)
+                if client.has_connected and has_tried_all:
                     deadline_s = min(deadline_s, time.monotonic() + SEARCH_AFTER_REFUSAL_S)
     finally:
         for attempt in running_attempts.values():
@@ -83,7 +80,7 @@ async def _search_for_code(client: PairingClient, code: PairingCode) -> DialedHo
 
 @dataclass(slots=True)
 class DialedHost:
-    """A host, with the address that the user has `given` and the one that worked `last`."""
+    """A host's key and name, with the address that the user has `given` and the address that worked `last`."""
 
     host: Party
     given: HostAddress | None
@@ -91,7 +88,7 @@ class DialedHost:
     pairing: Pairing | None = None
     """The stored pairing. When joining with a code, it is None until the first link is up."""
     is_refused: bool = False
-    """Whether the latest attempt met a peer that rejected this machine's key."""
+    """Whether the latest attempt reached a peer that rejected this machine's key."""
 
     @classmethod
     def of(cls, pairing: Pairing, given: HostAddress | None = None) -> DialedHost:
@@ -132,7 +129,7 @@ class DialedHost:
         return not current.address.is_local and any(interface.rank < rank for interface in networks.list_interfaces())
 
     def may_end_on_wifi(self, current: PairingConnection, discovered: Candidates) -> bool:
-        """Return whether a new cable of the host could improve on `current`. Only an announcement rules that out."""
+        """Return whether `current` may use the host's Wi-Fi, which a cable would beat. Only mDNS rules that out."""
         return self.given is None and not current.address.is_local and discovered.get(current.address, True)
 
 

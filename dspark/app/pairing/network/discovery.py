@@ -5,7 +5,7 @@ An *invitation* is an open pairing code, whose leading number is public.
 A host makes a separate announcement on each network, with only its addresses there and under a random name. Its TXT
 properties are the number of an open invitation, and a *tag*: an HMAC of that name, keyed by the host's public key. Its
 guests know that key. Others cannot tell that two announcements come from the same machine. An announcement on Wi-Fi
-says so, because a guest cannot tell by the address if the host's cable is in the same subnet.
+is marked, because the host's Wi-Fi and cable may be in the same subnet, so that the address does not tell them apart.
 
 Anyone can announce anything, so a discovered address is only a candidate. The code or the key authenticates the host.
 """
@@ -38,10 +38,10 @@ _RESOLVE_TIMEOUT_MS = 3000
 _WIFI_PROPERTY = "wifi"
 _CLOUD_METADATA_IP = "169.254.169.254"
 
-Filter = Callable[[str, Mapping[str, str | None]], bool]
+AnnouncementFilter = Callable[[str, Mapping[str, str | None]], bool]
 """A function that selects announcements by their name and their properties."""
 Candidates = dict[HostAddress, bool]
-"""The addresses that were announced, the best first, and for each whether the host has it on its Wi-Fi."""
+"""The addresses that were announced, the best first, each mapped to whether it is the host's Wi-Fi address."""
 
 
 def local_addresses(host: str = ALL_INTERFACES) -> list[str]:
@@ -54,9 +54,8 @@ def _select_interfaces(host: str) -> list[networks.NetworkInterface]:
     selected_interfaces = []
     for rank, addresses in networks.list_interfaces():
         if bound_addresses := [address for address in addresses if host in (ALL_INTERFACES, "::", str(address.ip))]:
-            selected_interfaces.append(
-                networks.NetworkInterface(RouteRank(rank.medium), bound_addresses)
-            )  # a new speed needs no new announcement
+            rank_without_speed = RouteRank(rank.medium)  # a change of speed must not trigger a new announcement
+            selected_interfaces.append(networks.NetworkInterface(rank_without_speed, bound_addresses))
     return selected_interfaces
 
 
@@ -65,12 +64,12 @@ def compute_tag(host_key: bytes, name: str) -> str:
     return hmac.digest(host_key, f"dspark join tag {name}".encode(), "sha256").hex()[:16]
 
 
-def select_host(host_key: bytes) -> Filter:
+def select_host(host_key: bytes) -> AnnouncementFilter:
     """Return the filter for a paired host."""
     return lambda name, properties: properties.get("tag") == compute_tag(host_key, name)
 
 
-def select_invitation(number: int) -> Filter:
+def select_invitation(number: int) -> AnnouncementFilter:
     """Return the filter for a host whose open pairing code begins with `number`."""
     return lambda name, properties: properties.get("invitation") == str(number)
 
@@ -80,19 +79,19 @@ async def announce(address: HostAddress, host_key: bytes, get_properties: Callab
     await _repeat_forever(lambda: _announce_until_change(address, host_key, get_properties))
 
 
-async def search(selects: Filter, candidates: Candidates) -> None:
+async def search(matches: AnnouncementFilter, candidates: Candidates) -> None:
     """Search until cancelled, and keep in `candidates` the latest addresses of the selected hosts."""
-    await _repeat_forever(lambda: _browse(selects, candidates))
+    await _repeat_forever(lambda: _browse(matches, candidates))
 
 
 @asynccontextmanager
-async def searching(selects: Filter, *, enabled: bool) -> AsyncIterator[Candidates]:
+async def searching(matches: AnnouncementFilter, *, enabled: bool) -> AsyncIterator[Candidates]:
     """Yield the candidates that `search` finds in the background."""
     candidates: Candidates = {}
     if not enabled:
         yield candidates
         return
-    task = asyncio.create_task(search(selects, candidates))
+    task = asyncio.create_task(search(matches, candidates))
     try:
         yield candidates
     finally:
@@ -165,7 +164,7 @@ class _SubnetFilter(asyncio.DatagramProtocol):
             self._protocol.datagram_received(data, addr)
 
 
-async def _browse(selects: Filter, candidates: Candidates) -> None:
+async def _browse(matches: AnnouncementFilter, candidates: Candidates) -> None:
     """Run one mDNS browser for a limited time, or until this machine's IP addresses change.
 
     A browser queries less and less often, and misses what is announced while the machine sleeps. A new one asks again.
@@ -176,7 +175,7 @@ async def _browse(selects: Filter, candidates: Candidates) -> None:
         def on_service(name: str, state_change: zeroconf.ServiceStateChange, **_: object) -> None:
             if mdns is not None and state_change is not zeroconf.ServiceStateChange.Removed:
                 with suppress(RuntimeError):  # the task group is shutting down
-                    resolvers.create_task(_resolve(mdns, name, selects, candidates))
+                    resolvers.create_task(_resolve(mdns, name, matches, candidates))
 
         browser = AsyncServiceBrowser(mdns.zeroconf, SERVICE_TYPE, handlers=[on_service]) if mdns else None
         try:
@@ -189,12 +188,12 @@ async def _browse(selects: Filter, candidates: Candidates) -> None:
                 await browser.async_cancel()
 
 
-async def _resolve(mdns: AsyncZeroconf, name: str, selects: Filter, candidates: Candidates) -> None:
+async def _resolve(mdns: AsyncZeroconf, name: str, matches: AnnouncementFilter, candidates: Candidates) -> None:
     """Add the addresses of the service `name` to `candidates`, if the filter selects it."""
     with suppress(zeroconf.Error):  # anyone can announce a malformed name
         info = AsyncServiceInfo(SERVICE_TYPE, name)
         is_resolved = await info.async_request(mdns.zeroconf, _RESOLVE_TIMEOUT_MS)
-        if not is_resolved or not selects(name.partition(".")[0], info.decoded_properties):
+        if not is_resolved or not matches(name.partition(".")[0], info.decoded_properties):
             return
         if not info.port or info.port > MAX_LINK_PORT:
             return

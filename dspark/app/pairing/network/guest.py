@@ -1,9 +1,10 @@
 """The guest's end of a link: it pairs with a code once, and then reconnects to its host whenever the link is down.
 
 The *guest* is `dspark join`, the *host* is the server, and their *link* is one encrypted connection that carries many
-streams. A stream goes to a named *service* of the other side. This module's *owner* is the main loop in `joined`.
+streams. A stream goes to a named *service* of the other side. Events go to the main loop in `joined`.
+HELLO and BYE are the first and the last message on a link.
 
-Of several paired hosts, it joins the first that answers, and keeps to that one. `dialing` chooses the route.
+Of several paired hosts, the guest joins the first that answers, and stays with it. `dialing` chooses the route.
 
 Invariants:
 
@@ -42,7 +43,7 @@ POLL_INTERVAL_S = 0.5
 BETTER_ROUTE_INTERVAL_S = 3.0
 """The time between two attempts to move a link to a better route."""
 HAND_OVER_S = 60.0
-"""The longest time for which a guest computes on before it leaves its link, so that the host can take over the caches.
+"""The longest time for which a departing guest keeps computing, so that the host can copy its KV cache.
 
 systemd kills a unit 90 s after its SIGTERM.
 """
@@ -51,7 +52,7 @@ REVOKE_TIMEOUT_S = 5.0
 FIRST_LINK_TIMEOUT_S = 15.0
 """How long the guest tries to bring up the link after its code was accepted. Once paired, it tries forever."""
 DUPLICATE_WINDOW_S = 60.0
-"""The time within which a second replacement of the link means that another process uses this machine's key.
+"""If the host replaces this link twice within this time, another process must be using this machine's key.
 
 A single replacement may be caused by a late HELLO on an earlier connection of this process.
 """
@@ -81,9 +82,9 @@ class Disconnected:
 
 @dataclass(frozen=True, slots=True)
 class Moving:
-    """The event that a guest that computes has found a better route to the host `name`.
+    """The event that this guest, which computes a part of the model, has found a better route to the host `name`.
 
-    A move ends all streams, so it waits until the owner has stopped computing, but at most for `HAND_OVER_S`.
+    Changing the route ends all streams, so it waits until the guest has stopped computing, for up to `HAND_OVER_S`.
     """
 
     name: str
@@ -92,7 +93,7 @@ class Moving:
 HostChoice = PairingCode | Pairing | list[Pairing]
 """The host to join: the host that has a code, a paired host, or whichever of several paired hosts answers first."""
 Event = Connected | Disconnected | Moving | Task | RefusedTask | Unused | UserError
-"""What a guest reports to its owner. A UserError means that the guest has given up."""
+"""What a guest reports to its main loop. A UserError means that the guest has given up."""
 
 
 class _RevokedError(UserError):
@@ -118,7 +119,7 @@ class PairingGuest:
         self._loop.call_soon(self._client.set_status, status)
 
     def set_computing(self, is_computing: bool) -> None:
-        """Say whether this machine holds a part of the model. The link then outlasts a long silence."""
+        """Say whether this machine holds a part of the model. If so, the link survives a long outage."""
         self._client.is_computing = is_computing
 
     def open(self, service: str, digest: bytes | None = None, offset: int = 0) -> socket.socket:
@@ -163,11 +164,11 @@ class _LinkClient:
         if self.link is not None:
             self.link.session.tell(status)
 
-    def attach(self, local: socket.socket, service: str, digest: bytes | None, offset: int) -> None:
+    def attach(self, local_socket: socket.socket, service: str, digest: bytes | None, offset: int) -> None:
         if self.link is None:
-            local.close()
+            local_socket.close()
         else:
-            self.link.attach(local, service, digest, offset)
+            self.link.attach(local_socket, service, digest, offset)
 
     async def _run(self, host: HostChoice, given_address: HostAddress | None) -> None:
         self._dialer = PairingDialer(self._store.keys)
@@ -288,9 +289,9 @@ class _LinkClient:
     async def _wait_for_better_route(
         self, destination: DialedHost, current: PairingConnection, link: PairedLink
     ) -> PairingConnection:
-        """Return a connection over a better route. A lender does not move, because that would unload the model.
+        """Return a connection over a better route. With --lend it never moves, as that would unload the model.
 
-        A link that computes outlasts a long silence. Any route that works is better then, as after a change of address.
+        While the guest computes, its link stays up during an outage. Then any route that works counts as better.
         """
 
         discovered: Candidates = {}

@@ -1,4 +1,7 @@
-"""Decides which task each guest of a host gets, and sends it."""
+"""Decides which task each paired machine (*guest*) of a server gets, and sends it.
+
+A *task* lists a drafter's files and worker options. A guest that must not draft gets an empty task with the reason.
+"""
 
 import math
 from collections.abc import Mapping
@@ -10,7 +13,7 @@ from dspark_proto.join.task import Task
 
 
 class GuestTasks:
-    """The common task and the exceptions to it, by public key. `Host` calls the methods in the links' thread."""
+    """The task for all guests and the exceptions, by public key. Only the links' thread may call the methods."""
 
     def __init__(self, links: Mapping[bytes, PairedLink]) -> None:
         self.common: Task | None = None
@@ -25,10 +28,12 @@ class GuestTasks:
             self.send(key)
 
     def exclude(self, key: bytes, reason: str | None) -> None:
+        """Exclude a guest from drafting for this `reason`. None ends the exclusion."""
         self._exclusion_reasons[key] = reason
         self.send(key)
 
     def tell_unused(self, key: bytes, reason: str) -> None:
+        """Tell a connected guest why the verifier does not use its worker."""
         if key in self._links:
             self._links[key].session.tell(Unused(reason=shown(reason)))
 

@@ -11,8 +11,8 @@ Invariants:
 - The host listens and announces itself only while it has a paired guest or an invitation.
 - A guest's key is stored only after that guest has connected over the encrypted link.
 - A revoked guest loses its link within a second, even if another process has revoked it. Its connection is then closed.
-- A pairing that is only unreadable, as while its folder is missing, is suspended. Its guest is not told to forget it.
-- No stream is open to a service for which the guest lacks the permission, also within a second.
+- A pairing that cannot be read, as while its folder is missing, is *suspended*: its link ends, but it is not revoked.
+- A guest's service is used only with the user's permission. Withdrawing it ends the streams within a second.
 """
 
 import asyncio
@@ -46,7 +46,7 @@ logger = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 0.5
 _REFUSED_RELEASES = re.compile(r"0\.[5-8]\.")
-"""The releases of `dspark join` that cannot run every task: they need llama.cpp for a companion drafter."""
+"""The releases of `dspark join` that are refused, because they need llama.cpp to run some GGUF drafters."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,14 +58,14 @@ class GuestState:
     address: str | None = None
     """The IP address from which it is connected, or None while it is disconnected."""
     services: tuple[str, ...] = ()
-    """The services that it offers on its current link, and is permitted to."""
+    """The permitted services that the guest offers on its current link."""
     status: Status = field(default_factory=Status)
     round_trip_ms: float | None = None
     disconnect_reason: str | None = None
     last_services: tuple[str, ...] = ()
     """The `services` of its latest link, which may have been before this process started."""
     allowed: tuple[str, ...] = ()
-    """The services for which it has the permission of this machine's owner. Drafting needs none."""
+    """The services that this machine's user has permitted, whether offered or not. Drafting needs no permission."""
     denied_services: tuple[str, ...] = ()
     """The services that it offers on its current link without that permission."""
 
@@ -118,10 +118,10 @@ class PairingHost:
     def invite(self) -> None:
         """Make a new `code`, which replaces any open invitation's code. Raises PortError."""
 
-        async def invite() -> None:
+        async def invite_in_loop() -> None:
             self._server.invite()
 
-        self._loop.run(invite())
+        self._loop.run(invite_in_loop())
 
     def set_task(self, task: Task) -> None:
         """Send `task` to all connected guests, and to each one that connects later."""
@@ -140,7 +140,7 @@ class PairingHost:
         self._loop.call_soon(self._server.tasks.size_limits.update, {key: (max_bytes, reason)})
 
     def set_computing(self, key: bytes, is_computing: bool) -> None:
-        """Say whether a guest holds a part of the model and owes no answer. Its link then outlasts a long silence."""
+        """Say whether a guest holds a part of the model and owes no reply. If so, its link survives a long outage."""
         computing_keys = self._server.computing_keys
         self._loop.call_soon(computing_keys.add if is_computing else computing_keys.discard, key)
 
@@ -165,8 +165,10 @@ class PairingHost:
     def endpoint_for(self, key: bytes, service: str) -> str:
         """Forward a new local endpoint to a guest's service, and return it. A verifier dials it like a local worker."""
         listener, endpoint = listening.bind_local()
-        self.forward(key, service, listener, admits=lambda end: end.family != system.UNIX or system.is_same_user(end))
-        return f"plain+{endpoint}"
+        self.forward(
+            key, service, listener, admits=lambda peer: peer.family != system.UNIX or system.is_same_user(peer)
+        )
+        return f"plain+{endpoint}"  # "plain+" selects the transport without ZeroMQ
 
     def close(self) -> None:
         """Tell the guests that the host is leaving, and close its ports. A second call does nothing."""
@@ -404,7 +406,7 @@ class _LinkServer:
 
     def _on_link_ended(self, key: bytes, link: PairedLink, error: JoinError) -> None:
         if self._links.get(key) is not link:
-            return  # `_end_link` has ended it, so `error` is not the guest's word
+            return  # `_end_link` has ended it, so `error` does not come from the guest
         del self._links[key]
         cause = error.reason if isinstance(error, ByeError) else "fault"
         self._mark_away(key, _explain_disconnect(error), cause)

@@ -3,8 +3,8 @@
 A connection becomes a *link* with the join protocol's first message, HELLO. Its last message is BYE.
 
 ZeroMQ does the CURVE handshake and the encryption, but must not own the port. It accepts any number of connections,
-cannot close a single one, and buffers a message of many parts without limit. So each connection gets a ZeroMQ socket of
-its own, and this module relays the ciphertext between the two, and counts the bytes that ZeroMQ holds.
+cannot close a single one, and buffers a message of many parts without limit. So each TCP connection gets a separate
+ZeroMQ socket. This module relays the ciphertext between the two sockets, and counts the bytes that ZeroMQ holds.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ HELLO_TIMEOUT_S = 10.0
 CLOSE_TIMEOUT_S = 1.0
 """The time that a peer has to read its BYE. Closing at once could reset the connection, which discards that BYE."""
 MAX_UNDELIVERED_BYTES = 2 * FRAME_BYTES_MAX
-"""The received bytes that ZeroMQ may hold. Reading then pauses, so a peer that completes no message falls silent."""
+"""The most received bytes that ZeroMQ may buffer. Reading then pauses, so an endless message runs into a timeout."""
 _CHUNK_BYTES = 1 << 18
 _ZAP_ENDPOINT = "inproc://zeromq.zap.01"
 """The endpoint at which ZeroMQ asks whether a client may connect (the ZeroMQ Authentication Protocol, RFC 27)."""
@@ -46,7 +46,8 @@ OnHello = Callable[["IncomingConnection", bytes, memoryview], None]
 def _wire_bytes(frame_bytes: int) -> int:
     """Return the size of a frame on the network, with CURVE's box (RFC 26) and ZMTP's header (RFC 23)."""
     boxed_bytes = frame_bytes + _CURVE_OVERHEAD_BYTES
-    return boxed_bytes + (2 if boxed_bytes <= 255 else 9)
+    header_bytes = 2 if boxed_bytes <= 255 else 9  # a flags byte, and a length of 1 or 8 bytes
+    return boxed_bytes + header_bytes
 
 
 class IncomingGate:
@@ -78,6 +79,7 @@ class IncomingGate:
         return dealer
 
     def _authenticate(self, request: list[zmq.Frame]) -> None:
+        """Answer a ZAP request: status 200 admits the client, and 400 refuses it."""
         version, request_id, ip, _relay, _identity, _mechanism, key = (part.bytes for part in request)
         if self._is_known(key):
             user_id = key.hex().encode()  # ZeroMQ attaches it to each frame, which identifies the sender
@@ -143,18 +145,21 @@ class IncomingConnection:
         self._gate.pending.add(self.task, self.ip)
 
     async def _run(self, peer_socket: socket.socket) -> None:
+        """Connect a new ZeroMQ socket to a local relay socket, and copy bytes between that and the peer."""
         with suppress(OSError, zmq.ZMQError), ExitStack() as stack:
             peer_socket.setblocking(False)
-            first_byte = await self._loop.sock_recv(peer_socket, 1)  # a silent peer costs no more than its descriptor
+            first_byte = await self._loop.sock_recv(peer_socket, 1)  # allocate nothing for a peer that sends nothing
             if not first_byte:
                 return
             self._dealer = CallbackSocket(self._gate.create_socket(self.ip), self._on_message)
             stack.callback(self._dealer.close)
             listener, endpoint = listening.bind_local()
             accepted_sockets: asyncio.Queue[socket.socket] = asyncio.Queue()
-            with closing(
-                listening.Acceptor([listener], lambda end, _: accepted_sockets.put_nowait(stack.enter_context(end)))
-            ):
+
+            def on_accepted(accepted_socket: socket.socket, _ip: str) -> None:
+                accepted_sockets.put_nowait(stack.enter_context(accepted_socket))
+
+            with closing(listening.Acceptor([listener], on_accepted)):
                 self._dealer.socket.connect(endpoint)
                 zmq_relay_socket = await accepted_sockets.get()
             zmq_relay_socket.send(first_byte)
@@ -163,7 +168,7 @@ class IncomingConnection:
                 closing(_Pump(peer_socket, zmq_relay_socket, MAX_UNDELIVERED_BYTES))
             )
             self._pump_to_peer = stack.enter_context(closing(_Pump(zmq_relay_socket, peer_socket)))
-            # The peer's end of input passes through ZeroMQ, so a BYE before it has been decrypted by now.
+            # The peer's EOF passes through ZeroMQ before it ends this pump, so any earlier BYE has been decrypted.
             await self._pump_to_peer.has_ended.wait()
             self._dealer.drain(MAX_QUEUED_MESSAGES)
 

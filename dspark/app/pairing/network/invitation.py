@@ -24,19 +24,20 @@ from dspark_proto.join.pairing import Invitation, PairingCode, Party, RefusedErr
 
 EXCHANGE_TIMEOUT_S = 10.0
 CONNECT_TIMEOUT_S = 3.0
+_LENGTH_BYTES = 2
 _EXCHANGE_ERRORS = (OSError, EOFError, JoinError)  # a timeout is an OSError
 _NEW_CODE_HINT = "run `dspark pairings --invite` there for a new one"
 
 
 async def _read_frame(reader: asyncio.StreamReader) -> bytes:
-    size = int.from_bytes(await reader.readexactly(2), "little")
+    size = int.from_bytes(await reader.readexactly(_LENGTH_BYTES), "little")
     if size > pairing.FRAME_BYTES_MAX:
         raise JoinError(f"a frame of {size} bytes")
     return await reader.readexactly(size)
 
 
 def _write_frame(writer: asyncio.StreamWriter, frame: bytes) -> None:
-    writer.write(len(frame).to_bytes(2, "little") + frame)
+    writer.write(len(frame).to_bytes(_LENGTH_BYTES, "little") + frame)
 
 
 def listen(invitation: Invitation, address: HostAddress, on_guess: Callable[[str], None]) -> listening.Acceptor:
@@ -113,6 +114,7 @@ class PairingClient:
         return None
 
     async def _run_exchange(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Party | None:
+        """Greet the host, answer its offer with a proof of the code, and return the host if it confirms the proof."""
         exchange = pairing.GuestPairingAttempt(self._code, self._identity)
         _write_frame(writer, exchange.knock)
         offer = await _read_frame(reader)

@@ -1,7 +1,7 @@
 """Lets `dspark pairings --invite` ask a running server for a new code.
 
-Request and answer are files in the pairings' folder, which the server polls anyway. Whoever can write there could pair
-any machine already, whereas a port would be open to every user of this one.
+Request and answer are files in the pairings' folder, which the server polls anyway. Whoever can write there could
+already pair any machine, so this grants nothing new. A port, in contrast, would be open to every local user.
 """
 
 import time
@@ -29,7 +29,7 @@ class _Answer(BaseModel):
 
 def request(store: PairingStore, port: int) -> tuple[HostAddress, PairingCode]:
     """Return the address of the server that has the link port `port`, and a new code from it. Raises UserError."""
-    store.take_message(_ANSWER_FILE.format(port), _MAX_AGE_S)
+    store.take_message(_ANSWER_FILE.format(port), _MAX_AGE_S)  # discard any stale answer
     store.leave_message(_REQUEST_FILE.format(port), b"")
     deadline_s = time.monotonic() + ANSWER_TIMEOUT_S
     try:
@@ -41,7 +41,7 @@ def request(store: PairingStore, port: int) -> tuple[HostAddress, PairingCode]:
                 return answer.address, answer.code
             time.sleep(0.05)
     finally:
-        store.take_message(_REQUEST_FILE.format(port), _MAX_AGE_S)
+        store.take_message(_REQUEST_FILE.format(port), _MAX_AGE_S)  # withdraw the request if nobody has taken it
     raise UserError(
         f"no server here takes paired machines at port {port}: start `dspark serve --invite`, "
         "or give the port of its --join-listen as --join-port"

@@ -6,12 +6,9 @@ Words in capitals are messages of the join protocol, `dspark_proto.join`.
 Each stream joins a socket on this machine to a socket on the other. `JoinSession` implements the protocol without I/O,
 and this module moves the bytes. Every stream has its own credit-based flow control, so a slow reader stalls no other.
 
-The bytes are copied through this process and ZeroMQ's thread. In return, one encrypted port serves everything, and a
-worker need not know about the link.
-
-A guest tunnels everything through the connection that it has dialled. So its firewall needs no rule, and its worker
-speaks the drafting protocol unchanged. A message passes six threads here and costs ten times the CPU time of TLS, which
-is why tensor-parallel ranks and pipeline stages bypass the tunnel.
+Everything goes through the one encrypted connection that the guest has dialled. So the guest's firewall needs no rule,
+and its worker need not know about the link. However, a message passes six threads and takes ten times the CPU time of
+TLS, which is why tensor-parallel ranks and pipeline stages bypass the tunnel.
 """
 
 import asyncio
@@ -41,10 +38,10 @@ _TICK_INTERVAL_S = PING_S / 4
 class PairedLink:
     """One end of a link, for the lifetime of one connection.
 
-    The owner passes each incoming frame to `receive`. `send` transmits an outgoing frame, and returns False if it
-    cannot. `on_message` is called with the peer's HELLO, TASK, STATUS and UNUSED messages. A host gives the
-    permissions that the guest has as `allowed`. `is_computing` returns whether the guest holds a part of the
-    model, in which case the link outlasts a long silence.
+    The caller passes each incoming frame to `receive`. `send` transmits an outgoing frame, and returns False if it
+    cannot. `on_message` is called with the peer's HELLO, TASK, STATUS and UNUSED messages. On a host, `allowed` lists
+    the guest's services that the user has permitted. `is_computing` returns whether the guest holds a part of the
+    model, in which case the link survives a long outage.
     """
 
     def __init__(
@@ -65,7 +62,7 @@ class PairedLink:
         self._on_message = on_message
         self._is_computing = is_computing
         self._pipes: dict[int, _Pipe] = {}
-        """The pipes by stream id. A closed stream's pipe stays until its socket has taken the last byte."""
+        """Each stream's `_Pipe` to its local socket, by stream id. It stays until its last byte has been written."""
         self._is_broken = False
         self._received_at_s = time.monotonic()
         self.session = JoinSession(
@@ -99,13 +96,13 @@ class PairedLink:
             logger.exception("a link to a paired machine has failed")
             self.end(JoinError(repr(error)), Bye(reason="fault"))
 
-    def attach(self, local: socket.socket, service: str, digest: bytes | None = None, offset: int = 0) -> None:
-        """Connect the socket `local` to a service of the peer, or close it if no stream can be opened."""
+    def attach(self, local_socket: socket.socket, service: str, digest: bytes | None = None, offset: int = 0) -> None:
+        """Connect the socket `local_socket` to a service of the peer, or close it if no stream can be opened."""
         stream_id = None if self.ended.done() else self.session.open(service, digest, offset)
         if stream_id is None:
-            local.close()
+            local_socket.close()
         else:
-            self._pipes[stream_id] = _Pipe(self.session, stream_id, service, local, self._pipes)
+            self._pipes[stream_id] = _Pipe(self.session, stream_id, service, local_socket, self._pipes)
 
     def abort_streams(self, service: str) -> None:
         """Abort all streams of one service."""
@@ -196,7 +193,7 @@ class _Pipe(asyncio.BufferedProtocol):
         self._read_buffer = memoryview(bytearray(DATA_BYTES_MAX))
         self._transport: asyncio.Transport | None = None
         self._backlog = bytearray()
-        """The data that the transport cannot take yet. It would keep an object for each DATA, however small."""
+        """The data that the socket cannot take yet. asyncio's own buffer would keep an object per message."""
         self.uncredited_bytes = 0
         """The received bytes for which the peer has not got its credit back."""
         self._is_writing_paused = True

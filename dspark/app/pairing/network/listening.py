@@ -36,8 +36,10 @@ def _bind(host: str, port: int) -> list[socket.socket]:
 
 
 def is_admitted(listening_host: str, peer_ip: str) -> bool:
-    """Return False for a public IPv6 peer, unless the user has asked for IPv6. No NAT hides those addresses."""
-    return ":" in listening_host or ":" not in peer_ip or not ipaddress.ip_address(peer_ip).is_global
+    """Refuse a public IPv6 peer unless the user has asked for IPv6, since no NAT keeps the internet out there."""
+    has_asked_for_ipv6 = ":" in listening_host
+    is_ipv6_peer = ":" in peer_ip
+    return has_asked_for_ipv6 or not is_ipv6_peer or not ipaddress.ip_address(peer_ip).is_global
 
 
 def listen(host: str, port: int, on_connection: Callable[[socket.socket, str], None]) -> Acceptor:
@@ -56,7 +58,7 @@ class Acceptor:
     """Passes each connection to `on_connection` with its peer's IP address, or "" for a Unix socket.
 
     It owns the `listeners`. Unlike asyncio's server, it accepts only one connection per iteration of the event loop, so
-    that a burst cannot outrun the closing of earlier ones.
+    that evicted connections are closed as fast as a burst opens new connections.
     """
 
     def __init__(self, listeners: Sequence[socket.socket], on_connection: Callable[[socket.socket, str], None]) -> None:
@@ -92,8 +94,8 @@ class Acceptor:
 class PendingConnections:
     """The unauthenticated connections of one port, each represented by the task that serves it.
 
-    Beyond `MAX_PENDING`, the IP address with the most connections loses its oldest. So one machine cannot keep the
-    others out, as it could if new connections were refused.
+    Beyond `MAX_PENDING`, the oldest connection of the IP address with the most connections is closed. So one machine
+    cannot lock the others out, as it could if new connections were refused.
     """
 
     def __init__(self) -> None:

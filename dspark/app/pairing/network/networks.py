@@ -1,9 +1,9 @@
 """Lists this machine's interfaces, and ranks the routes to another machine: a cable, then Wi-Fi, then others.
 
-`dspark join` uses the ranking to choose among its server's addresses, since latency decides whether remote drafts pay.
+`dspark join` uses the ranking to choose among its server's addresses, since remote drafting needs a low latency.
 
-Routes are judged by the names and speeds of the interfaces. A cable, on either machine, to the router whose Wi-Fi the
-link uses counts as a better route.
+Routes are judged by the names and speeds of the interfaces. If both machines use a router's Wi-Fi, plugging either
+of them into that router gives a better route.
 """
 
 import functools
@@ -34,7 +34,7 @@ class RouteMedium(IntEnum):
     """The kind of a route, from best to worst."""
 
     GIVEN = 0
-    """The address that the user gave, whatever carries it."""
+    """The address that the user gave, which is preferred whatever its medium is."""
     CABLE = 1
     WIRELESS = 2
     OTHER = 3
@@ -48,7 +48,7 @@ class RouteRank(NamedTuple):
     negative_mbit: int = 0
     """A cable's speed in Mbit/s, negated so that a faster cable ranks better. It is 0 if unknown."""
     ends_on_wifi: bool = False
-    """Whether the other machine has the address on its Wi-Fi. Its cable may be in the same subnet."""
+    """Whether the address is the other machine's Wi-Fi. That machine may also have a cable in the same subnet."""
 
 
 class NetworkInterface(NamedTuple):
@@ -71,7 +71,7 @@ def rank_interface(name: str, speed_mbit: int) -> RouteRank:
 
 @functools.cache
 def _list_mac_wifi_names() -> list[str]:
-    """Return a Mac's Wi-Fi interfaces, which are named like its cables. Return none if the system does not say."""
+    """Return the names of a Mac's Wi-Fi interfaces, which look like Ethernet's (`en0`), or an empty list."""
     if platform.system() != "Darwin":
         return []
     command = ["/usr/sbin/networksetup", "-listallhardwareports"]
@@ -83,9 +83,9 @@ def _list_mac_wifi_names() -> list[str]:
 
 
 def local_network_hint() -> str:
-    """Return a sentence that continues a message on an unreachable machine, or nothing if this is no Mac.
+    """Return advice to append to an error about an unreachable machine. It is empty except on a Mac.
 
-    Since macOS 15, a program without this permission gets "No route to host", and its mDNS finds nothing.
+    Since macOS 15, a program without the Local Network permission gets "No route to host", and its mDNS finds nothing.
     """
     if platform.system() != "Darwin":
         return ""

@@ -61,7 +61,8 @@ class TransferPacer:
         self._resize_burst(now_s - self._pinged_at_s)
 
     def _resize_burst(self, round_trip_s: float) -> None:
-        # The smallest burst queues next to nothing, so its time also reveals a latency that has risen.
+        """Halve the burst if it has caused too much queueing delay, and double it if it has caused little."""
+        # The smallest burst causes almost no queueing, so its round trip is the base latency even if that has risen.
         if self._burst_bytes == MIN_BURST_BYTES or round_trip_s < self._base_round_trip_s:
             self._base_round_trip_s = round_trip_s
         queueing_delay_s = round_trip_s - self._base_round_trip_s

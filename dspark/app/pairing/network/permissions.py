@@ -1,7 +1,7 @@
-"""The services of a guest that its host uses only with the permission of the host's owner.
+"""The services of a paired machine (a *guest*) that a server uses only with the permission of the server's user.
 
-Drafting needs none, because the host verifies every draft. A guest that computes part of the target can change any
-answer. It gets the permissions for what it offers when it redeems the code, and later only from `dspark pairings`.
+Drafting needs no permission, because the server verifies every draft. A guest that computes or holds part of the target
+can change any answer. The services that it offers when it pairs are permitted, and `dspark pairings` changes that.
 """
 
 from collections.abc import Collection, Iterable

@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 FIRST_CONNECT_TIMEOUT_S = 30.0
 """The time within which a guest must connect to the link's port, after it has proved that it knows the code."""
 TAKEOVER_DELAY_S = 60.0
-"""How long another server's port must be free before it is taken, so that a restart does not cost it its guests."""
+"""How long a port that another server had must stay free before this server takes it. That server may be restarting."""
 
 
 class PortError(UserError):
@@ -51,7 +51,7 @@ class LinkPort:
         self._announce = announce
         self._acceptor: listening.Acceptor | None = None
         self._announcer: asyncio.Task[None] | None = None
-        self._in_use_at_s = -math.inf
+        self._last_seen_in_use_at_s = -math.inf
 
     @property
     def is_open(self) -> bool:
@@ -68,8 +68,8 @@ class LinkPort:
     def retry(self) -> None:
         """Open the port if it has become available."""
         with suppress(PortError):
-            if time.monotonic() - self._in_use_at_s < TAKEOVER_DELAY_S:
-                self._listen().close()
+            if time.monotonic() - self._last_seen_in_use_at_s < TAKEOVER_DELAY_S:
+                self._listen().close()  # only probe the port, which restarts the delay if it is still in use
             else:
                 self.open()
                 logger.info("paired machines may now join at %s", self._address)
@@ -80,7 +80,7 @@ class LinkPort:
         except OSError as error:
             failure = PortError(self._address, error)
         if failure.is_in_use:
-            self._in_use_at_s = time.monotonic()
+            self._last_seen_in_use_at_s = time.monotonic()
         raise failure
 
     def close(self) -> None:
@@ -122,7 +122,7 @@ class InvitationPort:
             self._acceptor.close()
 
     def explain_expiry(self) -> str | None:
-        """Return why no pairing can come of this invitation any more, or None while it can still succeed."""
+        """Return why this invitation can no longer lead to a pairing, or None while it still can."""
         if self.code is not None or time.monotonic() - self._redeemed_at_s < FIRST_CONNECT_TIMEOUT_S:
             return None
         if self.pending_guest is not None:
@@ -130,5 +130,5 @@ class InvitationPort:
         return "its tries are used up" if self._invitation.is_worn else "it is ten minutes old"
 
     def close(self) -> None:
-        self._invitation.tries = 0  # for the exchanges that are under way
+        self._invitation.tries = 0  # this also invalidates the code for exchanges that are under way
         self._acceptor.close()

@@ -63,6 +63,8 @@ class SecretStore(PairingStore):
     def pairings(self, role: Role | None = None) -> list[Pairing]:
         return [pairing for pairing in self._pairings if role is None or pairing.role == role]
 
+    # Derived pairings are not stored, so they can be neither changed nor revoked.
+
     def has(self, pairing: Pairing) -> bool:
         return True
 

@@ -22,7 +22,7 @@ LINGER_MS = 300
 _MAX_MESSAGES_PER_DRAIN = 64
 """The number of messages after which a busy socket yields to the event loop."""
 _RECONNECT_INTERVAL_MS = 10**9
-"""An interval that never passes in practice. With reconnection off, ZeroMQ would drop unread messages such as a BYE."""
+"""An interval so long that ZeroMQ never reconnects. Disabling it instead would drop unread messages such as a BYE."""
 
 # Plain integers are faster than pyzmq's enums, and these are used for every message.
 _NOBLOCK = int(zmq.NOBLOCK)
@@ -84,7 +84,7 @@ def create_link_socket(
     socket.linger = LINGER_MS
     socket.sndhwm = MAX_QUEUED_MESSAGES
     socket.maxmsgsize = FRAME_BYTES_MAX + 64  # for the sequence number and CURVE's overhead
-    socket.handshake_ivl = 5000
+    socket.handshake_ivl = 5000  # the handshake's timeout in ms
     socket.reconnect_ivl = _RECONNECT_INTERVAL_MS
     return socket
 
@@ -92,7 +92,7 @@ def create_link_socket(
 class CallbackSocket:
     """A ZeroMQ socket that calls `on_message` with the parts of each message that it receives.
 
-    It replaces `zmq.asyncio`, which creates a future per message and would add that cost to every round.
+    It replaces `zmq.asyncio`, which creates a future per message and would add that cost to every draft round.
 
     ZeroMQ's file descriptor is edge-triggered. So another `drain` is scheduled wherever messages may be left unread.
     """

@@ -7,9 +7,9 @@ The folder holds:
 
 - `key`, the secret key;
 - `ROLE-FINGERPRINT.json` for each pairing, which is written once;
-- `ROLE-FINGERPRINT.note` for the fields of a pairing that a running process changes;
+- `ROLE-FINGERPRINT.note` (the *note*) for the fields of a pairing that a running process changes;
 - `guest-FINGERPRINT.permissions` for what the user allows a guest;
-- for a moment, the files of `invitation_requests`.
+- briefly, the request and answer files of `invitation_requests`.
 
 Processes need no lock. To revoke a pairing is to delete its file, which a running process notices by polling. Updates
 go to the note, because rewriting the pairing's own file could undo a concurrent revocation. For the same
@@ -66,13 +66,13 @@ class Pairing(BaseModel):
     reached: str | None = None
     """The address at which a host answered last."""
     offers: tuple[Name, ...] = ()
-    """The services that a guest offered on its latest link, and was permitted to."""
+    """The permitted services that a guest offered on its latest connection."""
     release: Text | None = None
     """The version of dspark on its latest link. It is None for a release that does not say."""
     seen: AwareDatetime | None = None
     """When it was last connected, to within ten minutes."""
     allowed: Annotated[tuple[Name, ...], Field(exclude=True)] = ()
-    """The services for which a guest has the permission that `dspark.app.pairing.network.permissions` describes."""
+    """The services of a guest that the user has permitted (see `permissions`)."""
 
     @property
     def public_key(self) -> bytes:
@@ -91,9 +91,11 @@ class Pairing(BaseModel):
         return f"last seen {self.seen.astimezone():%Y-%m-%d %H:%M}" if self.seen else "not seen by this version"
 
     def is_namesake(self, other: Pairing) -> bool:
-        """Return whether `other` may be the same machine with a new key, whose name `PairingStore.add` numbered."""
-        stems = [{pairing.name, re.sub(r"-([2-9]|[1-9][0-9]+)$", "", pairing.name)} for pairing in (self, other)]
-        return self.role == other.role and self.key != other.key and bool(stems[0] & stems[1])
+        """Return whether `other` may be the same machine with a new key, as `laptop-2` may be for `laptop`."""
+        possible_names = [
+            {pairing.name, re.sub(r"-([2-9]|[1-9][0-9]+)$", "", pairing.name)} for pairing in (self, other)
+        ]
+        return self.role == other.role and self.key != other.key and bool(possible_names[0] & possible_names[1])
 
 
 def fingerprint(key: bytes) -> str:
@@ -207,7 +209,7 @@ class PairingStore:
             return
         with self._access_folder():
             permissions_file = self._permissions_file(pairing)
-            if pairing.role == "guest" and not permissions_file.exists():  # so far, they follow from the note
+            if pairing.role == "guest" and not permissions_file.exists():  # an older release's pairing
                 self._write(permissions_file, _PERMISSIONS_ADAPTER.dump_json(pairing.allowed), overwrite=False)
             self._write(self._note_file(pairing), pairing.model_dump_json(indent=2).encode())
 

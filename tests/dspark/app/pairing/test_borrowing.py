@@ -128,7 +128,7 @@ def test_a_broken_lender_blocks_no_other_and_a_full_or_revoked_one_is_explained(
 def test_a_missing_lender_is_explained_by_its_link(machines, monkeypatch):
     host, lender = machines.paired(guest_services={MEMORY: echo})
     name = host.guests[0].name
-    monkeypatch.setattr(servers, "lenders", {name: partial(borrowing._open_memory, host, name)})
+    monkeypatch.setattr(servers, "lenders", {name: partial(borrowing._open_rpc_stream, host, name)})
     lender.guest.close()
     wait_until(lambda: host.guests[0].address is None)
     with pytest.raises(servers.ServerUnreachableError, match="is away, because dspark was stopped there: run"):

@@ -93,11 +93,14 @@ def test_a_guest_works_ahead_unless_its_rank_is_running(monkeypatch):
         (b"", "has ended"),
         (b"\xff\xff\xff\xff", "a message of 4294967295 bytes"),
         (b"\x01\0\0\0\xc1", "a bad message"),
-        (control._frame(control.Fetched(1)), "an unexpected Fetched"),
-        (control._frame(control.Offer("", 1, float("nan"), 1.0)), "a bad message"),
-        (control._frame(control.Release("0.7.0 (dspark 0.5.0.dev0)")), r"dspark \S+ and 0.7.0: install the same"),
-        (control._frame(control.Release(f"{control.__version__} (other)")), "different commits"),
-        (control._frame(control.Stop("no\x1b[2J")), r"no \[2J"),
+        (control._encode_with_length(control.Fetched(1)), "an unexpected Fetched"),
+        (control._encode_with_length(control.Offer("", 1, float("nan"), 1.0)), "a bad message"),
+        (
+            control._encode_with_length(control.Release("0.7.0 (dspark 0.5.0.dev0)")),
+            r"dspark \S+ and 0.7.0: install the same",
+        ),
+        (control._encode_with_length(control.Release(f"{control.__version__} (other)")), "different commits"),
+        (control._encode_with_length(control.Stop("no\x1b[2J")), r"no \[2J"),
     ],
 )
 def test_a_bad_message_ends_the_negotiation(sent, error):

@@ -130,7 +130,7 @@ def test_the_announced_gain_compares_real_steps_with_those_before_the_split():
     before.log.decode_passes.append(TimedPass(4, 0, 0.2))  # a trial at a busy moment
     after = Requests()
     for name in "ab":
-        assert not after.log.knows_chats
+        assert not after.log.has_enough_chat_steps
         before.answer(name, prefill_s=2.3, drafting_s=0.03, pass_s=0.12)
         after.answer(name, prefill_s=1.3, drafting_s=0.03, pass_s=0.07)
     baseline = HostBaseline.fit(SIZES.work, before.log, has_drafter=True)
@@ -144,7 +144,7 @@ def test_the_announced_gain_compares_real_steps_with_those_before_the_split():
 
 def test_without_earlier_prompts_the_gain_of_stages_follows_the_hosts_own_layers():
     log = PassLog()
-    log.prefill_passes.append(TimedPass(1024, 0, pass_s=20, whole_s=36))
+    log.prefill_passes.append(TimedPass(1024, 0, pass_s=20, all_layers_s=36))
     assert fit_baseline().compare(log, expected=NO_SPEEDUP).prefill == 1.8
 
 

@@ -15,12 +15,12 @@ from tests.dspark.app.pairing.layouts import SIZES, WHOLE_TIMES, make_machine, m
 @pytest.mark.parametrize("times", [ProbedPassTimes(0.22, 1.7), ProbedPassTimes(0.44, 3.4, reference_s=2.0)])
 def test_the_gain_of_a_split_does_not_suffer_if_the_host_has_slowed_down(monkeypatch, times):
     monkeypatch.setattr(probes, "measure_speed", lambda threads: MachineSpeed(1, 1))
-    access = mock.Mock(is_busy=False, whole_log=PassLog(), log=PassLog())
+    access = mock.Mock(is_busy=False, unsplit_log=PassLog(), log=PassLog())
     access.call.side_effect = lambda function: function(None)
     access.time_passes.side_effect = [WHOLE_TIMES, times]
     access.time_decode_passes.return_value = [(4, WHOLE_TIMES.decode_s)]
     trials = LayoutTrials(access, mock.Mock(), SIZES.work)
-    trials.measure_here(mock.Mock(), is_first=True)
+    trials.measure_link_and_host(mock.Mock(), is_first=True)
     layout = make_planner().plan_ranks(make_machine())
     assert trials.time_passes(layout).decode == pytest.approx(1.5, abs=0.02)
 
@@ -39,8 +39,10 @@ def test_a_blocked_port_does_not_pause_the_engine(monkeypatch):
     guests = mock.Mock()
     guests.host.guests = [willing_guest("laptop")]
     decisions = mock.Mock()
-    measure_here = mock.Mock()
-    negotiations.GuestNegotiations(guests, mock.Mock(), decisions, stops_drafting=True).measure(b"laptop", measure_here)
-    measure_here.assert_not_called()
+    measure_link_and_host = mock.Mock()
+    negotiations.GuestNegotiations(guests, mock.Mock(), decisions, stops_drafting=True).measure(
+        b"laptop", measure_link_and_host
+    )
+    measure_link_and_host.assert_not_called()
     reason = "port 7782 cannot be reached"
     decisions.on_failed.assert_called_once_with(mock.ANY, b"laptop", reason, has_paused_server=False)
