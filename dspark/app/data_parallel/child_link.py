@@ -86,13 +86,13 @@ class ChildLink(HostLink):
             raise UserError(f"{process.role} cannot be started: {error}") from None
         process.pid = child.pid
         self.children[process.role] = child
-        self._processes = {number: child for number, child in self._processes.items() if not child.ended.done()}
+        self._processes = {number: known for number, known in self._processes.items() if not known.ended.done()}
         self._processes[process.number] = process
 
     async def call(self, name: str, **arguments: Any) -> Any:
         """Answer a call that would go to the agent: "stop" a process, "look" at a URL, or "route" to a set of replicas.
 
-        The children have the same names and keys, so nothing is asked that needs a key, and they need no workers file.
+        Other calls do nothing: the children have the same model names and API keys, and need no workers file.
         """
         if name == "stop" and (process := self._processes.get(arguments["number"])):
             self.children[process.role].drain(arguments["grace_s"] or CLEAN_UP_S)
@@ -104,7 +104,7 @@ class ChildLink(HostLink):
                 return await asyncio.to_thread(control.set_replicas, **arguments)
             except OSError as error:
                 raise UserError(f"the router does not answer: {error}") from None
-        return True if name == "token" else None
+        return True if name == "token" else None  # "token" asks for a test request, which counts as passed
 
 
 @contextmanager

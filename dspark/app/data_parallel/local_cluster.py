@@ -44,7 +44,7 @@ class LocalLayout(ClusterLayout):
     logs: LogOptions
     folder: Path
 
-    def command(self, replica: ReplicaSpec, rank: int, instead: Mapping[str, str] | None = None) -> RoleCommand:
+    def command(self, replica: ReplicaSpec, rank: int, flag_overrides: Mapping[str, str] | None = None) -> RoleCommand:
         return self.replica_commands[replica.index]
 
     def router_folder(self, router: ReplicaSpec) -> str:
@@ -65,7 +65,8 @@ class LocalLayout(ClusterLayout):
         words += ["--access-log"] if self.logs.access_log else []
         for flag in (*control.ACCESS_FLAGS, *control.LIMIT_FLAGS):
             option_value = getattr(http, flag[2:].replace("-", "_"))
-            for value in filter(None, option_value if isinstance(option_value, list) else [option_value]):
+            values = option_value if isinstance(option_value, list) else [option_value]
+            for value in filter(None, values):
                 words.append(flag if value is True else f"{flag}={value}")
         key_hashes = " ".join(f"sha256:{digest.hex()}" for digest in key_digests(http.api_key or ()))
         return RoleCommand(child_processes.module_command(*words), {control.KEYS_VARIABLE: key_hashes})
@@ -80,8 +81,9 @@ def lay_out(
     folder: Path,
 ) -> LocalLayout:
     """Return the layout of replicas with these commands and loopback ports, behind a router with the options `http`."""
-    group = ServiceSpec("replica", SPARK, ((HOST,),) * len(commands), {"--target": (target,)}, ports={}, env={})
-    router = ServiceSpec(ROUTER, ROUTER, ((HOST,),), {}, ports={}, env={}, routes_to=(group.name,))
+    one_replica = ((HOST,),)  # a placement with a single rank
+    group = ServiceSpec("replica", SPARK, one_replica * len(commands), {"--target": (target,)}, ports={}, env={})
+    router = ServiceSpec(ROUTER, ROUTER, one_replica, options={}, ports={}, env={}, routes_to=(group.name,))
     cluster = ClusterSpec(
         file=Path(),
         name="replicas",
@@ -96,9 +98,7 @@ def lay_out(
         kubernetes=KubernetesSettings(),
         pods={},
     )
-    ports = {
-        replica.name: {"port": port}
-        for replica, port in zip(cluster.replicas, [*replica_ports, http.port], strict=True)
-    }
+    all_ports = [*replica_ports, http.port]  # the router comes last
+    ports = {replica.name: {"port": port} for replica, port in zip(cluster.replicas, all_ports, strict=True)}
     sites = {HOST: HostSite(LOOPBACK, state="")}
     return LocalLayout(cluster, sites, ports, replica_commands=commands, http=http, logs=logs, folder=folder)

@@ -10,9 +10,14 @@ from dspark.models.engines.engine import AUTO_LAYERS
 
 
 def replica_arguments(
-    given: Sequence[str], number: int, port: int, share: ReplicaShare, model: ModelOptions, answers_folder: Path | None
+    given_arguments: Sequence[str],
+    replica_index: int,
+    port: int,
+    share: ReplicaShare,
+    model: ModelOptions,
+    answers_folder: Path | None,
 ) -> list[str]:
-    """Return the `given` arguments of `dspark serve`, and the options that override them in one replica.
+    """Return the `given_arguments` of `dspark serve`, and the options that override them in one replica.
 
     --prefix-cache-dir stays as it is. Servers can share it, and then a conversation that moves finds its prefix.
     """
@@ -25,11 +30,15 @@ def replica_arguments(
         "--threads": share.threads,
         "--replica-ram-bytes": share.ram_bytes,
     }
-    if model.device != "cpu":  # the user may have accepted the offer to install torch
+    if model.device != "cpu":  # an interactive prompt to install torch may have chosen the device
         overrides["--device"] = model.device
-    if not share.gpus and model.n_gpu_layers_draft == AUTO_LAYERS:  # or all drafters would plan for the same VRAM
+    if not share.gpus and model.n_gpu_layers_draft == AUTO_LAYERS:  # else all drafters would claim the same VRAM
         overrides["--n-gpu-layers-draft"] = 0
-    if answers_folder and number > 0:  # replica 0 keeps the answers that a single server has stored
-        overrides["--answers-folder"] = answers_folder / f"replica-{number}"
-    end = given.index("--") if "--" in given else len(given)
-    return [*given[:end], *(f"{flag}={value}" for flag, value in overrides.items()), *given[end:]]
+    if answers_folder and replica_index > 0:  # replica 0 keeps the answers that a single server has stored
+        overrides["--answers-folder"] = answers_folder / f"replica-{replica_index}"
+    options_end = given_arguments.index("--") if "--" in given_arguments else len(given_arguments)
+    return [
+        *given_arguments[:options_end],
+        *(f"{flag}={value}" for flag, value in overrides.items()),
+        *given_arguments[options_end:],
+    ]

@@ -49,7 +49,7 @@ class Deployment:
     local_workers: int
     """The number of drafter processes that each replica starts."""
     names_workers: bool
-    """Whether the user has given the addresses of drafter processes elsewhere."""
+    """Whether the user has given the addresses of remote workers."""
     draft_shortlist: int | None
     """The value of --draft-shortlist, which limits the drafter's vocabulary."""
     logs: LogOptions
@@ -64,8 +64,6 @@ class Deployment:
 
 @dataclass(frozen=True, slots=True)
 class PreparedDeployment:
-    """The replicas' shares of the machine, and the kind of their model."""
-
     shares: list[ReplicaShare]
     serves_embeddings: bool = False
 
@@ -86,9 +84,8 @@ def prepare(deployment: Deployment) -> PreparedDeployment:
             children.stop(child)
     if "error" in result:
         raise UserError(result["error"])
-    return PreparedDeployment(
-        [ReplicaShare(**fields) for fields in result["shares"]], result.get("serves_embeddings", False)
-    )
+    shares = [ReplicaShare(**fields) for fields in result["shares"]]
+    return PreparedDeployment(shares, result.get("serves_embeddings", False))
 
 
 def _divide_and_download(deployment: Deployment) -> PreparedDeployment:
@@ -164,13 +161,8 @@ def _divide_cores_and_ram(gpus_by_replica: list[list[str]], threads: int, ranks:
     cpus_by_replica = divide_cores(cores if is_pinned else [], replica_count)
     ram_bytes = host_memory.free_bytes() // replica_count
     return [
-        ReplicaShare(
-            threads=threads,
-            ram_bytes=ram_bytes,
-            cpus=cpus_by_replica[replica_index],
-            gpus=gpus_by_replica[replica_index],
-        )
-        for replica_index in range(replica_count)
+        ReplicaShare(threads=threads, ram_bytes=ram_bytes, cpus=cpus, gpus=gpus)
+        for cpus, gpus in zip(cpus_by_replica, gpus_by_replica, strict=True)
     ]
 
 

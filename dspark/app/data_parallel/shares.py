@@ -12,7 +12,7 @@ from dspark.process.hardware import nvidia, topology
 
 _HIP_VISIBLE = "HIP_VISIBLE_DEVICES"
 _DIVISIBLE_BACKENDS = ("CUDA", "ROCm")
-"""The back ends of llama.cpp that number their GPUs as `gpu_variable` lists them."""
+"""The llama.cpp backends whose GPU indices follow CUDA_VISIBLE_DEVICES or HIP_VISIBLE_DEVICES."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,8 +41,8 @@ def divide_cores(
 ) -> list[list[int]]:
     """Return the logical CPUs of each replica. No two replicas share a physical core.
 
-    Each gets consecutive cores, sorted by their NUMA nodes. If the nodes are equal, and the numbers of nodes and
-    replicas divide each other, a replica gets whole nodes or stays within one. Linux then allocates its memory there.
+    Each gets consecutive cores, sorted by their NUMA nodes. So if the nodes divide evenly among the replicas, or the
+    reverse, a replica gets whole nodes or stays within one. Linux then allocates its memory there.
     """
 
     def numa_node(core: topology.PhysicalCore) -> int:
@@ -65,7 +65,7 @@ def divide_gpus(engine: ModelEngine, replica_count: int) -> list[list[str]]:
 
     Replicas share no GPU, because the first to load would plan for all of its VRAM.
     """
-    if engine.gpus or not engine.footprint().on_gpu:
+    if engine.gpus or not engine.footprint().on_gpu:  # `engine.gpus` lists only llama.cpp's GPUs
         return divide_llama_gpus(engine.gpus, replica_count)
     import torch
 
@@ -94,4 +94,4 @@ def _assign_gpus(indices: Sequence[int], gpus_per_replica: int, replica_count: i
         raise UserError(f"{option} needs {needed_gpus} GPUs, and dspark finds {len(indices)}: {remedy}")
     visible_names = nvidia.names_in(os.environ.get(gpu_variable(), ""))
     names = [visible_names[index] if visible_names else str(index) for index in indices]
-    return [names[first : first + gpus_per_replica] for first in range(0, needed_gpus, gpus_per_replica)]
+    return [names[start : start + gpus_per_replica] for start in range(0, needed_gpus, gpus_per_replica)]

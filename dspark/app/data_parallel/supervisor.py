@@ -52,7 +52,7 @@ def serve(
 ) -> None:
     """Serve replicas of `dspark serve ARGUMENTS` at `endpoint` until a signal. They inherit the settings `files`."""
     endpoints.check_sampling_options(endpoint.http.generation_config, endpoint.http.override_generation_config)
-    if answers_folder:  # as the parent of another replica's folder, it would be created readable by all
+    if answers_folder:  # create it privately now. As the implicit parent of a replica's folder, it would be public.
         with suppress(OSError):  # replica 0 explains the failure
             answers_folder.mkdir(0o700, parents=True)
     prepared = prepare(deployment)
@@ -61,7 +61,7 @@ def serve(
         endpoint = replace(endpoint, serves_embeddings=True)
     held_ports = HeldPorts()
     replica_ports = [held_ports.hold(LOOPBACK, 0, shared=True) for _ in prepared.shares]
-    held_ports.hand_over()
+    held_ports.hand_over()  # the ports stay reserved, and the replicas can now listen on them
     commands = []
     for replica_index, (share, port) in enumerate(zip(prepared.shares, replica_ports, strict=True)):
         words = options.replica_arguments(arguments, replica_index, port, share, deployment.model, answers_folder)
@@ -71,7 +71,7 @@ def serve(
     with ExitStack() as stack, garbage.freeze_existing_objects():
         instance = registry.find_this_server()
         folder = instance.folder if instance else Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        if reason := temporary_folder.find_write_error(folder):  # the router finds out only after the replicas' loading
+        if reason := temporary_folder.find_write_error(folder):  # the router would notice only after the long load
             variable = "XDG_STATE_HOME" if instance else "TMPDIR"
             remedy = f"make room there, or set {variable} to another folder"
             logger.warning("the router's files may not fit into %s (%s): %s", folder.parent, reason, remedy)
@@ -83,14 +83,14 @@ def serve(
 
 
 class ReplicaServer:
-    """The main loop. The layout's folder is private to this user, and takes the router's socket and a list of URLs."""
+    """Starts, watches and stops the replicas and the router, whose socket is in the layout's private folder."""
 
     def __init__(self, layout: local_cluster.LocalLayout, link: ChildLink, endpoint: endpoints.BoundEndpoint) -> None:
         self._layout = layout
         self._link = link
         self._endpoint = endpoint
-        no_files = state.ClusterFolder(f"_{layout.cluster.name}")  # the children write to this process's output
-        self._shared = ClusterContext({local_cluster.HOST: link}, no_files, _log, log=lambda role, line: None)
+        unused_folder = state.ClusterFolder(f"_{layout.cluster.name}")  # the children write to this process's output
+        self._shared = ClusterContext({local_cluster.HOST: link}, unused_folder, _log, log=lambda role, line: None)
         self._shared.remedy = "restart the server"
         *self._replicas, router = [add_runner(replica, layout, self._shared) for replica in layout.cluster.replicas]
         assert isinstance(router, RouterRunner)
@@ -139,11 +139,11 @@ class ReplicaServer:
                 "--max-context avoids that"
             )
         await alignment.restart_with(misaligned, common_settings)
-        self._follow_replicas()
+        self._update_routing()
         await self._open_endpoint()
         while True:
             await asyncio.sleep(state.POLL_S)
-            self._follow_replicas()
+            self._update_routing()
 
     async def _open_endpoint(self) -> None:
         bound_ips = [listener.getsockname()[0] for listener in self._endpoint.sockets]
@@ -162,7 +162,7 @@ class ReplicaServer:
         endpoints.report_ready(self._endpoint, http.port, model_name)
         self._is_ready = True
 
-    def _follow_replicas(self) -> None:
+    def _update_routing(self) -> None:
         """Route to each replica whose model and settings match the serving replicas', and publish any changed URL."""
         for replica in self._replicas:
             admit(self._shared, replica)

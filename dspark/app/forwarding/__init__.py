@@ -1,1 +1,1 @@
-"""Sends a request on to another server, and passes its answer back. The gateway and the router both do that."""
+"""Forwards an HTTP request to another server, and relays its answer, for the router and the multi-model server."""

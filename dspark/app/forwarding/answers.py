@@ -1,4 +1,4 @@
-"""Passes another server's answer on to the client, and ends a stream that breaks off with its API's error event."""
+"""Relays another server's answer to the client. A stream that breaks off is ended with an error event."""
 
 import msgspec
 from starlette.types import Send
@@ -21,17 +21,16 @@ async def pass_on_head(exchange: ForwardedExchange, send: Send) -> None:
 async def pass_on(exchange: ForwardedExchange, send: Send, path: str, error: ApiError) -> bool:
     """Send the client an answer that has begun. If it breaks off, end it with `error`, in the form of `path`'s API.
 
-    Only whole events are sent, since the error could not be read after a part of one. Returns whether the answer
-    was complete.
+    Return whether it was complete. Only whole events are sent, since an error after half an event would be unreadable.
     """
     await pass_on_head(exchange, send)
     unsent = bytearray()
     try:
         while not exchange.is_complete:
-            searched_bytes = max(0, len(unsent) - 1)
+            searched_bytes = max(0, len(unsent) - 1)  # the end of an event may straddle two reads
             unsent += await exchange.read()
-            if not exchange.is_complete and (found := unsent.rfind(_END_OF_EVENT, searched_bytes)) >= 0:
-                end = found + len(_END_OF_EVENT)
+            if not exchange.is_complete and (separator_index := unsent.rfind(_END_OF_EVENT, searched_bytes)) >= 0:
+                end = separator_index + len(_END_OF_EVENT)
                 await send({"type": "http.response.body", "body": bytes(unsent[:end]), "more_body": True})
                 del unsent[:end]
     except OSError:
@@ -41,7 +40,7 @@ async def pass_on(exchange: ForwardedExchange, send: Send, path: str, error: Api
 
 
 def format_error_event(path: str, error: ApiError) -> bytes:
-    """Return the end of a failed stream, without which many clients would take the answer for complete."""
+    """Return the last event of a failed stream, without which many clients would take it for complete."""
     fields = error.body.error
     route = plain_path(path)
     if route.endswith(ANTHROPIC_PATH):

@@ -16,15 +16,15 @@ LOOPBACK = "127.0.0.1"
 HOP_HEADERS = frozenset({b"connection", b"keep-alive", b"transfer-encoding", b"upgrade", b"expect", b"te"})
 """The headers that concern only one connection, and are not passed on."""
 LOCAL_SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL, errno.EAGAIN)
-"""The errors by which this machine lacks descriptors, buffers or ports. They say nothing about the other server."""
+"""The errors that mean that this machine lacks descriptors, buffers or ports. The other server is not at fault."""
 
-_PIECE_BYTES = 256 * 1024
+_CHUNK_BYTES = 256 * 1024
 
 Headers = Iterable[tuple[bytes, bytes]]
 
 
 class ForwardedExchange(asyncio.Protocol):
-    """A request that is being sent, and its answer. The parser calls the methods whose names begin with `on_`.
+    """A request that is being sent, and its answer. httptools calls `on_header`, `on_body` and the like.
 
     A stream of events is read in parts. Any other answer is collected whole, so that its failure can still be answered
     with a status code.
@@ -49,7 +49,7 @@ class ForwardedExchange(asyncio.Protocol):
         self._keeps_alive = False
         self._is_closed = False
         self._is_paused = False
-        self._arrival: asyncio.Future[None] | None = None
+        self._data_arrived: asyncio.Future[None] | None = None
         self._waiting_since_s = 0.0
         self._silence_timer: asyncio.TimerHandle | None = None
         self._can_write = asyncio.Event()
@@ -77,7 +77,7 @@ class ForwardedExchange(asyncio.Protocol):
 
     @property
     def is_server_ahead(self) -> bool:
-        """Whether the whole answer has arrived, or more of it than may stay unread."""
+        """Whether the server is ahead of the reader: the whole answer has arrived, or the read buffer is full."""
         return self._has_whole_answer or self._is_paused
 
     def write_head(self, method: str, target: bytes, headers: Headers) -> None:
@@ -87,11 +87,11 @@ class ForwardedExchange(asyncio.Protocol):
 
     async def write(self, body: bytes | memoryview) -> None:
         """Send more of the request. Nothing is sent to a server that has hung up, whose answer may still say why."""
-        for start in range(0, len(body), _PIECE_BYTES):  # in pieces, so that a body with images is not copied whole
+        for start in range(0, len(body), _CHUNK_BYTES):  # in pieces, so that a body with images is not copied whole
             await self._can_write.wait()
             if self.transport.is_closing():
                 return
-            self.transport.write(bytes(body[start : start + _PIECE_BYTES]))
+            self.transport.write(bytes(body[start : start + _CHUNK_BYTES]))
 
     async def wait_for_answer(self) -> None:
         """Wait for the head of a stream, or for all of any other answer. Raises OSError."""
@@ -134,7 +134,7 @@ class ForwardedExchange(asyncio.Protocol):
             self._parser.feed_data(data)
         except httptools.HttpParserError, httptools.HttpParserUpgrade:
             self.close()
-        if self.is_stream and self._unread_bytes > _PIECE_BYTES and not self._is_paused:  # the client reads slowly
+        if self.is_stream and self._unread_bytes > _CHUNK_BYTES and not self._is_paused:  # the client reads slowly
             self._is_paused = True
             self.transport.pause_reading()
         self._wake()
@@ -171,26 +171,26 @@ class ForwardedExchange(asyncio.Protocol):
     def _wait_for_data(self) -> asyncio.Future[None]:
         if self._is_closed:
             raise ConnectionError("the server has closed the connection")
-        self._arrival = self._loop.create_future()
+        self._data_arrived = self._loop.create_future()
         self._waiting_since_s = self._loop.time()
         if self._silence_timer is None and self.max_silence_s < math.inf:
             self._silence_timer = self._loop.call_later(self.max_silence_s, self._check_silence)
-        return self._arrival
+        return self._data_arrived
 
     def _wake(self) -> None:
-        if self._arrival is not None and not self._arrival.done():
-            self._arrival.set_result(None)
+        if self._data_arrived is not None and not self._data_arrived.done():
+            self._data_arrived.set_result(None)
 
     def _check_silence(self) -> None:
         """End a wait that has lasted too long. One timer serves many waits, since a timer for each token is slow."""
         self._silence_timer = None
-        if self._arrival is None or self._arrival.done():
+        if self._data_arrived is None or self._data_arrived.done():
             return
         remaining_s = self._waiting_since_s + self.max_silence_s - self._loop.time()
         if remaining_s > 0:
             self._silence_timer = self._loop.call_later(remaining_s, self._check_silence)
         else:
-            self._arrival.set_exception(TimeoutError(f"the server has been silent for {self.max_silence_s:g} s"))
+            self._data_arrived.set_exception(TimeoutError(f"the server has been silent for {self.max_silence_s:g} s"))
 
 
 async def open_exchange(port: int, method: str, target: bytes, headers: Headers) -> ForwardedExchange:

@@ -17,7 +17,11 @@ class _Collector:
 
 
 def render(own_families: Iterable[Metric], label: str, text_by_value: Mapping[str, bytes]) -> bytes:
-    """Merge the servers' texts, because Prometheus's format wants all samples of a metric in one group."""
+    """Return one Prometheus page with `own_families` and the pages of other servers.
+
+    `text_by_value` has each server's page, by that server's value for `label`. The pages are parsed and not just
+    concatenated, because the format requires all samples of a metric to be adjacent.
+    """
     merged = {family.name: family for family in own_families}
     for value, text in text_by_value.items():
         for family in text_string_to_metric_families(text.decode()):

@@ -1,4 +1,7 @@
-"""Advises a starting replica of the context length and KV cache type that the other router backends use."""
+"""Tells a starting replica which context length and KV cache type the other replicas behind the router use.
+
+The replica adopts this *advice* if it can, so that every prompt fits all replicas.
+"""
 
 from collections.abc import Iterable
 from typing import Any, Protocol
@@ -8,34 +11,38 @@ from dspark.app.launcher.consistency import ReplicaProfile
 from dspark.app.serving.common_kv import ReplicaKvAdvice
 
 _DECIDING_OPTIONS = ("--target", "--max-context", "--kv-cache-tokens", "--kv-cache-dtype")
-"""A replica is not copied from if the cluster file has changed any of these options since its start."""
+"""A running replica is no example for the advice if the cluster file has changed any of these since its start."""
 
 
 class AdvisedRunner(Protocol):
-    """The attributes of a `ReplicaRunner` on which the advice depends."""
+    """The attributes of a `ReplicaRunner`, which keeps one replica running, on which the advice depends."""
 
     replica: ReplicaSpec
-    backend_id: int | None
-    listed: bool
-    objection: str
-    engine: dict[str, Any]
-    admitted_profile: ReplicaProfile | None
+    backend_id: int | None  # None if it is not behind the router
+    listed: bool  # whether it is offered new requests
+    objection: str  # why it is inconsistent with the other replicas, or ""
+    engine: dict[str, Any]  # what its /ready route reports
+    admitted_profile: ReplicaProfile | None  # its settings when the router last admitted it
 
     @property
     def is_serving(self) -> bool: ...
 
 
 def advise(
-    runner: AdvisedRunner, runners: Iterable[AdvisedRunner], wanted: ClusterSpec | None = None
+    runner: AdvisedRunner, runners: Iterable[AdvisedRunner], wanted_cluster: ClusterSpec | None = None
 ) -> ReplicaKvAdvice:
-    """Return the advice for a replica that is about to start among these `runners`, in a rollout towards `wanted`."""
+    """Return the advice for `runner`'s next start. During a rollout, `wanted_cluster` is the new cluster file."""
     service = runner.replica.service
     others = [other for other in runners if other is not runner and other.backend_id is not None]
     if runner.backend_id is None or service.kind != SPARK or not others:
         return ReplicaKvAdvice()
-    peers = [other for other in list_serving(others) if wanted is None or _is_current(other.replica.service, wanted)]
-    earlier = runner.admitted_profile
-    earlier_facts = earlier.facts if earlier and earlier.options == service.options else {}
+    peers = [
+        other
+        for other in list_serving(others)
+        if wanted_cluster is None or _has_same_deciding_options(other.replica.service, wanted_cluster)
+    ]
+    earlier_profile = runner.admitted_profile
+    earlier_facts = earlier_profile.facts if earlier_profile and earlier_profile.options == service.options else {}
     return ReplicaKvAdvice.from_facts([peer.engine for peer in peers], earlier_facts)
 
 
@@ -48,6 +55,8 @@ def list_serving[AnyRunner: AdvisedRunner](runners: Iterable[AnyRunner]) -> list
     ]
 
 
-def _is_current(service: ServiceSpec, cluster: ClusterSpec) -> bool:
-    wanted = cluster.services.get(service.name)
-    return wanted is not None and all(wanted.option(flag) == service.option(flag) for flag in _DECIDING_OPTIONS)
+def _has_same_deciding_options(service: ServiceSpec, cluster: ClusterSpec) -> bool:
+    wanted_service = cluster.services.get(service.name)
+    return wanted_service is not None and all(
+        wanted_service.option(flag) == service.option(flag) for flag in _DECIDING_OPTIONS
+    )

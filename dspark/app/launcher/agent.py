@@ -3,8 +3,7 @@
 A *role* is one process of the cluster, such as a rank of a model server, a draft worker or the router.
 
 The agent reads JSON calls from stdin, a call per line, and writes replies and the roles' output to stdout, so nothing
-passes through a shell. It decides nothing. When its session with the launcher ends, it stops its roles and exits.
-`agent_session` says when that is.
+passes through a shell. When its session with the launcher ends (see `agent_session`), it stops its roles and exits.
 """
 
 import json
@@ -29,32 +28,30 @@ from dspark.process.access import secret_files
 ORPHAN_GRACE_S = 1.0
 """The time between SIGTERM and SIGKILL for roles whose launcher is gone."""
 KILL_WAIT_S = 10.0
-LINE_BYTES = 1 << 15
-"""The length at which a line of a role's output is split."""
-QUEUED_LINES = 10_000
-"""The number of unacknowledged messages from which further output is dropped."""
+MAX_LINE_BYTES = 1 << 15
+MAX_QUEUED_LINES = 10_000
+"""The roles' output is dropped while this many messages to the launcher are unacknowledged."""
 
 
 class GuardedProcess:
     """A role in a process group with a guard process, which kills the group when its pipe from the agent closes.
 
-    So neither a role nor its children outlive the agent, even if the agent is killed.
-
-    `words` is the command line. `lock` is the descriptor of the host's lock file, which the role inherits.
+    So neither a role nor its children outlive the agent, even if the agent is killed. The role inherits `lock_fd`, the
+    host's lock file, so that no new launch can start here while the role lives.
     """
 
-    def __init__(self, words: list[str], env: dict[str, str], lock: int) -> None:
+    def __init__(self, argv: list[str], env: dict[str, str], lock_fd: int) -> None:
         guard_command = ["/bin/sh", "-c", "trap '' TERM HUP INT; read _; kill -s KILL 0"]
         self._guard = subprocess.Popen(guard_command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, process_group=0)
         try:
             self.process = subprocess.Popen(
-                words,
+                argv,
                 env={**os.environ, **env},
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 process_group=self._guard.pid,
-                pass_fds=[lock],
+                pass_fds=[lock_fd],
             )
         except OSError:
             self._guard.communicate()
@@ -73,7 +70,7 @@ class GuardedProcess:
     def _read(self, on_line: Callable[[str], None]) -> None:
         assert self.process.stdout is not None
         with self.process.stdout as output:
-            while line := output.readline(LINE_BYTES):
+            while line := output.readline(MAX_LINE_BYTES):
                 on_line(line.decode("utf-8", "replace").rstrip("\r\n"))
 
     def stop(self, grace_s: float) -> None:
@@ -98,7 +95,7 @@ class Agent:
             "allow_resume": self._session.allow_resume,
             "ping": time.time,
             "start": self._start,
-            "write": _write,
+            "write": _write_file,
             "write_key": _write_key,
             "make_folder": _make_folder,
             "hold": ports.hold,
@@ -151,11 +148,14 @@ class Agent:
         return {"version": __version__, "state": str(folder), "directory": os.getcwd(), "home": str(Path.home())}
 
     def _start(self, number: int, words: list[str], env: dict[str, str]) -> int:
+        """Start the command line `words` as a role, and return its pid. The launcher refers to it by `number`."""
         assert self._lock is not None
         child = self._children[number] = GuardedProcess(words, env, self._lock.fileno())
 
         def on_line(line: str) -> None:
-            if self._session.backlog < QUEUED_LINES:  # a network outage must neither block the role nor fill the memory
+            if (
+                self._session.backlog < MAX_QUEUED_LINES
+            ):  # a network outage must neither block the role nor fill the memory
                 self._session.send({"process": number, "line": line})
 
         def on_exit(code: int) -> None:
@@ -170,12 +170,12 @@ class Agent:
             child.stop(grace_s)
 
     def _inspect(self, python: str, env: dict[str, str], questions: AgentMessage) -> object:
-        """Run `inspection` in a new process, which sees what a role will see, even after an upgrade of the package."""
+        """Check this host by running `inspection` in a new process, which has the same packages as a new role."""
         assert self._lock is not None
         program = [os.path.expanduser(python), "-P", "-m", "dspark.app.launcher.inspection"]
-        words = [*program, json.dumps(questions), str(protocol.VERSION)]
+        argv = [*program, json.dumps(questions), str(protocol.VERSION)]
         lines: list[str] = []
-        child = GuardedProcess(words, env, self._lock.fileno())
+        child = GuardedProcess(argv, env, self._lock.fileno())
         child.follow(lines.append, lambda code: None)
         if child.process.returncode:
             raise UserError(lines[-1] if lines else f"{python} ended with code {child.process.returncode}")
@@ -185,8 +185,8 @@ class Agent:
         return facts
 
 
-def _write(path: str, text: str) -> None:
-    state.write_whole(Path(path), text)
+def _write_file(path: str, text: str) -> None:
+    state.write_atomically(Path(path), text)
 
 
 def _write_key(path: str, text: str) -> None:

@@ -31,8 +31,8 @@ from dspark.app.launcher.awake_clock import AwakeClock
 from dspark.process.health.progress import TICK_S
 
 READ_BYTES = 1 << 16
-RESUME_CALL_S = 5.0
-"""The time in which a process that has connected to the socket must send its `resume`."""
+RESUME_TIMEOUT_S = 5.0
+"""How long a process that has connected to the Unix socket may take to send `resume`."""
 AGENT_GONE = "its agent has ended"
 
 AgentMessage = dict[str, Any]
@@ -68,7 +68,7 @@ class _LauncherConnection:
         self._partial_line = b""
 
     def fileno(self) -> int:
-        return self._peer.fileno() if self._peer else 0
+        return self._peer.fileno() if self._peer else 0  # stdin
 
     def read(self) -> bytes:
         """Return the bytes that have arrived, or no bytes at EOF."""
@@ -106,7 +106,7 @@ class AgentSession:
         self._connection: _LauncherConnection | None = _LauncherConnection()
         self._condition = threading.Condition()
         self._unsent: deque[AgentMessage] = deque()
-        self._unconfirmed: deque[AgentMessage] = deque()
+        self._unacknowledged: deque[AgentMessage] = deque()
         self._message_count = 0
         self._last_call_id = -1
         self._listener: socket.socket | None = None
@@ -116,7 +116,7 @@ class AgentSession:
     @property
     def backlog(self) -> int:
         """The number of messages that are unsent or unacknowledged."""
-        return len(self._unsent) + len(self._unconfirmed)
+        return len(self._unsent) + len(self._unacknowledged)
 
     def send(self, message: AgentMessage) -> None:
         with self._condition:
@@ -129,7 +129,7 @@ class AgentSession:
         file = Path(path)
         file.unlink(missing_ok=True)  # it is stale, since this agent holds the host's lock
         listener = self._cleanup.enter_context(socket.socket(socket.AF_UNIX))
-        with chdir(file.parent):  # a socket's address has room for about 100 bytes
+        with chdir(file.parent):  # a Unix socket's path is limited to about 100 bytes
             listener.bind(file.name)
         self._cleanup.callback(_remove, file)
         file.chmod(0o600)
@@ -140,12 +140,12 @@ class AgentSession:
     def calls(self) -> Iterator[AgentMessage]:
         """Yield each call once, until the session ends."""
         with suppress(OSError):
-            _write_stdout(b"\n")  # a login script may have left a line open
+            _write_stdout(b"\n")  # a login script may have printed text without a newline
         in_thread(self._keep_sending, self._connection)
         clock = AwakeClock()
-        heard_at_s = clock.now_s()
+        last_heard_at_s = clock.now_s()
         with self._cleanup:
-            while (self._connection or self._listener) and clock.now_s() - heard_at_s < self.silence_s:
+            while (self._connection or self._listener) and clock.now_s() - last_heard_at_s < self.silence_s:
                 sources = [source for source in (self._connection, self._listener) if source]
                 readable_sources = select.select(sources, [], [], min(TICK_S, self.silence_s))[0]
                 if self._connection and self._connection in readable_sources:
@@ -155,29 +155,29 @@ class AgentSession:
                     if not data:
                         self._switch_to(None)
                         continue
-                    heard_at_s = clock.now_s()
-                    yield from self._select_new(self._connection.split_calls(data))
+                    last_heard_at_s = clock.now_s()
+                    yield from self._skip_duplicates(self._connection.split_calls(data))
                 elif self._listener and readable_sources and self._accept(self._listener):
-                    heard_at_s = clock.now_s()
+                    last_heard_at_s = clock.now_s()
 
-    def _select_new(self, calls: list[AgentMessage]) -> Iterator[AgentMessage]:
+    def _skip_duplicates(self, calls: list[AgentMessage]) -> Iterator[AgentMessage]:
         """Apply the acknowledgements in `calls`, and yield each call that is no duplicate."""
         for call in calls:
-            self._confirm(call.get("received", 0))
+            self._acknowledge_up_to(call.get("received", 0))
             if call["id"] > self._last_call_id:
                 self._last_call_id = call["id"]
                 yield call
 
-    def _confirm(self, serial: int) -> None:
+    def _acknowledge_up_to(self, serial: int) -> None:
         with self._condition:
-            while self._unconfirmed and self._unconfirmed[0]["serial"] <= serial:
-                self._unconfirmed.popleft()
+            while self._unacknowledged and self._unacknowledged[0]["serial"] <= serial:
+                self._unacknowledged.popleft()
 
     def _accept(self, listener: socket.socket) -> bool:
         """Accept a connection, resume the session on it if the peer has the token, and return whether it did."""
         peer, _ = listener.accept()
         try:
-            peer.settimeout(RESUME_CALL_S)
+            peer.settimeout(RESUME_TIMEOUT_S)
             with peer.makefile("rb", buffering=0) as lines:
                 call = json.loads(lines.readline(READ_BYTES))
             peer.settimeout(None)
@@ -189,7 +189,7 @@ class AgentSession:
             peer.close()
             return False
         connection = _LauncherConnection(peer)
-        self._confirm(call["received"])
+        self._acknowledge_up_to(call["received"])
         self._switch_to(connection)
         in_thread(self._keep_sending, connection, encode({"id": call["id"], "result": None}))
         return True
@@ -200,8 +200,8 @@ class AgentSession:
         with self._condition:
             self._connection = connection
             if connection:
-                self._unsent.extendleft(reversed(self._unconfirmed))
-                self._unconfirmed.clear()
+                self._unsent.extendleft(reversed(self._unacknowledged))
+                self._unacknowledged.clear()
             self._condition.notify_all()
 
     def _keep_sending(self, connection: _LauncherConnection, greeting: bytes = b"") -> None:
@@ -222,7 +222,7 @@ class AgentSession:
                 return None
             message = self._unsent.popleft()
             if self._listener:
-                self._unconfirmed.append(message)
+                self._unacknowledged.append(message)
             return message
 
 

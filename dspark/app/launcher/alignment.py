@@ -1,12 +1,11 @@
 """Aligns the context length and the KV cache type of the replicas behind the router.
 
-Otherwise a prompt could fit some replicas and not others. A *runner* (`ReplicaRunner`) keeps one replica running. Its
-`engine` holds what that replica reports about itself. *Advice* is the set of values that a starting replica is told to
-adopt.
+Otherwise a prompt could fit some replicas and not others. A *runner* (`ReplicaRunner`) keeps one replica running, and
+its `engine` is what that replica reports about itself. A service's `max_context` is 0 if the cluster file gives none.
 
-The values come only from running replicas. They cannot be planned in advance, because only a process that loads the
-model knows what its engine and its GPU have room for. A starting replica adopts the values of the serving replicas, as
-`dspark.app.serving.common_kv` describes. If its memory only allows smaller values, the others restart to match it.
+The values cannot be planned in advance, because only a process that loads the model knows how much memory is left.
+So a starting replica gets the values of the serving replicas as *advice*, as `dspark.app.serving.common_kv` describes.
+If its memory only allows smaller values, the others restart to match it.
 """
 
 import asyncio
@@ -23,10 +22,7 @@ if TYPE_CHECKING:
 
 
 async def align_at_launch(shared: ClusterContext) -> None:
-    """Restart the replicas that have chosen a longer context or a wider KV type than others, before any gets requests.
-
-    Raises UserError.
-    """
+    """Restart the replicas that have chosen a longer context or a wider KV type than others. Raises UserError."""
     common_settings, misaligned = find_misaligned(shared.runners)
     if misaligned:
         shared.say(describe_restart(common_settings, misaligned))
@@ -45,9 +41,8 @@ def find_misaligned(runners: Iterable[ReplicaRunner]) -> tuple[KvSettings | None
     """Return the common settings, and the replicas that would adopt them on a restart."""
     serving_runners = list_serving(runners)
     common_settings = find_common(runner.engine for runner in serving_runners)
-    return common_settings, [
-        runner for runner in serving_runners if common_settings and _would_follow(runner, common_settings)
-    ]
+    misaligned = [runner for runner in serving_runners if common_settings and _would_adopt(runner, common_settings)]
+    return common_settings, misaligned
 
 
 def describe_restart(common_settings: KvSettings | None, misaligned: Sequence[ReplicaRunner]) -> str:
@@ -62,22 +57,25 @@ def describe_restart(common_settings: KvSettings | None, misaligned: Sequence[Re
 def describe_context_changes(changes: ClusterChanges) -> list[str]:
     """Return a warning if a rollout brings a context length that the running router backends do not have."""
     routed_replicas = changes.cluster.routed_replicas
-    given_tokens = {replica.service.max_context for replica in changes.starting if replica in routed_replicas} - {0}
+    configured_contexts = {
+        replica.service.max_context for replica in changes.starting if replica in routed_replicas
+    } - {0}
     matches = [match for match in changes.matches if match.replica in routed_replicas and match.runner.is_routed]
-    running_tokens = {match.runner: tokens for match in matches if (tokens := match.runner.engine.get("max_context"))}
+    running_contexts = {match.runner: tokens for match in matches if (tokens := match.runner.engine.get("max_context"))}
+    # These replicas are not restarted, have chosen their context themselves, and it is shorter than a configured one.
     not_growing_names = [
         match.runner.name
         for match in matches
         if not match.differences
         and not match.replica.service.max_context
-        and 0 < running_tokens.get(match.runner, 0) < max(given_tokens, default=0)
+        and 0 < running_contexts.get(match.runner, 0) < max(configured_contexts, default=0)
     ]
     if not_growing_names:
         return [
-            f"the context of {', '.join(not_growing_names)} will not grow to {max(given_tokens):,} tokens, "
+            f"the context of {', '.join(not_growing_names)} will not grow to {max(configured_contexts):,} tokens, "
             "so one prompt may fit only some replicas: give `max_context` once, at the top of the file"
         ]
-    is_changing = any(given != running for given in given_tokens for running in running_tokens.values())
+    is_changing = any(given != running for given in configured_contexts for running in running_contexts.values())
     is_limit_removed = any(
         match.runner.replica.service.max_context and not match.replica.service.max_context for match in matches
     )
@@ -114,7 +112,7 @@ def warn_without_launcher(cluster: ClusterSpec) -> list[str]:
     ]
 
 
-def _would_follow(runner: ReplicaRunner, common: KvSettings) -> bool:
+def _would_adopt(runner: ReplicaRunner, common: KvSettings) -> bool:
     """Return whether a restart with `common` as advice would shorten a replica's context or quantise its KV cache."""
     settings = KvSettings.of(runner.engine)
     if settings is None or not takes_advice(runner.engine):

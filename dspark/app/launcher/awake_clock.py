@@ -6,7 +6,7 @@ from dspark.process.health.progress import MAX_TICK_S
 
 
 class AwakeClock:
-    """Counts at most `MAX_TICK_S` between two readings, so its owner must read it more often than that."""
+    """A monotonic clock that treats any gap of more than `MAX_TICK_S` between two readings as a suspension."""
 
     def __init__(self) -> None:
         self._read_at_s = time.monotonic()

@@ -18,7 +18,7 @@ from dspark.errors import UserError
 
 AGENT_MODULE = "dspark.app.launcher.agent"
 CLOSE_S = 3.0
-"""How long an agent gets to exit, before and again after it is killed."""
+"""How long to wait for an agent to exit, both before and after killing it."""
 
 
 class AgentChannel(Protocol):
@@ -48,22 +48,22 @@ class ProcessChannel:
         self._stderr_reader = asyncio.create_task(self._read_stderr())
 
     @classmethod
-    async def start(cls, words: list[str]) -> ProcessChannel:
-        """Start the command line `words` with a lifeline, and return its channel. Raises UserError."""
+    async def start(cls, argv: list[str]) -> ProcessChannel:
+        """Start the command line `argv` with a lifeline, and return its channel. Raises UserError."""
         pipe = asyncio.subprocess.PIPE
         try:
             # A new session keeps Ctrl-C from the agents, which the launcher still needs in order to stop the roles.
             process = await asyncio.create_subprocess_exec(
-                os.path.expanduser(words[0]),
-                *words[1:],
+                os.path.expanduser(argv[0]),
+                *argv[1:],
                 stdin=pipe,
                 stdout=pipe,
                 stderr=pipe,
                 start_new_session=True,
-                limit=1 << 22,
+                limit=1 << 22,  # the longest line, in bytes
             )
         except OSError as error:
-            raise UserError(f"{words[0]}: {error.strerror}") from None
+            raise UserError(f"{argv[0]}: {error.strerror}") from None
         channel = cls(process)
         try:
             await channel._start_lifeline()
@@ -73,6 +73,7 @@ class ProcessChannel:
         return channel
 
     async def _start_lifeline(self) -> None:
+        """Start the lifeline process, with its stdout connected to the agent's stdin."""
         if self._input.is_closing():
             return  # the process has failed at once, and `read` says why
         # Ray's actors run on uvloop, which connects a child by sockets.
@@ -123,7 +124,7 @@ class ProcessChannel:
 class LaunchBackend:
     """The local launch backend, where every host is this machine, and the base class of the other backends.
 
-    `hints` holds the addresses by which the backend knows each host.
+    `hints` maps a host's name to the IP addresses by which a scheduler knows it. They help to choose its interface.
     """
 
     can_resume = False

@@ -2,8 +2,7 @@
 
 A *runner* (`ReplicaRunner`) keeps one replica running. A *group* is a service of model servers (verifiers), and a
 *pool* is a service of draft workers.
-A runner's `layout` holds the addresses, ports and GPUs that its replica was started with.
-*Preflight* checks the hosts before a change.
+A runner's `layout` holds the cluster file, addresses, ports and GPUs that its replica was started with.
 
 A running replica is matched by its service and its hosts, and not by its number. So removing a host from the middle of
 a list removes only that host's replica, and merely renames the later replicas.
@@ -47,7 +46,7 @@ class ClusterChanges:
 
     @property
     def getting_first_drafter(self) -> list[ReplicaMatch]:
-        """The groups that go from the default drafter to a named drafter. Preflight decides if they must restart."""
+        """The groups that go from the default drafter to a named drafter. They may have to restart for it."""
         return [
             match
             for match in self.matches
@@ -69,7 +68,7 @@ class ClusterChanges:
         lines += [f"replace {match.runner.name} ({', '.join(match.differences)})" for match in self.replaced]
         lines += [f"drain and remove {runner.name} (on {', '.join(runner.replica.ranks)})" for runner in self.removed]
         for match in self.matches:
-            if not match.differences and (updates := self._updates_in_place(match)):
+            if not match.differences and (updates := self._list_updates_without_restart(match)):
                 lines.append(f"update {match.runner.name} while it runs ({', '.join(updates)})")
         lines += [
             f"keep {match.runner.name} running, unless preflight finds that its new drafter has other taps"
@@ -84,11 +83,13 @@ class ClusterChanges:
         return [runner for runner in other_runners if wanted_ports & _held_ports(self.cluster, runner)]
 
     def describe_larger_shares(self) -> list[str]:
-        """Return a warning for each service with running replicas that keep too large a share of their host."""
+        """Warn of running replicas that keep their share of a host's cores and RAM although more replicas come."""
         warning_by_service = {}
         for match in self.matches:
             service = match.runner.replica.service
-            for host in () if match.differences or service.kind == VLLM else match.replica.ranks:
+            if match.differences or service.kind == VLLM:
+                continue
+            for host in match.replica.ranks:
                 old_sharing_count = match.runner.layout.cluster.count_sharing(service, host)
                 new_sharing_count = self.cluster.count_sharing(match.replica.service, host)
                 if new_sharing_count > old_sharing_count:
@@ -99,7 +100,7 @@ class ClusterChanges:
                     )
         return list(warning_by_service.values())
 
-    def _updates_in_place(self, match: ReplicaMatch) -> list[str]:
+    def _list_updates_without_restart(self, match: ReplicaMatch) -> list[str]:
         runner = match.runner
         old_cluster = runner.layout.cluster
         is_routed = self.cluster.router is not None and match.replica.service.name in self.cluster.router.routes_to
@@ -121,7 +122,7 @@ class ClusterChanges:
         layout.ports = {
             match.replica.name: usable_ports(self.cluster, match.replica, match.runner) for match in self.matches
         }
-        # Preflight cannot reserve a port on which a running role still listens. Its agent holds it already.
+        # A port on which a running process still listens cannot be reserved again, and need not be.
         held_ports = {port for runner in self._runners for port in _held_ports(self.cluster, runner)}
         for replica in self.cluster.replicas:
             for key, port in replica.ports.items():
@@ -154,18 +155,18 @@ class ClusterChanges:
 def plan(runners: Sequence[ReplicaRunner], cluster: ClusterSpec) -> ClusterChanges:
     """Return the changes from `runners` to `cluster`. Raises UserError if a change needs a new launch."""
     for runner in runners:
-        if fixed_setting := _changed_fixed_setting(runner, cluster) or _moved_endpoint(runners, cluster):
+        if fixed_setting := _changed_fixed_setting(runner, cluster) or _describe_moved_router(runners, cluster):
             raise UserError(
                 f"{cluster.file}: {fixed_setting} cannot change while the cluster runs: stop and launch again"
             )
     changes = ClusterChanges(cluster)
     unmatched_runners = defaultdict(list)
     for runner in runners:
-        unmatched_runners[_identity(runner.replica)].append(runner)
+        unmatched_runners[_matching_key(runner.replica)].append(runner)
     for replica in cluster.replicas:
-        if candidates := unmatched_runners[_identity(replica)]:
+        if candidates := unmatched_runners[_matching_key(replica)]:
             runner = candidates.pop(0)
-            changes.matches.append(ReplicaMatch(replica, runner, _differences(cluster, replica, runner)))
+            changes.matches.append(ReplicaMatch(replica, runner, _list_replacement_reasons(cluster, replica, runner)))
         else:
             changes.added.append(replica)
     changes.removed = [runner for candidates in unmatched_runners.values() for runner in candidates]
@@ -179,6 +180,7 @@ def usable_ports(cluster: ClusterSpec, replica: ReplicaSpec, runner: ReplicaRunn
     machine = _machine(cluster, replica)
     neighbours = [other for other in cluster.replicas if _machine(cluster, other) == machine]
     fixed_ports = {port for other in neighbours if any(other.service.ports.values()) for port in other.ports.values()}
+    # A port that the file fixes must be fixed for this replica. Any other port stays if the file asks for any port (0).
     return {key: port for key, port in ports.items() if replica.ports.get(key) == (port if port in fixed_ports else 0)}
 
 
@@ -209,12 +211,12 @@ def _check_port_handovers(changes: ClusterChanges) -> None:
     try:
         order.prepare()
     except CycleError as error:
-        names = " and ".join(runner.name for runner in error.args[1][1:])
+        cycle = error.args[1]  # its first node is repeated at the end
+        names = " and ".join(runner.name for runner in cycle[1:])
         raise UserError(f"{file}: {names} would swap their ports: {remedy}") from None
 
 
-def _identity(replica: ReplicaSpec) -> tuple[object, ...]:
-    """Return the key by which a running replica is matched with a replica in the file."""
+def _matching_key(replica: ReplicaSpec) -> tuple[object, ...]:
     service = replica.service
     return service.name, service.is_group, replica.ranks
 
@@ -235,21 +237,18 @@ def _changed_fixed_setting(runner: ReplicaRunner, cluster: ClusterSpec) -> str |
     return None
 
 
-def _moved_endpoint(runners: Sequence[ReplicaRunner], cluster: ClusterSpec) -> str | None:
-    """Return a phrase for the router's host if `cluster` keeps no running router, or else None.
-
-    That host cannot change, since clients have its URL.
-    """
+def _describe_moved_router(runners: Sequence[ReplicaRunner], cluster: ClusterSpec) -> str | None:
+    """Return a phrase for the router's host if `cluster` moves all routers. That is refused, as clients use its URL."""
     router_placements = [runner.replica.ranks for runner in runners if runner.replica.service.kind == ROUTER]
     if router_placements and cluster.router and not set(router_placements) & set(cluster.router.placements):
         return f"the router's host (`router: {{node: {router_placements[0][0]}}}` keeps it, and `nodes` adds others)"
     return None
 
 
-def _differences(cluster: ClusterSpec, replica: ReplicaSpec, runner: ReplicaRunner) -> list[str]:
+def _list_replacement_reasons(cluster: ClusterSpec, replica: ReplicaSpec, runner: ReplicaRunner) -> list[str]:
     """Return the reasons to replace a running replica, which are mostly keys of the file."""
-    old_settings = _settings(runner.layout.cluster, runner.replica)
-    new_settings = _settings(cluster, replica)
+    old_settings = _list_startup_settings(runner.layout.cluster, runner.replica)
+    new_settings = _list_startup_settings(cluster, replica)
     differences = [key for key in old_settings | new_settings if old_settings.get(key) != new_settings.get(key)]
     differences += [key for key in replica.ports if key not in usable_ports(cluster, replica, runner)]
     differences += [key for key in runner.replica.ports if key == "metrics_port" and key not in replica.ports]
@@ -277,7 +276,7 @@ def _needs_restart_for_drafter(cluster: ClusterSpec, replica: ReplicaSpec, runne
     return service.is_group and cluster.chooses_drafter(service) and any(initial_drafters[:1])
 
 
-def _settings(cluster: ClusterSpec, replica: ReplicaSpec) -> dict[str, object]:
+def _list_startup_settings(cluster: ClusterSpec, replica: ReplicaSpec) -> dict[str, object]:
     """Return the settings that a replica reads only when it starts, by their keys in the file."""
     service = replica.service
     settings: dict[str, object] = {flag[2:].replace("-", "_"): values for flag, values in service.options.items()}

@@ -4,8 +4,6 @@
   offloads layers), or the router.
 - A service has *replicas*. A replica is a set of ranks that start and stop together.
 - A *role* is a process of a replica.
-
-A *verifier* is a model server: it holds the target model, answers HTTP requests, and verifies the workers' drafts.
 """
 
 import json
@@ -18,7 +16,7 @@ from dspark.process.hardware.nvidia import VISIBLE
 
 BACKENDS = ("local", "ssh", "slurm", "kubernetes", "ray")
 # The kinds of service. SPARK, WORKER and LENDER are also the names of the dspark commands that they run.
-SPARK = "spark"
+SPARK = "spark"  # dspark's verifier
 VLLM = "vllm"
 WORKER = "worker"
 LENDER = "join"
@@ -27,24 +25,22 @@ EXIT_S = 5
 """The time after a drain in which a role sends its last errors and exits, before it is killed."""
 PRIVATE_FILES = ("--secret-file", "--api-key-file", "--curve-secret-key", "--tls-key")
 PLUGIN_FIELDS = ("draft_temperature", "draft_support", "draft_reach")
-"""The fields of a speculative config that vLLM does not know. They reach the plugin as its options."""
+"""The fields of a speculative config that vLLM does not know. They are passed to dspark's vLLM plugin as options."""
 KEY_FILES = (*PRIVATE_FILES, "--curve-server-key", "--curve-clients", "--tls-ca", "--tls-certificate")
 LINK_PROTECTIONS = frozenset(("--secret-file", "--curve-secret-key", "--tls-key"))
+"""The options of which any one encrypts the connections between verifiers and workers."""
 GENERATED = "GENERATED-KEYS"
 """A placeholder for the folder of generated keys, which differs from host to host."""
-NO_MOVES = "--no-move-streams"
-"""The router's option for `move_streams: false`."""
-FOLLOWED_FILES = ("--api-key-file", "--curve-clients")
-"""The key files that roles reread when they change. A copy would keep a revoked key valid."""
+NO_MOVES = "--no-move-streams"  # the router's option for `move_streams: false`
+REREAD_KEY_FILES = ("--api-key-file", "--curve-clients")
+"""The key files that roles reread when they change. They must not be copied, or a revoked key would stay valid."""
 
 
 def is_prompt_lookup(fields: Mapping[str, Any]) -> bool:
     """Return whether a --speculative-config asks for prompt lookup. Its `model` may name the method too."""
     if not (method := fields.get("method") or fields.get("model")):
         return False
-    from dspark.startup.speculative import (
-        PROMPT_LOOKUP_METHODS,  # imported late, because it loads numpy
-    )
+    from dspark.startup.speculative import PROMPT_LOOKUP_METHODS  # late, because it loads numpy
 
     return method in PROMPT_LOOKUP_METHODS
 
@@ -72,7 +68,7 @@ class ServiceSpec:
     Attributes:
         placements: for each replica, the host of each rank.
         options: the values of each flag. A switch has none.
-        ports: the ports that the file gives for the first replica on a host, by key.
+        ports: the ports of the first replica on a host, by their key in the file, such as "http_port".
         pools: for a group, the names of the pools whose workers draft for it.
         transport: for a pool, the transport on which its workers listen.
         args: further arguments of `vllm serve`.
@@ -112,7 +108,7 @@ class ServiceSpec:
 
     @property
     def is_spread(self) -> bool:
-        """Whether other machines hold layers of its model."""
+        """Whether layers of its model are offloaded to other machines."""
         return bool(self.lenders or self.option("--rpc"))
 
     @property
@@ -122,7 +118,7 @@ class ServiceSpec:
 
     @property
     def original(self) -> str | None:
-        """The model that vLLM's plugin names to the workers, if it differs from the model that vLLM serves."""
+        """For vLLM, the model that the workers draft for, if vLLM serves another copy, such as a quantised one."""
         return (self.speculative.get("speculator_options") or {}).get("target") if self.kind == VLLM else None
 
     @property
@@ -131,9 +127,10 @@ class ServiceSpec:
         method, model = (self.speculative.get(name) for name in ("method", "model"))
         if not method and not model:
             return None
-        from dspark.drafters.mtp import kind as mtp  # as in `is_prompt_lookup`
+        from dspark.drafters.mtp import kind as mtp  # late, because it loads numpy
 
-        is_mtp = method in mtp.SPELLINGS if method else model == mtp.METHOD or str(model).startswith(mtp.PREFIX)
+        model_is_mtp = model == mtp.METHOD or str(model).startswith(mtp.PREFIX)
+        is_mtp = (method in mtp.SPELLINGS) if method else model_is_mtp
         return mtp.METHOD if is_mtp else method
 
     @property
@@ -189,7 +186,7 @@ class ReplicaSpec:
 
     @property
     def ports(self) -> dict[str, int]:
-        """The ports on its first host by key, with 0 for any free port. Replicas that share a host count up."""
+        """The ports on its first host by key, with 0 for any free port. They count up per replica on a host."""
         keys = {WORKER: ["port", "http_port"], LENDER: []}.get(self.service.kind, ["port"])
         if len(self.roles) > 1 or self.service.lenders > 0:
             keys.append("master_port")
@@ -204,7 +201,7 @@ class ReplicaSpec:
 class Deadlines:
     """The cluster file's `deadlines`, in seconds.
 
-    `join_s` is for a replica's ranks to meet, `load_s` for a role to load its model, and `step_s` for a silent rank to
+    `join_s` is for a replica's ranks to connect, `load_s` for a role to load its model, and `step_s` for a silent rank to
     answer. `health_s` is for an unhealthy role to recover, `host_s` for a host that is cut off to come back, and
     `stop_s` for requests to drain.
     """
@@ -326,14 +323,8 @@ class ClusterSpec:
         competing_services = [
             other for other in self.services.values() if (other.is_group if service.is_group else other.kind == WORKER)
         ]
-        return len(
-            [
-                ranks
-                for competitor in competing_services
-                for ranks in competitor.placements
-                if self.backend == "local" or host in ranks
-            ]
-        )
+        placements = [ranks for competitor in competing_services for ranks in competitor.placements]
+        return len([ranks for ranks in placements if self.backend == "local" or host in ranks])
 
     def gpus_on(self, host: str) -> int:
         """Return the number of GPUs that the ranks on a host need."""

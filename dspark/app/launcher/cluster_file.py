@@ -43,7 +43,7 @@ from dspark.models.engines.engine import AUTO
 from dspark.models.engines.register import ENGINES
 
 TRANSPORTS = ("tcp", "plain+tcp", "tls+tcp", "ucx")
-_STATE_PRIVATE_NETWORK = "if nobody else can read or change this network's traffic, add `private_network: true`"
+_PRIVATE_NETWORK_REMEDY = "if nobody else can read or change this network's traffic, add `private_network: true`"
 MAX_RANKS = 64
 MAX_REPLICAS = 1024
 MAX_WORKERS = 64
@@ -76,7 +76,7 @@ def check(context: typer.Context, path: Path, backend: str | None = None) -> tup
     for service in sorted(cluster.services.values(), key=lambda service: service.kind != WORKER):
         if service.kind in (LENDER, ROUTER):
             continue
-        with reader.at_its_line(service):
+        with reader.locating_errors(service):
             unchecked_names += start_checks.check_here(cluster, service)
     return cluster, list(dict.fromkeys(unchecked_names))
 
@@ -107,18 +107,21 @@ class _ClusterFileReader:
         self._directory = top.text("directory") or ("~" if is_remote else str(self._path.parent))
         self._env = top.environment()
         self._host_sections = top.named("hosts")
-        self._groups = top.named("groups")
-        self._pools = top.named("workers")
-        self._router = FileSection(value) if (value := top.take(ROUTER)) else None
-        self._routed_groups = router_section.read_groups(self._router, self._groups) if self._router else ()
+        self._group_sections = top.named("groups")
+        self._pool_sections = top.named("workers")
+        self._router_section = FileSection(value) if (value := top.take(ROUTER)) else None
+        self._routed_groups = (
+            router_section.read_groups(self._router_section, self._group_sections) if self._router_section else ()
+        )
         self._secrets = top.section("secrets")
         self._secrets.finish([flag.removeprefix("--").replace("-", "_") for flag in KEY_FILES])
         self._pods: dict[str, dict[str, Any]] = {}
         self._option_sources: dict[str, dict[str, config_file.ConfigValue]] = {}
+        """Where the file sets each option, by service name and flag."""
         self._lenders: dict[str, ServiceSpec] = {}
 
     @contextmanager
-    def at_its_line(self, service: ServiceSpec) -> Iterator[None]:
+    def locating_errors(self, service: ServiceSpec) -> Iterator[None]:
         """Attach a line of the file to a UserError from the block.
 
         If the message begins with a flag that the file sets, the flag's line is used. Otherwise the service's line is.
@@ -126,7 +129,7 @@ class _ClusterFileReader:
         try:
             yield
         except UserError as error:
-            section = (self._groups | self._pools)[service.name]
+            section = (self._group_sections | self._pool_sections)[service.name]
             text = str(error)
             flag = match[0] if (match := re.match(r"--[a-z-]+", text)) else ""
             flag_values = [
@@ -145,29 +148,28 @@ class _ClusterFileReader:
         top = self._top_section
         name_value = top.take("name")
         name = checked_name(written(name_value), name_value) if name_value else default_name(self._path)
-        network = self._network()
-        slurm = self._slurm()
-        kubernetes = self._kubernetes()
+        network = self._read_network()
+        slurm = self._read_slurm_options()
+        kubernetes = self._read_kubernetes()
         deadlines = top.section("deadlines").fill(Deadlines())
         ray = top.section("ray").fill(RaySettings())
-        restart = self._restart()
+        restart = self._read_restart_limit()
         top.finish([key for kind in (SPARK, WORKER, LENDER) for key in self._options[kind].by_key], role_options.hint)
-        if not self._groups and not self._pools:
+        if not self._group_sections and not self._pool_sections:
             raise top.error("groups", "nothing to start: add one, as in `groups: {main: {ranks: 1}}`")
-        for duplicate_name in self._groups.keys() & self._pools.keys():
-            raise self._pools[duplicate_name].value.error("a group has this name too: rename one of them")
-        services = {name: self._group(name, section) for name, section in self._groups.items()}
-        services |= {name: self._pool(name, section) for name, section in self._pools.items()}
+        for duplicate_name in self._group_sections.keys() & self._pool_sections.keys():
+            raise self._pool_sections[duplicate_name].value.error("a group has this name too: rename one of them")
+        services = {name: self._read_group(name, section) for name, section in self._group_sections.items()}
+        services |= {name: self._read_pool(name, section) for name, section in self._pool_sections.items()}
         for duplicate_name in services.keys() & self._lenders.keys():
-            raise (self._groups | self._pools)[duplicate_name].value.error(
-                "a group's lenders have this name: choose another"
-            )
+            section = (self._group_sections | self._pool_sections)[duplicate_name]
+            raise section.value.error("a group's lenders have this name: choose another")
         services |= self._lenders
         if self._backend == "slurm":
             services = packing.packed(services, packing.gpus_per_node(slurm))
-        if self._router:
-            services[ROUTER] = self._router_service(self._router, services)
-        described_hosts = {name: self._host(name, section) for name, section in self._host_sections.items()}
+        if self._router_section:
+            services[ROUTER] = self._read_router(self._router_section, services)
+        described_hosts = {name: self._read_host(name, section) for name, section in self._host_sections.items()}
         used_hosts = [host for service in services.values() for ranks in service.placements for host in ranks]
         hosts = {
             host: described_hosts.get(host) or HostSpec(host, self._python, self._directory, (host,))
@@ -190,11 +192,11 @@ class _ClusterFileReader:
         self._check_names_and_ports(cluster)
         self._check_links(cluster)
         for service in (service for service in services.values() if service.kind not in (LENDER, ROUTER)):
-            with self.at_its_line(service):
+            with self.locating_errors(service):
                 start_checks.check_options(service)
         return generated_keys.add_missing(offers.with_one_model_name(cluster))
 
-    def _restart(self) -> RestartLimit:
+    def _read_restart_limit(self) -> RestartLimit:
         section = self._top_section.section("restart")
         restart = RestartLimit(
             is_limited=bool(section.rest),
@@ -204,22 +206,24 @@ class _ClusterFileReader:
         section.finish()
         return restart
 
-    def _router_service(self, section: FileSection, services: dict[str, ServiceSpec]) -> ServiceSpec:
+    def _read_router(self, section: FileSection, services: dict[str, ServiceSpec]) -> ServiceSpec:
         if ROUTER in services:
-            raise (self._groups | self._pools)[ROUTER].value.error("the router has this name: choose another")
+            raise (self._group_sections | self._pool_sections)[ROUTER].value.error(
+                "the router has this name: choose another"
+            )
         self._pods[ROUTER] = json.loads(written(section.section("pod").value))
         groups = [services[name] for name in self._routed_groups]
         listen = checked_listen_host(self._top_section.rest["host"]) if "host" in self._top_section.rest else None
         return router_section.read_service(section, groups, self._host_sections, listen, self._env, self._backend)
 
-    def _network(self) -> str | None:
+    def _read_network(self) -> str | None:
         text = self._top_section.text("network")
         try:
             return text and str(ipaddress.ip_network(text, strict=False))
         except ValueError:
             raise self._top_section.error("network", "give a subnet, such as 10.20.0.0/24") from None
 
-    def _slurm(self) -> dict[str, str]:
+    def _read_slurm_options(self) -> dict[str, str]:
         fields = self._top_section.section("slurm").rest
         for key, value in fields.items():
             if key in ("nodes", "ntasks", "ntasks_per_node", "output", "error"):
@@ -228,14 +232,14 @@ class _ClusterFileReader:
                 raise value.error("give a long option of sbatch and its value, on one line")
         return {key.replace("_", "-"): written(value) for key, value in fields.items()}
 
-    def _kubernetes(self) -> KubernetesSettings:
+    def _read_kubernetes(self) -> KubernetesSettings:
         section = self._top_section.section("kubernetes")
         settings = section.fill(KubernetesSettings(kind=section.choice("kind", ("LeaderWorkerSet", "StatefulSet"))))
         if self._backend == "kubernetes" and not settings.image:
             raise section.error("image", "name the image that you built from deploy/containers/Containerfile")
         return settings
 
-    def _host(self, name: str, section: FileSection) -> HostSpec:
+    def _read_host(self, name: str, section: FileSection) -> HostSpec:
         address = section.text("address")
         try:
             address = address and str(ipaddress.ip_address(address.strip("[]")))
@@ -253,7 +257,7 @@ class _ClusterFileReader:
         section.finish()
         return host
 
-    def _group(self, name: str, section: FileSection) -> ServiceSpec:
+    def _read_group(self, name: str, section: FileSection) -> ServiceSpec:
         engine_value = section.rest.get("engine")
         engine = section.choice("engine", ("dspark", VLLM, AUTO, *ENGINES))
         kind = VLLM if engine == VLLM else SPARK
@@ -267,15 +271,15 @@ class _ClusterFileReader:
         if kind == VLLM and len(set(Counter(rank_entries).values())) > 1:
             raise section.error("ranks", "vLLM needs the same number of ranks on every host")
         pools = section.texts("workers")
-        for pool in set(pools or ()) - self._pools.keys():
+        for pool in set(pools or ()) - self._pool_sections.keys():
             raise section.error("workers", f"no pool is named {pool}: add it under the file's `workers`")
-        args = section.texts("args") or () if kind == VLLM else ()
+        args = (section.texts("args") or ()) if kind == VLLM else ()
         if any(word.partition("=")[0].replace("_", "-") in ("--api-key", "--hf-token") for word in args):
             raise section.error("args", "every user of a host can read arguments: give secrets as files")
-        placements = self._placements(name, section, "ranks", () if is_count else rank_entries, rank_count)
-        lenders = self._lenders_of(name, section) if kind == SPARK else ()
+        placements = self._read_placements(name, section, "ranks", () if is_count else rank_entries, rank_count)
+        lenders = self._read_lender_hosts(name, section) if kind == SPARK else ()
         ports = {"port": 0 if name in self._routed_groups else 8000}
-        group = self._service(name, kind, section, placements, ports, args=args, lenders=len(lenders))
+        group = self._read_service(name, kind, section, placements, ports, args=args, lenders=len(lenders))
         if group.pipeline_stages not in (1, rank_count):
             stages = group.pipeline_stages
             raise section.error(
@@ -287,9 +291,9 @@ class _ClusterFileReader:
             if pools:
                 raise section.error("workers", "prompt lookup needs no worker: delete this line, or use another method")
             return group
-        return replace(group, pools=tuple(dict.fromkeys(self._pools if pools is None else pools)))
+        return replace(group, pools=tuple(dict.fromkeys(self._pool_sections if pools is None else pools)))
 
-    def _lenders_of(self, name: str, section: FileSection) -> tuple[str, ...]:
+    def _read_lender_hosts(self, name: str, section: FileSection) -> tuple[str, ...]:
         """Return the host of each of a group's lenders."""
         lender_entries = section.texts("lenders") or ()
         is_count = len(lender_entries) == 1 and lender_entries[0].isdecimal()
@@ -297,11 +301,10 @@ class _ClusterFileReader:
             raise section.error("lenders", f"give at most {MAX_LENDERS}")
         if lender_count and self._backend == "kubernetes":
             raise section.error("lenders", "the launcher makes no pods for lenders: use another backend, or `ranks`")
-        return (
-            self._placements(f"{name}-lender", section, "lenders", () if is_count else lender_entries, lender_count)[0]
-            if lender_count
-            else ()
-        )
+        if not lender_count:
+            return ()
+        listed_hosts = () if is_count else lender_entries
+        return self._read_placements(f"{name}-lender", section, "lenders", listed_hosts, lender_count)[0]
 
     def _add_lenders(self, group: ServiceSpec, section: FileSection, hosts: tuple[str, ...]) -> None:
         if len(group.placements) > 1 or len(group.placements[0]) > 1 or group.option("--rpc"):
@@ -313,16 +316,16 @@ class _ClusterFileReader:
         placements = tuple((host,) for host in hosts)
         self._lenders[name] = ServiceSpec(name, LENDER, placements, options, {}, self._env, lends_to=group.name)
 
-    def _pool(self, name: str, section: FileSection) -> ServiceSpec:
+    def _read_pool(self, name: str, section: FileSection) -> ServiceSpec:
         ranks_per_worker = section.number("ranks_per_worker", 1, high=MAX_RANKS)
         listed_hosts = section.texts("hosts") or ()
         if len(listed_hosts) % ranks_per_worker:
             raise section.error("hosts", f"name the host of every rank, {ranks_per_worker} for each worker")
-        placements = self._placements(name, section, "hosts", listed_hosts, ranks_per_worker)
+        placements = self._read_placements(name, section, "hosts", listed_hosts, ranks_per_worker)
         transport = section.choice("transport", TRANSPORTS)
-        return self._service(name, WORKER, section, placements, {"port": 0, "http_port": 0}, transport=transport)
+        return self._read_service(name, WORKER, section, placements, {"port": 0, "http_port": 0}, transport=transport)
 
-    def _placements(
+    def _read_placements(
         self, name: str, section: FileSection, key: str, listed_hosts: tuple[str, ...], size: int
     ) -> tuple[tuple[str, ...], ...]:
         """Return the host of each rank of each replica, for replicas of `size` ranks.
@@ -335,16 +338,15 @@ class _ClusterFileReader:
                 raise section.error(key, f"no host is named {host}: use {', '.join(self._host_sections)}")
             checked_name(host, section.value)
         if listed_hosts:
-            return (
-                tuple(listed_hosts[first : first + size] for first in range(0, len(listed_hosts), size)) * replica_count
-            )
+            placements = tuple(listed_hosts[start : start + size] for start in range(0, len(listed_hosts), size))
+            return placements * replica_count
         if self._backend == "ssh":
             raise section.error(key, "ssh needs the host of each rank, as in [spark-a, spark-b]")
         if self._backend == "local":
             return (("local",) * size,) * replica_count
-        return packing.open_places(name, replica_count, size)
+        return packing.make_placeholder_placements(name, replica_count, size)
 
-    def _service(
+    def _read_service(
         self,
         name: str,
         kind: str,
@@ -368,7 +370,11 @@ class _ClusterFileReader:
 
     def _check_names_and_ports(self, cluster: ClusterSpec) -> None:
         owners: dict[tuple[str, int], str] = {}
-        sections = self._groups | self._pools | ({ROUTER: self._router} if self._router else {})
+        sections = (
+            self._group_sections
+            | self._pool_sections
+            | ({ROUTER: self._router_section} if self._router_section else {})
+        )
         for replica in cluster.replicas:
             service = replica.service
             section = sections[service.lends_to or service.name]
@@ -384,27 +390,27 @@ class _ClusterFileReader:
         for host in cluster.hosts.values():
             if cluster.spans_hosts and host.address and ipaddress.ip_address(host.address).is_loopback:
                 raise self._host_sections[host.name].error("address", "other hosts cannot reach it: give another")
-        for name, section in self._groups.items():
+        for name, section in self._group_sections.items():
             group = cluster.services[name]
             self._check_method(cluster, group, section)
             self._check_pools(cluster, group, section)
 
     def check_encryption(self, cluster: ClusterSpec) -> None:
         """Refuse links between hosts that cannot be encrypted, unless the file states that the network is private."""
-        for name, section in (self._groups | self._pools).items():
+        for name, section in (self._group_sections | self._pool_sections).items():
             service = cluster.services[name]
             if not cluster.spans_hosts or "--private-network" in service.options:
                 continue
             if service.transport == "ucx":
-                raise section.error("transport", f"UCX cannot be encrypted: {_STATE_PRIVATE_NETWORK}")
+                raise section.error("transport", f"UCX cannot be encrypted: {_PRIVATE_NETWORK_REMEDY}")
             library = service.unencrypted_rank_library
             if library and any(len(set(ranks)) > 1 for ranks in service.placements):
-                raise section.error("ranks", f"{library} does not encrypt between hosts: {_STATE_PRIVATE_NETWORK}")
+                raise section.error("ranks", f"{library} does not encrypt between hosts: {_PRIVATE_NETWORK_REMEDY}")
             if service.kind == VLLM and cluster.router and name in cluster.router.routes_to:
                 hosts = {ranks[0] for ranks in (*service.placements, *cluster.router.placements)}
                 if len(hosts) > 1 or cluster.backend == "kubernetes":
                     raise section.value.error(
-                        f"the router's link to vLLM cannot be encrypted: {_STATE_PRIVATE_NETWORK}"
+                        f"the router's link to vLLM cannot be encrypted: {_PRIVATE_NETWORK_REMEDY}"
                     )
 
     def _check_method(self, cluster: ClusterSpec, group: ServiceSpec, section: FileSection) -> None:
@@ -428,4 +434,4 @@ class _ClusterFileReader:
                 raise section.value.error(f"give {flag[2:]} to both this group and {pool.name}, or to neither")
             if cluster.drafters(group) and not cluster.chooses_drafter(group) and not cluster.drafters(pool):
                 problem = f"{group.name} does not leave the choice to dspark: name it"
-                raise self._pools[pool.name].error("drafter", problem)
+                raise self._pool_sections[pool.name].error("drafter", problem)

@@ -1,7 +1,6 @@
-"""Checks that the router's backends are consistent, since a request must get the same answer from any of them.
+"""Checks that the replicas behind the router are consistent, since a request must get the same answer from any of them.
 
-A *backend* is a replica of a model server. A *group* is an entry of the cluster file, whose replicas have the same
-options. *Preflight* is the check of the hosts before anything starts.
+A *group* is an entry of the cluster file, whose replicas have the same options. The check is repeated every second.
 
 Invariants:
 
@@ -12,11 +11,8 @@ Invariants:
 - A difference in context length, KV cache, chat template or sampling defaults never keeps a new replica out, because a
   cluster file may ask for it. It only holds back a replica that has changed across an automatic restart.
 - What a replica does not report is not compared. vLLM reports only its model names.
-- No message reveals anything about API keys, except which replicas have the same keys.
-
-In a rollout's preflight, a difference from a group that is not being restarted is only a warning. An inconsistent
-replica that `apply` has added is removed again. The order of API keys does not matter, nor whether they are hashed, and
-the launcher sees only a short salted fingerprint of them. The check is repeated every second.
+- No message reveals anything about API keys, except which replicas have the same keys. The launcher sees only a short
+  salted fingerprint of them, which depends neither on their order nor on whether they are hashed.
 """
 
 from collections import defaultdict
@@ -32,7 +28,15 @@ from dspark.process.output.streams import escape_line
 
 OptionValues = Mapping[str, tuple[str, ...]]
 
-_STREAM_FACTS = (WEIGHTS_FACT, "engine", "dtype", "quantization", "kv_cache_dtype", TEMPLATE_FACT, DEFAULTS_FACT)
+_FACTS_FOR_MOVING_STREAMS = (
+    WEIGHTS_FACT,
+    "engine",
+    "dtype",
+    "quantization",
+    "kv_cache_dtype",
+    TEMPLATE_FACT,
+    DEFAULTS_FACT,
+)
 _CACHE_TYPE_OPTIONS = ("--cache-type-k", "--cache-type-v")
 _SAMPLING_OPTIONS = (
     "--generation-config",
@@ -52,12 +56,10 @@ _SAMPLING_OPTIONS = (
 
 @dataclass(frozen=True, slots=True)
 class ReplicaProfile:
-    """What a replica was configured to serve, and what it does serve. None stands for an unknown value.
+    """What the replica named `replica` was configured to serve, and what it does serve. None means unknown.
 
-    `options` are its group's options, and `facts` come from its /ready route.
-
-    `replica` is its name. `offer` is what the file has it offer through the router, and `names` are the model names
-    that it reports.
+    The cluster file gives its `options` and its `offer` (model names, target and API key file). The running replica
+    reports its model `names`, and the `facts` of its /ready route.
     """
 
     replica: str
@@ -71,9 +73,9 @@ class ReplicaProfile:
 
 @dataclass(frozen=True, slots=True)
 class _ConsistencyCheck:
-    """A property that must have the same `value` on all replicas to which the file gives the same `setting`.
+    """A property whose reported `value` must be equal on all replicas to which the file gives the same `setting`.
 
-    If it has `flags`, the file may give groups different values for these options, and gets a warning.
+    `flags` are options that control the property, and in which groups may differ on purpose, with a warning.
     """
 
     title: str
@@ -84,17 +86,13 @@ class _ConsistencyCheck:
     flags: tuple[str, ...] = ()
 
 
-def _check_of_options(
+def _make_options_check(
     title: str, flags: tuple[str, ...], value: Callable[[ReplicaProfile], str | None], remedy: str
 ) -> _ConsistencyCheck:
     def setting(profile: ReplicaProfile) -> object:
-        return profile.offer.target, _select(profile.options, flags)
+        return profile.offer.target, tuple(profile.options.get(flag) for flag in flags)
 
     return _ConsistencyCheck(title, setting, value, remedy, flags=flags)
-
-
-def _select(options: OptionValues, flags: Sequence[str]) -> tuple[object, ...]:
-    return tuple(options.get(flag) for flag in flags)
 
 
 def _describe_context(profile: ReplicaProfile) -> str | None:
@@ -139,25 +137,25 @@ _CHECKS = (
         remedy="give all hosts the same readable `api_key_file`, which needs no restart",
         is_secret=True,
     ),
-    _check_of_options(
+    _make_options_check(
         "contexts",
         ("--max-context",),
         value=_describe_context,
         remedy="run `dspark apply`, with a `max_context` that fits all hosts at the top of the file",
     ),
-    _check_of_options(
+    _make_options_check(
         "KV cache types",
         ("--kv-cache-dtype", *_CACHE_TYPE_OPTIONS),
         value=_describe_kv_cache,
         remedy="run `dspark apply`, with one `kv_cache_dtype` at the top of the file",
     ),
-    _check_of_options(
+    _make_options_check(
         "chat templates",
         ("--chat-template-file", "--default-chat-template-kwargs"),
         value=lambda profile: profile.facts.get(TEMPLATE_FACT),
         remedy="give all hosts the same template, and then `dspark restart` each group",
     ),
-    _check_of_options(
+    _make_options_check(
         "sampling defaults",
         _SAMPLING_OPTIONS,
         value=lambda profile: profile.facts.get(DEFAULTS_FACT),
@@ -190,7 +188,7 @@ def can_continue_streams(old: ReplicaProfile, new: ReplicaProfile) -> bool:
     """Return whether `new` can take over all streams of `old`, judging by the facts that both report."""
     if not old.weights_digest or not new.weights_digest:
         return False
-    shared_facts = [name for name in _STREAM_FACTS if name in old.facts and name in new.facts]
+    shared_facts = [name for name in _FACTS_FOR_MOVING_STREAMS if name in old.facts and name in new.facts]
     has_context = new.facts.get("max_context", 0) >= old.facts.get("max_context", 0)
     return has_context and all(old.facts[name] == new.facts[name] for name in shared_facts)
 

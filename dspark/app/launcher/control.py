@@ -23,7 +23,7 @@ from dspark.process.output.tables import as_columns
 from dspark_spark.monitoring import pool_view
 
 ENDED = ("stopped", "failed")
-SQUEUE_S = 2.0
+SQUEUE_CACHE_S = 2.0
 """How long an answer of Slurm's `squeue` is reused."""
 OLD_RECORD_S = 10.0
 """The age from which a record may be stale. A running launcher renews it several times a second."""
@@ -63,9 +63,8 @@ def find(name_or_file: str | None) -> state.ClusterFolder:
             raise NoClusterError(f"no cluster {name_or_file} was launched here: use {known_names}")
     running_folders = [folder for folder in folders if ClusterControl(folder).is_alive()]
     if len(running_folders) > 1:
-        raise UserError(
-            f"several clusters run: choose with --cluster {' or '.join(folder.name for folder in running_folders)}"
-        )
+        running_names = " or ".join(folder.name for folder in running_folders)
+        raise UserError(f"several clusters run: choose with --cluster {running_names}")
     return (running_folders or folders)[-1]
 
 
@@ -85,7 +84,7 @@ class ClusterControl:
             return False
         # Not every shared file system shows a lock to other nodes.
         if record.get("job") and time.monotonic() > self._queued_until_s and slurm.is_queued(record["job"]):
-            self._queued_until_s = time.monotonic() + SQUEUE_S
+            self._queued_until_s = time.monotonic() + SQUEUE_CACHE_S
         return time.monotonic() < self._queued_until_s or record["backend"] == "kubernetes"
 
     def status(self) -> dict[str, Any]:
@@ -100,15 +99,15 @@ class ClusterControl:
         elif is_alive and (why := self._find_stale_reason(record)):
             record |= {"state": "unknown", "why": why, "replicas": {}}
         replicas = record.setdefault("replicas", {}).values()
-        _name_pools(record["replicas"])
+        _add_pool_names(record["replicas"])
         are_replicas_healthy = all(
             replica["state"] == "running" and pool_table.is_healthy(replica["engine"]) for replica in replicas
         )
+        # A router's `seats` are its backends. A replica's `objection` says why it is inconsistent with the others.
         are_routed = all(backend["is_up"] for replica in replicas for backend in replica.get("seats", ()))
         are_consistent = not record.get("differences") and not any(replica.get("objection") for replica in replicas)
-        return record | {
-            "healthy": record["state"] == "running" and are_replicas_healthy and are_routed and are_consistent
-        }
+        is_healthy = record["state"] == "running" and are_replicas_healthy and are_routed and are_consistent
+        return record | {"healthy": is_healthy}
 
     def _find_stale_reason(self, record: dict[str, Any]) -> str:
         """Return why a live launcher's record may be out of date, or "" if it is current."""
@@ -117,7 +116,7 @@ class ClusterControl:
         if launcher := self._find_paused_launcher():
             remedy = f"continue it with `fg` or `kill -CONT {launcher.pid}`, or end the cluster with `dspark stop`"
             return f"its launcher is paused, so nobody watches the roles: {remedy}"
-        if "protocol" in record:  # a record without it is not renewed while nothing changes
+        if "protocol" in record:  # older launchers write no `protocol`, and do not renew their record
             renewed_at_s = self.folder.renewed_at_s()
             age_s = time.time() - renewed_at_s
             if abs(age_s) > OLD_RECORD_S and not self._is_renewed_after(renewed_at_s):
@@ -243,7 +242,7 @@ class ClusterControl:
         return LogView({self.folder.log(state.LAUNCHER): ""}, last)
 
 
-def _name_pools(replicas: dict[str, dict[str, Any]]) -> None:
+def _add_pool_names(replicas: dict[str, dict[str, Any]]) -> None:
     """Add its `pool` to each worker that a group lists. A group knows its workers only by their addresses."""
     pools = {replica["address"]: replica["service"] for replica in replicas.values()}
     for replica in replicas.values():
@@ -290,10 +289,9 @@ def status_text(status: dict[str, Any]) -> str:
         else:
             lines = [pool_view.describe_speedup(replica["engine"]), *pool_table.describe_prefills(replica["engine"])]
             notes += [f"{name}: {line}" for line in lines if line]
-    role_table = (
-        [as_columns([("ROLE", "HOST", "PID", "STATE", "RESTARTS", "ADDRESS"), *rows], str.ljust)] if rows else []
-    )
-    return "\n\n".join(filter(None, [heading, *role_table, _load_table(status["replicas"]), *notes]))
+    header = ("ROLE", "HOST", "PID", "STATE", "RESTARTS", "ADDRESS")
+    role_table = as_columns([header, *rows], str.ljust) if rows else ""
+    return "\n\n".join(filter(None, [heading, role_table, _load_table(status["replicas"]), *notes]))
 
 
 def _describe_changes(status: dict[str, Any]) -> list[str]:

@@ -32,7 +32,7 @@ _EXAMPLES = {
 
 
 def written(value: ConfigValue) -> str:
-    """Return a value's text without expanding `~/`, which means the home on the host that uses it."""
+    """Return a value's text as written. `~/` is not expanded, since it means the home on the host that uses it."""
     if value.is_empty:
         raise value.error("it has no value: give one, or delete the line")
     return str(value.node.value) if isinstance(value.node, yaml.ScalarNode) else value.text()
@@ -60,7 +60,8 @@ def _single_line(value: ConfigValue) -> str:
     return text
 
 
-def _example(section: ConfigValue) -> str:
+def _find_example_field(section: ConfigValue) -> str:
+    """Return an example of a field in `section`, for error messages."""
     top_key, *inner_keys = section.field.split(".")
     is_nested_deeper = len(inner_keys) > (1 if top_key in ("groups", "workers", "hosts") else 0)
     return "KEY: VALUE" if is_nested_deeper else _EXAMPLES.get(top_key, "KEY: VALUE")
@@ -69,14 +70,14 @@ def _example(section: ConfigValue) -> str:
 class FileSection:
     """A mapping of a cluster file.
 
-    `rest` holds the keys not taken yet, by dspark's name and with `_` for `-`. Keys that begin with `x-` are ignored,
-    so that they can hold YAML anchors.
+    Reading a key *takes* it out of `rest`, and `finish` refuses any that are left. Keys are normalised to dspark's
+    option names, with `_` for `-`. Keys that begin with `x-` are ignored, so that they can hold YAML anchors.
     """
 
     def __init__(self, value: ConfigValue) -> None:
         self.value = value
         self.rest: dict[str, ConfigValue] = {}
-        for spelled_key, field in value.fields(_example(value)).items():
+        for spelled_key, field in value.fields(_find_example_field(value)).items():
             key = aliases.canonical_key(spelled_key)
             if key in self.rest:
                 raise field.error(f"line {self.rest[key].line} has it too: keep one of them")
@@ -132,7 +133,7 @@ class FileSection:
 
     def named(self, key: str) -> dict[str, FileSection]:
         """Take a key whose value maps names to sections, as `groups` does."""
-        fields = value.fields(f"NAME: {{{_example(value)}}}") if (value := self.take(key)) else {}
+        fields = value.fields(f"NAME: {{{_find_example_field(value)}}}") if (value := self.take(key)) else {}
         return {checked_name(name, field): FileSection(field) for name, field in fields.items()}
 
     def environment(self) -> dict[str, str]:
@@ -154,14 +155,13 @@ class FileSection:
         self.finish()
         return dataclasses.replace(defaults, **values)
 
-    def finish(self, also: Collection[str] = (), hint: Callable[[str], str | None] = lambda key: None) -> None:
-        """Refuse any key that has not been taken and is not in `also`.
-
-        `hint` may give the remedy for an unknown key.
-        """
+    def finish(
+        self, other_valid_keys: Collection[str] = (), hint: Callable[[str], str | None] = lambda key: None
+    ) -> None:
+        """Refuse any key that is neither taken nor in `other_valid_keys`. `hint` may return advice for such a key."""
         for key, value in self.rest.items():
-            if key not in also:
-                known_keys = list(dict.fromkeys([*self._asked_keys, *also]))
+            if key not in other_valid_keys:
+                known_keys = list(dict.fromkeys([*self._asked_keys, *other_valid_keys]))
                 similar_flag = aliases.similar(key, [aliases.as_flag(name) for name in known_keys])
                 guess = similar_flag and f"did you mean {aliases.as_key(similar_flag)}?"
                 raise value.error(hint(key) or f"no such key here: {guess or 'use ' + ', '.join(known_keys)}")

@@ -3,8 +3,8 @@
 The *link secret* protects the connections between model servers, their ranks and draft workers. A *group* is a service
 of model servers, and a *supervisor* is the running `dspark launch`, which has an *agent* process on each host.
 
-A service that needs a key gets the usual option, with a path in `GENERATED`. Each backend maps that folder to a private
-place, so no secret appears in a command line, a log or a manifest:
+A service that needs a key gets the usual option, with a path in the placeholder folder `GENERATED`. Each launch backend
+maps that folder to a private place, so no secret appears in a command line, a log or a manifest:
 
 - A supervisor keeps the originals in the cluster's folder, and sends copies to the hosts through their agents.
 - systemd's units get copies of the same originals as credentials.
@@ -29,14 +29,17 @@ from dspark.process.access.api_keys import read_key_variable
 LINK_SECRET = "link-secret"
 API_KEY = "api-key"
 ROUTER_SECRET = "router-secret"
-"""The secret of the router's link, which only Kubernetes keeps beside the link secret and the API key."""
+"""The secret between the router and its replicas. Only on Kubernetes is it stored with the other two keys."""
 _FILE_NAMES = {"--secret-file": LINK_SECRET, "--api-key-file": API_KEY}
 
 
 def add_missing(cluster: ClusterSpec) -> ClusterSpec:
     """Return the cluster with a generated key for each unprotected link and endpoint beyond loopback."""
     services = dict(cluster.services)
-    for flag, names in (("--secret-file", _find_open_links(cluster)), ("--api-key-file", _find_open_groups(cluster))):
+    for flag, names in (
+        ("--secret-file", _find_services_needing_secret(cluster)),
+        ("--api-key-file", _find_services_needing_api_key(cluster)),
+    ):
         for name in names:
             path = f"{GENERATED}/{_FILE_NAMES[flag]}"
             services[name] = replace(services[name], options={flag: (path,), **services[name].options})
@@ -76,7 +79,7 @@ def read_or_create(cluster_name: str, file_name: str) -> str:
 
 
 def read_originals(cluster_name: str) -> dict[str, str]:
-    """Return the current text of the originals, by file name. An API key's file that cannot be read has no keys."""
+    """Return the text of the original key files by name. An unreadable API key file counts as empty."""
     texts = {API_KEY: ""}
     for file_name in _FILE_NAMES.values():
         with suppress(OSError, UnicodeDecodeError):
@@ -110,7 +113,7 @@ def _is_loopback(address: str) -> bool:
 
 
 def _leaves_loopback(cluster: ClusterSpec) -> bool:
-    """Return whether preflight will choose an address for some host that other machines can reach."""
+    """Return whether any host will listen on an address that other machines can reach."""
     given_addresses = [address for host in cluster.hosts.values() if (address := host.address or cluster.network)]
     return cluster.spans_hosts or not all(map(_is_loopback, given_addresses))
 
@@ -118,21 +121,25 @@ def _leaves_loopback(cluster: ClusterSpec) -> bool:
 def _is_exposed(cluster: ClusterSpec, group: ServiceSpec) -> bool:
     """Return whether other machines can reach a group's endpoint, directly or through the router."""
     router = cluster.router
-    for service in (group, router) if router and group.name in router.routes_to else (group,):
+    services = (group, router) if router and group.name in router.routes_to else (group,)
+    for service in services:
         listen_host = service.option("--host") if cluster.backend != "kubernetes" else None
-        if not _is_loopback(listen_host) if listen_host else _leaves_loopback(cluster):
+        is_reachable = (not _is_loopback(listen_host)) if listen_host else _leaves_loopback(cluster)
+        if is_reachable:
             return True
     return False
 
 
-def _find_open_groups(cluster: ClusterSpec) -> set[str]:
+def _find_services_needing_api_key(cluster: ClusterSpec) -> set[str]:
     """Return the groups that need a generated API key. The router and its groups must take the same keys."""
     groups = {name: service for name, service in cluster.services.items() if service.is_group}
     exposed_names = {name for name, group in groups.items() if _is_exposed(cluster, group)}
     if cluster.router and exposed_names.intersection(cluster.router.routes_to):
         exposed_names.update(cluster.router.routes_to)
     names = {name for name in exposed_names if not _has_chosen_access(cluster, groups[name])}
-    return names | {cluster.router.name} if cluster.router and names.issuperset(cluster.router.routes_to) else names
+    if cluster.router and names.issuperset(cluster.router.routes_to):
+        names.add(cluster.router.name)
+    return names
 
 
 def _has_chosen_access(cluster: ClusterSpec, group: ServiceSpec) -> bool:
@@ -142,7 +149,7 @@ def _has_chosen_access(cluster: ClusterSpec, group: ServiceSpec) -> bool:
     return cluster.backend == "local" and read_key_variable() is not None  # its roles inherit the variable
 
 
-def _find_open_links(cluster: ClusterSpec) -> set[str]:
+def _find_services_needing_secret(cluster: ClusterSpec) -> set[str]:
     """Return the services that need the generated link secret, and all services linked to them."""
     services = cluster.services.values()
     names = {service.name for service in services if service.lenders and "--secret-file" not in service.options}
@@ -152,7 +159,7 @@ def _find_open_links(cluster: ClusterSpec) -> set[str]:
             is_open_pool = service.kind == WORKER and not LINK_PROTECTIONS & service.options.keys()
             if is_open_pool or (has_ranks and "--secret-file" not in service.options):
                 names.add(service.name)
-    # Both ends of a link need the secret, or neither may have it.
+    # Either both ends of a link have the secret or neither has, so add linked services until nothing changes.
     links = [
         {service.name, partner} for service in services for partner in filter(None, (*service.pools, service.lends_to))
     ]

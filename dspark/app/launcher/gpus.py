@@ -1,10 +1,10 @@
-"""Assigns a role its GPU when it starts, round-robin over the GPUs that the host turns out to have.
+"""Assigns a cluster's process its GPU when it starts, round-robin over the GPUs that the host turns out to have.
 
-systemd units are written before anybody has counted a host's GPUs, so they start their roles through this module:
+systemd units are written before a host's GPUs are known, so they start their processes through this module:
 
     python -m dspark.app.launcher.gpus dspark.cli worker --device cuda:2 ...
 
-On a host with two GPUs, this third role gets cuda:0.
+On a host with two GPUs, this worker gets cuda:0.
 """
 
 import os
@@ -18,16 +18,17 @@ FIRST = "DSPARK_FIRST_GPU"
 
 def rotate_visible_gpus() -> None:
     """Rotate the visible GPUs so that this process's come first, because vLLM's ranks take the first that they see."""
-    if (index := os.environ.pop(FIRST, None)) and (names := visible()):
-        first = int(index) % len(names)
-        os.environ[VISIBLE] = ",".join(names[first:] + names[:first])
+    if (index := os.environ.pop(FIRST, None)) and (gpu_names := visible()):
+        first_index = int(index) % len(gpu_names)
+        os.environ[VISIBLE] = ",".join(gpu_names[first_index:] + gpu_names[:first_index])
 
 
-def main(words: list[str]) -> None:
-    at = words.index("--device") + 1
-    if count := len(visible()):
-        words[at] = f"cuda:{int(words[at].partition(':')[2]) % count}"
-    os.execv(sys.executable, [sys.executable, "-P", "-m", *words])
+def main(argv: list[str]) -> None:
+    """Wrap the --device index in `argv` around the number of visible GPUs, and exec that Python module."""
+    device_position = argv.index("--device") + 1
+    if gpu_count := len(visible()):
+        argv[device_position] = f"cuda:{int(argv[device_position].partition(':')[2]) % gpu_count}"
+    os.execv(sys.executable, [sys.executable, "-P", "-m", *argv])
 
 
 if __name__ == "__main__":

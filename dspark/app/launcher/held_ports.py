@@ -1,7 +1,7 @@
-"""Reserves ports for an agent's roles, so that nobody takes them before a start or during a restart.
+"""Reserves ports for a cluster's processes on a host, so that nobody takes them before a start or during a restart.
 
-Linux never hands out a bound port as a free port, yet lets a role with SO_REUSEADDR listen on it as long as the holder
-does not. During preflight a second socket listens there, so that other hosts can test that very port.
+Linux never hands out a bound port as a free port. Yet a process with SO_REUSEADDR can listen on it, as long as the
+reserving socket does not listen. Until the start, a second socket listens there, so that other hosts can test the port.
 """
 
 import errno
@@ -14,39 +14,40 @@ from dspark.errors import UserError
 
 class HeldPorts:
     def __init__(self) -> None:
-        self._kept: list[socket.socket] = []
-        self._until_start: list[socket.socket] = []
+        self._reserving_sockets: list[socket.socket] = []
+        self._test_listeners: list[socket.socket] = []
 
     def hold(self, address: str, port: int, shared: bool) -> int:
-        """Reserve a port and return it, or raise UserError.
+        """Reserve `port`, or any free port for 0, and return it. Raises UserError.
 
-        Port 0 takes a free port. `shared` says that the role will bind with SO_REUSEADDR.
+        `shared` says that the process will bind with SO_REUSEADDR. Otherwise the port is held only until `hand_over`.
         """
         try:
             if shared and sys.platform == "linux":
-                port = _bound(self._kept, address, port).getsockname()[1]
-            listener = _bound(self._until_start, address, port)
+                port = _bind_new_socket(self._reserving_sockets, address, port).getsockname()[1]
+            listener = _bind_new_socket(self._test_listeners, address, port)
             listener.listen(1024)
         except OSError as error:
             if error.errno == errno.EADDRINUSE:
-                raise UserError(f"{_holder(port)} has port {port}: end it, or give another port") from None
+                raise UserError(f"{_describe_port_user(port)} has port {port}: end it, or give another port") from None
             raise UserError(f"port {port} on {address}: {error.strerror}") from None
         return int(listener.getsockname()[1])
 
     def hand_over(self) -> None:
-        while self._until_start:
-            self._until_start.pop().close()
+        """Close the listening sockets, so that the cluster's processes can listen on their ports."""
+        while self._test_listeners:
+            self._test_listeners.pop().close()
 
 
-def _bound(owner: list[socket.socket], address: str, port: int) -> socket.socket:
-    new = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
-    owner.append(new)
-    new.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    new.bind((address, port))
-    return new
+def _bind_new_socket(sockets: list[socket.socket], address: str, port: int) -> socket.socket:
+    new_socket = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
+    sockets.append(new_socket)
+    new_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    new_socket.bind((address, port))
+    return new_socket
 
 
-def _holder(port: int) -> str:
+def _describe_port_user(port: int) -> str:
     import psutil
 
     with suppress(psutil.Error):

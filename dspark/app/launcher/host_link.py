@@ -1,7 +1,6 @@
-"""The supervisor's end of the session with an agent: calls, the roles' output, heartbeats, and reconnection.
+"""The launcher's end of the session with an agent: calls, the roles' output, heartbeats, and reconnection.
 
-The *supervisor* is the running `dspark launch`. The *agent* is its process on a host, which starts and probes the
-cluster's processes (*roles*) there.
+The *agent* is the launcher's process on a host, which starts and probes the cluster's processes (*roles*) there.
 
 A host is lost when nothing has come from it for `deadlines.host_s`, or when its agent has ended. Until then, a broken
 ssh connection is replaced, and callers notice only a delay. `agent_session` describes the protocol.
@@ -53,19 +52,20 @@ class HostLink:
     def __init__(self, host: HostSpec, backend: LaunchBackend) -> None:
         self.host = host
         self.hello: dict[str, str] = {}
+        """The agent's answer to `hello`: its dspark `version`, and its `state`, `directory` and `home` folders."""
         self._backend = backend
-        self._silence_s = backend.cluster.deadlines.host_s
+        self._max_silence_s = backend.cluster.deadlines.host_s
         self._channel: AgentChannel | None = None
         self._reader: asyncio.Task[None] | None = None
         self._down_reason = "not connected"
         self._connect_lock = asyncio.Lock()
         self._call_ids = itertools.count()
-        self._calls: dict[int, asyncio.Future[Any]] = {}
-        self._unanswered_lines: dict[int, bytes] = {}
+        self._pending_replies: dict[int, asyncio.Future[Any]] = {}
+        self._calls_to_resend: dict[int, bytes] = {}
         self._received_serial = 0
         self._resume_arguments: dict[str, str] | None = None
-        self._broken_because = ""
-        self._heard_at_s = 0.0
+        self._reconnecting_reason = ""
+        self._last_heard_at_s = 0.0
         self._processes: dict[int, RoleProcess] = {}
         self._held_ports: dict[int, dict[str, object]] = {}
         self.sent_keys: dict[str, str] = {}
@@ -80,9 +80,9 @@ class HostLink:
         """Why the state of this host's roles is unknown, although the host is not lost yet. It is empty otherwise."""
         if not self.is_up:
             return ""
-        if not self._broken_because and _now_s() - self._heard_at_s > SILENT_AFTER_S:
+        if not self._reconnecting_reason and _now_s() - self._last_heard_at_s > SILENT_AFTER_S:
             return "it does not answer"
-        return self._broken_because
+        return self._reconnecting_reason
 
     async def connect(self) -> None:
         """Start an agent unless it is running. A new agent reserves the old agent's ports. Raises UserError."""
@@ -91,7 +91,7 @@ class HostLink:
                 return
             await self.close()
             self._channel = await self._backend.connect(self.host)
-            self._heard_at_s = _now_s()
+            self._last_heard_at_s = _now_s()
             self._reader = asyncio.create_task(self._keep_session(self._channel))
             try:
                 self.hello = await self.call(
@@ -99,7 +99,7 @@ class HostLink:
                     cluster=self._backend.cluster.name,
                     host=self.host.name,
                     directory=self.host.directory,
-                    silence_s=self._silence_s,
+                    silence_s=self._max_silence_s,
                 )
                 if self._backend.can_resume:
                     await self._allow_resume()
@@ -125,14 +125,14 @@ class HostLink:
         if self._channel is None:
             raise UserError(self._down_reason)
         call_id = next(self._call_ids)
-        reply = self._calls[call_id] = asyncio.get_running_loop().create_future()
-        self._unanswered_lines[call_id] = self._encode_call(call_id, name, arguments)
-        if not self._broken_because:
-            self._channel.write(self._unanswered_lines[call_id])
+        reply = self._pending_replies[call_id] = asyncio.get_running_loop().create_future()
+        self._calls_to_resend[call_id] = self._encode_call(call_id, name, arguments)
+        if not self._reconnecting_reason:
+            self._channel.write(self._calls_to_resend[call_id])
         try:
             message = await reply
         finally:
-            del self._calls[call_id]
+            del self._pending_replies[call_id]
         if "error" in message:
             raise UserError(message["error"])
         return message["result"]
@@ -142,8 +142,8 @@ class HostLink:
         return json.dumps(call).encode() + b"\n"
 
     def expanded(self, word: str) -> str:
-        """Return a path of the cluster file as this host needs it. It must have been connected."""
-        return HostSite("", self.hello["state"], home=self.hello["home"]).expanded(word)
+        """Expand `~/` and the generated keys' folder in a path of the cluster file. The host must have connected."""
+        return HostSite(address="", state=self.hello["state"], home=self.hello["home"]).expanded(word)
 
     async def send_key(self, file_name: str, text: str) -> None:
         """Give the host a private copy of a generated key. Raises UserError."""
@@ -168,7 +168,7 @@ class HostLink:
     async def _send_heartbeats(self) -> None:
         with suppress(UserError):
             while True:
-                await asyncio.sleep(min(1, self._silence_s / 4))
+                await asyncio.sleep(min(1, self._max_silence_s / 4))
                 await self.call("ping")
 
     async def _keep_session(self, channel: AgentChannel) -> None:
@@ -181,40 +181,40 @@ class HostLink:
                 except UserError as error:
                     if self._resume_arguments is None:
                         raise
-                    self._broken_because = str(error)
+                    self._reconnecting_reason = str(error)
                     await channel.close()
                     channel = await self._resume(self._resume_arguments)
                     self._channel = channel
-                    self._broken_because = ""
-                    for line in self._unanswered_lines.values():
+                    self._reconnecting_reason = ""
+                    for line in self._calls_to_resend.values():
                         channel.write(line)
         except (ValueError, TimeoutError) as error:
-            self._down_reason = str(error) or self._broken_because or f"no answer for {self._silence_s} s"
+            self._down_reason = str(error) or self._reconnecting_reason or f"no answer for {self._max_silence_s} s"
         finally:
             heartbeat_task.cancel()
             self._channel = None
             self._resume_arguments = None
-            self._broken_because = ""
+            self._reconnecting_reason = ""
             self._received_serial = 0
-            self._unanswered_lines.clear()
+            self._calls_to_resend.clear()
             while self._processes:
                 self._processes.popitem()[1].ended.set_result(f"is lost with its host: {self._down_reason}")
-            for answer in self._calls.values():
+            for answer in self._pending_replies.values():
                 if not answer.done():
                     answer.set_result({"error": self._down_reason})
             await channel.close()
 
     async def _read_message(self, channel: AgentChannel) -> dict[str, Any]:
         """Return the next message. Raise UserError if the connection ends, and TimeoutError if the host is lost."""
-        async with asyncio.timeout_at(self._heard_at_s + self._silence_s):
+        async with asyncio.timeout_at(self._last_heard_at_s + self._max_silence_s):
             while not (line := await channel.read()).startswith(b'{"agent"'):  # login scripts print lines too
                 pass
-        self._heard_at_s = _now_s()
+        self._last_heard_at_s = _now_s()
         return dict(json.loads(line))
 
     async def _resume(self, arguments: Mapping[str, str]) -> AgentChannel:
         """Return a new connection to the running agent. Raises UserError if it has ended, or TimeoutError."""
-        while _now_s() < self._heard_at_s + self._silence_s:
+        while _now_s() < self._last_heard_at_s + self._max_silence_s:
             async with AsyncExitStack() as unless_resumed:
                 try:
                     channel = await self._backend.connect(self.host)
@@ -222,7 +222,7 @@ class HostLink:
                     channel.write(self._encode_call(next(self._call_ids), "resume", arguments))
                     answer = await self._read_message(channel)
                 except UserError as error:
-                    self._broken_because = str(error)
+                    self._reconnecting_reason = str(error)
                 else:
                     if "error" in answer:
                         raise UserError(answer["error"])
@@ -236,24 +236,22 @@ class HostLink:
             raise UserError(protocol.OTHER_VERSION)
         self._received_serial = message.get("serial", 0)
         if "id" in message:
-            self._unanswered_lines.pop(message["id"], None)
-            if (answer := self._calls.get(message["id"])) and not answer.done():
+            self._calls_to_resend.pop(message["id"], None)
+            if (answer := self._pending_replies.get(message["id"])) and not answer.done():
                 answer.set_result(message)
         elif "exit" in message:
             ended_process = self._processes.pop(message["process"])
             exit_code = message["exit"]
             ended_process.code = exit_code
-            how = (
-                f"with code {exit_code}"
-                if exit_code >= 0
-                else f"by signal {-exit_code} ({signal.strsignal(-exit_code)})"
-            )
-            ended_process.ended.set_result(f"ended {how}")
+            if exit_code >= 0:
+                ended_process.ended.set_result(f"ended with code {exit_code}")
+            else:
+                ended_process.ended.set_result(f"ended by signal {-exit_code} ({signal.strsignal(-exit_code)})")
         elif process := self._processes.get(message["process"]):
             process.tail.append(message["line"])
             process.log(process.role, message["line"])
 
 
 def _now_s() -> float:
-    """Return the event loop's time, which in a supervisor excludes the time that it was suspended."""
+    """Return the event loop's time, which in the launcher excludes the time that it was suspended."""
     return asyncio.get_running_loop().time()

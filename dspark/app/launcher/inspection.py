@@ -1,8 +1,10 @@
 """Prints the facts about this host that the launcher checks before it starts a cluster (*preflight*), as JSON.
 
 It runs as a separate process, in the environment of the cluster's processes (*roles*), so that it sees the same
-packages, files and GPUs. The *questions* name each service's models, options and key files. It imports no torch and
-loads no weights.
+packages, files and GPUs. It imports no torch and loads no weights.
+
+The *questions* about a service, which `Preflight` builds, name its models, options and key files. In them, `whole` is
+--digest-whole-files, `chooses` says that it uses the default drafter, and `demands` holds its `ModelRequirements`.
 """
 
 import hashlib
@@ -26,7 +28,7 @@ import psutil
 from dspark import __version__
 from dspark.app.launcher import protocol
 from dspark.app.launcher.cluster import LENDER, PRIVATE_FILES, SPARK, VLLM, WORKER
-from dspark.app.launcher.probes import clear_key
+from dspark.app.launcher.probes import read_plaintext_key
 from dspark.app.launcher.start_checks import NO_SUCH_FILE, ModelRequirements, check_generation_config, check_key_files
 from dspark.app.router import tls
 from dspark.app.serving import cores
@@ -67,7 +69,7 @@ _Inspector = Callable[[str, Facts], tuple[DrafterSpec, Facts]]
 
 UCX_TIMEOUT_S = 120
 _DEFAULT_DRAFTER_KEY = "usual drafter"
-"""The key of the default drafter among the named drafters. Plain `drafter` is a common folder name."""
+"""The key under which the default drafter is reported. "drafter" could collide with a drafter's folder name."""
 _UCX_LOOPBACK = "ucx://127.0.0.1:0"
 
 
@@ -88,13 +90,13 @@ def inspect(services: dict[str, Facts], salt: str, gpus: bool, router: Facts | N
     visible_gpus = nvidia.visible() if gpus else []
     lockable_bytes = memlock.limit_bytes()
     return {
-        "versions": _versions(),
-        "router": _facts_or_error(_router, router or {}),
-        "interfaces": _interfaces(),
-        "reached_at": os.environ.get("SSH_CONNECTION", "").split()[2:3],
+        "versions": _list_versions(),
+        "router": _facts_or_error(_check_router_files, router or {}),
+        "interfaces": _list_interfaces(),
+        "reached_at": os.environ.get("SSH_CONNECTION", "").split()[2:3],  # the server's IP address, if any
         "memory": free_bytes(),
         "shared_memory": shutil.disk_usage("/dev/shm").free if os.path.isdir("/dev/shm") else None,
-        "memlock": -1 if lockable_bytes is None else lockable_bytes,
+        "memlock": -1 if lockable_bytes is None else lockable_bytes,  # -1 means unlimited
         "cores": cores.choose().threads,
         "gpus": len(visible_gpus),
         "visible": visible_gpus,
@@ -145,23 +147,29 @@ _SEPARATE_QUESTIONS: dict[str, Callable[..., Facts]] = {"ucx": _check_ucx, "ram"
 def _service(questions: Facts, salt: str) -> Facts:
     """Answer the questions about one service: the facts of its target, drafters and keys, or their errors."""
     keys = {
-        flag: _facts_or_error(_key, flag, path, salt, questions["kind"]) for flag, path in questions["keys"].items()
+        flag: _facts_or_error(_inspect_key_file, flag, path, salt, questions["kind"])
+        for flag, path in questions["keys"].items()
     }
     if questions["kind"] == LENDER:
         return {"drafters": {}, "keys": keys, "options": _facts_or_error(_check_rpc_support)}
     target = _facts_or_error(
-        _target, questions["target"], questions["kind"], questions["ranks"], questions["whole"], questions["demands"]
+        _target,
+        questions["target"],
+        questions["kind"],
+        questions["ranks"],
+        questions["whole"],
+        questions["demands"],
     )
     drafters = _drafters(questions)
     facts = {"target": target, "drafters": drafters, "keys": keys}
     if not any("error" in result for result in (target, *drafters.values())):
-        facts["options"] = _facts_or_error(_options, questions, drafters)
+        facts["options"] = _facts_or_error(_check_options, questions, drafters)
     if "error" not in facts.get("options", {}) and not any("error" in result for result in (target, *keys.values())):
-        facts["options"] = _facts_or_error(_files, questions)
+        facts["options"] = _facts_or_error(_check_service_files, questions)
     return facts
 
 
-def _router(files: Facts) -> Facts:
+def _check_router_files(files: Facts) -> Facts:
     """Check the files that a router reads. `files` has the path of each by its option."""
     if "--tls-certificate" in files:
         tls.load_context(files["--tls-certificate"], files["--tls-key"])
@@ -179,7 +187,7 @@ def _check_rpc_support() -> Facts:
     return {}
 
 
-def _files(questions: Facts) -> Facts:
+def _check_service_files(questions: Facts) -> Facts:
     """Check a service's key files and generation config. Raises UserError."""
     check_key_files(questions["keys"])
     if generation := questions.get("generation"):
@@ -187,7 +195,7 @@ def _files(questions: Facts) -> Facts:
     return {}
 
 
-def _options(questions: Facts, drafters: dict[str, Facts]) -> Facts:
+def _check_options(questions: Facts, drafters: dict[str, Facts]) -> Facts:
     """Check that a service's target and drafters can run with its options. Raises UserError."""
     requirements = ModelRequirements(**questions["demands"])
     if requirements.is_spread:
@@ -222,7 +230,7 @@ def _facts_or_error(inspector: Callable[..., Facts], *arguments: object) -> Fact
         return {"error": str(error)}
 
 
-def _versions() -> dict[str, str]:
+def _list_versions() -> dict[str, str]:
     versions = {"dspark": __version__, "python": "{}.{}".format(*sys.version_info)}
     for package in ("torch", "vllm"):
         with suppress(metadata.PackageNotFoundError):
@@ -230,7 +238,7 @@ def _versions() -> dict[str, str]:
     return versions
 
 
-def _interfaces() -> dict[str, str]:
+def _list_interfaces() -> dict[str, str]:
     """Return the name of the network interface for each of this host's addresses."""
     active_interfaces = {name for name, interface in psutil.net_if_stats().items() if interface.isup}
     return {
@@ -258,7 +266,7 @@ def _target(name: str, kind: str, ranks: int, digests_whole_files: bool, require
                 facts["weights_digest"] = digest_weights(text_weight_files(outline.files.directory))
         return facts
     located = locate(name, digests_whole_files)
-    options = _options_of(requirements)
+    options = _read_engine_options(requirements)
     # `resources` checks the ranks of a host together, after the download.
     is_embedding_model = register.is_servable_embedding_model(located.source, options.pooling)
     if not (located.files.is_whole or is_embedding_model or (requirements or {}).get("is_spread")):
@@ -276,7 +284,7 @@ def _target(name: str, kind: str, ranks: int, digests_whole_files: bool, require
     }
 
 
-def _options_of(requirements: Facts | None) -> ModelEngineOptions:
+def _read_engine_options(requirements: Facts | None) -> ModelEngineOptions:
     return ModelEngineOptions(**requirements["options"]) if requirements else ModelEngineOptions()
 
 
@@ -286,7 +294,7 @@ def _weight_bytes(footprint: Callable[[ModelEngineOptions], Footprint], requirem
     It is the size before `--quantization`, which `resources` accounts for.
     """
     with suppress(UserError):  # the check of the options says why no engine takes them
-        unquantized = footprint(replace(_options_of(requirements), quantization="none"))
+        unquantized = footprint(replace(_read_engine_options(requirements), quantization="none"))
         # llama.cpp may divide them between host and GPUs in any way.
         return dict.fromkeys(("bytes", "gpu_bytes"), 0 if unquantized.offload else int(unquantized.weight_bytes))
     return {}
@@ -313,7 +321,7 @@ def _bytes_on_gpu(directory: Path) -> int:
 
 def _drafters(questions: Facts) -> dict[str, Facts]:
     """Return the facts of each drafter by its name."""
-    facts_by_name = {name: _facts_or_error(_drafter, name, questions) for name in questions["drafters"]}
+    facts_by_name = {name: _facts_or_error(_inspect_drafter, name, questions) for name in questions["drafters"]}
     if not questions.get("chooses"):
         return facts_by_name
     try:
@@ -323,21 +331,21 @@ def _drafters(questions: Facts) -> dict[str, Facts]:
     # The path of a shipped drafter differs from host to host, and so may the target's.
     is_host_specific = name.removeprefix(mtp.PREFIX) == questions["target"] or Path(name) in SHIPPED.values()
     return facts_by_name | {
-        _DEFAULT_DRAFTER_KEY if is_host_specific else name: _facts_or_error(_drafter, name, questions)
+        _DEFAULT_DRAFTER_KEY if is_host_specific else name: _facts_or_error(_inspect_drafter, name, questions)
     }
 
 
-def _drafter(name: str, questions: Facts) -> Facts:
+def _inspect_drafter(name: str, questions: Facts) -> Facts:
     name = mtp.name_of(questions["target"]) if name == mtp.METHOD else name
     drafter_kind = kind_of(name)
     method = questions.get("method")
     inspectors: dict[DrafterKind, _Inspector] = {
-        mtp: _mtp_head,
-        deepseek_v4: _inside_a_model,
-        draft_model: _draft_model,
+        mtp: _inspect_mtp_head,
+        deepseek_v4: _inspect_drafter_in_target,
+        draft_model: _inspect_draft_model,
+        on_llama_cpp: _inspect_llama_cpp_drafter,
     }
-    inspectors[on_llama_cpp] = _on_llama_cpp
-    spec, facts = inspectors.get(drafter_kind, _checkpoint)(name, questions)
+    spec, facts = inspectors.get(drafter_kind, _inspect_checkpoint)(name, questions)
     facts["tap_layers"] = list(spec.target_layer_ids)
     if questions["kind"] == WORKER:
         facts |= _weight_bytes(spec.footprint, questions.get("demands"))
@@ -348,7 +356,7 @@ def _drafter(name: str, questions: Facts) -> Facts:
     return facts
 
 
-def _draft_model(name: str, questions: Facts) -> tuple[DrafterSpec, Facts]:
+def _inspect_draft_model(name: str, questions: Facts) -> tuple[DrafterSpec, Facts]:
     target = _open_outline(questions)
     spec = draft_model.read(name, target.config)
     digest = spec.compatibility(target, tokenizer_hash(target.tokenizer())).draft_identity
@@ -356,7 +364,7 @@ def _draft_model(name: str, questions: Facts) -> tuple[DrafterSpec, Facts]:
     return spec, facts | {"digest": digest, "directory": str(spec.source.path.absolute())}
 
 
-def _mtp_head(name: str, questions: Facts) -> tuple[DrafterSpec, Facts]:
+def _inspect_mtp_head(name: str, questions: Facts) -> tuple[DrafterSpec, Facts]:
     target = _open_outline(questions)
     spec = mtp.read(name, target.config)
     if questions["kind"] == WORKER and questions["ranks"] > 1:
@@ -364,7 +372,7 @@ def _mtp_head(name: str, questions: Facts) -> tuple[DrafterSpec, Facts]:
     return spec, {"digest": spec.compatibility(target, tokenizer_hash(target.tokenizer())).draft_identity}
 
 
-def _on_llama_cpp(name: str, questions: Facts) -> tuple[DrafterSpec, Facts]:
+def _inspect_llama_cpp_drafter(name: str, questions: Facts) -> tuple[DrafterSpec, Facts]:
     target = _open_outline(questions)
     spec = on_llama_cpp.read(name, target.config)
     spec.check_runs_in_worker()
@@ -373,7 +381,7 @@ def _on_llama_cpp(name: str, questions: Facts) -> tuple[DrafterSpec, Facts]:
     return spec, {"digest": spec.compatibility(target, tokenizer_hash(target.tokenizer())).draft_identity}
 
 
-def _inside_a_model(name: str, questions: Facts) -> tuple[DrafterSpec, Facts]:
+def _inspect_drafter_in_target(name: str, questions: Facts) -> tuple[DrafterSpec, Facts]:
     """Inspect a drafter inside a target's checkpoint.
 
     Only a worker needs its weights. A snapshot in the hub's cache lacks files, so no directory is reported for it.
@@ -390,13 +398,13 @@ def _inside_a_model(name: str, questions: Facts) -> tuple[DrafterSpec, Facts]:
     return spec, facts
 
 
-def _checkpoint(name: str, questions: Facts) -> tuple[DrafterSpec, Facts]:
+def _inspect_checkpoint(name: str, questions: Facts) -> tuple[DrafterSpec, Facts]:
     files = hub.locate_drafter(name, drafter_config.from_json)
     spec = CheckpointSpec(files.path, drafter_config.read(files.path), files)
     return spec, {"digest": spec.weights_digest(questions["whole"]), "directory": str(files.path.absolute())}
 
 
-def _key(flag: str, name: str, salt: str, kind: str) -> Facts:
+def _inspect_key_file(flag: str, name: str, salt: str, kind: str) -> Facts:
     """Check the key file that `flag` names, and return any digest or warning. Raises UserError."""
     path = Path(name).expanduser()
     if not path.is_file():
@@ -404,7 +412,7 @@ def _key(flag: str, name: str, salt: str, kind: str) -> Facts:
     if flag == "--secret-file":
         # 16 bits tell two secrets apart, and are too few to confirm a guess.
         return {"digest": hashlib.sha256(salt.encode() + read_secret(path)).hexdigest()[:4]}
-    if flag == "--api-key-file" and clear_key(name) is None:
+    if flag == "--api-key-file" and read_plaintext_key(name) is None:
         return {"warning": "it has only hashes, so no first token can be asked for"}
     if flag in PRIVATE_FILES:
         read_private(path)

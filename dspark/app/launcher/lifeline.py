@@ -1,14 +1,14 @@
 """Tells an agent whether its launcher is alive, while the launcher is suspended or after it has died.
 
-A lifeline process runs beside each connection, and writes single bytes into the agent's stdin. It has a separate
-session, so Ctrl-Z does not stop it. Its stdin is a pipe that only the launcher holds.
+The *agent* is the process through which `dspark launch` controls a host. For each agent, the launcher starts a lifeline
+process, which writes single bytes into the agent's stdin. It runs in a separate POSIX session, so Ctrl-Z does not stop
+it. Its own stdin is a pipe that only the launcher holds.
 
 - While that pipe is open it sends `ALIVE`. So an agent can tell a suspended launcher from a network outage.
 - When the pipe closes, however the launcher has ended, it sends `GOODBYE`. So an agent can tell a dead launcher from a
   connection that was reset.
 
-JSON escapes both bytes, so an agent finds them even in the middle of a call.
-
+JSON escapes both bytes, so an agent recognises them even in the middle of a call from the launcher.
 This file runs as a script, and imports only the standard library.
 """
 
@@ -20,17 +20,19 @@ from contextlib import suppress
 ALIVE = b"\t"
 GOODBYE = b"\x04"
 INTERVAL_S = 0.5
+_STDIN = 0
+_STDOUT = 1
 
 
 def _send(signal_byte: bytes) -> None:
     with suppress(BlockingIOError):  # the connection is stuck, and the agent's deadline applies
-        os.write(1, signal_byte)
+        os.write(_STDOUT, signal_byte)
 
 
 def main() -> None:
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # Slurm and systemd signal every process, and the launcher drains
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # Slurm and systemd signal all processes before the drain
     with suppress(BrokenPipeError):
-        while not select.select([0], [], [], INTERVAL_S)[0]:
+        while not select.select([_STDIN], [], [], INTERVAL_S)[0]:  # stdin becomes readable only at EOF
             _send(ALIVE)
         _send(GOODBYE)
 

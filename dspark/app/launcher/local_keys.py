@@ -1,7 +1,7 @@
 """Finds the API key of a server or cluster that this user runs here, so that dspark's clients need no option.
 
-Invariant: a key comes with the URL at which its server listens, and is sent to no other. The typed URL is not safe for
-that: `localhost` also stands for `::1`, where another user can listen on the same port.
+Invariant: a key is returned with the URL at which its server listens, and must be sent only there. The URL that the
+user typed is not safe: `localhost` also stands for `::1`, where another user can listen on the same port.
 """
 
 import re
@@ -18,7 +18,7 @@ def find_access(url: str) -> ServerAccess:
     for instance in registry.running():
         if _listens_at(instance.record, base_url) and (key := recorded_keys.read_for_server(instance)):
             return ServerAccess(instance.record.url, key)
-    if system.IS_POSIX and (key := _find_for_cluster(base_url)):
+    if system.IS_POSIX and (key := _find_cluster_key(base_url)):
         return ServerAccess(base_url, key)
     return ServerAccess(url, None)
 
@@ -37,7 +37,7 @@ def _listens_at(record: registry.InstanceRecord, base_url: str) -> bool:
     return base_url in [f"http://{ip}:{record.port}" for ip in ("0.0.0.0", *local_addresses())]
 
 
-def _find_for_cluster(base_url: str) -> str | None:
+def _find_cluster_key(base_url: str) -> str | None:
     from dspark.app.launcher import control, generated_keys
 
     for folder in control.list_folders():

@@ -23,9 +23,9 @@ from dspark.app.launcher.state import POLL_S
 from dspark.errors import UserError
 
 VLLM_RELOAD_S = 3.0
-"""The time in which vLLM reads its workers file twice. It has no route that lists its workers."""
+"""How long to wait for vLLM to reread its workers file. It has no route that would confirm that."""
 IN_FLIGHT_S = 0.5
-"""The time in which the router's last requests reach a group, before the group closes its port."""
+"""How long to wait for the router's last requests to reach a group, before the group closes its port."""
 EXPLAIN_AFTER_S = 8.0
 """The time after which a rollout says why a group has not taken a worker yet."""
 OTHER_TAPS = "it taps target layers"
@@ -41,13 +41,13 @@ async def enter_service(
     group's replica must be consistent with the other router backends, unless it `may_differ`.
     """
     admit(shared, runner, outdated, despite_objection=may_differ)
-    if runner.objection:
+    if runner.objection:  # it is inconsistent with the other replicas
         raise UserError(runner.objection)
     runner.listed = True
     if runner.backend_id is not None:
         for router in find_routers(shared):
             await router.wait_until_used(runner)
-    await _tell_groups(shared, runner, outdated)
+    await _update_workers_files(shared, runner, outdated)
 
 
 async def leave_service(
@@ -55,10 +55,11 @@ async def leave_service(
 ) -> None:
     """Withdraw a replica, let it finish its requests within `stop_s`, and stop it. Raises UserError."""
     runner.listed = False
-    await _tell_groups(shared, runner, outdated)
+    await _update_workers_files(shared, runner, outdated)
     stop_s = runner.layout.cluster.deadlines.stop_s
-    # A stop may have interrupted a rollout's drain.
-    drain_began_s = runner.withdrawn_s = runner.withdrawn_s or time.monotonic()
+    # Keep an earlier start of the drain, in case `dspark stop` has interrupted a rollout's drain.
+    runner.withdrawn_s = runner.withdrawn_s or time.monotonic()
+    drain_began_s = runner.withdrawn_s
     if runner.backend_id is not None:
         timeout_s = IN_FLIGHT_S if _drains_by_itself(runner) else stop_s - (time.monotonic() - drain_began_s)
         await asyncio.gather(*(router.wait_until_idle(runner, timeout_s) for router in find_routers(shared)))
@@ -83,7 +84,7 @@ async def change_pools(shared: ClusterContext, group: ReplicaRunner, pools: tupl
         await _write_pools(group, pools)
         for worker in [runner for runner in shared.runners if runner.replica.service.name in added_pools]:
             if worker.state == "running":
-                await _wait_until_taken(shared, group, worker, deadline)
+                await _wait_until_worker_is_used(shared, group, worker, deadline)
     except UserError, asyncio.CancelledError:
         await _write_pools(group, old_pools)
         raise
@@ -120,7 +121,9 @@ def _drains_by_itself(group: ReplicaRunner) -> bool:
     return group.replica.service.kind == SPARK
 
 
-async def _tell_groups(shared: ClusterContext, worker: ReplicaRunner, outdated: Collection[ReplicaRunner]) -> None:
+async def _update_workers_files(
+    shared: ClusterContext, worker: ReplicaRunner, outdated: Collection[ReplicaRunner]
+) -> None:
     """Rewrite the workers files that concern a replica, and wait until the groups have reread them."""
     groups = groups_of(shared, worker.replica.service.name)
     await asyncio.gather(*(group.write_workers() for group in groups))
@@ -131,19 +134,19 @@ async def _tell_groups(shared: ClusterContext, worker: ReplicaRunner, outdated: 
         if group in outdated:
             continue
         if worker.listed:
-            await _wait_until_taken(shared, group, worker, deadline)
+            await _wait_until_worker_is_used(shared, group, worker, deadline)
             continue
         # A worker that has not drained in time is stopped all the same, since that costs only drafts.
-        while _as_seen_by(group, worker) and time.monotonic() <= deadline:
+        while _find_worker_report(group, worker) and time.monotonic() <= deadline:
             await asyncio.sleep(POLL_S)
 
 
-async def _wait_until_taken(
+async def _wait_until_worker_is_used(
     shared: ClusterContext, group: ReplicaRunner, worker: ReplicaRunner, deadline: float
 ) -> None:
     """Return when a group drafts with a worker, or does not report its workers. Raises UserError."""
     explain_at_s = time.monotonic() + EXPLAIN_AFTER_S
-    while "workers" in group.engine and (worker_report := _as_seen_by(group, worker)).get("state") != "up":
+    while "workers" in group.engine and (worker_report := _find_worker_report(group, worker)).get("state") != "up":
         why = worker_report.get("last_error") or group.engine.get("worker_error") or "no answer"
         service_name = group.replica.service.name
         if OTHER_TAPS in why:
@@ -160,13 +163,7 @@ async def _wait_until_taken(
         await asyncio.sleep(POLL_S)
 
 
-def _as_seen_by(group: ReplicaRunner, worker: ReplicaRunner) -> dict[str, Any]:
+def _find_worker_report(group: ReplicaRunner, worker: ReplicaRunner) -> dict[str, Any]:
     """Return what a group last reported of a worker. Another task keeps `group.engine` up to date."""
-    return next(
-        (
-            worker_report
-            for worker_report in group.engine.get("workers", ())
-            if worker_report["address"] == worker.address
-        ),
-        {},
-    )
+    reports = group.engine.get("workers", ())
+    return next((report for report in reports if report["address"] == worker.address), {})

@@ -1,4 +1,4 @@
-"""The model names, target and API keys that an endpoint offers clients, and how a rollout changes them.
+"""A replica's *offer*, which is its model names, target and API keys, and how a rollout changes the offers.
 
 During a rollout, old and new replicas serve behind one router, so clients notice any difference between their offers.
 A *group* is a cluster file's entry for replicas of a model server. This module does no I/O.
@@ -46,19 +46,19 @@ class RouterOffer:
         )
 
     @classmethod
-    def from_command(cls, words: Sequence[str]) -> RouterOffer:
-        """Return the offer of the replica that `ClusterLayout.command` starts with these words."""
+    def from_command(cls, argv: Sequence[str]) -> RouterOffer:
+        """Return the offer of the replica that `ClusterLayout.command` starts with this command line."""
 
         def values(flag: str) -> tuple[str, ...]:
-            return tuple(value for word, value in itertools.pairwise(words) if word == flag)
+            return tuple(value for word, value in itertools.pairwise(argv) if word == flag)
 
         if vllm_targets := values(_VLLM_MODULE):
             target = vllm_targets[0]
-            names = _names_among_vllm_arguments(words) or (target,)
+            names = _names_among_vllm_arguments(argv) or (target,)
         else:
             target = next(iter(values("--target")), "")
             names = values(_NAMES_OPTION) or (_derive_model_name(target),)
-        return cls(names, target, next(iter(values("--api-key-file")), None), "--digest-whole-files" in words)
+        return cls(names, target, next(iter(values("--api-key-file")), None), "--digest-whole-files" in argv)
 
 
 def routed_offers(cluster: ClusterSpec) -> list[RouterOffer]:
@@ -71,11 +71,11 @@ def given_names(group: ServiceSpec) -> tuple[str, ...]:
     return _names_among_vllm_arguments(group.args) or group.options.get(_NAMES_OPTION, ())
 
 
-def _names_among_vllm_arguments(words: Sequence[str]) -> tuple[str, ...]:
-    for position, word in enumerate(words):
+def _names_among_vllm_arguments(arguments: Sequence[str]) -> tuple[str, ...]:
+    for position, word in enumerate(arguments):
         option, _, value = word.partition("=")
         if option.replace("_", "-") == _NAMES_OPTION:
-            following = itertools.takewhile(lambda word: not word.startswith("-"), words[position + 1 :])
+            following = itertools.takewhile(lambda word: not word.startswith("-"), arguments[position + 1 :])
             return (value,) if value else tuple(following)
     return ()
 
@@ -92,7 +92,7 @@ def with_one_model_name(cluster: ClusterSpec) -> ClusterSpec:
     target = offers[0].target
     # ORG/NAME may also be a relative path, in which case clients know the model by NAME.
     names = tuple(dict.fromkeys((_derive_model_name(target), _name_after_path(target))))
-    if target == "embedded":
+    if target == "embedded":  # the built-in demo model has no path
         names = names[:1]
     renamed_groups = {group.name: replace(group, options={**group.options, _NAMES_OPTION: names}) for group in groups}
     return replace(cluster, services={**cluster.services, **renamed_groups})
@@ -155,7 +155,7 @@ def _unique(texts: Iterable[str]) -> list[str]:
 def _derive_model_name(target: str) -> str:
     """Return the name under which dspark serves a target, as far as that shows without its files.
 
-    Only the host can follow a symbolic link, or tell a relative path from a name on the hub. Preflight asks it.
+    Only the host can follow a symbolic link, or tell a relative path from a name on the hub. It is asked later.
     """
     if target == "embedded":
         return "smollm2-135m-instruct"

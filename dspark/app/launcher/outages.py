@@ -1,4 +1,8 @@
-"""Predicts which changes to a running cluster will make requests fail. Nothing here contacts a host."""
+"""Predicts which changes to a running cluster will make requests fail. Nothing here contacts a host.
+
+A *runner* keeps one replica running, and a `ReplicaMatch` pairs it with its replica in the new cluster file. A
+*successor* is a replacement that starts while the old replica still serves.
+"""
 
 from collections.abc import Sequence
 
@@ -8,24 +12,24 @@ from dspark.app.launcher.replica_runner import ReplicaRunner
 
 
 def describe_closed_ports(changes: ClusterChanges) -> list[str]:
-    """Return a line for each endpoint that goes away, or loses its port to another role."""
+    """Return a warning for each endpoint that goes away, or loses its port to another replica."""
     lines = []
-    vacating = set()
+    losing_port = set()
     for replica in changes.starting:
         for holder in changes.find_port_holders(replica):
             if holder.replica.service.kind != WORKER:
-                vacating.add(holder)
+                losing_port.add(holder)
                 lines.append(
                     f"new requests to {holder.address} fail while that port goes from {holder.name} to {replica.name}"
                 )
     for runner in changes.removed:
-        if _is_endpoint(runner) and runner not in vacating:
+        if _is_endpoint(runner) and runner not in losing_port:
             lines.append(f"new requests to {runner.address} fail once {runner.name} has been removed")
     return lines
 
 
 def describe_restarts(cluster: ClusterSpec, replaced: Sequence[ReplicaMatch]) -> list[str]:
-    """Return a line for each replaced role that clients reach directly, so that nothing can take its requests."""
+    """Return a warning for each replaced replica that clients reach directly, so that none can take its requests."""
     lines = []
     for match in replaced:
         runner = match.runner
@@ -40,13 +44,16 @@ def describe_restarts(cluster: ClusterSpec, replaced: Sequence[ReplicaMatch]) ->
 
 
 def find_only_routed(cluster: ClusterSpec, replaced: Sequence[ReplicaMatch]) -> ReplicaMatch | None:
-    """Return the router's only replica, if that serves and is replaced."""
+    """Return the only replica behind the router, if it is serving and is among the `replaced`."""
     serving = (match for match in replaced if match.runner.is_serving and match.runner.backend_id is not None)
     return next((match for match in serving if cluster.routed_replicas == [match.replica]), None)
 
 
 def describe_only_routed(runner: ReplicaRunner, obstacle: str) -> str:
-    """Return the warning for the router's only replica. Without an `obstacle`, its host is yet to be measured."""
+    """Return the warning for replacing the router's only replica.
+
+    `obstacle` says why its successor cannot start first. It is empty while the host's RAM has not been measured.
+    """
     outage = f"new requests fail while {runner.name} restarts, since it is the only one"
     if obstacle:
         return f"{outage}, and its successor cannot start first: {obstacle}"
@@ -54,6 +61,6 @@ def describe_only_routed(runner: ReplicaRunner, obstacle: str) -> str:
 
 
 def _is_endpoint(runner: ReplicaRunner) -> bool:
-    """Return whether clients send their requests directly to this role."""
+    """Return whether clients send their requests directly to this replica."""
     service = runner.replica.service
     return runner.is_serving and (service.kind == ROUTER or (service.is_group and runner.backend_id is None))

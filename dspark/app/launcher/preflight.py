@@ -13,7 +13,7 @@ import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from dspark.app.launcher import consistency, generated_keys, offers, resources
 from dspark.app.launcher.cluster import KEY_FILES, LENDER, ROUTER, SPARK, VLLM, ClusterSpec, ReplicaSpec, ServiceSpec
@@ -33,6 +33,12 @@ _FULL_DIGEST_TITLE = "the digest of all bytes of target"
 _COPY_REMEDY = "copy one over the other"
 
 
+class _RowKey(NamedTuple):
+    host: str
+    check: str
+    verdict: str
+
+
 class Preflight:
     """The checks of all hosts, and their results. `layout` is complete after `run`, unless a check has failed."""
 
@@ -40,7 +46,8 @@ class Preflight:
         self.layout = ClusterLayout(cluster)
         self._cluster = cluster
         self._links = links
-        self._rows: dict[tuple[str, str, str], dict[str, None]] = {}
+        self._rows: dict[_RowKey, dict[str, None]] = {}
+        """The messages of each row of the table. The inner dict is an ordered set."""
         self._facts: dict[str, dict[str, Any]] = {}
         self.questions = HostQuestions(cluster, links, self._facts)
         self._salt = secrets.token_hex(16)
@@ -48,23 +55,22 @@ class Preflight:
 
     @property
     def failed(self) -> bool:
-        return any(verdict == FAIL for _, _, verdict in self._rows)
+        return any(row.verdict == FAIL for row in self._rows)
 
     def text(self) -> str:
         """Return the results as a table. Failures come last, where the user sees them."""
-        sorted_rows = sorted(self._rows, key=lambda row: ((OK, WARN, FAIL).index(row[2]), row[0]))
+        sorted_rows = sorted(self._rows, key=lambda row: ((OK, WARN, FAIL).index(row.verdict), row.host))
         lines = [("HOST", "CHECK", "RESULT", "")]
         for row in sorted_rows:
-            lines += [(*row, text) for text in (["; ".join(self._rows[row])] if row[2] == OK else self._rows[row])]
+            texts = ["; ".join(self._rows[row])] if row.verdict == OK else list(self._rows[row])
+            lines += [(*row, text) for text in texts]
         return as_columns(lines, str.ljust)
 
     def warnings(self) -> list[str]:
-        return [
-            f"{host}: {text}" for (host, _, verdict), texts in self._rows.items() if verdict == WARN for text in texts
-        ]
+        return [f"{row.host}: {text}" for row, texts in self._rows.items() if row.verdict == WARN for text in texts]
 
     def find_offer(self, replica: ReplicaSpec) -> offers.RouterOffer | None:
-        """Return what a group's replica will offer, or None if neither the file nor its host names the model."""
+        """Return a replica's model names, target and key file, or None if its model name is still unknown."""
         offer = offers.RouterOffer.of(self._cluster, replica)
         if offers.given_names(replica.service):
             return offer
@@ -76,9 +82,8 @@ class Preflight:
 
         It cannot change `tap_layers`, the layers whose hidden states it sends to drafters.
         """
-        drafter_facts = (
-            self._facts.get(group.ranks[0], {}).get("services", {}).get(group.service.name, {}).get("drafters", {})
-        )
+        service_facts = self._facts.get(group.ranks[0], {}).get("services", {}).get(group.service.name, {})
+        drafter_facts = service_facts.get("drafters", {})
         drafters = [drafter_facts.get(name, {}) for name in self._cluster.drafters(group.service)]
         # A workers file names a drafter by its directory.
         return all("directory" in facts and facts.get("tap_layers") == tap_layers for facts in drafters)
@@ -114,15 +119,10 @@ class Preflight:
         ]
         # Reserve the file's fixed ports first, so that none of them is handed out as a free port.
         for is_fixed in (True, False):
-            await asyncio.gather(
-                *(
-                    self._reserve_port(replica, key)
-                    for replica, key in missing_ports
-                    if bool(replica.ports[key]) == is_fixed
-                )
-            )
+            ports = [(replica, key) for replica, key in missing_ports if bool(replica.ports[key]) == is_fixed]
+            await asyncio.gather(*(self._reserve_port(replica, key) for replica, key in ports))
         held_ports = {(replica.name, key) for replica, key in missing_ports}
-        await asyncio.gather(*(self._check_route(*route) for route in self._routes(held_ports)))
+        await asyncio.gather(*(self._check_route(*route) for route in self._list_routes(held_ports)))
 
     async def _check_files(self, hosts: Collection[str]) -> None:
         """Check that the hosts answer, and agree in software and files."""
@@ -140,19 +140,18 @@ class Preflight:
                     ]
                     self._require_equal("versions", package, versions, "install the same on all ranks")
             partners = filter(None, (*service.pools, service.lends_to))
-            self._compare([service, *(self._cluster.services[name] for name in partners)])
+            self._compare_linked_services([service, *(self._cluster.services[name] for name in partners)])
         releases = [(host, facts["versions"]["dspark"]) for host, facts in sorted(self._facts.items())]
         self._require_equal("versions", "dspark", releases, "workers and groups will agree on a wire version", WARN)
 
-    def _drafters(self, host: str) -> dict[str, str]:
-        """Return the directory of each drafter on a host."""
+    def _find_drafter_directories(self, host: str) -> dict[str, str]:
         drafter_items = [
             item for service in self._facts[host]["services"].values() for item in service["drafters"].items()
         ]
         return {name: facts["directory"] for name, facts in drafter_items if "directory" in facts}
 
     def _add_row(self, host: str, check: str, text: str, verdict: str = OK) -> None:
-        self._rows.setdefault((host, check, verdict), {})[text] = None
+        self._rows.setdefault(_RowKey(host, check, verdict), {})[text] = None
 
     @contextmanager
     def _checking(self, host: str, check: str, template: str = "{}") -> Iterator[None]:
@@ -185,7 +184,7 @@ class Preflight:
             services = {replica.service.name: replica.service for replica, _ in cluster.ranks_on(name)}
             env = {key: value for service in services.values() for key, value in service.env.items()}
             env.pop(nvidia.VISIBLE, None)  # it is per service, and would hide the host's other GPUs
-            service_questions = {service.name: self._questions(service, name) for service in services.values()}
+            service_questions = {service.name: self._build_questions(service, name) for service in services.values()}
             for question in service_questions.values():
                 question["keys"] = {flag: link.expanded(path) for flag, path in question["keys"].items()}
             questions = {"services": service_questions, "salt": self._salt, "gpus": cluster.gpus_on(name) > 0}
@@ -270,7 +269,7 @@ class Preflight:
         if "error" in router_facts:
             self._add_row(host, "router", router_facts["error"], FAIL)
 
-    def _questions(self, service: ServiceSpec, host: str) -> dict[str, Any]:
+    def _build_questions(self, service: ServiceSpec, host: str) -> dict[str, Any]:
         """Return the questions about a service that `inspection` answers on a host."""
         if service.kind == LENDER:
             return {"kind": LENDER, "keys": {"--secret-file": service.option("--secret-file")}}
@@ -278,10 +277,9 @@ class Preflight:
         keys = [flag for flag in (KEY_FILES if has_first_rank else ["--secret-file"]) if flag in service.options]
         config = service.option("--generation-config")
         override = service.option("--override-generation-config")
+        reads_sampling_defaults = has_first_rank and service.kind == SPARK
         return {
-            "generation": {"config": config or "auto", "override": override}
-            if has_first_rank and service.kind == SPARK
-            else {},
+            "generation": {"config": config or "auto", "override": override} if reads_sampling_defaults else {},
             "kind": service.kind,
             "ranks": len(service.placements[0]),
             "target": self._cluster.drafted_target(service, host),
@@ -293,7 +291,7 @@ class Preflight:
             "keys": {flag: service.option(flag) for flag in keys},
         }
 
-    def _compare(self, services: list[ServiceSpec]) -> None:
+    def _compare_linked_services(self, services: list[ServiceSpec]) -> None:
         """Check that services that talk to each other have the same files."""
         files: dict[tuple[str, str], list[tuple[str, str, dict[str, Any]]]] = {}
         for service, host in ((service, host) for service in services for host in self._cluster.hosts):
@@ -309,9 +307,8 @@ class Preflight:
             source = next((f"{host}:{path}" for host, path, facts in copies if path and "error" not in facts), None)
             for host, path, facts in copies:
                 slash = "" if path.endswith(".gguf") else "/"
-                copy_hint = (
-                    f" (to copy it: rsync -aL {source}{slash} {path})" if source and "digest" not in facts else ""
-                )
+                can_copy = source and "digest" not in facts
+                copy_hint = f" (to copy it: rsync -aL {source}{slash} {path})" if can_copy else ""
                 if "error" in facts:
                     self._add_row(host, check, f"{file_title}: {facts['error']}{copy_hint}", FAIL)
                 elif "warning" in facts:
@@ -323,24 +320,24 @@ class Preflight:
     def _compare_digests(self, check: str, what: str, copies: list[tuple[str, dict[str, Any]]]) -> None:
         """Compare the hosts' copies. Only verifiers have a digest of all bytes, since a worker has only a part."""
         for field, title in (("digest", f"the digest of {what}"), ("weights_digest", _FULL_DIGEST_TITLE)):
-            self._require_equal(
-                check, title, [(host, facts[field][-12:]) for host, facts in copies if field in facts], _COPY_REMEDY
-            )
+            host_digests = [(host, facts[field][-12:]) for host, facts in copies if field in facts]
+            self._require_equal(check, title, host_digests, _COPY_REMEDY)
 
     def _require_equal(
         self, check: str, what: str, host_values: list[tuple[str, Any]], remedy: str, verdict: str = FAIL
     ) -> None:
         """Add a row for each host whose value differs from the first host's. `what` names the value."""
         for host, value in host_values[1:]:
-            if value != host_values[0][1]:
-                self._add_row(
-                    host, check, f"{what} is {value}, on {host_values[0][0]} {host_values[0][1]}: {remedy}", verdict
-                )
+            first_host, first_value = host_values[0]
+            if value != first_value:
+                self._add_row(host, check, f"{what} is {value}, on {first_host} {first_value}: {remedy}", verdict)
 
     def _assign_site(self, host: str, hints: list[str]) -> None:
         facts = self._facts[host]
         if site := self.layout.sites.get(host):
-            site.drafters.update(self._drafters(host))  # in place, since the running groups must find new drafters
+            site.drafters.update(
+                self._find_drafter_directories(host)
+            )  # in place, since the running groups must find new drafters
             self.layout.sites[host] = replace(site, gpus=facts["gpus"])
             return
         hello = self._links[host].hello
@@ -354,22 +351,21 @@ class Preflight:
             interface,
             facts["cores"],
             facts["gpus"],
-            self._drafters(host),
+            self._find_drafter_directories(host),
         )
         self._add_row(host, "interface", f"{address} on {interface}")
 
     async def _reserve_port(self, replica: ReplicaSpec, key: str) -> None:
         service = replica.service
         host = replica.ranks[0]
-        address = (service.option("--host") if key in ("port", "metrics_port") else None) or self.layout.sites[
-            host
-        ].address
+        given_address = service.option("--host") if key in ("port", "metrics_port") else None
+        address = given_address or self.layout.sites[host].address
         with self._checking(host, "ports", f"{replica.name}: {{}}"):
-            port = await self._links[host].hold(address, replica.ports[key], service.transport != "ucx")
+            port = await self._links[host].hold(address, replica.ports[key], shared=service.transport != "ucx")
             self.layout.ports.setdefault(replica.name, {})[key] = port
             self._add_row(host, "ports", str(port))
 
-    def _routes(self, listening: Collection[tuple[str, str]]) -> Iterator[tuple[str, str, int]]:
+    def _list_routes(self, listening: Collection[tuple[str, str]]) -> Iterator[tuple[str, str, int]]:
         """Yield (client host, server host, port) for each link. `listening` has each held port's replica and key."""
         for replica in self._cluster.replicas:
             connections = [(host, replica, "master_port") for host in replica.ranks]
@@ -400,9 +396,8 @@ def choose_address(cluster: ClusterSpec, host: str, interfaces: Mapping[str, str
     external_addresses = [address for address in interfaces if not ipaddress.ip_address(address).is_loopback]
     wanted_network = cluster.hosts[host].address or cluster.network
     if wanted_network:
-        candidates = [
-            address for address in interfaces if ipaddress.ip_address(address) in ipaddress.ip_network(wanted_network)
-        ][:1]
+        network = ipaddress.ip_network(wanted_network)
+        candidates = [address for address in interfaces if ipaddress.ip_address(address) in network][:1]
     elif cluster.backend == "local" or len(cluster.hosts) == 1:
         candidates = ["127.0.0.1"]
     else:

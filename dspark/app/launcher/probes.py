@@ -22,7 +22,7 @@ UNREADABLE_KEYS = "unreadable"
 
 
 def try_connect(address: str, port: int) -> str:
-    """Connect to a port that another agent holds, and return the connection's source address."""
+    """Connect to a port that another host's agent has reserved, and return the connection's source address."""
     with socket.create_connection((address, port), CONNECT_TIMEOUT_S) as connection:
         return str(connection.getsockname()[0])
 
@@ -35,7 +35,7 @@ def http_get(url: str, route: str, timeout_s: float) -> tuple[int, Any]:
         return 0, {}
 
 
-def clear_key(file: str) -> str | None:
+def read_plaintext_key(file: str) -> str | None:
     """Return the file's first API key that is not a hash."""
     keys = api_keys.read_api_keys(Path(file).expanduser())
     return next((key for key in keys if not key.startswith("sha256:")), None)
@@ -71,8 +71,8 @@ def _make_headers(key_file: str | None, allowed_host: str | None) -> dict[str, s
     """Return the headers with which a role admits a request, or None if only hashes of its keys are known."""
     headers = {}
     if allowed_host:
-        headers["Host"] = allowed_host  # a pattern with * or ? matches itself
-    key = clear_key(key_file) if key_file else api_keys.read_key_variable()
+        headers["Host"] = allowed_host  # this works even for a glob pattern, which matches its own text
+    key = read_plaintext_key(key_file) if key_file else api_keys.read_key_variable()
     if (key_file and not key) or (key and key.startswith("sha256:")):
         return None
     if key:
@@ -87,7 +87,7 @@ def request_token(url: str, key_file: str | None, allowed_host: str | None, time
     send, and `key_file` has the server's API keys.
     """
     if (headers := _make_headers(key_file, allowed_host)) is None:
-        return True  # only hashes of the keys are known, of which preflight has warned
+        return True  # only hashes of the keys are known, so no request can be made
     status, answer = _request(url, "/v1/models", timeout_s, headers)
     if status == 200 and http_client.is_embedding_card(answer["data"][0]):
         card = answer["data"][0]

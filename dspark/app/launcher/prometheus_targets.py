@@ -5,7 +5,7 @@ A *role* is one process of the cluster, such as a rank of a model server, a draf
 
 The list has the format of Prometheus's `file_sd_configs` and `http_sd_configs`. It is kept in the cluster's folder, and
 in the folder of each router with a `metrics_port`, which serves the list. A failed role stays listed, so that its `up`
-series shows the failure. A role that is being stopped is left out, since a successor may have taken its port.
+series shows the failure. A role that is being stopped is left out, since its replacement may have its port.
 """
 
 import asyncio
@@ -38,17 +38,14 @@ def format_targets(shared: ClusterContext) -> str:
 
 async def keep_published(shared: ClusterContext) -> None:
     """Keep the list up to date until this task is cancelled."""
-    sent_versions: dict[str, tuple[ReplicaRunner, int, str]] = {}
+    sent_versions: dict[str, tuple[ReplicaRunner, int, str]] = {}  # by router name: (runner, restart count, text)
     try:
         while True:
             text = _write_locally(shared)
             for router in list(shared.runners):
                 version = (router, router.restarts, text)  # a host that has rebooted may have lost the file
-                if (
-                    _serves_targets(router)
-                    and sent_versions.get(router.name) != version
-                    and await _send(shared, router, text)
-                ):
+                is_outdated = _serves_targets(router) and sent_versions.get(router.name) != version
+                if is_outdated and await _send(shared, router, text):
                     sent_versions[router.name] = version
             await asyncio.sleep(UPDATE_INTERVAL_S)
     finally:
@@ -60,7 +57,7 @@ def _list_endpoints(runner: ReplicaRunner) -> Iterator[tuple[str, dict[str, str]
     service = runner.replica.service
     address = urlsplit(runner.layout.url(runner.replica)).netloc
     if service.kind != ROUTER:
-        if address:  # a lender has none
+        if address:  # a llama.cpp RPC server has none
             yield address, {"role": "worker" if service.kind == WORKER else "verifier"}
     elif metrics_port := service.ports.get("metrics_port"):
         host, _, _ = address.rpartition(":")
@@ -74,7 +71,7 @@ def _serves_targets(runner: ReplicaRunner) -> bool:
 def _write_locally(shared: ClusterContext) -> str:
     text = format_targets(shared)
     with suppress(OSError):  # a full disk must not end the cluster
-        state.write_whole(shared.folder.path / TARGETS_FILE, text)
+        state.write_atomically(shared.folder.path / TARGETS_FILE, text)
     return text
 
 

@@ -2,7 +2,7 @@
 
 The actor starts the host's *agent*, the process that runs the cluster's processes there, and relays its stdio.
 
-Group and actors belong to the launcher's process, so Ray removes them when that ends, however it ends.
+The launcher's process owns the placement group and the actors, so Ray removes them when it exits, even by a crash.
 """
 
 import asyncio
@@ -22,16 +22,15 @@ except ImportError:
     raise UserError(f"backend ray: run `{install_command('ray>=2.40,<3')}`, here and on Ray's nodes") from None
 
 
-KINDS = ("CPU", "GPU")
-"""The Ray resources that a bundle asks for."""
+RESOURCE_KINDS = ("CPU", "GPU")
 
 
 class AgentActor:
     """The Ray actor that starts a host's agent, and relays its stdin and stdout."""
 
-    async def start(self, words: list[str]) -> str:
+    async def start(self, argv: list[str]) -> str:
         """Start the agent's command line, and return the IP address of this node."""
-        self._channel = await ProcessChannel.start(words)
+        self._channel = await ProcessChannel.start(argv)
         return str(ray.util.get_node_ip_address())
 
     async def write(self, line: bytes) -> None:
@@ -54,11 +53,11 @@ class ActorChannel:
         self._actor.write.remote(line)
 
     async def read(self) -> bytes:
-        return bytes(await _result(self._actor.read.remote()))
+        return bytes(await _await_ray_result(self._actor.read.remote()))
 
     async def close(self) -> None:
         with suppress(UserError, TimeoutError):
-            await asyncio.wait_for(_result(self._actor.close.remote()), 2 * CLOSE_S)
+            await asyncio.wait_for(_await_ray_result(self._actor.close.remote()), 2 * CLOSE_S)
         ray.kill(self._actor)
 
 
@@ -80,7 +79,7 @@ class RayBackend(LaunchBackend):
             await self._reserve(cluster, [host])
 
     def release_host(self, host: str) -> None:
-        # Ray frees only whole placement groups. So the hosts of the launch stay reserved, and can come back.
+        # Ray frees only whole placement groups. The initial hosts share one, so they stay reserved for reuse.
         if host not in self.cluster.hosts:
             group, _ = self._bundle_by_host.pop(host)
             ray.util.remove_placement_group(group)
@@ -92,13 +91,13 @@ class RayBackend(LaunchBackend):
         ]
         group = ray.util.placement_group(bundles, strategy="PACK")
         try:
-            await asyncio.wait_for(_result(group.ready()), cluster.deadlines.join_s)
+            await asyncio.wait_for(_await_ray_result(group.ready()), cluster.deadlines.join_s)
         except TimeoutError:
             ray.util.remove_placement_group(group)
             free_resources = ray.available_resources()
             summaries = (
                 f"{sum(bundle[kind] for bundle in bundles)} {kind} asked, {free_resources.get(kind, 0):g} free"
-                for kind in KINDS
+                for kind in RESOURCE_KINDS
             )
             raise UserError(
                 f"Ray found no room in {cluster.deadlines.join_s} s ({'; '.join(summaries)}): "
@@ -112,11 +111,11 @@ class RayBackend(LaunchBackend):
         strategy = PlacementGroupSchedulingStrategy(group, index)
         actor_class = ray.remote(num_cpus=bundle["CPU"], num_gpus=bundle.get("GPU", 0))(AgentActor)
         actor = actor_class.options(scheduling_strategy=strategy).remote()
-        self.hints[host.name] = [await _result(actor.start.remote(self.words(host)))]
+        self.hints[host.name] = [await _await_ray_result(actor.start.remote(self.words(host)))]
         return ActorChannel(actor)
 
 
-async def _result(reference: Any) -> Any:
+async def _await_ray_result(reference: Any) -> Any:
     try:
         return await reference
     except RayError as error:

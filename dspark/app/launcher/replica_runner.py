@@ -33,8 +33,8 @@ RESTART_DELAYS_S = (0, 0, 1, 2, 4, 8, 16, 30)
 """The backoff before each restart in a row."""
 RANK_EXIT_GRACE_S = 2.0
 """How long the other ranks of a broken group have to tell their clients and end by themselves."""
-BUSY_TRIES = 10
-"""The attempts at a test token. A group that is too busy for all of them is serving clients, and counts as ready."""
+MAX_TEST_REQUESTS = 10
+"""How often a test request is tried. A group that is too busy each time is serving clients, so it counts as ready."""
 GROUP_BROKEN_STATUS = GroupBrokenError.EXIT_STATUS
 """The exit code of a rank that ends because another rank has failed."""
 
@@ -47,10 +47,10 @@ class ClusterContext:
         links: the link to each host's agent, by the host's name.
         say: takes a line for the launcher's log.
         log: takes a role's name and a line of its output.
-        backend_watchers: an event for each router's runner, which it clears itself.
+        backend_watchers: an event for each router's runner, which is set when the router's backends change.
         salt: makes the fingerprints of API keys useless outside this launch.
         router_secret: the secret of this launch's routers and verifiers.
-        remedy: the advice for inconsistent replicas, if there is no cluster file to change.
+        remedy: what to tell the user about inconsistent replicas, if there is no cluster file to change.
     """
 
     links: dict[str, HostLink]
@@ -85,10 +85,10 @@ class ReplicaRunner:
         pools: the pools that this group uses now.
         listed: whether it is offered new work: a worker by the groups' workers files, and a group by the router.
         backend_id: its number as a router backend, or None if it is not behind a router.
-        routed_address: the URL with which its current processes were started, and which the routers use. It has another
-            port than `address` if they were started beside a predecessor.
+        routed_address: the URL at which the routers reach its current processes. Its port differs from that of
+            `address` if they were started while the replica that they replace still had that port.
         is_admitted: whether its current processes passed the `consistency` check. If not, `objection` says why.
-        admitted_profile: its profile when it was last admitted, which outlasts its processes.
+        admitted_profile: its `profile` when it last passed that check. It is kept across restarts.
         withdrawn_s: the monotonic time at which it began to drain, or None.
         why: the reason of its last failure.
         engine: what a group reported about itself and its workers at the last health check.
@@ -111,10 +111,10 @@ class ReplicaRunner:
         self.listed = True
         self.engine: dict[str, Any] = {}
         self._shared = shared
-        self._leader = shared.links[replica.ranks[0]]
+        self._rank_0_link = shared.links[replica.ranks[0]]
         self._processes: list[RoleProcess] = []
         self._restart_task: asyncio.Task[None] | None = None
-        self._ending: asyncio.Future[Any] | None = None
+        self._stopping: asyncio.Future[Any] | None = None
         self._model_names: tuple[str, ...] | None = None
         self._keys_fingerprint: str | None = None
         self._first_advice: ReplicaKvAdvice | None = None
@@ -155,7 +155,7 @@ class ReplicaRunner:
         key_file = self.layout.api_key_file(self.replica)
         try:
             async with asyncio.timeout(self.layout.cluster.deadlines.health_s):
-                self._keys_fingerprint = await self._leader.call("keys", key_file=key_file, salt=self._shared.salt)
+                self._keys_fingerprint = await self._rank_0_link.call("keys", key_file=key_file, salt=self._shared.salt)
         except UserError, TimeoutError:  # the host is lost, or the file is being replaced
             self._keys_fingerprint = None
 
@@ -194,7 +194,7 @@ class ReplicaRunner:
             self.state = "failed"
             self.why = str(error)
             with suppress(UserError):
-                await self._end(0)
+                await self._stop_processes(grace_s=0)
             raise
         finally:
             self._first_advice = None
@@ -216,12 +216,12 @@ class ReplicaRunner:
             await asyncio.wait([self._restart_task])
         if self.state == "failed":
             return
-        if self._ending is None:
+        if self._stopping is None:
             grace_s = max(EXIT_S, self.layout.cluster.deadlines.kill_s - drained_s) if self.is_serving else 0
             self.state = "stopping"
-            self._ending = asyncio.gather(self._end(grace_s), return_exceptions=True)
-        (error,) = await asyncio.shield(self._ending)
-        self._ending = None
+            self._stopping = asyncio.gather(self._stop_processes(grace_s), return_exceptions=True)
+        (error,) = await asyncio.shield(self._stopping)
+        self._stopping = None
         if error:
             raise error
         self.state = "stopped"
@@ -244,7 +244,7 @@ class ReplicaRunner:
                 address: pool for address, pool in workers.items() if pool.option("--drafter") in expected_drafters
             }
         text = self.layout.workers_text(group, workers, self.started_for_drafters)
-        await self._leader.call("write", path=self.layout.workers_file(group), text=text)
+        await self._rank_0_link.call("write", path=self.layout.workers_file(group), text=text)
 
     async def _attempt(self) -> None:
         """Start the replica's processes once, and return when it is ready. Raises UserError."""
@@ -298,7 +298,7 @@ class ReplicaRunner:
 
     async def _probe(self, route: str, timeout_s: float) -> int:
         """Return the HTTP status of a route, or 0 if no answer comes."""
-        status, body = await self._leader.call(
+        status, body = await self._rank_0_link.call(
             "look", url=self.layout.url(self.replica), route=route, timeout_s=timeout_s
         )
         self.engine = body.get("engine", self.engine)
@@ -317,12 +317,13 @@ class ReplicaRunner:
                 route = "/health" if service.kind == VLLM else "/ready"
                 while await self._probe(route, deadlines.health_s) != 200:
                     await asyncio.sleep(POLL_S)
-                for _ in range(0 if service.kind == WORKER else BUSY_TRIES):
-                    if await self._leader.call("token", **access, timeout_s=deadlines.load_s):
+                max_test_requests = 0 if service.kind == WORKER else MAX_TEST_REQUESTS
+                for _ in range(max_test_requests):
+                    if await self._rank_0_link.call("token", **access, timeout_s=deadlines.load_s):
                         break
                     await asyncio.sleep(PROBE_INTERVAL_S)
                 if service.is_group:
-                    names = await self._leader.call("names", **access, timeout_s=deadlines.health_s)
+                    names = await self._rank_0_link.call("names", **access, timeout_s=deadlines.health_s)
                     self._model_names = names and tuple(names)
                     await self.read_keys()
         except TimeoutError:
@@ -396,7 +397,7 @@ class ReplicaRunner:
         elif any(end.done() for end in ends):
             await asyncio.wait(ends[:1], timeout=RANK_EXIT_GRACE_S / 4)
         try:
-            await self._end(0)
+            await self._stop_processes(grace_s=0)
         except UserError as error:
             self._shared.say(str(error))
 
@@ -412,7 +413,7 @@ class ReplicaRunner:
                     self.why = f"host {host}: {error}"
                     await asyncio.sleep(RECONNECT_S)
 
-    async def _end(self, grace_s: float) -> None:
+    async def _stop_processes(self, grace_s: float) -> None:
         """Stop the replica's processes, and kill any that outlasts `grace_s`. Raises UserError if that fails."""
         self.is_admitted = False  # the next processes may find other files
         self.objection = ""

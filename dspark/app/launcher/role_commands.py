@@ -2,8 +2,7 @@
 
 A *role* is one process of the cluster, such as a rank of a model server, a draft worker or the router.
 A *group* is a service of model servers (verifiers), and a *pool* is a service of draft workers. A group's *workers
-file* lists the addresses of its workers. A *lender* holds offloaded layers of a group's model. *Preflight* is the
-launcher's check of the hosts before anything starts.
+file* lists the addresses of its workers. A *lender* holds offloaded layers of a group's model.
 """
 
 import json
@@ -42,10 +41,10 @@ DEFAULT_PORTS = {"port": 7777, "http_port": 8100, "master_port": 29500}
 
 @dataclass(frozen=True, slots=True)
 class HostSite:
-    """A host's address, folders and hardware, as preflight has found them.
+    """A host's address, folders and hardware, as the launcher's checks have found them.
 
     Attributes:
-        state: the folder of its workers files.
+        state: the cluster's state folder there, which holds the workers files.
         cores, gpus: their numbers, or 0 where unknown.
         drafters: the directory or GGUF that each drafter's name stands for, which may be in the hub's cache.
     """
@@ -81,10 +80,11 @@ class ClusterLayout:
     Attributes:
         gpu_indices: overrides `ClusterSpec.gpu_index` by replica and rank, so that replicas keep their GPUs while the
             cluster is scaled.
-        uses_spare_files: alternates for a replica that starts beside its predecessor, to get a separate workers file.
+        uses_spare_files: selects a second name for the workers file, so that a replica can start while the replica
+            that it replaces (its *predecessor*) still uses the first. It flips at each such replacement.
         inherited_port: the predecessor's port. The replica starts on spare `ports`, and also listens on this port once
             its predecessor has closed it.
-        later_drafters: replace a group's drafters in `cluster`, after a rollout that has changed only its pools.
+        later_drafters: overrides a group's drafters in `cluster`, after a rollout that has changed only its pools.
     """
 
     cluster: ClusterSpec
@@ -96,7 +96,7 @@ class ClusterLayout:
     later_drafters: tuple[str | None, ...] = ()
 
     def drafters(self, group: ServiceSpec) -> list[str | None]:
-        """Return the drafters that a group starts for, in the form of `ClusterSpec.expected_drafters`."""
+        """Return the drafters that a group is started for. None stands for the default drafter."""
         return list(self.later_drafters) or self.cluster.expected_drafters(group)
 
     def configured_drafter(self, group: ServiceSpec) -> str | None:
@@ -173,12 +173,12 @@ class ClusterLayout:
         words += router_options(self.cluster, router.service, site.expanded) + (["--take-over"] if take_over else [])
         return RoleCommand([site.expanded(host.python), "-P", "-m", *words], {**router.service.env, **host.env})
 
-    def command(self, replica: ReplicaSpec, rank: int, instead: Mapping[str, str] | None = None) -> RoleCommand:
-        """Return the command of a role. `instead` overrides the values of flags that the launcher sets."""
+    def command(self, replica: ReplicaSpec, rank: int, flag_overrides: Mapping[str, str] | None = None) -> RoleCommand:
+        """Return the command of a role. `flag_overrides` overrides the values of flags that the launcher sets."""
         service = replica.service
         if service.kind == ROUTER:
             backend_urls = dict(enumerate(map(self.routed_url, self.cluster.routed_replicas)))
-            return self.router_command(replica, backend_urls, (instead or {}).get("--folder"))
+            return self.router_command(replica, backend_urls, (flag_overrides or {}).get("--folder"))
         host = self.cluster.hosts[list(replica.roles.values())[rank]]
         site = self.sites[host.name]
         # -P: a folder named dspark in the working directory must not hide the installed package.
@@ -186,14 +186,22 @@ class ClusterLayout:
         env = {"PYTHONUNBUFFERED": "1", **self._endpoint_variables(service)}
         if service.kind == LENDER:
             lender_options = {flag: tuple(map(site.expanded, values)) for flag, values in service.options.items()}
-            words = [self._join_place(self.cluster.borrower(service)), "--lend", "--lender-number", str(replica.index)]
+            words = [
+                self._lenders_address(self.cluster.borrower(service)),
+                "--lend",
+                "--lender-number",
+                str(replica.index),
+            ]
             return RoleCommand(
-                [*python, "dspark.cli", LENDER, *words, *_words(lender_options)], {**env, **service.env, **host.env}
+                [*python, "dspark.cli", LENDER, *words, *_to_arguments(lender_options)],
+                {**env, **service.env, **host.env},
             )
         if service.kind != VLLM and (replica_count := self.cluster.count_sharing(service, host.name)) > 1:
             env[host_share.VARIABLE] = str(replica_count)
-        assigned_flags = self._listening(replica) | self._ranks(replica, rank) | self._share(replica, rank)
-        assigned_flags |= {flag: value for flag, value in (instead or {}).items() if flag in assigned_flags}
+        assigned_flags = (
+            self._address_flags(replica) | self._rank_flags(replica, rank) | self._thread_and_gpu_flags(replica, rank)
+        )
+        assigned_flags |= {flag: value for flag, value in (flag_overrides or {}).items() if flag in assigned_flags}
         assigned_flags["--target"] = self.cluster.target(service, host.name)
         if folder := service.option("--answers-folder"):  # two verifiers must never share it
             assigned_flags["--answers-folder"] = posixpath.join(folder, replica.name)
@@ -207,11 +215,16 @@ class ClusterLayout:
                 first_gpu = self.gpu_index(replica, replica.ranks.index(host.name))
                 if first_gpu:
                     env[gpus.FIRST] = str(first_gpu)
-            words = [*python, "dspark.app.launcher.vllm_role", *self._vllm(replica, site, options), *service.args]
+            words = [
+                *python,
+                "dspark.app.launcher.vllm_role",
+                *self._vllm_arguments(replica, site, options),
+                *service.args,
+            ]
         else:
             if service.kind != WORKER:
-                options["--speculative-config"] = (json.dumps(self._speculative(service)),)
-            words = [*python, "dspark.cli", service.kind, *_words(options)]
+                options["--speculative-config"] = (json.dumps(self._speculative_config(service)),)
+            words = [*python, "dspark.cli", service.kind, *_to_arguments(options)]
         return RoleCommand(words, {**env, **service.env, **host.env})
 
     def _endpoint_variables(self, service: ServiceSpec) -> dict[str, str]:
@@ -227,7 +240,7 @@ class ClusterLayout:
             variables["FORWARDED_ALLOW_IPS"] = ",".join(self.sites[host].address for (host,) in router.placements)
         return variables
 
-    def _listening(self, replica: ReplicaSpec) -> dict[str, object]:
+    def _address_flags(self, replica: ReplicaSpec) -> dict[str, object]:
         """Return the flags with a role's addresses and ports, and with a verifier's workers file and lenders."""
         address = self.sites[replica.ranks[0]].address
         ports = self.ports[replica.name]
@@ -236,15 +249,17 @@ class ClusterLayout:
         host = replica.service.option("--host") or address
         worker_flags = {} if replica.service.uses_prompt_lookup else {"--workers-file": self.workers_file(replica)}
         lender_count = replica.service.lenders
-        lender_flags = {"--lenders": lender_count, "--join-listen": self._join_place(replica)} if lender_count else {}
+        lender_flags = (
+            {"--lenders": lender_count, "--join-listen": self._lenders_address(replica)} if lender_count else {}
+        )
         return {"--host": host, "--port": ports["port"], **worker_flags, **lender_flags}
 
-    def _join_place(self, group: ReplicaSpec) -> str:
+    def _lenders_address(self, group: ReplicaSpec) -> str:
         """Return the HOST:PORT to which a group's lenders connect."""
         address = Address("tcp", self.sites[group.ranks[0]].address, self.ports[group.name]["master_port"])
         return str(address).removeprefix("tcp://")
 
-    def _ranks(self, replica: ReplicaSpec, rank: int) -> dict[str, object]:
+    def _rank_flags(self, replica: ReplicaSpec, rank: int) -> dict[str, object]:
         """Return the flags with which the ranks of a replica find each other."""
         is_tensor_parallel = len(replica.ranks) > 1 and replica.service.pipeline_stages == 1
         flags: dict[str, object] = {"--tensor-parallel-size": len(replica.ranks)} if is_tensor_parallel else {}
@@ -257,7 +272,7 @@ class ClusterLayout:
                 flags[f"--{stage}-deadline-s"] = getattr(self.cluster.deadlines, f"{stage}_s")
         return flags
 
-    def _share(self, replica: ReplicaSpec, rank: int) -> dict[str, object]:
+    def _thread_and_gpu_flags(self, replica: ReplicaSpec, rank: int) -> dict[str, object]:
         """Return the flags that give a rank its share of a host.
 
         The ranks of a replica compute at the same time, so they split its part of the cores. A replica with a single
@@ -280,7 +295,7 @@ class ClusterLayout:
             flags["--device"] = f"cuda:{self.gpu_index(replica, rank) % gpu_count}"
         return flags
 
-    def _speculative(self, group: ServiceSpec) -> dict[str, object]:
+    def _speculative_config(self, group: ServiceSpec) -> dict[str, object]:
         """Return the fields of a group's --speculative-config."""
         if group.uses_prompt_lookup:
             return group.speculative
@@ -298,7 +313,7 @@ class ClusterLayout:
             slot_share += len(pool.placements) * int(pool.option("--slots") or WORKER_SLOTS) / verifier_count
         return math.ceil(slot_share)
 
-    def _vllm(self, replica: ReplicaSpec, site: HostSite, options: dict[str, tuple[str, ...]]) -> list[str]:
+    def _vllm_arguments(self, replica: ReplicaSpec, site: HostSite, options: dict[str, tuple[str, ...]]) -> list[str]:
         """Return the arguments of `vllm serve`. dspark's own flags move from `options` into the plugin's config."""
         (target,) = options.pop("--target")
         config = json.loads(options.pop("--speculative-config", ("{}",))[0])
@@ -331,7 +346,7 @@ class ClusterLayout:
             }
             options["--speculative-config"] = (json.dumps(config),)
         names = options.pop("--served-model-name", ())
-        return [target, *_words(options), *(("--served-model-name", *names) if names else ())]
+        return [target, *_to_arguments(options), *(("--served-model-name", *names) if names else ())]
 
 
 def comparison_variables(cluster: ClusterSpec, service: ServiceSpec) -> dict[str, str]:
@@ -361,7 +376,7 @@ def worker_line(address: str, pool: ServiceSpec, reader: HostSite, configured: C
     if drafter is None or drafter in configured:
         return f"{address}\n"
     directory = reader.drafters.get(drafter) or reader.expanded(drafter)
-    if not directory.startswith("/") and not reader.drafters:  # without preflight, it may be a name on the hub
+    if not directory.startswith("/") and not reader.drafters:  # on an unchecked host, it may be a name on the hub
         raise UserError(f"workers.{pool.name}.drafter: give a group's second drafter as an absolute path")
     return f"{address} {posixpath.join(reader.directory, directory)}\n"
 
@@ -380,7 +395,7 @@ def fixed_ports(replicas: Collection[ReplicaSpec]) -> dict[str, dict[str, int]]:
     return ports
 
 
-def _words(options: Mapping[str, tuple[str, ...]]) -> list[str]:
+def _to_arguments(options: Mapping[str, tuple[str, ...]]) -> list[str]:
     words = []
     for flag, values in options.items():
         words += [word for value in values for word in (flag, value)] or [flag]

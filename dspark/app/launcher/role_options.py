@@ -47,6 +47,7 @@ _VLLM_FLAGS = (
 _LENDER_FLAGS = ("--secret-file", "--threads", "--lend-cache-gib", "--log-level", "--log-format")
 OptionValues = dict[str, tuple[str, ...]]
 _SHORTHANDS = {"--drafter": "model", "--spec-method": "method", "--num-speculative-tokens": "num_speculative_tokens"}
+"""The flags that stand for a field of --speculative-config, with the name of that field."""
 
 
 def hint(key: str) -> str | None:
@@ -97,14 +98,16 @@ class RoleOptions:
         """
         if self._kind != WORKER:  # a top-level drafter belongs to the pools, from which groups take it
             shared = {key: value for key, value in shared.items() if key != "drafter"}
-        parsed_by_name = {}
+        parsed_by_option = {}  # by the parser's name, so that a later key replaces any other spelling of its option
         for key, value in (*shared.items(), *specific.items()):
             if key in self.by_key:
-                parsed_by_name[self.by_key[key][1].name] = self._parsed(key, value), value
-        options = {
-            flag: values for parsed_options, _ in parsed_by_name.values() for flag, values in parsed_options.items()
-        }
-        source_by_flag = {flag: value for parsed_options, value in parsed_by_name.values() for flag in parsed_options}
+                _, option = self.by_key[key]
+                parsed_by_option[option.name] = self._parse_value(key, value), value
+        options: OptionValues = {}
+        source_by_flag: dict[str, ConfigValue] = {}
+        for parsed_options, value in parsed_by_option.values():
+            options |= parsed_options
+            source_by_flag |= dict.fromkeys(parsed_options, value)
         for flag in _SHORTHANDS:  # in this order, since a method may need its model
             if flag in options and self._kind != WORKER:
                 self._fold_shorthand(flag, options, source_by_flag)
@@ -122,7 +125,7 @@ class RoleOptions:
         options["--speculative-config"] = (json.dumps(fields),)
         source_by_flag.setdefault("--speculative-config", source_by_flag[flag])
 
-    def _parsed(self, key: str, value: ConfigValue) -> OptionValues:
+    def _parse_value(self, key: str, value: ConfigValue) -> OptionValues:
         """Check a key's value with the command's own parser, and return it as a flag with its values."""
         flag, option = self.by_key[key]
         texts = [written(item) for item in (value.items() if option.multiple else [value])]
@@ -137,7 +140,8 @@ class RoleOptions:
         if flag == "--speculative-config":
             _check_speculative(texts[0], value, self._kind)
         if isinstance(parsed, bool):
-            flags = option.opts if parsed != (flag in option.secondary_opts) else option.secondary_opts
+            is_negative_flag = flag in option.secondary_opts  # such as --no-x
+            flags = option.opts if parsed != is_negative_flag else option.secondary_opts
             return dict.fromkeys(flags[:1], ())
         if flag in ("--max-context", "--dtype"):  # normalise the spelling
             texts = [str(parsed)] if parsed else []

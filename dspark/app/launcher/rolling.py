@@ -8,8 +8,8 @@ Invariants:
 
 - Nothing changes before the file is valid, and the hosts have passed their preflight.
 - Capacity is added before any is taken away, and replicas are replaced in turn, never together.
-- Where `successors` finds room, a replica is stopped only after its successor gets requests.
-- That successor then takes its predecessor's port and backend id, by which users know the replica.
+- If its host has the RAM for both, a replica is stopped only after its successor gets requests. The successor then
+  takes over that replica's port and its backend id at the router.
 - A replica that does not come up gets its old settings back, or is removed if it is new. The rollout stops there.
 - An abort treats the current replica in the same way. It never shortens a drain.
 - No serving replica is stopped while a peer in its endpoint or pool has gone down since the rollout began.
@@ -41,7 +41,7 @@ from dspark.errors import UserError
 class _RolloutStage(Enum):
     """The steps of a rollout, in their order. A new group needs its workers, its lenders and the router."""
 
-    HELPERS = auto()
+    WORKERS_AND_LENDERS = auto()
     ROUTER = auto()
     GROUPS = auto()
 
@@ -49,7 +49,7 @@ class _RolloutStage(Enum):
     def of(cls, replica: ReplicaSpec) -> _RolloutStage:
         if replica.service.is_group:
             return cls.GROUPS
-        return cls.ROUTER if replica.service.kind == ROUTER else cls.HELPERS
+        return cls.ROUTER if replica.service.kind == ROUTER else cls.WORKERS_AND_LENDERS
 
 
 class SupervisedRollout:
@@ -70,6 +70,7 @@ class SupervisedRollout:
         self._preflight = Preflight(cluster, shared.links)
         self._preflight.layout = self._layout
         self._outdated: list[ReplicaRunner] = []
+        """The replicas that this rollout removes or replaces."""
         self._replaced: set[ReplicaRunner] = set()
         self._expected_up = {runner for runner in shared.runners if runner.is_serving}
 
@@ -77,13 +78,14 @@ class SupervisedRollout:
         """Say what `apply` would change, as far as that is known without a preflight."""
         self._describe_plan()
         self._warn(*consistency.describe_inconsistent_groups(self._cluster))
-        if only_routed := outages.find_only_routed(self._cluster, self._changes.replaced):
-            obstacle = successors.find_obstacle(self._cluster, only_routed.replica, only_routed.runner)
-            self._warn(outages.describe_only_routed(only_routed.runner, obstacle))
+        if sole_backend := outages.find_only_routed(self._cluster, self._changes.replaced):
+            obstacle = successors.find_obstacle(self._cluster, sole_backend.replica, sole_backend.runner)
+            self._warn(outages.describe_only_routed(sole_backend.runner, obstacle))
 
     def _describe_plan(self) -> None:
         changes = self._changes
         client_warnings = self._describe_for_clients()
+        # Unchanged replicas may still have to restart, to get the same context length and KV type as the others.
         common_settings, misaligned = alignment.find_misaligned(
             match.runner for match in changes.matches if not match.differences
         )
@@ -156,10 +158,9 @@ class SupervisedRollout:
             await self._replace(selected_matches)
             restarted_services = {match.replica.service.name for match in selected_matches}
             for match in changes.matches:
-                if match.runner.pools == match.replica.service.pools and restarted_services.intersection(
-                    match.runner.pools
-                ):
-                    _renew_drafters(self._cluster, match)
+                keeps_pools = match.runner.pools == match.replica.service.pools
+                if keeps_pools and restarted_services.intersection(match.runner.pools):
+                    _set_drafters_for_next_start(self._cluster, match)
             if has_routed:
                 await self._align()
 
@@ -169,10 +170,12 @@ class SupervisedRollout:
 
     async def _warn_of_outage(self, replaced: Sequence[ReplicaMatch]) -> None:
         """Warn if the router's only replica will have to stop before its successor starts."""
-        if only_routed := outages.find_only_routed(self._cluster, replaced):
-            room = await successors.measure_room(self._shared, self._preflight, only_routed.replica, only_routed.runner)
+        if sole_backend := outages.find_only_routed(self._cluster, replaced):
+            room = await successors.measure_room(
+                self._shared, self._preflight, sole_backend.replica, sole_backend.runner
+            )
             if room.obstacle:
-                self._warn(outages.describe_only_routed(only_routed.runner, room.obstacle))
+                self._warn(outages.describe_only_routed(sole_backend.runner, room.obstacle))
 
     @asynccontextmanager
     async def _prepared_hosts(self, starting: Sequence[ReplicaSpec], refusal: str) -> AsyncIterator[None]:
@@ -189,7 +192,7 @@ class SupervisedRollout:
             preflight = self._preflight
             preflight_run = preflight.run(self._backend.hints, self._hosts_to_check(starting), starting)
             try:
-                await _run_unless_set(self._abort, preflight_run)  # a host may download a model for hours
+                await _run_unless_aborted(self._abort, preflight_run)  # a host may download a model for hours
             except UserError as error:
                 raise UserError(f"{refusal}, because {error}") from None
             finally:
@@ -255,8 +258,8 @@ class SupervisedRollout:
         runner = add_runner(replica, self._layout, self._shared)
         runner.listed = False
         try:
-            await _run_unless_set(self._abort, runner.start(_advise(self._shared, runner)))
-            await _run_unless_set(self._abort, membership.enter_service(self._shared, runner, self._outdated))
+            await _run_unless_aborted(self._abort, runner.start(_advise(self._shared, runner)))
+            await _run_unless_aborted(self._abort, membership.enter_service(self._shared, runner, self._outdated))
             self._expected_up.add(runner)
         except UserError as error:
             await self._remove(runner)
@@ -273,7 +276,9 @@ class SupervisedRollout:
         timeout_s = self._cluster.deadlines.load_s
         deadline = time.monotonic() + timeout_s
         peers = [
-            other for other in self._shared.runners if _takes_over(other, runner) and other not in self._changes.removed
+            other
+            for other in self._shared.runners
+            if _shares_work_with(other, runner) and other not in self._changes.removed
         ]
         has_announced_wait = False
         while not self._abort.is_set():
@@ -336,7 +341,7 @@ class SupervisedRollout:
         successor.admitted_profile = predecessor.admitted_profile
         advice = replace(_advise(self._shared, successor), predecessor_ram_bytes=room.predecessor_ram_bytes)
         try:
-            await _run_unless_set(self._abort, successor.start(advice))
+            await _run_unless_aborted(self._abort, successor.start(advice))
             if _has_shorter_context(successor, advice):
                 await self._remove(successor)
                 predecessor.rename(name)
@@ -344,7 +349,7 @@ class SupervisedRollout:
             entering = membership.enter_service(
                 self._shared, successor, [*self._outdated, predecessor], may_differ=True
             )
-            await _run_unless_set(self._abort, entering)
+            await _run_unless_aborted(self._abort, entering)
         except UserError as error:
             await self._remove(successor)
             predecessor.rename(name)
@@ -422,9 +427,11 @@ class SupervisedRollout:
         runner.replica = replica
         runner.layout = layout
         runner.pools = pools
-        await _run_unless_set(abort, runner.start(advice or _advise(self._shared, runner)))
+        await _run_unless_aborted(abort, runner.start(advice or _advise(self._shared, runner)))
         # A replacement is how the operator brings in new weights, so the first new replica may be inconsistent.
-        await _run_unless_set(abort, membership.enter_service(self._shared, runner, self._outdated, may_differ=True))
+        await _run_unless_aborted(
+            abort, membership.enter_service(self._shared, runner, self._outdated, may_differ=True)
+        )
         self._expected_up.add(runner)
 
     async def _update_in_place(self, match: ReplicaMatch) -> None:
@@ -435,10 +442,10 @@ class SupervisedRollout:
         if runner.pools != match.replica.service.pools:
             try:
                 changing = membership.change_pools(self._shared, runner, match.replica.service.pools)
-                await _run_unless_set(self._abort, changing)
+                await _run_unless_aborted(self._abort, changing)
             except UserError as error:
                 raise UserError(f"{runner.name} goes on with its old pools, because {error}") from None
-        _renew_drafters(self._cluster, match)
+        _set_drafters_for_next_start(self._cluster, match)
         await self._update_backend_id(match)
 
     async def _update_backend_id(self, match: ReplicaMatch) -> None:
@@ -452,7 +459,7 @@ class SupervisedRollout:
 
 
 def _plan_for_first_drafters(shared: ClusterContext, changes: ClusterChanges, preflight: Preflight) -> None:
-    """Mark a group for replacement if its first named drafter needs other taps than the group keeps."""
+    """Mark a group for replacement if its new drafter reads other hidden states (*taps*) than the group keeps."""
     for match in changes.getting_first_drafter:
         if not preflight.can_swap_drafters(match.replica, match.runner.engine.get("tap_layers", [])):
             match.differences.append("drafter")
@@ -461,7 +468,7 @@ def _plan_for_first_drafters(shared: ClusterContext, changes: ClusterChanges, pr
                 shared.say(f"warning: {outage}")
 
 
-def _renew_drafters(cluster: ClusterSpec, match: ReplicaMatch) -> None:
+def _set_drafters_for_next_start(cluster: ClusterSpec, match: ReplicaMatch) -> None:
     """Make a group that kept running use its pools' new drafters at its next start. The old files may be gone then."""
     if match.runner.pools and not match.differences:
         drafters = tuple(cluster.expected_drafters(match.replica.service))
@@ -498,7 +505,7 @@ def _has_shorter_context(runner: ReplicaRunner, advice: ReplicaKvAdvice) -> bool
     return chosen_settings.context_tokens < advice.settings.context_tokens
 
 
-def _takes_over(peer: ReplicaRunner, runner: ReplicaRunner) -> bool:
+def _shares_work_with(peer: ReplicaRunner, runner: ReplicaRunner) -> bool:
     """Return whether `peer` gets some of the work of `runner` while that is down."""
     share_router = peer.backend_id is not None and runner.backend_id is not None
     return peer is not runner and (share_router or peer.replica.service.name == runner.replica.service.name)
@@ -519,7 +526,7 @@ def _refuse_held_back(runner: ReplicaRunner, peers: Sequence[ReplicaRunner]) -> 
             )
 
 
-async def _run_unless_set(abort: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:
+async def _run_unless_aborted(abort: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:
     """Await `work`. Cancel it and raise UserError as soon as `abort` is set."""
     if abort.is_set():
         work.close()

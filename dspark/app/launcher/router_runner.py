@@ -1,7 +1,7 @@
 """Keeps a router running with an up-to-date list of backends, and replaces it without an outage.
 
 A *backend* is a replica of a *group*, which is a service of model servers. JSON calls a backend's id its `seat`.
-The launcher talks to the router's control socket, which lies in its `folder`, through the agent on that host (`link`).
+The router's control socket is in its `folder`. The launcher reaches it through its agent on that host (`link`).
 A *layout* is the cluster file with the addresses and ports filled in.
 """
 
@@ -97,8 +97,8 @@ class RouterRunner(ReplicaRunner):
 
     def __init__(self, replica: ReplicaSpec, layout: ClusterLayout, shared: ClusterContext) -> None:
         super().__init__(replica, layout, shared)
-        self._folder = layout.router_folder(replica)  # it stays, since a successor finds the sockets there
-        self.backends = RouterBackends(self._leader, self._folder, shared)
+        self._folder = layout.router_folder(replica)  # it never changes, so a new process finds the old socket
+        self.backends = RouterBackends(self._rank_0_link, self._folder, shared)
         self._draining_routers = _DrainingRouters(shared)
 
     async def stop(self, drained_s: float = 0) -> None:
@@ -108,23 +108,25 @@ class RouterRunner(ReplicaRunner):
     async def take_over(self, replica: ReplicaSpec, layout: ClusterLayout, abort: asyncio.Event) -> bool:
         """Replace the process by a successor with these settings, which inherits its port. Return False if it cannot.
 
-        Raises UserError if the new process fails, or `abort` is set before it answers. The old process then goes on.
+        Raises UserError if the new process fails, or `abort` is set before it answers. The old process then stays.
         """
         old_pid = None
-        if self.is_serving and _listening_place(replica, layout) == _listening_place(self.replica, self.layout):
-            old_pid = await self._leader.call("find_router", folder=self._folder)
+        if self.is_serving and _listen_address(replica, layout) == _listen_address(self.replica, self.layout):
+            old_pid = await self._rank_0_link.call("find_router", folder=self._folder)
         if old_pid is None or not self.is_serving:
             return False
         await self._stop_watching()
         (old_process,) = self._processes
-        new_process = RoleProcess(old_process.role, self._leader, self._shared.log)
+        new_process = RoleProcess(old_process.role, self._rank_0_link, self._shared.log)
         self._processes = [new_process]
         try:
             async with self.backends.updating:  # either process could answer on the control socket
                 command = layout.router_command(replica, self.backends.wanted, self._folder, take_over=True)
-                await self._leader.start(new_process, self._shared.with_router_secret(command, replica))
+                await self._rank_0_link.start(new_process, self._shared.with_router_secret(command, replica))
                 await self._while_alive(
-                    _hand_over(self._leader, self._folder, old_pid, layout.cluster.deadlines.load_s, abort)
+                    _wait_for_new_router(
+                        self._rank_0_link, self._folder, old_pid, layout.cluster.deadlines.load_s, abort
+                    )
                 )
                 self._draining_routers.add(old_process, self.layout.cluster.deadlines.kill_s)
                 self.replica = replica
@@ -151,7 +153,7 @@ class RouterRunner(ReplicaRunner):
         endpoint = urlsplit(self.address)
         with suppress(UserError):  # the port refuses connections
             while not drain_task.done():
-                await self._leader.call("reach", address=endpoint.hostname, port=endpoint.port)
+                await self._rank_0_link.call("reach", address=endpoint.hostname, port=endpoint.port)
                 await asyncio.sleep(POLL_S / 10)
 
     async def _stop_watching(self) -> None:
@@ -167,7 +169,7 @@ class RouterRunner(ReplicaRunner):
         }
 
     async def wait_until_used(self, group: ReplicaRunner) -> None:
-        """Return when the router sends requests to a listed group, and finds it healthy. Raises UserError."""
+        """Return when the router sends requests to the replica `group`, and finds it healthy. Raises UserError."""
         deadline = time.monotonic() + self.layout.cluster.deadlines.join_s
         while not (await self.backends.try_to_update() and self.backends.is_up(group)):
             if not self.is_serving and any(other.is_serving for other in find_routers(self._shared)):
@@ -178,7 +180,7 @@ class RouterRunner(ReplicaRunner):
             await asyncio.sleep(POLL_S)
 
     async def wait_until_idle(self, group: ReplicaRunner, timeout_s: float) -> None:
-        """Take an unlisted group out of the router, and wait at most `timeout_s` for its open requests to end."""
+        """Remove a withdrawn replica from the router, and wait up to `timeout_s` for its open requests to end."""
         deadline = time.monotonic() + timeout_s
         # A router that is down has no open requests, and starts again without this group.
         while (
@@ -196,7 +198,7 @@ class RouterRunner(ReplicaRunner):
 
     async def _attempt(self) -> None:
         if self._folder != self.layout.sites[self.replica.ranks[0]].state:
-            await self._leader.call("make_folder", path=self._folder)
+            await self._rank_0_link.call("make_folder", path=self._folder)
         await super()._attempt()
 
     def _command(self, rank: int) -> RoleCommand:
@@ -227,7 +229,7 @@ class RouterRunner(ReplicaRunner):
             self._shared.backend_watchers.remove(backends_changed)
 
 
-async def _hand_over(link: HostLink, folder: str, old_pid: int, timeout_s: int, abort: asyncio.Event) -> None:
+async def _wait_for_new_router(link: HostLink, folder: str, old_pid: int, timeout_s: int, abort: asyncio.Event) -> None:
     """Return when a new router serves in `folder`. Raises UserError."""
     deadline = time.monotonic() + timeout_s
     while await link.call("find_router", folder=folder) in (old_pid, None):
@@ -238,7 +240,7 @@ async def _hand_over(link: HostLink, folder: str, old_pid: int, timeout_s: int, 
         await asyncio.sleep(POLL_S)
 
 
-def _listening_place(router: ReplicaSpec, layout: ClusterLayout) -> tuple[str | None, int]:
+def _listen_address(router: ReplicaSpec, layout: ClusterLayout) -> tuple[str | None, int]:
     """Return the --host and the port on which a router listens."""
     return router.service.option("--host"), layout.ports[router.name]["port"]
 

@@ -47,8 +47,8 @@ def read_service(
     elif replica_count != len(nodes):
         raise section.error("replicas", "outside Kubernetes, name a host for each router, as in `nodes: [a, b]`")
     given_host = section.take("host")
-    listen = (given_host and checked_listen_host(given_host)) or default_listen
-    options: dict[str, tuple[str, ...]] = {"--host": (listen,)} if listen else {}
+    listen_host = (given_host and checked_listen_host(given_host)) or default_listen
+    options: dict[str, tuple[str, ...]] = {"--host": (listen_host,)} if listen_host else {}
     options |= _read_tls_files(section) | _merge_access_rules(groups)
     if section.switch("access_log", default=False):
         options["--access-log"] = ()
@@ -68,15 +68,16 @@ def read_service(
 
 
 def _merge_access_rules(groups: list[ServiceSpec]) -> dict[str, tuple[str, ...]]:
-    """Return the options with which the router guards its endpoint. Where groups differ, it takes the widest value."""
+    """Return the options with which the router guards its endpoint. Where groups differ, the most permissive wins."""
     rules: dict[str, tuple[str, ...]] = {}
     for flag in (*ACCESS_FLAGS, *LIMIT_FLAGS):
         group_values = [group.options[flag] for group in groups if flag in group.options]
-        if not group_values or (len(group_values) < len(groups) and flag == "--allowed-host"):
+        is_unset_in_some = len(group_values) < len(groups)
+        if not group_values or (is_unset_in_some and flag == "--allowed-host"):
             continue
         values = tuple(dict.fromkeys(value for values in group_values for value in values))
         default = getattr(HttpOptions(), flag[2:].replace("-", "_"))
-        if default and len(group_values) < len(groups):
+        if default and is_unset_in_some:
             values += (str(default),)
         rules[flag] = (max(values, key=int),) if flag in LIMIT_FLAGS else values
     return rules

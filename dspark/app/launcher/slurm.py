@@ -17,25 +17,25 @@ from dspark.errors import UserError
 
 def script(cluster: ClusterSpec) -> str:
     """Return the sbatch script that runs `dspark launch` in an allocation with a node for each host."""
-    gpus = max(map(cluster.gpus_on, cluster.hosts))
+    max_gpus = max(map(cluster.gpus_on, cluster.hosts))
     options: dict[str, object] = {"job-name": f"dspark-{cluster.name}", "nodes": len(cluster.hosts)}
-    options |= {"ntasks-per-node": 1, "signal": f"B:TERM@{cluster.deadlines.kill_s}"}
-    if gpus and not any(name.startswith(("gres", "gpus")) for name in cluster.slurm):
-        options["gpus-per-node"] = gpus
+    options |= {"ntasks-per-node": 1, "signal": f"B:TERM@{cluster.deadlines.kill_s}"}  # drain before the time limit
+    if max_gpus and not any(name.startswith(("gres", "gpus")) for name in cluster.slurm):
+        options["gpus-per-node"] = max_gpus
     if "cpus-per-task" not in cluster.slurm:
         options["exclusive"] = "true"  # else all roles of a node would share one core
     is_exclusive = {**options, **cluster.slurm}.get("exclusive") == "true"
     if is_exclusive and not cluster.slurm.keys() & {"mem", "mem-per-cpu", "mem-per-gpu"}:
-        options["mem"] = 0  # all of it: --exclusive gives a node's cores and GPUs, and the site's default of memory
+        options["mem"] = 0  # 0 asks for all memory. --exclusive alone gives only the site's default amount.
     lines = ["#!/bin/sh"]
     for name, value in {**options, **cluster.slurm}.items():
         if value != "false":
             lines.append(f"#SBATCH --{name}" + ("" if value == "true" else f"={shlex.quote(str(value))}"))
     lines += [f"# {text}" for text in advice(cluster)]
     lines += ["", "# The launcher checks every node, starts these roles through srun, and restarts what fails."]
-    for number, host in enumerate(cluster.hosts):
+    for node_index, host in enumerate(cluster.hosts):
         roles = [role for replica in cluster.replicas for role, role_host in replica.roles.items() if role_host == host]
-        lines.append(f"#   node {number}: {', '.join(roles)}")
+        lines.append(f"#   node {node_index}: {', '.join(roles)}")
     python = os.path.expanduser(next(iter(cluster.hosts.values())).python)
     launch = [python, "-P", "-m", "dspark.cli", "launch", str(cluster.file), "--backend", "slurm", "--in-allocation"]
     return "\n".join([*lines, f"exec {shlex.join(launch)}", ""])
@@ -43,7 +43,7 @@ def script(cluster: ClusterSpec) -> str:
 
 def advice(cluster: ClusterSpec) -> list[str]:
     """Return a warning if the job takes many nodes to use a single GPU of each."""
-    lone_rank_count = sum(len(replica.ranks) for replica in cluster.replicas if packing.is_open(replica.service))
+    lone_rank_count = sum(len(replica.ranks) for replica in cluster.replicas if packing.needs_packing(replica.service))
     if lone_rank_count < 2 or packing.gpus_per_node(cluster.slurm):
         return []
     return [f"{lone_rank_count} ranks take a node each: give `slurm: {{gpus_per_node: N}}`, and N of them share one"]

@@ -26,9 +26,8 @@ from dspark.process.access.api_keys import read_api_keys
 
 NO_SUCH_FILE = "no such file on this host: give the path of a file, never the secret itself"
 """The error for a missing key file. It omits the file's name, which may be the secret itself by mistake."""
-_ENGINE_OPTION_NAMES = {*(field.name for field in fields(ModelEngineOptions)), "cpu_moe", *ModelOptions.DRAFT_ONLY} - {
-    "threads"
-}
+_ENGINE_FIELD_NAMES = {field.name for field in fields(ModelEngineOptions)}
+_ENGINE_OPTION_NAMES = {*_ENGINE_FIELD_NAMES, "cpu_moe", *ModelOptions.DRAFT_ONLY} - {"threads"}
 
 
 def check_options(service: ServiceSpec) -> None:
@@ -45,7 +44,7 @@ def check_options(service: ServiceSpec) -> None:
         raise UserError("--distributed-backend nccl: it needs `device: cuda`: on CPUs use auto")
     flags = {flag.removeprefix("--").replace("-", "_"): service.option(flag) or True for flag in service.options}
     conflicts.check(flags, only=conflicts.STAGES)
-    _engine_options(service)
+    _engine_options(service)  # raises for options that exclude each other
     if int(service.option("--kv-cache-tokens") or service.max_context) < service.max_context:
         raise UserError(f"--kv-cache-tokens: it must hold one request of full length: give {service.max_context}")
     if override := service.option("--override-generation-config"):
@@ -74,14 +73,13 @@ def _engine_options(service: ServiceSpec) -> ModelEngineOptions:
         ModelOptions(**option_values), "device" in option_values, is_worker=service.kind == WORKER
     )
     if model_options.dtype == "auto":
-        model_options = replace(
-            model_options, dtype="bf16" if service.on_gpu else "fp32" if model_options.engine == "torch" else PACKED
-        )
+        cpu_dtype = "fp32" if model_options.engine == "torch" else PACKED
+        model_options = replace(model_options, dtype="bf16" if service.on_gpu else cpu_dtype)
     stages = service.pipeline_stages
     ranks = len(service.placements[0]) // stages
     options = replace(process_setup.engine_options(model_options), ranks=ranks, pipeline_stages=stages)
     if option_values.keys() - {"device"} or stages > 1:
-        register.candidates(options, here=False)  # only if needed, because it loads numpy
+        register.candidates(options, here=False)  # raises if no engine takes them. It is slow, as it loads numpy.
     return options
 
 
@@ -102,20 +100,20 @@ def check_key_files(names: Mapping[str, str], directory: Path = Path()) -> None:
     link_keys.link_security(LinkOptions(**files))
 
 
-def check_generation_config(choice: str, target: str | None, directory: Path, override: str | None) -> None:
+def check_generation_config(config_option: str, target: str | None, directory: Path, override: str | None) -> None:
     """Raise UserError for unusable sampling defaults.
 
-    `choice` is --generation-config, where a path is relative to `directory`, and `override` is
+    `config_option` is --generation-config, where a path is relative to `directory`, and `override` is
     --override-generation-config. `target` is None if the model is not on this machine.
     """
     from dspark.targets.generation_config import AUTO, NOTHING, generation_config
 
-    if choice not in (AUTO, NOTHING):
-        choice = str(directory / Path(choice).expanduser())
+    if config_option not in (AUTO, NOTHING):
+        config_option = str(directory / Path(config_option).expanduser())
     elif target in (None, "embedded"):
         return
-    if generation_config(choice, target or ""):  # else the endpoint's models need not be imported
-        endpoints.read_sampling_defaults(target or "", choice, override or "{}")
+    if generation_config(config_option, target or ""):  # else the endpoint's models need not be imported
+        endpoints.read_sampling_defaults(target or "", config_option, override or "{}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,18 +176,19 @@ class ModelRequirements:
             speculative_config = SpeculativeConfig(model=drafter, method=method, num_speculative_tokens=self.depth)
             if (resolved_drafter := resolve(speculative_config, target, outline.config)) is None:
                 continue
-            if not resolved_drafter.config.target_layer_ids:
-                resolved_drafter.config.compatibility(outline, tokenizer_hash(outline.tokenizer()))
-            if self.kind == WORKER and isinstance(resolved_drafter.config, ModelSpec):
-                resolved_drafter.config.engine(self.engine_options())
-            elif self.kind == WORKER and isinstance(resolved_drafter.config, mtp.MtpSpec) and self.ranks > 1:
+            config = resolved_drafter.config
+            # Each of these calls raises UserError if the drafter cannot be used.
+            if not config.target_layer_ids:
+                config.compatibility(outline, tokenizer_hash(outline.tokenizer()))
+            if self.kind == WORKER and isinstance(config, ModelSpec):
+                config.engine(self.engine_options())
+            elif self.kind == WORKER and isinstance(config, mtp.MtpSpec) and self.ranks > 1:
                 raise UserError(mtp.ONE_RANK)
-            elif isinstance(resolved_drafter.config, GraphSpec) and (self.kind != WORKER or self.ranks == 1):
-                resolved_drafter.config.check_runs_in_worker()
+            elif isinstance(config, GraphSpec) and (self.kind != WORKER or self.ranks == 1):
+                config.check_runs_in_worker()
             elif self.kind == WORKER:
-                check_ranks(
-                    kind_of(resolved_drafter.directory.as_posix()).sizes(resolved_drafter.directory), self.ranks
-                )
+                directory = resolved_drafter.directory
+                check_ranks(kind_of(directory.as_posix()).sizes(directory), self.ranks)
 
 
 def check_here(cluster: ClusterSpec, service: ServiceSpec) -> list[str]:

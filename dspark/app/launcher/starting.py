@@ -70,7 +70,8 @@ def launch(cluster: ClusterSpec, read_file: Callable[[Path], ClusterSpec], detac
     folder = state.ClusterFolder(cluster.name)
     backend = backend_of(cluster)
     job = os.environ.get("SLURM_JOB_ID") if in_allocation else None
-    if not (job and job == folder.record().get("job")) and ClusterControl(folder).is_alive():
+    is_submitted_job = job and job == folder.record().get("job")  # this is the job that an earlier `launch` submitted
+    if not is_submitted_job and ClusterControl(folder).is_alive():
         raise folder.runs_already()
     with folder.claim():
         print(f"launching {cluster.name}; Ctrl-C stops all of it; logs are in {folder.path}", flush=True)
@@ -81,7 +82,7 @@ def launch(cluster: ClusterSpec, read_file: Callable[[Path], ClusterSpec], detac
             if not detach:
                 return _supervise_here(ClusterSupervisor(backend, folder, read_file), folder)
             if os.fork() == 0:
-                _leave_terminal(folder)
+                _detach_from_terminal(folder)
                 return _run(ClusterSupervisor(backend, folder, read_file))
     if (record := folder.record())["state"] == "queued":
         tools.run("scontrol", "release", record["job"])
@@ -90,7 +91,7 @@ def launch(cluster: ClusterSpec, read_file: Callable[[Path], ClusterSpec], detac
 
 
 class _AwakeLoop(asyncio.SelectorEventLoop):
-    """An event loop in which no timeout expires while the process is suspended. The supervisor's polls tick it."""
+    """An event loop in which no timeout expires while the process is suspended. Frequent polls advance its clock."""
 
     def __init__(self) -> None:
         self._awake_clock = AwakeClock()
@@ -112,7 +113,7 @@ def _supervise_here(supervisor: ClusterSupervisor, folder: state.ClusterFolder) 
 
     def show() -> None:
         with suppress(OSError):  # the terminal is gone
-            _whole_view(folder).follow(until=has_ended.is_set)
+            _view_all_logs(folder).follow(until=has_ended.is_set)
 
     thread = threading.Thread(target=show, daemon=True)
     thread.start()
@@ -123,13 +124,12 @@ def _supervise_here(supervisor: ClusterSupervisor, folder: state.ClusterFolder) 
         thread.join()
 
 
-def _whole_view(folder: state.ClusterFolder) -> LogView:
-    """Return a view of the logs of the launcher and of all roles."""
+def _view_all_logs(folder: state.ClusterFolder) -> LogView:
     prefix_by_log = {folder.log(role): f"[{role}] " for role in folder.record()["roles"]}
     return LogView(prefix_by_log | {folder.log(state.LAUNCHER): ""})
 
 
-def _leave_terminal(folder: state.ClusterFolder) -> None:
+def _detach_from_terminal(folder: state.ClusterFolder) -> None:
     os.setsid()
     with open(os.devnull, "rb") as null_input, folder.log(state.LAUNCHER).open("ab") as log:
         for file, stream in ((null_input, sys.stdin), (log, sys.stdout), (log, sys.stderr)):
@@ -142,7 +142,7 @@ def _follow_supervisor(control: ClusterControl, detach: bool) -> int:
     folder = control.folder
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        view = control.view(last=None) if detach else _whole_view(folder)
+        view = control.view(last=None) if detach else _view_all_logs(folder)
         view.follow(until=lambda: (detach and folder.record().get("state") == "running") or not control.is_alive())
     except KeyboardInterrupt:
         control.stop()

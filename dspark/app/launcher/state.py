@@ -2,7 +2,7 @@
 
 The *record* is the JSON file in which `dspark launch` keeps the cluster's state for `dspark status`.
 
-These are files instead of a socket, so that a login node can look at a launcher that runs on a compute node.
+They are files instead of a socket, so that commands on a login node can reach a launcher on a compute node.
 """
 
 import fcntl
@@ -17,7 +17,7 @@ from dspark.app.instances.registry import state_root
 from dspark.errors import UserError
 from dspark.process.files import shared_files
 
-LOG_BYTES = 64 << 20
+MAX_LOG_BYTES = 64 << 20
 RECORD_PADDING_BYTES = 16 << 10
 """A record is padded by this much, so that it can grow in place when the disk is full."""
 STALE_MTIME = 0
@@ -26,7 +26,7 @@ LAUNCHER = "launcher"
 POLL_S = 0.1
 
 
-def write_whole(path: Path, text: str) -> None:
+def write_atomically(path: Path, text: str) -> None:
     """Replace a file atomically, so that a reader finds either the old text or the new text."""
     with suppress(OSError, ValueError):
         if path.read_text("utf-8") == text:  # so that a verifier can restart even if the disk is full
@@ -105,8 +105,8 @@ class ClusterFolder:
         text = json.dumps(record)
         try:
             try:
-                write_whole(file, text + " " * RECORD_PADDING_BYTES)
-            except OSError:
+                write_atomically(file, text + " " * RECORD_PADDING_BYTES)
+            except OSError:  # the disk may be full, so overwrite the padded file in place
                 with file.open("r+b", buffering=0) as existing_file:
                     if len(text) > (file_bytes := file.stat().st_size):
                         raise
@@ -145,11 +145,11 @@ class ClusterFolder:
             self.log(role).replace(self.log(role, previous=True))
 
     def append(self, role: str, line: str) -> None:
-        """Append a line to a role's log, and rotate the log once it exceeds `LOG_BYTES`."""
+        """Append a line to a role's log, and rotate the log once it exceeds `MAX_LOG_BYTES`."""
         try:
             with self.log(role).open("a", encoding="utf-8", errors="replace") as file:
                 file.write(line + "\n")
-                if file.tell() > LOG_BYTES:
+                if file.tell() > MAX_LOG_BYTES:
                     self.rotate(role)
         except OSError:
             pass  # a full disk must not end the cluster
@@ -159,7 +159,7 @@ class ClusterFolder:
         request = self.path / f"{time.time_ns()}-{os.getpid()}.request"
         try:
             try:
-                write_whole(request, f"{verb} {argument}")
+                write_atomically(request, f"{verb} {argument}")
             except OSError:
                 if verb != "stop":
                     raise

@@ -1,11 +1,11 @@
 """Decides whether a replica's *successor* can start while that replica still serves.
 
-A successor is the new replica that replaces it in a rollout. A *runner* (`ReplicaRunner`) keeps one replica running.
-A *layout* is the cluster file with the addresses and ports filled in.
+In a rollout, the successor replaces a running replica, its *predecessor*. A *runner* (`ReplicaRunner`) keeps one
+replica running. A *layout* is the cluster file with the addresses and ports filled in.
 
-The endpoint then keeps its capacity during a rollout, and even a single replica is replaced without an outage. A
-successor needs a router, free ports, and RAM for a second copy of the replica on each of its hosts. A replica on a GPU
-has no successor, because it has planned for all of that GPU's VRAM.
+If the successor starts first, the endpoint keeps its capacity, and even a single replica is replaced without an outage.
+That needs a router, free ports, and RAM for a second copy of the replica on each of its hosts. It is impossible on a
+GPU, because the predecessor has claimed all VRAM.
 
 A replica keeps its port across restarts. So a successor starts on a spare port, and also listens on its predecessor's
 port once that is closed. The routers go on using the spare port, and any later restart has only the inherited port.
@@ -87,8 +87,8 @@ async def lay_out(
     ports = {}
     for key in replica.ports:
         given_address = replica.service.option("--host") if key == "port" else None
-        ports[key] = await link.hold(given_address or layout.sites[host].address, 0, True)
-    await link.call("hand_over")
+        ports[key] = await link.hold(given_address or layout.sites[host].address, port=0, shared=True)
+    await link.call("hand_over")  # the agent stops listening on the reserved ports
     return replace(
         layout,
         ports=layout.ports | {replica.name: ports},

@@ -38,7 +38,7 @@ from dspark.errors import UserError
 FAILED = 1
 PREFLIGHT_FAILED = 3
 ROLLOUT_VERBS = ["restart", "apply", "plan"]
-"""The requests that a supervisor carries out, never two at once. It also takes `ABORT` and `stop`."""
+"""The requests that start a rollout, of which one runs at a time. "plan" is `apply --dry-run`."""
 ABORT = "abort"
 COMPARE_INTERVAL_S = 1.0
 """The time between two checks that the router's replicas still serve the same model with the same keys."""
@@ -91,27 +91,27 @@ class ClusterSupervisor:
         self._differences: list[str] = []
         self._intended_differences: list[str] = []
         self._state = "starting"
-        self._why = ""
+        self._failure_reason = ""
         self._exit_code = 0
         self._silent_hosts: dict[str, str] = {}
         self._written_record: dict[str, object] = {}
         self._initial_record = folder.record()
-        self._roles: dict[str, list[str]] = self._initial_record["roles"]
+        self._roles: dict[str, list[str]] = self._initial_record["roles"]  # each role's replica and service names
 
     async def run(self) -> int:
         """Run the cluster, and return the exit code. The first signal starts the drain, and a second ends it."""
         poll_task = asyncio.create_task(self._poll_requests())
-        compare_task = asyncio.create_task(self._keep_comparing())
+        compare_task = asyncio.create_task(self._keep_checking_consistency())
         publish_task = asyncio.create_task(prometheus_targets.keep_published(self._shared))
         send_keys_task = asyncio.create_task(self._keep_sending_keys())
         try:
-            for phase in (self._work, self._stop):
+            for phase in (self._start_and_serve, self._stop):
                 self._phase = asyncio.create_task(phase())
                 self._install_signal_handlers()
                 try:
                     await self._phase
                 except UserError as error:
-                    self._why = self._why or str(error)
+                    self._failure_reason = self._failure_reason or str(error)
                     self._exit_code = self._exit_code or FAILED
                     self._say(str(error))
                 except asyncio.CancelledError:
@@ -143,7 +143,7 @@ class ClusterSupervisor:
     def _say(self, text: str) -> None:
         self._folder.append(state.LAUNCHER, f"{time.strftime('%Y-%m-%d %H:%M:%S')} {text}")
 
-    async def _work(self) -> None:
+    async def _start_and_serve(self) -> None:
         """Run preflight, start all replicas, and then carry out rollouts until cancelled. Raises UserError."""
         await self._backend.allocate()
         self._install_signal_handlers()  # Ray has replaced the signal handlers
@@ -154,7 +154,7 @@ class ClusterSupervisor:
         if preflight.failed:
             self._exit_code = PREFLIGHT_FAILED
             raise UserError("preflight failed, and nothing was started")
-        await asyncio.gather(*(link.call("hand_over") for link in self._links.values()))
+        await asyncio.gather(*(link.call("hand_over") for link in self._links.values()))  # free the reserved ports
         runners = [add_runner(replica, preflight.layout, self._shared) for replica in self._cluster.replicas]
         await start_together(runners)
         await alignment.align_at_launch(self._shared)
@@ -162,8 +162,9 @@ class ClusterSupervisor:
         endpoints = [*routers, *(runner for runner in self._serving_runners() if runner.backend_id is None)]
         for runner in runners:
             admit(self._shared, runner)
-            for router in routers if runner.is_routed else ():
-                await router.wait_until_used(runner)
+            if runner.is_routed:
+                for router in routers:
+                    await router.wait_until_used(runner)
         key_file = generated_keys.original(self._cluster.name, generated_keys.API_KEY)
         for line in generated_keys.describe_access(self._cluster, f"in {key_file}"):
             self._folder.append(state.LAUNCHER, line)
@@ -195,7 +196,7 @@ class ClusterSupervisor:
             self._rollout = None
             self._write_record()
             with suppress(OSError):
-                state.write_whole(request.answer, error_text)
+                state.write_atomically(request.answer, error_text)
         raise UserError("nothing is left that serves")
 
     async def _roll_out(self, request: _RolloutRequest) -> None:
@@ -237,7 +238,7 @@ class ClusterSupervisor:
                         self._accept(_RolloutRequest(verb, argument, answer_file))
                     elif verb == ABORT:
                         self._abort_rollout()
-                        state.write_whole(answer_file, "")
+                        state.write_atomically(answer_file, "")
                     elif self._state != "stopping":
                         self._phase.cancel()
 
@@ -257,7 +258,9 @@ class ClusterSupervisor:
             self._rollout = request
             return
         remedy = f"wait for it, or end it with `dspark stop --rollout {self._cluster.name}`"
-        state.write_whole(request.answer, f"`{self._rollout.describe()}` is changing {self._cluster.name}: {remedy}")
+        state.write_atomically(
+            request.answer, f"`{self._rollout.describe()}` is changing {self._cluster.name}: {remedy}"
+        )
 
     def _abort_rollout(self) -> None:
         if self._rollout is not None and not self._rollout.abort.is_set():
@@ -278,7 +281,7 @@ class ClusterSupervisor:
             with suppress(TimeoutError):  # a silent host must not delay the next change, and is tried again
                 await asyncio.wait_for(asyncio.gather(*sends, return_exceptions=True), SEND_KEY_TIMEOUT_S)
 
-    async def _keep_comparing(self) -> None:
+    async def _keep_checking_consistency(self) -> None:
         """Reread the replicas' keys, admit replicas that have become consistent, and report inconsistencies."""
         while True:
             await asyncio.sleep(COMPARE_INTERVAL_S)
@@ -322,7 +325,7 @@ class ClusterSupervisor:
             "endpoint": endpoints[0] if endpoints else None,
             "endpoints": endpoints,
             "state": self._state,
-            "why": self._why,
+            "why": self._failure_reason,
             "code": self._exit_code,
             "replicas": replicas,
         }

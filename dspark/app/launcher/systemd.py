@@ -1,8 +1,7 @@
-"""A cluster as systemd units, for hosts that must come up by themselves. No launcher runs then.
+"""Writes a cluster as systemd units, so that its hosts start it at boot, without a launcher.
 
-Each *role*, which is one process such as a rank or a draft worker, gets a unit.
-
-The ranks of a broken group all end by themselves, so restarting each unit separately forms the group again.
+Each *role*, which is one process such as a rank or a draft worker, gets a unit. If one rank of a replica fails, all its
+ranks exit by themselves. So restarting each unit separately restarts the replica.
 """
 
 import posixpath
@@ -12,9 +11,9 @@ from pathlib import Path
 
 from dspark.app.launcher import generated_keys, gpus
 from dspark.app.launcher.cluster import (
-    FOLLOWED_FILES,
     GENERATED,
     KEY_FILES,
+    REREAD_KEY_FILES,
     ROUTER,
     SPARK,
     VLLM,
@@ -32,7 +31,7 @@ USER = "dspark"
 HOME = "/var/lib/dspark"
 UNITS = "etc/systemd/system"
 
-_SERVICE = """\
+_SERVICE_TEMPLATE = """\
 [Unit]
 Description=dspark {cluster.name}: {role}
 Wants=network-online.target
@@ -63,23 +62,20 @@ _PREPARE_GPU = "ExecStartPre=-+nvidia-modprobe -c 0 -u"
 """
 _UNUSABLE_IN_PROGRAM = re.compile(r"""[$'"\\*?\[\x00-\x1f\x7f]""")
 """systemd refuses or misreads these in the path of a program, however they are quoted, but takes them in arguments."""
-_USERS = f'u {USER} - "dspark" {HOME}\nm {USER} render\nm {USER} video\n'
+_SYSUSERS_CONF = f'u {USER} - "dspark" {HOME}\nm {USER} render\nm {USER} video\n'
 """The groups render and video give access to AMD's and Intel's GPUs. systemd-sysusers creates a missing group."""
-_TARGET = "[Unit]\nDescription=dspark {name}\nWants={units}\n\n[Install]\nWantedBy=multi-user.target\n"
+_TARGET_TEMPLATE = "[Unit]\nDescription=dspark {name}\nWants={units}\n\n[Install]\nWantedBy=multi-user.target\n"
 
 
 def as_units(cluster: ClusterSpec) -> ClusterSpec:
-    """Return the cluster as its units run it.
-
-    The local backend puts all hosts on the same machine, but units run apart.
-    """
+    """Return the cluster as its units run it: on separate machines, even if the file's backend is `local`."""
     return generated_keys.add_missing(replace(cluster, backend="ssh")) if cluster.backend == "local" else cluster
 
 
 def files(cluster: ClusterSpec) -> dict[str, str]:
     """Return the text of each file by HOST/PATH, where PATH is relative to the host's root. Raises UserError."""
     cluster = as_units(cluster)
-    sites = {name: _site(cluster, host) for name, host in cluster.hosts.items()}
+    sites = {name: _make_host_site(cluster, host) for name, host in cluster.hosts.items()}
     layout = ClusterLayout(cluster, sites, fixed_ports(cluster.replicas))
     text_by_path = {}
     units_by_host = {host: list[str]() for host in cluster.hosts}
@@ -87,8 +83,8 @@ def files(cluster: ClusterSpec) -> dict[str, str]:
         for rank, (role, host) in enumerate(replica.roles.items()):
             unit = f"dspark-{cluster.name}-{role}"
             units_by_host[host].append(f"{unit}.service")
-            lines = "\n".join(_lines(layout, replica, rank, sites[host], unit)).replace("%", "%%")
-            text_by_path[f"{host}/{UNITS}/{unit}.service"] = _SERVICE.format(
+            lines = "\n".join(_build_unit_lines(layout, replica, rank, sites[host], unit)).replace("%", "%%")
+            text_by_path[f"{host}/{UNITS}/{unit}.service"] = _SERVICE_TEMPLATE.format(
                 cluster=cluster, role=role, user=USER, directory=sites[host].directory.replace("%", "%%"), lines=lines
             )
         if replica.service.is_group:
@@ -96,10 +92,10 @@ def files(cluster: ClusterSpec) -> dict[str, str]:
             workers_text = layout.workers_text(replica, pool_by_address)
             text_by_path[replica.ranks[0] + layout.workers_file(replica)] = workers_text
     for host, names in units_by_host.items():
-        text_by_path[f"{host}/{UNITS}/dspark-{cluster.name}.target"] = _TARGET.format(
+        text_by_path[f"{host}/{UNITS}/dspark-{cluster.name}.target"] = _TARGET_TEMPLATE.format(
             name=cluster.name, units=" ".join(names)
         )
-        text_by_path[f"{host}/etc/sysusers.d/dspark.conf"] = _USERS
+        text_by_path[f"{host}/etc/sysusers.d/dspark.conf"] = _SYSUSERS_CONF
     return text_by_path
 
 
@@ -111,7 +107,7 @@ def write_secrets(cluster: ClusterSpec, folder: Path) -> None:
     cluster = as_units(cluster)
     for name, host in cluster.hosts.items():
         for file_name in generated_keys.list_names_on(cluster, name):
-            path = _site(cluster, host).expanded(f"{GENERATED}/{file_name}").removeprefix("/")
+            path = _make_host_site(cluster, host).expanded(f"{GENERATED}/{file_name}").removeprefix("/")
             secret_files.replace(folder / name / path, generated_keys.read_or_create(cluster.name, file_name))
     replicas = [replica for replica in cluster.replicas if cluster.needs_router_secret(replica.service)]
     relative_path = _router_secret_file(cluster).removeprefix("/")
@@ -130,7 +126,7 @@ def _router_secret_file(cluster: ClusterSpec) -> str:
     return f"/etc/dspark/{cluster.name}/relay.env"
 
 
-def _site(cluster: ClusterSpec, host: HostSpec) -> HostSite:
+def _make_host_site(cluster: ClusterSpec, host: HostSpec) -> HostSite:
     if host.address is None and len(cluster.hosts) > 1:
         raise UserError(f"--systemd: hosts.{host.name}: give its `address`, because no preflight will find it")
     directory = working_directory(host)
@@ -138,18 +134,17 @@ def _site(cluster: ClusterSpec, host: HostSpec) -> HostSite:
     return HostSite(host.address or "127.0.0.1", f"/etc/dspark/{cluster.name}", directory, HOME, gpus=gpu_count)
 
 
-def _lines(layout: ClusterLayout, replica: ReplicaSpec, rank: int, site: HostSite, unit: str) -> list[str]:
+def _build_unit_lines(layout: ClusterLayout, replica: ReplicaSpec, rank: int, site: HostSite, unit: str) -> list[str]:
     """Return the lines of a role's unit that give its credentials, its environment and its command."""
     options = dict(replica.service.options)
     lines = [f"RuntimeDirectory={unit}"]
     for flag in KEY_FILES:
-        if flag not in options or (flag in FOLLOWED_FILES and not generated_keys.is_generated(options[flag][0])):
+        if flag not in options or (flag in REREAD_KEY_FILES and not generated_keys.is_generated(options[flag][0])):
             continue
         path = posixpath.join(site.directory, site.expanded(options.pop(flag)[0]))
         name = flag[2:]
         if rank == 0 or flag == "--secret-file":
-            # systemd grants a credential by an ACL, which looks like group access, and dspark refuses group-readable
-            # keys.
+            # Copy the key, because systemd's ACL on a credential looks like group access, which dspark refuses.
             copy_command = f"install -m 600 /run/credentials/{unit}.service/{name} /run/{unit}/{name}"
             lines += [f"LoadCredential={name}:{path}", f"ExecStartPre={copy_command}"]
             options[flag] = (f"/run/{unit}/{name}",)

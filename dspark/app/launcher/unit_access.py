@@ -1,6 +1,6 @@
 """Finds the files that a cluster's systemd units need, and that their user cannot reach.
 
-The interpreter and the cluster file often lie in the operator's home, which Debian and Ubuntu close to other users. A
+The interpreter and the cluster file are often in the operator's home, which Debian and Ubuntu close to other users. A
 unit then fails before Python starts, and is restarted forever. Only this machine's permissions can be read, and neither
 ACLs nor the real hosts are known, so the result is a warning.
 """
@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from dspark.app.launcher import systemd
-from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, ClusterSpec
+from dspark.app.launcher.cluster import KEY_FILES, REREAD_KEY_FILES, ClusterSpec
 
 _MODEL_FILE_SUFFIXES = (".safetensors", ".gguf", ".json", ".jinja", ".model")
 
@@ -35,14 +35,14 @@ def _needed_paths(cluster: ClusterSpec) -> Iterator[Path]:
         service = replica.service
         option_values: list[str] = []
         for flag, values in service.options.items():
-            if flag != "--target" and (flag in FOLLOWED_FILES or flag not in KEY_FILES):
+            if flag != "--target" and (flag in REREAD_KEY_FILES or flag not in KEY_FILES):
                 option_values += values
         for host in (cluster.hosts[name] for name in replica.ranks):
             directory = Path(systemd.working_directory(host))
             yield directory
             if "/" in host.python:
                 yield directory / re.sub("^~/", f"{systemd.HOME}/", host.python)
-            if host.python == sys.executable:  # in a checkout, the package lies outside the environment
+            if host.python == sys.executable:  # in a checkout, the package is outside the environment
                 yield Path(__file__)
             if "--target" in service.options:
                 yield from _list_model_paths(directory / cluster.target(service, host.name))
@@ -69,7 +69,7 @@ def _list_model_paths(model: Path) -> list[Path]:
 
 def _find_obstacle(path: Path) -> Path | None:
     """Return the first folder or file on the way to `path` that the units' user cannot access, or None."""
-    for follows_links in (False, True):  # an environment's Python is a link
+    for follows_links in (False, True):  # a virtual environment's Python is a symbolic link
         with suppress(OSError, ValueError):
             route = Path(os.path.realpath(path)) if follows_links else path
             for step in [*reversed(route.parents), route]:
@@ -80,13 +80,14 @@ def _find_obstacle(path: Path) -> Path | None:
 
 def _is_accessible(status: os.stat_result) -> bool:
     """Return whether the units' user may enter this folder or read this file."""
-    permission = stat.S_IXOTH if stat.S_ISDIR(status.st_mode) else stat.S_IROTH
+    is_folder = stat.S_ISDIR(status.st_mode)
+    permission = stat.S_IXOTH if is_folder else stat.S_IROTH
     with suppress(KeyError):  # the user exists only after the first installation of units
         account = pwd.getpwnam(systemd.USER)
         if status.st_uid == account.pw_uid:
-            permission <<= 6
+            permission = stat.S_IXUSR if is_folder else stat.S_IRUSR
         elif status.st_gid in os.getgrouplist(account.pw_name, account.pw_gid):
-            permission <<= 3
+            permission = stat.S_IXGRP if is_folder else stat.S_IRGRP
     return bool(status.st_mode & permission)
 
 

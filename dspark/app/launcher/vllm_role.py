@@ -1,4 +1,7 @@
-"""`vllm serve` with the same command line on every node, and with its API key from a file instead of an argument."""
+"""Starts `vllm serve` for the launcher, with the same command line on every node.
+
+It reads the API key from a file, which keeps the key out of the arguments, and adds --headless on all but node 0.
+"""
 
 import os
 import re
@@ -8,7 +11,7 @@ from pathlib import Path
 
 from dspark import system
 from dspark.app.launcher import gpus
-from dspark.app.launcher.probes import clear_key
+from dspark.app.launcher.probes import read_plaintext_key
 
 DRAIN_VARIABLE = "DSPARK_VLLM_DRAIN_S"
 """How long vLLM should finish its requests after SIGTERM. By default, it aborts them."""
@@ -17,29 +20,29 @@ DRAIN_MARKER_VARIABLE = "DSPARK_VLLM_DRAIN_MARKER"
 FIRST_DRAINING_RELEASE = (0, 18)
 
 
-def main(words: list[str]) -> None:
-    system.fork_if_first_process()  # as in a pod
-    headless = "--node-rank" in words and words[words.index("--node-rank") + 1] != "0"
-    if "--api-key-file" in words:
-        at = words.index("--api-key-file")
-        if not headless:
-            if (key := clear_key(words[at + 1])) is None:
+def main(argv: list[str]) -> None:
+    system.fork_if_first_process()  # in a pod this is process 1, which must act as init
+    is_headless = "--node-rank" in argv and argv[argv.index("--node-rank") + 1] != "0"
+    if "--api-key-file" in argv:
+        flag_position = argv.index("--api-key-file")
+        if not is_headless:
+            if (key := read_plaintext_key(argv[flag_position + 1])) is None:
                 raise SystemExit("api_key_file: vLLM cannot use hashes: add a key as it is")
             os.environ["VLLM_API_KEY"] = key
-        del words[at : at + 2]
+        del argv[flag_position : flag_position + 2]
     gpus.rotate_visible_gpus()
-    serve = [sys.executable, "-P", "-m", "vllm.entrypoints.cli.main", "serve"]
-    if headless:
-        words.append("--headless")
+    serve_command = [sys.executable, "-P", "-m", "vllm.entrypoints.cli.main", "serve"]
+    if is_headless:
+        argv.append("--headless")
     else:
-        words += _prepare_drain(words)
-    os.execv(sys.executable, [*serve, *words])
+        argv += _prepare_drain(argv)
+    os.execv(sys.executable, [*serve_command, *argv])
 
 
-def _prepare_drain(words: list[str]) -> list[str]:
+def _prepare_drain(argv: list[str]) -> list[str]:
     """Return the option that makes vLLM drain, if that is wanted and possible, and then create the marker."""
     drain_s = os.environ.get(DRAIN_VARIABLE)
-    is_given = any(word.replace("_", "-").startswith("--shutdown-timeout") for word in words)
+    is_given = any(word.replace("_", "-").startswith("--shutdown-timeout") for word in argv)
     if not drain_s or is_given or _vllm_release() < FIRST_DRAINING_RELEASE:
         return []
     if marker := os.environ.get(DRAIN_MARKER_VARIABLE):
@@ -48,7 +51,7 @@ def _prepare_drain(words: list[str]) -> list[str]:
 
 
 def _vllm_release() -> tuple[int, ...]:
-    """Return vLLM's major and minor version, or nothing if it runs from a source tree."""
+    """Return vLLM's major and minor version, or () if it runs from a source tree."""
     try:
         return tuple(map(int, re.findall(r"\d+", metadata.version("vllm"))[:2]))
     except metadata.PackageNotFoundError:

@@ -2,7 +2,4 @@
 
 The *gateway* is the process that owns the port. It checks keys and limits, and forwards each request to the *model
 server* that the request names. That is an ordinary `dspark serve`, which runs as a child while its model is loaded.
-
-A load makes progress whenever it has read or allocated another megabyte. It has stalled after `--progress-deadline-s`
-without progress, or after a quarter of that time if it also uses almost no CPU time.
 """

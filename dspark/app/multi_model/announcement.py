@@ -21,7 +21,8 @@ def announce(discovery: ModelDiscovery, models: Sequence[OfferedModel]) -> None:
     for section in discovery.sections:
         _check_section(section, [model for model in models if model.section is section])
     servable_models = [model for model in models if not model.is_refused]
-    _warn_of_namesakes(servable_models)
+    _warn_of_duplicate_names(servable_models)
+    # A section without files has had its warning. A drafter is refused silently, unless a section names it.
     refusals = {
         model.name: refusal
         for model in models
@@ -61,7 +62,7 @@ def _check_section(section: ModelSection, models: Sequence[OfferedModel]) -> Non
         )
 
 
-def _warn_of_namesakes(models: Sequence[OfferedModel]) -> None:
+def _warn_of_duplicate_names(models: Sequence[OfferedModel]) -> None:
     counts = Counter(name for model in models for name in set(model.names))
     for name in sorted(name for name, count in counts.items() if count > 1):
         targets = " and ".join(model.target for model in models if name in model.names)

@@ -52,12 +52,12 @@ class FixedContexts:
 
 @dataclass(slots=True)
 class _LastLoad:
-    """What a model's latest server has said about itself."""
+    """What a model's server reported about itself when the model was last loaded."""
 
     model: OfferedModel
     card: Mapping[str, Any]
     answers: Mapping[str, bytes]
-    """The bodies of its answers on the `DESCRIBING_PATHS`."""
+    """The bodies of its answers to /props and /tokenizer_info, by path."""
 
 
 class ModelCards:
@@ -112,11 +112,11 @@ class ModelCards:
             if model.name in self._pool.models:
                 cards += self._encode(model)
                 continue
-            cached_cards = self._unrequested_cards.get(model.name)
-            if cached_cards is None or cached_cards[0] is not model:
-                cached_cards = model, self._encode(model)
-                self._unrequested_cards[model.name] = cached_cards
-            cards += cached_cards[1]
+            cached_model, model_cards = self._unrequested_cards.get(model.name, (None, []))
+            if cached_model is not model:
+                model_cards = self._encode(model)
+                self._unrequested_cards[model.name] = model, model_cards
+            cards += model_cards
         return cards
 
     def _encode(self, model: OfferedModel) -> list[msgspec.Raw]:

@@ -43,7 +43,7 @@ class ModelCatalog:
         self._scan_lock = asyncio.Lock()
         self._scanned_at_s = time.monotonic()
         self.scanned = discovery.scan()
-        """The result of the scan at the start, with the models that cannot be served."""
+        """The result of the scan at start-up, including the models that cannot be served."""
         self._listed_models = _order_for_listing(self.scanned)
         self._latest_versions: dict[str, OfferedModel] = {}
         """Each model as it was last found on disk, by its name, unless that name was ambiguous."""
@@ -55,9 +55,9 @@ class ModelCatalog:
 
         Raises ApiError 503.
         """
-        oldest_s = time.monotonic() - LIST_MAX_AGE_S
+        oldest_valid_scan_s = time.monotonic() - LIST_MAX_AGE_S
         async with self._scan_lock:
-            if self._scanned_at_s <= oldest_s:
+            if self._scanned_at_s <= oldest_valid_scan_s:
                 await self._rescan()
         pooled_models = self._pool.models
         requested_models = {
@@ -80,7 +80,7 @@ class ModelCatalog:
         is_new = len(servable) == 1 and servable[0].name not in self._listed_models
         if is_new or (name in self._listed_models and len(servable) != 1):
             self._scanned_at_s = -math.inf  # the next listing must not contradict this answer
-        # A section keeps its name even if its model is missing, so a namesake must not answer in its place.
+        # A section keeps its name even if its files are missing, so no other model of that name may answer for it.
         claimants = [model for model in matches if model.section or not model.is_refused]
         if len(claimants) > 1:
             for model in claimants:
@@ -92,7 +92,7 @@ class ModelCatalog:
             self._latest_versions[servable[0].name] = servable[0]
             self._remember_requested_name(name, servable[0])
             return servable[0]
-        if loaded_model := await self._find_removed(name, matches[0] if matches else None):
+        if loaded_model := await self._find_loaded_without_files(name, matches[0] if matches else None):
             self._latest_versions[loaded_model.name] = loaded_model
             return loaded_model
         raise _explain_refusal(name, matches[0]) if matches else _explain_absence(name)
@@ -121,7 +121,7 @@ class ModelCatalog:
         if len(self._model_name_by_requested_name) > _MAX_REQUESTED_NAMES:
             del self._model_name_by_requested_name[next(iter(self._model_name_by_requested_name))]
 
-    async def _find_removed(self, name: str, refused_model: OfferedModel | None) -> OfferedModel | None:
+    async def _find_loaded_without_files(self, name: str, refused_model: OfferedModel | None) -> OfferedModel | None:
         """Return the loaded model that a name stood for while its files were in order, or None.
 
         `refused_model` is what the name stands for on the disk now.
@@ -131,9 +131,8 @@ class ModelCatalog:
             return loaded_model
         if refused_model and refused_model.is_named_by_server:
             return None
-        candidates = [
-            model for model in self._list_loaded() if model.name == self._model_name_by_requested_name.get(name)
-        ]
+        last_resolved_name = self._model_name_by_requested_name.get(name)
+        candidates = [model for model in self._list_loaded() if model.name == last_resolved_name]
         candidates = candidates or [model for model in self._list_loaded() if model.has_short_form(full_name)]
         if len(candidates) != 1:
             return None
@@ -184,7 +183,7 @@ def _explain_absence(name: str) -> ApiError:
 
 
 def _explain_refusal(name: str, model: OfferedModel) -> ApiError:
-    # Clients are not told where files lie, and the full command has the path of the program.
+    # Clients are not told any paths, and the full installation command has the path of the program.
     reason = str(model.summary.refusal).replace(packages.install_remedy("llama"), "dspark install llama")
     code = UNAVAILABLE_CODE if model.is_named_by_server else "model_not_found"
     return ApiError(404, f"the model {clip(name)!r} cannot be served: {reason}", param="model", code=code)

@@ -1,7 +1,7 @@
-"""Keeps the gateway within its limit on open files.
+"""Keeps a multi-model server within its limit on open files.
 
-A forwarded request takes two file descriptors: its client's connection, and one to the model server. `ConnectionLimits`
-bounds the first kind, and this module the second.
+It forwards each request to the child process of its model. That takes two file descriptors: the client's connection,
+which `ConnectionLimits` bounds, and the connection to that child, which this module bounds.
 
 Invariant: a request waits only while its own model is answering others, so busy models cannot block an idle one.
 """
@@ -18,7 +18,7 @@ from dspark_spark.http.connection import count_affordable_connections
 _RESERVED_FILES = 96
 """The descriptors that are left for logs, pipes, scans of the disk, probes, and each model's guaranteed requests."""
 _MIN_FORWARDED_REQUESTS = 8
-"""The number of requests that each model is sent at once, however many descriptors the others hold."""
+"""Each model is guaranteed this many concurrent requests, however many descriptors other models hold."""
 
 
 class ForwardingLimit:

@@ -11,7 +11,7 @@ files' sizes and modification times, by which a change is noticed.
 
 Invariants:
 
-- Nothing here asks the hub.
+- Nothing here contacts Hugging Face.
 - A client's name never becomes a path or an argument. It only selects among the models that were found.
 - The server's own names never pass to another model, even while their files are missing.
 - A name that is listed stands for the model that is listed under it. Only other names are compared in any letter case.
@@ -63,7 +63,7 @@ class ModelDiscovery:
 
     def scan(self) -> list[OfferedModel]:
         """Return all models, without their stamps. Two of them may have the same name."""
-        self._notice_installation()
+        self._refresh_if_llama_cpp_changed()
         found_models = list(self._stores.list_all()) if self.options.all_models else []
         stored_names = {model.name for model in found_models}
         for model in self.folder.list_all() if self.folder else ():
@@ -74,9 +74,8 @@ class ModelDiscovery:
             else:
                 found_models.append(model)
         section_models = [model for section in self.sections for model in self._apply_section(section)]
-        reserved_names = {name for model in section_models for name in model.names} | {
-            reserving_section.name for reserving_section in self.sections
-        }
+        reserved_names = {name for model in section_models for name in model.names}
+        reserved_names |= {section.name for section in self.sections}
         return [*section_models, *(model for model in found_models if model.name not in reserved_names)]
 
     def find(self, name: str) -> list[OfferedModel]:
@@ -84,15 +83,16 @@ class ModelDiscovery:
 
         Raise AmbiguousNameError for a short name that fits several models.
         """
-        self._notice_installation()
+        self._refresh_if_llama_cpp_changed()
         stamped_models = []
-        for model in self._find_unstamped(name):
+        for model in self._find_without_stamps(name):
             with suppress(OSError):  # it has just been deleted, or this user may not read it
                 stamps = None if model.is_refused else loaded_model.stamp_model_files(model.path, model.target)
                 stamped_models.append(replace(model, stamps=stamps))
         return stamped_models
 
-    def _find_unstamped(self, name: str) -> list[OfferedModel]:
+    def _find_without_stamps(self, name: str) -> list[OfferedModel]:
+        """Look for a name in the sections, then in --models-dir, then in the stores. Exact spellings come first."""
         sections = self._match_sections(name)
         if any(name in (section.name, *section.aliases) for section in sections):
             return self._apply_sections(sections)
@@ -100,7 +100,7 @@ class ModelDiscovery:
         if sections and not self._is_listed(name, folder_models):
             return self._apply_sections(sections)
         if folder_models:
-            return self._configure(self._add_stored_namesake(name, folder_models))
+            return self._apply_claiming_sections(self._add_store_model_of_same_name(name, folder_models))
         if not self.options.all_models:
             return self._find_among_sections(name, self.sections)
         sections_with_target = [section for section in self.sections if section.target]
@@ -124,9 +124,7 @@ class ModelDiscovery:
             return exact_matches
         folded_name = name.casefold()
         return [
-            candidate
-            for candidate in self.sections
-            if folded_name in map(str.casefold, (candidate.name, *candidate.aliases))
+            section for section in self.sections if folded_name in map(str.casefold, (section.name, *section.aliases))
         ]
 
     def _find_among_sections(self, name: str, sections: Sequence[ModelSection]) -> list[OfferedModel]:
@@ -166,7 +164,7 @@ class ModelDiscovery:
         except UserError, OSError:  # such as the address of a data set
             return []
         if store_model:
-            return self._configure([store_model])
+            return self._apply_claiming_sections([store_model])
         if sections := self._match_sections(resolved.name):
             return self._apply_sections(sections)
         if resolved.store is ModelStore.HUB and resolved.name != name:
@@ -180,7 +178,7 @@ class ModelDiscovery:
             return self._stores.find(model_names.resolve_requested(name)) if self.options.all_models else None
         return None
 
-    def _add_stored_namesake(self, name: str, folder_models: list[OfferedModel]) -> list[OfferedModel]:
+    def _add_store_model_of_same_name(self, name: str, folder_models: list[OfferedModel]) -> list[OfferedModel]:
         """Return the folder's models for a name, together with a store's model that is listed under the same name."""
         store_model = self._find_stored(name)
         if store_model is None or store_model.name not in (name, *(model.name for model in folder_models)):
@@ -196,7 +194,7 @@ class ModelDiscovery:
         """Return whether a folder's model gives up a name that a store has too, as a local copy of ORG/NAME does."""
         return self.folder is not None and self.folder.is_nested(model)
 
-    def _configure(self, models: list[OfferedModel]) -> list[OfferedModel]:
+    def _apply_claiming_sections(self, models: list[OfferedModel]) -> list[OfferedModel]:
         """Return the models of the sections that claim these models' names, or else the models themselves."""
         names = {model.name for model in models}
         claiming_sections = [
@@ -243,7 +241,7 @@ class ModelDiscovery:
     def _find_section_target(self, section_name: str, name: str) -> list[OfferedModel]:
         """Return the models that `name` means in a section. Unlike a request, a section may name a path."""
         if section_name not in self._pinned_targets and (folder_models := self._find_in_folder(name)):
-            return self._add_stored_namesake(name, folder_models)
+            return self._add_store_model_of_same_name(name, folder_models)
         resolved = self._pinned_targets.get(section_name) or model_names.resolve(name)
         if store_model := self._stores.find(resolved):
             model = store_model if self.options.all_models else replace(store_model, name=section_name)
@@ -257,7 +255,7 @@ class ModelDiscovery:
     def _summarize(self, path: Path) -> ModelSummary:
         return self._summaries.get(path, lambda: (summarize(path), [path, path / "config.json"]))
 
-    def _notice_installation(self) -> None:
+    def _refresh_if_llama_cpp_changed(self) -> None:
         """Inspect the models again if llama.cpp has been installed or removed, which needs no restart."""
         addons.activate()
         if (obstacle := library.obstacle()) != self._llama_obstacle:

@@ -2,7 +2,7 @@
 
 This runs in the new model's process under a multi-model server, which evicts other models until the answer is yes. A
 model fits only if its plan is no *compromise*, such as a short context or layers off the GPU. A `ModelPair` is a model
-with its drafter, and a *worker* is a process that runs the drafter.
+with its drafter.
 """
 
 from dataclasses import dataclass, replace
@@ -35,7 +35,7 @@ class MemoryFit(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrialPlanner:
-    """Plans as `model_setup.resolve` will, but silently. The fields are that function's arguments.
+    """Makes the memory plan that `model_setup.resolve` will make, but prints nothing. The fields are its arguments.
 
     `workers` is the number of local workers, and `names_workers` says whether the user has named remote workers.
     """
@@ -56,7 +56,7 @@ class TrialPlanner:
         installed_memory = memory.memory_for([footprint], self.options.device, device_count, total=True)
         try:
             admission.admit(pair.target, installed_memory)
-        except UserError:  # its message is about a download
+        except UserError:  # replace its message, which speaks of a download
             size = f"{footprint.weight_bytes / 1e9:,.1f} GB"
             raise UserError(f"its weights of {size} exceed this machine's memory: take a smaller file") from None
 
@@ -66,7 +66,7 @@ class TrialPlanner:
             _, plan = self._fit(pair, free=installed_memory)  # this raises again unless memory was the cause
             return MemoryFit(False, _peak_ram_bytes(plan), uses_vram)
         loses_images = type(fitted_pair.encoder) is not type(pair.encoder)
-        # On a Mac the planner counts on Metal's whole working set, whatever other processes hold of it.
+        # On a Mac, the planner assumes that all of Metal's working set is free, so check the free RAM separately.
         exceeds_ram = plan.peak_usage.host_bytes > host_memory.free_bytes()
         is_sufficient = not (loses_images or exceeds_ram or is_compromise(plan, self.options))
         return MemoryFit(is_sufficient, _peak_ram_bytes(plan), uses_vram)

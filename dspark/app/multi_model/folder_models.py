@@ -5,8 +5,8 @@ A *checkpoint* is a folder of safetensors. A *refused* model is listed with the 
 
 Invariants:
 
-- A model keeps its name when its neighbour's files vanish, and does not inherit the neighbour's name.
-- A broken link, or a checkpoint without its weights, is a refused model. So its name never passes to a namesake.
+- A model keeps its name when another model in its folder is deleted, and does not inherit that model's name.
+- A broken symlink, or a checkpoint without weights, is a refused model. So its name never passes to another model.
 """
 
 import os
@@ -27,15 +27,15 @@ from dspark.startup.model_summary import ModelSummary, summarize
 MAX_NESTED_FOLDERS = 5000
 """The most folders below the first level that a listing opens. --models-dir may be a whole home folder."""
 _CHECKPOINT_FILE = re.compile(r"config\.json|.*\.safetensors|pytorch_model.*\.bin")
-_SINGLE_FILE = re.compile(r".*\.(gguf|safetensors|bin|json|jinja|model|txt|md)")
-"""The names of files, as opposed to folders, for a broken link. A dot alone does not tell, as `qwen3.5` shows."""
+_FILE_NAME = re.compile(r".*\.(gguf|safetensors|bin|json|jinja|model|txt|md)")
+"""Matches a broken link that led to a file and not to a folder. A dot is not enough: `qwen3.5` may be a folder."""
 _MODULE_FOLDER = re.compile(r"\d_[A-Z][A-Za-z]+")
 """The folders in which sentence-transformers saves parts of a checkpoint, such as `1_Pooling`."""
 _BROKEN_LINK = "it is a symbolic link to nothing: mount its disk, or delete the link"
 
 
 class _FolderContents(NamedTuple):
-    """What lies directly in one folder."""
+    """The direct contents of one folder."""
 
     ggufs: list[tuple[str, Path]]
     """The complete GGUFs that are models, each with its name."""
@@ -44,19 +44,19 @@ class _FolderContents(NamedTuple):
     has_checkpoint: bool
     subfolders: dict[str, str]
     """The real path of each subfolder, by its name."""
-    lost_folders: list[str]
+    broken_folder_links: list[str]
     """The names of the other broken links, which may lead to folders on a disk that is not mounted."""
 
 
 class _WalkedFolder(NamedTuple):
     """A folder on a walk down from the root."""
 
-    parts: tuple[str, ...]
+    parts: tuple[str, ...]  # its path below the root
     real_ancestors: tuple[str, ...]
     """The real paths of the folders on the way, including this one."""
 
     def list_subfolders(self, contents: _FolderContents) -> list[_WalkedFolder]:
-        """Return the places one level down, without the links that lead back up, and a checkpoint's modules."""
+        """Return the subfolders, except for symlinks to an ancestor, and for a checkpoint's module folders."""
         return [
             _WalkedFolder((*self.parts, name), (*self.real_ancestors, real_path))
             for name, real_path in contents.subfolders.items()
@@ -87,8 +87,8 @@ class FolderModels:
         pending = deque([_WalkedFolder((), (os.path.realpath(self.root),))])
         nested_count = 0
         while pending:
-            place = pending.popleft()
-            parts = place.parts
+            walked_folder = pending.popleft()
+            parts = walked_folder.parts
             if len(parts) > 1:
                 nested_count += 1
             if nested_count > MAX_NESTED_FOLDERS:
@@ -96,7 +96,7 @@ class FolderModels:
                 return
             contents = self._read(parts)
             yield from (self._describe(name, path) for name, path in self._name_models(parts, contents))
-            pending += place.list_subfolders(contents)
+            pending += walked_folder.list_subfolders(contents)
 
     def find(self, name: str) -> list[OfferedModel]:
         """Return the models that have this name in any letter case. Only the folders on the way are opened."""
@@ -105,8 +105,8 @@ class FolderModels:
         matches = []
         pending = [_WalkedFolder((), (os.path.realpath(self.root),))]
         while pending:
-            place = pending.pop()
-            parts = place.parts
+            walked_folder = pending.pop()
+            parts = walked_folder.parts
             contents = self._read(parts)
             named_paths = self._name_models(parts, contents)
             matches += [
@@ -116,7 +116,7 @@ class FolderModels:
             ]
             if len(parts) < len(name_parts):
                 next_part = name_parts[len(parts)]
-                subfolders = place.list_subfolders(contents)
+                subfolders = walked_folder.list_subfolders(contents)
                 pending += [
                     subfolder for subfolder in subfolders if _as_text(subfolder.parts[-1]).casefold() == next_part
                 ]
@@ -127,7 +127,7 @@ class FolderModels:
         return sorted(self._past_spellings.get(name.casefold(), ()))
 
     def is_nested(self, model: OfferedModel) -> bool:
-        """Return whether a model lies below the first level of subfolders."""
+        """Return whether a model is below the first level of subfolders."""
         folder = model.path.parent if model.path.suffix == ".gguf" else model.path
         return self.root not in (folder, folder.parent)
 
@@ -136,12 +136,12 @@ class FolderModels:
         self._models.clear()
 
     def _name_models(self, parts: tuple[str, ...], contents: _FolderContents) -> list[tuple[str, Path]]:
-        """Return the name and the path of each model that lies directly in a folder."""
+        """Return the name and the path of each model directly in a folder."""
         ggufs = [*contents.ggufs, *contents.incomplete_ggufs]
         folder = self.root.joinpath(*parts)
-        lost_models = [(_as_text("/".join((*parts, name))), folder / name) for name in contents.lost_folders]
+        broken_models = [(_as_text("/".join((*parts, name))), folder / name) for name in contents.broken_folder_links]
         if not parts:
-            return [*ggufs, *lost_models]
+            return [*ggufs, *broken_models]
         folder_name = _as_text("/".join(parts))
         owner = self._choose_owner_of_name(folder, folder_name, contents)
         named_by_file = [
@@ -150,7 +150,7 @@ class FolderModels:
             if file != owner or file in self._ggufs_named_by_file
         ]
         self._ggufs_named_by_file.update(file for _, file in contents.ggufs if file != owner)
-        return [*([(folder_name, owner)] if owner else []), *named_by_file, *lost_models]
+        return [*([(folder_name, owner)] if owner else []), *named_by_file, *broken_models]
 
     def _choose_owner_of_name(self, folder: Path, folder_name: str, contents: _FolderContents) -> Path | None:
         """Return the checkpoint or the GGUF that a subfolder's name stands for, or None."""
@@ -183,7 +183,9 @@ class FolderModels:
         return self._models.get((name, path), read)
 
     def _read(self, parts: tuple[str, ...]) -> _FolderContents:
-        return self._contents.get(parts, lambda: _read_folder(self.root.joinpath(*parts), holds_heads=_is_mtp(parts)))
+        return self._contents.get(
+            parts, lambda: _read_folder(self.root.joinpath(*parts), holds_heads=_is_mtp_head_folder(parts))
+        )
 
 
 def _summarize(path: Path) -> ModelSummary:
@@ -205,8 +207,7 @@ def _is_broken_link(path: Path | os.DirEntry[str]) -> bool:
     return path.is_symlink() and not os.path.exists(path)
 
 
-def _is_mtp(parts: tuple[str, ...]) -> bool:
-    """Return whether this is the folder in which a model keeps its MTP heads."""
+def _is_mtp_head_folder(parts: tuple[str, ...]) -> bool:
     return len(parts) > 1 and gguf_names.in_head_folder(f"{parts[-1]}/head.gguf")
 
 
@@ -214,9 +215,8 @@ def _read_folder(folder: Path, *, holds_heads: bool) -> tuple[_FolderContents, l
     """Return a folder's contents, and the paths that they depend on. A link's target can appear by itself."""
     try:
         with os.scandir(folder) as scanned:
-            entries = sorted(
-                (entry for entry in scanned if not entry.name.startswith(".")), key=lambda dir_entry: dir_entry.name
-            )
+            entries = [entry for entry in scanned if not entry.name.startswith(".")]
+        entries.sort(key=lambda entry: entry.name)
     except OSError:  # it has just been deleted, or this user may not read it
         entries = []
     file_names = {entry.name for entry in entries if os.path.isfile(entry)}
@@ -230,7 +230,7 @@ def _read_folder(folder: Path, *, holds_heads: bool) -> tuple[_FolderContents, l
         incomplete_ggufs=[name_and_path[name] for name in first_parts if name not in complete_names],
         has_checkpoint=any(map(_CHECKPOINT_FILE.fullmatch, all_names)),
         subfolders={entry.name: os.path.realpath(entry) for entry in entries if os.path.isdir(entry)},
-        lost_folders=[name for name in broken_links if not _SINGLE_FILE.fullmatch(name)],
+        broken_folder_links=[name for name in broken_links if not _FILE_NAME.fullmatch(name)],
     )
     return contents, [folder, *(Path(entry) for entry in entries if entry.is_symlink())]
 

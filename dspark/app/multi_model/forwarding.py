@@ -58,8 +58,8 @@ async def fetch(address: ModelServerAddress, path: str, timeout_s: float) -> byt
 async def forward(address: ModelServerAddress, scope: Scope, send: Send, body: memoryview | None = None) -> None:
     """Answer a client's request with the model server's answer. None of the client's own headers is passed on.
 
-    Once `body` has been sent, it is freed, and stops counting against the limit on buffered request bodies.
-    An answer may take hours.
+    `body` is freed as soon as it is sent, and stops counting against the limit on buffered bodies, since an answer may
+    take hours.
     """
     access_fields = access_record(scope)
     headers = {

@@ -1,4 +1,7 @@
-"""Runs the gateway until a signal, and then stops its model servers."""
+"""Runs the *gateway*, the process that serves several models on one port, and stops its children at the end.
+
+Each loaded model is a child process, its *model server*. The `catalog` looks models up, and the `pool` loads them.
+"""
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -40,7 +43,7 @@ def serve(
     instance = registry.find_this_server()
     http = endpoint.http
     endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
-    if answers_folder:  # as the parent of a model's folder, it would be created readable by all
+    if answers_folder:  # create it privately now. As the implicit parent of a model's folder, it would be public.
         with suppress(OSError):  # the model server explains the failure
             answers_folder.mkdir(0o700, parents=True)
     pool = ModelPool(options, start_server)
@@ -50,7 +53,8 @@ def serve(
     app = routes.build_app(catalog, pool, settings, fixed_contexts, has_page=http.ui)
     try:
         with garbage.freeze_existing_objects():
-            endpoints.listen(app, endpoint, "the one that a request names", is_alive=lambda: True)
+            displayed_model_name = "the one that a request names"
+            endpoints.listen(app, endpoint, displayed_model_name, is_alive=lambda: True)
     finally:
         with interrupts.ignored():
             servers = [model.server for model in pool.models.values() if model.server]

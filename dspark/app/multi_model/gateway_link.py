@@ -52,14 +52,14 @@ class GatewayLink:
         self._input = os.fdopen(input_descriptor, "rb", closefd=False)
         self._http = http
         self._secret = b""
-        self._owes_plan = False
+        self._has_unanswered_request = False
 
     def wait_for_memory(self, plan: Callable[[], MemoryFit]) -> None:
         """Call `plan` as often as the gateway asks, and return when it lets the model load.
 
-        If `plan` raises, the next call gives the answer that the gateway is still waiting for.
+        If `plan` raises, the next call of this method first answers the request that the gateway is still waiting on.
         """
-        if self._owes_plan:
+        if self._has_unanswered_request:
             self._answer_with(plan)
         for line in self._input:
             message = json.loads(line)
@@ -71,13 +71,13 @@ class GatewayLink:
         raise SystemExit  # the gateway has ended, or no request wants the model any more
 
     def _answer_with(self, plan: Callable[[], MemoryFit]) -> None:
-        self._owes_plan = True
+        self._has_unanswered_request = True
         self._send(plan()._asdict())
-        self._owes_plan = False
+        self._has_unanswered_request = False
 
     def serve(self, app: ASGIApp, is_alive: Callable[[], bool], on_signal: Callable[[], None]) -> None:
         """Answer the gateway until a signal. This is the model server's `Transport`."""
-        # numpy must not be imported before its threads are set.
+        # These imports load numpy, which must not happen before its thread count is set.
         from dspark_spark.http import serve
         from dspark_spark.http.connection import ConnectionLimits, count_affordable_connections
         from dspark_spark.http.middleware import access_record
@@ -100,7 +100,7 @@ class GatewayLink:
         serve(
             guarded_app,
             LOOPBACK,
-            0,
+            0,  # any free port
             on_listening=report_ready,
             drain_s=self._http.shutdown_timeout,
             interruption=link.watch_for_interruption(self._input.fileno()),

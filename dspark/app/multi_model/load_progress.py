@@ -48,7 +48,7 @@ def measure_usage(processes: Iterable[psutil.Process]) -> LoadResourceUsage:
 
 
 class LoadProgress:
-    """Follows one load by samples of its usage."""
+    """Decides whether one load has stalled. Each `StallTimer` measures how long its sampled value has not changed."""
 
     def __init__(self, now_s: float) -> None:
         self.is_stalled = False
@@ -62,7 +62,7 @@ class LoadProgress:
         progress_steps = (self._peak_resident_bytes + usage.read_bytes) // PROGRESS_BYTES
         idle_deadline_s = IDLE_DEADLINE_SHARE * deadline_s
         self._no_progress_timer.sample(now_s, progress_steps)
-        self._idle_timer.sample(now_s, (progress_steps, usage.cpu_s // (COMPUTING_CPU_SHARE * idle_deadline_s)))
-        self.is_stalled = (
-            self._idle_timer.duration_s >= idle_deadline_s or self._no_progress_timer.duration_s >= deadline_s
-        )
+        cpu_steps = usage.cpu_s // (COMPUTING_CPU_SHARE * idle_deadline_s)
+        self._idle_timer.sample(now_s, (progress_steps, cpu_steps))
+        is_idle = self._idle_timer.duration_s >= idle_deadline_s
+        self.is_stalled = is_idle or self._no_progress_timer.duration_s >= deadline_s

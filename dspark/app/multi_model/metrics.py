@@ -1,4 +1,4 @@
-"""The gateway's /metrics: the series of all loaded models with the label `model_name`, and those of the pool."""
+"""The /metrics of a multi-model server about its `ModelPool`, which loads and unloads the models on request."""
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 

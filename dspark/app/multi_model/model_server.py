@@ -1,4 +1,4 @@
-"""The handle of a multi-model server (the *gateway*) on the child `dspark serve` that serves one model.
+"""Starts and controls the child `dspark serve` that serves one model for a multi-model server (the *gateway*).
 
 The child first *plans* its memory, as often as the gateway asks, and loads only once the gateway has made room for it.
 `gateway_link` describes their messages. A *section* is the model's entry in the --config file.
@@ -81,7 +81,7 @@ class ModelServer:
         self.uses_vram = False
         self.address = forwarding.ModelServerAddress(port=0, secret=secrets.token_urlsafe())
         self.card: dict[str, Any] = {}
-        """The model's entry in its own /v1/models."""
+        """The model's entry in the child's /v1/models."""
         self.descriptions: dict[str, bytes] = {}
         """The bodies of its answers on the `DESCRIBING_PATHS`."""
         self.is_stalled = False
@@ -110,11 +110,11 @@ class ModelServer:
 
     @property
     def was_terminated(self) -> bool:
-        """Whether SIGTERM has ended it, which shows nothing about its model."""
+        """Whether SIGTERM has ended the process, which is no failure of its model."""
         return self.child.process.returncode in (-signal.SIGTERM, 128 + signal.SIGTERM)
 
     async def fits_beside(self, others: Collection[ModelServer]) -> bool:
-        """Have the model plan with the memory that the `others` leave, and return whether that is sufficient.
+        """Ask the child whether its model fits into the memory that the `others` leave.
 
         Before its first plan, it checks everything that needs no weights. Raises ModelServerStartError.
         """

@@ -1,4 +1,4 @@
-"""A model that the gateway knows by name."""
+"""A model on disk that a multi-model server offers to its clients, whether it is loaded or not."""
 
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -13,14 +13,14 @@ from dspark_spark.http.admission import ModelKind
 
 @dataclass(frozen=True)
 class OfferedModel:
-    """One version of a model on this machine. Clients know it by `name`, and its server gets `target`."""
+    """One version of a model. Clients request it by `name`, and it is loaded with `dspark serve --target TARGET`."""
 
     name: str
     target: str
     path: Path = field(compare=False)
     stamps: object = None
-    """The sizes and times of its files, by which a new version differs. A mere listing does not read them."""
-    section: ModelSection | None = None
+    """The sizes and modification times of its files, which tell versions apart. A listing leaves this None."""
+    section: ModelSection | None = None  # its entry under `models:` in --config
     summary: ModelSummary = field(default_factory=ModelSummary, compare=False)
 
     @property
@@ -40,14 +40,14 @@ class OfferedModel:
         return self.name.partition(":")[0] if "/" in self.name else self.name.removesuffix(":latest")
 
     def has_short_form(self, name: str) -> bool:
-        """Return whether a name fits this model by its spelling alone, in any letter case."""
+        """Return whether `name` is this model's name, an alias or an abbreviation of the name, in any letter case."""
         if name.casefold() in map(str.casefold, (*self.names, self.untagged_name)):
             return True
         return bool(short_names.select(name, [self.name]))
 
     @property
     def is_refused(self) -> bool:
-        """Whether it is neither listed nor started. A damaged GGUF is, since its copy may be about to complete."""
+        """Whether it cannot be served. A damaged GGUF is not refused, since it may be in the middle of being copied."""
         return self.summary.refusal is not None and not self.summary.is_damaged_gguf
 
     @property

@@ -17,7 +17,7 @@ from dspark.app.options import binding, conflicts
 from dspark.app.options.settings import LogOptions
 from dspark.errors import UserError
 
-NEVER = -1
+NEVER = -1  # the value of --sleep-idle-seconds that keeps models loaded
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,13 +84,13 @@ _MODEL_OPTIONS = (
     "master_port",
     "pooling",
 )
-"""The options whose value cannot be right for two models."""
+"""The options that describe a single model, and so are allowed only in a section."""
 
 
 def has_several_models(context: typer.Context) -> bool:
     """Return whether this command is a gateway. Raises UserError for a gateway's option on any other server."""
     parameters = context.params
-    if parameters["gateway_model"] is not None:
+    if parameters["gateway_model"] is not None:  # this is a gateway's child
         return False
     if parameters["all_models"] or parameters["models_dir"] or context.meta.get(binding.MODEL_SECTIONS):
         return True
@@ -107,9 +107,8 @@ def read_sections(context: typer.Context, speculative: str) -> list[ModelSection
     for name, section in context.meta.get(binding.MODEL_SECTIONS, {}).items():
         values: dict[str, Any] = binding.file_defaults(context, section)
         if gateway_options := [option for option in _GATEWAY_OPTIONS if option in values]:
-            raise section.error(
-                f"{_flag(gateway_options[0])} holds for the whole server: move it to the top of the file"
-            )
+            flag = _flag(gateway_options[0])
+            raise section.error(f"{flag} holds for the whole server: move it to the top of the file")
         try:
             conflicts.check(values | {conflicts.IS_GATEWAY: True}, only=conflicts.SEVERAL_MODELS)
         except UserError as error:

@@ -1,9 +1,9 @@
 """Decides which models a multi-model server has loaded, and holds each request until its model is loaded.
 
-Each loaded model is a child process, its `ModelServer`. A task starts that child, which checks its files, *plans* its
-memory beside the other models, waits for a *place*, and loads. Until it has a place, it is a *newcomer*.
-A place is the model's share of the memory, and one of the --models-max. Language models and embedding models
-each have --models-max places, so that neither kind evicts the other unless memory is short.
+Each loaded model is a child process, its `ModelServer`. A new child checks its files, *plans* its memory beside the
+other models, waits for a *place*, and loads. A place is a reservation of memory that also counts against --models-max.
+A model that waits for a place is a *newcomer*. Language models and embedding models each have --models-max places, so
+that neither kind evicts the other unless memory is short.
 
 Invariants:
 
@@ -252,7 +252,7 @@ class ModelPool:
                 await self._wait_for_change()
 
     async def _load(self, model: PooledModel) -> None:
-        """Start a model's server. Once it has a place, it goes on without clients, who may have timed out."""
+        """Start a model's server. Once it has a place, it loads even if its clients have timed out."""
         logger.info("loading %s", model.offered.name)
         model.plan = None
         model.overtaken_by.clear()
@@ -296,9 +296,8 @@ class ModelPool:
                 _raise_if_ended(server)
                 if newcomer.plan is None or newcomer.plan.places_version != self._places_version:
                     places_version = self._places_version
-                    has_memory = await server.fits_beside(
-                        [placed_model.server for placed_model in self._list_placed() if placed_model.server]
-                    )
+                    placed_servers = [model.server for model in self._list_placed() if model.server]
+                    has_memory = await server.fits_beside(placed_servers)
                     newcomer.plan = _Plan(places_version, has_memory)
                     self._changed.set()
                     continue
@@ -409,7 +408,7 @@ class ModelPool:
             delay_s = model.failures.record(RESTART_POLICY, self._clock(), uptime_s) or 0
         model.retry_at_s = self._clock() + delay_s
         model.failure_count += 1
-        # Clients are not told where files lie. The pattern alone would miss a folder with a space in its name.
+        # Clients are not told where files are. The pattern alone would miss a folder with a space in its name.
         model.error = _FOLDERS_OF_PATH.sub("", reason.replace(f"{model.offered.path.absolute().parent}{os.sep}", ""))
 
     def _explain_failure(self, model: PooledModel) -> ApiError:

@@ -60,7 +60,7 @@ def build_app(
 ) -> Starlette:
     """Build the application, and raise this process's limit on open files for it."""
     cards = ModelCards(pool, fixed_contexts)
-    pool.on_loaded = cards.remember  # a load goes on when its clients have left
+    pool.on_loaded = cards.remember  # a load continues when its clients have left
     gateway = _GatewayRoutes(catalog, pool, settings, cards, descriptors.ForwardingLimit(settings.max_requests))
     documented_routes = [
         *(Route(path, gateway.forward_post, methods=["POST"], name=path) for path in _POST_PATHS),
@@ -86,8 +86,8 @@ def build_app(
     return guarded_app(routes, replace(settings, limited_get_paths=DESCRIBING_PATHS))
 
 
-class _Forwarded(Response):
-    """A response that `answer` sends."""
+class _CallbackResponse(Response):
+    """A response that is sent by calling `answer` with ASGI's `send`."""
 
     def __init__(self, answer: Callable[[Send], Coroutine[Any, Any, None]]) -> None:
         super().__init__()
@@ -105,7 +105,7 @@ class _GatewayRoutes:
     cards: ModelCards
     forwarding_limit: descriptors.ForwardingLimit
     unloads: set[asyncio.Task[None]] = field(default_factory=set)
-    """The unloads in progress, which go on when their clients have left."""
+    """The unloads in progress, which continue when their clients have left."""
 
     async def forward_post(self, request: Request) -> Response:
         """Ask the model that the body's `model` names, and load it first if necessary."""
@@ -215,10 +215,10 @@ class _GatewayRoutes:
             async with self.pool.use(model) as server, self.forwarding_limit.reserve(queue_name):
                 await forwarding.forward(server.address, request.scope, send, body)
 
-        return _Forwarded(answer)
+        return _CallbackResponse(answer)
 
     def _forward_without_use(self, request: Request, address: forwarding.ModelServerAddress) -> Response:
-        return _Forwarded(lambda send: forwarding.forward(address, request.scope, send))
+        return _CallbackResponse(lambda send: forwarding.forward(address, request.scope, send))
 
     def _explain_not_loaded(self, name: str) -> ApiError:
         message = f"the model {clip(name)!r} is not loaded; a POST without autoload=false loads it"

@@ -7,10 +7,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 SETTLED_AFTER_NS = 2_000_000_000
-"""The age from which a file's times can be trusted to show its next change. On FAT they have steps of two seconds."""
+"""A file younger than this could change again without a new timestamp, since FAT's timestamps have steps of 2 s."""
 
 
 class _Stamp(NamedTuple):
+    """The file metadata whose change invalidates a cached value."""
+
     inode: int
     size_bytes: int
     modified_ns: int
@@ -18,7 +20,7 @@ class _Stamp(NamedTuple):
 
 
 class ScanCache[Value]:
-    """A value for each key. Several threads may use it."""
+    """A cache whose entries are dropped when any file that they depend on changes. It is thread-safe."""
 
     def __init__(self) -> None:
         self._entries: dict[Hashable, tuple[Value, dict[str, _Stamp | None]]] = {}
@@ -32,7 +34,7 @@ class ScanCache[Value]:
         started_ns = time.time_ns()
         value, paths = read()
         stamps = {str(path): _read_stamp(str(path)) for path in paths}
-        # A change during `read` would be in the stamps, although it may be missing from the value.
+        # Do not cache if a file has changed during or just before `read`: the value may lack a change that stamps have.
         unsettled_ns = range(started_ns - SETTLED_AFTER_NS, time.time_ns() + SETTLED_AFTER_NS)
         times_ns = (ns for stamp in stamps.values() if stamp for ns in (stamp.modified_ns, stamp.changed_ns))
         if not any(time_ns in unsettled_ns for time_ns in times_ns):

@@ -15,7 +15,7 @@ from dspark.app.storage.items import is_folder
 from dspark.hub import hub_api, hub_cache, lm_studio, ollama
 from dspark.hub.model_names import ModelStore, ResolvedName
 
-_LIST_MODELS_OF = {ModelStore.OLLAMA: ollama.list_models, ModelStore.LM_STUDIO: lm_studio.list_models}
+_LISTER_BY_FOREIGN_STORE = {ModelStore.OLLAMA: ollama.list_models, ModelStore.LM_STUDIO: lm_studio.list_models}
 
 
 class StoreModels:
@@ -29,15 +29,15 @@ class StoreModels:
         """Yield the models of the Hugging Face cache, and then the foreign models."""
         for repository in hub_cache.list_repository_names():
             yield from self._list_repository(repository)
-        for store, list_models in _LIST_MODELS_OF.items():
+        for store, list_models in _LISTER_BY_FOREIGN_STORE.items():
             for name, files in list_models().items():
                 if all(map(os.path.isfile, files)):
                     yield self._describe_foreign_model(name, files[0], store)
 
     def find(self, resolved: ResolvedName) -> OfferedModel | None:
         """Return the model that `list_all` has for a name, without opening any other repository."""
-        if resolved.store in _LIST_MODELS_OF:
-            files = _LIST_MODELS_OF[resolved.store](resolved.name).get(resolved.name)
+        if resolved.store in _LISTER_BY_FOREIGN_STORE:
+            files = _LISTER_BY_FOREIGN_STORE[resolved.store](resolved.name).get(resolved.name)
             if not files or not all(map(os.path.isfile, files)):
                 return None
             return self._describe_foreign_model(resolved.name, files[0], resolved.store)

@@ -15,11 +15,11 @@ from dspark.app.router.replica_search import ReplicaAttempt, ReplicaSearch
 from dspark_spark.requests.errors import ApiError
 
 KEEPALIVE_COMMENT = b": waiting for a replica\n\n"
-"""The router sends comments and no events, since only a replica can number an event."""
+"""A keepalive is a comment and not an event, since events have sequence numbers that only a replica can assign."""
 
 
 class RouterClient:
-    """Sends one answer, whose headers may go out before any replica has the request."""
+    """Sends one answer over ASGI. A stream's headers may be sent before any replica has the request."""
 
     def __init__(self, scope: Scope, receive: Receive, send: Send, keepalive_s: float) -> None:
         self.has_headers = False
@@ -47,7 +47,7 @@ class RouterClient:
         await self.send({"type": "http.response.body", "body": frames})
 
     async def fail(self, error: ApiError) -> None:
-        """End the answer with an error: by its status if that is still possible, and else by its API's event."""
+        """End the answer with an error: as an HTTP status if no headers were sent yet, or else as an error event."""
         if not self.has_headers:
             await error.response()(self._scope, self.receive, self._send)
         elif not self.has_ended:
@@ -56,7 +56,7 @@ class RouterClient:
     async def wait_for[Result](
         self, search: ReplicaSearch, rival: Coroutine[Any, Any, Result] | None = None
     ) -> ReplicaAttempt | LossReason | Result:
-        """Run a search while keeping the connection alive. If `rival` ends first, return its result instead."""
+        """Run a search for a replica, and send keepalives meanwhile. If `rival` finishes first, return its result."""
         search_task = asyncio.create_task(search.run())
         rival_task = asyncio.create_task(rival) if rival else None
         tasks: list[asyncio.Task[Any]] = [search_task, rival_task] if rival_task else [search_task]

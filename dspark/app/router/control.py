@@ -1,6 +1,6 @@
-"""How a supervisor starts a router and talks to it. It imports little, since agents and `dspark status` use it.
+"""The client side of the router's control socket. It imports little, so that `dspark status` starts quickly.
 
-The *supervisor* is the process that runs the router, such as `dspark launch` through its *agent* on that host.
+It is used by the router's *supervisor*, the process that runs the router, such as `dspark launch`.
 
 The router listens on a Unix socket in its folder, which only its owner can open. Each connection carries one line of
 JSON with a `call`, and then the answer. The supervisor repeats the whole list of replicas every second, which is also
@@ -9,8 +9,8 @@ its health check of the router.
 To replace a router without closing its port:
 
 1. Start the new router in the same folder with `--take-over`. It gets the listening sockets from the old
-   router, and which replica has each conversation's prefix. Then both routers accept clients.
-2. Wait until `find_pid` names the new process. If that ends instead, the old router goes on as before.
+   router, and the table of each conversation's replica. Then both routers accept clients.
+2. Wait until `find_pid` names the new process. If that process exits instead, the old router keeps serving.
 3. Send SIGTERM to the old router, which finishes its streams and ends.
 """
 
@@ -39,10 +39,7 @@ _MAX_LISTENERS = 16
 
 
 class BackendStatus(TypedDict):
-    """What the router knows of a backend.
-
-    It is a dict, because agents send it as JSON, where `seat` is the backend id.
-    """
+    """What the router knows of a replica (a *backend*). It is sent as JSON, where `seat` is the backend id."""
 
     seat: int
     is_up: bool
@@ -69,7 +66,7 @@ def as_dspark_url(http_url: str) -> str:
 
 
 def set_replicas(folder: str, replicas: Iterable[tuple[int, str]]) -> RouterStatus:
-    """Send new requests to exactly these (backend id, URL) pairs. Running requests go on. Raises OSError."""
+    """Send new requests to exactly these (backend id, URL) pairs. Running requests continue. Raises OSError."""
     return cast(RouterStatus, _call(folder, call="set_replicas", replicas=list(replicas))[0])
 
 
@@ -109,7 +106,7 @@ def _call(folder: str, **request: object) -> tuple[Any, list[int]]:
         connection.settimeout(TIMEOUT_S)
         connection.connect(path)
         connection.sendall(json.dumps(request).encode() + b"\n")
-        first_byte, descriptors, _, _ = socket.recv_fds(connection, 1, _MAX_LISTENERS)
+        first_byte, descriptors, _, _ = socket.recv_fds(connection, bufsize=1, maxfds=_MAX_LISTENERS)
         with connection.makefile("rb") as reply_stream:
             try:
                 return json.loads(first_byte + reply_stream.read()), descriptors

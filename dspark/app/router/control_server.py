@@ -1,7 +1,7 @@
 """Answers the calls on a router's control socket, which `control.py` describes.
 
 Through this Unix socket, a supervisor sets the router's replicas and reads its load. A *successor*, the router that
-replaces this process, also gets the listening sockets and the `homes`: the replica that has each conversation's prefix.
+replaces this process, calls `hand_over` to get the listening sockets and the replica of each conversation (`homes`).
 """
 
 import asyncio
@@ -20,7 +20,7 @@ CHECK_INTERVAL_S = 1.0
 
 
 async def serve(folder: str, fleet: ReplicaFleet, listeners: Sequence[socket.socket]) -> asyncio.Task[None]:
-    """Take the control socket in `folder` from any earlier router, and answer until the returned task is cancelled.
+    """Listen on the control socket in `folder`, in place of any earlier router, until the returned task is cancelled.
 
     A successor gets the `listeners`. Raises OSError.
     """
@@ -40,7 +40,7 @@ async def serve(folder: str, fleet: ReplicaFleet, listeners: Sequence[socket.soc
             await writer.drain()
 
     async def keep_reachable(server: asyncio.Server) -> None:
-        """Take the socket again if a successor has failed, or a cleaner of temporary files has removed it."""
+        """Recreate the socket if a failed successor has replaced it, or a temp-file cleaner has removed it."""
         try:
             while True:
                 await asyncio.sleep(CHECK_INTERVAL_S)
@@ -62,7 +62,7 @@ def _is_abandoned(folder: str) -> bool:
 
 async def _listen(folder: str, answer: Callable[..., Awaitable[None]]) -> asyncio.Server:
     Path(folder).mkdir(0o700, parents=True, exist_ok=True)
-    # The socket gets its name only when it is private and listens, so a caller always reaches one of the two routers.
+    # Rename the socket into place only once it is private and listening, so that a caller always reaches a router.
     temporary_path = Path(folder, f"router-{os.getpid()}.sock")
     temporary_path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX)

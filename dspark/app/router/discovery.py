@@ -1,4 +1,4 @@
-"""Finds the replicas on Kubernetes, where DNS lists the ready pods of each group's headless Service."""
+"""Finds the router's replicas on Kubernetes, where DNS lists the ready pods of each headless Service."""
 
 import asyncio
 import itertools
@@ -15,15 +15,16 @@ INTERVAL_S = 1.0
 
 
 async def follow_services(fleet: ReplicaFleet, service_urls: Sequence[str], family: socket.AddressFamily) -> None:
-    """Keep a replica for each address of these SCHEME://SERVICE.NAMESPACE:PORT, until this task is cancelled."""
+    """Keep the `fleet`'s replicas equal to the pods of these Services (SCHEME://SERVICE.NAMESPACE:PORT) forever."""
     domain = _read_cluster_domain()
     urls_by_service: dict[str, list[str]] = {}
     backend_id_by_url: dict[str, int] = {}
     while True:
         for service_url in service_urls:
-            if (found := await _resolve(service_url, domain, family)) is not None:
-                urls_by_service[service_url] = found
-        urls = [url for found in urls_by_service.values() for url in found]
+            if (pod_urls := await _resolve(service_url, domain, family)) is not None:
+                urls_by_service[service_url] = pod_urls
+        urls = [url for pod_urls in urls_by_service.values() for url in pod_urls]
+        # A pod keeps its backend id, and a new pod gets the lowest free id.
         backend_id_by_url = {url: backend_id for url, backend_id in backend_id_by_url.items() if url in urls}
         taken_ids = set(backend_id_by_url.values())
         free_ids = (backend_id for backend_id in itertools.count() if backend_id not in taken_ids)
@@ -37,13 +38,13 @@ async def _resolve(service_url: str, domain: str, family: socket.AddressFamily) 
     parts = urlsplit(service_url)
     name = f"{parts.hostname}.{domain}."
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(name, None, family=family, type=socket.SOCK_STREAM)
+        address_infos = await asyncio.get_running_loop().getaddrinfo(name, None, family=family, type=socket.SOCK_STREAM)
     except OSError as error:
         return [] if error.errno in (socket.EAI_NONAME, socket.EAI_NODATA) else None
-    return sorted({str(Address(parts.scheme, str(address[0]), parts.port or 80)) for *_, address in found})
+    return sorted({str(Address(parts.scheme, str(address[0]), parts.port or 80)) for *_, address in address_infos})
 
 
 def _read_cluster_domain() -> str:
-    """Return the domain of Services. With the search list, a Service without pods would be looked up outside."""
-    listed = re.search(r"^search\b.*?[ \t](svc\.\S+)", Path("/etc/resolv.conf").read_text("utf-8"), re.MULTILINE)
-    return listed[1].rstrip(".") if listed else "svc.cluster.local"
+    """Return the Services' DNS domain. Without it, the name of an empty Service would be tried in outside domains."""
+    match = re.search(r"^search\b.*?[ \t](svc\.\S+)", Path("/etc/resolv.conf").read_text("utf-8"), re.MULTILINE)
+    return match[1].rstrip(".") if match else "svc.cluster.local"

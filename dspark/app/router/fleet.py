@@ -2,7 +2,7 @@
 
 It polls each replica for a load *report*, and wakes a request when the scheduler gives it a slot.
 A *ticket* is a request's entry in the scheduler, and a *slot* is the room for one running request in a replica.
-A stream's *journal* is what the router keeps in order to *move* the stream to another replica (`stream_journal`).
+A stream's *journal* is the record of its progress, with which it can *move* to another replica if its own is lost.
 """
 
 import asyncio
@@ -35,9 +35,9 @@ class RouterTiming:
 
     report_interval_s: float = 0.2
     report_timeout_s: float = 12.0
-    """The time without a report after which a replica counts as frozen. Unanswered requests then leave it."""
+    """The time without a report after which a replica counts as frozen. Its unanswered requests are resent."""
     max_silence_s: float = 14.0
-    """The time without an entry of its journal after which a stream looks for another replica."""
+    """The time without any data from its replica after which a stream looks for another replica."""
     no_replica_s: float = 1.0
     """How long a new request waits if no replica is up. A replica that lost a connection is down until it reports."""
     move_timeout_s: float = 20.0
@@ -57,6 +57,8 @@ class _EngineFacts(msgspec.Struct):
 
 
 class _ReadyAnswer(msgspec.Struct):
+    """The fields of a replica's /ready. `cluster_target` is set only if the router must compare its weights."""
+
     engine: _EngineFacts
     cluster_target: str | None = None
     started: int = 0
@@ -113,15 +115,14 @@ class ReplicaFleet:
     def describe(self) -> RouterStatus:
         """Return the state and the open requests of each backend, and the length of the queue."""
         backends: dict[int, BackendStatus] = {}
-        for replica in self.scheduler.replicas.values():  # a successor may have the backend id of a replica that drains
+        for replica in self.scheduler.replicas.values():  # a draining replica and its replacement may share an id
             status = backends.setdefault(
                 replica.backend_id, BackendStatus(seat=replica.backend_id, is_up=False, open_requests=0)
             )
             status["is_up"] |= replica.is_up
             status["open_requests"] += replica.open_requests
-        return RouterStatus(
-            seats=[backends[backend_id] for backend_id in sorted(backends)], waiting_requests=len(self.scheduler.queue)
-        )
+        sorted_backends = [backends[backend_id] for backend_id in sorted(backends)]
+        return RouterStatus(seats=sorted_backends, waiting_requests=len(self.scheduler.queue))
 
     def submit(self, ticket: RoutingTicket) -> asyncio.Future[ReplicaLink]:
         """Queue a ticket, and return the future link to its replica. `release` must follow."""

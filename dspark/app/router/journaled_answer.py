@@ -2,11 +2,11 @@
 
 A replica follows each server-sent event (*frame*) with an *entry* for the router. These entries are the stream's
 *journal*, from which another replica can continue it. A replica that stops on purpose *hands* its streams *back*.
-The `guard` counts a request's lost replicas, so that a request that crashes them cannot take down all.
+A request's `guard` counts its lost replicas, so that a request that crashes replicas cannot take them all down.
 
-A stream leaves a replica that is gone, or that has given up. It also looks for another replica in two cases: its
-replica is silent but may only be slow, or the stream waits in the queue of a replica that drains. It then keeps
-listening, and stays if its replica goes on first, or if no other replica takes it.
+A stream must move if its replica is gone, or has reported a failure. It only tries to move if its replica is silent
+but may just be slow, or if it waits in the queue of a draining replica. It then keeps reading from that replica, and
+stays there if data arrives first, or if no other replica takes it.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 _PING_LINE = router_protocol.format_entry(router_protocol.PING)
 _LAST_CHUNK_TIMEOUT_S = 1.0
-_CAUSE_WORDS = {
+_PHRASE_BY_CAUSE = {
     MoveCause.GONE: "has gone",
     MoveCause.FAILED: "has failed",
     MoveCause.SILENT: "is silent",
@@ -33,7 +33,7 @@ _CAUSE_WORDS = {
 
 
 class JournaledAnswer:
-    """The body of an answer whose headers the client has got from `attempt`. `close` must be called."""
+    """Relays a stream's body, after the client has got its headers from the replica of `attempt`. Call `close`."""
 
     def __init__(
         self, fleet: ReplicaFleet, request: OutgoingRequest, attempt: ReplicaAttempt, client: RouterClient
@@ -49,7 +49,7 @@ class JournaledAnswer:
         self._attempt.close()
 
     async def pass_on(self) -> LossReason | None:
-        """Send the whole stream. If it is lost, return why, and leave its end to the caller."""
+        """Send the whole stream, and return None. If it cannot be finished, return why, and the caller must end it."""
         journal = self._journal
         data = b""
         while True:
@@ -133,9 +133,8 @@ class JournaledAnswer:
                     return data
 
     def _classify_crash(self) -> LossKind:
-        return (
-            LossKind.WHILE_RUNNING if self._journal.queue_notice == router_protocol.RUNNING else LossKind.WHILE_WAITING
-        )
+        is_running = self._journal.queue_notice == router_protocol.RUNNING
+        return LossKind.WHILE_RUNNING if is_running else LossKind.WHILE_WAITING
 
     def _move_to(self, attempt: ReplicaAttempt, cause: MoveCause) -> bytes:
         """Continue with another replica's answer, and return what has been read of it."""
@@ -144,5 +143,7 @@ class JournaledAnswer:
         attempt.exchange.max_silence_s = self._fleet.timing.max_silence_s
         self._journal.change_replica()
         self._fleet.metrics.moved.labels(cause).inc()
-        logger.info("the stream %s has moved, because its replica %s", self._request.request_id, _CAUSE_WORDS[cause])
+        logger.info(
+            "the stream %s has moved, because its replica %s", self._request.request_id, _PHRASE_BY_CAUSE[cause]
+        )
         return attempt.first_data

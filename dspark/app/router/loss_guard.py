@@ -1,10 +1,8 @@
-"""The guard against deadly requests, which end every replica that runs them.
+"""Limits how often the router resends a request whose replica is lost, since the request itself may crash replicas.
 
-Only a crash while the request ran is evidence against it. A request may have `MAX_CRASHES` of those, but never two
-without a token in between.
-
-The router can be wrong about the other losses, since a replica may crash before its notice that the request runs has
-left. So these have a limit too, which starts anew with every token.
+Only a crash while the request was running is evidence against it. A request survives `MAX_CRASHES` such crashes, but
+never two without a token in between. Other losses have a limit too, which is reset by every token, because a replica
+may crash before it has told the router that the request is running.
 """
 
 from collections import Counter
@@ -22,7 +20,7 @@ class LossKind(Enum):
     WHILE_WAITING = auto()
     """The replica has crashed or frozen before the request reached its engine, or while it was in the queue."""
     PLANNED = auto()
-    """The replica has handed the request back."""
+    """The replica has given the request up on purpose, for example because it shuts down."""
 
 
 MAX_LOSSES_WITHOUT_TOKEN = {LossKind.WHILE_RUNNING: 1, LossKind.WHILE_WAITING: 3, LossKind.PLANNED: 32}
@@ -30,12 +28,12 @@ MAX_LOSSES_WITHOUT_TOKEN = {LossKind.WHILE_RUNNING: 1, LossKind.WHILE_WAITING: 3
 
 
 class LossGuard:
-    """The losses of one request. `delta_count` is always the number of deltas that its client has got so far."""
+    """The losses of one request. `delta_count` is always the number of token chunks that its client has got."""
 
     def __init__(self) -> None:
         self._crash_count = 0
-        self._delta_count = 0
-        self._since_token: Counter[LossKind] = Counter()
+        self._delta_count_at_last_loss = 0
+        self._losses_since_token: Counter[LossKind] = Counter()
 
     def would_allow(self, loss: LossKind, delta_count: int) -> bool:
         """Return whether the request could be sent to another replica after this further loss."""
@@ -47,11 +45,11 @@ class LossGuard:
     def count(self, loss: LossKind, delta_count: int) -> bool:
         """Count a loss, and return whether the request may be sent to another replica."""
         is_allowed = self.would_allow(loss, delta_count)
-        self._since_token = self._count_since_token(delta_count) + Counter([loss])
-        self._delta_count = delta_count
+        self._losses_since_token = self._count_since_token(delta_count) + Counter([loss])
+        self._delta_count_at_last_loss = delta_count
         if loss is LossKind.WHILE_RUNNING:
             self._crash_count += 1
         return is_allowed
 
     def _count_since_token(self, delta_count: int) -> Counter[LossKind]:
-        return self._since_token if delta_count == self._delta_count else Counter()
+        return self._losses_since_token if delta_count == self._delta_count_at_last_loss else Counter()

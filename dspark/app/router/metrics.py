@@ -1,6 +1,7 @@
 """The router's Prometheus metrics, and the values of their labels.
 
-The router *moves* a stream whose replica is lost: another replica continues it from its *journal* (`stream_journal`).
+The router *moves* a stream whose replica is lost: another replica continues it from a record of its progress, the
+*journal*. A stream is *unmovable* if its replica sends no journal, or if the journal has grown too large.
 """
 
 from collections.abc import Iterable
@@ -20,8 +21,8 @@ _QUEUE_TIME_BUCKETS_S = (0.001, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 class MoveCause(StrEnum):
     """Why a stream was moved off its replica."""
 
-    GONE = auto()
-    FAILED = auto()
+    GONE = auto()  # the connection has ended
+    FAILED = auto()  # the replica has sent an error
     SILENT = auto()
     HANDED_BACK = auto()
     """The replica has given the stream up on purpose, without a crash."""
@@ -54,10 +55,14 @@ class RouterMetrics:
         ready_gauge.set_function(scheduler.count_ready_replicas)
         waiting_gauge = Gauge(f"{_PREFIX}requests_waiting", "Requests in the router's queue", registry=self._registry)
         waiting_gauge.set_function(lambda: len(scheduler.queue))
-        self._responses = self._count("responses", "Answers by their class of status", "code", ("2xx", "4xx", "5xx"))
-        self.moved = self._count("streams_moved", "Moves of streams to another replica", "cause", MoveCause)
-        self.lost = self._count("streams_lost", "Streams that ended for a lost replica", "reason", LossReason)
-        self.unmovable = self._count("streams_unmovable", "Streams that could not move", "reason", UnmovableReason)
+        self._responses = self._make_counter(
+            "responses", "Answers by their class of status", "code", ("2xx", "4xx", "5xx")
+        )
+        self.moved = self._make_counter("streams_moved", "Moves of streams to another replica", "cause", MoveCause)
+        self.lost = self._make_counter("streams_lost", "Streams that ended for a lost replica", "reason", LossReason)
+        self.unmovable = self._make_counter(
+            "streams_unmovable", "Streams that could not move", "reason", UnmovableReason
+        )
         self.queue_time = Histogram(
             f"{_PREFIX}queue_time_seconds",
             "Wait of requests in the router's queue",
@@ -76,7 +81,7 @@ class RouterMetrics:
         """Return all series in Prometheus's text format."""
         return generate_latest(self._registry)
 
-    def _count(self, name: str, help_text: str, label: str, label_values: Iterable[str]) -> Counter:
+    def _make_counter(self, name: str, help_text: str, label: str, label_values: Iterable[str]) -> Counter:
         counter = Counter(_PREFIX + name, help_text, [label], registry=self._registry)
         for value in label_values:
             counter.labels(value)

@@ -2,8 +2,7 @@
 
 It runs as `python -m dspark.app.router.program`. The first SIGTERM drains it, and the second ends it.
 With `--take-over`, it replaces a running router without closing the port, as `control.py` describes.
-`SEAT` in the options is a replica's backend id. To *move* a stream is to continue it on another replica after a
-failure.
+`SEAT` in the options is a replica's backend id. To *move* a stream is to continue it on another replica.
 """
 
 import argparse
@@ -33,9 +32,9 @@ from dspark_spark.http.connection import ConnectionLimits, count_affordable_conn
 from dspark_spark.requests import router_protocol
 
 LINGER_S = 1.0
-"""How long a router that stops keeps an idle connection, on which a busy client may just be sending."""
+"""How long a stopping router keeps an idle connection open, since a client may be about to send a request on it."""
 FIRST_REPORTS_TIMEOUT_S = 3.0
-"""How long a router that starts waits for its replicas' reports, so that its first client finds them."""
+"""How long a starting router waits for its replicas' first load reports, so that it can serve its first client."""
 _METRICS_LIMITS = ConnectionLimits(client_timeout_s=10, max_connections=16)
 
 
@@ -92,13 +91,12 @@ def _open_ports(args: argparse.Namespace, fleet: ReplicaFleet) -> tuple[list[soc
     elif pid := control.find_pid(args.folder):
         raise UserError(f"a router already runs in {args.folder}, as process {pid}: stop it first")
 
-    def take(port: int) -> list[socket.socket]:
-        return [listener for listener in inherited_listeners if listener.getsockname()[1] == port] or ports.take_port(
-            args.host, port
-        )
+    def inherit_or_bind(port: int) -> list[socket.socket]:
+        inherited = [listener for listener in inherited_listeners if listener.getsockname()[1] == port]
+        return inherited or ports.take_port(args.host, port)
 
-    listeners = take(args.port)
-    metrics_listeners = take(args.metrics_port) if args.metrics_port else []
+    listeners = inherit_or_bind(args.port)
+    metrics_listeners = inherit_or_bind(args.metrics_port) if args.metrics_port else []
     for unused in set(inherited_listeners) - {*listeners, *metrics_listeners}:
         unused.close()
     ports.allow_restart([*listeners, *metrics_listeners])
@@ -144,17 +142,16 @@ async def _serve(args: argparse.Namespace, secret: str) -> None:
         if args.parent_pid:
             server.interruption = link.watch_for_interruption(sys.stdin.fileno())
         link.send(link.ChildEvent.READY)
-        family = listeners[0].family
-        discovery_task = (
-            loop.create_task(discovery.follow_services(fleet, args.service, family)) if args.service else None
-        )
+        discovery_task = None
+        if args.service:
+            discovery_task = loop.create_task(discovery.follow_services(fleet, args.service, listeners[0].family))
         await server.serve(listeners)
         if discovery_task is not None:
             discovery_task.cancel()
 
 
 def main() -> None:
-    system.fork_if_first_process()  # as in a pod
+    system.fork_if_first_process()  # in a pod this is process 1, which must act as init
     link.connect()
     streams.prepare()
     args = parse_arguments()

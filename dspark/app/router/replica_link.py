@@ -18,7 +18,7 @@ from dspark_spark.requests import router_protocol
 CONNECT_TIMEOUT_S = 10.0
 MAX_IDLE_CONNECTIONS = 32
 _LOST_HOST_OPTIONS = {"TCP_KEEPIDLE": 5, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 5, "TCP_USER_TIMEOUT": 15_000}
-"""A host without power sends no reset. These options, where they exist, end its connections after 15 s."""
+"""A host that loses power sends no TCP reset. These socket options, if available, end its connections after 15 s."""
 
 
 class UnreachableError(OSError):
@@ -26,7 +26,7 @@ class UnreachableError(OSError):
 
 
 class ReplicaLink:
-    """A pool of HTTP connections to the replica at `url`."""
+    """A pool of HTTP connections to the replica at `url`. A `ForwardedExchange` is one request on such a connection."""
 
     def __init__(self, url: str, secret: str, tls: ssl.SSLContext) -> None:
         parts = urlsplit(url)
@@ -43,7 +43,7 @@ class ReplicaLink:
     async def send(
         self, method: str, target: bytes, headers: Headers, body: Sequence[bytes | memoryview]
     ) -> ForwardedExchange:
-        """Send a whole request, and wait for its answer to begin. `release` must follow. Raises OSError."""
+        """Send a request for the path `target`, and wait for the answer to begin. Call `release`. Raises OSError."""
         headers = [*headers, *self._secret_headers, (b"content-length", b"%d" % sum(map(len, body)))]
         if all(name != b"host" for name, _ in headers):
             headers.append(self._host_header)
@@ -87,7 +87,7 @@ class ReplicaLink:
             self._idle_exchanges.pop().close()
 
     def close(self) -> None:
-        """Keep no connection from now on. Requests that are under way go on."""
+        """Keep no connection from now on. Requests that are under way continue."""
         self._is_closed = True
         self.close_idle()
 

@@ -1,7 +1,6 @@
 """Sends a request to one replica after another, until a replica answers it or continues its stream.
 
-Each *attempt* queues a *ticket* with the router's scheduler, and waits for a replica with a free *slot* for the
-request.
+Each *attempt* queues a *ticket* with the router's scheduler, and waits for a replica with a free request *slot*.
 A stream that has lost its replica *moves*: its request is sent again with its *journal*, which says what the client has
 already got. The `guard` stops a request that keeps crashing replicas.
 """
@@ -39,7 +38,7 @@ class OutgoingRequest:
     headers: Headers
     body: bytes | memoryview
     ticket: RoutingTicket
-    """The pattern for the ticket of each attempt."""
+    """The template from which the ticket of each attempt is copied."""
     journal: StreamJournal
     guard: LossGuard
 
@@ -70,7 +69,7 @@ class ReplicaAttempt:
             headers.append((router_protocol.JOURNAL_BYTES_HEADER, b"%d" % len(journal)))
         self.exchange = await link.send(request.method, request.target, headers, [request.body, journal])
         self._link = link
-        # The engine does not wait for a slow client. If it still computes, the replica's reports count its slots.
+        # Free the slots once the replica is ahead of a slow client. If it still computes, its load reports show that.
         self.exchange.on_server_ahead = self.release_slots
         if self.exchange.is_server_ahead:
             self.release_slots()
@@ -90,15 +89,15 @@ class ReplicaAttempt:
 class ReplicaSearch:
     """One search for a replica that takes a request.
 
-    For a stream that moves, `left` is its previous replica, which is avoided. With `may_leave`, the stream is still
-    on that replica, which is then excluded.
+    A stream that moves avoids its `previous_replica` if it can. With `may_leave`, the stream is still running on that
+    replica, which is then excluded altogether.
     """
 
     def __init__(
         self,
         fleet: ReplicaFleet,
         request: OutgoingRequest,
-        left: ReplicaState | None = None,
+        previous_replica: ReplicaState | None = None,
         *,
         may_leave: bool = False,
     ) -> None:
@@ -108,8 +107,8 @@ class ReplicaSearch:
         self._fleet = fleet
         self._timing = fleet.timing
         self._request = request
-        self._is_move = left is not None
-        self._avoided_urls = {left.url} if left else set()
+        self._is_move = previous_replica is not None
+        self._avoided_urls = {previous_replica.url} if previous_replica else set()
         self._excluded_urls = set(self._avoided_urls) if may_leave else set()
         self._loss_reason = LossReason.NO_REPLICA
         self._busy_count = 0
@@ -199,7 +198,7 @@ class ReplicaSearch:
         if isinstance(error, UnreachableError):
             return self._count_busy()
         self.has_lost_replica = True
-        # A moved stream reaches the engine only after its headers. A new request's images or grammar may be deadly.
+        # A moved stream runs only after its headers. A new request can crash a replica earlier, by an image or grammar.
         loss = LossKind.WHILE_WAITING if self._is_move else LossKind.WHILE_RUNNING
         return None if self._request.guard.count(loss, self._request.journal.delta_count) else LossReason.SUSPECTED
 

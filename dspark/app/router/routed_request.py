@@ -1,14 +1,13 @@
 """Carries one request through the router, from the queue to the end of its answer.
 
 A *frame* is a server-sent event. A replica follows each with an *entry* for the router, and these entries are the
-stream's *journal*, from which another replica can continue it. A *slot* is the room for one running request in a
-replica.
+stream's *journal*, from which another replica can continue it.
 
 Invariants:
 
 - The client gets no frame twice, misses none, and sees no entry of the journal.
 - A stream ends with its last frame or with its API's error event.
-- A request that waits for a slot learns within about a second if it is invalid, and a stream then gets its headers.
+- A queued request learns within about a second if it is invalid. If it is a valid stream, it gets its headers then.
 """
 
 import asyncio
@@ -36,7 +35,7 @@ from dspark_spark.requests.errors import ApiError, ErrorBody, unavailable
 
 logger = logging.getLogger(__name__)
 
-_REASON_WORDS = {
+_PHRASE_BY_REASON = {
     LossReason.SUSPECTED: "it may itself be what ends its replicas",
     LossReason.NO_REPLICA: "no other has had room for it",
     LossReason.REFUSED: "all others refuse it",
@@ -99,19 +98,18 @@ class RoutedRequest(Response):
                 async with asyncio.timeout(self._fleet.timing.max_silence_s):
                     await check_attempt.send(replace(self._request, headers=check_headers))
                     body = await check_attempt.exchange.read()
-                headers = {
-                    name.decode(): value.decode("latin-1") for name, value in check_attempt.exchange.headers.items()
-                }
+                exchange = check_attempt.exchange
+                headers = {name.decode(): value.decode("latin-1") for name, value in exchange.headers.items()}
                 # The Responses API reports too long a prompt in a stream, which arrives whole.
-                if 400 <= check_attempt.exchange.status < 500 or check_attempt.exchange.is_stream:
-                    return Response(body, check_attempt.exchange.status, headers)
+                if 400 <= exchange.status < 500 or exchange.is_stream:
+                    return Response(body, exchange.status, headers)
         if self._is_stream and search.is_queued:
             headers = {name: value for name, value in headers.items() if name.startswith("x-dspark-")}
             headers |= STREAM_HEADERS | {"content-type": "text/event-stream; charset=utf-8"}
             raw_headers = [(name.lower().encode(), value.encode("latin-1")) for name, value in headers.items()]
             await self._client.send({"type": "http.response.start", "status": 200, "headers": raw_headers})
             await self._client.send_frames(KEEPALIVE_COMMENT)
-        return await asyncio.Future()
+        return await asyncio.Future()  # the caller cancels this once the request has its replica
 
     async def _pass_on(self, attempt: ReplicaAttempt) -> None:
         exchange = attempt.exchange
@@ -148,7 +146,9 @@ class RoutedRequest(Response):
     def _report_loss(self, reason: LossReason) -> None:
         self._fleet.metrics.lost.labels(reason).inc()
         request_id = self._request.request_id
-        logger.warning("request %s ends with an error: its replica is lost, and %s", request_id, _REASON_WORDS[reason])
+        logger.warning(
+            "request %s ends with an error: its replica is lost, and %s", request_id, _PHRASE_BY_REASON[reason]
+        )
 
 
 async def _read_refusal(exchange: ForwardedExchange) -> ApiError:

@@ -1,8 +1,8 @@
 """The router's HTTP applications: the endpoint for clients, and the port for metrics.
 
 The endpoint checks API keys, hosts and request limits as a single server does. It forwards everything but /metrics to a
-replica. A request that runs the model first waits for *slots*, the room for running requests in a replica. Its *ticket*
-tells the scheduler what it needs, and its *journal* lets another replica continue its stream.
+replica. A request that runs the model first waits for a replica with free request *slots*. Its *ticket* is its entry
+in the scheduler's queue, and its *journal* lets another replica continue its stream.
 """
 
 import asyncio
@@ -46,7 +46,7 @@ def build_app(fleet: ReplicaFleet, settings: EndpointSettings) -> ASGIApp:
     routes = [
         *(Route(path, router.generate, methods=["POST"]) for path in _SCHEDULED_PATHS),
         Route("/metrics", router.render_metrics),
-        # A replica would not know the URL that the client has used.
+        # The router refuses Ollama's routes itself, since the error names the URL that the client has used.
         Route(OLLAMA_PREFIX + "{path:path}", answer_missing_route, methods=_METHODS),
         Route("/{path:path}", router.forward, methods=_METHODS),
     ]
@@ -83,12 +83,12 @@ class _RouterRoutes:
         """Forward a request that needs slots."""
         body, fields = await read_json(request, self._max_body_bytes, MediaHandling.KEPT)
         ticket = read_ticket(request.headers, fields, len(body))
-        headers = [header for header in _forwarded_headers(request) if header[0] != b"content-encoding"]
+        headers = [(name, value) for name, value in _forwarded_headers(request) if name != b"content-encoding"]
         return self._route(request, headers, body, ticket, is_stream=fields.get("stream") is True)
 
     async def forward(self, request: Request) -> Response:
         """Forward a request of any other route, which the router need not know."""
-        # Only a POST counts against the limits on requests, which bound the memory of small bodies.
+        # Read only the body of a POST. Other methods bypass the request limits, so their bodies could fill the memory.
         is_post = request.method == "POST"
         body = await read_body(request, self._max_body_bytes * MediaHandling.KEPT.value) if is_post else b""
         return self._route(request, _forwarded_headers(request), body, RoutingTicket(), is_stream=False)
@@ -99,16 +99,15 @@ class _RouterRoutes:
         requested_backend_id = request.query_params.get("replica")
         if requested_backend_id is not None:
             links = {requested_backend_id: links[requested_backend_id]} if requested_backend_id in links else {}
-        headers = [header for header in _forwarded_headers(request) if not header[0].startswith(b"accept")]
+        headers = [(name, value) for name, value in _forwarded_headers(request) if not name.startswith(b"accept")]
         fetches = [link.fetch(b"/metrics", headers, SCRAPE_TIMEOUT_S) for link in links.values()]
         answers = zip(links, await asyncio.gather(*fetches, return_exceptions=True), strict=True)
         metrics_by_backend = {
             backend_id: answer[1] for backend_id, answer in answers if isinstance(answer, tuple) and answer[0] == 200
         }
         if requested_backend_id is None:
-            text = await asyncio.to_thread(
-                merged_metrics.render, self._fleet.metrics.collect(), "replica", metrics_by_backend
-            )
+            router_metrics = self._fleet.metrics.collect()
+            text = await asyncio.to_thread(merged_metrics.render, router_metrics, "replica", metrics_by_backend)
         elif (text := metrics_by_backend.get(requested_backend_id, b"")) == b"":
             raise ApiError(404, "replica: give the number of a ready replica, from 0", code="unknown_replica")
         return Response(text, headers={"content-type": CONTENT_TYPE})

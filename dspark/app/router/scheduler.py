@@ -6,8 +6,8 @@ A *slot* is the room for one running request in a replica. A *moved* stream has 
 - A request takes the replica with the smallest share of its slots in use. A replica with a full KV cache comes last.
 - The engine preempts a request of a lower priority, so that request's slot counts as free.
 - A conversation's later turn takes its *home*, the replica that has its prefix. If only another replica has room, the
-  turn waits as long as its prompt would take to compute. Nobody knows when a slot will be free, and by this rule the
-  turn loses at most twice the time that the better choice would have cost.
+  turn waits for its home as long as a new prefill would take. It then loses at most twice the time of the better
+  choice, although nobody knows when a slot will be free.
 """
 
 import bisect
@@ -23,7 +23,7 @@ MAX_WAIT_S = 240.0
 """The wait after which a request enters a replica's own queue. Only a replica can send heartbeat events, and the idle
 timers of some clients, which commonly allow five minutes, ignore the router's comments."""
 SECOND_CHOICE_AFTER_S = 1.0
-"""The wait after which a request takes a replica that has failed it, or a replica that only others have filled."""
+"""The wait after which a request accepts a replica that has failed it, or that is full with other routers' requests."""
 MAX_HOME_WAIT_S = 30.0
 MAX_CONVERSATIONS = 200_000
 """The number of conversations whose home is remembered."""
@@ -46,12 +46,12 @@ class LoadReport:
 
 @dataclass(eq=False, slots=True)
 class RoutingTicket:
-    """One request's claim on a replica."""
+    """A request's entry in the scheduler: what it needs, and once it is placed, its `replica`."""
 
     slots: int = 0
     """The slots that it takes. A request that generates nothing takes none, and never waits for one."""
     priority: int = 0
-    """Its priority. A smaller number is served first."""
+    """A smaller number is served first."""
     conversation: int | None = None
     """A hash that all turns of its conversation share."""
     is_later_turn: bool = False
@@ -91,7 +91,7 @@ class ReplicaState:
     foreign_slots: int = 0
     """The slots that direct clients and other routers use."""
     peak_slots: deque[int] = field(default_factory=lambda: deque([0], maxlen=2))
-    """The most slots that this router had given out before the latest report, and since."""
+    """The most slots that this router had given out at once: [between the last two reports, since the last]."""
 
     @property
     def is_up(self) -> bool:
@@ -257,7 +257,7 @@ class RouterScheduler:
         home = self.replicas.get(self.homes.get(ticket.conversation, ""))
         if home is None or home.report is None or home not in candidates or home.url in ticket.avoided_urls:
             return None
-        # Many requests at once with one opening are no conversation, but a popular few-shot prompt.
+        # Many requests at once with the same first message are no conversation, but a popular few-shot prompt.
         can_pile_up = home.report.slots is None or ticket.conversation in self._open_conversations
         mean_requests = sum(replica.open_requests for replica in candidates) / len(candidates)
         is_overloaded = home.open_requests >= _OVERLOAD_FACTOR * mean_requests + _OVERLOAD_MARGIN_REQUESTS

@@ -7,7 +7,7 @@ request. `dspark_spark.requests.router_protocol` defines the entries.
 Invariants:
 
 - The journal describes exactly the frames that `take` has returned.
-- All streams together hold no more than their `JournalBudget`. A stream that does not fit goes on, but cannot move.
+- All streams together hold no more than their `JournalBudget`. A stream that does not fit continues, but cannot move.
 """
 
 import re
@@ -31,8 +31,6 @@ class JournalBudget:
 
 
 class StreamJournal:
-    """The journal of one stream."""
-
     def __init__(self, budget: JournalBudget) -> None:
         self.lines = bytearray()
         """The kept entries, one on each line."""
@@ -59,6 +57,7 @@ class StreamJournal:
         if not line_end:
             self._partial_line += data
             return b""
+        # The split alternates between the text before an entry, which is its frame, and that entry.
         *frames_and_entries, unfinished_frame = _ENTRY_PATTERN.split(bytes(self._partial_line) + data[:line_end])
         self._partial_line[:] = data[line_end:]
         if frames_and_entries and self._partial_frame:

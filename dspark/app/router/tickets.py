@@ -20,13 +20,14 @@ from dspark_spark.http.generation import CHOICES_AT_ONCE
 SESSION_HEADER = "x-session-id"
 _BYTES_PER_TOKEN = 4
 _MAX_OPENING_ITEMS = 16
-"""The messages that are read, and the content parts of each."""
+"""Only this many messages of a request are read, and this many content parts of each."""
 
 
 def read_ticket(headers: Headers, fields: Mapping[str, object], body_bytes: int) -> RoutingTicket:
     """Return the ticket of a request that needs slots, whose JSON has these `fields`."""
     if session := headers.get(SESSION_HEADER):
-        opening_texts, is_later_turn = [session], True
+        opening_texts = [session]
+        is_later_turn = True
     else:
         opening_texts, is_later_turn = _read_opening(fields.get("messages") or fields.get("input"))
     api_keys = [headers.get("authorization", ""), headers.get("x-api-key", "")]
@@ -60,14 +61,16 @@ def _read_opening(messages: object) -> tuple[list[str], bool]:
         return [messages], False
     texts: list[str] = []
     for message in _list_objects(messages):
-        role_or_type = message.get("role") or message.get("type")  # that API's reasoning and calls have no role
+        role_or_type = message.get("role") or message.get("type")  # Responses API items may have no role
         if role_or_type == "user":
             texts += _read_texts(message.get("content"))
-        elif isinstance(role_or_type, str) and (
-            role_or_type in ("assistant", "reasoning") or role_or_type.endswith("_call")
-        ):
+        elif role_or_type in ("assistant", "reasoning") or _is_tool_call(role_or_type):
             return texts, True
     return texts, False
+
+
+def _is_tool_call(item_type: object) -> bool:
+    return isinstance(item_type, str) and item_type.endswith("_call")
 
 
 def _read_texts(content: object) -> list[str]:

@@ -1,4 +1,7 @@
-"""Finds out why Kubernetes refuses to create a workload's pods. No pod exists then that could say so."""
+"""Finds out from events why Kubernetes refuses to create a workload's pods, since no pod exists that could say so.
+
+A *workload* is an object that owns pods: a StatefulSet, a LeaderWorkerSet or a Deployment.
+"""
 
 import re
 from collections.abc import Iterable
@@ -12,17 +15,17 @@ FAILED_CREATE = "FailedCreate"
 
 
 def find_refusals(kubectl: Kubectl, running: Iterable[Workload], pods: list[Object]) -> list[str]:
-    """Return a line for each workload that lacks a pod which its controller reports it cannot create."""
+    """Return a message for each workload whose controller reports that it cannot create a missing pod."""
     events: list[Object] | None = None
     refusals = []
     for workload in running:
         if workload.kind == "Deployment":  # it repeats the events of its ReplicaSets in a condition
             conditions = workload.body.get("status", {}).get("conditions", ())
             reports = [condition for condition in conditions if condition.get("reason") == FAILED_CREATE]
-        elif workload.lacks_pods(pods):  # events outlast their cause by an hour
+        elif workload.lacks_pods(pods):  # events are kept for an hour, so they count only while a pod is missing
             if events is None:
                 events = _fetch_events(kubectl)
-            reports = [event for event in events if _concerns(event, workload)]
+            reports = [event for event in events if _is_about(event, workload)]
         else:
             continue
         if reports:
@@ -39,20 +42,20 @@ def _fetch_events(kubectl: Kubectl) -> list[Object]:
         if "cannot list resource" not in str(error):
             raise
         return []
-    return sorted(events.values(), key=_time_of)
+    return sorted(events.values(), key=_read_timestamp)
 
 
-def _concerns(event: Object, workload: Workload) -> bool:
+def _is_about(event: Object, workload: Workload) -> bool:
     metadata = workload.body["metadata"]
     subject = event["involvedObject"]
     if subject.get("uid") == metadata["uid"]:
         return True
     if workload.kind != "LeaderWorkerSet" or subject.get("kind") != "StatefulSet":
         return False
-    # Its pods come from a StatefulSet for the leaders, and a StatefulSet per replica for the other ranks.
+    # A LeaderWorkerSet's pods come from a StatefulSet for the leaders, and one per replica for the other ranks.
     has_its_name = re.fullmatch(re.escape(metadata["name"]) + r"(-\d+)?", subject["name"]) is not None
-    return has_its_name and _time_of(event) >= metadata["creationTimestamp"]
+    return has_its_name and _read_timestamp(event) >= metadata["creationTimestamp"]
 
 
-def _time_of(event: Object) -> str:
+def _read_timestamp(event: Object) -> str:
     return str(event.get("lastTimestamp") or event["metadata"]["creationTimestamp"])

@@ -19,7 +19,7 @@ class Kubectl:
 
     @classmethod
     def for_settings(cls, settings: KubernetesSettings) -> Kubectl:
-        # Pinned, so that a later `stop` cannot hit the cluster that the user has switched to meanwhile.
+        # Record the context now, so that a later `stop` cannot affect a context that the user has switched to since.
         context = settings.context or tools.run("kubectl", "config", "current-context").strip()
         return cls(["kubectl", "--context", context, "--namespace", settings.namespace])
 
@@ -32,18 +32,18 @@ class Kubectl:
         """The namespace and the context, as messages name them."""
         return f"the namespace {self.option('--namespace')} of {self.option('--context')}"
 
-    def run(self, *words: str, stdin: str = "") -> str:
+    def run(self, *arguments: str, stdin: str = "") -> str:
         """Run kubectl with these arguments, and return its output."""
-        return tools.run(*self.words, *words, f"--request-timeout={REQUEST_TIMEOUT_S}s", stdin=stdin)
+        return tools.run(*self.words, *arguments, f"--request-timeout={REQUEST_TIMEOUT_S}s", stdin=stdin)
 
-    def stream(self, *words: str) -> None:
+    def stream(self, *arguments: str) -> None:
         """Run a command that may take long, with its output on the terminal."""
-        tools.run(*self.words, *words, show=True)
+        tools.run(*self.words, *arguments, show=True)
 
     def is_allowed(self, verbs: Collection[str], group: str, resource: str) -> bool:
         """Return whether the user has all these permissions.
 
-        `kubectl auth can-i` would give a refusal and a failure the same exit code.
+        It does not use `kubectl auth can-i`, which has the same exit code for a refusal and for a failure.
         """
         attributes = {"namespace": self.option("--namespace"), "group": group, "resource": resource}
         review = {"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview"}
@@ -61,14 +61,14 @@ class Kubectl:
             output = output[end:]
         return created
 
-    def get(self, *words: str) -> dict[str, Object]:
+    def get(self, *arguments: str) -> dict[str, Object]:
         """Return the requested objects that exist, by name."""
-        return _by_name(self.run("get", *words, "--ignore-not-found", "--output=json"))
+        return _parse_objects_by_name(self.run("get", *arguments, "--ignore-not-found", "--output=json"))
 
     def apply(self, manifests: Collection[Object], *options: str) -> dict[str, Object]:
         """Apply manifests, and return the resulting objects by name."""
         text = "\n".join(map(json.dumps, manifests))
-        return _by_name(self.run("apply", "--filename=-", "--output=json", *options, stdin=text))
+        return _parse_objects_by_name(self.run("apply", "--filename=-", "--output=json", *options, stdin=text))
 
     def patch(self, name: str, fields: Object, expected: Object) -> None:
         """Replace some fields of an object atomically, or fail if the fields in `expected` have other values.
@@ -85,7 +85,7 @@ def selector(cluster_name: str) -> str:
     return f"--selector={MANAGED_BY}=dspark,{INSTANCE}={cluster_name}"
 
 
-def _by_name(output: str) -> dict[str, Object]:
+def _parse_objects_by_name(output: str) -> dict[str, Object]:
     if not output.strip():
         return {}
     parsed = json.loads(output)

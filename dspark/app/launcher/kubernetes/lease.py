@@ -1,7 +1,7 @@
 """Locks a cluster with a Kubernetes Lease, so that two commands never change it at once, wherever they run.
 
-The holder renews the Lease every few seconds. Another command watches it: a renewal shows that the holder is alive.
-A whole duration without renewal shows that it has died. No two clocks are compared, so they need not agree.
+The holder renews the Lease every few seconds. A second command watches the Lease: a renewal shows that the holder is
+alive, and `DURATION_S` without one that it has died. No two clocks are compared, so they need not agree.
 
 A command that has lost its Lease changes nothing more.
 """
@@ -21,9 +21,9 @@ from dspark.app.launcher.kubernetes.manifests import INSTANCE, MANAGED_BY, Objec
 from dspark.errors import UserError
 
 DURATION_S = 30
-RENEWAL_S = 5.0
-WATCH_S = 1.0
-VERBS = ("get", "create", "patch", "delete")
+RENEWAL_INTERVAL_S = 5.0
+WATCH_INTERVAL_S = 1.0
+REQUIRED_VERBS = ("get", "create", "patch", "delete")
 _HOLDER_POINTER = "/spec/holderIdentity"
 
 
@@ -43,8 +43,8 @@ class ClusterLease:
     @contextmanager
     def held(self) -> Iterator[None]:
         """Hold the Lease during the block. Raises UserError if another command has it."""
-        if not self._kubectl.is_allowed(VERBS, "coordination.k8s.io", "leases"):
-            remedy = f"ask for the verbs {', '.join(VERBS)} on leases.coordination.k8s.io"
+        if not self._kubectl.is_allowed(REQUIRED_VERBS, "coordination.k8s.io", "leases"):
+            remedy = f"ask for the verbs {', '.join(REQUIRED_VERBS)} on leases.coordination.k8s.io"
             print(f"you may not use Leases, so others could change the cluster at the same time: {remedy}", flush=True)
             yield
             return
@@ -76,7 +76,7 @@ class ClusterLease:
             raise UserError(f"{problem}: see `dspark status`") from None
 
     def _keep_renewing(self, released: threading.Event) -> None:
-        while not released.wait(RENEWAL_S):
+        while not released.wait(RENEWAL_INTERVAL_S):
             with suppress(UserError):  # the next change of an object confirms the Lease itself, and reports this
                 self.confirm()
 
@@ -118,7 +118,7 @@ class ClusterLease:
                 raise self._in_use_error(current_lease)
             if monotonic() > expires_at_s:
                 break
-            sleep(WATCH_S)
+            sleep(WATCH_INTERVAL_S)
         return current_lease
 
     def _in_use_error(self, lease: Object) -> UserError:

@@ -1,4 +1,7 @@
-"""Reads from a cluster file only where its cluster runs, so that `status` and `stop` also work while it is invalid."""
+"""Reads only the name, Kubernetes context and namespace from a cluster file.
+
+So `dspark status` and `dspark stop` work even while the rest of the file is invalid.
+"""
 
 import os
 from dataclasses import dataclass
@@ -12,7 +15,7 @@ from dspark.app.options import config_file
 from dspark.errors import UserError
 
 MAX_FILE_BYTES = 1 << 20
-"""The largest file that is parsed. `dspark stop` also takes the path of a model."""
+"""Larger files are not parsed, because the argument of `dspark stop` may also be the path of a model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,5 +48,5 @@ def read(file: Path) -> ClusterLocation | None:
 
 
 def has_name(file: Path) -> bool:
-    """Return whether a file names its cluster. A pipe cannot be read a second time, and so is trusted."""
+    """Return whether a cluster file has a `name`. A pipe cannot be read again, so it is assumed to have one."""
     return not file.is_file() or cluster_file.read_name(file) is not None

@@ -3,8 +3,8 @@
 A *group* is a service of model servers (verifiers), and a *pool* is a service of draft workers. Each, like the router,
 is a `ServiceSpec`. A *role* is one process of a replica.
 
-A deleted pod of vLLM first waits until it gets no new requests, as a verifier's pod does. It then finishes its requests
-within `stop_s`, through `--shutdown-timeout`. It instead keeps running for all of `stop_s` if it is not its replica's
+A deleted pod of a group first waits until it gets no new requests, and then finishes its requests within `stop_s`.
+vLLM does that through `--shutdown-timeout`. A vLLM pod instead waits for all of `stop_s` if it is not its replica's
 first pod, if its image has a vLLM before 0.18, or if the group's `args` give that option.
 """
 
@@ -21,8 +21,8 @@ import yaml
 
 from dspark.app.launcher import alignment, consistency, generated_keys
 from dspark.app.launcher.cluster import (
-    FOLLOWED_FILES,
     KEY_FILES,
+    REREAD_KEY_FILES,
     ROUTER,
     SPARK,
     VLLM,
@@ -54,11 +54,12 @@ MANAGED_BY = "app.kubernetes.io/managed-by"
 POD_INDEX = "apps.kubernetes.io/pod-index"
 WORKER_INDEX = "leaderworkerset.sigs.k8s.io/worker-index"
 GROUP_INDEX = "leaderworkerset.sigs.k8s.io/group-index"
-SECRET = "/run/dspark/secret"
-GENERATED_SECRET = "/run/dspark/generated"
-KEYS = "/run/dspark/keys"
-WORKERS = "/run/dspark/workers"
-MODELS = "/models"
+# Mount points in a pod.
+SECRET_FOLDER = "/run/dspark/secret"
+GENERATED_SECRET_FOLDER = "/run/dspark/generated"
+KEYS_FOLDER = "/run/dspark/keys"
+WORKERS_FOLDER = "/run/dspark/workers"
+MODELS_FOLDER = "/models"
 ROUTER_FOLDER = "/run/dspark/router"
 ROUTER_REQUESTS = {"cpu": "100m", "memory": "384Mi"}
 """The router's default requests. A pod without requests is among the first that a node under pressure evicts."""
@@ -72,29 +73,26 @@ DNS_DELAY_S = 35
 In a rollout, this also lets the router find the previous replica's new pod before the next replica closes its port.
 """
 ROLLING_UPDATE = {"type": "RollingUpdate", "rollingUpdate": {"partition": 0}}
-LONGEST_NAME = 52
-"""The maximum length of a StatefulSet's name.
-
-Its pods get a label of the name and a hash, which must fit into 63 characters.
-"""
-GROUP = 1000
+MAX_NAME_LENGTH = 52
+"""The limit for a StatefulSet's name. Its pods get a label of the name and a hash, of at most 63 characters."""
+VOLUME_GROUP_ID = 1000
 """The group id that owns the models' volume. Any number would do, since every container of a pod gets it."""
 _GENERATED_NAMES = (generated_keys.LINK_SECRET, generated_keys.API_KEY, generated_keys.ROUTER_SECRET)
 _REFERENCE_DOLLAR = "\0"
-"""A placeholder for the `$` of dspark's variable references until `_escaped` has run. No argument can contain it."""
-_SITE = HostSite(f"{_REFERENCE_DOLLAR}(POD_IP)", WORKERS, directory=MODELS)
+"""Stands for `$` in the `$(VARIABLE)` references that Kubernetes is to expand. `_escaped` escapes all other `$`."""
+_POD_SITE = HostSite(f"{_REFERENCE_DOLLAR}(POD_IP)", WORKERS_FOLDER, directory=MODELS_FOLDER)
 _ANSWERS_FOLDER_SCRIPT = '[ "$DSPARK_REPLICA" = 0 ] || set -- "$@" --answers-folder "$0-$DSPARK_REPLICA"; exec "$@"'
 """A script that runs its arguments, and appends the replica's number to the folder in $0 unless that number is 0."""
 
 
 def in_pods(cluster: ClusterSpec) -> ClusterSpec:
-    """Return the cluster with a role per pod.
+    """Return the cluster with its ranks grouped into pods, each of which runs one role.
 
     The ranks of a host share a pod. In separate pods they would see neither each other's GPU nor the same /dev/shm, and
     might not even be on the same node. The pods of a service are identical, so all hold the same number of ranks.
     """
     services = {
-        name: replace(service, ranks_per_process=math.gcd(*_runs(service)))
+        name: replace(service, ranks_per_process=math.gcd(*_count_consecutive_ranks(service)))
         for name, service in cluster.services.items()
     }
     return replace(cluster, services=services)
@@ -115,7 +113,7 @@ def advice(cluster: ClusterSpec) -> list[str]:
     ]
 
 
-def _runs(service: ServiceSpec) -> list[int]:
+def _count_consecutive_ranks(service: ServiceSpec) -> list[int]:
     """Return the length of each run of consecutive ranks on the same host."""
     return [len(list(run)) for ranks in service.placements for _, run in groupby(ranks)]
 
@@ -207,8 +205,8 @@ class _ObjectBuilder:
         `paths` are results of `_path_in_secret`.
         """
         secrets = {
-            SECRET: ("secret", self._settings.secret or self._cluster.name),
-            GENERATED_SECRET: ("generated", generated_secret_name(self._cluster)),
+            SECRET_FOLDER: ("secret", self._settings.secret or self._cluster.name),
+            GENERATED_SECRET_FOLDER: ("generated", generated_secret_name(self._cluster)),
         }
         mounts = []
         for folder, (volume_name, secret_name) in secrets.items():
@@ -283,7 +281,7 @@ class _RouterObjectBuilder(_ObjectBuilder):
             "env": self._router_variables(),
             "ports": [{"name": port_names[key], "containerPort": port} for key, port in self._ports.items()],
             "volumeMounts": [{"name": "router", "mountPath": ROUTER_FOLDER}],
-            "securityContext": _restrictions(),
+            "securityContext": _container_security_context(),
             "terminationMessagePolicy": "FallbackToLogsOnError",
             "lifecycle": {"preStop": {"exec": {"command": ["sleep", str(ENDPOINT_DELAY_S)]}}},
             # The router passes /health on to a replica, so a new router takes over only once it has found a backend.
@@ -306,7 +304,7 @@ class _RoleObjectBuilder(_ObjectBuilder):
         self._keys = {flag: _path_in_secret(path) for flag, path in paths.items()}
         """The path of each key file in its mounted Secret."""
         mounted_options = {
-            flag: (path if flag in FOLLOWED_FILES else f"{KEYS}/{posixpath.basename(path)}",)
+            flag: (path if flag in REREAD_KEY_FILES else f"{KEYS_FOLDER}/{posixpath.basename(path)}",)
             for flag, path in self._keys.items()
         }
         self._service = replace(service, options={**service.options, **mounted_options})
@@ -314,7 +312,7 @@ class _RoleObjectBuilder(_ObjectBuilder):
         self._pods_per_replica = len(self._first_replica.roles)
         self._is_routed = cluster.router is not None and service.name in cluster.router.routes_to
         self._has_stateful_set_per_replica = self._pods_per_replica > 1 and self._settings.kind == "StatefulSet"
-        if len(f"{self._name}-{len(service.placements)}") > LONGEST_NAME or not self._name[0].isalpha():
+        if len(f"{self._name}-{len(service.placements)}") > MAX_NAME_LENGTH or not self._name[0].isalpha():
             raise UserError(f"name: Kubernetes cannot use {self._name}: begin with a letter, and keep it short")
 
     def objects(self) -> list[Object]:
@@ -344,7 +342,8 @@ class _RoleObjectBuilder(_ObjectBuilder):
         workers = self._cluster.workers_of(self._service)
         configured_drafters = self._cluster.expected_drafters(self._service)[:1]
         lines = [
-            _RoleObjectBuilder(self._cluster, worker.service).line(worker, configured_drafters) for worker in workers
+            _RoleObjectBuilder(self._cluster, worker.service).workers_file_line(worker, configured_drafters)
+            for worker in workers
         ]
         return [
             self._object("v1", "ConfigMap", self._name, data={"workers": "".join(lines)}),
@@ -357,13 +356,13 @@ class _RoleObjectBuilder(_ObjectBuilder):
         url = f"http://{self._name}-ready.{self._settings.namespace}:{self._ports['port']}"
         return control.as_dspark_url(url) if self._service.kind == SPARK else url
 
-    def line(self, worker: ReplicaSpec, configured: list[str | None]) -> str:
+    def workers_file_line(self, worker: ReplicaSpec, configured: list[str | None]) -> str:
         """Return a worker's line in a group's workers file. `configured` has the drafter that the group starts with."""
         pod = f"{self._name}-{worker.index}"
         if self._has_stateful_set_per_replica:
             pod += "-0"
         address = f"{self._service.transport}://{pod}.{self._name}:{self._ports['port']}"
-        return worker_line(address, self._service, _SITE, configured)
+        return worker_line(address, self._service, _POD_SITE, configured)
 
     def _stateful_set(self, name: str, pod_count: int, replica: ReplicaSpec) -> Object:
         labels = self._labels | {"app.kubernetes.io/name": name}
@@ -409,7 +408,7 @@ class _RoleObjectBuilder(_ObjectBuilder):
         if self._keys:
             # A mounted Secret is readable by root or by a group, and dspark wants keys that only their owner can read.
             paths = sorted(set(self._keys.values()))
-            mounts = [*self._mount_keys(spec, paths), {"name": "keys", "mountPath": KEYS}]
+            mounts = [*self._mount_keys(spec, paths), {"name": "keys", "mountPath": KEYS_FOLDER}]
             spec["initContainers"] = [self._key_copier(paths, overrides) | {"volumeMounts": mounts}]
         if security_context := self._security_context(overrides.get("securityContext") or {}):
             spec["securityContext"] = security_context
@@ -418,7 +417,7 @@ class _RoleObjectBuilder(_ObjectBuilder):
 
     def _key_copier(self, paths: list[str], overrides: Mapping[str, Any]) -> Object:
         """Return the init container that copies the keys. A namespace's policies and quotas apply to it too."""
-        copy_command = ["install", "-m", "600", *paths, KEYS]
+        copy_command = ["install", "-m", "600", *paths, KEYS_FOLDER]
         return {
             "name": "keys",
             # The role's image gives the role's user, who alone may read the copies.
@@ -426,7 +425,7 @@ class _RoleObjectBuilder(_ObjectBuilder):
             "command": list(map(_escaped, copy_command)),
             # It ends before the role starts, so the pod needs no more for it.
             "resources": _standard_resources(overrides),
-            "securityContext": _restrictions(),
+            "securityContext": _container_security_context(),
             "terminationMessagePolicy": "FallbackToLogsOnError",
         }
 
@@ -448,7 +447,7 @@ class _RoleObjectBuilder(_ObjectBuilder):
         """Return what dspark adds to the pod's securityContext. `file_context` is the cluster file's."""
         added_fields: Object = {}
         if self._settings.models_claim:  # a new volume is root's, and hides the image's directory
-            added_fields |= {"fsGroup": GROUP, "fsGroupChangePolicy": "OnRootMismatch"}
+            added_fields |= {"fsGroup": VOLUME_GROUP_ID, "fsGroupChangePolicy": "OnRootMismatch"}
         if self._settings.rdma and not ("runAsUser" in file_context or file_context.get("runAsNonRoot")):
             added_fields["runAsUser"] = 0  # any other user loses IPC_LOCK at exec; root keeps no other capability
         return added_fields
@@ -456,11 +455,14 @@ class _RoleObjectBuilder(_ObjectBuilder):
     def _volumes(self) -> dict[str, Object]:
         volumes = {"/dev/shm": {"name": "shm", "emptyDir": {"medium": "Memory"}}}
         if self._service.kind != WORKER:
-            volumes[WORKERS] = {"name": "workers", "configMap": {"name": self._name}}
+            volumes[WORKERS_FOLDER] = {"name": "workers", "configMap": {"name": self._name}}
         if self._keys:
-            volumes[KEYS] = {"name": "keys", "emptyDir": {"medium": "Memory"}}
+            volumes[KEYS_FOLDER] = {"name": "keys", "emptyDir": {"medium": "Memory"}}
         if self._settings.models_claim:
-            volumes[MODELS] = {"name": "models", "persistentVolumeClaim": {"claimName": self._settings.models_claim}}
+            volumes[MODELS_FOLDER] = {
+                "name": "models",
+                "persistentVolumeClaim": {"claimName": self._settings.models_claim},
+            }
         return volumes
 
     def _advise(self) -> ReplicaKvAdvice:
@@ -479,25 +481,25 @@ class _RoleObjectBuilder(_ObjectBuilder):
     def _container(self, replica: ReplicaSpec, master: str) -> Object:
         service = self._service
         settings = self._settings
-        wildcard_address, wildcard_host = ("::", "[::]") if self._is_ipv6 else ("0.0.0.0",) * 2
+        wildcard_address = "::" if self._is_ipv6 else "0.0.0.0"
+        wildcard_host = "[::]" if self._is_ipv6 else "0.0.0.0"
         flag_overrides = {
             "--node-rank": f"{_REFERENCE_DOLLAR}(DSPARK_RANK)",
             "--master-addr": master,
             "--host": wildcard_address,
             "--http-host": wildcard_address,
             "--listen": f"{service.transport}://{wildcard_host}:{self._ports['port']}",
-            "--workers-file": f"{WORKERS}/workers",
+            "--workers-file": f"{WORKERS_FOLDER}/workers",
         }
-        layout = ClusterLayout(self._cluster, dict.fromkeys(replica.ranks, _SITE), {replica.name: self._ports})
+        layout = ClusterLayout(self._cluster, dict.fromkeys(replica.ranks, _POD_SITE), {replica.name: self._ports})
         command = layout.command(replica, 0, flag_overrides)
         words = ["python3", *command.words[1:]]
         in_leader_worker_set = self._pods_per_replica > 1 and not self._has_stateful_set_per_replica
         rank_label = WORKER_INDEX if in_leader_worker_set else POD_INDEX
         pod_field_paths = {"POD_IP": "status.podIP", "DSPARK_RANK": f"metadata.labels['{rank_label}']"}
         if service.option("--answers-folder") and not self._has_stateful_set_per_replica:
-            pod_field_paths["DSPARK_REPLICA"] = (
-                f"metadata.labels['{GROUP_INDEX if in_leader_worker_set else POD_INDEX}']"
-            )
+            replica_label = GROUP_INDEX if in_leader_worker_set else POD_INDEX
+            pod_field_paths["DSPARK_REPLICA"] = f"metadata.labels['{replica_label}']"
             words = _with_answers_folder_per_replica(words, replica)
         variables = self._advise().as_variables() | comparison_variables(self._cluster, service) | command.env
         if service.kind == VLLM:
@@ -515,11 +517,11 @@ class _RoleObjectBuilder(_ObjectBuilder):
             "name": "dspark",
             "image": settings.image,
             "command": list(map(_escaped, words)),
-            "workingDir": MODELS,
+            "workingDir": MODELS_FOLDER,
             "env": [*env, *({"name": name, "value": _escaped(value)} for name, value in variables.items())],
             "ports": [{"name": port_names[key], "containerPort": port} for key, port in self._ports.items()],
             "resources": {"limits": limits | ({settings.rdma: 1} if settings.rdma else {})},
-            "securityContext": _restrictions(locks_memory=bool(settings.rdma)),
+            "securityContext": _container_security_context(locks_memory=bool(settings.rdma)),
             "terminationMessagePolicy": "FallbackToLogsOnError",
         }
 
@@ -542,7 +544,9 @@ class _RoleObjectBuilder(_ObjectBuilder):
 
 def _path_in_secret(path: str) -> str:
     """Return where a pod has a key file that the cluster file names."""
-    return f"{GENERATED_SECRET if generated_keys.is_generated(path) else SECRET}/{posixpath.basename(path)}"
+    return (
+        f"{GENERATED_SECRET_FOLDER if generated_keys.is_generated(path) else SECRET_FOLDER}/{posixpath.basename(path)}"
+    )
 
 
 def _secret_volume(volume_name: str, secret_name: str, file_names: list[str]) -> Object:
@@ -578,8 +582,7 @@ def _standard_resources(overrides: Mapping[str, Any]) -> Object:
     }
 
 
-def _restrictions(locks_memory: bool = False) -> Object:
-    """Return a container's securityContext."""
+def _container_security_context(locks_memory: bool = False) -> Object:
     capabilities = {"drop": ["ALL"]} | ({"add": ["IPC_LOCK"]} if locks_memory else {})
     return {"allowPrivilegeEscalation": False, "capabilities": capabilities}
 
@@ -591,9 +594,8 @@ def _probe_timing(within_s: int) -> Object:
 def _override(pod_spec: Object, overrides: Mapping[str, Any]) -> None:
     """Merge the `pod` key of the cluster file into a pod and its container."""
     for key, value in overrides.items():
-        destination = (
-            pod_spec["containers"][0] if key in ("image", "resources", "volumeMounts", "envFrom") else pod_spec
-        )
+        is_container_field = key in ("image", "resources", "volumeMounts", "envFrom")
+        destination = pod_spec["containers"][0] if is_container_field else pod_spec
         destination[key] = _merged(destination.get(key), value)
 
 

@@ -1,7 +1,7 @@
 """Finds the objects of a cluster in Kubernetes, and changes no others.
 
 A *cluster* is the deployment that one dspark cluster file describes, and a *group* is a service of model servers in it.
-The objects themselves say what belongs to a cluster, through the labels and names that every release has given them.
+Ownership is read from the objects' labels and names, which are the same in all releases of dspark.
 """
 
 import re
@@ -21,12 +21,12 @@ _ESSENTIAL_KINDS = ("StatefulSet", "Service", "ConfigMap")
 """An account that may not list these kinds cannot tell whether a cluster runs. The other kinds are optional."""
 _NAME_SUFFIXES = {"StatefulSet": r"(-\d+)?", "Service": "(-api|-ready)?"}
 """What may follow CLUSTER-GROUP in an object's name. The router's objects are all named CLUSTER-router."""
-OBJECTS_NOTE = "dspark/objects"
-FILE_NOTE = "dspark/file"
+OBJECTS_ANNOTATION = "dspark/objects"
+FILE_ANNOTATION = "dspark/file"
 """Annotations of a cluster's Services: the names of all its objects, and the path of the file that was applied last."""
 DELETION_MARGIN_S = 120
 """How much longer than its pods' grace period the deletion of an object may take."""
-_UNLISTABLE = re.compile(r'(?:have a resource type|cannot list resource) "(\w+)"')
+_UNLISTABLE_KIND_ERROR = re.compile(r'(?:have a resource type|cannot list resource) "(\w+)"')
 
 
 def is_owned(existing: Object, cluster_name: str) -> bool:
@@ -55,10 +55,10 @@ def foreign_error(name: str, cluster_name: str) -> UserError:
     return UserError(f"{name} exists, and dspark has not made it for {cluster_name}: {remedy}")
 
 
-def read_note(live: Mapping[str, Object], key: str) -> str | None:
-    """Return the annotation `key`, OBJECTS_NOTE or FILE_NOTE. A cluster from an earlier release has neither."""
-    notes = (existing["metadata"].get("annotations", {}).get(key) for existing in live.values())
-    return next(filter(None, notes), None)
+def read_annotation(live: Mapping[str, Object], key: str) -> str | None:
+    """Return the annotation `key` from any `live` object. A cluster from an earlier release has none."""
+    values = (existing["metadata"].get("annotations", {}).get(key) for existing in live.values())
+    return next(filter(None, values), None)
 
 
 class ClusterObjects:
@@ -88,7 +88,9 @@ class ClusterObjects:
                 return self._owned_among(self.kubectl.get(",".join(kind_by_plural), selector(self.cluster_name)))
             except UserError as error:
                 unlistable_kinds = {
-                    kind_by_plural[plural] for plural in _UNLISTABLE.findall(str(error)) if plural in kind_by_plural
+                    kind_by_plural[plural]
+                    for plural in _UNLISTABLE_KIND_ERROR.findall(str(error))
+                    if plural in kind_by_plural
                 }
                 if not unlistable_kinds or unlistable_kinds.intersection(_ESSENTIAL_KINDS):
                     raise
@@ -137,12 +139,12 @@ class ClusterObjects:
         self._confirm_lock()
         self.kubectl.patch(name, fields, expected={"/metadata/uid": self.fetch(name)["metadata"]["uid"]})
 
-    def write_notes(self, names: Collection[str], file: str) -> None:
-        """Note which objects the cluster should have, so that any operator's `status` can report a missing object."""
+    def write_annotations(self, names: Collection[str], file: str) -> None:
+        """Record which objects the cluster should have, so that any operator's `status` can report a missing object."""
         self._confirm_lock()
         if services := self._fetch_owned([name for name in names if name.startswith("Service/")]):
-            notes = [f"{OBJECTS_NOTE}={' '.join(names)}", f"{FILE_NOTE}={file}"]
-            self.kubectl.run("annotate", "--overwrite", *services, *notes)
+            annotations = [f"{OBJECTS_ANNOTATION}={' '.join(names)}", f"{FILE_ANNOTATION}={file}"]
+            self.kubectl.run("annotate", "--overwrite", *services, *annotations)
 
     def delete(self, names: Collection[str]) -> None:
         """Delete the named objects that belong to the cluster, and wait until their pods have drained."""
@@ -162,7 +164,7 @@ class ClusterObjects:
             raise UserError(f"the deletion has not finished within {timeout_s} s: {remedy}") from None
 
     def delete_pods(self, pods: Collection[Object]) -> None:
-        """Let pods drain, without waiting for them."""
+        """Delete pods gracefully, without waiting for them."""
         self._confirm_lock()
         self.kubectl.run("delete", "--ignore-not-found", "--wait=false", *map(name_of, pods))
 

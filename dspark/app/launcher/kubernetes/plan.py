@@ -3,7 +3,7 @@
 The comparison uses a server-side dry run. So defaults do not count as differences, while edits by hand do.
 
 A *group* is a service of model servers (verifiers), and a *pool* is a service of draft workers. A *workload* is an
-object that owns pods. Its *stamp* is the timestamp in its pod template, whose change replaces them. A replica's *offer*
+object that owns pods. Changing its *stamp*, a timestamp in its pod template, replaces those pods. A replica's *offer*
 is its model names, target and API keys.
 """
 
@@ -82,15 +82,15 @@ def make(objects: ClusterObjects, cluster: ClusterSpec, live: dict[str, Object])
     """
     kubectl = objects.kubectl
     wanted_manifests = _wanted_manifests(kubectl, cluster)
-    namesakes = _fetch_namesakes(kubectl, cluster, wanted_manifests)
-    live = live | {name: existing for name, existing in namesakes.items() if is_owned(existing, cluster.name)}
-    _refuse_conflicts(cluster, namesakes, live)
+    existing_by_name = _fetch_objects_with_same_names(kubectl, cluster, wanted_manifests)
+    live = live | {name: existing for name, existing in existing_by_name.items() if is_owned(existing, cluster.name)}
+    _refuse_conflicts(cluster, existing_by_name, live)
     # Skip objects that are deleted with their LeaderWorkerSet. A dry run would reject their replacements as updates.
-    _check(
-        kubectl,
-        cluster,
-        {name: manifest for name, manifest in wanted_manifests.items() if name in live or name not in namesakes},
-    )
+    manifests_to_check = {
+        name: manifest for name, manifest in wanted_manifests.items() if name in live or name not in existing_by_name
+    }
+    _check_with_api_server(kubectl, cluster, manifests_to_check)
+    # Keep each live workload's stamp and autoscaled replica count, so that neither counts as a difference.
     autoscaled_names = _find_autoscaled(kubectl) if live else set()
     for live_workload in workloads.among(live[name] for name in wanted_manifests if name in live):
         workload = Workload(wanted_manifests[live_workload.name]).with_stamp(live_workload.stamp)
@@ -102,9 +102,8 @@ def make(objects: ClusterObjects, cluster: ClusterSpec, live: dict[str, Object])
     removed_names = [
         name for name, existing in live.items() if name not in wanted_manifests and existing["kind"] != "Secret"
     ]
-    plan = RolloutPlan(
-        list(wanted_manifests.values()), removed_names, list(dict.fromkeys(_obstacles(wanted_manifests, live)))
-    )
+    obstacles = list(dict.fromkeys(_find_obstacles(wanted_manifests, live)))
+    plan = RolloutPlan(list(wanted_manifests.values()), removed_names, obstacles)
     if not live or plan.obstacles:
         return plan
 
@@ -112,7 +111,7 @@ def make(objects: ClusterObjects, cluster: ClusterSpec, live: dict[str, Object])
     dry_run_results = kubectl.apply(plan.manifests, "--dry-run=server")
     pods = objects.pods()
     steps = [
-        _step(manifest, live.get(name), dry_run_results[name], pods, name in autoscaled_names)
+        _plan_object_change(manifest, live.get(name), dry_run_results[name], pods, name in autoscaled_names)
         for name, manifest in wanted_manifests.items()
     ]
     for service in cluster.services:
@@ -173,7 +172,9 @@ def _covers(budget: Object, workload: Workload) -> bool:
     return bool(selector.get("matchLabels", {}).items() <= workload.leader_template["metadata"]["labels"].items())
 
 
-def _fetch_namesakes(kubectl: Kubectl, cluster: ClusterSpec, wanted_manifests: dict[str, Object]) -> dict[str, Object]:
+def _fetch_objects_with_same_names(
+    kubectl: Kubectl, cluster: ClusterSpec, wanted_manifests: dict[str, Object]
+) -> dict[str, Object]:
     """Return the existing objects that applying `wanted_manifests` would change, whoever has made them."""
     names = list(wanted_manifests)
     for workload in workloads.among(wanted_manifests.values()):
@@ -190,18 +191,18 @@ def _fetch_namesakes(kubectl: Kubectl, cluster: ClusterSpec, wanted_manifests: d
         raise UserError(f"{cluster.file}: this Kubernetes cluster does not know LeaderWorkerSet: {remedy}") from None
 
 
-def _refuse_conflicts(cluster: ClusterSpec, namesakes: dict[str, Object], live: dict[str, Object]) -> None:
+def _refuse_conflicts(cluster: ClusterSpec, existing_by_name: dict[str, Object], live: dict[str, Object]) -> None:
     """Refuse to take over somebody else's object, or to update an object that is being deleted."""
-    for name in sorted(namesakes.keys() - live.keys()):
-        owner_name = namesakes[name]["metadata"].get("labels", {}).get(_LEADER_WORKER_SET_NAME)
+    for name in sorted(existing_by_name.keys() - live.keys()):
+        owner_name = existing_by_name[name]["metadata"].get("labels", {}).get(_LEADER_WORKER_SET_NAME)
         if f"LeaderWorkerSet/{owner_name}" not in live:
             raise foreign_error(name, cluster.name)
-    for name in sorted(namesakes.keys() & live.keys()):
+    for name in sorted(existing_by_name.keys() & live.keys()):
         if workloads.is_terminating(live[name]):
             raise UserError(f"{name} is being deleted: try again when its pods have drained")
 
 
-def _check(kubectl: Kubectl, cluster: ClusterSpec, wanted_manifests: dict[str, Object]) -> None:
+def _check_with_api_server(kubectl: Kubectl, cluster: ClusterSpec, wanted_manifests: dict[str, Object]) -> None:
     """Print any warnings. Raise UserError if the API server refuses a manifest, or a mounted object is missing."""
     settings = cluster.kubernetes
     for line in manifests.advice(cluster):
@@ -244,7 +245,7 @@ def _find_autoscaled(kubectl: Kubectl) -> set[str]:
     return {f"{target['kind']}/{target['name']}" for target in targets}
 
 
-def _obstacles(wanted_manifests: dict[str, Object], live: dict[str, Object]) -> Iterator[str]:
+def _find_obstacles(wanted_manifests: dict[str, Object], live: dict[str, Object]) -> Iterator[str]:
     """Yield a phrase for each change that cannot be made replica by replica."""
     layouts = {
         service_of(workload.body): (workload.kind, workload.is_one_replica)
@@ -266,7 +267,7 @@ def _obstacles(wanted_manifests: dict[str, Object], live: dict[str, Object]) -> 
                 yield f"{service_of(wanted_manifests[name])} changes its `port` behind the router"
 
 
-def _step(
+def _plan_object_change(
     manifest: Object, before: Object | None, after: Object, pods: list[Object], is_autoscaled: bool
 ) -> ObjectChange:
     """Return an object's change, given its dry run `after`. It has no descriptions if nothing changes."""
@@ -286,7 +287,7 @@ def _step(
         descriptions.append(f"scale {name} from {old.replica_count} to {new.replica_count}")
     replaces_pods = old.spec[old.template_key] != new.spec[new.template_key]
     if replaces_pods:
-        descriptions.append(f"replace the pods of {name} ({_differences(old, new)})")
+        descriptions.append(f"replace the pods of {name} ({_describe_pod_differences(old, new)})")
     elif any(replica.outdated_pods for replica in old.replicas(pods)):
         descriptions.append(f"finish the rollout of {name}")
     adds_replicas = new.replica_count > old.replica_count
@@ -305,12 +306,11 @@ def _order_steps(steps: list[ObjectChange], pods: list[Object]) -> list[ObjectCh
     return [*supporting_steps, *added, *unready, *(step for step in changed if step not in unready)]
 
 
-def _differences(old: Workload, new: Workload) -> str:
+def _describe_pod_differences(old: Workload, new: Workload) -> str:
     old_settings = _settings(old)
     new_settings = _settings(new)
-    return (
-        ", ".join(key for key in old_settings | new_settings if old_settings.get(key) != new_settings.get(key)) or "pod"
-    )
+    changed_keys = [key for key in old_settings | new_settings if old_settings.get(key) != new_settings.get(key)]
+    return ", ".join(changed_keys) or "pod"
 
 
 def _settings(workload: Workload) -> Object:

@@ -1,7 +1,7 @@
 """Remembers a cluster's Kubernetes context and namespace on this machine, so that commands need no cluster file.
 
-The *record* is a JSON file in the user's state folder. Other operators may change the cluster too, so the *notes*,
-which are annotations of its live objects, take precedence. A *namesake* is a cluster of the same name elsewhere.
+The *record* is a JSON file in the user's state folder. Other operators may change the cluster too, so the annotations
+of its live objects take precedence. A *namesake* is a cluster of the same name in another context or backend.
 """
 
 from collections.abc import Iterator
@@ -16,7 +16,7 @@ from dspark.app.launcher.kubernetes import location as kubernetes_location
 from dspark.app.launcher.kubernetes import manifests
 from dspark.app.launcher.kubernetes.kubectl import Kubectl
 from dspark.app.launcher.kubernetes.manifests import Object
-from dspark.app.launcher.kubernetes.objects import FILE_NOTE, OBJECTS_NOTE, read_note
+from dspark.app.launcher.kubernetes.objects import FILE_ANNOTATION, OBJECTS_ANNOTATION, read_annotation
 from dspark.app.launcher.kubernetes.plan import RolloutPlan
 from dspark.errors import UserError
 
@@ -34,7 +34,7 @@ class LocalRecord:
 
     @contextmanager
     def claimed(self) -> Iterator[None]:
-        """Hold the folder's lock, which also keeps out accounts that may not use Leases."""
+        """Hold the folder's lock during the block. It also excludes local commands that may not use Leases."""
         if self.has_namesake():
             yield
             return
@@ -58,9 +58,9 @@ class LocalRecord:
         return ClusterControl(self._folder).is_alive()
 
     def expected_names(self, live: dict[str, Object]) -> list[str]:
-        """Return the names of the objects that were last applied. Earlier releases noted them only in the record."""
-        note = read_note(live, OBJECTS_NOTE)
-        return note.split() if note else list(self.read().get("objects", ()))
+        """Return the names of the objects that were last applied. Older releases kept them only in the record."""
+        annotation = read_annotation(live, OBJECTS_ANNOTATION)
+        return annotation.split() if annotation else list(self.read().get("objects", ()))
 
     def write(self, cluster: ClusterSpec, plan: RolloutPlan) -> None:
         """Record the cluster and the objects of `plan`, if this command holds the folder's lock."""
@@ -78,10 +78,12 @@ class LocalRecord:
             raise UserError(f"another command is changing {self._folder.name}: wait for it, or end it with Ctrl-C")
 
     def refuse_other_file(self, file: Path, live: dict[str, Object]) -> None:
-        """Refuse a file without a `name` that the cluster did not come from. Many files are called cluster.yaml."""
+        """Refuse a file that has no `name`, unless the cluster was launched from it. Many are called cluster.yaml."""
         record = self.read()
-        # The note comes first, since the record may be of an earlier cluster that another operator has stopped.
-        origin = read_note(live, FILE_NOTE) or (record.get("file") if record.get("state") != "stopped" else None)
+        # Prefer the annotation, as the record may be of an earlier cluster that another operator has stopped.
+        origin = read_annotation(live, FILE_ANNOTATION) or (
+            record.get("file") if record.get("state") != "stopped" else None
+        )
         if kubernetes_location.has_name(file) or (origin and is_same_file(file, origin)):
             return
         name = self._folder.name

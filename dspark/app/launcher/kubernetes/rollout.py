@@ -29,7 +29,7 @@ from dspark.errors import UserError
 
 POLL_S = 2.0
 MAX_RESTARTS = 3
-"""A new pod has failed when it has restarted this often. Ranks may need a second attempt to meet."""
+"""A new pod has failed when it has restarted this often. Ranks may need a second attempt to connect."""
 REFUSAL_S = 30
 """How long Kubernetes may refuse to create a pod before a command gives up. A webhook may be restarting."""
 _FAILED_STATES = ("ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull", "CreateContainerConfigError")
@@ -47,7 +47,7 @@ class KubernetesRollout:
         self._objects = objects
 
     def apply(self, plan: RolloutPlan) -> None:
-        """Carry out the steps of a plan, which leaves only its removals. Raises UserError."""
+        """Carry out the steps of a plan. The caller deletes its `removed` objects afterwards. Raises UserError."""
         for steps in plan.steps_by_service:
             self._apply_service(steps)
 
@@ -75,7 +75,7 @@ class KubernetesRollout:
                 for earlier_step in revocable_steps:
                     self._undo(earlier_step)
                 if step.before:
-                    raise self._roll_back(Workload(step.before), error, not step.is_autoscaled) from None
+                    raise self._roll_back(Workload(step.before), error, restores_count=not step.is_autoscaled) from None
                 self._undo(step)
                 raise UserError(f"{step.name} was removed again, because {error}") from None
             revocable_steps.clear()
@@ -93,6 +93,7 @@ class KubernetesRollout:
             and not step.is_autoscaled
             and wanted_workload.kind != "Deployment"
         )
+        # While pods are replaced, the workload keeps its surplus replicas, and a StatefulSet has the OnDelete strategy.
         interim_workload = wanted_workload.with_stamp(_new_stamp()) if step.replaces_pods else wanted_workload
         if shrinks or (step.is_autoscaled and not wanted_workload.is_one_replica):
             interim_workload = interim_workload.with_spec(replicas=current_count)
@@ -194,9 +195,9 @@ class RolloutProgress:
 
     def __init__(self) -> None:
         self._ready_replica_names: set[str] = set()
-        self._advanced_at_s = monotonic()
+        self._last_progress_at_s = monotonic()
         self._grace_s = 0
-        self._excused_restarts: dict[str, int] = {}
+        self._initial_restarts: dict[str, int] = {}
         self._uids_by_pod_name: defaultdict[str, set[str]] = defaultdict(set)
         self._failures: dict[str, str] = {}  # by replica, because the output vanishes with the pod
         self._refused_since_s: float | None = None
@@ -220,11 +221,11 @@ class RolloutProgress:
                 self._check_recreations(replica)
             elif replica.name not in self._ready_replica_names:
                 self._ready_replica_names.add(replica.name)
-                self._advanced_at_s = monotonic()
+                self._last_progress_at_s = monotonic()
         pods = [pod for replica in replicas for pod in replica.pods]
         self._grace_s = max([self._grace_s, *(pod["spec"]["terminationGracePeriodSeconds"] for pod in pods)])
         timeout_s = self._grace_s + workload.load_s
-        if monotonic() - self._advanced_at_s > timeout_s:
+        if monotonic() - self._last_progress_at_s > timeout_s:
             unready = (_describe(pod) for pod in pods if not workloads.is_ready(pod))
             reason = next(unready, f"see `kubectl describe {workload.name}`")
             failures = [
@@ -236,9 +237,9 @@ class RolloutProgress:
     def _check_new_pods(self, replica: PodReplica) -> None:
         for pod in replica.pods:
             restarts = workloads.restart_count(pod)
-            excused_restarts = self._excused_restarts.setdefault(pod["metadata"]["uid"], restarts)
+            initial_restarts = self._initial_restarts.setdefault(pod["metadata"]["uid"], restarts)
             pod_state, _ = workloads.pod_state(pod)
-            if pod_state in _FAILED_STATES or restarts - excused_restarts >= MAX_RESTARTS:
+            if pod_state in _FAILED_STATES or restarts - initial_restarts >= MAX_RESTARTS:
                 raise NotReadyError(f"a pod does not start: {_describe(pod)}")
 
     def _check_recreations(self, replica: PodReplica) -> None:

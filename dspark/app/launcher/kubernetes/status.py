@@ -12,22 +12,25 @@ from dspark.app.launcher.kubernetes.objects import ClusterObjects
 def describe(
     objects: ClusterObjects, live: dict[str, Object], pods: list[Object], expected: list[str]
 ) -> dict[str, Any]:
-    """Return the status fields on a cluster's health. `expected` names the objects that it should have."""
-    running = workloads.among(live.values())
+    """Return the status fields on a cluster's health.
+
+    `live` has its existing objects by name, and `expected` names the objects that it should have.
+    """
+    live_workloads = workloads.among(live.values())
     # The counts come from Kubernetes and not from the file, because an autoscaler may have changed them.
-    wanted_pods = sum(workload.replica_count * workload.pods_per_replica for workload in running)
+    wanted_pods = sum(workload.replica_count * workload.pods_per_replica for workload in live_workloads)
     missing = [name for name in expected if name not in live and objects.can_find(name)]
-    is_ready = bool(running) and not missing and all(workload.is_ready(pods) for workload in running)
-    refusals = find_refusals(objects.kubectl, running, pods)
-    reasons = [f"{sum(map(workloads.is_ready, pods))} of {wanted_pods} pods ready", *refusals]
+    is_ready = bool(live_workloads) and not missing and all(workload.is_ready(pods) for workload in live_workloads)
+    creation_errors = find_refusals(objects.kubectl, live_workloads, pods)
+    reasons = [f"{sum(map(workloads.is_ready, pods))} of {wanted_pods} pods ready", *creation_errors]
     if missing:
         reasons.append(f"`dspark apply` restores the missing {', '.join(missing)}")
     return {
         "state": "running" if is_ready else "not ready",
         "why": "; ".join(reasons),
-        "endpoint": _endpoint(objects.cluster_name, live),
+        "endpoint": _find_endpoint_url(objects.cluster_name, live),
         "objects": list(dict.fromkeys([*expected, *live])),
-        "refusals": refusals,
+        "refusals": creation_errors,
     }
 
 
@@ -43,8 +46,8 @@ def describe_pod(pod: Object) -> dict[str, Any]:
     }
 
 
-def _endpoint(cluster_name: str, live: dict[str, Object]) -> str:
-    """Return the URL of the router, or else of the only group. Several groups without a router have none."""
+def _find_endpoint_url(cluster_name: str, live: dict[str, Object]) -> str:
+    """Return the URL of the router, or else of the only group of model servers, or "" if there are several."""
     services = [
         existing
         for existing in live.values()

@@ -1,7 +1,7 @@
 """Implements `dspark launch`, `apply`, `status`, `logs`, `stop` and `restart` for Kubernetes, through kubectl.
 
-Kubernetes supervises the pods, so nothing of the launcher keeps running. Labels and annotations (*notes*) say what a
-cluster consists of, so any operator can run these commands. The local *record* only saves naming the cluster file.
+Kubernetes supervises the pods, so nothing of the launcher keeps running. Labels and annotations say what a cluster
+consists of, so any operator can run these commands. With the local *record*, they need no cluster file as an argument.
 A *namesake* is a running cluster of the same name in another place, and a *workload* is an object that owns pods.
 """
 
@@ -21,7 +21,7 @@ from dspark.app.launcher.kubernetes import plan as kubernetes_plan
 from dspark.app.launcher.kubernetes import status as kubernetes_status
 from dspark.app.launcher.kubernetes.kubectl import Kubectl, selector
 from dspark.app.launcher.kubernetes.manifests import name_of, service_of
-from dspark.app.launcher.kubernetes.objects import FILE_NOTE, ClusterObjects, read_note
+from dspark.app.launcher.kubernetes.objects import FILE_ANNOTATION, ClusterObjects, read_annotation
 from dspark.app.launcher.kubernetes.plan import RolloutPlan
 from dspark.app.launcher.kubernetes.record import LocalRecord, is_same_file
 from dspark.app.launcher.kubernetes.rollout import POLL_S, KubernetesRollout, NotReadyError, RolloutProgress
@@ -52,16 +52,16 @@ def launch(cluster: ClusterSpec, detach: bool) -> int:
     print(f"waiting for the pods; Ctrl-C ends only the wait, `dspark stop {cluster.name}` removes them", flush=True)
     status = _await_ready(cluster_control, cluster.deadlines.load_s)
     addresses = [status["endpoint"]] if cluster.router else []
-    routed = cluster.router.routes_to if cluster.router else ()
-    unrouted = [name_of(manifest) for manifest in plan.manifests if service_of(manifest) not in routed]
-    print("ready:", *addresses, *(name for name in unrouted if name.endswith("-api")))
+    routed_groups = cluster.router.routes_to if cluster.router else ()
+    unrouted_names = [name_of(manifest) for manifest in plan.manifests if service_of(manifest) not in routed_groups]
+    print("ready:", *addresses, *(name for name in unrouted_names if name.endswith("-api")))
     return 0
 
 
 def control_for_file(file: Path) -> KubernetesControl | None:
-    """Return the control of the cluster that a file places in Kubernetes, wherever it was launched from.
+    """Return a `KubernetesControl` for the cluster that `file` describes, whichever machine has launched it.
 
-    Return None for any other file, or if the file's running cluster has another name or backend than it now gives.
+    Return None if the file is not for Kubernetes, or if its cluster still runs under an earlier name or backend.
     """
     location = kubernetes_location.read(file)
     if location is None:
@@ -99,7 +99,7 @@ class KubernetesControl(ClusterControl):
         """Create or change the objects, and return the plan. Raises UserError."""
         with self._claim("launch", "`dspark apply` finishes the change"):
             live = self._objects.find()
-            if read_note(live, FILE_NOTE):
+            if read_annotation(live, FILE_ANNOTATION):
                 self.record.refuse_other_file(cluster.file, live)
             plan = kubernetes_plan.make(self._objects, cluster, live)
             if workloads.among(live.values()) and not plan.obstacles:
@@ -111,7 +111,7 @@ class KubernetesControl(ClusterControl):
             self.record.write(cluster, plan)
             self._objects.delete(plan.removed)
             self._objects.apply(plan.manifests)
-            self._objects.write_notes(plan.names, str(cluster.file))
+            self._objects.write_annotations(plan.names, str(cluster.file))
             print("\n".join(f"applied {name}" for name in plan.names), flush=True)
         return plan
 
@@ -225,7 +225,7 @@ def _roll_out(objects: ClusterObjects, record: LocalRecord, cluster: ClusterSpec
     _print_plan(plan)
     _provide_generated_keys(objects, cluster)
     KubernetesRollout(objects).apply(plan)
-    objects.write_notes(plan.names, str(cluster.file))
+    objects.write_annotations(plan.names, str(cluster.file))
     objects.delete(plan.removed)
     record.write(cluster, plan)
 

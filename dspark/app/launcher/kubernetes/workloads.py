@@ -69,7 +69,7 @@ class Workload:
 
     @property
     def is_one_replica(self) -> bool:
-        """Whether it is a StatefulSet that holds the ranks of a single replica."""
+        """Whether it is a StatefulSet whose pods are the ranks of one replica, instead of a pod per replica."""
         return self.kind == "StatefulSet" and self.spec["serviceName"] != self.body["metadata"]["name"]
 
     @property
@@ -105,7 +105,7 @@ class Workload:
         """Return its replicas that have any pod, ordered by their index."""
         pods_by_replica = defaultdict(list)
         for pod in filter(self._owns, cluster_pods):
-            pods_by_replica[self._locate(pod)].append(pod)
+            pods_by_replica[self._find_replica_index_and_name(pod)].append(pod)
         replicas = []
         for (index, name), pods in sorted(pods_by_replica.items()):
             outdated_pods = [pod for pod in pods if has_stamp(pod) and _stamp_of(pod) != self.stamp]
@@ -129,8 +129,7 @@ class Workload:
             return False
         return bool(self.spec["selector"]["matchLabels"].items() <= labels.items())
 
-    def _locate(self, pod: Object) -> tuple[int, str]:
-        """Return the index and the name of a pod's replica."""
+    def _find_replica_index_and_name(self, pod: Object) -> tuple[int, str]:
         name = self.body["metadata"]["name"]
         pod_name = pod["metadata"]["name"]
         if self.kind == "Deployment":
@@ -186,9 +185,8 @@ def last_failure(pods: Iterable[Object]) -> str:
     # Prefer a container that has restarted, because a container that has only ended may have been deleted.
     for key in ("lastState", "state"):
         terminations = [container.get(key, {}).get("terminated") for container in containers]
-        if failures := [
-            termination for termination in terminations if termination and termination.get("exitCode") != 0
-        ]:
+        failures = [termination for termination in terminations if termination and termination.get("exitCode") != 0]
+        if failures:
             first_failure = min(failures, key=lambda termination: termination.get("finishedAt") or "")
             summary = f"{first_failure.get('reason', 'Error')}, exit code {first_failure.get('exitCode')}"
             return str(first_failure.get("message") or summary).strip()

@@ -32,7 +32,7 @@ def test_only_the_larger_replica_starts_again_and_other_weights_get_no_requests(
         await first.stop()
         await first.start(ReplicaKvAdvice())
         first.engine["weights_digest"] = "other weights"
-        server._follow_replicas()
+        server._update_routing()
         assert (first.is_routed, second.is_routed) == (False, True)
         raise EOFError
 

@@ -263,7 +263,9 @@ def test_the_examples_keys_for_a_requantised_copy_of_v41(tmp_path):
     assert speculative(made["main.rank0"])["speculator_options"]["target"] == official
     assert official in made["pool-0"].words
     # Else preflight would find two targets, and a drafter that it cannot read.
-    asked = [Preflight(found, {})._questions(service, service.placements[0][0]) for service in found.services.values()]
+    asked = [
+        Preflight(found, {})._build_questions(service, service.placements[0][0]) for service in found.services.values()
+    ]
     assert [one["target"] for one in asked] == [official] * 2
 
 

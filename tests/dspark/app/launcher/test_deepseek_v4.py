@@ -61,7 +61,7 @@ def test_preflight_passes_and_downloads_no_target_for_the_worker(example, tmp_pa
     cluster = read(tmp_path / example)
 
     def inspect(service, host):
-        questions = Preflight(cluster, {})._questions(cluster.services[service], host) | {"keys": {}}
+        questions = Preflight(cluster, {})._build_questions(cluster.services[service], host) | {"keys": {}}
         facts = inspection.inspect({service: questions}, "salt", gpus=False)["services"][service]
         assert "error" not in json.dumps(facts)
         assert facts["options"] == {}

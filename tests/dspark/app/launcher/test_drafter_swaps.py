@@ -215,5 +215,5 @@ async def test_a_worker_that_refuses_a_group_may_have_newer_files_than_it(state,
     replica = SimpleNamespace(service=SimpleNamespace(name="main"))
     group = SimpleNamespace(name="main-0", replica=replica, engine=engine)
     with pytest.raises(UserError, match="main-0 does not take pool-0") as caught:
-        await membership._wait_until_taken(None, group, worker, deadline=-math.inf)
+        await membership._wait_until_worker_is_used(None, group, worker, deadline=-math.inf)
     assert ("run `dspark restart main` first" in str(caught.value)) == advises_restart

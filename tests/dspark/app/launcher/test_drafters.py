@@ -17,7 +17,7 @@ pytestmark = pytest.mark.system
 def found(user, service, **fields):
     """What preflight learns of a service's drafters."""
     cluster = read(user.write(**fields))
-    return inspection._drafters(Preflight(cluster, {})._questions(cluster.services[service], "local"))
+    return inspection._drafters(Preflight(cluster, {})._build_questions(cluster.services[service], "local"))
 
 
 @pytest.mark.parametrize("service", ["main", "pool"])

@@ -157,7 +157,7 @@ def test_each_image_downloads_to_a_folder_of_its_own_on_the_claim():
     files = (EXAMPLES.parent / "containers").glob("Containerfile*")
     homes = {re.search(r"HF_HOME=(\S+)", file.read_text())[1] for file in files}
     assert len(homes) == 2
-    assert all(home.startswith(manifests.MODELS + "/") for home in homes)
+    assert all(home.startswith(manifests.MODELS_FOLDER + "/") for home in homes)
 
 
 @pytest.mark.parametrize(("hosts", "count", "gpus"), [("aa", 1, 2), ("aabb", 2, 2), ("ab", 2, 1), ("aaab", 4, 1)])

@@ -94,7 +94,7 @@ def test_replicas_of_vllm_begin_at_their_own_gpus(user, cards, started):
 
 
 def facts_of(cluster):
-    questions = {name: Preflight(cluster, {})._questions(one, "local") for name, one in cluster.services.items()}
+    questions = {name: Preflight(cluster, {})._build_questions(one, "local") for name, one in cluster.services.items()}
     return json.loads(json.dumps(inspection.inspect(questions, "salt", gpus=True)))
 
 

@@ -289,7 +289,7 @@ def test_a_lease_keeps_others_out_until_its_holder_dies(operator, monkeypatch):
     operator.groups["main"]["replicas"] = 1
     operator.launch("--detach")
     kubectl = Kubectl(["kubectl", "--context", "admin", "--namespace", "serving"])
-    monkeypatch.setattr(kubernetes_lease, "RENEWAL_S", 1)
+    monkeypatch.setattr(kubernetes_lease, "RENEWAL_INTERVAL_S", 1)
 
     def compete_with_a_live_holder():
         with kubernetes_lease.ClusterLease(kubectl, "chat", "restart").held():
@@ -306,7 +306,7 @@ def test_a_lease_keeps_others_out_until_its_holder_dies(operator, monkeypatch):
 
     operator.host.submit(compete_with_a_live_holder).result()
     assert not operator.get("leases")
-    monkeypatch.setattr(kubernetes_lease, "RENEWAL_S", 3600)
+    monkeypatch.setattr(kubernetes_lease, "RENEWAL_INTERVAL_S", 3600)
     monkeypatch.setattr(kubernetes_lease, "DURATION_S", 2)
     operator.host.submit(outlive_a_suspended_holder).result()
 

@@ -183,10 +183,12 @@ def test_routers_on_kubernetes_have_a_budget_their_tls_files_and_the_keys(user):
     assert "PodDisruptionBudget/test-router" in found
     assert not any(name.startswith("Secret/") for name in found)
     (router,) = deployment["template"]["spec"]["containers"]
-    assert f"--tls-key={manifests.SECRET}/key.pem" in router["command"]
+    assert f"--tls-key={manifests.SECRET_FOLDER}/key.pem" in router["command"]
     assert router["startupProbe"]["httpGet"]["scheme"] == "HTTPS"
-    assert f"--api-key-file={manifests.GENERATED_SECRET}/api-key" in router["command"]
-    assert {manifests.SECRET, manifests.GENERATED_SECRET} < {mount["mountPath"] for mount in router["volumeMounts"]}
+    assert f"--api-key-file={manifests.GENERATED_SECRET_FOLDER}/api-key" in router["command"]
+    assert {manifests.SECRET_FOLDER, manifests.GENERATED_SECRET_FOLDER} < {
+        mount["mountPath"] for mount in router["volumeMounts"]
+    }
     assert {"name": "metrics", "containerPort": 9100} in router["ports"]
     (reference,) = router["env"]
     assert reference["valueFrom"]["secretKeyRef"] == {"name": "test-generated-keys", "key": "router-secret"}
