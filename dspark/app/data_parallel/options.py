@@ -37,8 +37,5 @@ def replica_arguments(
     if answers_folder and replica_index > 0:  # replica 0 keeps the answers that a single server has stored
         overrides["--answers-folder"] = answers_folder / f"replica-{replica_index}"
     options_end = given_arguments.index("--") if "--" in given_arguments else len(given_arguments)
-    return [
-        *given_arguments[:options_end],
-        *(f"{flag}={value}" for flag, value in overrides.items()),
-        *given_arguments[options_end:],
-    ]
+    override_arguments = [f"{flag}={value}" for flag, value in overrides.items()]
+    return [*given_arguments[:options_end], *override_arguments, *given_arguments[options_end:]]

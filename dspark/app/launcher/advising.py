@@ -36,11 +36,9 @@ def advise(
     others = [other for other in runners if other is not runner and other.backend_id is not None]
     if runner.backend_id is None or service.kind != SPARK or not others:
         return ReplicaKvAdvice()
-    peers = [
-        other
-        for other in list_serving(others)
-        if wanted_cluster is None or _has_same_deciding_options(other.replica.service, wanted_cluster)
-    ]
+    peers = list_serving(others)
+    if wanted_cluster is not None:
+        peers = [peer for peer in peers if _has_same_deciding_options(peer.replica.service, wanted_cluster)]
     earlier_profile = runner.admitted_profile
     earlier_facts = earlier_profile.facts if earlier_profile and earlier_profile.options == service.options else {}
     return ReplicaKvAdvice.from_facts([peer.engine for peer in peers], earlier_facts)
@@ -48,11 +46,8 @@ def advise(
 
 def list_serving[AnyRunner: AdvisedRunner](runners: Iterable[AnyRunner]) -> list[AnyRunner]:
     """Return the replicas that get the router's requests, or are about to."""
-    return [
-        runner
-        for runner in runners
-        if runner.backend_id is not None and runner.is_serving and runner.listed and not runner.objection
-    ]
+    behind_router = [runner for runner in runners if runner.backend_id is not None]
+    return [runner for runner in behind_router if runner.is_serving and runner.listed and not runner.objection]
 
 
 def _has_same_deciding_options(service: ServiceSpec, cluster: ClusterSpec) -> bool:

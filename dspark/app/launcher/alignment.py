@@ -57,9 +57,8 @@ def describe_restart(common_settings: KvSettings | None, misaligned: Sequence[Re
 def describe_context_changes(changes: ClusterChanges) -> list[str]:
     """Return a warning if a rollout brings a context length that the running router backends do not have."""
     routed_replicas = changes.cluster.routed_replicas
-    configured_contexts = {
-        replica.service.max_context for replica in changes.starting if replica in routed_replicas
-    } - {0}
+    starting_replicas = [replica for replica in changes.starting if replica in routed_replicas]
+    configured_contexts = {replica.service.max_context for replica in starting_replicas} - {0}
     matches = [match for match in changes.matches if match.replica in routed_replicas and match.runner.is_routed]
     running_contexts = {match.runner: tokens for match in matches if (tokens := match.runner.engine.get("max_context"))}
     # These replicas are not restarted, have chosen their context themselves, and it is shorter than a configured one.

@@ -1,6 +1,6 @@
 """The launch backends that reach a host's agent as a child process or through ssh.
 
-The *agent* is the process that starts and probes the cluster's processes (*roles*) on one host. A backend only has to
+The *agent* is the process that starts and probes the cluster's processes on one host. A backend only has to
 start it, and to connect its stdin and stdout. Each connection also gets a `lifeline`: a helper process that tells the
 agent whether a silent launcher is paused or dead.
 """
@@ -52,7 +52,7 @@ class ProcessChannel:
         """Start the command line `argv` with a lifeline, and return its channel. Raises UserError."""
         pipe = asyncio.subprocess.PIPE
         try:
-            # A new session keeps Ctrl-C from the agents, which the launcher still needs in order to stop the roles.
+            # A new session keeps Ctrl-C from the agents, which the launcher still needs for a clean stop.
             process = await asyncio.create_subprocess_exec(
                 os.path.expanduser(argv[0]),
                 *argv[1:],

@@ -47,11 +47,8 @@ class ClusterChanges:
     @property
     def getting_first_drafter(self) -> list[ReplicaMatch]:
         """The groups that go from the default drafter to a named drafter. They may have to restart for it."""
-        return [
-            match
-            for match in self.matches
-            if not match.differences and _gets_first_drafter(self.cluster, match.replica, match.runner)
-        ]
+        unchanged = [match for match in self.matches if not match.differences]
+        return [match for match in unchanged if _gets_first_drafter(self.cluster, match.replica, match.runner)]
 
     @property
     def starting(self) -> list[ReplicaSpec]:
@@ -63,7 +60,6 @@ class ClusterChanges:
         return [*self.removed, *(match.runner for match in self.matches)]
 
     def describe(self) -> list[str]:
-        """Return a line for each change."""
         lines = [f"add {replica.name} (on {', '.join(replica.ranks)})" for replica in self.added]
         lines += [f"replace {match.runner.name} ({', '.join(match.differences)})" for match in self.replaced]
         lines += [f"drain and remove {runner.name} (on {', '.join(runner.replica.ranks)})" for runner in self.removed]
@@ -119,9 +115,8 @@ class ClusterChanges:
         layout = ClusterLayout(self.cluster)
         for runner in self._runners:
             layout.sites |= {host: runner.layout.sites[host] for host in runner.replica.ranks}
-        layout.ports = {
-            match.replica.name: usable_ports(self.cluster, match.replica, match.runner) for match in self.matches
-        }
+        for match in self.matches:
+            layout.ports[match.replica.name] = usable_ports(self.cluster, match.replica, match.runner)
         # A port on which a running process still listens cannot be reserved again, and need not be.
         held_ports = {port for runner in self._runners for port in _held_ports(self.cluster, runner)}
         for replica in self.cluster.replicas:

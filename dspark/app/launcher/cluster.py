@@ -47,17 +47,14 @@ def is_prompt_lookup(fields: Mapping[str, Any]) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class HostSpec:
-    """A machine of the cluster.
-
-    `ssh` holds the client's options and its destination. `target` is the model's path on this host, if it differs.
-    """
+    """A machine of the cluster."""
 
     name: str
     python: str
     directory: str
-    ssh: tuple[str, ...] = ()
+    ssh: tuple[str, ...] = ()  # the ssh client's options, and then its destination
     address: str | None = None
-    target: str | None = None
+    target: str | None = None  # the model's path on this host, if it differs
     env: Mapping[str, str] = field(default_factory=dict)
 
 
@@ -199,19 +196,14 @@ class ReplicaSpec:
 
 @dataclass(frozen=True, slots=True)
 class Deadlines:
-    """The cluster file's `deadlines`, in seconds.
+    """The cluster file's `deadlines`, in seconds."""
 
-    `join_s` is for a replica's ranks to connect, `load_s` for a role to load its model, and `step_s` for a silent rank to
-    answer. `health_s` is for an unhealthy role to recover, `host_s` for a host that is cut off to come back, and
-    `stop_s` for requests to drain.
-    """
-
-    join_s: int = 120
-    load_s: int = 900
-    step_s: int = 8
-    health_s: int = 8
-    host_s: int = 60
-    stop_s: int = 35
+    join_s: int = 120  # for a replica's ranks to connect
+    load_s: int = 900  # for a role to load its model
+    step_s: int = 8  # for a silent rank to answer
+    health_s: int = 8  # for an unhealthy role to recover
+    host_s: int = 60  # for a host that is cut off to come back
+    stop_s: int = 35  # for requests to drain
 
     @property
     def kill_s(self) -> int:
@@ -256,10 +248,7 @@ class KubernetesSettings:
 
 @dataclass(frozen=True, slots=True)
 class ClusterSpec:
-    """A validated cluster file.
-
-    `slurm` holds long options of sbatch, and `pods` the Kubernetes fields for each service's pods.
-    """
+    """A validated cluster file."""
 
     file: Path
     name: str
@@ -269,10 +258,10 @@ class ClusterSpec:
     network: str | None
     deadlines: Deadlines
     restart: RestartLimit
-    slurm: Mapping[str, str]
+    slurm: Mapping[str, str]  # long options of sbatch
     ray: RaySettings
     kubernetes: KubernetesSettings
-    pods: Mapping[str, Mapping[str, Any]]
+    pods: Mapping[str, Mapping[str, Any]]  # Kubernetes fields for each service's pods
 
     @property
     def replicas(self) -> list[ReplicaSpec]:

@@ -132,9 +132,8 @@ class _ClusterFileReader:
             section = (self._group_sections | self._pool_sections)[service.name]
             text = str(error)
             flag = match[0] if (match := re.match(r"--[a-z-]+", text)) else ""
-            flag_values = [
-                value for name, value in self._option_sources[service.name].items() if flag and name.startswith(flag)
-            ]
+            source_by_flag = self._option_sources[service.name]
+            flag_values = [value for name, value in source_by_flag.items() if flag and name.startswith(flag)]
             problem = text.removeprefix(flag).lstrip("*: ")
             if flag_values:
                 raise flag_values[0].error(problem) from None
@@ -208,9 +207,8 @@ class _ClusterFileReader:
 
     def _read_router(self, section: FileSection, services: dict[str, ServiceSpec]) -> ServiceSpec:
         if ROUTER in services:
-            raise (self._group_sections | self._pool_sections)[ROUTER].value.error(
-                "the router has this name: choose another"
-            )
+            clashing_section = (self._group_sections | self._pool_sections)[ROUTER]
+            raise clashing_section.value.error("the router has this name: choose another")
         self._pods[ROUTER] = json.loads(written(section.section("pod").value))
         groups = [services[name] for name in self._routed_groups]
         listen = checked_listen_host(self._top_section.rest["host"]) if "host" in self._top_section.rest else None
@@ -282,9 +280,8 @@ class _ClusterFileReader:
         group = self._read_service(name, kind, section, placements, ports, args=args, lenders=len(lenders))
         if group.pipeline_stages not in (1, rank_count):
             stages = group.pipeline_stages
-            raise section.error(
-                "ranks", f"each of the {stages} pipeline stages is a rank: give {stages}, or as many hosts"
-            )
+            problem = f"each of the {stages} pipeline stages is a rank: give {stages}, or as many hosts"
+            raise section.error("ranks", problem)
         if lenders:
             self._add_lenders(group, section, lenders)
         if group.uses_prompt_lookup:
@@ -294,7 +291,6 @@ class _ClusterFileReader:
         return replace(group, pools=tuple(dict.fromkeys(self._pool_sections if pools is None else pools)))
 
     def _read_lender_hosts(self, name: str, section: FileSection) -> tuple[str, ...]:
-        """Return the host of each of a group's lenders."""
         lender_entries = section.texts("lenders") or ()
         is_count = len(lender_entries) == 1 and lender_entries[0].isdecimal()
         if (lender_count := int(lender_entries[0]) if is_count else len(lender_entries)) > MAX_LENDERS:
@@ -361,20 +357,17 @@ class _ClusterFileReader:
         pod = section.section("pod").value
         self._pods[name] = json.loads(written(pod))
         section.finish(self._options[kind].by_key, self._options[kind].hint)
-        options, self._option_sources[name] = self._options[kind].read(
-            self._top_section.rest | self._secrets.rest, section.rest
-        )
+        shared_keys = self._top_section.rest | self._secrets.rest
+        options, self._option_sources[name] = self._options[kind].read(shared_keys, section.rest)
         if "--target" not in options:
             raise section.error("target", "name the model, here or at the top of the file")
         return ServiceSpec(name, kind, placements, options, ports, env, **other_fields)
 
     def _check_names_and_ports(self, cluster: ClusterSpec) -> None:
         owners: dict[tuple[str, int], str] = {}
-        sections = (
-            self._group_sections
-            | self._pool_sections
-            | ({ROUTER: self._router_section} if self._router_section else {})
-        )
+        sections = self._group_sections | self._pool_sections
+        if self._router_section:
+            sections[ROUTER] = self._router_section
         for replica in cluster.replicas:
             service = replica.service
             section = sections[service.lends_to or service.name]
@@ -409,9 +402,8 @@ class _ClusterFileReader:
             if service.kind == VLLM and cluster.router and name in cluster.router.routes_to:
                 hosts = {ranks[0] for ranks in (*service.placements, *cluster.router.placements)}
                 if len(hosts) > 1 or cluster.backend == "kubernetes":
-                    raise section.value.error(
-                        f"the router's link to vLLM cannot be encrypted: {_PRIVATE_NETWORK_REMEDY}"
-                    )
+                    problem = f"the router's link to vLLM cannot be encrypted: {_PRIVATE_NETWORK_REMEDY}"
+                    raise section.value.error(problem)
 
     def _check_method(self, cluster: ClusterSpec, group: ServiceSpec, section: FileSection) -> None:
         """Refuse a group whose speculative method lacks its workers or its drafter."""

@@ -28,15 +28,8 @@ from dspark.process.output.streams import escape_line
 
 OptionValues = Mapping[str, tuple[str, ...]]
 
-_FACTS_FOR_MOVING_STREAMS = (
-    WEIGHTS_FACT,
-    "engine",
-    "dtype",
-    "quantization",
-    "kv_cache_dtype",
-    TEMPLATE_FACT,
-    DEFAULTS_FACT,
-)
+_STREAM_FACTS = (WEIGHTS_FACT, "engine", "dtype", "quantization", "kv_cache_dtype", TEMPLATE_FACT, DEFAULTS_FACT)
+"""The fields of /ready that must be equal for a stream to continue on another replica."""
 _CACHE_TYPE_OPTIONS = ("--cache-type-k", "--cache-type-v")
 _SAMPLING_OPTIONS = (
     "--generation-config",
@@ -188,7 +181,7 @@ def can_continue_streams(old: ReplicaProfile, new: ReplicaProfile) -> bool:
     """Return whether `new` can take over all streams of `old`, judging by the facts that both report."""
     if not old.weights_digest or not new.weights_digest:
         return False
-    shared_facts = [name for name in _FACTS_FOR_MOVING_STREAMS if name in old.facts and name in new.facts]
+    shared_facts = [name for name in _STREAM_FACTS if name in old.facts and name in new.facts]
     has_context = new.facts.get("max_context", 0) >= old.facts.get("max_context", 0)
     return has_context and all(old.facts[name] == new.facts[name] for name in shared_facts)
 

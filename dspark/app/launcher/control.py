@@ -156,9 +156,8 @@ class ClusterControl:
         selected_roles = [name for name, aliases in roles.items() if role in (None, name, *aliases)]
         if not selected_roles:
             raise UserError(f"no role is named {role}: use {', '.join(roles)}")
-        files = {
-            self.folder.log(name, previous): f"[{name}] " if len(selected_roles) > 1 else "" for name in selected_roles
-        }
+        has_prefix = len(selected_roles) > 1
+        files = {self.folder.log(name, previous): f"[{name}] " if has_prefix else "" for name in selected_roles}
         if previous and not any(file.exists() for file in files):
             raise UserError("--previous: there was no attempt before this one")
         view = LogView(files, last)

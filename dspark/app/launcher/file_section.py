@@ -61,7 +61,6 @@ def _single_line(value: ConfigValue) -> str:
 
 
 def _find_example_field(section: ConfigValue) -> str:
-    """Return an example of a field in `section`, for error messages."""
     top_key, *inner_keys = section.field.split(".")
     is_nested_deeper = len(inner_keys) > (1 if top_key in ("groups", "workers", "hosts") else 0)
     return "KEY: VALUE" if is_nested_deeper else _EXAMPLES.get(top_key, "KEY: VALUE")

@@ -1,12 +1,11 @@
 """The link secret and the API key that the launcher generates for a cluster file that names none.
 
-The *link secret* protects the connections between model servers, their ranks and draft workers. A *group* is a service
-of model servers, and a *supervisor* is the running `dspark launch`, which has an *agent* process on each host.
+The link secret protects the connections between verifiers, ranks and workers. A *group* is a service of verifiers.
 
 A service that needs a key gets the usual option, with a path in the placeholder folder `GENERATED`. Each launch backend
 maps that folder to a private place, so no secret appears in a command line, a log or a manifest:
 
-- A supervisor keeps the originals in the cluster's folder, and sends copies to the hosts through their agents.
+- A running `dspark launch` keeps the originals in the cluster's folder, and sends copies to the hosts.
 - systemd's units get copies of the same originals as credentials.
 - On Kubernetes they are in a Secret.
 
@@ -93,15 +92,13 @@ def describe_access(cluster: ClusterSpec, key_place: str) -> list[str]:
     router = cluster.router
     has_tls = router is not None and "--tls-certificate" in router.options
     routed_with_tls = router.routes_to if router and has_tls else ()
-    exposed_groups = [
-        service for service in cluster.services.values() if service.is_group and _is_exposed(cluster, service)
-    ]
+    groups = [service for service in cluster.services.values() if service.is_group]
+    exposed_groups = [group for group in groups if _is_exposed(cluster, group)]
     if any(group.name not in routed_with_tls for group in exposed_groups):
         lines.append("the endpoint is plain HTTP, so the network can read requests: give `router` a `tls_certificate`")
     if keyless_groups := [group.name for group in exposed_groups if "--no-api-key" in group.options]:
-        lines.append(
-            f"warning: whoever reaches {', '.join(keyless_groups)} may use it, since the file says `no_api_key`"
-        )
+        names = ", ".join(keyless_groups)
+        lines.append(f"warning: whoever reaches {names} may use it, since the file says `no_api_key`")
     return lines
 
 

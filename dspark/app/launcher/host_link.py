@@ -27,11 +27,7 @@ SILENT_AFTER_S = 10.0
 
 
 class RoleProcess:
-    """A role's process on a host. The future `ended` resolves to a phrase that says how it ended.
-
-    `number` identifies the process to the agent. `code` is its exit code, and `tail` has its last lines of output.
-    `log` is called with the role's name and each line.
-    """
+    """A role's process on a host. `log` is called with the role's name and each line of its output."""
 
     _numbers = itertools.count()
 
@@ -39,11 +35,11 @@ class RoleProcess:
         self.role = role
         self.link = link
         self.log = log
-        self.number = next(self._numbers)
+        self.number = next(self._numbers)  # identifies the process to the agent
         self.pid: int | None = None
-        self.code: int | None = None
-        self.tail: deque[str] = deque(maxlen=15)
-        self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self.code: int | None = None  # the exit code
+        self.tail: deque[str] = deque(maxlen=15)  # the last lines of output
+        self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()  # resolves to how it ended
 
 
 class HostLink:

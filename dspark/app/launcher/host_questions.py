@@ -31,12 +31,8 @@ class HostQuestions:
 
     async def check_ucx(self, host: str) -> list[Finding]:
         """Check UCX separately for each service with a UCX link on this host, since their `env` may differ."""
-        services_with_rank_0 = [
-            service
-            for service in self._cluster.services.values()
-            if any(ranks[0] == host for ranks in service.placements)
-        ]
-        services = [service for service in services_with_rank_0 if self._cluster.uses_ucx(service)]
+        ucx_services = [service for service in self._cluster.services.values() if self._cluster.uses_ucx(service)]
+        services = [service for service in ucx_services if any(ranks[0] == host for ranks in service.placements)]
         answers_by_env: dict[frozenset[tuple[str, str]], Facts] = {}
         findings = []
         for service in services:

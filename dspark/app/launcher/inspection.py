@@ -153,12 +153,7 @@ def _service(questions: Facts, salt: str) -> Facts:
     if questions["kind"] == LENDER:
         return {"drafters": {}, "keys": keys, "options": _facts_or_error(_check_rpc_support)}
     target = _facts_or_error(
-        _target,
-        questions["target"],
-        questions["kind"],
-        questions["ranks"],
-        questions["whole"],
-        questions["demands"],
+        _target, questions["target"], questions["kind"], questions["ranks"], questions["whole"], questions["demands"]
     )
     drafters = _drafters(questions)
     facts = {"target": target, "drafters": drafters, "keys": keys}
@@ -330,9 +325,8 @@ def _drafters(questions: Facts) -> dict[str, Facts]:
         return facts_by_name | {_DEFAULT_DRAFTER_KEY: {"error": str(error)}}
     # The path of a shipped drafter differs from host to host, and so may the target's.
     is_host_specific = name.removeprefix(mtp.PREFIX) == questions["target"] or Path(name) in SHIPPED.values()
-    return facts_by_name | {
-        _DEFAULT_DRAFTER_KEY if is_host_specific else name: _facts_or_error(_inspect_drafter, name, questions)
-    }
+    key = _DEFAULT_DRAFTER_KEY if is_host_specific else name
+    return facts_by_name | {key: _facts_or_error(_inspect_drafter, name, questions)}
 
 
 def _inspect_drafter(name: str, questions: Facts) -> Facts:
@@ -350,9 +344,8 @@ def _inspect_drafter(name: str, questions: Facts) -> Facts:
     if questions["kind"] == WORKER:
         facts |= _weight_bytes(spec.footprint, questions.get("demands"))
     if method in METHODS and drafter_kind.METHOD not in (method, None):
-        facts["error"] = (
-            f"its method is {drafter_kind.METHOD}, and speculative_config says {method}: leave `method` out"
-        )
+        problem = f"its method is {drafter_kind.METHOD}, and speculative_config says {method}"
+        facts["error"] = f"{problem}: leave `method` out"
     return facts
 
 

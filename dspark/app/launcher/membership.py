@@ -98,18 +98,14 @@ async def _write_pools(group: ReplicaRunner, pools: tuple[str, ...]) -> None:
 
 def groups_of(shared: ClusterContext, pool: str) -> list[ReplicaRunner]:
     """Return the live groups that use a pool. A group that is down writes its workers file when it starts."""
-    return [
-        runner
-        for runner in shared.runners
-        if pool in runner.pools and (runner.is_serving or runner.state == "starting")
-    ]
+    live_runners = [runner for runner in shared.runners if runner.is_serving or runner.state == "starting"]
+    return [runner for runner in live_runners if pool in runner.pools]
 
 
 def _can_move_streams(shared: ClusterContext, group: ReplicaRunner) -> bool:
     """Return whether a router moves streams, and has a replica that computes the same logits to continue them on."""
-    has_moving_router = any(
-        router.is_serving and NO_MOVES not in router.replica.service.options for router in find_routers(shared)
-    )
+    serving_routers = [router for router in find_routers(shared) if router.is_serving]
+    has_moving_router = any(NO_MOVES not in router.replica.service.options for router in serving_routers)
     if not has_moving_router or group.backend_id is None or group.admitted_profile is None:
         return False
     peers = [runner for runner in shared.runners if runner.is_routed and runner.state == "running"]

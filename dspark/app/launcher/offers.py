@@ -18,23 +18,15 @@ _VLLM_MODULE = "dspark.app.launcher.vllm_role"
 
 @dataclass(frozen=True, slots=True)
 class RouterOffer:
-    """What a cluster file says that a group's replica offers clients.
+    """What a cluster file says that a group's replica offers clients."""
 
-    Attributes:
-        names: the model names that its clients may use, with the main name first.
-        target: its group's `target`. A host's `target` is only another path of that model.
-        key_file: its --api-key-file, if any.
-        digests_whole_files: whether it has --digest-whole-files, which gives the same weights another digest.
-    """
-
-    names: tuple[str, ...]
-    target: str
-    key_file: str | None
-    digests_whole_files: bool = False
+    names: tuple[str, ...]  # the model names that clients may use, the main name first
+    target: str  # its group's `target`. A host's `target` is only another path of that model.
+    key_file: str | None  # --api-key-file
+    digests_whole_files: bool = False  # --digest-whole-files, which gives the same weights another digest
 
     @classmethod
     def of(cls, cluster: ClusterSpec, replica: ReplicaSpec) -> RouterOffer:
-        """Return the offer of a replica in a cluster file."""
         group = replica.service
         target = cluster.target(group, replica.ranks[0])
         default_name = target if group.kind == VLLM else _derive_model_name(target)
@@ -112,9 +104,8 @@ def describe_change(old_offers: Sequence[RouterOffer], new_offers: Sequence[Rout
     if added_names := [name for name in new_names if not all(_accepts(offer, name) for offer in old_offers)]:
         lines.append(f"requests for the model {', '.join(added_names)} can get 404 until the rollout has ended")
     if dropped_names := [name for name in old_names if not all(_accepts(offer, name) for offer in new_offers)]:
-        lines.append(
-            f"requests for the model {', '.join(dropped_names)} get 404 from each replica that has been replaced"
-        )
+        names = ", ".join(dropped_names)
+        lines.append(f"requests for the model {names} get 404 from each replica that has been replaced")
     old_targets = _unique(offer.target for offer in old_offers)
     new_targets = _unique(offer.target for offer in new_offers)
     if set(old_targets) != set(new_targets):

@@ -19,9 +19,8 @@ def describe_closed_ports(changes: ClusterChanges) -> list[str]:
         for holder in changes.find_port_holders(replica):
             if holder.replica.service.kind != WORKER:
                 losing_port.add(holder)
-                lines.append(
-                    f"new requests to {holder.address} fail while that port goes from {holder.name} to {replica.name}"
-                )
+                handover = f"that port goes from {holder.name} to {replica.name}"
+                lines.append(f"new requests to {holder.address} fail while {handover}")
     for runner in changes.removed:
         if _is_endpoint(runner) and runner not in losing_port:
             lines.append(f"new requests to {runner.address} fail once {runner.name} has been removed")

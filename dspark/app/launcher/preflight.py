@@ -133,11 +133,8 @@ class Preflight:
                 if service.kind == VLLM:
                     packages.append(VLLM)
                 for package in packages:
-                    versions = [
-                        (rank_host, self._facts[rank_host]["versions"].get(package))
-                        for rank_host in replica.ranks
-                        if rank_host in self._facts
-                    ]
+                    inspected_hosts = [host for host in replica.ranks if host in self._facts]
+                    versions = [(host, self._facts[host]["versions"].get(package)) for host in inspected_hosts]
                     self._require_equal("versions", package, versions, "install the same on all ranks")
             partners = filter(None, (*service.pools, service.lends_to))
             self._compare_linked_services([service, *(self._cluster.services[name] for name in partners)])
@@ -145,9 +142,8 @@ class Preflight:
         self._require_equal("versions", "dspark", releases, "workers and groups will agree on a wire version", WARN)
 
     def _find_drafter_directories(self, host: str) -> dict[str, str]:
-        drafter_items = [
-            item for service in self._facts[host]["services"].values() for item in service["drafters"].items()
-        ]
+        services = self._facts[host]["services"].values()
+        drafter_items = [item for service in services for item in service["drafters"].items()]
         return {name: facts["directory"] for name, facts in drafter_items if "directory" in facts}
 
     def _add_row(self, host: str, check: str, text: str, verdict: str = OK) -> None:
@@ -205,9 +201,8 @@ class Preflight:
 
     async def _fingerprint_keys(self, host: str) -> None:
         routers = self._cluster.router.replicas if self._cluster.router else []
-        leader = next(
-            (replica for replica in (*self._cluster.routed_replicas, *routers) if replica.ranks[0] == host), None
-        )
+        replicas_with_keys = (*self._cluster.routed_replicas, *routers)
+        leader = next((replica for replica in replicas_with_keys if replica.ranks[0] == host), None)
         if leader is not None:  # the router and its groups name the same file
             path = leader.service.option("--api-key-file")
             key_file = path and self._links[host].expanded(path)
@@ -335,9 +330,8 @@ class Preflight:
     def _assign_site(self, host: str, hints: list[str]) -> None:
         facts = self._facts[host]
         if site := self.layout.sites.get(host):
-            site.drafters.update(
-                self._find_drafter_directories(host)
-            )  # in place, since the running groups must find new drafters
+            # Update the dict in place, since the running groups must find new drafters.
+            site.drafters.update(self._find_drafter_directories(host))
             self.layout.sites[host] = replace(site, gpus=facts["gpus"])
             return
         hello = self._links[host].hello

@@ -234,9 +234,8 @@ class ReplicaRunner:
         reports it.
         """
         group = self.replica
-        listed_workers = [
-            runner for runner in self._shared.runners if runner.listed and runner.replica.service.name in self.pools
-        ]
+        pool_workers = [runner for runner in self._shared.runners if runner.replica.service.name in self.pools]
+        listed_workers = [worker for worker in pool_workers if worker.listed]
         workers = {worker.address: worker.replica.service for worker in listed_workers}
         if self._is_loading:
             expected_drafters = [None, *self.started_for_drafters]
@@ -262,9 +261,8 @@ class ReplicaRunner:
             with suppress(OSError):
                 shared.folder.rotate(role)
         self.routed_address = self.layout.routed_url(replica)
-        await asyncio.gather(
-            *(process.link.start(process, self._command(rank)) for rank, process in enumerate(self._processes))
-        )
+        starts = [process.link.start(process, self._command(rank)) for rank, process in enumerate(self._processes)]
+        await asyncio.gather(*starts)
         if replica.service.kind != LENDER:  # a lender has no port, and its group's readiness covers it
             await self._while_alive(self._become_ready())
         if replica.service.is_group:
@@ -298,9 +296,8 @@ class ReplicaRunner:
 
     async def _probe(self, route: str, timeout_s: float) -> int:
         """Return the HTTP status of a route, or 0 if no answer comes."""
-        status, body = await self._rank_0_link.call(
-            "look", url=self.layout.url(self.replica), route=route, timeout_s=timeout_s
-        )
+        url = self.layout.url(self.replica)
+        status, body = await self._rank_0_link.call("look", url=url, route=route, timeout_s=timeout_s)
         self.engine = body.get("engine", self.engine)
         return int(status)
 
@@ -447,9 +444,8 @@ def admit(
     """Admit a ready replica to the router if it is consistent with the serving replicas that are not `outdated`."""
     if runner.backend_id is None or runner.is_admitted or not runner.is_serving:
         return
-    peers = [
-        other for other in shared.runners if other.is_routed and other.state == "running" and other not in outdated
-    ]
+    routed_runners = [other for other in shared.runners if other.is_routed and other.state == "running"]
+    peers = [other for other in routed_runners if other not in outdated]
     objection = find_objection(runner.profile, [peer.profile for peer in peers], runner.admitted_profile, shared.remedy)
     if objection and not despite_objection:
         if not runner.objection:

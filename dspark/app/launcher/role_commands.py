@@ -41,22 +41,16 @@ DEFAULT_PORTS = {"port": 7777, "http_port": 8100, "master_port": 29500}
 
 @dataclass(frozen=True, slots=True)
 class HostSite:
-    """A host's address, folders and hardware, as the launcher's checks have found them.
-
-    Attributes:
-        state: the cluster's state folder there, which holds the workers files.
-        cores, gpus: their numbers, or 0 where unknown.
-        drafters: the directory or GGUF that each drafter's name stands for, which may be in the hub's cache.
-    """
+    """A host's address, folders and hardware, as the launcher's checks have found them."""
 
     address: str
-    state: str
+    state: str  # the cluster's state folder there, which holds the workers files
     directory: str = ""
     home: str = "~"
     interface: str | None = None
-    cores: int = 0
-    gpus: int = 0
-    drafters: dict[str, str] = field(default_factory=dict)
+    cores: int = 0  # 0 if unknown
+    gpus: int = 0  # 0 if unknown
+    drafters: dict[str, str] = field(default_factory=dict)  # each drafter's directory or GGUF, by its name
 
     def expanded(self, word: str) -> str:
         """Expand `~/` and the generated keys' folder in a value of the cluster file."""
@@ -186,21 +180,13 @@ class ClusterLayout:
         env = {"PYTHONUNBUFFERED": "1", **self._endpoint_variables(service)}
         if service.kind == LENDER:
             lender_options = {flag: tuple(map(site.expanded, values)) for flag, values in service.options.items()}
-            words = [
-                self._lenders_address(self.cluster.borrower(service)),
-                "--lend",
-                "--lender-number",
-                str(replica.index),
-            ]
-            return RoleCommand(
-                [*python, "dspark.cli", LENDER, *words, *_to_arguments(lender_options)],
-                {**env, **service.env, **host.env},
-            )
+            borrower_address = self._lenders_address(self.cluster.borrower(service))
+            words = [borrower_address, "--lend", "--lender-number", str(replica.index), *_to_arguments(lender_options)]
+            return RoleCommand([*python, "dspark.cli", LENDER, *words], {**env, **service.env, **host.env})
         if service.kind != VLLM and (replica_count := self.cluster.count_sharing(service, host.name)) > 1:
             env[host_share.VARIABLE] = str(replica_count)
-        assigned_flags = (
-            self._address_flags(replica) | self._rank_flags(replica, rank) | self._thread_and_gpu_flags(replica, rank)
-        )
+        assigned_flags = self._address_flags(replica) | self._rank_flags(replica, rank)
+        assigned_flags |= self._thread_and_gpu_flags(replica, rank)
         assigned_flags |= {flag: value for flag, value in (flag_overrides or {}).items() if flag in assigned_flags}
         assigned_flags["--target"] = self.cluster.target(service, host.name)
         if folder := service.option("--answers-folder"):  # two verifiers must never share it
@@ -215,12 +201,8 @@ class ClusterLayout:
                 first_gpu = self.gpu_index(replica, replica.ranks.index(host.name))
                 if first_gpu:
                     env[gpus.FIRST] = str(first_gpu)
-            words = [
-                *python,
-                "dspark.app.launcher.vllm_role",
-                *self._vllm_arguments(replica, site, options),
-                *service.args,
-            ]
+            vllm_arguments = self._vllm_arguments(replica, site, options)
+            words = [*python, "dspark.app.launcher.vllm_role", *vllm_arguments, *service.args]
         else:
             if service.kind != WORKER:
                 options["--speculative-config"] = (json.dumps(self._speculative_config(service)),)
@@ -340,10 +322,8 @@ class ClusterLayout:
         if replica.service.uses_prompt_lookup:
             options["--speculative-config"] = (json.dumps(replica.service.speculative),)
         elif replica.service.pools and config.get("num_speculative_tokens") != 0:
-            config |= {
-                "method": "dspark_remote",
-                "speculator_options": plugin_options | config.get("speculator_options", {}),
-            }
+            speculator_options = plugin_options | config.get("speculator_options", {})
+            config |= {"method": "dspark_remote", "speculator_options": speculator_options}
             options["--speculative-config"] = (json.dumps(config),)
         names = options.pop("--served-model-name", ())
         return [target, *_to_arguments(options), *(("--served-model-name", *names) if names else ())]

@@ -55,9 +55,8 @@ def hint(key: str) -> str | None:
     if key in SET_BY_LAUNCHER:
         return f"the launcher sets this option: use {SET_BY_LAUNCHER[key]}"
     if key == "api_key":
-        return (
-            "a key would show in commands and manifests: put it into a file, and give `secrets: {api_key_file: PATH}`"
-        )
+        remedy = "put it into a file, and give `secrets: {api_key_file: PATH}`"
+        return f"a key would show in commands and manifests: {remedy}"
     sentence = aliases.instead(aliases.as_flag(key))
     return sentence and f"no such key: {sentence}"
 

@@ -86,13 +86,10 @@ class SupervisedRollout:
         changes = self._changes
         client_warnings = self._describe_for_clients()
         # Unchanged replicas may still have to restart, to get the same context length and KV type as the others.
-        common_settings, misaligned = alignment.find_misaligned(
-            match.runner for match in changes.matches if not match.differences
-        )
-        lines = [
-            *changes.describe(),
-            *(f"replace {runner.name} (to give it {common_settings})" for runner in misaligned),
-        ]
+        unchanged_runners = [match.runner for match in changes.matches if not match.differences]
+        common_settings, misaligned = alignment.find_misaligned(unchanged_runners)
+        lines = changes.describe()
+        lines += [f"replace {runner.name} (to give it {common_settings})" for runner in misaligned]
         for line in lines or ["nothing to change"]:
             self._shared.say(f"plan: {line}")
         self._warn(*client_warnings, *outages.describe_closed_ports(changes), *changes.describe_larger_shares())
@@ -275,11 +272,8 @@ class SupervisedRollout:
         """Return when a replica may be stopped, because the peers that must take over its work are up."""
         timeout_s = self._cluster.deadlines.load_s
         deadline = time.monotonic() + timeout_s
-        peers = [
-            other
-            for other in self._shared.runners
-            if _shares_work_with(other, runner) and other not in self._changes.removed
-        ]
+        staying_runners = [other for other in self._shared.runners if other not in self._changes.removed]
+        peers = [other for other in staying_runners if _shares_work_with(other, runner)]
         has_announced_wait = False
         while not self._abort.is_set():
             if not runner.is_serving:
@@ -346,9 +340,8 @@ class SupervisedRollout:
                 await self._remove(successor)
                 predecessor.rename(name)
                 return f"its host has no RAM for a second copy with {advice.settings}"
-            entering = membership.enter_service(
-                self._shared, successor, [*self._outdated, predecessor], may_differ=True
-            )
+            outdated = [*self._outdated, predecessor]
+            entering = membership.enter_service(self._shared, successor, outdated, may_differ=True)
             await _run_unless_aborted(self._abort, entering)
         except UserError as error:
             await self._remove(successor)
@@ -372,9 +365,8 @@ class SupervisedRollout:
         for runner in misaligned:
             await self._wait_for_peers(runner)
             self._shared.say(f"replacing {runner.name}")
-            await self._restart_or_restore(
-                runner, runner.replica, runner.layout, runner.pools, ReplicaKvAdvice(common_settings)
-            )
+            advice = ReplicaKvAdvice(common_settings)
+            await self._restart_or_restore(runner, runner.replica, runner.layout, runner.pools, advice)
         self._warn(*alignment.describe_remaining_difference(self._shared.runners))
 
     async def _restart_or_restore(
@@ -429,9 +421,8 @@ class SupervisedRollout:
         runner.pools = pools
         await _run_unless_aborted(abort, runner.start(advice or _advise(self._shared, runner)))
         # A replacement is how the operator brings in new weights, so the first new replica may be inconsistent.
-        await _run_unless_aborted(
-            abort, membership.enter_service(self._shared, runner, self._outdated, may_differ=True)
-        )
+        entering = membership.enter_service(self._shared, runner, self._outdated, may_differ=True)
+        await _run_unless_aborted(abort, entering)
         self._expected_up.add(runner)
 
     async def _update_in_place(self, match: ReplicaMatch) -> None:

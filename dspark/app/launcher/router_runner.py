@@ -26,18 +26,12 @@ ROUTER_RESTARTS = RestartPolicy(delays_s=(0, 0, 1, 2, 4), window_s=60)
 
 
 class RouterBackends:
-    """The backends of the router in `folder`.
-
-    Attributes:
-        statuses: the router's latest report on each backend, by backend id.
-        waiting_requests: the length of the router's queue.
-        updating: the lock that serialises changes to the router's backends.
-    """
+    """The backends of the router in `folder`."""
 
     def __init__(self, link: HostLink, folder: str, shared: ClusterContext) -> None:
-        self.statuses: dict[int | None, BackendStatus] = {}
-        self.waiting_requests = 0
-        self.updating = asyncio.Lock()
+        self.statuses: dict[int | None, BackendStatus] = {}  # the router's latest report, by backend id
+        self.waiting_requests = 0  # the length of the router's queue
+        self.updating = asyncio.Lock()  # serialises changes to the router's backends
         self._link = link
         self._folder = folder
         self._shared = shared
@@ -45,11 +39,8 @@ class RouterBackends:
     @property
     def wanted(self) -> dict[int, str]:
         """The URL of each backend that the router should have, by backend id."""
-        return {
-            runner.backend_id: runner.routed_address
-            for runner in self._shared.runners
-            if runner.backend_id is not None and runner.is_routed
-        }
+        routed_runners = [runner for runner in self._shared.runners if runner.is_routed]
+        return {runner.backend_id: runner.routed_address for runner in routed_runners if runner.backend_id is not None}
 
     def is_up(self, group: ReplicaRunner) -> bool:
         """Return whether the router last reported a replica as healthy."""
@@ -123,11 +114,8 @@ class RouterRunner(ReplicaRunner):
             async with self.backends.updating:  # either process could answer on the control socket
                 command = layout.router_command(replica, self.backends.wanted, self._folder, take_over=True)
                 await self._rank_0_link.start(new_process, self._shared.with_router_secret(command, replica))
-                await self._while_alive(
-                    _wait_for_new_router(
-                        self._rank_0_link, self._folder, old_pid, layout.cluster.deadlines.load_s, abort
-                    )
-                )
+                load_s = layout.cluster.deadlines.load_s
+                await self._while_alive(_wait_for_new_router(self._rank_0_link, self._folder, old_pid, load_s, abort))
                 self._draining_routers.add(old_process, self.layout.cluster.deadlines.kill_s)
                 self.replica = replica
                 self.layout = layout
@@ -163,10 +151,8 @@ class RouterRunner(ReplicaRunner):
 
     def record(self) -> dict[str, object]:
         statuses = list(self.backends.statuses.values()) if self.is_serving else []
-        return super().record() | {
-            "seats": statuses,
-            "waiting_requests": self.backends.waiting_requests if statuses else 0,
-        }
+        waiting_requests = self.backends.waiting_requests if statuses else 0
+        return super().record() | {"seats": statuses, "waiting_requests": waiting_requests}
 
     async def wait_until_used(self, group: ReplicaRunner) -> None:
         """Return when the router sends requests to the replica `group`, and finds it healthy. Raises UserError."""
@@ -246,7 +232,6 @@ def _listen_address(router: ReplicaSpec, layout: ClusterLayout) -> tuple[str | N
 
 
 def find_routers(shared: ClusterContext) -> list[RouterRunner]:
-    """Return the runners of the cluster's routers."""
     return [runner for runner in shared.runners if isinstance(runner, RouterRunner)]
 
 
@@ -267,7 +252,6 @@ def update_backend_id(runner: ReplicaRunner, cluster: ClusterSpec, shared: Clust
         runner.objection = ""
     elif runner.backend_id is None:
         # A withdrawn replica keeps its backend id at the routers until its last request has ended.
-        taken_ids = {other.backend_id for other in shared.runners}.union(
-            *(router.backends.statuses for router in find_routers(shared))
-        )
+        taken_ids = {other.backend_id for other in shared.runners}
+        taken_ids.update(*(router.backends.statuses for router in find_routers(shared)))
         runner.backend_id = next(backend_id for backend_id in itertools.count() if backend_id not in taken_ids)

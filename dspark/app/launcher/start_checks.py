@@ -1,8 +1,6 @@
-"""Runs a role's start-up checks without starting it, for `launch --check` and for preflight on a host.
+"""Runs a service's start-up checks without starting it, for `launch --check` and for the launcher's check of a host.
 
-A *role* is one process of the cluster, such as a rank of a model server, a draft worker or the router. *Preflight* is
-the launcher's check of each host before anything starts. The kind `SPARK` is dspark's model server, the verifier.
-
+A *service* is an entry of the cluster file, such as a group of verifiers (the kind `SPARK`) or a pool of workers.
 Every error begins with the flag at fault, by which the cluster file's reader finds the line.
 
 `--check` skips checks that need a model which is not on this machine. Unless the backend is `local`, it also skips key
@@ -69,9 +67,9 @@ def _engine_options(service: ServiceSpec) -> ModelEngineOptions:
                 f"--engine {option_values['engine']}: only {LLAMA} spreads a model over machines: leave it out"
             )
         option_values["engine"] = LLAMA
-    model_options = llama_options.apply_defaults(
-        ModelOptions(**option_values), "device" in option_values, is_worker=service.kind == WORKER
-    )
+    has_device = "device" in option_values
+    is_worker = service.kind == WORKER
+    model_options = llama_options.apply_defaults(ModelOptions(**option_values), has_device, is_worker=is_worker)
     if model_options.dtype == "auto":
         cpu_dtype = "fp32" if model_options.engine == "torch" else PACKED
         model_options = replace(model_options, dtype="bf16" if service.on_gpu else cpu_dtype)
@@ -89,7 +87,7 @@ def _is_integer(field_name: str) -> bool:
 
 
 def check_key_files(names: Mapping[str, str], directory: Path = Path()) -> None:
-    """Read the key files as the role will, or raise UserError. `names` maps flags to paths relative to `directory`."""
+    """Read the key files as a start will, or raise UserError. `names` maps flags to paths relative to `directory`."""
     paths = {flag: directory / Path(name).expanduser() for flag, name in names.items()}
     for flag, path in paths.items():
         if not path.is_file():
@@ -118,20 +116,15 @@ def check_generation_config(config_option: str, target: str | None, directory: P
 
 @dataclass(frozen=True, slots=True)
 class ModelRequirements:
-    """What a service requires of its models, as plain data that is sent to the hosts.
+    """What a service requires of its models, as plain data that is sent to the hosts."""
 
-    `kind` is the kind of service. `context` is in tokens, and 0 for the model's default. `depth` is the number of draft
-    tokens in a round, and `method` the speculative method. `options` holds the fields of `ModelEngineOptions`.
-    `is_spread` says whether other machines hold layers of the model.
-    """
-
-    kind: str
+    kind: str  # the kind of service
     ranks: int
-    context: int
-    depth: int | None
-    method: str | None
-    options: dict[str, Any]
-    is_spread: bool = False
+    context: int  # in tokens, or 0 for the model's default
+    depth: int | None  # num_speculative_tokens
+    method: str | None  # the speculative method
+    options: dict[str, Any]  # the fields of `ModelEngineOptions`
+    is_spread: bool = False  # whether other machines hold layers of the model
 
     @classmethod
     def of(cls, service: ServiceSpec) -> ModelRequirements:

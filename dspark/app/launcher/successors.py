@@ -29,13 +29,10 @@ RAM_MARGIN_BYTES = resources.GIB
 
 @dataclass(frozen=True, slots=True)
 class SuccessorRoom:
-    """Whether a successor can start first. If it cannot, `obstacle` says why.
+    """Whether a successor can start while its predecessor still serves."""
 
-    `predecessor_ram_bytes` is the RAM on its first host that becomes free when the old replica has ended.
-    """
-
-    obstacle: str = ""
-    predecessor_ram_bytes: int = 0
+    obstacle: str = ""  # why it cannot, or "" if it can
+    predecessor_ram_bytes: int = 0  # the RAM on its first host that the predecessor will free
 
 
 def find_obstacle(cluster: ClusterSpec, replica: ReplicaSpec, predecessor: ReplicaRunner) -> str:

@@ -258,9 +258,8 @@ class ClusterSupervisor:
             self._rollout = request
             return
         remedy = f"wait for it, or end it with `dspark stop --rollout {self._cluster.name}`"
-        state.write_atomically(
-            request.answer, f"`{self._rollout.describe()}` is changing {self._cluster.name}: {remedy}"
-        )
+        refusal = f"`{self._rollout.describe()}` is changing {self._cluster.name}: {remedy}"
+        state.write_atomically(request.answer, refusal)
 
     def _abort_rollout(self) -> None:
         if self._rollout is not None and not self._rollout.abort.is_set():
@@ -285,9 +284,8 @@ class ClusterSupervisor:
         """Reread the replicas' keys, admit replicas that have become consistent, and report inconsistencies."""
         while True:
             await asyncio.sleep(COMPARE_INTERVAL_S)
-            behind_router = [
-                runner for runner in self._shared.runners if runner.backend_id is not None and runner.is_serving
-            ]
+            serving_runners = [runner for runner in self._shared.runners if runner.is_serving]
+            behind_router = [runner for runner in serving_runners if runner.backend_id is not None]
             await asyncio.gather(*(runner.read_keys() for runner in behind_router))
             for runner in behind_router:
                 if runner.listed:
@@ -308,9 +306,8 @@ class ClusterSupervisor:
         replicas = {runner.name: runner.record() for runner in runners}
         endpoints = [router.address for router in find_routers(self._shared)]
         # Roles that were removed stay in the record, so that `dspark logs` still finds them.
-        self._roles = self._roles | {
-            role: [runner.name, runner.replica.service.name] for runner in runners for role in runner.roles
-        }
+        roles = {role: [runner.name, runner.replica.service.name] for runner in runners for role in runner.roles}
+        self._roles = self._roles | roles
         all_deadlines = [self._cluster.deadlines, *(runner.layout.cluster.deadlines for runner in runners)]
         record = self._initial_record | {
             "file": str(self._cluster.file),

@@ -1,4 +1,4 @@
-"""Prints the models of a multi-model server (the *gateway*) at its start, and warns of models it cannot serve.
+"""Prints the models of a multi-model server at its start, and warns of models it cannot serve.
 
 A *section* is one model's entry under `models:` in the --config file. A model is *refused* if it cannot be served, and
 its `summary.refusal` says why.

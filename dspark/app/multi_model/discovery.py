@@ -213,9 +213,8 @@ class ModelDiscovery:
     def _apply_section(self, section: ModelSection) -> list[OfferedModel]:
         """Return the models that a section describes. If there is none, return a refused model instead."""
         name = section.target or section.name
-        missing_model = OfferedModel(
-            section.name, name, Path(name), section=section, summary=ModelSummary(refusal=MISSING)
-        )
+        missing_summary = ModelSummary(refusal=MISSING)
+        missing_model = OfferedModel(section.name, name, Path(name), section=section, summary=missing_summary)
         try:
             models = self._find_section_target(section.name, name)
         except AmbiguousNameError as error:

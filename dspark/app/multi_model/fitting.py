@@ -99,9 +99,8 @@ class TrialPlanner:
 
 def is_compromise(plan: MemoryPlan, options: ModelOptions) -> bool:
     """Return whether the plan gives up more than spare cache capacity for lack of memory."""
-    has_short_context = (
-        plan.context.limited_by is ContextLimit.MEMORY and plan.shape.max_context < PREFERRED_CONTEXT_TOKENS
-    )
+    is_limited_by_memory = plan.context.limited_by is ContextLimit.MEMORY
+    has_short_context = is_limited_by_memory and plan.shape.max_context < PREFERRED_CONTEXT_TOKENS
     lacks_second_slot = options.slots is AUTO and plan.shape.slots == 1
     if not plan.fits or plan.has_int8_kv_cache or plan.drafter_fallback or has_short_context or lacks_second_slot:
         return True

@@ -35,8 +35,6 @@ _BROKEN_LINK = "it is a symbolic link to nothing: mount its disk, or delete the 
 
 
 class _FolderContents(NamedTuple):
-    """The direct contents of one folder."""
-
     ggufs: list[tuple[str, Path]]
     """The complete GGUFs that are models, each with its name."""
     incomplete_ggufs: list[tuple[str, Path]]
@@ -109,11 +107,9 @@ class FolderModels:
             parts = walked_folder.parts
             contents = self._read(parts)
             named_paths = self._name_models(parts, contents)
-            matches += [
-                self._describe(model_name, path)
-                for model_name, path in named_paths
-                if model_name.casefold() == folded_name
-            ]
+            for model_name, path in named_paths:
+                if model_name.casefold() == folded_name:
+                    matches.append(self._describe(model_name, path))
             if len(parts) < len(name_parts):
                 next_part = name_parts[len(parts)]
                 subfolders = walked_folder.list_subfolders(contents)
@@ -183,9 +179,8 @@ class FolderModels:
         return self._models.get((name, path), read)
 
     def _read(self, parts: tuple[str, ...]) -> _FolderContents:
-        return self._contents.get(
-            parts, lambda: _read_folder(self.root.joinpath(*parts), holds_heads=_is_mtp_head_folder(parts))
-        )
+        folder = self.root.joinpath(*parts)
+        return self._contents.get(parts, lambda: _read_folder(folder, holds_heads=_is_mtp_head_folder(parts)))
 
 
 def _summarize(path: Path) -> ModelSummary:

@@ -114,9 +114,8 @@ def read_sections(context: typer.Context, speculative: str) -> list[ModelSection
         except UserError as error:
             raise section.error(str(error)) from None
         aliases = values.get("served_model_name", ())
-        sections.append(
-            ModelSection(name, values.get("target"), aliases, values.get("answers_folder"), values.get("pooling"))
-        )
+        target = values.get("target")
+        sections.append(ModelSection(name, target, aliases, values.get("answers_folder"), values.get("pooling")))
     return sections
 
 

@@ -326,11 +326,8 @@ class ModelPool:
 
     def _list_older_newcomers(self, newcomer: PooledModel) -> list[PooledModel]:
         """Return the models that have passed their checks, and wait for a place for an older request."""
-        return [
-            model
-            for model in self._list_starting()
-            if model.plan and not model.has_place and model.oldest_arrival < newcomer.oldest_arrival
-        ]
+        newcomers = [model for model in self._list_starting() if model.plan and not model.has_place]
+        return [model for model in newcomers if model.oldest_arrival < newcomer.oldest_arrival]
 
     def _awaits_vram(self, newcomer: PooledModel) -> bool:
         """Return whether its plan must be repeated after another load, since only VRAM that is in use is counted."""

@@ -122,9 +122,8 @@ def _wait_for_lenders(host: PairingHost, joining: JoiningOptions, shortage: str)
         elif not guests and time.monotonic() >= arrival_deadline_s:
             return
         lenders = [guest for guest in guests if MEMORY in guest.services]
-        non_lenders = [
-            guest for guest in guests if guest.address and MEMORY not in guest.services + guest.denied_services
-        ]
+        connected_guests = [guest for guest in guests if guest.address]
+        non_lenders = [guest for guest in connected_guests if MEMORY not in guest.services + guest.denied_services]
         for name in {guest.name for guest in non_lenders} - reported_names:
             say(_explain_missing_offer(name))
             reported_names.add(name)
@@ -197,9 +196,8 @@ def _try_lenders(
     if used_names:
         used_lenders = [lender for lender in lenders if lender.name in used_names]
         _reserve_lent_gpus(used_lenders, host)
-        _set_aside_drafter_ram(
-            used_lenders, model_setup.describe(divided_options, place).engine.footprint(), options, host
-        )
+        footprint = model_setup.describe(divided_options, place).engine.footprint()
+        _set_aside_drafter_ram(used_lenders, footprint, options, host)
     return divided_options, model_setup.describe(divided_options, place)
 
 

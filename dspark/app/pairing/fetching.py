@@ -1,8 +1,6 @@
 """Downloads the parts of a model's files that the server asks `dspark join` to have.
 
-The *host* is the server, and this machine is its *guest*. A *task* is what the host asks a guest to run: model files
-and worker options. A *piece* is a byte range of such a file, with its SHA-256 digest.
-
+The *host* is that server, and its *task* lists the files as *pieces*: byte ranges with a SHA-256 digest.
 Each piece comes from the first source that has it: another file on this disk, the Hugging Face hub, or the host.
 
 Invariants:
@@ -143,11 +141,10 @@ class TaskDownload:
             partial_bytes = partial_file.tell()
             if partial_bytes >= piece.size:
                 return partial_bytes
-            chunks = (
-                self._read_from_hub(origin, piece, partial_bytes)
-                if origin
-                else self._read_from_host(piece, partial_bytes)
-            )
+            if origin:
+                chunks = self._read_from_hub(origin, piece, partial_bytes)
+            else:
+                chunks = self._read_from_host(piece, partial_bytes)
             with closing(chunks):
                 for chunk in chunks:
                     written_bytes = partial_file.write(chunk[: piece.size - partial_bytes])
@@ -162,8 +159,9 @@ class TaskDownload:
     def _read_from_hub(self, origin: HubOrigin, piece: TaskFilePiece, start: int) -> Generator[bytes]:
         """Yield the piece from its byte `start` on. After any error, leave this repository's files to the host."""
         try:
+            file_offset = piece.offset + start
             yield from hub_api.public_part(
-                origin.repository, origin.commit, origin.name, piece.offset + start, piece.size - start
+                origin.repository, origin.commit, origin.name, file_offset, piece.size - start
             )
         except Exception as error:  # the errors of the hub's client have no common base class
             self._stop_using_hub(origin, str(hub_api.diagnosis(error)))

@@ -91,10 +91,8 @@ def format_invitation(listen_address: HostAddress, code: PairingCode) -> list[st
     from dspark.app.pairing.network.discovery import local_addresses
 
     ips = local_addresses() if listen_address.host in (ALL_INTERFACES, "::") else [listen_address.host]
-    host_arguments = [
-        address if listen_address.port == DEFAULT_PORT else str(HostAddress(address, listen_address.port))
-        for address in ips
-    ]
+    port = listen_address.port
+    host_arguments = [ip if port == DEFAULT_PORT else str(HostAddress(ip, port)) for ip in ips]
     if listen_address.is_local:
         return [f"On the other machine, run:  dspark join {host_arguments[0]} {code}"]
     if len(host_arguments) == 1:

@@ -131,16 +131,14 @@ class TaskPublisher:
             raise _NothingToDraftError("this target is served without a drafter: name one with --drafter")
         drafter_config = pair.drafter.config
         if not isinstance(drafter_config, Portable):
-            raise _NothingToDraftError(
-                f"{drafter_config.location} runs on no other machine: name another with --drafter"
-            )
+            remedy = "name another with --drafter"
+            raise _NothingToDraftError(f"{drafter_config.location} runs on no other machine: {remedy}")
 
         # Reopen the target as a worker would, because the verifier has already freed its GGUF header.
         target_path = pair.outline.path
         required_tensors = drafter_config.needs(open_outline(str(target_path), task_options.digest_whole_files))
-        target_files, drafter_files = task_files.describe_files(
-            target_path, required_tensors, task_options.digest_whole_files
-        )
+        digest_whole_files = task_options.digest_whole_files
+        target_files, drafter_files = task_files.describe_files(target_path, required_tensors, digest_whole_files)
         task = Task.model_validate(
             {
                 "number": 0,

@@ -63,9 +63,8 @@ class PairedMachines:
         """Read the target's config. If it does not fit, wait for guests that compute or lend. Raises UserError."""
         target = None
         is_forced = self.joining.compute is not ComputeMode.AUTO
-        rank_may_come = (
-            is_forced or self.joining.invite or any(COMPUTE in guest.last_services for guest in self.host.guests)
-        )
+        has_computed_before = any(COMPUTE in guest.last_services for guest in self.host.guests)
+        rank_may_come = is_forced or self.joining.invite or has_computed_before
         if self.allows_compute and rank_may_come:
             from dspark.app.pairing.compute import oversized
             from dspark.startup import encoder_choice
@@ -109,9 +108,8 @@ class PairedMachines:
         if has_image_encoder and mode.forces_ranks:
             say(f"warning: with --compute {mode}, images are refused while a machine computes: give --compute stages")
         is_forced = mode is not ComputeMode.AUTO
-        supervisor = ComputeSupervisor(
-            self._make_paired_guests(place), verifier, obstacles, self.fixed_split, is_forced=is_forced
-        )
+        guests = self._make_paired_guests(place)
+        supervisor = ComputeSupervisor(guests, verifier, obstacles, self.fixed_split, is_forced=is_forced)
         supervisor.serve(endpoint, self.first_wait.end)
 
     def refuse_compute(self, reason: str, facts: dict[str, object] | None = None) -> AbstractContextManager[None]:

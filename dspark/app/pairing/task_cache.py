@@ -1,7 +1,7 @@
 """The disk cache of model files that `dspark join` downloads, with a folder per task and LRU eviction.
 
-The *host* is the server, and this machine is its *guest*. A *task* lists the files for one job: a drafter, or a *part*
-of the target that the guest computes as a rank or pipeline stage. Files are downloaded in byte ranges, called *pieces*.
+The server (the *host*) sends *tasks*. Each lists the files for one job: a drafter, or a *part* of the target that this
+machine computes as a rank or pipeline stage. Files are downloaded in byte ranges, called *pieces*.
 
 The files are sparse. Each has the size of the host's file, with holes where the worker reads nothing, so the usual
 model loaders open it unchanged.
@@ -9,7 +9,7 @@ model loaders open it unchanged.
 Several processes may share the cache. A process holds a lock on the folder that it uses, and a locked folder is neither
 shared nor evicted. The modification time of the lock file records the last use.
 
-A guest that offers to compute is also asked to draft, until the host has measured it. Downloading that drafter must not
+A machine that offers to compute is also asked to draft, until the host has measured it. That drafter must not
 evict the cached part of the target. Otherwise a part that fills the cache would be downloaded again at every start.
 """
 
@@ -120,9 +120,8 @@ class TaskCache:
         """
         if not self.protects_parts or not self.root.is_dir():
             return
-        part_folders = (
-            folder for folder in self._list_other_folders(self.root) if _is_part_of(folder, drafter_task.target)
-        )
+        folders = self._list_other_folders(self.root)
+        part_folders = (folder for folder in folders if _is_part_of(folder, drafter_task.target))
         part_folder = next(part_folders, None)
         if part_folder is None or _is_in_use(part_folder):
             return
@@ -131,9 +130,8 @@ class TaskCache:
         shortage = f"its {drafter_bytes / GIB:.2f} GiB do not fit beside the part of the model that this machine keeps"
         shortage += f" for {PROTECT_PART_S:g} s after the server has last wanted it"
         if drafter_bytes + _full_size_bytes(part_folder) > self._capacity_gib * GIB:
-            raise RefusedTaskError(
-                f"{shortage}: give `dspark join` more than --cache-gib {self._capacity_gib:g}, or leave out --compute"
-            )
+            remedy = f"give `dspark join` more than --cache-gib {self._capacity_gib:g}, or leave out --compute"
+            raise RefusedTaskError(f"{shortage}: {remedy}")
         if drafter_bytes + _count_stored_bytes(part_folder) > self.measure_space().free_bytes:
             raise UserError(f"{shortage}: free some disk space, or leave out --compute")
         (part_folder / _LOCK_FILE).touch()  # now every other folder is evicted first

@@ -114,9 +114,8 @@ def describe_model(
         if "tokenizer.json" in metadata_sources:
             metadata_sources.pop("tekken.json", None)  # one tokenizer is enough
         if is_outline or len(weight_paths) < len(weight_names):
-            metadata_sources[IDENTITY] = identity_record(
-                files, digest_whole_files, has_drafter=bool(files.drafter_weights())
-            )
+            has_drafter = bool(files.drafter_weights())
+            metadata_sources[IDENTITY] = identity_record(files, digest_whole_files, has_drafter=has_drafter)
 
     sources = {_describe_file(name, source): source for name, source in metadata_sources.items()}
     for name, weight_path in weight_paths.items():

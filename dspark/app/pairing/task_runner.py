@@ -1,7 +1,6 @@
-"""Runs a task on a guest: downloads the drafter's files, starts a worker on them, and retries after failures.
+"""Runs a drafting task for `dspark join`: downloads the files, starts a worker on them, and retries after failures.
 
-The *guest* is this machine, which runs `dspark join`. The *host* is the server, and its *task* lists a drafter's files
-and the worker's options.
+The *task* comes from the server (the *host*), and lists a drafter's files and the worker's options.
 
 The runner is a generator and not a thread. It yields its status several times a second, so that the main loop of
 `dspark join` can report progress, handle signals, and cancel the task by closing the generator.
@@ -140,9 +139,8 @@ class DraftTaskRunner:
     def _download_and_run(self) -> Iterator[Status]:
         """Attempt the task once. This ends only by raising UserError or OSError."""
         if self.task.form not in _DRAFTER_PREFIXES:
-            raise RefusedTaskError(
-                "its drafter is of a kind that this release lacks: install the same on both machines"
-            )
+            remedy = "install the same on both machines"
+            raise RefusedTaskError(f"its drafter is of a kind that this release lacks: {remedy}")
         self._cache.protect_part(self.task)
         with self._cache.lock_folder(self.task) as folder:
             yield from self._download(folder)
@@ -217,9 +215,8 @@ class DraftTaskRunner:
             draft_reach=task.options.draft_reach,
         )
         answer_memory_options = AnswerMemoryOptions(task.options.remember_answers)
-        arguments = binding.arguments(
-            options, drafting, answer_memory_options, without=ModelOptions.TARGET_ONLY + ModelOptions.DRAFT_ONLY
-        )
+        verifier_options = ModelOptions.TARGET_ONLY + ModelOptions.DRAFT_ONLY
+        arguments = binding.arguments(options, drafting, answer_memory_options, without=verifier_options)
         # Pass this even if it is empty. Otherwise the worker would run the chat template, which is code from the host.
         arguments += ["--draft-turns", json.dumps(task.turns or ())]
         arguments += ["--drafter", f"{_DRAFTER_PREFIXES[task.form]}{drafter}"]

@@ -1,4 +1,4 @@
-"""The client side of the router's control socket. It imports little, so that `dspark status` starts quickly.
+"""The client side of the router's control socket. It imports little, since `dspark status` and others use it.
 
 It is used by the router's *supervisor*, the process that runs the router, such as `dspark launch`.
 

@@ -108,17 +108,15 @@ class ReplicaFleet:
 
     def list_links(self) -> dict[int, ReplicaLink]:
         """Return the link to each replica that is up, by backend id."""
-        return {
-            replica.backend_id: self._links[url] for url, replica in self.scheduler.replicas.items() if replica.is_up
-        }
+        up_replicas = [replica for replica in self.scheduler.replicas.values() if replica.is_up]
+        return {replica.backend_id: self._links[replica.url] for replica in up_replicas}
 
     def describe(self) -> RouterStatus:
         """Return the state and the open requests of each backend, and the length of the queue."""
         backends: dict[int, BackendStatus] = {}
         for replica in self.scheduler.replicas.values():  # a draining replica and its replacement may share an id
-            status = backends.setdefault(
-                replica.backend_id, BackendStatus(seat=replica.backend_id, is_up=False, open_requests=0)
-            )
+            empty_status = BackendStatus(seat=replica.backend_id, is_up=False, open_requests=0)
+            status = backends.setdefault(replica.backend_id, empty_status)
             status["is_up"] |= replica.is_up
             status["open_requests"] += replica.open_requests
         sorted_backends = [backends[backend_id] for backend_id in sorted(backends)]

@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 _PING_LINE = router_protocol.format_entry(router_protocol.PING)
 _LAST_CHUNK_TIMEOUT_S = 1.0
-_PHRASE_BY_CAUSE = {
+_CAUSE_PHRASES = {
     MoveCause.GONE: "has gone",
     MoveCause.FAILED: "has failed",
     MoveCause.SILENT: "is silent",
@@ -143,7 +143,5 @@ class JournaledAnswer:
         attempt.exchange.max_silence_s = self._fleet.timing.max_silence_s
         self._journal.change_replica()
         self._fleet.metrics.moved.labels(cause).inc()
-        logger.info(
-            "the stream %s has moved, because its replica %s", self._request.request_id, _PHRASE_BY_CAUSE[cause]
-        )
+        logger.info("the stream %s has moved, because its replica %s", self._request.request_id, _CAUSE_PHRASES[cause])
         return attempt.first_data

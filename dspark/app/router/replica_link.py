@@ -100,9 +100,8 @@ class ReplicaLink:
     async def _connect(self) -> ForwardedExchange:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                _, exchange = await asyncio.get_running_loop().create_connection(
-                    ForwardedExchange, self._host, self._port
-                )
+                loop = asyncio.get_running_loop()
+                _, exchange = await loop.create_connection(ForwardedExchange, self._host, self._port)
                 try:
                     _detect_lost_host(exchange.transport.get_extra_info("socket"))
                     return await self._start_tls(exchange) if self.is_dspark else exchange
@@ -119,9 +118,8 @@ class ReplicaLink:
         await plaintext_exchange.wait_for_answer()
         if plaintext_exchange.status != router_protocol.TLS_STATUS:
             raise ConnectionError(f"it lacks {router_protocol.SECRET_VARIABLE}, or is of another release")
-        transport = await asyncio.get_running_loop().start_tls(
-            plaintext_exchange.transport, plaintext_exchange, self._tls
-        )
+        loop = asyncio.get_running_loop()
+        transport = await loop.start_tls(plaintext_exchange.transport, plaintext_exchange, self._tls)
         return ForwardedExchange.on(cast(asyncio.Transport, transport))
 
 

@@ -184,9 +184,8 @@ class ReplicaSearch:
         if not self._is_move or router_protocol.JOURNAL_HEADER in exchange.headers:
             return attempt
         refusal = attempt.first_data[:300]
-        logger.info(
-            "replica %d refuses the stream %s: %r", attempt.replica.backend_id, self._request.request_id, refusal
-        )
+        backend_id = attempt.replica.backend_id
+        logger.info("replica %d refuses the stream %s: %r", backend_id, self._request.request_id, refusal)
         self._excluded_urls.add(attempt.replica.url)
         self._loss_reason = LossReason.REFUSED
         return None

@@ -1,7 +1,7 @@
 """Carries one request through the router, from the queue to the end of its answer.
 
-A *frame* is a server-sent event. A replica follows each with an *entry* for the router, and these entries are the
-stream's *journal*, from which another replica can continue it.
+A replica follows each server-sent event (*frame*) with an entry for the router. These entries are the stream's
+*journal*, from which another replica can continue it.
 
 Invariants:
 
@@ -35,7 +35,7 @@ from dspark_spark.requests.errors import ApiError, ErrorBody, unavailable
 
 logger = logging.getLogger(__name__)
 
-_PHRASE_BY_REASON = {
+_LOSS_PHRASES = {
     LossReason.SUSPECTED: "it may itself be what ends its replicas",
     LossReason.NO_REPLICA: "no other has had room for it",
     LossReason.REFUSED: "all others refuse it",
@@ -146,9 +146,7 @@ class RoutedRequest(Response):
     def _report_loss(self, reason: LossReason) -> None:
         self._fleet.metrics.lost.labels(reason).inc()
         request_id = self._request.request_id
-        logger.warning(
-            "request %s ends with an error: its replica is lost, and %s", request_id, _PHRASE_BY_REASON[reason]
-        )
+        logger.warning("request %s ends with an error: its replica is lost, and %s", request_id, _LOSS_PHRASES[reason])
 
 
 async def _read_refusal(exchange: ForwardedExchange) -> ApiError:

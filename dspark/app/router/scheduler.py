@@ -188,11 +188,8 @@ class RouterScheduler:
         return any(replica.is_up and url not in ticket.excluded_urls for url, replica in self.replicas.items())
 
     def _compare_models(self) -> None:
-        models = {
-            url: replica.report.model
-            for url, replica in self.replicas.items()
-            if replica.report and replica.report.model
-        }
+        reports = {url: replica.report for url, replica in self.replicas.items()}
+        models = {url: report.model for url, report in reports.items() if report and report.model}
         outvoted_urls = find_outvoted(models)
         for url, replica in self.replicas.items():
             replica.is_outvoted = url in outvoted_urls

@@ -33,7 +33,6 @@ class Kubectl:
         return f"the namespace {self.option('--namespace')} of {self.option('--context')}"
 
     def run(self, *arguments: str, stdin: str = "") -> str:
-        """Run kubectl with these arguments, and return its output."""
         return tools.run(*self.words, *arguments, f"--request-timeout={REQUEST_TIMEOUT_S}s", stdin=stdin)
 
     def stream(self, *arguments: str) -> None:

@@ -108,10 +108,8 @@ class ClusterLease:
         if not self._labels.items() <= initial_lease["metadata"].get("labels", {}).items():
             raise UserError(f"{self._name} exists, and dspark has not made it: give the cluster another `name`")
         duration_s = initial_lease["spec"].get("leaseDurationSeconds", DURATION_S)
-        print(
-            f"{_holder_of(initial_lease)} has locked {self._cluster_name}: watching it for up to {duration_s} s",
-            flush=True,
-        )
+        holder = _holder_of(initial_lease)
+        print(f"{holder} has locked {self._cluster_name}: watching it for up to {duration_s} s", flush=True)
         expires_at_s = monotonic() + duration_s
         while current_lease := self._fetch():
             if current_lease["spec"] != initial_lease["spec"]:

@@ -106,11 +106,8 @@ def advice(cluster: ClusterSpec) -> list[str]:
         for service in in_pods(cluster).services.values()
         if any(len(replica.roles) > len(set(replica.ranks)) for replica in service.replicas)
     ]
-    return [
-        *separation_warnings,
-        *consistency.describe_inconsistent_groups(cluster),
-        *alignment.warn_without_launcher(cluster),
-    ]
+    inconsistency_warnings = consistency.describe_inconsistent_groups(cluster)
+    return [*separation_warnings, *inconsistency_warnings, *alignment.warn_without_launcher(cluster)]
 
 
 def _count_consecutive_ranks(service: ServiceSpec) -> list[int]:
@@ -336,20 +333,19 @@ class _RoleObjectBuilder(_ObjectBuilder):
         if self._service.kind == WORKER:
             return built_objects
         if self._is_routed:
-            built_objects.append(
-                self._http_service(f"{self._name}-ready", self._labels | leader_labels, clusterIP="None")
+            discovery_service = self._http_service(
+                f"{self._name}-ready", self._labels | leader_labels, clusterIP="None"
             )
+            built_objects.append(discovery_service)
         workers = self._cluster.workers_of(self._service)
         configured_drafters = self._cluster.expected_drafters(self._service)[:1]
         lines = [
             _RoleObjectBuilder(self._cluster, worker.service).workers_file_line(worker, configured_drafters)
             for worker in workers
         ]
-        return [
-            self._object("v1", "ConfigMap", self._name, data={"workers": "".join(lines)}),
-            *built_objects,
-            self._http_service(f"{self._name}-api", self._labels | leader_labels),
-        ]
+        workers_file = self._object("v1", "ConfigMap", self._name, data={"workers": "".join(lines)})
+        api_service = self._http_service(f"{self._name}-api", self._labels | leader_labels)
+        return [workers_file, *built_objects, api_service]
 
     def discovery_url(self) -> str:
         """Return the URL under whose host name DNS lists the ready replicas of a routed group."""
@@ -459,10 +455,8 @@ class _RoleObjectBuilder(_ObjectBuilder):
         if self._keys:
             volumes[KEYS_FOLDER] = {"name": "keys", "emptyDir": {"medium": "Memory"}}
         if self._settings.models_claim:
-            volumes[MODELS_FOLDER] = {
-                "name": "models",
-                "persistentVolumeClaim": {"claimName": self._settings.models_claim},
-            }
+            claim = {"claimName": self._settings.models_claim}
+            volumes[MODELS_FOLDER] = {"name": "models", "persistentVolumeClaim": claim}
         return volumes
 
     def _advise(self) -> ReplicaKvAdvice:
@@ -474,9 +468,8 @@ class _RoleObjectBuilder(_ObjectBuilder):
             return ReplicaKvAdvice()
         names = dict.fromkeys((self._cluster.router.routes_to[0], self._service.name))
         groups = [_RoleObjectBuilder(self._cluster, self._cluster.services[name]) for name in names]
-        return ReplicaKvAdvice(
-            peer_urls=tuple(f"http://{group._name}-ready:{group._ports['port']}" for group in groups)
-        )
+        peer_urls = tuple(f"http://{group._name}-ready:{group._ports['port']}" for group in groups)
+        return ReplicaKvAdvice(peer_urls=peer_urls)
 
     def _container(self, replica: ReplicaSpec, master: str) -> Object:
         service = self._service
@@ -508,11 +501,8 @@ class _RoleObjectBuilder(_ObjectBuilder):
         env = [{"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}} for name, path in pod_field_paths.items()]
         env += self._router_variables()
         limits = {"nvidia.com/gpu": len(self._first_replica.ranks) // self._pods_per_replica} if service.on_gpu else {}
-        port_names = {
-            "port": "drafts" if service.kind == WORKER else "http",
-            "http_port": "http",
-            "master_port": "ranks",
-        }
+        main_port_name = "drafts" if service.kind == WORKER else "http"
+        port_names = {"port": main_port_name, "http_port": "http", "master_port": "ranks"}
         return {
             "name": "dspark",
             "image": settings.image,
@@ -544,9 +534,8 @@ class _RoleObjectBuilder(_ObjectBuilder):
 
 def _path_in_secret(path: str) -> str:
     """Return where a pod has a key file that the cluster file names."""
-    return (
-        f"{GENERATED_SECRET_FOLDER if generated_keys.is_generated(path) else SECRET_FOLDER}/{posixpath.basename(path)}"
-    )
+    folder = GENERATED_SECRET_FOLDER if generated_keys.is_generated(path) else SECRET_FOLDER
+    return f"{folder}/{posixpath.basename(path)}"
 
 
 def _secret_volume(volume_name: str, secret_name: str, file_names: list[str]) -> Object:

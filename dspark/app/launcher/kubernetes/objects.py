@@ -87,11 +87,8 @@ class ClusterObjects:
             try:
                 return self._owned_among(self.kubectl.get(",".join(kind_by_plural), selector(self.cluster_name)))
             except UserError as error:
-                unlistable_kinds = {
-                    kind_by_plural[plural]
-                    for plural in _UNLISTABLE_KIND_ERROR.findall(str(error))
-                    if plural in kind_by_plural
-                }
+                plurals = _UNLISTABLE_KIND_ERROR.findall(str(error))
+                unlistable_kinds = {kind_by_plural[plural] for plural in plurals if plural in kind_by_plural}
                 if not unlistable_kinds or unlistable_kinds.intersection(_ESSENTIAL_KINDS):
                     raise
                 self._listable_kinds = [kind for kind in self._listable_kinds if kind not in unlistable_kinds]

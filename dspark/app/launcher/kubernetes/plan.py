@@ -49,20 +49,13 @@ class ObjectChange:
 
 @dataclass(slots=True)
 class RolloutPlan:
-    """The changes that turn the running objects into `manifests`.
-
-    Attributes:
-        steps_by_service: the steps of each service that changes, all in the order of the rollout.
-        removed: the names of the objects to delete after that.
-        obstacles: the changes that cannot be made replica by replica.
-        warnings: what clients will notice during the rollout.
-    """
+    """The changes that turn the running objects into `manifests`."""
 
     manifests: list[Object]
-    removed: list[str]
-    obstacles: list[str]
-    steps_by_service: list[list[ObjectChange]] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
+    removed: list[str]  # the names of the objects to delete after all steps
+    obstacles: list[str]  # the changes that cannot be made replica by replica
+    steps_by_service: list[list[ObjectChange]] = field(default_factory=list)  # in the order of the rollout
+    warnings: list[str] = field(default_factory=list)  # what clients will notice during the rollout
 
     @property
     def names(self) -> list[str]:
@@ -209,11 +202,8 @@ def _check_with_api_server(kubectl: Kubectl, cluster: ClusterSpec, wanted_manife
         print(line, flush=True)
     kubectl.apply(wanted_manifests.values(), "--dry-run=server")
     _check_pod_security(kubectl, workloads.among(wanted_manifests.values()))
-    volumes = [
-        volume
-        for workload in workloads.among(wanted_manifests.values())
-        for volume in workload.leader_template["spec"]["volumes"]
-    ]
+    templates = [workload.leader_template for workload in workloads.among(wanted_manifests.values())]
+    volumes = [volume for template in templates for volume in template["spec"]["volumes"]]
     if any(volume["name"] == "secret" for volume in volumes):
         kubectl.run("get", "secret", settings.secret or cluster.name, "--output=name")
     if settings.models_claim:
@@ -258,11 +248,8 @@ def _find_obstacles(wanted_manifests: dict[str, Object], live: dict[str, Object]
             yield f"{service} changes its `kind`, or between one pod and several for each replica"
     for name in wanted_manifests.keys() & live.keys():
         if name.startswith("Service/") and name.endswith("-ready"):
-            ports = {
-                port["port"]
-                for service in (wanted_manifests[name], live[name])
-                for port in service["spec"].get("ports", ())
-            }
+            both_versions = (wanted_manifests[name], live[name])
+            ports = {port["port"] for service in both_versions for port in service["spec"].get("ports", ())}
             if len(ports) > 1:  # DNS tells the router only addresses
                 yield f"{service_of(wanted_manifests[name])} changes its `port` behind the router"
 

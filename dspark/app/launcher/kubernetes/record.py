@@ -81,9 +81,8 @@ class LocalRecord:
         """Refuse a file that has no `name`, unless the cluster was launched from it. Many are called cluster.yaml."""
         record = self.read()
         # Prefer the annotation, as the record may be of an earlier cluster that another operator has stopped.
-        origin = read_annotation(live, FILE_ANNOTATION) or (
-            record.get("file") if record.get("state") != "stopped" else None
-        )
+        recorded_file = record.get("file") if record.get("state") != "stopped" else None
+        origin = read_annotation(live, FILE_ANNOTATION) or recorded_file
         if kubernetes_location.has_name(file) or (origin and is_same_file(file, origin)):
             return
         name = self._folder.name

@@ -88,11 +88,8 @@ class KubernetesRollout:
             return
         current_count = self._fetch(step.name).replica_count
         # A Deployment chooses its surplus pods itself, and keeps enough of them ready.
-        shrinks = (
-            wanted_workload.replica_count < current_count
-            and not step.is_autoscaled
-            and wanted_workload.kind != "Deployment"
-        )
+        has_fewer_replicas = wanted_workload.replica_count < current_count
+        shrinks = has_fewer_replicas and not step.is_autoscaled and wanted_workload.kind != "Deployment"
         # While pods are replaced, the workload keeps its surplus replicas, and a StatefulSet has the OnDelete strategy.
         interim_workload = wanted_workload.with_stamp(_new_stamp()) if step.replaces_pods else wanted_workload
         if shrinks or (step.is_autoscaled and not wanted_workload.is_one_replica):

@@ -48,11 +48,8 @@ def describe_pod(pod: Object) -> dict[str, Any]:
 
 def _find_endpoint_url(cluster_name: str, live: dict[str, Object]) -> str:
     """Return the URL of the router, or else of the only group of model servers, or "" if there are several."""
-    services = [
-        existing
-        for existing in live.values()
-        if existing["kind"] == "Service" and existing["spec"]["clusterIP"] != "None"
-    ]
+    all_services = [existing for existing in live.values() if existing["kind"] == "Service"]
+    services = [service for service in all_services if service["spec"]["clusterIP"] != "None"]  # not headless
     candidates = [service for service in services if name_of(service) == f"Service/{cluster_name}-{ROUTER}"] or services
     if len(candidates) != 1:
         return ""

@@ -145,9 +145,8 @@ class KubernetesControl(ClusterControl):
             options.append("--follow")
         if previous:
             options.append("--previous")
-        self._kubectl.stream(
-            "logs", pod_selection, "--container=dspark", "--prefix", "--max-log-requests=1024", *options
-        )
+        fixed_options = ["--container=dspark", "--prefix", "--max-log-requests=1024"]
+        self._kubectl.stream("logs", pod_selection, *fixed_options, *options)
 
     def stop(self) -> None:
         if self._objects.find():

@@ -69,9 +69,8 @@ class GuestBackoffs:
 
     def add_standby(self, key: bytes) -> None:
         """Leave a guest untried until `wake_standby` is called."""
-        self._backoffs[key] = _GuestBackoff(
-            -math.inf, self._current_wait_s(key), self._link_addresses.get(key, ""), is_standby=True
-        )
+        link_address = self._link_addresses.get(key, "")
+        self._backoffs[key] = _GuestBackoff(-math.inf, self._current_wait_s(key), link_address, is_standby=True)
 
     def wake_standby(self) -> None:
         """Let every guest on standby be tried again."""

@@ -388,9 +388,8 @@ class LayoutPolicy:
         has_too_few_guests = self._is_down and bool(self.machines) and not self._is_choice_due
         if has_too_few_guests and now_s >= self._measured_at_s + REMEASURING_INTERVAL_S:
             for key in list(self.machines):
-                self._dismiss(
-                    DismissStep(key, "standby", "the model does not fit yet, so its memory is measured again")
-                )
+                reason = "the model does not fit yet, so its memory is measured again"
+                self._dismiss(DismissStep(key, "standby", reason))
             return self._dismissals.popleft()
         max_wait_s = REMEASURING_INTERVAL_S if self._is_down else math.inf
         due_keys = [key for key in self._backoffs.list_due(now_s, max_wait_s) if key not in self.machines]
@@ -445,9 +444,8 @@ class LayoutPolicy:
         if best_layout is not current_layout:
             self._change = _LayoutChange(best_layout)
         if best_layout is not None:
-            self._put_others_on_standby(
-                now_s, best_layout, [*_list_guest_keys(best_layout), *_list_guest_keys(current_layout)]
-            )
+            kept_keys = [*_list_guest_keys(best_layout), *_list_guest_keys(current_layout)]
+            self._put_others_on_standby(now_s, best_layout, kept_keys)
         elif current_layout is None:
             self._decline_all(now_s, planner)
 
@@ -479,9 +477,8 @@ class LayoutPolicy:
             self.machines[suspect_guest.key] = suspect_guest
         else:
             reason = f"the split model's passes made only {speedup}: a faster link or idle machines would help"
-            self._departures[suspect_guest.key] = _back_off_and_decline(
-                self._backoffs, now_s, suspect_guest.key, reason
-            )
+            dismissal = _back_off_and_decline(self._backoffs, now_s, suspect_guest.key, reason)
+            self._departures[suspect_guest.key] = dismissal
         split.end_by_s = min(split.end_by_s, now_s + IDLE_WAIT_S)
         self._schedule_layout_choice()
 
@@ -560,9 +557,8 @@ def _find_best_layout(
         stage_failures = failed_loads[machine.key, StageLayout]
         if abs(rank_failures - stage_failures) < MAX_FAILED_LOADS:
             return machine
-        return replace(
-            machine, failed_kinds=machine.failed_kinds | {RankLayout if rank_failures > stage_failures else StageLayout}
-        )
+        failing_kind = RankLayout if rank_failures > stage_failures else StageLayout
+        return replace(machine, failed_kinds=machine.failed_kinds | {failing_kind})
 
     restricted_machines = [avoid_failing_kind(machine) for machine in machines]
     if restricted_machines != machines and (layout := planner.choose(restricted_machines, current)):

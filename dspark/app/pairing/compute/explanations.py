@@ -19,9 +19,8 @@ def explain_refusal(planner: LayoutPlanner, machine: MeasuredGuest) -> str:
     best_layout = planner.predict_best(machine)
     if best_layout is None:
         return f"no part of the model fits its {machine.usable_bytes / GIB:.1f} GiB: it needs {machine.memory_remedy}"
-    return (
-        f"with {machine.link}, splitting the model would make {best_layout.speedup}: {planner.suggest_remedy(machine)}"
-    )
+    remedy = planner.suggest_remedy(machine)
+    return f"with {machine.link}, splitting the model would make {best_layout.speedup}: {remedy}"
 
 
 def explain_standby(planner: LayoutPlanner, machine: MeasuredGuest, layout: Layout) -> str:

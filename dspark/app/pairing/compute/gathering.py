@@ -56,9 +56,8 @@ class StartupGuestSearch:
         with closing(negotiations):
             while True:
                 negotiations.watch()
-                is_guest_expected = any(
-                    COMPUTE in guest.last_services and guest.address is None for guest in self._host.guests
-                )
+                absent_guests = [guest for guest in self._host.guests if guest.address is None]
+                is_guest_expected = any(COMPUTE in guest.last_services for guest in absent_guests)
                 match step := policy.decide(time.monotonic(), negotiations.list_offers(), awaits=is_guest_expected):
                     case steps.FetchStep(layout):  # the running server negotiates again, and starts the downloads
                         negotiations.close("the server is still preparing the model")

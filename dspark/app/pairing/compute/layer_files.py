@@ -1,10 +1,8 @@
-"""Lists the files that a guest downloads: all of the target for a rank, and only its layers for a pipeline stage.
+"""Lists the files that a paired machine downloads: all of the target for a rank, and only its layers for a stage.
 
-The *host* is the server, and a *guest* is a paired machine that runs `dspark join --compute`.
 The list is sent as a *task*, which describes each file as *pieces*: byte ranges with a SHA-256 digest.
-
-Pieces end at the boundaries between layers, and are the same for all guests. So the host hashes the target only once,
-and a guest that is assigned another range of layers can reuse the pieces that it has on its disk.
+Pieces end at the boundaries between layers, and are the same for all machines. So the server hashes the target only
+once, and a pipeline stage that is assigned another range of layers can reuse the pieces that it has on its disk.
 """
 
 from collections.abc import Iterator
@@ -29,7 +27,7 @@ _TOO_LARGE_MESSAGE = "the model's files exceed what a link can transfer: use --n
 _EVERY_STAGE = -1
 """The pseudo layer number of the file's header and the rotary tables, which every stage needs."""
 _HOST_ONLY = -2
-"""The pseudo layer number of tensors outside the layers, such as the embedding, which only the host reads."""
+"""The pseudo layer number of tensors outside the layers, such as the embedding, which only the server reads."""
 
 
 class _Span(NamedTuple):
@@ -49,7 +47,11 @@ class LayerFiles:
         self._spans: dict[Path, list[_Span]] = {}
         try:
             self.sources = task_files.describe_model(
-                source.path, lambda tensor: True, False, is_outline=False, list_cuts=self._list_cuts
+                source.path,
+                is_needed=lambda tensor: True,
+                digest_whole_files=False,
+                is_outline=False,
+                list_cuts=self._list_cuts,
             )
         except ValueError:
             raise UserError(_TOO_LARGE_MESSAGE) from None

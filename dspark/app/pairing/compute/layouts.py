@@ -157,11 +157,9 @@ class LayoutPlanner:
         if self.is_starting:
             wanted_tokens = max(wanted_tokens, self._count_tokens_on_largest_guests(machines))
         accepts_any_speedup = self.is_forced or self.needs_guests
-        layouts = [
-            layout
-            for layout in self._list_layouts(machines, wanted_tokens)
-            if accepts_any_speedup or layout.speedup.is_worthwhile
-        ]
+        layouts = self._list_layouts(machines, wanted_tokens)
+        if not accepts_any_speedup:
+            layouts = [layout for layout in layouts if layout.speedup.is_worthwhile]
         return max(
             layouts,
             key=lambda layout: (self._round_held_context(layout, wanted_tokens), _score_layout(layout)),
@@ -484,17 +482,14 @@ class _PipelineTimes:
     def _predict_prefill_s(self, tokens: int, position: int) -> float:
         """Return the time of a prefill pass: one micro-batch's latency, plus the bottleneck for each further one."""
         work = self.baseline.work
-        micro_batch_count = math.ceil(
-            tokens / micro_batches.choose_size(tokens, len(self.layers), work.overhead_tokens)
-        )
+        micro_batch_size = micro_batches.choose_size(tokens, len(self.layers), work.overhead_tokens)
+        micro_batch_count = math.ceil(tokens / micro_batch_size)
         micro_batch_tokens = tokens / micro_batch_count
-        unsplit_batch_s = self.baseline.token_s * (
-            micro_batch_tokens + work.overhead_tokens + work.count_attention(tokens, position) / micro_batch_count
-        )
+        attention_work = work.count_attention(tokens, position) / micro_batch_count
+        unsplit_batch_s = self.baseline.token_s * (micro_batch_tokens + work.overhead_tokens + attention_work)
         speeds = [guest.prefill_speed for guest in self.guests]
-        stages_s = [
-            unsplit_batch_s * products / self.sizes.layer_products for products in self._divide_products(speeds)
-        ]
+        total_products = self.sizes.layer_products
+        stages_s = [unsplit_batch_s * products / total_products for products in self._divide_products(speeds)]
         first_batch_s = sum(stages_s) + sum(self._predict_trip_s(guest, micro_batch_tokens) for guest in self.guests)
         # The transfers of all guests share the host's link.
         relay_s = sum(self._predict_transfer_s(guest, micro_batch_tokens) for guest in self.guests)

@@ -81,14 +81,10 @@ class GuestNegotiations:
             self._negotiations.popitem()[1].close(reason)
 
     def list_offers(self) -> dict[bytes, ComputeOffer]:
-        """Return the connected guests that offer to compute."""
         paired_guests = self._guests.host.guests
         self.roster.forget_absent(paired_guests)
-        return {
-            guest.key: ComputeOffer(guest.name, guest.address or "")
-            for guest in paired_guests
-            if COMPUTE in guest.services
-        }
+        offering_guests = [guest for guest in paired_guests if COMPUTE in guest.services]
+        return {guest.key: ComputeOffer(guest.name, guest.address or "") for guest in offering_guests}
 
     def watch(self) -> None:
         """Tell the policy about each guest that is about to leave, or has ended its negotiation."""
@@ -105,11 +101,8 @@ class GuestNegotiations:
 
     def list_departure_times_s(self) -> list[float]:
         """Return the monotonic times by which the guests that have announced their departure will be gone."""
-        return [
-            negotiation.leaves_at_s
-            for negotiation in self._negotiations.values()
-            if negotiation.leaves_at_s is not None
-        ]
+        times_s = [negotiation.leaves_at_s for negotiation in self._negotiations.values()]
+        return [time_s for time_s in times_s if time_s is not None]
 
     def find_departing_guest(self, layout: Layout) -> MeasuredGuest | None:
         """Return a guest of the layout that has announced its departure, or None."""
@@ -136,9 +129,8 @@ class GuestNegotiations:
         negotiation = None
         try:
             guest = next(guest for guest in self._guests.host.guests if guest.key == key)
-            negotiation = self._negotiations[key] = GuestNegotiation(
-                self._guests, guest, stops_drafting=self._stops_drafting
-            )
+            negotiation = GuestNegotiation(self._guests, guest, stops_drafting=self._stops_drafting)
+            self._negotiations[key] = negotiation
             self.roster.report(guest, state="measuring", note=f"{guest.name} offers to compute, and is being measured")
             negotiation.connect()
             link, host_speed = measure_link_and_host(negotiation)

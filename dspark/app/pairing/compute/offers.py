@@ -23,9 +23,8 @@ def read_offer(offer: control.Offer) -> OfferedResources:
     if offer.cache_bytes <= offer.free_disk_bytes:
         disk_note = f"`dspark join` has --cache-gib {offer.cache_bytes / GIB:g} there: give it more"
     else:
-        disk_note = (
-            f"its disk has room for {offer.free_disk_bytes / GIB:.2f} GiB: free some disk space, or set HF_ASSETS_CACHE"
-        )
+        free_gib = offer.free_disk_bytes / GIB
+        disk_note = f"its disk has room for {free_gib:.2f} GiB: free some disk space, or set HF_ASSETS_CACHE"
     return OfferedResources(
         usable_bytes=usable_bytes,
         margin_bytes=offer.free_bytes - usable_bytes,

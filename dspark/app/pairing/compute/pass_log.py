@@ -66,7 +66,6 @@ class PassLog:
         return len(self.chat_steps) >= MIN_CHAT_STEPS
 
     def record_pass(self, batch: ForwardBatch, pass_s: float) -> None:
-        """Record a pass that has just ended."""
         previous_pass = self._previous_pass
         self._previous_pass = None
         if len(batch.decoding) + len(batch.prefilling) != 1:

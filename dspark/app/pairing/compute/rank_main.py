@@ -85,9 +85,8 @@ def _run_stage(job: RankJob, settings: StageSettings, unsplit_engine: ModelEngin
     from dspark_spark.stages import follower
 
     # The most tokens of an image tile determine the size of sliding-window KV caches, which must equal the host's.
-    engine = PackedEngine(
-        unsplit_engine.source, replace(unsplit_engine.options, image_span_tokens=settings.image_span_tokens)
-    )
+    engine_options = replace(unsplit_engine.options, image_span_tokens=settings.image_span_tokens)
+    engine = PackedEngine(unsplit_engine.source, engine_options)
     layer_costs = engine.list_costs().layers[settings.first_layer : settings.end_layer]
     cache_bytes = _count_spare_bytes(job, sum(layer.weight_bytes for layer in layer_costs))
     work_and_heartbeats = (job.dialer.connect(), job.dialer.connect())

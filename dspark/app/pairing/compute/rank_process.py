@@ -62,9 +62,8 @@ class _RankProcess:
         with ExitStack() as stack:
             # Its errors may quote the host's files, so they must not reach a terminal.
             output = self._output = stack.enter_context(tempfile.TemporaryFile())
-            child = self._child = stack.enter_context(
-                system.Subprocess(command, stdin=subprocess.PIPE, stdout=output, stderr=output, env=environment)
-            )
+            process = system.Subprocess(command, stdin=subprocess.PIPE, stdout=output, stderr=output, env=environment)
+            child = self._child = stack.enter_context(process)
             stack.callback(child.kill)
             assert child.stdin is not None
             child.stdin.write(msgspec.json.encode(job) + b"\n")  # a command line would expose the job's TLS key

@@ -165,9 +165,8 @@ class ComputeService:
                 task, target = downloads.take_latest()
                 say(f"computing {_describe_part(message.settings)} of {task.target} for {host.name}")
                 self.is_rank_running = True
-                processes.start(
-                    rank_main.RankJob(str(target), self._threads, offer.free_bytes, dialer, message.settings)
-                )
+                job = rank_main.RankJob(str(target), self._threads, offer.free_bytes, dialer, message.settings)
+                processes.start(job)
 
     def _make_offer(self, identity: TlsIdentity) -> control.Offer:
         free_bytes = memory.free_memory("cpu")

@@ -1,7 +1,6 @@
 """Estimates the speedup of a target that is split across paired machines, over the server's machine alone.
 
-That machine is the *host*, the others are *guests*, and a *layout* is a split into ranks or pipeline stages.
-
+That machine is the *host*, and a *layout* is a split into tensor-parallel ranks or pipeline stages.
 Layouts are compared by the time of a *turn*: prefill of a long prompt plus decode of an answer, as in an agent's step
 or a chat about a document. *Chat* stands for the decode phase alone, with drafting and sampling.
 
@@ -13,7 +12,7 @@ it comes from the latest 1,024 decode steps and 32 prefill passes of long prompt
 the split, a trial gives the baseline. If it prefilled no long prompt, the host's pipeline stage is extrapolated.
 
 Other load on the server before the split can distort the speedup, and so can a later change of the host's speed. Only
-requests that ran alone count. What a guest could have added by drafting is left out.
+requests that ran alone count. What a paired machine could have added by drafting is left out.
 """
 
 import math
@@ -147,9 +146,8 @@ class HostBaseline:
         """Return the time of a decode pass. Beyond the largest timed size, each token costs as much as in prefill."""
         timed_token_counts = list(self.decode_s_by_tokens)
         interpolated_s = float(np.interp(tokens, timed_token_counts, list(self.decode_s_by_tokens.values())))
-        return interpolated_s + self.token_s * (
-            max(0, tokens - timed_token_counts[-1]) + self.work.count_attention(tokens, position)
-        )
+        untimed_tokens = max(0, tokens - timed_token_counts[-1])
+        return interpolated_s + self.token_s * (untimed_tokens + self.work.count_attention(tokens, position))
 
     def predict_prefill_s(self, tokens: int, position: int = 0) -> float:
         return self.token_s * self.work.count_prefill(tokens, position)

@@ -77,9 +77,8 @@ class ComputeSupervisor:
         self._policy = LayoutPolicy(self._make_planner, is_forced=is_forced, fits_alone=start is None)
         # Guests do not draft if the host does, or if the target is so large that it needs all their memory.
         stops_drafting = verifier.drafts_locally or start is not None
-        self._negotiations = GuestNegotiations(
-            guests, verifier.model.pair.engine, self._policy, stops_drafting=stops_drafting
-        )
+        engine = verifier.model.pair.engine
+        self._negotiations = GuestNegotiations(guests, engine, self._policy, stops_drafting=stops_drafting)
         unsplit_limits = None if start else verifier.model.planned
         self._group_source = PairedParts(self._negotiations.roster, unsplit_limits, guests.ranks.load_deadline_s)
         self._layout_and_group: tuple[Layout, RankGroup] | None = None
@@ -264,9 +263,8 @@ class ComputeSupervisor:
             return None
         current_layout = self._policy.layout
         guests = [guest for split in (current_layout, layout) if split for guest in split.guests]
-        times_left_s = [
-            time_s - time.monotonic() - _HAND_OVER_MARGIN_S for time_s in self._negotiations.list_departure_times_s()
-        ]
+        departure_times_s = self._negotiations.list_departure_times_s()
+        times_left_s = [time_s - time.monotonic() - _HAND_OVER_MARGIN_S for time_s in departure_times_s]
         return HandOverLimits(
             time_s=min([HandOverLimits().time_s, *times_left_s]),
             host_bytes=min(self._planner.count_host_cache_bytes(split) for split in (current_layout, layout)),

@@ -98,9 +98,8 @@ class LayoutTrials:
         )
         # A short trial is noisy, and the prediction is optimistic, so take the lower of the two.
         decode_speedup = min(predicted_speedup.decode, unsplit_times.decode_s / split_times.decode_s)
-        self.expected_speedup = self.fit_baseline().combine_speedups(
-            decode_speedup, min(predicted_speedup.prefill, prefill_speedup)
-        )
+        prefill_speedup = min(predicted_speedup.prefill, prefill_speedup)
+        self.expected_speedup = self.fit_baseline().combine_speedups(decode_speedup, prefill_speedup)
         system.trim_heap()  # the probes and the transfer leave freed buffers behind
         return self.expected_speedup
 

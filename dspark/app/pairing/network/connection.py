@@ -1,4 +1,4 @@
-"""One ZeroMQ connection from `dspark join` (the *guest*) to one candidate address of its server (the *host*).
+"""One ZeroMQ connection from `dspark join` to one candidate address of its server (the *host*).
 
 CURVE is ZeroMQ's encryption. Once its handshake has succeeded, the connection carries a `PairedLink`.
 

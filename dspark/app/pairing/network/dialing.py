@@ -104,9 +104,8 @@ class DialedHost:
     def search(self) -> AbstractAsyncContextManager[Candidates]:
         """Search for the host by mDNS during the block, unless it is on loopback."""
         known_address = self.given or self.last
-        return discovery.searching(
-            discovery.select_host(self.host.key), enabled=not (known_address and known_address.is_local)
-        )
+        is_on_loopback = known_address and known_address.is_local
+        return discovery.searching(discovery.select_host(self.host.key), enabled=not is_on_loopback)
 
     def list_candidates(self, discovered: Candidates) -> list[HostAddress]:
         """Return the addresses to dial, which all have the port of the server that was chosen."""
@@ -143,9 +142,8 @@ class PairingDialer:
 
     async def dial(self, destination: DialedHost, discovered: Candidates) -> PairingConnection | None:
         """Return a connection over the best route that works, or None. mDNS may add to `discovered` meanwhile."""
-        best_connection = await self._dial_first(
-            destination, destination.list_candidates(discovered), HANDSHAKE_TIMEOUT_S
-        )
+        candidates = destination.list_candidates(discovered)
+        best_connection = await self._dial_first(destination, candidates, HANDSHAKE_TIMEOUT_S)
         deadline_s = time.monotonic() + BETTER_ROUTE_WAIT_S
         while best_connection is not None and time.monotonic() < deadline_s:
             if better_connection := await self.dial_better(destination, discovered, best_connection):
@@ -178,9 +176,8 @@ class PairingDialer:
         """
         has_same_source = networks.find_source_ip(current.address.host) == current.source_ip
         same_route_addresses = [current.address] if has_same_source else []
-        other_addresses = [
-            address for address in destination.list_candidates(discovered) if address not in same_route_addresses
-        ]
+        candidates = destination.list_candidates(discovered)
+        other_addresses = [address for address in candidates if address not in same_route_addresses]
         detour = await self._dial_first(destination, other_addresses, HANDSHAKE_TIMEOUT_S)
         if detour is not None and (
             same_route_connection := await self._dial_first(destination, same_route_addresses, HANDSHAKE_TIMEOUT_S)

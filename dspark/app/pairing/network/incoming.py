@@ -164,9 +164,8 @@ class IncomingConnection:
                 zmq_relay_socket = await accepted_sockets.get()
             zmq_relay_socket.send(first_byte)
 
-            self._pump_from_peer = stack.enter_context(
-                closing(_Pump(peer_socket, zmq_relay_socket, MAX_UNDELIVERED_BYTES))
-            )
+            pump_from_peer = _Pump(peer_socket, zmq_relay_socket, MAX_UNDELIVERED_BYTES)
+            self._pump_from_peer = stack.enter_context(closing(pump_from_peer))
             self._pump_to_peer = stack.enter_context(closing(_Pump(zmq_relay_socket, peer_socket)))
             # The peer's EOF passes through ZeroMQ before it ends this pump, so any earlier BYE has been decrypted.
             await self._pump_to_peer.has_ended.wait()

@@ -105,7 +105,6 @@ class PairedLink:
             self._pipes[stream_id] = _Pipe(self.session, stream_id, service, local_socket, self._pipes)
 
     def abort_streams(self, service: str) -> None:
-        """Abort all streams of one service."""
         for pipe in list(self._pipes.values()):
             if pipe.service == service:
                 pipe.close(abort=True)
@@ -152,9 +151,8 @@ class PairedLink:
                 except OSError:
                     self.session.close(message.stream)
                 else:
-                    self._pipes[message.stream] = _Pipe(
-                        self.session, message.stream, message.service, local_socket, self._pipes
-                    )
+                    pipe = _Pipe(self.session, message.stream, message.service, local_socket, self._pipes)
+                    self._pipes[message.stream] = pipe
             case JoinRecord():
                 self._on_message(message)
             case None:  # the session has handled the frame, which may have been a PONG

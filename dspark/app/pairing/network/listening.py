@@ -110,9 +110,8 @@ class PendingConnections:
         counts_by_ip = Counter(self._ip_by_task.values())
         evicted_task = max(self._ip_by_task, key=lambda candidate: counts_by_ip[self._ip_by_task[candidate]])
         extra = logs.event("refused", cause="pending")
-        logger.warning(
-            "%s has too many unauthenticated connections: closing one", self._ip_by_task.pop(evicted_task), extra=extra
-        )
+        evicted_ip = self._ip_by_task.pop(evicted_task)
+        logger.warning("%s has too many unauthenticated connections: closing one", evicted_ip, extra=extra)
         evicted_task.cancel()
 
     def discard(self, task: asyncio.Task[None]) -> None:

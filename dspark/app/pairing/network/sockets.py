@@ -1,7 +1,6 @@
 """Runs ZeroMQ sockets on an asyncio event loop in a background thread.
 
-They carry the *links* between a server (the *host*) and its paired machines (*guests*). CURVE is ZeroMQ's encryption,
-and BYE is the last message of a link, which says why it ends.
+They carry the encrypted *links* between a server and its paired machines. BYE is the last message of a link.
 """
 
 import asyncio
@@ -31,7 +30,7 @@ _POLLIN = int(zmq.POLLIN)
 
 
 class LoopThread:
-    """An event loop in a thread of its own. All sockets and links of a host or guest belong to one such thread."""
+    """An event loop in a separate thread, which owns the links and their sockets."""
 
     def __init__(self) -> None:
         self._loop = asyncio.SelectorEventLoop()  # Windows' default loop cannot watch ZeroMQ's descriptors
@@ -83,7 +82,7 @@ def create_link_socket(
     socket.ipv6 = ipv6
     socket.linger = LINGER_MS
     socket.sndhwm = MAX_QUEUED_MESSAGES
-    socket.maxmsgsize = FRAME_BYTES_MAX + 64  # for the sequence number and CURVE's overhead
+    socket.maxmsgsize = FRAME_BYTES_MAX + 64  # for the sequence number and the overhead of CURVE, ZeroMQ's encryption
     socket.handshake_ivl = 5000  # the handshake's timeout in ms
     socket.reconnect_ivl = _RECONNECT_INTERVAL_MS
     return socket

@@ -259,7 +259,6 @@ class PairingStore:
         return None
 
     def revoke(self, pairing: Pairing) -> None:
-        """Delete the pairing's files."""
         with self._access_folder():
             self._pairing_file(pairing).unlink(missing_ok=True)
             self._note_file(pairing).unlink(missing_ok=True)
