@@ -115,7 +115,7 @@ class ServiceSpec:
 
     @property
     def original(self) -> str | None:
-        """For vLLM, the model that the workers draft for, if vLLM serves another copy, such as a quantised one."""
+        """The model that the workers draft for, if vLLM serves another copy of it, such as a quantised one."""
         return (self.speculative.get("speculator_options") or {}).get("target") if self.kind == VLLM else None
 
     @property

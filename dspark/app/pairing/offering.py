@@ -63,7 +63,7 @@ class TaskPublisher:
 
     @contextmanager
     def serve_weights(self, files: Sources) -> Iterator[None]:
-        """Also serve the target's weights in `files` during the block, for guests that compute a part of the target."""
+        """Serve the target's weights in `files` during the block, for guests that compute a part of the target."""
         self._target_pieces_by_digest = _locate_pieces(files)
         try:
             yield

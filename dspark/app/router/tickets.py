@@ -20,7 +20,7 @@ from dspark_spark.http.generation import CHOICES_AT_ONCE
 SESSION_HEADER = "x-session-id"
 _BYTES_PER_TOKEN = 4
 _MAX_OPENING_ITEMS = 16
-"""Only this many messages of a request are read, and this many content parts of each."""
+"""The number of a request's messages that are read, and of the content parts of each."""
 
 
 def read_ticket(headers: Headers, fields: Mapping[str, object], body_bytes: int) -> RoutingTicket:

@@ -95,7 +95,7 @@ class _PauseGate:
         """The guests that were lost since the last call of `note_requests`."""
         self._running_requests: frozenset[Hashable] = frozenset()
         self._waits_by_lost_guest: dict[bytes, _RequestWait] = {}
-        """For each lost guest, the wait for the requests that its latest loss has interrupted."""
+        """The wait for the requests that each guest's latest loss has interrupted."""
 
     def note_requests(self, now_s: float, running: frozenset[Hashable]) -> bool:
         """Record the running requests, and return whether any request has finished since the last call."""

@@ -23,7 +23,7 @@ from dspark.startup.memory_use import GIB
 _MAX_DRIFT_PARTS = 1.5
 """How far a new measurement may differ from the remembered share before it replaces that share."""
 _NEARLY_EQUAL_PARTS = 0.75
-"""Within this distance of a half, the model is halved: speeds within 20 % may be noise, and KV heads divide evenly."""
+"""A share this close to a half becomes a half: speeds within 20 % may differ by noise, and KV heads divide evenly."""
 
 
 def find_fitting_parts(model_bytes: float, host_bytes: float, guest_bytes: float) -> range:
