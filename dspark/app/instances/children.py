@@ -33,7 +33,7 @@ class ServerAccess:
     url: str
     api_key: str | None = field(repr=False)
     has_ended: Callable[[], bool] = field(default=lambda: False, compare=False)
-    """Whether the server is a child of this process that has ended. Any user can then take its port."""
+    """Returns whether the server was a child of this process and has ended. Any user can then take its port."""
 
 
 def start_in_background(arguments: Sequence[str], files: Mapping[str, SettingsFile]) -> None:
@@ -63,7 +63,7 @@ def start_in_background(arguments: Sequence[str], files: Mapping[str, SettingsFi
         with exit_on_signals():
             LogView({log: ""}).follow(until=lambda: server.has_ended or server.ready_message)
         if server.has_ended:
-            if reason := temporary_folder.find_write_error(folder):  # the server's own explanation is lost then
+            if reason := temporary_folder.find_write_error(folder):  # the server could not log its own error
                 console.note(
                     f"dspark: the server cannot write to {folder.parent} ({reason}): "
                     "make room there, or set XDG_STATE_HOME to another folder"
@@ -84,13 +84,13 @@ def private_server(
     """Run a server for this process alone during the block. Raise SystemExit with its status if it fails to start.
 
     It shares this process's standard error, where it draws the progress of a download and explains a failure.
-    `meanwhile` is called while it starts. Without `shows_progress`, the only start-up notices shown are warnings.
+    `meanwhile` is called during its start. Without `shows_progress`, the only start-up notices shown are warnings.
     `verbose` lowers the server's log level to info.
     """
     api_key = secrets.token_urlsafe()
     options = ["--parent-pid", str(os.getpid()), "--port", "0", "--slots", "1", "--no-ui"]
     options += ["--join-listen", "off"]  # a `dspark serve` that starts meanwhile needs that port
-    options += ["--api-key", f"sha256:{hashlib.sha256(api_key.encode()).hexdigest()}"]  # others can read the command
+    options += ["--api-key", f"sha256:{hashlib.sha256(api_key.encode()).hexdigest()}"]  # `ps` shows the command
     options += ["--log-level", "info" if verbose else "warning", *arguments]
     is_ready = False
 

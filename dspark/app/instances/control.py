@@ -1,7 +1,7 @@
 """Implements `dspark logs` and `dspark stop` for the servers of `dspark serve`.
 
-Each such server has a folder with its record, which `registry` lists as a `ServerInstance`. The record's *target* is
-the server's model. To stop a server, a file is created in that folder, and the server's lock is awaited.
+Each server has a folder in `registry`. `stop` creates a stop file there, which the server polls for, and then waits
+until the server's file lock is released.
 """
 
 import os
@@ -41,7 +41,7 @@ def matching(server_name: str | None) -> list[ServerInstance]:
 
 
 def _find_targets(model: str, instances: Sequence[ServerInstance]) -> list[str]:
-    """Return the targets that a name may stand for. For a short name, models that no server has do not count."""
+    """Return the served models that the name `model` may mean. A short name is matched only against served models."""
     from dspark.hub import model_names, short_names
 
     targets = [instance.record.target for instance in instances]
@@ -62,9 +62,9 @@ def _is_target_of(resolved_name: ResolvedName, target: str) -> bool:
 
 
 def choose(candidates: Sequence[ServerInstance], command: str) -> ServerInstance:
-    """Return the running server among `candidates`, or else the latest.
+    """Return the running server among `candidates`, or else the most recently started server.
 
-    If several run, raise a UserError that shows how to name each to the subcommand `command`.
+    If several run, raise a UserError that lists a `dspark COMMAND PORT` line for each of them.
     """
     running = [instance for instance in candidates if instance.is_running()]
     if len(running) > 1:
@@ -84,7 +84,7 @@ def show_log(instance: ServerInstance, *, follow: bool, last_lines: int | None, 
     if not instance.log.exists():
         raise UserError(f"{instance.describe()} prints its log where it was started: `dspark serve -d` keeps one")
     view = LogView({instance.log: ""}, last_lines)
-    if follow:
+    if follow:  # the constructor has printed the existing lines
         view.follow(until=lambda: not instance.is_running())
 
 

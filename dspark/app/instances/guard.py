@@ -1,9 +1,9 @@
-"""The small parent that stays with a background server, since `dspark serve -d` itself returns.
+"""Runs as the watchdog parent of a background server, since `dspark serve -d` itself returns.
 
     python -m dspark.app.instances.guard LOG_FORMAT COMMAND...
 
-It kills the server if that freezes, so that its clients get an error and its memory is free. It restarts nothing, and
-the server does not depend on it. The server inherits its standard streams, and with them the settings and the log.
+The guard kills a frozen server, so that clients get an error and the memory is freed. It restarts nothing, and the
+server does not depend on it. The server inherits the guard's standard streams, which carry its settings and its log.
 """
 
 import signal
@@ -19,25 +19,25 @@ STOP_TIMEOUT_S = 10.0
 
 
 def main() -> None:
-    """Run the server, pass its messages on, and exit with its status."""
+    """Run the server, forward its messages to `dspark serve -d`, and exit with its status."""
     link.connect()
     streams.prepare()
     system.prepare_process()
     log_format, *command = sys.argv[1:]
     server: Child | None = None
 
-    def stop_loading_server(number: int, frame: object) -> None:
-        """Pass on the signal by which `serve -d` cancels a start. A later one is meant for the server's own process."""
+    def stop_loading_server(signal_number: int, frame: object) -> None:
+        """Forward the SIGTERM by which `serve -d` cancels a start. A ready server is signalled directly instead."""
         if server is None:
-            raise SystemExit(128 + number)
+            raise SystemExit(128 + signal_number)
         if server.ready_message is None:
             server.drain(STOP_TIMEOUT_S)
 
-    def pass_on(message: Message) -> None:
+    def forward_to_parent(message: Message) -> None:
         link.send(**message)
 
     signal.signal(signal.SIGTERM, stop_loading_server)
-    server = Child(command, on_message=pass_on)
+    server = Child(command, on_message=forward_to_parent)
     server.wait_ready()
     server.join()
     if crash := server.describe_crash():

@@ -28,12 +28,13 @@ _MODULES_BY_COMMAND = {
 }
 """What each kind of child imports before it waits for its arguments."""
 _waiting_servers: list[Child] = []
+"""The server that waits for its arguments, if there is one."""
 _waiting_workers: list[tuple[Child, Mapping[str, str]]] = []
 """The waiting worker, if there is one, with its environment."""
 
 
 def begin() -> None:
-    """Start the server for `dspark run`, unless a running server may answer instead.
+    """Start a waiting server for `dspark run`, unless a server already runs that may answer instead.
 
     On Windows, a child may start only after `system.prepare_process`, which comes too late for this.
     """
@@ -82,7 +83,7 @@ def start_server(arguments: Sequence[str], on_message: Callable[[Message], None]
 
 
 def take_worker(environment: Mapping[str, str]) -> Child | None:
-    """Return the waiting worker, to which the caller must `send_arguments`, or None if none has this environment."""
+    """Return the waiting worker if it has this environment, or else None. The caller must call `send_arguments`."""
     if _waiting_workers:
         worker, worker_environment = _waiting_workers[0]
         if worker.is_available and worker_environment == environment:
@@ -93,7 +94,7 @@ def take_worker(environment: Mapping[str, str]) -> Child | None:
 
 
 def send_arguments(child: Child, arguments: Sequence[str]) -> None:
-    """Let a waiting child go on. If it has already ended, the caller learns that from its exit status."""
+    """Send a waiting child its arguments. If it has already ended, the caller learns that from its exit status."""
     assert child.process.stdin is not None
     with suppress(OSError), child.process.stdin as pipe:
         pipe.write(json.dumps(list(arguments)).encode())

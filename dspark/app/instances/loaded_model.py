@@ -36,9 +36,10 @@ def is_outdated(instance: registry.ServerInstance) -> bool:
         loaded_stamps = json.loads(stamps_file.read_bytes())
     except OSError, ValueError:
         return False
-    # A further shard is no change: another program may download a vision tower that dspark has left on the hub.
+    # A new shard is no change: another program may download vision weights that dspark has skipped.
     has_changed = any(current_stamps.get(name) != (stamp and _Stamp(*stamp)) for name, stamp in loaded_stamps.items())
-    return has_changed and any(current_stamps.values())
+    is_still_on_disk = any(current_stamps.values())
+    return has_changed and is_still_on_disk
 
 
 def _stamp_files(target: str) -> dict[str, _Stamp | None]:
@@ -52,7 +53,7 @@ def _stamp_files(target: str) -> dict[str, _Stamp | None]:
 def stamp_model_files(path: Path, target: str = "") -> dict[str, _Stamp | None]:
     """Return a stamp for each file that the model has on disk, and None for each optional file that it lacks.
 
-    If the model's name `target` is Ollama's, its manifest counts too, since `ollama create` may change nothing else.
+    If `target` names an Ollama model, its manifest is stamped too, since `ollama create` may change only that file.
     """
     from dspark.hub import hub, ollama
     from dspark.models.files.weight_files import gguf_files, visible_files

@@ -1,4 +1,4 @@
-"""Prints log files as they grow, across restarts of their roles."""
+"""Prints log files as they grow, even if a restarted process replaces its log file."""
 
 import os
 import time
@@ -14,24 +14,25 @@ POLL_S = 0.1
 class LogView:
     """A `tail -F` over several log files.
 
-    `files` maps each path to the prefix of its lines. `last` limits how many of the existing lines are printed.
+    `files` maps each path to the prefix of its lines. The constructor prints the existing lines, or the `last` N.
     """
 
     def __init__(self, files: Mapping[Path, str], last: int | None = None) -> None:
-        self._files = files
-        self._open: dict[Path, IO[bytes]] = {}
+        self._prefix_by_path = files
+        self._open_files: dict[Path, IO[bytes]] = {}
         self.show(last)
 
     def show(self, last: int | None = None) -> None:
-        for path in self._files:
+        """Print the lines that are new since the previous call. A replaced file is first read to its end."""
+        for path in self._prefix_by_path:
             with suppress(FileNotFoundError):
-                file = self._open.get(path)
+                file = self._open_files.get(path)
                 if file is None or not os.path.samestat(path.stat(), os.fstat(file.fileno())):
-                    self._open[path] = path.open("rb")
+                    self._open_files[path] = path.open("rb")
                     if file is not None:
                         with file:
-                            self._print(path, file, last)
-                self._print(path, self._open[path], last)
+                            self._print_new_lines(path, file, last)
+                self._print_new_lines(path, self._open_files[path], last)
 
     def follow(self, until: Callable[[], object]) -> None:
         while not until():
@@ -39,9 +40,9 @@ class LogView:
             time.sleep(POLL_S)
         self.show()
 
-    def _print(self, path: Path, file: IO[bytes], last: int | None) -> None:
+    def _print_new_lines(self, path: Path, file: IO[bytes], last: int | None) -> None:
         if file.tell() > os.fstat(file.fileno()).st_size:  # the log was rotated by truncating it
             file.seek(0)
         for line in deque(file, last):
             text = line.decode("utf-8", "replace").replace("\r\n", "\n")
-            print(self._files[path] + text, end="", flush=True)
+            print(self._prefix_by_path[path] + text, end="", flush=True)

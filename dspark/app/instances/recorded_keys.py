@@ -1,4 +1,4 @@
-"""Reads the API key of a server that this user runs here, from where its record says that it is."""
+"""Reads the API key of one of this user's local servers, from the file or variable that its record names."""
 
 from pathlib import Path
 

@@ -20,10 +20,10 @@ from dspark.process import http_client
 PATH_DIGEST_FIELD = "dspark_path_digest"
 """The field of a model's card by which a client on the same machine recognises a file, although no path is sent."""
 UNAVAILABLE_CODE = "model_unavailable"
-"""The error of a name that the server has reserved for a model which it cannot serve."""
+"""The error code for a name that the server has reserved for a model which it cannot serve."""
 UNLOAD_PATH = "/models/unload"
 UNLOAD_WAIT_S = 60.0
-"""How long `UNLOAD_PATH` waits for the model's running requests. The unload goes on afterwards."""
+"""How long `UNLOAD_PATH` waits for the model's running requests. The unload continues after a timeout."""
 TIMEOUT_S = 60.0
 
 
@@ -40,7 +40,8 @@ def find_name(access: ServerAccess, model: str | None) -> str | None:
     """
     if model is None:
         cards = [card for card in _get(access, "/v1/models").get("data", []) if not http_client.is_embedding_card(card)]
-        return next((card["id"] for card in cards if card["status"]["loads"] and not card["status"]["failed"]), None)
+        used_cards = (card for card in cards if card["status"]["loads"] and not card["status"]["failed"])
+        return next((card["id"] for card in used_cards), None)
     card = find_card(access, model)
     return str(card["id"]) if card else None
 
@@ -64,17 +65,17 @@ def find_card(access: ServerAccess, model: str) -> dict[str, Any] | None:
         return None
     path_digest = digest_path(path)
 
-    def is_same(card: dict[str, Any]) -> bool:
+    def has_same_model(card: dict[str, Any]) -> bool:
         """Return whether a card has the named model. Ollama models may share weights, but differ in Modelfiles."""
         return (
             card.get(PATH_DIGEST_FIELD) == path_digest
             and ollama.read_modelfile(card["id"]) == resolved.read_modelfile()
         )
 
-    if is_same(card_response):
+    if has_same_model(card_response):
         return card_response
     cards = _get(access, "/v1/models").get("data", [])
-    matches = {card["id"]: card for card in cards if is_same(card) and card["id"] == card["root"]}
+    matches = {card["id"]: card for card in cards if has_same_model(card) and card["id"] == card["root"]}
     if len(matches) > 1:  # they may have different settings
         names = " or ".join(sorted(matches))
         raise UserError(f"the server at {access.url} has several models of {model}: give {names}")
@@ -84,7 +85,7 @@ def find_card(access: ServerAccess, model: str) -> dict[str, Any] | None:
 def find_card_to_unload(access: ServerAccess, model: str) -> dict[str, Any] | None:
     """Return the same as `find_card`, or else the card of a model that only the server still knows by this name.
 
-    So a model can be unloaded after its files were removed, and beside an unrelated folder of the same name.
+    A model can thus be unloaded even if its files were removed, or if an unrelated local folder has the same name.
     """
     try:
         if card := find_card(access, model):

@@ -15,8 +15,8 @@ from dspark.app.instances.registry import ServerInstance
 from dspark.errors import UserError
 
 
-class _Offer(NamedTuple):
-    """A model under the name that one server gives it."""
+class _ServedModel(NamedTuple):
+    """A model that a gateway can serve, with its name on that gateway."""
 
     instance: ServerInstance
     access: ServerAccess
@@ -25,11 +25,11 @@ class _Offer(NamedTuple):
 
 
 def unload(model: str, instances: Sequence[ServerInstance], api_key: str | None) -> bool:
-    """Unload a model from the one server among `instances` that has it loaded. Return False if none offers it.
+    """Unload a model from the one server among `instances` that has it loaded. Return False if none knows it.
 
     Raise UserError if several servers have the model loaded, or if none has and a server refuses the name or key.
     """
-    offers = []
+    matches = []
     urls_refusing_key = []
     refusals = []
     for instance in filter(_is_ready_gateway, instances):
@@ -40,29 +40,29 @@ def unload(model: str, instances: Sequence[ServerInstance], api_key: str | None)
             refusals.append(refusal)
             continue
         if card:
-            offers.append(_Offer(instance, access, card["id"], card["status"]["value"] != "unloaded"))
+            matches.append(_ServedModel(instance, access, card["id"], card["status"]["value"] != "unloaded"))
         elif served_models.refuses_key(access):
             urls_refusing_key.append(access.url)
-    loaded_offers = [offer for offer in offers if offer.has_process]
-    if len(loaded_offers) > 1:
+    loaded_matches = [match for match in matches if match.has_process]
+    if len(loaded_matches) > 1:
         commands = [
-            f"  dspark stop {offer.instance.record.port} --model {quote(offer.name)}" for offer in loaded_offers
+            f"  dspark stop {match.instance.record.port} --model {quote(match.name)}" for match in loaded_matches
         ]
         raise UserError("\n".join([f"several servers have loaded {model}, so name one by its port:", *commands]))
-    if loaded_offers:
-        say(f"unloading {loaded_offers[0].name} at {loaded_offers[0].access.url}")
-        served_models.unload(loaded_offers[0].access, loaded_offers[0].name)
+    if loaded_matches:
+        say(f"unloading {loaded_matches[0].name} at {loaded_matches[0].access.url}")
+        served_models.unload(loaded_matches[0].access, loaded_matches[0].name)
         say("unloaded")
     elif urls_refusing_key:
         raise UserError(
             f"the server at {urls_refusing_key[0]} may have loaded {model}, but asks for an API key: "
             "give one with --api-key or DSPARK_API_KEY"
         )
-    elif offers:
-        say(f"{offers[0].name} is not loaded")
+    elif matches:
+        say(f"{matches[0].name} is not loaded")
     elif refusals:
         raise refusals[0]
-    return bool(offers)
+    return bool(matches)
 
 
 def _is_ready_gateway(instance: ServerInstance) -> bool:

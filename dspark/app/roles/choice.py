@@ -7,7 +7,7 @@ from dspark.app.roles.request import ServeRequest
 
 
 class ProcessRole(StrEnum):
-    """A role, whose value names its module. Only that module is imported, because a start waits for every import."""
+    """A role, whose value names its module. Only that module is imported, because imports slow the start."""
 
     BACKGROUND = "background"
     """The command that starts a background server, and returns when that is ready."""
@@ -20,7 +20,7 @@ class ProcessRole(StrEnum):
     REPLICAS = "replicas"
     """The parent of several replicas and their router."""
     REPLICA = "replica"
-    """One of those replicas."""
+    """A replica that the role `REPLICAS` has started."""
     PYTHON_API = "python_api"
     """The engine of an `LLM`, with pipes in place of a port."""
     PRIVATE = "private"
@@ -42,9 +42,9 @@ def choose_role(request: ServeRequest) -> ProcessRole:
         ProcessRole.PYTHON_API: request.transport is not None,
         ProcessRole.PRIVATE: options.parent_pid is not None,
     }
-    return next((role for role, holds in conditions.items() if holds), ProcessRole.SERVER)
+    return next((role for role, applies in conditions.items() if applies), ProcessRole.SERVER)
 
 
 def run(request: ServeRequest) -> None:
-    """Play the role that the request asks for, until the process is to end."""
+    """Run the role that the command line asks for. This returns when the process should exit."""
     import_module(f"dspark.app.roles.{choose_role(request)}").run(request)

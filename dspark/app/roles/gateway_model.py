@@ -32,7 +32,7 @@ def run(request: ServeRequest) -> None:
 
 
 def _serve_embeddings(startup: single.ServerStartup, gateway: gateway_link.GatewayLink) -> None:
-    """Serve an embedding model. It never has another model evicted for VRAM, since it can run on the CPU."""
+    """Serve an embedding model. No other model is evicted to free VRAM for it, since it can run on the CPU."""
     from dspark.app.serving.embedding_server import PROCESS_BYTES
 
     server = startup.open_embedding_server()
@@ -49,7 +49,7 @@ def _serve_embeddings(startup: single.ServerStartup, gateway: gateway_link.Gatew
 
 
 def _wait_for_memory(startup: single.ServerStartup, gateway: gateway_link.GatewayLink) -> DescribedTarget:
-    """Check the start, plan as often as the gateway asks, and return the target of the last plan."""
+    """Run the start-up checks, plan the memory whenever the gateway asks, and return the target of the last plan."""
     planner = TrialPlanner(
         options=startup.rank_options,
         speculative=startup.request.speculative,
@@ -64,7 +64,7 @@ def _wait_for_memory(startup: single.ServerStartup, gateway: gateway_link.Gatewa
     def plan() -> MemoryFit:
         nonlocal target
         is_first_plan = target is None
-        # It is described anew each time, since an engine measures the free VRAM when it is chosen.
+        # The target is described again for each plan, since choosing its backend measures the free VRAM.
         target = model_setup.describe(startup.rank_options, startup.request.place)
         pair = planner.choose_pair(target)
         fit = planner.plan(pair)

@@ -1,4 +1,4 @@
-"""The role of the server of one `dspark run`. It shares that command's terminal, and keeps out of its answers."""
+"""The role of the server of one `dspark run`. It shares that terminal, so it must not print during an answer."""
 
 import io
 import logging
@@ -16,16 +16,16 @@ _WARNING_PREFIXES = ("warning:", "this machine's GPU")
 
 
 def run(request: ServeRequest) -> None:
-    request.context.with_resource(redirect_stdout(_Notices()))
-    start = single.ServerStartup(request, request.options.http)
-    start.endpoint = replace(start.endpoint, on_ready=_silence_warnings, prints_ready_lines=False)
-    start.choose_model()
-    start.configure_process()
-    start.serve()
+    request.context.with_resource(redirect_stdout(_StdoutToParent()))
+    startup = single.ServerStartup(request, request.options.http)
+    startup.endpoint = replace(startup.endpoint, on_ready=_silence_warnings, prints_ready_lines=False)
+    startup.choose_model()
+    startup.configure_process()
+    startup.serve()
 
 
-class _Notices(io.StringIO):
-    """A standard output that sends each line to the parent, which shows it or not."""
+class _StdoutToParent(io.StringIO):
+    """A standard output that sends each line to the parent, which decides whether to show it."""
 
     def write(self, text: str) -> int:
         for line in filter(None, text.splitlines()):

@@ -39,13 +39,13 @@ def register(request: ServeRequest, endpoint: endpoints.BoundEndpoint, target: s
 
 
 def has_pairings() -> bool:
-    """Return whether any machine is paired with this one as its guest."""
+    """Return whether any machine has paired with this server through `dspark join`."""
     from dspark.app.pairing.network.store import PairingStore
 
     try:
         return bool(PairingStore().pairings("guest"))
     except UserError:
-        return True  # the attempt to listen then tells the user what is wrong with them
+        return True  # the attempt to listen then tells the user what is wrong with the stored pairings
 
 
 def warn_of_unused_pairings(request: ServeRequest, circumstance: str) -> None:

@@ -5,7 +5,7 @@ from dspark.app.roles.request import ServeRequest
 
 
 def run(request: ServeRequest) -> None:
-    start = single.ServerStartup(request, request.options.http, transport=request.transport)
-    start.choose_model()
-    start.configure_process()
-    start.serve_any_kind()
+    startup = single.ServerStartup(request, request.options.http, transport=request.transport)
+    startup.choose_model()
+    startup.configure_process()
+    startup.serve_any_kind()

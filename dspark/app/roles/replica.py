@@ -12,9 +12,9 @@ from dspark.process.memory import host_memory
 def run(request: ServeRequest) -> None:
     assert request.options.replica_ram_bytes is not None
     host_memory.assign_share(request.options.replica_ram_bytes)
-    start = single.ServerStartup(request, request.options.http)
+    startup = single.ServerStartup(request, request.options.http)
     interruption = link.watch_for_interruption(sys.stdin.fileno())
-    start.endpoint = replace(start.endpoint, prints_ready_lines=False, interruption=interruption)
-    start.choose_model()
-    start.configure_process()
-    start.serve_any_kind()
+    startup.endpoint = replace(startup.endpoint, prints_ready_lines=False, interruption=interruption)
+    startup.choose_model()
+    startup.configure_process()
+    startup.serve_any_kind()

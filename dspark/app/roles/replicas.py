@@ -13,35 +13,35 @@ def run(request: ServeRequest) -> None:
     from dspark.app.data_parallel import preparation, supervisor  # Windows cannot import the launcher
 
     public.warn_of_unused_pairings(request, "with --data-parallel-size")
-    start = single.ServerStartup(request, request.options.http, lets_machines_join=False)
-    start.choose_model()
+    startup = single.ServerStartup(request, request.options.http, lets_machines_join=False)
+    startup.choose_model()
     deployment = preparation.Deployment(
         replica_count=replica_count,
-        model=start.model,
+        model=startup.model,
         place=request.place,
         speculative=request.speculative,
-        local_workers=start.worker_count,
-        names_workers=start.verifier_options.names_workers,
-        draft_shortlist=start.verifier_options.drafting.draft_shortlist,
+        local_workers=startup.worker_count,
+        names_workers=startup.verifier_options.names_workers,
+        draft_shortlist=startup.verifier_options.drafting.draft_shortlist,
         logs=request.options.logs,
     )
     supervisor.serve(
         deployment,
-        public.register(request, start.endpoint, start.model.target),
-        [*_pass_generated_key(request, start.endpoint.http), *_repeat_arguments(request, start.model)],
+        public.register(request, startup.endpoint, startup.model.target),
+        [*_pass_generated_key(request, startup.endpoint.http), *_repeat_arguments(request, startup.model)],
         request.read_settings_files(),
         request.options.remembering.answers_folder,
     )
 
 
 def _pass_generated_key(request: ServeRequest, http: HttpOptions) -> list[str]:
-    """Return the option with a generated key. Replicas check the keys, and on loopback would generate none."""
+    """Return the option that passes a generated API key on. Replicas listen on loopback, so would generate none."""
     is_generated = http.api_key_file is not None and request.options.http.api_key_file is None
     return [f"--api-key-file={http.api_key_file}"] if is_generated else []
 
 
 def _repeat_arguments(request: ServeRequest, model: ModelOptions) -> list[str]:
-    """Return this command's arguments for replicas. If the default model was replaced, none may try it again."""
+    """Return this command's arguments for the replicas, with the fallback model if the default one was replaced."""
     is_named = request.is_given("model") or request.is_given("target")
     if is_named or model.target == default_pair.TARGET:
         return request.arguments

@@ -1,8 +1,7 @@
 """Declares the options of `dspark serve`, and checks them into a `ServeRequest`.
 
 That is a parsed command line, not an HTTP request. `choice` picks the process's *role* from it, such as a plain server,
-a replica, or a *gateway*, which serves several models through child processes. A *worker* is a process that runs the
-drafter.
+a replica, or a *gateway*, which serves several models through child processes.
 """
 
 from dataclasses import dataclass, replace
@@ -115,11 +114,11 @@ class ServeOptions(binding.OptionBundle):
     background_folder: Annotated[Path | None, typer.Option(hidden=True)] = None
     """The folder that `dspark serve -d` has made for this server."""
     parent_pid: Annotated[int | None, typer.Option(hidden=True)] = None
-    """The process with which this one ends."""
+    """The parent process. This server ends when that process does."""
     single_answer: Annotated[bool, typer.Option("--single-answer", hidden=True)] = False
     """Whether `dspark run` has only one question."""
     gateway_model: Annotated[str | None, typer.Option(hidden=True, is_eager=True)] = None
-    """The section of the --config that a gateway's child serves, which is empty for a model without one."""
+    """The name of the --config section that this child of a gateway serves, or "" for a model without a section."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -166,14 +165,14 @@ def read_request(context: typer.Context, options: ServeOptions) -> ServeRequest:
     options.logs.start(place.name("spark"))
     progress.set_deadline(options.http.progress_deadline_s)
     is_gateway = has_several_models(context)
-    circumstances = {
+    derived_values = {
         conflicts.IS_GATEWAY: is_gateway,
         conflicts.IS_PYTHON_API: context.obj is not None,
         conflicts.HAS_FOREIGN_RANKS: not place.owns_group,
         "workers": options.workers if binding.is_given(context, "workers") else 0,
     }
     # A gateway's other options are only defaults, which a model's section may override.
-    conflicts.check(context.params | circumstances, only=conflicts.SEVERAL_MODELS if is_gateway else None)
+    conflicts.check(context.params | derived_values, only=conflicts.SEVERAL_MODELS if is_gateway else None)
     link_keys.check_ranks_have_secret(place, options.link)
     return ServeRequest(
         context=context,
@@ -199,7 +198,7 @@ def read_model_options(
     options = llama_options.apply_defaults(parsed_options, binding.is_given(context, "device"), is_worker=is_worker)
     has_default_cache = not is_worker and options.kv_cache_dtype == "auto"
     if has_default_cache and any(binding.is_given(context, name) for name in ModelOptions.KV_CACHE_TYPES):
-        options = replace(options, kv_cache_dtype="f16")  # the planner must not quantise a type that is given
+        options = replace(options, kv_cache_dtype="f16")  # or the memory planner might choose int8 instead
     if model is None:
         return options
     # The positional name overrides a file's `target`, as everything on the command line does.

@@ -5,8 +5,8 @@ from dspark.app.roles.request import ServeRequest
 
 
 def run(request: ServeRequest) -> None:
-    start = single.ServerStartup(request, request.options.http)
-    start.choose_model()
-    start.endpoint = public.register(request, start.endpoint, start.model.target)
-    start.configure_process()
-    start.serve_any_kind()
+    startup = single.ServerStartup(request, request.options.http)
+    startup.choose_model()
+    startup.endpoint = public.register(request, startup.endpoint, startup.model.target)
+    startup.configure_process()
+    startup.serve_any_kind()

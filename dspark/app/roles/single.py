@@ -1,9 +1,7 @@
 """Starts a server of one model, in steps that the roles of `dspark serve` combine. `dspark spark` uses some too.
 
-The server process is the *verifier*: it holds the *target* model and verifies drafts. A *worker* is a process that runs
-the drafter. A *paired machine*, or *guest*, runs `dspark join` to draft or to compute a part of the target. `request`
-is the parsed command line, and its `place` is this process's rank. A *late drafter* is loaded only after a one-shot
-answer has begun.
+`request` is the parsed command line, and `request.place` is this process's rank. A *paired machine*, or *guest*, runs
+`dspark join` to draft or to compute a part of the target.
 """
 
 from contextlib import ExitStack, nullcontext, suppress
@@ -103,7 +101,7 @@ class ServerStartup:
             raise typer.BadParameter(remedy, param_hint="--workers")
 
     def choose_model(self) -> None:
-        """Offer to install what the model needs, and take the default model if none is named."""
+        """Offer to install what the model needs, and use the default model if none is named."""
         request = self.request
         if request.place.size == 1:
             self.model = offer.offer_installation(self.model)
@@ -111,7 +109,7 @@ class ServerStartup:
         self.endpoint = replace(self.endpoint, http=http)
 
     def configure_process(self) -> None:
-        """Set the threads. Ranks divide the cores, but a worker gets all, since they wait while it drafts."""
+        """Set the thread counts. The ranks divide the cores. A worker gets all cores, since the ranks wait for it."""
         self._worker_threads = process_setup.resolve_runtime(self.model).threads
         self.rank_options = self.request.place.share_of(self.model)
         process_setup.prepare(self.rank_options)
@@ -122,7 +120,7 @@ class ServerStartup:
             self.request.context.call_on_close(head_start.cancel)
 
     def _expects_worker_process(self) -> bool:
-        """Return whether to let a worker import its modules on a free core, before the drafter is chosen."""
+        """Return whether to start a worker before the drafter is chosen, so that it imports on a free core."""
         request = self.request
         has_late_drafter = request.options.single_answer and request.speculative == DEFAULT_SPECULATIVE
         has_free_core = request.place.size == 1 and self._worker_threads > 1 and len(system.allowed_cpus()) > 1
@@ -146,12 +144,8 @@ class ServerStartup:
         if is_alone:
             resolved_model.pair.engine.prepare_load()
         deferred_drafter = None
-        if (
-            options.single_answer
-            and is_alone
-            and not options.names_workers
-            and late_drafter.is_possible(resolved_model)
-        ):
+        wants_quick_first_token = options.single_answer and is_alone and not options.names_workers
+        if wants_quick_first_token and late_drafter.is_possible(resolved_model):
             deferred_drafter = late_drafter.LateDrafter(resolved_model, options.drafting, options.remembering)
         # The drafters load while the target does.
         with worker_setup.local_workers(
@@ -161,7 +155,7 @@ class ServerStartup:
             options.drafting,
             restart=request.options.restart_worker,
             scheme=QUICKEST_SCHEME,
-            with_secret=QUICKEST_SCHEME != PLAIN_IPC,  # there the transport checks the user
+            with_secret=QUICKEST_SCHEME != PLAIN_IPC,  # a Unix socket checks the peer's user instead
             remembering=options.remembering,
             drains=not options.single_answer,
         ) as local_workers:
@@ -176,7 +170,7 @@ class ServerStartup:
         with suppress(EmbeddingModelError):
             self.serve()
             return
-        self.open_embedding_server().serve(replace(self.endpoint, last_lines=list))
+        self.open_embedding_server().serve(replace(self.endpoint, last_lines=list))  # prints no invitation
 
     def open_embedding_server(self) -> EmbeddingServer:
         """Download and check an embedding model."""
@@ -191,9 +185,8 @@ class ServerStartup:
             f"--compute {joining.compute}": joining.compute not in (ComputeMode.AUTO, ComputeMode.OFF),
             "workers": self.verifier_options.names_workers,
         }
-        server = EmbeddingServer(
-            self.rank_options, self.request.place, next(filter(unsupported_options.get, unsupported_options), None)
-        )
+        first_unsupported = next((name for name, is_given in unsupported_options.items() if is_given), None)
+        server = EmbeddingServer(self.rank_options, self.request.place, first_unsupported)
         circumstance = "by an embedding model, so this server needs no port for them"
         public.warn_of_unused_pairings(self.request, circumstance)
         return server

@@ -15,7 +15,7 @@ from dspark.process.files.user_folders import user_folder
 
 
 def guard(http: HttpOptions, bound_ips: Sequence[str]) -> HttpOptions:
-    """Return the options with a generated key if these addresses need one, and tell the user. Raises UserError."""
+    """Return the options, with a generated API key if `bound_ips` need one and none is given. Raises UserError."""
     if are_loopback(bound_ips):
         return http
     if not (http.api_key or http.api_key_file or http.no_api_key):
@@ -30,7 +30,7 @@ def are_loopback(ips: Sequence[str]) -> bool:
 
 
 def _create_key_file() -> Path:
-    """Return the file of the generated key, which all of this user's servers share. A container links it elsewhere."""
+    """Return the file of the generated key, which all of this user's servers share. In a container it is a symlink."""
     remedy = "give --api-key-file, or set XDG_CONFIG_HOME to a folder of yours"
     try:
         path = Path(os.path.realpath(user_folder("config", needs_home=True) / "api-key"))

@@ -35,6 +35,7 @@ def advise(
     if generation_config != AUTO or defaults.is_sampling_chosen_by_operator:
         return ChatAdvice({}, note)
     if entry := _find_entry_with_sampling(model_name, defaults):
+        # The operator's values always win. The model's own files win unless it is the catalog's repository.
         fixed_parameter_names = (
             defaults.operator_names if _is_catalog_repository(model_name, entry) else defaults.chosen_names
         )
@@ -83,12 +84,11 @@ def _is_catalog_repository(model_name: str, entry: catalog.CatalogModel) -> bool
 
 
 def _omit_parameters(sampling: dict[str, float], names: frozenset[str]) -> dict[str, float]:
-    """Return `sampling` without some parameters, such as a penalty that the operator has set."""
     return {name: value for name, value in sampling.items() if name not in names}
 
 
 def _write_demonstration_note() -> str:
-    # Only the RAM counts, because measuring a GPU can take seconds, and would leave a context on it.
+    # Only the RAM counts, because measuring a GPU can take seconds, and would leave a CUDA context on it.
     model = catalog_fit.recommend(host_memory.free_bytes())
     if model is None:
         return "This model is a small demonstration. `dspark ls --suggest` shows whether a better one fits."

@@ -1,9 +1,9 @@
 """Gives the replicas behind one URL (an *endpoint*) the same context length and the same type of KV cache.
 
-Left alone, each replica would choose both from the memory that it finds. One prompt would then fit some replicas and
-not others, and a running request could not fail over. So whoever starts a replica gives it `ReplicaKvAdvice`: the
-values of the replicas that serve, or the URLs at which to ask for them. The replica adapts its number of concurrent
-requests (slots) and its prefix cache to its memory instead. A replica's *facts* are the field `engine` of its /ready.
+Left alone, each replica would choose both from its own free memory. A prompt would then fit only some replicas, and a
+running request could not fail over. So the launcher gives a new replica `ReplicaKvAdvice`: the settings of the running
+replicas, or their URLs. The new replica fits its number of concurrent requests and its prefix cache to its memory
+instead. A replica's *facts* are the JSON object `engine` in its answer to /ready.
 
 Invariants:
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 VARIABLE = "DSPARK_COMMON_KV_CACHE"
 """The environment variable that carries the advice, as JSON."""
 WEIGHTS_FACT = "weights_digest"
-"""The fact with the digest of every byte of the weights. The next four are digests too, which replicas must share."""
+"""This and the next four constants are keys in the facts. Their values are digests, on which replicas must agree."""
 CONFIG_FACT = "config_digest"
 ENCODER_FACT = "encoder_digest"
 TEMPLATE_FACT = "template_digest"
@@ -75,7 +75,7 @@ def find_common(all_facts: Iterable[Mapping[str, Any]]) -> KvSettings | None:
 
 
 def takes_advice(facts: Mapping[str, Any]) -> bool:
-    """Return whether a replica's release reads `VARIABLE`. The same release has introduced `TEMPLATE_FACT`."""
+    """Return whether a replica's release of dspark reads `VARIABLE`. Exactly those releases report `TEMPLATE_FACT`."""
     return TEMPLATE_FACT in facts
 
 
@@ -84,9 +84,9 @@ class ReplicaKvAdvice:
     """What a starting replica is told of the other replicas of its endpoint.
 
     Attributes:
-        settings: what they serve with.
-        binding_for: the digest of the weights with which this replica has had those settings. If it loads the same
-            weights, it keeps the settings however little memory is free.
+        settings: the settings of the other replicas.
+        binding_for: the digest of the weights that this replica served earlier with the same settings. If it loads
+            these weights again, it keeps the settings however little memory is free.
         peer_urls: the replicas to ask instead, where no supervisor knows the settings.
         predecessor_ram_bytes: the RAM of the replica that this one replaces, which still runs.
     """
@@ -98,11 +98,12 @@ class ReplicaKvAdvice:
 
     @classmethod
     def from_facts(cls, peers: Iterable[Mapping[str, Any]], earlier: Mapping[str, Any]) -> ReplicaKvAdvice:
-        """Return the advice for a replica beside these serving `peers`. `earlier` are the facts of its last process."""
+        """Build advice from the facts of the running `peers` and of this replica's previous process (`earlier`)."""
         common_settings = find_common(peers)
-        if common_settings is None:  # the others may be starting too, and then they choose what they had
+        if common_settings is None:  # all replicas may be restarting, each with its previous settings
             return cls(KvSettings.of(earlier))
-        return cls(common_settings, earlier.get(WEIGHTS_FACT) if common_settings == KvSettings.of(earlier) else None)
+        had_same_settings = common_settings == KvSettings.of(earlier)
+        return cls(common_settings, binding_for=earlier.get(WEIGHTS_FACT) if had_same_settings else None)
 
     @classmethod
     def read(cls, environment: Mapping[str, str] = os.environ) -> ReplicaKvAdvice:
@@ -110,11 +111,9 @@ class ReplicaKvAdvice:
         try:
             fields = json.loads(environment.get(VARIABLE) or "{}")
             settings_fields = fields.get("settings")
-            settings = (
-                KvSettings(int(settings_fields["context_tokens"]), bool(settings_fields["is_int8"]))
-                if settings_fields
-                else None
-            )
+            settings = None
+            if settings_fields:
+                settings = KvSettings(int(settings_fields["context_tokens"]), bool(settings_fields["is_int8"]))
             peer_urls = tuple(fields.get("peer_urls", ()))
             return cls(settings, fields.get("binding_for"), peer_urls, int(fields.get("predecessor_ram_bytes", 0)))
         except ValueError, TypeError, KeyError, AttributeError:
@@ -129,7 +128,7 @@ class ReplicaKvAdvice:
 def plan_like_peers(
     make_plan: Planner, pair: ModelPair, request: MemoryRequest, advice: ReplicaKvAdvice
 ) -> tuple[ModelPair, MemoryPlan]:
-    """Plan with the advised settings as far as `request` leaves them open and they fit. Raises UserError."""
+    """Plan the memory with the advised settings, unless the user has set them or they do not fit. Raises UserError."""
     settings = advice.settings or _ask_peers(advice.peer_urls, pair)
     if settings is None:
         return make_plan(pair, request, say)
@@ -149,6 +148,7 @@ def plan_like_peers(
     if advice.binding_for and advice.binding_for == _digest_weights(pair):
         say(announcement)
         return make_plan(pair, same_settings_request, say)
+    # Try both advised settings first, and then only the advised context.
     for trial_request in dict.fromkeys((same_settings_request, same_context_request)):
         lines = [announcement] if trial_request == same_settings_request else []
         with suppress(UserError):
@@ -177,7 +177,7 @@ def _digest_weights(pair: ModelPair) -> str | None:
 
 
 def _with_int8_kv_cache(pair: ModelPair) -> ModelPair:
-    """Return the pair with an 8-bit KV cache if it can have one. Further ranks would not learn of the change.
+    """Return the pair with an 8-bit KV cache if it can have one. With several ranks it cannot: they would not be told.
 
     The memory planner chooses that only for the packed engine, but a user may have given it to a replica on any engine.
     """

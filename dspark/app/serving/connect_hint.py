@@ -1,4 +1,4 @@
-"""The command that makes another machine use a worker, for the worker to print."""
+"""Builds the hint that a worker prints: the `dspark serve` command with which another machine connects to it."""
 
 import shlex
 import socket
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from dspark_proto.transports import Security
     from dspark_workers.server import WorkerSettings
 
-_EVERYWHERE = ("0.0.0.0", "::")
+_WILDCARD_HOSTS = ("0.0.0.0", "::")
 
 
 def lines(settings: WorkerSettings, endpoint: str) -> list[str]:
@@ -21,12 +21,12 @@ def lines(settings: WorkerSettings, endpoint: str) -> list[str]:
     bound = parse_address(endpoint)
     hosts = [bound.host]
     remarks = []
-    if bound.host in _EVERYWHERE:
+    if bound.host in _WILDCARD_HOSTS:
         from dspark.app.pairing.network.discovery import local_addresses
 
         # Containers and virtual machines have their bridges in 172.16/12, which no other machine reaches.
         hosts = [*sorted(local_addresses(), key=lambda host: host.startswith("172.")), socket.gethostname()]
-    if hosts[1:]:
+    if len(hosts) > 1:
         remarks.append(f"Instead of {hosts[0]}, you can give {' or '.join(hosts[1:])}. A name outlasts a new address.")
     # Only without a name does `serve` quantise its default model, which is much faster.
     words = ["dspark", "serve"]

@@ -1,9 +1,9 @@
 """Sets a process's threads and allocator, so that the server and its drafter's process can share the CPU cores.
 
-The drafter's process (*worker*) and the server (*verifier*) are the two *roles*, and take turns. Both may use every
-core, but neither may spin while it waits: two spinning OpenMP teams on two cores make each forward pass many times
-slower. So every role starts with passive waits, and one thread for each fast core. It also raises glibc's mmap
-threshold, because glibc otherwise unmaps and refaults large temporary buffers in every operation.
+The verifier and its local worker take turns. Both may use every core, but neither may spin while it waits: two spinning
+OpenMP teams on two cores make each forward pass many times slower. So each process starts with passive waits, and one
+thread for each performance core. It also raises glibc's mmap threshold, because glibc otherwise unmaps and refaults
+large temporary buffers in every operation.
 
 `prepare` must run before torch is imported: the OpenMP runtime reads its environment when it is loaded.
 """
@@ -23,22 +23,22 @@ from dspark.process.hardware import topology
 # The parameters of glibc's `mallopt`.
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
-_KEEP_BYTES = 1 << 30
-_OLD_GLIBC_KEEP_BYTES = 32 << 20
+_MALLOC_THRESHOLD_BYTES = 1 << 30
+_OLD_GLIBC_THRESHOLD_BYTES = 32 << 20
 """glibc up to 2.34 refuses a larger mmap threshold."""
-# A forward pass is hundreds of short parallel regions: waking a sleeping team for each costs a quarter of the pass, so
-# threads look for work for some 50 microseconds before they sleep. A team whose role waits for the other one sleeps.
+# A forward pass has hundreds of short parallel regions, and waking the threads for each would cost a quarter of the
+# pass. So idle threads spin for about 50 microseconds, and only then sleep.
 PASSIVE = {"OMP_WAIT_POLICY": "PASSIVE", "GOMP_SPINCOUNT": "20000", "KMP_BLOCKTIME": "0"}
 
 
 @dataclass(frozen=True, slots=True)
 class CorePlacement:
-    """The number of OpenMP threads of each role, and the CPUs that this process may run on."""
+    """The number of OpenMP threads of a process, and the CPUs that it may run on."""
 
     threads: int
     cores: tuple[int, ...]
     is_default: bool = False
-    """Whether nobody has asked for this number of threads, so that large batches may use more."""
+    """Whether `threads` is dspark's default. Large batches may then use the efficiency cores too."""
 
     def environment(self) -> dict[str, str]:
         """Return the environment variables that apply this placement."""
@@ -86,8 +86,8 @@ def keep_big_buffers(environment: Mapping[str, str] = os.environ) -> None:
     libc = system.c_library()
     assert libc is not None
     # The trim threshold alone would do harm: setting it stops the mmap threshold from growing by itself.
-    if libc.mallopt(_M_MMAP_THRESHOLD, _KEEP_BYTES) or libc.mallopt(_M_MMAP_THRESHOLD, _OLD_GLIBC_KEEP_BYTES):
-        libc.mallopt(_M_TRIM_THRESHOLD, _KEEP_BYTES)
+    if any(libc.mallopt(_M_MMAP_THRESHOLD, size) for size in (_MALLOC_THRESHOLD_BYTES, _OLD_GLIBC_THRESHOLD_BYTES)):
+        libc.mallopt(_M_TRIM_THRESHOLD, _MALLOC_THRESHOLD_BYTES)
 
 
 def cpu_flags() -> frozenset[str]:
@@ -112,9 +112,9 @@ def fast_bf16() -> bool:
 
 
 def choose_dtype(name: str, device: str, engine: str = "auto") -> str:
-    """Resolve the dtype `auto`. It is bf16 on CUDA, and on a CPU "packed", with which weights stay as they are stored.
+    """Resolve the dtype `auto`: bf16 on CUDA, and "packed" on a CPU, which keeps the weights in their stored format.
 
-    That needs dspark's compiled kernels. Without them, or on torch, a CPU takes bf16 if that is native, and else fp32.
+    "packed" needs dspark's compiled kernels. Without them, or on torch, a CPU uses bf16 if it is native, and else fp32.
     """
     if name != "auto":
         return name

@@ -1,7 +1,6 @@
 """Plans, loads and serves an embedding model or a reranker (cross-encoder), in one process and without a drafter.
 
-`dspark serve` takes every model for a language model at first, and comes here if that raises `EmbeddingModelError`.
-So a language model's start imports none of this. To *plan* is to choose the context and the devices by free memory.
+`dspark serve` first treats every model as a language model, and imports this module only after `EmbeddingModelError`.
 """
 
 from dataclasses import replace
@@ -31,25 +30,26 @@ from dspark_spark.requests.defaults import SamplingDefaults
 PROCESS_BYTES = 192 << 20
 """An estimate of the RAM for the interpreter, the libraries and the tokenizer."""
 LAST_PASS_S = 2.0
-"""The time that the end of the process waits for a pass whose requests have already ended."""
+"""How long the shutdown waits for a running forward pass, whose requests have already ended."""
 
 
 class EmbeddingServer:
     """An embedding model that is starting. The constructor downloads it, and makes all checks that need no weights.
 
-    `other_machines` names any given option that needs other machines, which is then refused. Every method raises
-    UserError.
+    `unsupported_option` names a given option that needs other machines, and is refused. Every method raises UserError.
     """
 
-    def __init__(self, options: ModelOptions, place: RankPlacement, other_machines: str | None = None) -> None:
+    def __init__(self, options: ModelOptions, place: RankPlacement, unsupported_option: str | None = None) -> None:
         self._options = options
         self._located_model = locate(options.target, options.digest_whole_files)
-        obstacle = "ranks or pipeline stages" if place.size > 1 else "--rpc" if options.rpc else other_machines
+        obstacle = "--rpc" if options.rpc else unsupported_option
+        if place.size > 1:
+            obstacle = "ranks or pipeline stages"
         if obstacle:
             raise UserError(
                 f"{options.target} is an embedding model, which runs in one process: serve it without {obstacle}"
             )
-        with self._located_model.files.named():
+        with self._located_model.files.named():  # so that an error names the repository
             ram_bytes = self.plan().ram_bytes
         if ram_bytes > host_memory.free_bytes(steady=True):
             raise UserError(
@@ -60,7 +60,7 @@ class EmbeddingServer:
         self._tokenizer = self.plan().read_tokenizer()
 
     def plan(self) -> EmbeddingModel:
-        """Size the model, and place it by the VRAM that is free now."""
+        """Choose the model's context length, and its devices by the VRAM that is free now."""
         max_context = given_or(self._options.max_context, DEFAULT_EMBEDDING_CONTEXT_TOKENS)
         options = process_setup.engine_options(self._options)
         return register.choose_embedding_model(self._located_model.source, options, max_context)

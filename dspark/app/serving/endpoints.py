@@ -1,8 +1,7 @@
 """Opens the server's HTTP endpoint, reads its default sampling parameters, and serves it until a signal arrives.
 
 The port is bound before the model loads, so that a mistake shows at once, but it listens only afterwards. `spark` is
-the loaded server (`LoadedVerifier`), and its *facts* are what /ready reports of it. A *worker* is a process that runs
-the drafter. To *drain* is to finish the running requests and take no new ones.
+the loaded server (`LoadedVerifier`), and its *facts* are the settings and digests that /ready reports.
 """
 
 import errno
@@ -58,7 +57,7 @@ HUNG_CLEAN_UP_S = 15.0
 """The time that a server with a hung engine gets to tell its clients and to stop its workers."""
 
 Transport = Callable[["ASGIApp", Callable[[], bool], Callable[[], None]], None]
-"""A function that takes the HTTP server's place. Its arguments are the application, `is_alive` and `on_signal`."""
+"""A replacement for the HTTP server, such as the Python API's pipes. It is called with (app, is_alive, on_signal)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,30 +67,30 @@ class BoundEndpoint:
     http: HttpOptions
     sockets: list[socket.socket]
     on_signal: Callable[[], None] = lambda: None
+    """Called last when SIGTERM or SIGINT begins the drain, so that a `SplitServer` can react too."""
     chat_template: str = ""
     last_lines: Callable[[], list[str]] = list
-    """A function that returns further lines to print after the `ready_lines`."""
+    """Returns extra lines to print after the `ready_lines`, such as an invitation. By default there are none."""
     transport: Transport | None = None
-    """The Python API's replacement for the HTTP server. With it, there are no `sockets`."""
+    """If this is set, there are no `sockets`."""
     on_ready: Callable[[], None] = lambda: None
-    """A function that is called once the ready lines are printed."""
     waits_for_worker: bool = True
     prints_ready_lines: bool = True
-    """Whether to tell the user of the URL. A private port is reported only to the parent."""
+    """Whether to print the URL. A private port is reported only to the parent."""
     interruption: threading.Event | None = None
-    """The event by which a parent ends the drain, in place of a second signal."""
+    """An event by which the parent process cuts the drain short, as a second signal would."""
     checks_model_names: bool = True
     """Whether a request must name the served model. Behind a gateway, the name has been resolved already."""
     serves_embeddings: bool = False
     on_drain: Callable[[], None] = lambda: None
-    """A function that tells the engine of the signal."""
+    """Tells the engine that the drain has begun."""
 
     def duplicate(self, on_signal: Callable[[], None]) -> BoundEndpoint:
         """Return an endpoint on duplicates of the sockets, so that the port stays bound when its server closes them."""
         return replace(self, sockets=[listener.dup() for listener in self.sockets], on_signal=on_signal)
 
     def begin_drain(self) -> None:
-        """React to the signal that ends the server."""
+        """Begin a graceful shutdown after a signal: running requests finish, and new requests are refused."""
         link.report_stopping()
         self.on_drain()
         self.on_signal()
@@ -106,7 +105,7 @@ def open_endpoint(http: HttpOptions, transport: Transport | None = None) -> Boun
     """Bind the endpoint's port, and give it an API key if it needs one. Call it before anything is loaded.
 
     Nothing listens on the port before `serve_endpoint`.
-    Raises UserError for a port that cannot be had, and for keys, origins and a template that cannot be used.
+    Raises UserError for a port that cannot be bound, and for keys, origins and a template that cannot be used.
     """
     # A transport has no port to guard: its only client is this process's parent.
     if not (transport or http.api_key or http.api_key_file) and (variable_key := read_key_variable()):
@@ -115,7 +114,7 @@ def open_endpoint(http: HttpOptions, transport: Transport | None = None) -> Boun
         read_api_keys(http.api_key_file)
     for key in http.api_key or ():
         check_api_key(key)
-    origin_pattern(http.allowed_origins or ())
+    origin_pattern(http.allowed_origins or ())  # raises for a malformed origin
     check_template_variables(http.default_chat_template_kwargs)
     template = "" if http.chat_template_file is None else read_chat_template(http.chat_template_file)
     sockets = [] if transport else ports.take_port(http.host, http.port)
@@ -224,10 +223,9 @@ def sampling_defaults(
     target_config = config if is_from_target else configs.generation_config(configs.AUTO, target, gguf)
     unsupported_keys = ignored_keys.of_sampling(config, OBEYED, target_config)
     # A publisher only recommends its settings, but a Modelfile defines the model that its author has created.
-    if (
-        unsupported_keys
-        and generation_config == configs.AUTO
-        and (modelfile_keys := sorted(configs.read_ollama_parameters(target).keys() & unsupported_keys))
+    checks_modelfile = unsupported_keys and generation_config == configs.AUTO
+    if checks_modelfile and (
+        modelfile_keys := sorted(configs.read_ollama_parameters(target).keys() & unsupported_keys)
     ):
         raise UserError(
             f"the Modelfile of {target} sets {', '.join(modelfile_keys)}, which dspark lacks: "
@@ -373,7 +371,7 @@ def serve_endpoint(
     )
     settings = with_model_names(replace(settings, chat_advice=advice, readout=spark.tokenizer.readout), endpoint, name)
     digests = _digest_request_defaults(settings, spark.tokenizer)
-    facts = ChainMap(spark.group_facts, spark.facts, digests)  # the first two follow the target
+    facts = ChainMap(spark.group_facts, spark.facts, digests)  # a live view: the first two change on a reload
     bridge = EngineBridge(spark.engine, name, facts)
     endpoint = replace(endpoint, on_drain=bridge.begin_drain)
     app = build_app(bridge, spark.tokenizer, spark.metrics, settings, spark.image_encoder)
@@ -457,7 +455,7 @@ def listen(
     port = ports.number(endpoint.sockets)
     ports.allow_restart(endpoint.sockets)
     try:
-        # The server has a rule of its own for signals. After one of them, only the clean-up follows.
+        # `serve` installs its own signal handlers. After a signal, later signals must not interrupt the clean-up.
         with interrupts.ignored(for_good=lambda: signalled):
             serve(
                 app,

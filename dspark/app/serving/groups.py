@@ -1,10 +1,10 @@
 """Runs a process as one rank of a tensor-parallel or pipeline-parallel group.
 
-The group computes either the served model (a *verifier*) or its drafter (a *worker*). `placed_ranks` has a verifier's
-rank 0. A process's `place` is its rank and the group's size.
+The group computes either a verifier's target or a worker's drafter. Rank 0 of a verifier is in `placed_ranks`.
+`place` holds this process's rank and the group's size.
 
 When ranks join, they compare *facts*: the settings and digests that must be equal on all of them. A difference is
-reported by its name, and no rank loads the model. A fact holds what an option has resolved to, since defaults differ
+reported by its name, and no rank loads the model. A fact holds an option's resolved value, since defaults differ
 between machines. Instruction sets and threads may differ, and so may whatever changes only the last bits of drafts.
 """
 
@@ -89,15 +89,16 @@ def run_worker(place: RankPlacement, options: ModelOptions, link: LinkOptions, s
     from dspark.targets.identity import tokenizer_hash
     from dspark_workers.server import find_drafter, follow, plan_drafter
 
-    source, kind, drafter_spec, load_settings = find_drafter(settings)
-    if kind is mtp:
+    source, drafter_kind, drafter_spec, load_settings = find_drafter(settings)
+    if drafter_kind is mtp:
         raise UserError(mtp.ONE_RANK)
     if isinstance(drafter_spec, ModelSpec):
-        # raises where no engine lets ranks share it
+        # This raises if no backend can shard the draft model.
         drafter_spec.engine(replace(load_settings.options, ranks=place.size))
-    sizes = kind.sizes(drafter_spec.location)
+    drafter_sizes = drafter_kind.sizes(drafter_spec.location)
     identity = drafter_spec.compatibility(source, tokenizer_hash(source.tokenizer()))
-    check_ranks(sizes, place.size)
+    check_ranks(drafter_sizes, place.size)
+
     if options.max_context is AUTO:
         # Ranks that are started separately must choose the same context, so they plan from their total memory.
         device_count = place.device_count(options.device)
@@ -112,7 +113,7 @@ def run_worker(place: RankPlacement, options: ModelOptions, link: LinkOptions, s
     facts = {
         "--target (digest of its weights)": identity.target_identity,
         "--drafter (digest of its weights)": drafter_digest or identity.draft_identity,
-        "--drafter (digest of its config)": _digest(sizes),
+        "--drafter (digest of its config)": _digest(drafter_sizes),
         "--engine": options.engine,
         "--max-context": str(options.max_context),
         "--draft-block-size": str(load_settings.block_size),
@@ -155,7 +156,7 @@ def verifier_process(
         facts["the longest image span (--image-max-tokens)"] = str(engine.description.max_image_span_tokens)
     omitted_options = set(ModelOptions.DRAFT_ONLY)
     if options.kv_cache_dtype == "auto":
-        # or the other ranks would get fp16 instead of rank 0's default
+        # Passing these options would give the other ranks fp16 instead of rank 0's default.
         omitted_options.update(ModelOptions.KV_CACHE_TYPES)
     arguments = binding.arguments(process_setup.pin_runtime(options), without=omitted_options)
     return _rank_process(place, options, link, ["spark", *arguments], facts)

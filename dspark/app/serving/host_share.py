@@ -26,9 +26,9 @@ def count_replicas(environment: Mapping[str, str] = os.environ) -> int:
 
 
 def compute_ram_share_bytes(replica_count: int, weight_bytes: float, inherited_bytes: int = 0) -> int:
-    """Return the RAM of a replica that keeps `weight_bytes` there, and will get `inherited_bytes` from its predecessor.
+    """Return the RAM budget of a replica with `weight_bytes` in RAM, whose predecessor will free `inherited_bytes`.
 
-    It is a part of the installed RAM, because the free RAM depends on which replica has loaded first.
+    The budget is a share of the installed RAM, because the free RAM depends on which replica has loaded first.
     """
     installed_bytes = host_memory.free_bytes(steady=True)
     share_bytes = installed_bytes / replica_count

@@ -1,8 +1,8 @@
 """Loads the drafter late, and in the server's own process, when `dspark run` starts a server for a single answer.
 
-A drafter usually runs in a separate process, the *worker*, whose start would add half again to start-up's CPU time.
-Drafts cannot speed up the first token, so the drafter loads only once the answer has begun. The *packed engine* is
-dspark's own CPU backend, and the *link* is the server's connection to a worker.
+A drafter usually runs in a worker process, whose start would add 50 % to the start-up's CPU time. Drafts cannot speed
+up the first token, so here the drafter loads only once the answer has begun. The *packed engine* is dspark's own CPU
+backend, and the *link* is the server's connection to a worker.
 """
 
 import os
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 def is_possible(model: ResolvedModel) -> bool:
     """Return whether dspark has chosen the drafter, and the packed engine computes both it and the target.
 
-    The failure of a named drafter must end the start. llama.cpp and torch may abort, so they keep a worker process.
+    If the user names a drafter, its failure must end the start. llama.cpp and torch may abort, so need a process.
     """
     from dspark.drafters.blocks import packed_drafter
     from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
@@ -77,7 +77,7 @@ class LateDrafter:
                 try:
                     with runner.expecting(timeout_s):
                         self.worker.build()
-                except Exception as error:  # the answer goes on, and the chat shows the link's error after it
+                except Exception as error:  # the answer continues, and the chat shows this error afterwards
                     link.load_error = f"it does not load: {str(error) or type(error).__name__}"
                 else:
                     link.has_worker = True

@@ -1,4 +1,4 @@
-"""Reads the keys that protect the link between a server and the process that runs its drafter (*worker*).
+"""Reads the keys that protect the link between a verifier and its workers.
 
 A link can use a shared secret, ZeroMQ's CURVE encryption, or TLS. The secret also protects the ranks of a split model.
 The files are read at start-up, so that an error can name the option at fault.
@@ -27,7 +27,7 @@ def check_key_sets(link: LinkOptions) -> None:
 
 
 def check_ranks_have_secret(place: RankPlacement, link: LinkOptions) -> None:
-    """Raise UserError if ranks would meet beyond loopback without a secret, where anybody could join them."""
+    """Raise UserError if the ranks' rendezvous is not on loopback and has no secret, so that anybody could join."""
     inherits_secret = place.owns_group or place.options.local_rank > 0
     if place.size > 1 and not (inherits_secret or link.secret_file or place.meets_on_loopback):
         raise UserError(

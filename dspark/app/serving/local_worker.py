@@ -1,7 +1,6 @@
 """Runs a drafter worker as a child process on this machine, and restarts it when it dies or hangs.
 
-A *worker* runs the drafter for the server, which is the *verifier*. It is a separate process even on the same machine,
-so its crash costs only speed.
+The worker is a separate process even on the verifier's machine, so that its crash costs only speed.
 
 Invariants:
 
@@ -66,7 +65,7 @@ def free_port() -> int:
 
 
 class ReservedPort:
-    """A loopback port that Linux hands to nobody else until `close`; a server with SO_REUSEADDR may listen on it."""
+    """Reserves a loopback port on Linux until `close`. A server with SO_REUSEADDR may still listen on the port."""
 
     def __init__(self) -> None:
         self._socket = socket.socket()
@@ -89,10 +88,7 @@ def stop_all(workers: Sequence[LocalWorker], *, drains: bool = True) -> None:
 
 
 class LocalWorkers:
-    """All local workers of a server, as one `LocalDrafter`. The verifier stops them while another machine drafts.
-
-    The workers must already have been started.
-    """
+    """Controls a server's started workers as a unit. The verifier stops them while another machine drafts."""
 
     def __init__(self, workers: Sequence[LocalWorker]) -> None:
         self._workers = list(workers)
@@ -100,7 +96,7 @@ class LocalWorkers:
         self.endpoints = [worker.endpoint for worker in workers]
 
     def security_of(self, endpoint: str) -> Security:
-        """Return what protects the link to the worker at `endpoint`."""
+        """Return the security settings of the link to the worker at `endpoint`."""
         return next(worker.security for worker in self._workers if worker.endpoint == endpoint)
 
     @property
@@ -165,13 +161,13 @@ class LocalWorker:
         self._port = None if scheme == "plain+ipc" else ReservedPort()
         address = f"127.0.0.1:{self._port.number}" if self._port else f"@dspark-{secrets.token_hex(6)}"
         self.endpoint = f"{scheme}://{address}"
-        # No user can read loopback, and each worker has its own secret, so nobody can relay to another worker either.
+        # Loopback cannot be sniffed, so it needs no encryption. A secret for each worker also prevents relay attacks.
         self.security = Security(
             pinned_psk=secrets.token_hex(32).encode() if with_secret else None, private_network=True
         )
         self._secret_folder = ExitStack()
         self.activity: WorkerActivity | None = None
-        """The worker's report on its last second. It sends one only if `environment` sets `TO_PARENT`."""
+        """The worker's load in the last second. It is reported only if `environment` has `activity.TO_PARENT`."""
 
     @property
     def pid(self) -> int:
@@ -247,7 +243,7 @@ class LocalWorker:
         try:
             options = pinned_names.locate_models(self._arguments)
         except WeightsChangedError as error:
-            raise OSError(str(error)) from None  # the server goes on without this worker
+            raise OSError(str(error)) from None  # the server continues without this worker
         arguments = ["--listen", self.endpoint, "--parent-pid", str(os.getpid()), *self._hand_over_secret(), *options]
         environment = {**progress.make_child_environment(), **self._environment}
         if child := head_start.take_worker(environment):
@@ -290,7 +286,7 @@ class LocalWorker:
 
     def _note_end(self) -> None:
         self.activity = None
-        if self._is_overdue and not self._supervisor.will_restart:  # nobody waits for it, or else would report this
+        if self._is_overdue and not self._supervisor.will_restart:  # `wait_ready` has timed out, so cannot report it
             self._report(f"has ended ({self._child.explain_end()}), and is not started again")
 
     def _report(self, problem: str) -> None:

@@ -1,4 +1,4 @@
-"""Decides when a server has lost the parts of its model so often that another load would only fail again."""
+"""Limits how often a split model is reloaded after a *loss*, which is the failure of a rank, stage or RPC server."""
 
 from collections.abc import Mapping
 
@@ -8,7 +8,7 @@ POLICY = RestartPolicy(delays_s=(0,), max_restarts=5, window_s=600)
 
 
 class LossLimit:
-    """The recent losses of one server. It reads no clock."""
+    """The recent losses of one server. The caller supplies the time."""
 
     def __init__(self) -> None:
         self._failures = FailureHistory()
@@ -16,10 +16,10 @@ class LossLimit:
         self._tokens_by_request: Mapping[str, int] = {}
 
     def note_progress(self, decode_passes: int, tokens_by_request: Mapping[str, int]) -> None:
-        """Forget the earlier losses if the engine has got on since the last one. Call this before `allows_another`.
+        """Forget earlier losses if the engine has made progress since the last loss. Call it before `allows_another`.
 
-        Every request that outlived that loss must have a new token. One that has none may be what causes the losses,
-        as when its prompt overfills a rank.
+        Progress means that every request that survived that loss has a new token. A request without a new token may be
+        causing the losses, for example if its prompt exhausts a rank's memory.
         """
         is_any_stuck = any(self._tokens_by_request.get(name) == count for name, count in tokens_by_request.items())
         if decode_passes != self._decode_passes and not is_any_stuck:

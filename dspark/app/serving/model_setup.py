@@ -2,10 +2,10 @@
 
 `dspark.startup.steps` has the steps. Every function here raises UserError for a request that cannot be met.
 
-The *target* is the served model, its *engine* is the backend that computes it, and a `ModelPair` adds its drafter.
-A *worker* is a process that runs the drafter, and a *slot* holds one running request. *Paired machines*, or *guests*,
-run `dspark join`. They may take over parts of the target later, which frees memory. So a server that expects them
-starts with the `largest` cache sizes that they could allow, and uses only the `planned` sizes until they come.
+A target's *engine* is the backend that computes it, and a `ModelPair` is a target with its drafter. *Slots* are vLLM's
+`max_num_seqs`. *Paired machines*, or *guests*, run `dspark join`. They may later compute parts of the target, which
+frees memory here. So a server that expects guests builds its engine for the `largest` cache sizes, and limits it to the
+smaller `planned` sizes until they join.
 """
 
 from dataclasses import dataclass, field, fields, replace
@@ -47,7 +47,7 @@ class ResolvedModel:
     draft_gpu_layers: GpuLayers | None
     image_encoder: ImageEncoder = field(default_factory=NoImageEncoder)
     first_limits: CacheLimits = NO_LIMITS
-    """The sizes of the memory plan, if `shape` and `prefix_cache_gib` are larger in expectation of other machines."""
+    """The cache limits until other machines join, if `shape` and `prefix_cache_gib` were enlarged for them."""
 
     @property
     def kv_cache_tokens(self) -> int | None:
@@ -56,7 +56,7 @@ class ResolvedModel:
 
     @property
     def largest(self) -> CacheLimits:
-        """The sizes with which the engine starts."""
+        """The cache sizes for which the engine is built."""
         kv_cache_tokens = self.kv_cache_tokens or self.shape.slots * self.shape.max_context
         return CacheLimits(
             self.shape.max_context, kv_cache_tokens, int(self.prefix_cache_gib * 2**30), self.shape.slots
@@ -64,12 +64,12 @@ class ResolvedModel:
 
     @property
     def planned(self) -> CacheLimits:
-        """The sizes that the memory plan has announced."""
+        """The cache sizes that fit the memory at the start."""
         return CacheLimits(*map(min, self.first_limits, self.largest, strict=True))
 
     @property
     def cache_sizes(self) -> CacheSizes:
-        """The sizes between which the caches of pipeline stages may move."""
+        """The range of cache sizes from which to choose when pipeline stages join or leave."""
         from dspark.startup.layout import MIN_CONTEXT_TOKENS
         from dspark.startup.memory_use import CacheShape
         from dspark.startup.stage_caches import CacheSizes
@@ -154,11 +154,13 @@ def resolve(
 ) -> ResolvedModel:
     """Choose the drafter and the image encoder, plan the memory, and download all of them.
 
-    `workers` counts the local workers, and `has_remote_workers` says that other machines can draft if the local
-    workers do not fit. `draft_block_size` and `has_guests` may rule out a drafter.
-    `free` replaces this machine's free memory in the plan, because paired machines compute parts of the target:
-    as pipeline stages, or with `has_paired_rank` as a rank.
-    With `may_get_stages`, paired machines become pipeline stages whenever they come, so the caches can grow with them.
+    Args:
+        workers: the number of local workers.
+        has_remote_workers: whether other machines can draft if the local workers do not fit.
+        has_guests: whether machines may join. This rules out some drafters, and so may `draft_block_size`.
+        free: the memory to plan for instead of this machine's, because guests compute parts of the target.
+        has_paired_rank: whether a guest computes as a tensor-parallel rank, and not as a pipeline stage.
+        may_get_stages: whether guests become pipeline stages whenever they join, so that the caches can grow.
     """
     from dspark.startup import encoder_choice, steps
     from dspark.startup.drafter_choice import CompanionTerms
@@ -176,7 +178,7 @@ def resolve(
     )
     encoder = encoder_choice.choose(target, image_request(options), say, has_paired_rank=has_paired_rank)
     pair = replace(pair, encoder=encoder)
-    while True:
+    while True:  # a download can change the drafter, which then needs a new plan
         model = fit(options, pair, place, workers, has_remote_workers, free)
         pair = steps.download_files(model.pair, say)
         if not steps.has_new_drafter(pair, model.pair):
@@ -231,10 +233,8 @@ def _allow_preferred_context(model: ResolvedModel, worker_count: int) -> Resolve
     options = model.requested
     engine = model.pair.engine
     kv_cache_tokens = min(given_or(options.kv_cache_tokens, PREFERRED_CONTEXT_TOKENS), PREFERRED_CONTEXT_TOKENS)
-    is_short = options.max_context is AUTO and model.shape.max_context < min(
-        kv_cache_tokens, engine.description.max_context
-    )
-    if not is_short:
+    preferred_context = min(kv_cache_tokens, engine.description.max_context)
+    if options.max_context is not AUTO or model.shape.max_context >= preferred_context:
         return model
     return _allow_growth(model, worker_count, replace(options, kv_cache_tokens=kv_cache_tokens))
 

@@ -1,9 +1,8 @@
-"""Names a model for a child process, so that it opens the same files as its parent.
+"""Chooses the model names that a child process gets, so that it opens the same files as its parent.
 
-A drafter's process (*worker*) or a rank may restart days later, when `dspark pull --update` has given ORG/NAME other
-weights. Its digests would then differ from its parent's, which would refuse it. So it gets the path of the downloaded
-snapshot instead of the name. A local file may have been moved or replaced too. For that case `kept_files` *keeps* the
-files open, and gives a path to the open files.
+A worker or a rank may restart days later, after `dspark pull --update` has changed the weights of ORG/NAME. Its digests
+would then differ from the parent's, and the parent would refuse it. So the child gets the path of the downloaded
+snapshot. A local file may be moved or replaced too, so `kept_files` keeps it open, and gives a path to the open file.
 """
 
 from collections.abc import Sequence
@@ -40,7 +39,7 @@ def of_drafter(drafter: ResolvedDrafter) -> str:
 
 
 def keep_drafter(drafter: ResolvedDrafter) -> None:
-    """Keep a drafter's files, if it is on this disk. A target and a draft model are kept when they are located."""
+    """Keep a local drafter's files open. Locating a target or a draft model already does that for its files."""
     from dspark.models.files import kept_files
     from dspark.models.files.weight_files import is_gguf
 
@@ -51,7 +50,7 @@ def keep_drafter(drafter: ResolvedDrafter) -> None:
 
 
 def locate_models(arguments: Sequence[str]) -> list[str]:
-    """Return the arguments of a child that starts now, so that it opens the kept files. Raises WeightsChangedError."""
+    """Return `arguments` with --target and --drafter pointing at the kept files. Raises WeightsChangedError."""
     from dspark.models.files import kept_files
 
     located_arguments = list(arguments)

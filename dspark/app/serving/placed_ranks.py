@@ -1,8 +1,8 @@
 """Forms and restarts the rank group of a model that is split by `--tp`, `-pp` or `--nnodes`, as its rank 0.
 
-This is the `PartSource` for ranks that the command line places, as opposed to machines that join later. `SplitServer`
-calls it, and `PartSource` documents the methods. The *engine* is the scheduler with its requests, which may outlive a
-group. The *target* is the loaded model, and the *placeholder* answers 503 while there is none.
+This is the `PartSource` for ranks that the command line configures, as opposed to machines that join later.
+`SplitServer` calls it, and `PartSource` documents the methods. The *engine* is the scheduler with its requests, which
+may outlive a group. A *placeholder* server answers 503 while no model is loaded.
 """
 
 import logging
@@ -41,16 +41,17 @@ class PlacedRanks(PartSource):
         self._verifier = verifier
         self._process = groups.verifier_process(place, model.child_options, model.pair.engine, verifier.options.link)
         self._group: RankGroup | None = None
-        self._unreported_loss: str | None = None
+        self._unreported_end_reason: str | None = None
 
     @contextmanager
     def form_group(self, server: SplitServer) -> Iterator[TargetPlacement]:
         def is_stuck() -> bool:
-            # A kept engine continues with the next group, and its watchdog ends a hung host.
+            """Return whether the process must exit if it is still inside a group that has ended."""
+            # An engine that is kept continues with the next group, and its own watchdog handles a hang.
             return not self.restarts or (server.is_engine_alive and not self.keeps_engine)
 
-        if self._unreported_loss is not None:
-            self.report_retry(self._unreported_loss)
+        if self._unreported_end_reason is not None:
+            self.report_retry(self._unreported_end_reason)
         if not self._place.owns_group:  # a supervisor may be restarting it, and clients must learn when to retry
             server.report_wait("its ranks are joining and loading the model")
         try:
@@ -59,7 +60,7 @@ class PlacedRanks(PartSource):
                 group.heartbeats.draining = server.is_draining
                 yield TargetPlacement(Pipeline(group, self._place.local_size) if self._place.is_pipeline else group)
         finally:
-            self._unreported_loss = self._group.heartbeats.reason if self._group else None
+            self._unreported_end_reason = self._group.heartbeats.reason if self._group else None
             self._group = None
 
     @contextmanager
@@ -77,7 +78,7 @@ class PlacedRanks(PartSource):
         return str(heartbeats.reason)
 
     def report_retry(self, reason: str) -> None:
-        self._unreported_loss = None
+        self._unreported_end_reason = None
         logger.error("%s; starting the group again", reason, extra=logs.event("group_restart"))
 
     def find_retry_pause_s(self, error: Exception) -> float | None:

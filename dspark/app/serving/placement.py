@@ -28,7 +28,7 @@ class RankPlacement:
     local_size: int
     address: str
     port: int
-    """The port at which the ranks meet. With 0, rank 0 takes a free one."""
+    """The rendezvous port. With 0, rank 0 picks a free port."""
     starts_others: bool = False
     """Whether this process starts the other ranks of its node."""
     port_is_torchruns: bool = False
@@ -46,7 +46,7 @@ class RankPlacement:
 
     @property
     def meeting_address(self) -> str:
-        """The address at which the ranks meet. Ranks on one node stay off the network, whatever torchrun names."""
+        """The rendezvous address. Ranks on a single node use loopback, even if torchrun gives another address."""
         return "127.0.0.1" if self.is_one_node and not self.options.master_addr else self.address
 
     @property
@@ -59,7 +59,7 @@ class RankPlacement:
 
     @property
     def is_pipeline(self) -> bool:
-        """Whether the ranks are pipeline stages, which divide the layers instead of sharing each."""
+        """Whether the ranks are pipeline stages, and not tensor-parallel ranks."""
         return self.options.pipeline_parallel_size > 1
 
     def device_count(self, device: str) -> int:
@@ -112,12 +112,12 @@ def place(options: ParallelismOptions, environment: MutableMapping[str, str] = o
     local_size = size // node_count
     return RankPlacement(
         options,
-        node_rank * local_size + local_rank,
-        size,
-        local_rank,
-        local_size,
-        (address or "127.0.0.1").strip("[]"),
-        options.master_port or (MASTER_PORT if node_count > 1 else 0),
+        rank=node_rank * local_size + local_rank,
+        size=size,
+        local_rank=local_rank,
+        local_size=local_size,
+        address=(address or "127.0.0.1").strip("[]"),
+        port=options.master_port or (MASTER_PORT if node_count > 1 else 0),
         starts_others=local_rank == 0,
     )
 
@@ -135,17 +135,17 @@ def ignore_torchrun(environment: MutableMapping[str, str] = os.environ) -> None:
 
 
 def _from_torchrun(options: ParallelismOptions, environment: MutableMapping[str, str]) -> RankPlacement:
-    def number(variable: str, default: str = "") -> int:
+    def read_number(variable: str, default: str = "") -> int:
         if not (text := environment.get(variable, default)).isdecimal():
             raise UserError(f"{variable}={text!r} in the environment is not a number: correct or unset it")
         return int(text)
 
-    rank = number("RANK")
-    size = number("WORLD_SIZE")
+    rank = read_number("RANK")
+    size = read_number("WORLD_SIZE")
     address = environment["MASTER_ADDR"]
-    port = number("MASTER_PORT")
-    local_rank = number("LOCAL_RANK", "0")
-    local_size = max(1, number("LOCAL_WORLD_SIZE", "1"))
+    port = read_number("MASTER_PORT")
+    local_rank = read_number("LOCAL_RANK", "0")
+    local_size = max(1, read_number("LOCAL_WORLD_SIZE", "1"))
     has_address = bool(address) and host_names.is_well_formed(address)
     if rank >= size or not has_address or not 0 < port < 65536:
         raise UserError("the environment needs a RANK below WORLD_SIZE, a MASTER_ADDR, and a MASTER_PORT up to 65535")

@@ -50,7 +50,7 @@ def number(sockets: list[socket.socket]) -> int:
 
 
 def read_inherited_port() -> int | None:
-    """Return the further port on which this server is to listen once it is free, if there is one."""
+    """Return the extra port on which this server is to listen once it is free, if there is one."""
     text = os.environ.get(INHERITED_PORT_VARIABLE, "")
     return int(text) if text.isdecimal() else None
 
@@ -81,7 +81,7 @@ def _bind_socket(family: int, address: tuple[Any, ...]) -> socket.socket:
     the connections of an earlier server are still in TIME_WAIT. On macOS, it also lets 127.0.0.1 be bound beside
     another program's listener on 0.0.0.0, whose local clients this server would then take.
     """
-    for reuse in (0, 1):
+    for reuse in (False, True):
         if reuse and _has_listener(family, address):
             raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
         new_socket = socket.socket(family, socket.SOCK_STREAM)

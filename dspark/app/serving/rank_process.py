@@ -1,7 +1,7 @@
 """Runs a process as one rank of a split model, which starts its node's other ranks and joins the group.
 
 Rank 0 is the *leader*, which serves the clients, and the other ranks are *followers*. When any rank fails, the whole
-group ends. The *step deadline* is the time for which a rank may be late or silent.
+group ends. The *step deadline* is how long a rank may be late or silent before it counts as failed.
 """
 
 import logging
@@ -39,7 +39,7 @@ _LEADER_GRACE_S = 4.0
 _FOLLOWER_STEP_DEADLINE_S = 1e6
 """The step deadline of a rank that rank 0 has started, which is in effect none.
 
-Ctrl-Z stops only rank 0, which is no failure. Such a rank ends with rank 0 anyway, which enforces the real deadline.
+Ctrl-Z suspends only rank 0, and its children must not treat that as a failure. Rank 0 enforces the real deadline.
 """
 
 
@@ -65,8 +65,8 @@ class RankProcess:
     def joined(self, is_stuck: Callable[[], bool] = lambda: True) -> Iterator[RankGroup]:
         """Join a new group for the duration of the block.
 
-        If the block outlasts the group and `is_stuck`, the process exits, because nothing else ends a thread that
-        hangs in a kernel.
+        If the block is still running shortly after the group has ended, and `is_stuck()` is true, the process exits.
+        Nothing else can end a thread that hangs in a compute kernel.
         """
         options = self.place.options
         is_child_of_rank_0 = options.local_rank > 0 and self.place.is_one_node
@@ -78,7 +78,7 @@ class RankProcess:
 
         with ExitStack() as stack:
             group = RankGroup(
-                self._meet(stack),
+                self._rendezvous(stack),
                 options.load_deadline_s,
                 _FOLLOWER_STEP_DEADLINE_S if is_child_of_rank_0 else options.step_deadline_s,
                 compact=options.rank_exchange == "compact",
@@ -98,7 +98,8 @@ class RankProcess:
                 group.connect(backend, self.device, private_network=self.private_network)
                 yield group
 
-    def _meet(self, stack: ExitStack) -> rendezvous.Membership:
+    def _rendezvous(self, stack: ExitStack) -> rendezvous.Membership:
+        """Start this node's other ranks if that is this rank's job, and wait until all ranks have connected."""
         place = self.place
         secret = self.secret
         port = self.place.port
@@ -117,12 +118,14 @@ class RankProcess:
             from dspark.parallel.torch_backend import torchrun_port
 
             port = torchrun_port(place.address, place.port, port if listener else None, place.options.join_deadline_s)
-        child_local_ranks = range(1, place.local_size if place.starts_others else 1)
+
+        child_local_ranks = range(1, place.local_size) if place.starts_others else range(0)
         children = {
-            local_rank: stack.enter_context(self._child(local_rank, port, secret)) for local_rank in child_local_ranks
+            local_rank: stack.enter_context(self._run_child_rank(local_rank, port, secret))
+            for local_rank in child_local_ranks
         }
 
-        def check() -> None:
+        def check_children() -> None:
             for local_rank, child in children.items():
                 if (status := child.poll()) is not None:
                     error_type = UserError if status == 2 else GroupBrokenError
@@ -138,14 +141,12 @@ class RankProcess:
         rank_info = rendezvous.RankInfo(
             place.rank, place.size, self.facts, place.options.join_deadline_s, secret, self.remedies, encrypts
         )
-        return (
-            rendezvous.gather(listener, rank_info, check)
-            if listener
-            else rendezvous.join(place.meeting_address, port, rank_info)
-        )
+        if listener:
+            return rendezvous.gather(listener, rank_info, check_children)
+        return rendezvous.join(place.meeting_address, port, rank_info)
 
     @contextmanager
-    def _child(self, local_rank: int, port: int, secret: bytes) -> Iterator[subprocess.Popen[bytes]]:
+    def _run_child_rank(self, local_rank: int, port: int, secret: bytes) -> Iterator[subprocess.Popen[bytes]]:
         """Run another rank. It reads the secret from its standard input, and exits when that pipe closes."""
         options = replace(self.place.options, local_rank=local_rank, master_port=port)
         omitted_options = options.SPARK_ONLY if self.command[0] == "worker" else ()

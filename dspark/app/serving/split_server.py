@@ -1,14 +1,13 @@
 """Serves a model that has parts in other processes, and loads it again whenever one of them is lost.
 
-The parts are ranks, pipeline stages, RPC servers or paired machines. A `PartSource` waits for them and forms their
-group. Everything else is the same for all of them, and belongs to `SplitServer`: the drain, the 503s and the limit on
-losses. The *target* is the loaded model, the *engine* is the scheduler that holds the requests, and `spark` has both.
-There are two ways to recover:
+The *parts* are ranks, pipeline stages, RPC servers or paired machines, and a *loss* is the failure of a part. A
+`PartSource` waits for the parts and forms their group. `SplitServer` handles the drain, the 503s and the limit on
+losses. `spark` is the loaded server, and `spark.engine` is its scheduler with the requests. There are two recoveries:
 
 - Where it can, the server keeps its engine and replaces only the target. Requests wait meanwhile, and then continue
   from their committed tokens. While a part is missing, new ones get 503.
 - Otherwise it discards the engine, which fails the running requests. A placeholder answers 503 on the endpoint's port
-  until a new engine has loaded. This also follows if the first way exceeds the load deadline or the `LossLimit`.
+  until a new engine has loaded. This also happens if the first recovery exceeds the load deadline or the `LossLimit`.
 """
 
 import logging
@@ -48,13 +47,13 @@ LAST_ANSWERS_S = 1.0
 
 @dataclass(frozen=True, slots=True)
 class TargetPlacement:
-    """What a target is loaded on. Without a `group`, this process loads it whole, or its engine reaches the parts."""
+    """Where a target is loaded. `group` is None if this process loads it alone, or through llama.cpp's RPC."""
 
     group: RankGroup | Pipeline | None = None
     stage_layers: Sequence[range] = ()
     """The layers of each pipeline stage, if they have been divided already."""
     limits: CacheLimits | None = None
-    """The limits that the parts' memory sets to the caches, if they are known."""
+    """The cache sizes that fit the memory of all parts, if they are known."""
     on_loaded: Callable[[], None] = lambda: None
 
 
@@ -62,15 +61,15 @@ class PartSource(ABC):
     """One way to get the parts of a model, such as from local ranks or from RPC servers."""
 
     what = "the model"
-    """The name by which the 503 answers call the thing that is down."""
+    """The subject of the 503 message, as in "the model is down"."""
     restarts = True
     """Whether this process can get new parts. If not, a loss ends it, and /health fails so that a supervisor acts."""
     keeps_engine = True
     """Whether a lost target can be replaced within its engine."""
     never_gives_up = True
-    """Whether the server goes on after too many losses. Too many losses then end only the running requests."""
+    """Whether the server keeps running after it exceeds the `LossLimit`. Only the running requests then fail."""
     can_serve_alone = False
-    """Whether the host can load the whole target instead, so that no number of losses has to end a request."""
+    """Whether this machine can load the whole target instead, so that losses never have to fail a request."""
     max_wait_s = math.inf
     """The longest time for which running requests wait for a missing part."""
 
@@ -125,7 +124,7 @@ class SplitServer:
         self._waiting_since_s: float | None = None
 
     def run(self) -> None:
-        """Serve until a signal. A failure while the placeholder does not serve, as in most first loads, is final."""
+        """Serve until a signal. A failure is retried only if the placeholder is serving, so rarely in a first load."""
         try:
             self._serve_with_retries()
         finally:
@@ -148,12 +147,12 @@ class SplitServer:
             system.trim_heap()  # a model that loads again would not fit into the holes of glibc's heap
             time.sleep(pause_s)
 
-    # For the source of the parts.
+    # The methods that a `PartSource` calls.
 
     def report_wait(self, reason: str, *, refuses_requests: bool = True) -> None:
-        """Say why the model cannot be loaded yet. Raises GroupBrokenError if the engine is to wait no longer.
+        """Publish why the model cannot be loaded yet. Raises GroupBrokenError if the engine must stop waiting.
 
-        An engine that is kept takes new requests meanwhile, unless it `refuses_requests`.
+        With `refuses_requests`, a running engine answers new requests with 503. Otherwise it queues them.
         """
         spark = self._spark
         if spark is None:
@@ -164,7 +163,7 @@ class SplitServer:
         now_s = time.monotonic()
         if self._waiting_since_s is None:
             self._waiting_since_s = now_s
-        # An idle engine waits for ever, since it may hold prefixes.
+        # An idle engine waits without a limit, to keep its prefix cache.
         is_overdue = refuses_requests and now_s - self._waiting_since_s > self._source.max_wait_s
         if self.is_draining or (is_overdue and spark.engine.is_busy):
             self._has_given_up = True

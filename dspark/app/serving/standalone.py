@@ -2,8 +2,7 @@
 
 These callers usually give every size themselves, so that their results do not depend on the machine's free memory.
 
-A *verifier*, or *Spark*, holds the target model and verifies drafts. A *worker* is a process that runs the drafter. A
-`ModelPair` is a target with its drafter, and `AUTO` is a size that is left to dspark.
+*Spark* is the verifier's name in code. A `ModelPair` is a target with its drafter, and `AUTO` leaves a size to dspark.
 """
 
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,7 @@
-"""Makes every check of a start that needs no weights, and that its memory plan does not already make.
+"""Runs in advance the start-up checks that need no weights, other than those of the memory plan.
 
-A gateway's child calls this before it asks for memory. Each check is the start's own function, so the two cannot
-disagree. Any other server needs no such rehearsal: it meets these errors while its drafter loads.
+A model process of a multi-model server calls this before it asks for memory, so that no other model is evicted for a
+start that would fail. The checks are the functions that the real start calls, so the two cannot disagree.
 """
 
 from typing import TYPE_CHECKING
@@ -29,7 +29,7 @@ def check(
     check_device(model.device)
     pair.engine.check_tensors()
     encoder_choice.download(pair.encoder, pair.engine.options, lambda line: None)
-    if pair.drafter and pair.is_named:  # any other drafter is replaced by prompt lookup
+    if pair.drafter and pair.is_named:  # a drafter that dspark chose falls back to prompt lookup
         pair.drafter.config.download()
         if not (pair.in_process or options.names_workers):
             worker_setup.check_loadable(pair.drafter, model)

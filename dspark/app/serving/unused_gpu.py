@@ -1,7 +1,6 @@
 """Tells the user when a model runs on the CPU although the machine has a GPU. It avoids the slow import of torch.
 
 An *engine* is the backend that computes a model. Only the engines llama.cpp (`LLAMA`) and torch can use a GPU.
-`AUTO_LAYERS` stands for `--n-gpu-layers auto`, and a *worker* is a drafter's process.
 """
 
 from dspark.app.console import say
@@ -14,8 +13,7 @@ from dspark.process.installation import packages
 
 def mention(options: ModelOptions, engine: ModelEngine | None = None) -> None:
     """Print the `remark`, if there is one."""
-    line = remark(options, engine)
-    if line:
+    if line := remark(options, engine):
         say(line)
 
 
@@ -28,7 +26,10 @@ def remark(options: ModelOptions, engine: ModelEngine | None) -> str | None:
     on_llama = engine is not None and engine.name == LLAMA
     if on_llama and options.n_gpu_layers not in (None, 0, AUTO_LAYERS):
         return f"warning: --n-gpu-layers has no effect, since llama.cpp finds no GPU: {explain_missing_gpu()}"
-    if options.device != "cpu" or (engine is None and options.n_gpu_layers and llama_install.built_for_gpus()):
+    if options.device != "cpu":
+        return None
+    is_worker_on_gpu = engine is None and options.n_gpu_layers and llama_install.built_for_gpus()
+    if is_worker_on_gpu:
         return None
     can_use_llama = options.n_gpu_layers == AUTO_LAYERS and llama_install.detect_backend() is not llama_install.CPU
     if engine is not None and isinstance(engine.source, GgufSource):

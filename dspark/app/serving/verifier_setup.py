@@ -1,8 +1,7 @@
 """Configures, loads and serves the *verifier*: the server process that holds the target model and verifies drafts.
 
-In code it is also called *Spark*. A *worker* is a process that runs the drafter, locally or on a *paired machine*,
-which runs `dspark join`. `spark.engine` schedules the requests, while `pair.engine` is the backend that computes the
-model, such as the *packed* engine, dspark's CPU kernels. A `ResolvedModel` has every size decided.
+In code it is also called *Spark*. There are two kinds of engine: `spark.engine` schedules the requests, and
+`pair.engine` is the backend that computes the model, such as the *packed* engine, dspark's CPU kernels.
 """
 
 import gc
@@ -59,7 +58,7 @@ if TYPE_CHECKING:
 WEIGHTS_CHECK_INTERVAL_S = 1.0
 """The time between two checks of the weight files. Each file costs a system call, which is too much for every step."""
 _EXPECTED_READ_BYTES_PER_S = 100e6
-"""The speed of a slow disk, from which the engine's watchdog learns how long the check of a file may take."""
+"""The speed of a slow disk. It sets the watchdog's timeout while a weight file is read for a check."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,6 +68,7 @@ class VerifierOptions:
     decoding: DecodingOptions
     drafting: DraftingOptions = field(default_factory=DraftingOptions)
     remembering: AnswerMemoryOptions = field(default_factory=AnswerMemoryOptions)
+    """The options for drafting from earlier answers."""
     link: LinkOptions = field(default_factory=LinkOptions)
     security: Security = NO_SECURITY
     """The keys that were read from the files of `link`."""
@@ -154,7 +154,7 @@ class VerifierRunner:
     def _restore_profile(self, spark: LoadedVerifier) -> None:
         """Give the planner, which chooses the number of draft tokens, the forward-pass times of earlier starts.
 
-        Only the packed engine keeps them. Other engines' times also depend on GPUs, drivers and offloaded layers.
+        Only the packed engine stores them. Other engines' times also depend on GPUs, drivers and offloaded layers.
         """
         from dspark_spark.engine.pacing.stored_profile import StoredProfile
 
@@ -194,9 +194,9 @@ class VerifierRunner:
 
 
 class _WeightsWatch:
-    """Says once that the target's file has been overwritten, and fails the engine if the loaded target still reads it.
+    """Warns once if the target's file is overwritten, or fails the engine if the loaded target still reads that file.
 
-    The packed engine has a copy of all weights but an n-gram table, so it can go on until the next load.
+    The packed engine has a copy of all weights but an n-gram table, so it can continue until the next load.
     """
 
     def __init__(self, engine: ModelEngine, runner: EngineRunner) -> None:

@@ -1,8 +1,7 @@
 """Configures and starts drafter workers: as child processes, inside the verifier's process, or as this process.
 
-A *worker* runs the drafter for a *verifier*, the server with the target model. A `ModelPair` is that target with its
-drafter. With *work-ahead*, a worker drafts the next round while the target is still verifying. `remembering` has the
-options with which a worker drafts from earlier answers.
+A `ModelPair` is a target with its drafter. With *work-ahead*, a worker drafts the next round while the target is still
+verifying. `remembering` holds the options for drafting from earlier answers.
 """
 
 from collections.abc import Callable, Iterator
@@ -68,7 +67,7 @@ def local_workers(
         yield []
         return
 
-    if pair.is_named:  # the worker of any other drafter may fail, which costs only a warning
+    if pair.is_named:  # the user named it; if dspark chose it, a failure is only a warning
         check_loadable(pair.drafter, options)
     drafting = drafting_for(pair, drafting or DraftingOptions())
     # This machine idles while other machines compute their layers, so the drafter can use that time for free.
@@ -124,6 +123,7 @@ def drafting_for(pair: ModelPair, drafting: DraftingOptions) -> DraftingOptions:
     """Return the options with the draft context window and the block size that this verifier expects of a worker."""
     drafting = replace(drafting, draft_reach=pair.speculative.draft_reach)
     drafter = pair.drafter
+    # A drafter that computes all drafts in one pass needs a block as long as the requested depth.
     if drafter and not drafter.in_passes and drafter.depth > drafter.config.default_depth:
         return replace(drafting, draft_block_size=drafting.draft_block_size or drafter.depth)
     return drafting
