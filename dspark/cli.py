@@ -19,7 +19,7 @@ def _leave_pid_1() -> None:
 
 
 def _run_without_teardown(command: Callable[[], None]) -> None:
-    """Run a command, and after a success exit without freeing every module, for which `dspark run` would wait."""
+    """Run a command, and after a success skip the interpreter's slow teardown, for which `dspark run` would wait."""
     atexit.register(os._exit, 0)  # it runs after the handlers that the command registers
     try:
         command()
@@ -31,7 +31,7 @@ def _run_without_teardown(command: Callable[[], None]) -> None:
 
 def main() -> None:
     """Import the command line and run it."""
-    # The child comes here again if it replaces its program. `dspark.system.init_process` has set its variable.
+    # The variable, from `dspark.system.init_process`, means that the child of PID 1 has called exec to get here again.
     if os.getpid() == 1 or "_DSPARK_CHILD_OF_INIT" in os.environ:
         _leave_pid_1()
     # During the imports there is nothing to clean up, so Ctrl-C may end the process at once, without a traceback.
@@ -40,13 +40,13 @@ def main() -> None:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
     # By default, importing numpy makes an OpenBLAS thread spin on every other core for 2**28 cycles.
     os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "18")
-    # Modules live until the process ends, so the garbage collector would scan them in vain, for a tenth of this time.
+    # Imports leave little garbage, so collecting during them would only add a tenth to their time.
     gc.disable()
     from dspark.app.instances import head_start
     from dspark.process.children import link
 
     link.connect()
-    if sys.argv[1:2] == ["run"]:
+    if sys.argv[1:2] == ["run"]:  # its server can import while this process does
         head_start.begin()
     from dspark.app import cli
     from dspark.process.memory import garbage

@@ -16,7 +16,7 @@ class UserError(ValueError):
         super().__init__(self._format(option))
 
     def rename_option(self, old: str, new: str = "") -> str:
-        """Return the text for a user who knows the option `old` as `new`, or by default has given no such option."""
+        """Return the error's text with the option `old` renamed to `new`. An empty `new` leaves the option out."""
         return self._format(new) if self.option == old else str(self)
 
     def _format(self, option: str) -> str:
@@ -29,7 +29,7 @@ class WeightsChangedError(UserError):
 
 
 class GroupBrokenError(RuntimeError):
-    """Ranks did not meet, or one died, stalled or diverged. Starting all of them again may help."""
+    """The ranks did not connect, or one died, stalled or diverged. Starting all of them again may help."""
 
     EXIT_STATUS = 75  # EX_TEMPFAIL
 

@@ -19,4 +19,4 @@ def stored_bytes(path: Path, file_stat: os.stat_result) -> int:
         low = c_uint32(win32.kernel32.GetCompressedFileSizeW(str(path), byref(high))).value
         return file_stat.st_size if low == INVALID_FILE_SIZE else high.value << 32 | low
     else:
-        return min(file_stat.st_size, 512 * file_stat.st_blocks)
+        return min(file_stat.st_size, 512 * file_stat.st_blocks)  # `st_blocks` counts units of 512 bytes

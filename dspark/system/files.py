@@ -56,7 +56,7 @@ def expose_open_file(descriptor: int, path: Path, current_path: Path | None) -> 
     """
     if sys.platform == "linux":
         with suppress(OSError):
-            link = f"/proc/{os.readlink('/proc/self')}/fd/{descriptor}"  # /proc may count in another PID namespace
+            link = f"/proc/{os.readlink('/proc/self')}/fd/{descriptor}"  # `getpid` may be of another PID namespace
             os.close(os.open(link, os.O_RDONLY))
             path.symlink_to(link)
             return

@@ -221,7 +221,7 @@ class ThreadProbe:
 
 
 def identify_process(pid: int) -> str | None:
-    """Return a string that tells the process `pid` from a process with that id on another machine or container.
+    """Return a string that distinguishes the process `pid` from one with that id on another machine or container.
 
     The result is None if there is no such process here. A host name would not do: a laptop's changes with its network,
     and a container may share its host's. On Linux, neither would a start time, which moves when the clock is set.

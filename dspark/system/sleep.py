@@ -1,7 +1,7 @@
-"""Keeps a machine from suspending when it is idle. Its screen may still go dark, and its lid still works.
+"""Keeps a machine from suspending when it is idle. The screen may still go dark, and the lid still suspends.
 
-On Linux and macOS, inhibitor programs such as `caffeinate` do that for as long as a command runs. The command is `cat`
-on a pipe from this process, so it ends even if this process is killed. On Windows, the request ends with its thread.
+On Linux and macOS, an inhibitor such as `caffeinate` keeps the machine awake while a given command runs. That command
+is `cat` on a pipe from this process, so it ends even if this process is killed. Windows ties the request to a thread.
 """
 
 import os

@@ -68,11 +68,11 @@ def _select_keys(lines: list[SettingsLine]) -> tuple[list[str], list[UserError]]
     errors = []
     for line in lines:
         where = f"{_OPTION} {line.where}"
-        # `team-a` has the form of a key. Only the long keys around it show that it names one of them.
-        is_name = len(line.text) < _LONG_KEY_CHARACTERS and (line.text.isalpha() or has_long_key)
+        # A short line such as `team-a` could be a key. Among long keys, it is more likely the label of a key.
+        is_short_label = len(line.text) < _LONG_KEY_CHARACTERS and (line.text.isalpha() or has_long_key)
         try:
             check_api_key(line.text, where)
-            if is_name or _LABEL.fullmatch(line.text):
+            if is_short_label or _LABEL.fullmatch(line.text):
                 remedy = "put # before it, or if it is a key, store its hash or choose a long random key"
                 raise UserError(f"{where}: it looks like a label: {remedy}")
             keys.append(line.text)
@@ -81,7 +81,7 @@ def _select_keys(lines: list[SettingsLine]) -> tuple[list[str], list[UserError]]
     return keys, errors
 
 
-def _is_public(path: Path) -> bool:
+def _is_world_readable(path: Path) -> bool:
     """Return whether every user of this machine may read a file.
 
     Kubernetes mounts a Secret with mode 644, but only into the pod, which has no other users.
@@ -91,7 +91,7 @@ def _is_public(path: Path) -> bool:
         return False
     try:
         status = path.stat()
-    except OSError:  # a child has inherited the content, which its parent has checked
+    except OSError:  # this process has inherited only the file's content, and its parent has checked the mode
         return False
     return stat.S_ISREG(status.st_mode) and bool(status.st_mode & stat.S_IROTH)
 
@@ -100,7 +100,7 @@ def _read_valid_keys(path: Path) -> tuple[list[str], list[UserError]]:
     """Return the keys of a server's file that are safe to accept, and what is wrong with the others."""
     keys, errors = _select_keys(_read_lines(path))
     hashes = [key for key in keys if key.startswith(_HASH_PREFIX)]
-    if hashes != keys and _is_public(path):
+    if hashes != keys and _is_world_readable(path):
         remedy = f"run `chmod o-r {path}`, or store only their hashes"
         return hashes, [*errors, UserError(f"{_OPTION} {path}: all users can read its keys: {remedy}")]
     return keys, errors
@@ -110,7 +110,7 @@ def key_to_send(path: Path) -> str:
     """Return the first unhashed key of a client's --api-key-file, which may be the server's file. Raises UserError."""
     lines = _read_lines(path)
     keys, _ = _select_keys(lines)
-    # A line that looks like a label comes last, and can still be right: the server may have its hash.
+    # Lines that look like labels are tried last. Such a line can still be a key, if the server has its hash.
     for key in [*keys, *(line.text for line in lines)]:
         if not key.startswith(_HASH_PREFIX):
             return key
@@ -163,13 +163,13 @@ class KeyFile:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._can_change = settings_files.can_reopen(path)
-        self._version = self._stat()
+        self._version = self._read_file_version()
         self._digests = key_digests(read_api_keys(path))
         self._last_seen_s = time.monotonic()
 
     def digests(self) -> tuple[bytes, ...]:
         """Return the digests of the file's valid lines."""
-        version = self._stat()
+        version = self._read_file_version()
         if version:
             self._last_seen_s = time.monotonic()
         elif time.monotonic() < self._last_seen_s + MISSING_GRACE_S:
@@ -190,7 +190,7 @@ class KeyFile:
             logger.info("%s: %d API keys", self._path, len(keys))
         return key_digests(keys)
 
-    def _stat(self) -> tuple[int, ...]:
+    def _read_file_version(self) -> tuple[int, ...]:
         if not self._can_change:
             return ()
         try:

@@ -28,11 +28,13 @@ _UTC_TIME = 0x17
 
 def not_after(der: bytes) -> datetime:
     """Return when a certificate expires. The ssl module tells that only for peers and authorities."""
-    signed = _elements(_elements(der)[0][1])[0][1]
-    _algorithm, _issuer, validity, *_ = (body for tag, body in _elements(signed) if tag == _SEQUENCE)
-    tag, text = _elements(validity)[1]
-    # UTCTime has a two-digit year, which RFC 5280 puts between 1950 and 2049.
-    century = "" if tag != _UTC_TIME else "19" if text >= b"50" else "20"
+    _, certificate = _elements(der)[0]
+    _, signed_fields = _elements(certificate)[0]
+    _algorithm, _issuer, validity, *_ = (body for tag, body in _elements(signed_fields) if tag == _SEQUENCE)
+    tag, text = _elements(validity)[1]  # validity is (notBefore, notAfter)
+    century = ""
+    if tag == _UTC_TIME:  # it has a two-digit year, which RFC 5280 puts between 1950 and 2049
+        century = "19" if text >= b"50" else "20"
     return datetime.strptime(century + text.decode(), "%Y%m%d%H%M%S%z")
 
 
@@ -84,8 +86,9 @@ def watch_expiry(files: TlsFiles | None, alarms: Alarms) -> Iterator[None]:
 
     def check() -> None:
         if expiry := earliest_expiry(files):
-            gauge.set(expiry[0].timestamp())
-            alarms.set(ALARM, warning(*expiry))
+            expires_at, path = expiry
+            gauge.set(expires_at.timestamp())
+            alarms.set(ALARM, warning(expires_at, path))
 
     def check_periodically() -> None:
         while not stop.wait(CHECK_INTERVAL_S):

@@ -17,32 +17,32 @@ def origin_pattern(values: Iterable[str]) -> re.Pattern[str] | None:
 
     `values` come from --allowed-origins. Each is one origin, a comma-separated list, or a JSON list as vLLM takes it.
     """
-    patterns = [_pattern(origin.strip()) for value in values for origin in _listed(value)]
+    patterns = [_to_regex(origin.strip()) for value in values for origin in _split_origins(value)]
     return re.compile("|".join(patterns), re.IGNORECASE | re.ASCII) if patterns else None
 
 
-def _listed(value: str) -> list[str]:
+def _split_origins(value: str) -> list[str]:
     if not value.lstrip().startswith("["):
         return value.split(",")
     try:
         origins = json.loads(value)
     except ValueError, RecursionError:
-        origins = [None]
+        origins = [None]  # fails the check below
     if not all(isinstance(origin, str) for origin in origins):
         example = """'["http://localhost:3000"]'"""
         raise UserError(f"--allowed-origins {value}: it is no JSON list of strings: write it like {example}")
     return list(origins)
 
 
-def _pattern(origin: str) -> str:
+def _to_regex(origin: str) -> str:
     if origin in ("*", "null"):
         return ".+" if origin == "*" else origin
-    if (found := _ORIGIN.fullmatch(origin.lower())) is None:
+    if (match := _ORIGIN.fullmatch(origin.lower())) is None:
         raise UserError(
             f"--allowed-origins {origin!r}: it is no origin: give scheme, host and port without a path, such as "
             "http://localhost:3000; * may stand for the port, the host, its subdomains or the whole origin"
         )
-    scheme, host, port = found.groups()
+    scheme, host, port = match.groups()
     if port in (None, _DEFAULT_PORTS.get(scheme)):
         port_pattern = ""
     elif port == "*":

@@ -1,11 +1,12 @@
 """Explains a failed handshake between a verifier and a worker, for both logs: what differs, and how to fix it.
 
-The *verifier* serves the target model, and a *worker* runs its drafter. The verifier opens with the message HELLO,
-whose `Compatibility` has digests of its models. The worker answers a mismatch with REJECT (see proto/SPEC.md).
+The verifier opens with the message HELLO, whose `Compatibility` has digests of its models. The worker answers a
+mismatch with REJECT, which names the field and both values (see proto/SPEC.md).
 
-Digests mean nothing to an operator, so both ends pass on model names in two ways. The worker appends a *remark* to its
-REJECT. If that says that the targets differ, the verifier sends an *introduction*: a second HELLO with its target's
-name.
+Digests mean nothing to an operator, so the two ends also exchange model names:
+
+1. The worker appends a *remark* to its value in the REJECT: "my target is NAME", or "same target, drafter NAME".
+2. If the targets differ, the verifier sends an *introduction*: a second HELLO that carries its own target's name.
 """
 
 from dataclasses import dataclass, replace
@@ -27,10 +28,7 @@ from dspark_proto.transports.mismatch import MISMATCHES, OTHER_SECRET
 PROBE_VOCABULARY = 1
 """`dspark check` opens with this vocabulary size, which no model has, so that a worker can tell it from a verifier."""
 PROBE_OFFER = SLOTS_MAX, IN_FLIGHT_MIN
-"""The numbers of concurrent requests (slots) and of unanswered draft rounds that `dspark check` offers in its HELLO.
-
-They identify that probe even when it names real models, because a verifier offers a round for each slot.
-"""
+"""The (slots, rounds in flight) in the HELLO of `dspark check`. No verifier offers fewer rounds than slots."""
 
 NO_ANSWER = "it does not answer: check that the worker is not stopped, and that both ends name the same scheme"
 NO_CONNECTION = "no connection comes about: check the host's name, the address and the firewall"
@@ -44,14 +42,12 @@ _REMEDIES = {
 }
 _TARGET_FIELDS = ("vocab_size", "target_identity", "tokenizer_hash", "tap_width")
 _DRAFTER_FIELDS = ("token_map_hash", "draft_identity", "tap_layers", "tap_dtype", "draft_layout")
-_SAME_DRAFTER = "give both the same --drafter"
+_DRAFTER_REMEDY = "give both the same --drafter"
 _SHOWN_DIGEST_CHARS = REMARK_AFTER
-"""The number of characters of a digest that a message shows."""
-_WHOLE_FILES = "digest-whole-files:"
+_WHOLE_FILES_MARKER = "digest-whole-files:"
 """The marker in a digest that covers every byte of the weights, and not only each file's beginning and end."""
-_OTHER_TARGET = "my target is "
-_SAME_TARGET = "same target, drafter "
-"""The beginning of a remark if the targets agree. `_OTHER_TARGET` begins it otherwise."""
+_OTHER_TARGET_PREFIX = "my target is "
+_SAME_TARGET_PREFIX = "same target, drafter "
 _DEFAULT_TARGETS = {
     "eb8b8eec5eb31c264cf417bac821b2d2a81de32f4689b00de204ef31f0d48b8b": "embedded (SmolLM2-135M-Instruct)",
     "e905a1ee9ef0ddaf67c3520f005b2e19ed40653eea7dc25f08b85ad70172c642": "HuggingFaceTB/SmolLM2-360M-Instruct",
@@ -76,28 +72,29 @@ def remark(ours: Compatibility, theirs: Compatibility, names: ModelNames) -> str
     A REJECT names only the first difference, and the drafter is compared before the target. The remark is empty if the
     two ends digest their weights in different ways, because the digests then say nothing.
     """
-    if (_WHOLE_FILES in ours.target_identity) != (_WHOLE_FILES in theirs.target_identity):
+    if (_WHOLE_FILES_MARKER in ours.target_identity) != (_WHOLE_FILES_MARKER in theirs.target_identity):
         return ""
     if (ours.target_identity, ours.tokenizer_hash) == (theirs.target_identity, theirs.tokenizer_hash):
-        return _SAME_TARGET + "/".join(PurePath(names.drafter).parts[-2:])
-    return _OTHER_TARGET + _DEFAULT_TARGETS.get(ours.target_identity, names.target)
+        return _SAME_TARGET_PREFIX + "/".join(PurePath(names.drafter).parts[-2:])
+    return _OTHER_TARGET_PREFIX + _DEFAULT_TARGETS.get(ours.target_identity, names.target)
 
 
-def introduction(ours: Compatibility, here: str, names: ModelNames) -> Compatibility | None:
-    """Return the introduction that a verifier sends if the REJECT's text `here` remarks on another target, or None.
+def introduction(ours: Compatibility, reject_text: str, names: ModelNames) -> Compatibility | None:
+    """Return the introduction that a verifier sends if the worker's REJECT remarks on another target, or else None.
 
     HELLO has no field for a name, so the name takes the place of the drafter's identity. The worker refuses that HELLO
     too, and can then log the names of both targets.
     """
-    if not (names.target and here.partition(REMARK)[2].startswith(_OTHER_TARGET)):
+    if not (names.target and reject_text.partition(REMARK)[2].startswith(_OTHER_TARGET_PREFIX)):
         return None
     name = "".join(letter if " " <= letter <= "~" else "?" for letter in names.target)
-    return replace(ours, draft_identity=(_OTHER_TARGET + name)[:TEXT_BYTES_MAX])
+    return replace(ours, draft_identity=(_OTHER_TARGET_PREFIX + name)[:TEXT_BYTES_MAX])
 
 
 def introduced(theirs: Compatibility) -> str:
     """Return the name of the verifier's target in an `introduction`, or an empty string for any other HELLO."""
-    return theirs.draft_identity.removeprefix(_OTHER_TARGET) if theirs.draft_identity.startswith(_OTHER_TARGET) else ""
+    identity = theirs.draft_identity
+    return identity.removeprefix(_OTHER_TARGET_PREFIX) if identity.startswith(_OTHER_TARGET_PREFIX) else ""
 
 
 def explain_to_worker(
@@ -108,7 +105,7 @@ def explain_to_worker(
     `sent_remark` is the worker's `remark`. `peer_identity` and `peer_name` describe the verifier's target, and the name
     is empty if it is unknown.
     """
-    if not sent_remark.startswith(_OTHER_TARGET):
+    if not sent_remark.startswith(_OTHER_TARGET_PREFIX):
         return explain(code, found.field, found.local, found.peer, names, same_target=bool(sent_remark))
     if peer_name == names.target:
         return _explain_other_target(peer_name, names)
@@ -117,7 +114,7 @@ def explain_to_worker(
         or peer_name
         or f"another (digest {peer_identity[:_SHOWN_DIGEST_CHARS]}; its log names it)"
     )
-    our_target = sent_remark.removeprefix(_OTHER_TARGET)
+    our_target = sent_remark.removeprefix(_OTHER_TARGET_PREFIX)
     return f"its target is {peer_target}, and this worker's is {our_target}: give both the same --target"
 
 
@@ -129,27 +126,25 @@ def explain(code: ErrorCode, field: str, here: str, there: str, names: ModelName
     worker_remark = ""
     if here not in (DRAFTER_NEEDS_2_1, DRAFTER_NEEDS_2_2):
         here, _, worker_remark = here.partition(REMARK)
-    if worker_remark.startswith(_OTHER_TARGET):
-        return _explain_other_target(worker_remark.removeprefix(_OTHER_TARGET), names)
+    if worker_remark.startswith(_OTHER_TARGET_PREFIX):
+        return _explain_other_target(worker_remark.removeprefix(_OTHER_TARGET_PREFIX), names)
     if code is ErrorCode.BAD_VERSION and (remedy := _explain_other_kind(here, there, names)):
         return remedy
     if code in _REMEDIES:
         return _REMEDIES[code]
-    if (_WHOLE_FILES in here) != (_WHOLE_FILES in there):
+    if (_WHOLE_FILES_MARKER in here) != (_WHOLE_FILES_MARKER in there):
         return "only one end has --digest-whole-files: give it to both or to neither"
     if field in _DRAFTER_FIELDS and (worker_remark or same_target):
-        return _explain_other_drafter(worker_remark or _SAME_TARGET, names)
+        return _explain_other_drafter(worker_remark or _SAME_TARGET_PREFIX, names)
     if field in _TARGET_FIELDS:
         remedy = f"its target is not {names.target or 'ours'}: give both the same --target"
     elif field in _DRAFTER_FIELDS:
         remedy = _explain_other_drafter("", names)
     else:
         remedy = "their terms differ: run the same release on both"
-    values = (
-        f" is {here[:_SHOWN_DIGEST_CHARS] or 'none'} here, {there[:_SHOWN_DIGEST_CHARS] or 'none'} there"
-        if here or there
-        else ""
-    )
+    values = ""
+    if here or there:
+        values = f" is {here[:_SHOWN_DIGEST_CHARS] or 'none'} here, {there[:_SHOWN_DIGEST_CHARS] or 'none'} there"
     return f"{remedy} ({code.counter}: {field}{values})"
 
 
@@ -161,13 +156,15 @@ def _explain_other_target(peer_target: str, names: ModelNames) -> str:
 
 def _explain_other_drafter(worker_remark: str, names: ModelNames) -> str:
     our_drafter = names.drafter or "ours"
-    peer_drafter = worker_remark.removeprefix(_SAME_TARGET)
+    peer_drafter = worker_remark.removeprefix(_SAME_TARGET_PREFIX)
     if worker_remark:
         difference = f"{peer_drafter}, and not {our_drafter}" if peer_drafter else f"not {our_drafter}"
-        return f"the target is the same, but its drafter is {difference}: {_SAME_DRAFTER}"
-    # A worker of an earlier release, or of another make, does not say whether the targets agree.
+        return f"the target is the same, but its drafter is {difference}: {_DRAFTER_REMEDY}"
+    # A worker of an earlier release, or another implementation, does not say whether the targets agree.
     target = names.target or "ours"
-    return f"its drafter is not {our_drafter}: see first that its --target is {target} too, and if so, {_SAME_DRAFTER}"
+    return (
+        f"its drafter is not {our_drafter}: see first that its --target is {target} too, and if so, {_DRAFTER_REMEDY}"
+    )
 
 
 def _explain_other_kind(here: str, there: str, names: ModelNames) -> str:
@@ -182,13 +179,13 @@ def _explain_other_kind(here: str, there: str, names: ModelNames) -> str:
         if here == needs:
             return (
                 f"{names.drafter or 'our drafter'} is {kind}, and the {other_end} expects another kind of drafter: "
-                f"{_SAME_DRAFTER}; if they have it, upgrade the {other_end}"
+                f"{_DRAFTER_REMEDY}; if they have it, upgrade the {other_end}"
             )
     # `there` begins with the version that the peer needs (REQ-TOK-3 and REQ-FIN-3 in SPEC.md).
     peer_kind = {"2.1": "a draft model", "2.2": "an MTP head"}.get(there[:3])
-    return f"its drafter is {peer_kind}, and {our_drafter} is of another kind: {_SAME_DRAFTER}" if peer_kind else ""
+    return f"its drafter is {peer_kind}, and {our_drafter} is of another kind: {_DRAFTER_REMEDY}" if peer_kind else ""
 
 
-def is_about_keys(trouble: str) -> bool:
+def is_about_keys(error_text: str) -> bool:
     """Return whether a transport's error says that one end rejects the other's key, which no retry can fix."""
-    return trouble in MISMATCHES or any(word in trouble for word in ("--curve-", "--tls-", "certificate"))
+    return error_text in MISMATCHES or any(word in error_text for word in ("--curve-", "--tls-", "certificate"))

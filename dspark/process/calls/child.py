@@ -24,7 +24,7 @@ Handler = Callable[..., CallReply]
 def serve(make_handlers: Callable[[], Mapping[str, Handler]], background_functions: Collection[str] = ()) -> NoReturn:
     """Answer the parent's calls until the parent closes the pipe.
 
-    Functions take turns in the main thread. `background_functions` take turns in a second thread.
+    Calls run one at a time in the main thread. Calls of `background_functions` run one at a time in a second thread.
     """
     link.exit_if_parent_has_other_version()
     system.disable_crash_reports()

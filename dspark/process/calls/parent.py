@@ -1,7 +1,7 @@
 """The parent's side of `process.calls`, which runs functions that may crash or hang in a separate process.
 
-A `ChildProcess` is kept between calls, and is started again after it has ended. A `ChildConnection` is one run of a
-child, which a caller that needs a new process for each call opens itself.
+A `ChildConnection` is one child process, from its start to its end. A `ChildProcess` holds a connection between calls,
+and replaces it after the child has ended. A caller that needs a new process for each call uses `ChildConnection`.
 """
 
 import itertools
@@ -26,7 +26,7 @@ from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
 logger = logging.getLogger(__name__)
 
 _EXIT_TIMEOUT_S = 1.0
-"""The wait before a child that has closed its pipe is killed. Its own exit status would say more than a kill's."""
+"""How long a child that has closed its pipe may take to exit. Killing it at once would hide its real exit status."""
 
 
 class ChildError(RuntimeError):
@@ -48,7 +48,7 @@ class ChildEndedError(ChildError):
 
 
 class BystanderError(ChildError):
-    """The child has ended while it worked for other calls too. This call may not be the cause, and can be repeated."""
+    """The child has ended while several calls were pending. Another call may be the cause, so a retry is reasonable."""
 
 
 class ChildProcess:
@@ -122,7 +122,7 @@ class ChildConnection:
         except OSError as error:
             raise ChildError(f"{title} cannot be started ({error.strerror})") from None
         self.pid = self._child.pid
-        self._numbers = itertools.count()
+        self._call_numbers = itertools.count()
         self._lock = threading.Lock()
         self._pending: dict[int, Future[CallReply]] = {}
         self._has_ended = False
@@ -148,7 +148,7 @@ class ChildConnection:
         `while_waiting` is called ten times a second. Time in which this process is suspended does not count.
         """
         future: Future[CallReply] = Future()
-        number = next(self._numbers)
+        number = next(self._call_numbers)
         header_line = encode_header({"number": number, "function": function, "arguments": arguments}, payload)
         with self._lock:
             if self._has_ended:
@@ -217,8 +217,7 @@ class ChildConnection:
         last_log_line = next(filter(None, reversed(list(child.tail))), "")
         ended_error = ChildEndedError(self._title, child.explain_end(), child.process.returncode, last_log_line)
         for future in futures:
-            # No call has caused this, and none is worth repeating.
-            if ended_error.exit_status == link.OTHER_VERSION_STATUS:
+            if ended_error.exit_status == link.OTHER_VERSION_STATUS:  # no call has caused this, and no retry can help
                 future.set_exception(ChildError(f"{self._title} cannot be started: {link.OTHER_VERSION}"))
             else:
                 future.set_exception(BystanderError(str(ended_error)) if len(futures) > 1 else ended_error)

@@ -5,7 +5,7 @@ The *link* is a pipe on which a dspark child sends heartbeats and its state. The
 
 Invariants:
 
-- Every wait for the child has a bound: a frozen child is killed, and an unkillable child is given up.
+- Every wait for the child has a bound: a frozen child is killed, and an unkillable child is abandoned.
 - Its output is always read, so that it never blocks on a full pipe, even if the parent's own log has been closed.
 - It gets at most one SIGTERM from here.
 
@@ -83,13 +83,13 @@ class Child:
         self._load_deadline_s = load_deadline_s
         self._is_loading = False
         self._message_count = 0
-        self._is_delivering = False
-        self._is_signalled = False
+        self._is_in_on_message = False
+        self._has_sent_sigterm = False
         self._kill_at_s = math.inf
         self._give_up_at_s = math.inf
         self._is_ready_or_ended = threading.Event()
-        self._has_exited = threading.Event()
-        self._has_ended = threading.Event()
+        self._has_exited = threading.Event()  # the process is gone
+        self._has_ended = threading.Event()  # its output has been read too, and `on_end` has returned
 
         if on_output:
             options["stdout"] = subprocess.PIPE
@@ -103,7 +103,7 @@ class Child:
             self.process = system.Subprocess(command, **options)
         self.pid = self.process.pid
         if on_output:
-            # Beside a log, standard output carries replies, which may be large and hold the user's text.
+            # With `on_log`, standard output carries replies. They may be large and private, so stay out of `tail`.
             tail = None if on_log else self.tail
             self._readers.append(
                 _start_thread(_relay_lines, self.process.stdout, lambda line: self.on_output(line), tail)
@@ -155,8 +155,8 @@ class Child:
     def drain(self, timeout_s: float) -> None:
         """Ask the child to finish its requests and exit, and have it killed after `timeout_s`. This does not wait."""
         self._kill_at_s = min(self._kill_at_s, time.monotonic() + timeout_s)
-        if not self._is_signalled:
-            self._is_signalled = True
+        if not self._has_sent_sigterm:
+            self._has_sent_sigterm = True
             self.process.terminate()
 
     def close_input(self) -> None:
@@ -208,12 +208,12 @@ class Child:
             self.is_stopping = True
         elif event == ChildEvent.FAILURE:
             self.failure = message["reason"]
-        self._is_delivering = True
+        self._is_in_on_message = True
         try:
             with suppress(OSError, ValueError):  # the log that it was for is closed
                 self.on_message(message)
         finally:
-            self._is_delivering = False
+            self._is_in_on_message = False
         if event == ChildEvent.READY:
             self._is_ready_or_ended.set()
 
@@ -239,10 +239,10 @@ class Child:
             is_loading = self._is_loading or not is_ready
             if is_loading and self.expects_heartbeats and silence_timer.duration_s > progress.MAX_TICK_S:
                 cpu_s = _measure_cpu_s(self.pid)
-            # While a blocked log holds up the link's reader, heartbeats wait in the pipe.
-            is_listening = self.expects_heartbeats and not self._is_delivering
-            silence_timer.sample(now_s, (self._message_count, cpu_s) if is_listening else now_s)
-            load_timer.sample(now_s, None)
+            # While `on_message` blocks, as on a full log, heartbeats wait unread in the pipe. That is no freeze.
+            can_see_heartbeats = self.expects_heartbeats and not self._is_in_on_message
+            silence_timer.sample(now_s, (self._message_count, cpu_s) if can_see_heartbeats else now_s)
+            load_timer.sample(now_s, progress=None)
             if silence_timer.duration_s > self.progress_deadline_s:
                 self.hang = f"it was frozen for {self.progress_deadline_s:g} s, and was killed"
             elif not is_ready and load_timer.duration_s > self._load_deadline_s:

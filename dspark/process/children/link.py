@@ -1,4 +1,4 @@
-"""A child's side of the contract with its parent: it reports its state, and it ends when the parent has.
+"""Lets a child process report its state to its parent, and exit when the parent has died.
 
 The *link* is a dedicated pipe from the child to the parent, so nothing that a library prints can disturb it. Each
 message is a line of JSON with a `ChildEvent`. The package may have been upgraded since the parent's start, so a child
@@ -39,7 +39,7 @@ class ChildEvent(StrEnum):
     """The kinds of message, each with its fields."""
 
     HEARTBEAT = "heartbeat"
-    """The process runs. It is to be taken for frozen after a silence of `deadline_s`."""
+    """The process is alive. It counts as frozen after a silence of `deadline_s`."""
     READY = "ready"
     """The child serves. An HTTP server adds its `url` and its `model`."""
     LOADING = "loading"
@@ -55,12 +55,12 @@ class ChildEvent(StrEnum):
 
 
 _descriptor: int | None = None
-_writing = threading.RLock()  # a signal handler may send while the main thread does
+_write_lock = threading.RLock()  # a signal handler may send while the main thread does
 _is_stopping = False
 
 
 def connect() -> None:
-    """Take the link, if the parent has opened one, and start the heartbeats. A program calls this first."""
+    """Open the link, if the parent has passed one, and start the heartbeats. A program calls this first."""
     global _descriptor
     if name := os.environ.pop(VARIABLE, None):  # removed, so that no grandchild takes it
         _descriptor = system.open_inherited_pipe(name)
@@ -82,7 +82,7 @@ def send(event: ChildEvent, **fields: object) -> bool:
         return False
     unwritten = f"{json.dumps({'event': event, **fields})}\n".encode()
     try:
-        with _writing:
+        with _write_lock:
             while unwritten:
                 unwritten = unwritten[os.write(_descriptor, unwritten) :]
     except OSError:  # `dspark serve -d` has returned, or the parent has died

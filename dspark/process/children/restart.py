@@ -15,11 +15,11 @@ class RestartPolicy:
     window_s: float = math.inf
     """The age at which a failure is forgotten."""
     max_restarts: float = math.inf
-    """The most failures that are followed by a restart. Forgotten ones do not count."""
+    """The maximum number of restarts within `window_s`."""
 
 
 QUICK_RESTARTS = RestartPolicy(delays_s=(0.5, 1, 2, 4, 8, 10), stable_after_s=30)
-"""The policy for a child whose start costs no other one anything, such as a local worker."""
+"""The policy for a child whose restart does not slow other processes, such as a local worker."""
 
 
 class FailureHistory:

@@ -1,4 +1,4 @@
-"""The signals that end a process, turned into exceptions so that it can clean up."""
+"""Turns termination signals into SystemExit, so that a process can clean up."""
 
 import signal
 import threading
@@ -15,17 +15,18 @@ def exit_on_signals(is_ending: Callable[[], bool] = lambda: False) -> Iterator[N
     Once the process `is_ending` by itself, a signal has no effect, since it would only cut the clean-up short.
     """
 
-    def leave(number: int, frame: object) -> None:
+    def raise_exit(number: int, frame: object) -> None:
         if is_ending():
             return
-        for one in numbers:  # a terminal and its shell each send one, and the second must not cut the stopping short
-            signal.signal(one, signal.SIG_IGN)
+        # A terminal and its shell each send a signal, and the second must not interrupt the clean-up.
+        for handled_signal in handled_signals:
+            signal.signal(handled_signal, signal.SIG_IGN)
         raise SystemExit(128 + number)
 
-    numbers = termination_signals() if threading.current_thread() is threading.main_thread() else []
-    before = {number: signal.signal(number, leave) for number in numbers}
+    handled_signals = termination_signals() if threading.current_thread() is threading.main_thread() else []
+    previous_handlers = {number: signal.signal(number, raise_exit) for number in handled_signals}
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)

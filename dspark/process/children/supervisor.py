@@ -103,7 +103,7 @@ class Supervisor:
                 return
             problem = f"has ended ({child.explain_end()})"
             uptime_s = time.monotonic() - started_s
-            while True:
+            while True:  # until a spawn succeeds
                 delay_s = failures.record(policy, time.monotonic(), uptime_s)
                 if delay_s is None:
                     stopping.set()

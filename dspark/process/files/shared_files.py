@@ -29,15 +29,15 @@ def replace_text(path: Path, text: str) -> None:
         temporary.write_text(text, "utf-8")
 
 
-def put(path: Path, make: Callable[[Path], object]) -> None:
-    """Replace `path` atomically with the file that `make` creates at a temporary path. Raises OSError.
+def put(path: Path, write: Callable[[Path], object]) -> None:
+    """Replace `path` atomically with the file that `write` creates at a temporary path. Raises OSError.
 
     Several processes may do this at once, as the ranks and workers of a host do when they start.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_name(f".{uuid.uuid4().hex}")  # hosts that share a cache can have equal process ids
     with replacing(path, temporary):
-        make(temporary)
+        write(temporary)
 
 
 def put_bytes(path: Path, content: bytes) -> None:

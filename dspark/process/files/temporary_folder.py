@@ -9,9 +9,9 @@ from pathlib import Path
 from dspark.errors import UserError
 
 FALLBACK = "/dev/shm"
-"""Docker and Kubernetes leave this writable. It is small and takes RAM, so it comes after all of `tempfile`'s."""
+"""Docker and Kubernetes leave this writable. It is small and uses RAM, so it is the last resort."""
 _NO_FOLDER_MESSAGE = "No usable temporary directory"
-"""How `tempfile`'s error begins, which has no class of its own."""
+"""The start of `tempfile`'s error message. The error has no class of its own."""
 _PROBE_BYTES = 64 * 1024
 """Enough for the small files of a server's start. A few bytes would still fit into a disk's last block."""
 
@@ -30,7 +30,7 @@ def find_write_error(folder: str | Path) -> str | None:
 def provided() -> Iterator[None]:
     """Run a whole command with a temporary folder, which its libraries and child processes use too.
 
-    If there is none, a command that needs none still runs, and any other raises UserError.
+    If no folder is writable, the command still runs, and UserError is raised only once it needs a temporary file.
     """
     fallback_error = None
     try:

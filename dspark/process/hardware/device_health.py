@@ -46,9 +46,9 @@ def is_out_of_memory(error: Exception) -> bool:
 
 
 def if_memory_allows(transfer: Callable[..., object], *arguments: object) -> Any:
-    """Run a copy of KV cache to or from the prefix cache, and return None if it runs out of memory.
+    """Call `transfer`, which copies KV cache to or from the prefix cache. Such a copy only saves time, so it may fail.
 
-    Such a copy only saves time, so it may fail. After a success, return its result, with True in place of None.
+    Return its result, or True if it has no result. Return None if it runs out of memory.
     """
     try:
         result = transfer(*arguments)
@@ -68,7 +68,8 @@ def explain_out_of_memory() -> Iterator[None]:
     except (MemoryError, RuntimeError) as error:
         if not is_out_of_memory(error) or isinstance(error, GroupBrokenError):
             raise
-        reason = ". ".join(str(error).partition("\n")[0].split(". ")[:3])  # the rest is about torch's allocator
+        sentences = str(error).partition("\n")[0].split(". ")
+        reason = ". ".join(sentences[:3])  # the rest is about torch's allocator
         raise UserError(
             f"memory does not suffice ({reason or type(error).__name__}): "
             "give fewer --slots or a smaller --max-context, "
@@ -82,7 +83,7 @@ def check(device: str) -> None:
         return
     import torch
 
-    for _ in range(2):
+    for _attempt in range(2):
         try:
             torch.ones(1, device=device).item()
             return

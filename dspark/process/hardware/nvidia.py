@@ -20,13 +20,13 @@ def list_gpus() -> list[dict[str, Any]]:
     report = _run_smi("--query-gpu=index,uuid,memory.total,memory.free", "--format=csv,noheader,nounits")
     rows = [line.split(", ") for line in report.stdout.splitlines()] if report else []
     return [
-        {"index": row[0], "uuid": row[1], "total": _bytes(row[2]), "free": _bytes(row[3])}
+        {"index": row[0], "uuid": row[1], "total": _mib_to_bytes(row[2]), "free": _mib_to_bytes(row[3])}
         for row in rows
         if len(row) == 4 and row[0].isdecimal()
     ]
 
 
-def _bytes(mebibytes: str) -> int | None:
+def _mib_to_bytes(mebibytes: str) -> int | None:
     return int(mebibytes) << 20 if mebibytes.isdecimal() else None
 
 

@@ -79,7 +79,8 @@ def fastest(candidates: Collection[PhysicalCore]) -> list[PhysicalCore]:
 def read_linux_cores(devices: Path, allowed: Collection[int]) -> list[PhysicalCore]:
     """Read the cores from sysfs. Without information there, each CPU counts as a core, and all are equally fast."""
     folders = {cpu: devices / f"system/cpu/cpu{cpu}" for cpu in sorted(allowed)}
-    # Intel's efficiency cores can clock nearly as high as the others, so its list of performance cores comes first.
+    # The first source that shows different speeds wins. Intel's list of performance cores comes first, because its
+    # efficiency cores can clock nearly as high.
     performance_cpus = _read_numbers(devices / "cpu_core/cpus")
     speeds: list[float] = [1 if cpu in performance_cpus else 0 for cpu in folders]
     for name in ("cpu_capacity", "cpufreq/cpuinfo_max_freq"):
@@ -89,9 +90,8 @@ def read_linux_cores(devices: Path, allowed: Collection[int]) -> list[PhysicalCo
     cores_by_first_cpu: dict[int, PhysicalCore] = {}
     for (cpu, folder), speed in zip(folders.items(), speeds, strict=True):
         first_cpu = min(_read_numbers(folder / "topology/thread_siblings_list"), default=cpu)
-        cores_by_first_cpu[first_cpu] = PhysicalCore(
-            (*cores_by_first_cpu.get(first_cpu, PhysicalCore(())).cpus, cpu), speed
-        )
+        sibling_cpus = cores_by_first_cpu[first_cpu].cpus if first_cpu in cores_by_first_cpu else ()
+        cores_by_first_cpu[first_cpu] = PhysicalCore((*sibling_cpus, cpu), speed)
     return list(cores_by_first_cpu.values())
 
 
@@ -116,7 +116,8 @@ def parse_windows_cores(records: bytes, allowed: Collection[int]) -> list[Physic
         cpus = tuple(64 * group + bit for bit in range(64) if mask >> bit & 1)
         all_cores.append(PhysicalCore(cpus, speed=2**efficiency_class))
         offset += size
-    if len(allowed) >= sum(cpu < 64 for core in all_cores for cpu in core.cpus):
+    first_group_size = sum(cpu < 64 for core in all_cores for cpu in core.cpus)
+    if len(allowed) >= first_group_size:
         return all_cores
     allowed_cores = (core._replace(cpus=tuple(cpu for cpu in core.cpus if cpu in allowed)) for core in all_cores)
     return [core for core in allowed_cores if core.cpus]
@@ -127,7 +128,7 @@ def cpu_quota(membership_file: Path = Path("/proc/self/cgroup"), root: Path = Pa
     quotas = []
     for folder in own_groups("cpu", membership_file, root):
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
-            with suppress(OSError, ValueError):  # the other version, or "max"
+            with suppress(OSError, ValueError):  # the files are of the other cgroup version, or say "max"
                 quota, period = map(int, " ".join((folder / name).read_text("ascii") for name in names).split())
                 if quota > 0:
                     quotas.append(max(1, quota // period))

@@ -1,4 +1,4 @@
-"""Reports problems that no request reveals, as the gauge `dspark:alarm` and with a log line at their start and end."""
+"""Reports problems that fail no request, as the gauge `dspark:alarm` and with a log line at their start and end."""
 
 import logging
 import threading
@@ -21,8 +21,8 @@ class Alarms:
         self.registry = registry
         self.raised: dict[str, str] = {}
         self._lock = threading.Lock()
-        text = "1 while something is wrong that no request shows"
-        self._gauge = Gauge("dspark:alarm", text, ["name"], registry=registry)
+        description = "1 while something is wrong that no request shows"
+        self._gauge = Gauge("dspark:alarm", description, ["name"], registry=registry)
         for name in names:
             self._gauge.labels(name)
 
@@ -36,4 +36,4 @@ class Alarms:
                 logger.warning("alarm %s is over", name, extra=logs.event("alarm_over", alarm=name))
             elif name not in self.raised:
                 logger.warning("alarm %s: %s", name, reason, extra=logs.event("alarm", alarm=name))
-            self.raised = {one: why for one, why in {**self.raised, name: reason}.items() if why is not None}
+            self.raised = {alarm: text for alarm, text in {**self.raised, name: reason}.items() if text is not None}

@@ -1,7 +1,7 @@
 """Ends a server whose event loop hangs.
 
-Its heartbeats come from another thread, so its parent would not notice. And no request can be given an error, since
-only that loop could send one. The exit closes their connections instead.
+The parent would not notice the hang, because heartbeats come from another thread. Clients cannot get an error response
+either, because only the event loop could send it. Exiting at least closes their connections.
 """
 
 import asyncio

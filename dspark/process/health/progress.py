@@ -1,20 +1,16 @@
-"""Tells a hang from slow work: the rule, and a watchdog that applies it to a thread.
+"""Distinguishes a hang from slow work, and provides a watchdog for a thread.
 
-A *stall* is the time since something last made progress. It is a hang once it exceeds a limit, which is at least the
-*progress deadline* (--progress-deadline-s). Two kinds of time are not the watched thread's fault, and count less:
+A *stall* is the time since the last progress. Two kinds of time are not the watched thread's fault, and count less:
 
-- While the observer itself did not run, as in a laptop's sleep or after Ctrl-Z, at most `MAX_TICK_S` counts.
-- While a thread computes on a fraction of a core, only that fraction counts.
+- If the watchdog itself did not run, as in a laptop's sleep or after Ctrl-Z, the gap counts as at most `MAX_TICK_S`.
+- If the thread gets only a fraction of a core, only that fraction of the time counts, but at least a tenth.
 
-A server's engine thread is sampled once a second, and its limit is the largest of these times:
+A stall is a hang once it exceeds a limit. For a server's engine thread, the limit is the largest of these times:
 
-- the progress deadline, which is at least 3 s unless it is 0;
-- ten times the expected time of its forward pass;
-- twice its timeouts for other processes: for a drafter's reply, for the other ranks in one step, and the ten minutes
-  for a llama.cpp RPC server;
-- 50 s, while it times itself to decide whether to share work with a machine that has joined it.
-
-A thread that gets a fraction of a core counts as having at least a tenth.
+- the *progress deadline* (--progress-deadline-s), which is at least 3 s, or 0 to turn the check off;
+- ten times the expected duration of the current forward pass;
+- twice the thread's timeout for another process: a drafter, the other ranks, or a llama.cpp RPC server (ten minutes);
+- 50 s, during the benchmark that decides whether to share work with a machine that has joined.
 """
 
 import logging
@@ -43,11 +39,11 @@ MAX_TICK_S = 2 * TICK_S
 BLOCKED_CPU_SHARE = 0.002
 """The share of a core below which a thread counts as blocked, and not as starved of CPU time."""
 MIN_COUNTED_SHARE = 0.1
-"""The share of a starved thread's time that counts in any case. Only Linux can tell starving from polling."""
+"""The minimum share of a stall that counts. Except on Linux, a hung thread that polls looks like a starved thread."""
 EXPECTED_TIME_FACTOR = 10
-"""How many times its expected duration a piece of work may take."""
+"""A piece of work is hung after this multiple of its expected duration."""
 PEER_WAIT_FACTOR = 2
-"""How many times the timeout of a wait for another process a piece of work may take, so the timeout fires first."""
+"""A wait for another process is hung after this multiple of its own timeout, so that the timeout fires first."""
 
 _chosen_deadline_s: float | None = None
 
@@ -104,7 +100,7 @@ class StallTimer:
 
 
 class Watchdog:
-    """Watches the thread that is called `subject`. When that hangs, it logs the thread's stack and calls `on_hang`.
+    """Watches a thread, which messages call `subject`. On a hang, it logs the thread's stack and calls `on_hang`.
 
     The thread increments `progress_count` after each piece of work. `read_peer_wait_s` returns the longest time for
     which it may wait for another process on purpose.
@@ -147,7 +143,7 @@ class Watchdog:
         try:
             yield
         finally:
-            self.progress_count += 1  # first, or the time that the block took would meet the shorter limit
+            self.progress_count += 1  # before the limit shrinks, or the block's duration could count as a hang
             self.expected_s = 0.0
 
     def _watch(self, thread: system.ThreadProbe, deadline_s: float, block_ended: threading.Event) -> None:

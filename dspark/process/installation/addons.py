@@ -3,8 +3,8 @@
 `uv tool upgrade` and `pipx reinstall` remove every package that they did not install themselves. So an add-on is never
 put into `site-packages`. Each has a folder of its own, which `import dspark` adds to `sys.path`.
 
-`DSPARK_ADDONS` may name a disk that also has the user's folders, so a name such as `llama` proves nothing. Only a
-folder that passes `is_addon` is imported, and it is replaced or removed only if it has no files of the user.
+`DSPARK_ADDONS` may name a folder that also holds the user's files, so a subfolder's name proves nothing. A subfolder is
+imported only if it passes `is_addon`, and is replaced or removed only if it has no files of the user.
 
 Every process runs this module first, so it imports nothing slow.
 """
@@ -59,14 +59,14 @@ def folder(name: str) -> Path:
 
 
 def installed() -> dict[str, Path]:
-    """Return the add-ons that can be removed whole, by their folders' names, also for other Python versions."""
+    """Return the add-ons without files of the user, by folder name, including those for other Python versions."""
     return {path.name: path for path in sorted(root().glob("*")) if is_addon(path) and not list_foreign_entries(path)}
 
 
 def is_addon(path: Path) -> bool:
     """Return whether `dspark install` has made this folder. Release 0.6.0 left only pip's metadata, and no marker."""
     name = path.name.partition("-")[0]
-    # Another Python version differs in the last digits. A copy such as `llama-backup` is the user's.
+    # Accept `torch-cpython-313` for any Python version, but not a copy by the user, such as `llama-backup`.
     digits = "0123456789"
     if name not in _FOLDER_NAMES or path.name.rstrip(digits) != _FOLDER_NAMES[name].rstrip(digits):
         return False

@@ -1,4 +1,4 @@
-"""Linux's control groups, by which Slurm, systemd and containers hold a process to its share of the host."""
+"""Finds this process's Linux cgroups, by which Slurm, systemd and containers limit its CPU time and memory."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,10 +9,12 @@ def own_groups(controller: str, membership_file: Path, root: Path) -> Iterator[P
 
     `membership_file` is /proc/self/cgroup. Not all folders exist, because a container sees its own group as the root.
     """
-    for line in membership_file.read_text("utf-8").splitlines() if membership_file.exists() else ():
-        _, controllers, group = line.split(":", 2)
+    if not membership_file.exists():
+        return
+    for line in membership_file.read_text("utf-8").splitlines():
+        _, controllers, group = line.split(":", 2)  # cgroups v2 list no controllers
         if not controllers or controller in controllers.split(","):
             for folder in (Path(group), *Path(group).parents):
-                # Red Hat's 7 says "cpuacct,cpu" for the folder "cpu,cpuacct", to which "cpu" is a link.
+                # RHEL 7 lists "cpuacct,cpu", but names the folder "cpu,cpuacct". Its symlink "cpu" works there.
                 mounts = {controllers, controller} if controllers else {""}
                 yield from (root / mount / folder.relative_to("/") for mount in mounts)

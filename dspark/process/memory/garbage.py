@@ -84,7 +84,8 @@ def schedule_huge_pages(delay_s: float) -> threading.Timer:
     """
     addresses = []
     if huge_pages.are_offered():
-        # One C call holds the GIL throughout. Another thread could not resize a new tuple while this list refers to it.
+        # Written as one C call, so that it holds the GIL throughout: while the list of all objects exists, another
+        # thread would fail to resize a tuple that it is building. `map(..., [None])` defers the call into that C call.
         addresses = list(
             map(id, islice(chain.from_iterable(map(gc.get_objects, [None])), 0, None, _OBJECTS_PER_SAMPLE))
         )

@@ -54,6 +54,6 @@ def memory_limits(membership_file: Path = Path("/proc/self/cgroup"), root: Path 
     limits = []
     for folder in own_groups("memory", membership_file, root):
         for name in ("memory.max", "memory.limit_in_bytes"):
-            with suppress(OSError, ValueError):  # the other version, or "max"
+            with suppress(OSError, ValueError):  # the file is of the other cgroup version, or says "max"
                 limits.append(int((folder / name).read_text("ascii")))
     return limits

@@ -25,8 +25,8 @@ def are_offered() -> bool:
 
 
 def collapse(addresses: Iterable[int]) -> None:
-    """Move what lies around these addresses into huge pages now. It needs Linux 6.1."""
-    pages = {address & -SIZE for address in addresses}
+    """Convert the memory around each address to a huge page now. This needs Linux 6.1."""
+    pages = {address & -SIZE for address in addresses}  # rounded down to a huge page
     _advise((range(page, page + SIZE) for page in pages), _MADV_COLLAPSE)
 
 

@@ -76,13 +76,13 @@ def _writer_above(stream: TextIO, line: StatusLine) -> streams.EscapingWriter:
 
 
 @contextmanager
-def repeated(act: Callable[[], object]) -> Iterator[None]:
-    """Call `act` once a second for the block's duration, in a thread of its own."""
+def repeated(action: Callable[[], object]) -> Iterator[None]:
+    """Call `action` once a second for the block's duration, in a thread of its own."""
     block_ended = threading.Event()
 
     def run() -> None:
         while not block_ended.wait(PERIOD_S):
-            act()
+            action()
 
     thread = threading.Thread(target=run, name="dspark-line", daemon=True)
     thread.start()

@@ -36,7 +36,10 @@ LAST_LINE_S = 10.0
 
 
 def event(name: str, **fields: object) -> dict[str, object]:
-    """Return the `extra` of a log call, which adds fields to its JSON line. Equal fields with a `cause` are repeats."""
+    """Return the `extra` argument of a log call, which adds fields to its JSON line.
+
+    Lines that have a field `cause` count as repeats if their fields are equal, even if their messages differ.
+    """
     return {"fields": {"event": name, **fields}}
 
 
@@ -78,7 +81,7 @@ class RepeatedLineFilter:
         if record.name == ACCESS or record.levelno <= logging.DEBUG:
             return True
         fields = _fields(record)
-        key = record.name, repr(fields) if "cause" in fields else record.getMessage()
+        key = (record.name, repr(fields) if "cause" in fields else record.getMessage())
         self._line_counts[key] += 1
         if self._line_counts[key] <= BURST:
             return True
@@ -137,6 +140,7 @@ class QueuedLogWriter(logging.Handler):
                 flushed.set()
 
     def _write_until(self, end_s: float) -> threading.Event | None:
+        """Write queued records until `end_s`, or until a `flush` asks for it, whose event is then returned."""
         with suppress(queue.Empty):
             while (remaining_s := end_s - time.monotonic()) > 0:
                 item = self._queue.get(timeout=remaining_s)

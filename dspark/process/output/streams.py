@@ -1,8 +1,8 @@
 """Wraps a process's standard streams, so that no control character in its output reaches the terminal.
 
-Output quotes file names, models, clients and other machines, none of which may steer the user's terminal. So `prepare`
-puts an `EscapingWriter` in the place of `sys.stdout` and `sys.stderr`, and every `print`, usage error and traceback
-passes it. Only code that draws on the terminal gets around it, through `unescaped`, and must `escape` its own text.
+Output quotes text from files, models, clients and other machines, which must not inject terminal escape sequences. So
+`prepare` replaces `sys.stdout` and `sys.stderr` by an `EscapingWriter`, through which every `print`, usage error and
+traceback passes. Only code that draws on the terminal bypasses it, through `unescaped`, and must `escape` its own text.
 `tests/dspark/process/test_terminal_output.py` lists that code.
 
 The process also keeps working whatever its streams are: closed, never read, or in a legacy encoding.
@@ -43,15 +43,15 @@ def escape(text: str) -> str:
 
 
 def escape_line(text: str) -> str:
-    """Escape a text that must stay one line, such as a log's message or a table's cell, and could forge another."""
+    """Escape a text that must stay one line, such as a log message or a table cell. Line breaks are escaped too."""
     return text.translate(_LINE_ESCAPES)
 
 
 class EscapingWriter:
     """A text stream that escapes everything which is written to `stream`.
 
-    It drops colours instead, which would clutter a library's message as `␛[32m`. Denying `isatty` would not prevent
-    them, because some libraries ask the descriptor, and some never ask.
+    Colour codes are dropped, since escaped they would clutter a library's message as `␛[32m`. Returning False from
+    `isatty` would not prevent them, because some libraries check the file descriptor, and some never check.
 
     It has no `buffer`, because typer would write to that on Windows and in an ASCII locale.
     """

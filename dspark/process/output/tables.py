@@ -1,4 +1,4 @@
-"""Tables of reports, as plain text, markdown and HTML. In each, the first row is the head."""
+"""Tables of reports, as plain text, markdown and HTML. In each, the first row is the header."""
 
 import html
 from collections.abc import Callable, Sequence
@@ -14,9 +14,10 @@ _STYLE = (
 def as_columns(rows: Rows, align: Callable[[str, int], str] = str.rjust) -> str:
     """Format a table for a terminal. The first column is left-aligned, and `align` applies to the others."""
     cells = [[str(cell) for cell in row] for row in rows]
-    first, *widths = (max(map(len, column)) for column in zip(*cells, strict=True))
+    first_width, *other_widths = (max(map(len, column)) for column in zip(*cells, strict=True))
     return "\n".join(
-        "  ".join([row[0].ljust(first), *map(align, row[1:], widths, strict=True)]).rstrip() for row in cells
+        "  ".join([row[0].ljust(first_width), *map(align, row[1:], other_widths, strict=True)]).rstrip()
+        for row in cells
     )
 
 
@@ -33,7 +34,7 @@ def as_html(rows: Rows) -> str:
 
 
 def html_page(title: str, opening: str, sections: Sequence[tuple[str, str]]) -> str:
-    """A page that needs no other file. The opening, and what follows each section's heading, are HTML."""
+    """Return a self-contained page. `opening` is HTML, and each section is a (plain heading, HTML body) pair."""
     title = html.escape(title)
     body = "".join(f"<h2>{html.escape(heading)}</h2>{part}" for heading, part in sections)
     return (
