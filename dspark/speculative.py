@@ -1,4 +1,4 @@
-"""The names that the guide of the drafting client imports from here."""
+"""Re-exports the speculative config under the public import path that the manual shows."""
 
 from dspark.startup.speculative import SpeculativeConfig, resolve
 

@@ -124,7 +124,7 @@ app = typer.Typer(
 )
 
 
-def _version(wanted: bool) -> None:
+def _print_version(wanted: bool) -> None:
     if wanted:
         typer.echo(f"dspark {__version__}")
         raise typer.Exit
@@ -133,7 +133,7 @@ def _version(wanted: bool) -> None:
 @app.callback()
 def _root(
     version: Annotated[
-        bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version.")
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version.")
     ] = False,
 ) -> None:
     pass
@@ -195,7 +195,7 @@ def doctor(
         from dspark.app.doctor import check_process
 
         check_process.answer_call(check_folder)
-    from dspark.app.doctor import machine as checks
+    from dspark.app.doctor import machine as machine_report
 
     if memory is not None or gpu_memory is not None:
         from dspark.app.doctor import model_doctor, planning
@@ -206,14 +206,14 @@ def doctor(
         report = planning.examine(ModelOptions(model, device, engine=engine), memory, gpu_memory)
         as_text = model_doctor.as_text
     elif model is None:
-        report = checks.examine(device, engine)
-        as_text = checks.as_text
+        report = machine_report.examine(device, engine)
+        as_text = machine_report.as_text
     else:
         from dspark.app.doctor import model_doctor
 
         report = model_doctor.examine(model, device, engine)
         as_text = model_doctor.as_text
-    typer.echo(checks.as_json(report) if as_json else as_text(report))
+    typer.echo(machine_report.as_json(report) if as_json else as_text(report))
     raise typer.Exit(0 if report.usable else 1)
 
 

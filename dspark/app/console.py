@@ -1,4 +1,4 @@
-"""What a command tells its user while it starts."""
+"""Prints a command's progress lines and notes, wrapped for a terminal, or as JSON if the log is JSON."""
 
 import shutil
 import sys
@@ -11,19 +11,19 @@ _outlives_output = False
 
 
 def outlive_output() -> None:
-    """Drop the lines that cannot be written from now on. A service must go on when nobody reads its output."""
+    """Ignore write errors from now on, since a service must keep running when nobody reads its output."""
     global _outlives_output
     _outlives_output = True
 
 
 def say(*lines: str) -> None:
-    """Print lines of progress at once. They go out in one write, because the log's thread may share the pipe."""
-    _write(sys.stdout, "".join(_fitted(line, sys.stdout) + "\n" for line in lines))
+    """Print lines of progress at once. They are a single write, because the log's thread may share the pipe."""
+    _write(sys.stdout, "".join(_wrap_for_terminal(line, sys.stdout) + "\n" for line in lines))
 
 
 def note(line: str) -> None:
     """Print a line to standard error, for a command whose standard output is its result."""
-    _write(sys.stderr, _fitted(line, sys.stderr) + "\n")
+    _write(sys.stderr, _wrap_for_terminal(line, sys.stderr) + "\n")
 
 
 def _write(stream: TextIO, text: str) -> None:
@@ -34,7 +34,7 @@ def _write(stream: TextIO, text: str) -> None:
             raise
 
 
-def _fitted(line: str, stream: TextIO) -> str:
+def _wrap_for_terminal(line: str, stream: TextIO) -> str:
     """Wrap a long line for a terminal, which would break it inside a word. A pipe or JSON gets it whole."""
     printable = logs.printable(line)
     width = shutil.get_terminal_size().columns

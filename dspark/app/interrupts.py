@@ -8,16 +8,16 @@ from contextlib import contextmanager
 
 @contextmanager
 def ignored(for_good: Callable[[], bool] = lambda: False) -> Iterator[None]:
-    """Ctrl-C has no effect for the block's duration, which must end soon by itself, nor afterwards if `for_good`."""
+    """Ignore Ctrl-C during a block that ends soon by itself. Keep ignoring it afterwards if `for_good()` is true."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before = signal.signal(signal.SIGINT, signal.SIG_IGN)
+    previous_handler = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         yield
     finally:
         if not for_good():
-            signal.signal(signal.SIGINT, before)
+            signal.signal(signal.SIGINT, previous_handler)
 
 
 def ignore() -> None:

@@ -1,6 +1,6 @@
 """Finds the laboratory: the commands with which dspark's developers test and measure it.
 
-The laboratory lies in `tests/`, so no wheel has it. In a checkout, `make setup` installs the entry points that
+The laboratory is in `tests/`, so no wheel has it. In a checkout, `make setup` installs the entry points that
 `tests/lab/pyproject.toml` declares. They are the product's only way to that code.
 """
 

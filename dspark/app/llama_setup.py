@@ -1,11 +1,9 @@
-"""What `make serve` runs first: installs llama.cpp if the target needs it, or could use this machine's GPU with it.
+"""Installs llama.cpp for `make serve`, if the target needs it, or could use this machine's GPU with it.
 
-python -m dspark.app.llama_setup [TARGET]
+    python -m dspark.app.llama_setup [TARGET]
 
-Without a target it installs the best that this machine can have.
-
-For a file that dspark's own engines refuse, it falls back to a build for the CPU, and then to its wheel. It installs
-nothing for a file that is truncated, or that lacks its embedding or vocabulary.
+Without a target, it installs the best build for this machine. For a GGUF that dspark's own engines refuse, it falls
+back to compiling for the CPU, and then to the CPU wheel. For a damaged GGUF, it installs nothing.
 """
 
 import sys
@@ -20,9 +18,9 @@ from dspark.targets.source import GgufSource, locate, servable
 
 
 def needs_llama(target: str) -> bool | None:
-    """Return whether dspark's own engines refuse a GGUF, or None for a damaged one and for any other target."""
+    """Return whether dspark's own engines refuse a GGUF. Return None if the target is no intact language-model GGUF."""
     try:
-        located = locate(target)  # its headers last as long as it does
+        located = locate(target)  # keep this object: its temporary header files are deleted with it
         source = located.source
     except UserError:
         return None  # `serve` explains it
@@ -38,8 +36,10 @@ def needs_llama(target: str) -> bool | None:
 def main(target: str | None = None) -> int:
     """Return the exit status. A failure ends `make serve` only if the target cannot be served without llama.cpp."""
     is_needed: bool | None = True
-    if target is not None and (not llama_install.is_missing() or (is_needed := needs_llama(target)) is None):
-        return 0
+    if target is not None:
+        is_needed = needs_llama(target) if llama_install.is_missing() else None
+        if is_needed is None:
+            return 0
     attempts = llama.plan_attempts([*llama.gpu_backends(), CPU] if is_needed else llama.gpu_backends())
     # The CPU's wheel comes last here, because a build uses all instructions that the processor has.
     attempts.sort(key=lambda attempt: isinstance(attempt, llama.LlamaWheel) and attempt.backend is CPU)

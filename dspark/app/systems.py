@@ -1,4 +1,4 @@
-"""What does not run on Windows, and is refused there before any of it is imported."""
+"""Refuses the commands and options that do not run on Windows, before their modules are imported."""
 
 from typing import Any
 
@@ -9,7 +9,7 @@ EVERYWHERE = frozenset(
     {"serve", "chat", "spark", "worker", "outline", "keys", "check", "doctor", "status", "plan", "train", "export"}
     | {"run", "logs", "stop", "pull", "ls", "rm", "hf", "join", "pairings", "install", "run-batch", "bench report"}
 )
-"""The commands that run on every system. All others belong to the launcher, or test and measure."""
+"""The commands that run on every system. The others are the launcher's commands, tests and benchmarks."""
 
 
 def need_posix(what: str) -> None:

@@ -59,10 +59,10 @@ class ChatAnswer:
             is_drafted = sum(draft_flags) * 2 >= len(draft_flags)
             if reasoning := choice["delta"].get("reasoning"):
                 self.reasoning += reasoning
-                pieces.append(AnswerPiece(reasoning, True, is_drafted))
+                pieces.append(AnswerPiece(reasoning, is_reasoning=True, is_drafted=is_drafted))
             if text := choice["delta"].get("content"):
                 self.text += text
-                pieces.append(AnswerPiece(text, False, is_drafted))
+                pieces.append(AnswerPiece(text, is_reasoning=False, is_drafted=is_drafted))
         return pieces
 
     def _add_counts(self, usage: Mapping[str, Any], speculation: Mapping[str, Any]) -> None:
@@ -97,13 +97,12 @@ def verdict(baseline: ChatAnswer, speculative: ChatAnswer) -> str:
     if not speculative.verified_drafts:
         return "The text is the same, but no drafts were used: the server's log says why."
     speedup = speculative.timing.tokens_per_s / baseline.timing.tokens_per_s
-    speed = (
-        f"{speedup:.2f} times as fast"
-        if speedup > _TIE_FACTOR
-        else "slower"
-        if speedup < 1 / _TIE_FACTOR
-        else "about as fast"
-    )
+    if speedup > _TIE_FACTOR:
+        speed = f"{speedup:.2f} times as fast"
+    elif speedup < 1 / _TIE_FACTOR:
+        speed = "slower"
+    else:
+        speed = "about as fast"
     if speculative.verified_lookup_drafts == speculative.verified_drafts:
         times = times.replace("with them", "with prompt lookup alone")
     return f"{times}: {speed}. The text is the same."

@@ -3,8 +3,7 @@
 In `dspark run --file a.py b.py what is wrong`, the question is also given as bare words. So this module must tell the
 paths from the words of the question.
 
-Invariant: an argument that is a file's path is attached, is the model, or is refused. It never becomes a word of the
-question.
+Invariant: a file's path never becomes a word of the question. It is attached, taken as the model, or refused.
 """
 
 import os
@@ -25,7 +24,7 @@ _FILE_NAME = re.compile(r"\S*(\w\.[A-Za-z]\w*|[\w*.~][/\\][\w*.]\S*|[*?\]]\.\w+)
 def repeat_for_following_paths(words: Sequence[str]) -> list[str]:
     """Return the command line with `--file` or `--image` repeated for each path that directly follows its value."""
     expanded_words: list[str] = []
-    option = ""  # the option whose value the previous word was
+    option = ""  # "--file" or "--image" if the previous word was a value of that option
     previous_word = ""
     for index, word in enumerate(words):
         if previous_word in _OPTIONS:
@@ -48,28 +47,28 @@ def check_question(question_words: Sequence[str], attached: Sequence[str | Path]
     `attached` has the paths of --file and --image. `command_line` has all arguments in the order they were typed.
     """
     attached_paths = {attachments.real_path(Path(path)) for path in attached}
-    later_words = set(dropwhile(lambda word: word.partition("=")[0] not in _OPTIONS, command_line))
-    intended_paths = _guess_intended_paths(question_words, later_words)
+    words_after_option = set(dropwhile(lambda word: word.partition("=")[0] not in _OPTIONS, command_line))
+    intended_paths = _guess_intended_paths(question_words, words_after_option)
     for word in question_words:
-        is_named_path = bool(re.search(r"\w", word)) and typed_paths.exists_locally(word)  # unlike the / of `1 / 2`
-        if not is_named_path:
+        is_existing_path = bool(re.search(r"\w", word)) and typed_paths.exists_locally(word)  # not the / of `1 / 2`
+        if not is_existing_path:
             if word in intended_paths:
                 raise UserError(f"there is no file {word}: correct that name. {_QUOTING_ADVICE}")
         elif attachments.real_path(Path(word)) in attached_paths:
             continue
-        elif word in later_words or not typed_paths.is_folder(word):
+        elif word in words_after_option or not typed_paths.is_folder(word):
             raise UserError(
                 f"{word} would not be attached: put files directly after --file or --image. {_QUOTING_ADVICE}"
             )
 
 
-def _guess_intended_paths(question_words: Sequence[str], later_words: Set[str]) -> list[str]:
-    """Return the words of the question that may be mistyped paths. `later_words` follow --file or --image."""
-    following_words = [word for word in question_words if word in later_words]
-    # If the question stands before the option, the words after the option are hardly part of the question.
+def _guess_intended_paths(question_words: Sequence[str], words_after_option: Set[str]) -> list[str]:
+    """Return the words of the question that may be mistyped paths. The option is the first --file or --image."""
+    following_words = [word for word in question_words if word in words_after_option]
+    # If the question stands before the option, the words after the option are probably paths.
     if len(following_words) < len(question_words):
         return following_words
-    # Words between the files and a question in quotes are hardly part of the question either.
+    # If the last word has spaces, it is the whole question in quotes, and the words before it are probably paths.
     if following_words and re.search(r"\s", following_words[-1]):
         return following_words[:-1]
     return list(takewhile(_FILE_NAME.fullmatch, following_words))
@@ -77,7 +76,7 @@ def _guess_intended_paths(question_words: Sequence[str], later_words: Set[str]) 
 
 def _is_further_attachment(word: str, previous_path: str) -> bool:
     if typed_paths.is_network_path(word):
-        # Looking it up would make Windows log in to its host, and a question may begin with the // of a comment.
+        # Guess, because a lookup would make Windows log in to that host. The // may also begin a pasted code comment.
         is_path = typed_paths.is_network_path(previous_path) or not re.search(r"\s", word)
         return is_path and not _is_model(word)
     return typed_paths.exists_locally(word) and not _is_model(word)

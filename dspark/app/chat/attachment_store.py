@@ -2,10 +2,10 @@
 
 Invariants:
 
-- A file holds an image's data URL or a text file's text, in UTF-8. It is whole on the disk before a conversation
-  names it, and is checked against its digest before it is used.
-- A file is deleted only if its content has the digest that is its name, and no file in the conversations' folder has
-  named it for `UNUSED_GRACE_S`.
+- A file holds an image's data URL or a text file's text, in UTF-8. It is completely written before a conversation
+  refers to it, and is checked against its digest before it is used.
+- A file is deleted only if its name is its content's digest, and nothing in the conversations' folder has referred to
+  it for `UNUSED_GRACE_S`.
 """
 
 import hashlib
@@ -25,7 +25,7 @@ UNUSED_GRACE_S = 30 * 24 * 3600
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _UNUSED_SUFFIX = ".unused"
-"""The suffix of an empty file whose modification time says since when an attachment has been unused."""
+"""The suffix of an empty marker file. Its modification time is when the attachment was first found unused."""
 
 
 def compute_digest(content: str) -> str:

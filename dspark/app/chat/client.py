@@ -19,7 +19,7 @@ from dspark.process import http_client
 from dspark.process.access import host_names
 
 _API_PATH = re.compile(r"(/v1(/chat/completions|/completions|/models)?)?/*$")
-"""People paste what their client takes as its base URL, or a whole route."""
+"""The end of a pasted URL that must be cut off: people give an OpenAI base URL, or a whole route."""
 
 
 class ChatError(RuntimeError):
@@ -30,7 +30,7 @@ class ChatError(RuntimeError):
         self.code = code
 
 
-class _Response(http.client.HTTPResponse):
+class _InterruptibleResponse(http.client.HTTPResponse):
     """A response whose reads Ctrl-C can interrupt on Windows too, since a long prefill keeps the server silent."""
 
     def __init__(self, connected: socket.socket, *arguments: Any, **options: Any) -> None:
@@ -57,7 +57,7 @@ class ChatClient:
         """Return the chosen model's card, or the first if none is chosen. This loads no model."""
         if not self.chosen_model:
             return self.list_cards()[0]
-        with self._response("GET", f"/v1/models/{quote(self.chosen_model, errors='replace')}") as response:
+        with self._request("GET", f"/v1/models/{quote(self.chosen_model, errors='replace')}") as response:
             card = json.loads(response.read())
             card = {**card, "id": str(card["id"])}
         if http_client.is_embedding_card(card):
@@ -68,7 +68,7 @@ class ChatClient:
 
     def list_cards(self) -> list[dict[str, Any]]:
         """Return the cards of the server's language models, of which there is at least one."""
-        with self._response("GET", "/v1/models") as response:
+        with self._request("GET", "/v1/models") as response:
             cards = [{**card, "id": str(card["id"])} for card in json.loads(response.read())["data"]]
         if not cards:
             raise ChatError(f"{self.url} has no model yet: download one there with `dspark pull MODEL`")
@@ -91,7 +91,7 @@ class ChatClient:
         The result is empty while the model is not loaded, or behind a proxy that passes on /v1 alone.
         """
         query = f"{self._model_query}&autoload=false" if self.chosen_model else ""
-        with suppress(ChatError), self._response("GET", f"/props{query}") as response:
+        with suppress(ChatError), self._request("GET", f"/props{query}") as response:
             return dict(dict(json.loads(response.read())).get("dspark_chat") or {})
         return {}
 
@@ -100,8 +100,8 @@ class ChatClient:
         return f"?model={quote(self.chosen_model, errors='replace')}" if self.chosen_model else ""
 
     def engine(self) -> dict[str, Any]:
-        """Return the server's facts from /ready, including the state of its draft workers."""
-        with self._response("GET", f"/ready{self._model_query}") as response:
+        """Return the object `engine` of the server's /ready, including the state of its draft workers."""
+        with self._request("GET", f"/ready{self._model_query}") as response:
             return dict(json.loads(response.read())["engine"])
 
     def stream(self, fields: Mapping[str, object]) -> Generator[dict[str, Any]]:
@@ -114,16 +114,16 @@ class ChatClient:
             "dspark_chat": True,
             **{name: value for name, value in fields.items() if value is not None},
         }
-        with self._response("POST", "/v1/chat/completions", json.dumps(body)) as response:
+        with self._request("POST", "/v1/chat/completions", json.dumps(body)) as response:
             yield from _events(response)
 
     @contextmanager
-    def _response(self, method: str, path: str, body: str | None = None) -> Iterator[http.client.HTTPResponse]:
+    def _request(self, method: str, path: str, body: str | None = None) -> Iterator[http.client.HTTPResponse]:
         if self.has_server_ended():
             raise ChatError("this chat's server has ended: /save the conversation, and continue it with --resume")
         connection = self._connection()
         headers = {"Content-Type": b"application/json"}
-        connection.response_class = _Response
+        connection.response_class = _InterruptibleResponse
         if key := (self.api_key or "").strip():
             if not key.isprintable():  # the library's own error would quote it
                 raise ChatError("--api-key: a key is one line of text")

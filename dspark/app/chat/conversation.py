@@ -1,8 +1,8 @@
 """The state of a terminal chat with a running server: it asks questions, shows the answers, and keeps the turns.
 
 A *turn* is a question with its answer. `/save` writes the conversation to a file, and `--resume` or `/resume` continues
-it. That file also records the model, so that no other model takes over unnoticed. A model's *card* is its entry in
-/v1/models, and has a `status` only on a server of several models.
+it. That file also records the model, so that no other model continues it unnoticed. A model's *card* is its entry in
+/v1/models, and has a `status` only on a multi-model server.
 """
 
 import secrets
@@ -78,14 +78,14 @@ class TerminalChat:
         self.attached_files = list(options.files)
         self.saved_chat: saved.SavedChat | None = None
         self._saved_model: ChatModel | None = None  # the file's model, while another model answers
-        self._new_system = options.system  # the system prompt after /new
-        self._new_think = options.think  # the reasoning switch after /new
+        self._default_system = options.system  # the system prompt after /new
+        self._default_think = options.think  # the reasoning switch after /new
         self._unanswered_text: str | None = None  # the last question, if it has failed
         self._has_unsaved_retry = False  # a retry must be saved even if it repeats the saved answer
         self._has_several_models = False
 
     def connect(self) -> None:
-        """Choose the model, and take up the conversation of `--resume`. Raises ChatError."""
+        """Choose the model, and load the conversation of `--resume`. Raises ChatError."""
         resumed = self.options.resumed
         if resumed and not (self.options.model or self.options.target):
             card = self._find_saved_card(resumed)
@@ -93,7 +93,7 @@ class TerminalChat:
             card = self.client.model_card()
         self.model = models.identify(self.client, card, self.options.target)
         self._has_several_models = "status" in card
-        # A server of several models reorders its list. A single-model server needs no fixed name.
+        # A multi-model server reorders its list, so the first model there may change. Pin the name.
         if self._has_several_models or resumed:
             self.client = replace(self.client, chosen_model=self.model.name)
         if resumed:
@@ -103,7 +103,7 @@ class TerminalChat:
             self.history = self.history.with_all_turns_sent()
 
     def resume(self, chat: saved.SavedChat) -> None:
-        """Go on with a saved conversation, with its own settings but with the present model."""
+        """Continue a saved conversation, with its own settings but with the current model."""
         self._load_saved_chat(chat)
         if self.options.system not in (None, self.history.system):
             self.display.note("This conversation keeps its own system prompt, which /system shows.")
@@ -121,19 +121,19 @@ class TerminalChat:
         self._saved_model = None
         self._has_unsaved_retry = False
         self._unanswered_text = None
-        self.history = ChatHistory(self._new_system)
-        self.think = self._new_think
+        self.history = ChatHistory(self._default_system)
+        self.think = self._default_think
         self.attached_images = []
         self.attached_files = []
 
     def set_system(self, system: str | None) -> None:
         """Set the system prompt of this conversation, and of those that /new begins."""
-        self._new_system = system
+        self._default_system = system
         self.history = replace(self.history, system=system)
 
     def set_think(self, think: bool) -> None:
         """Switch reasoning for this conversation, and for those that /new begins."""
-        self._new_think = think
+        self._default_think = think
         self.think = think
 
     def switch_model(self, name: str) -> None:
@@ -149,7 +149,7 @@ class TerminalChat:
     def ask(self, text: str) -> None:
         """Add one turn. Raises ChatError, and then the conversation stays as it was."""
         self._unanswered_text = text
-        self._follow_restarted_server()
+        self._detect_model_change()
         exchange = self._build_exchange(self.history, self._build_question(text))
         earlier_history = self.history
         self._stream(exchange)
@@ -164,7 +164,7 @@ class TerminalChat:
         if not self.history.turns:
             self.display.note("There is no question yet to ask again.")
             return
-        self._follow_restarted_server()
+        self._detect_model_change()
         earlier_history = self.history
         question = earlier_history.turns[-1].question
         exchange = self._build_exchange(earlier_history.without_last_turn(), question)
@@ -178,7 +178,7 @@ class TerminalChat:
             self.display.note("The earlier answer stays.")
 
     def compare(self, text: str) -> None:
-        """Answer a question without and with drafts. Without `text`, repeat the last one, and add no turn."""
+        """Answer a question without and with drafts. Without `text`, repeat the last question, and add no turn."""
         history = self.history
         if text:
             self._unanswered_text = text
@@ -198,7 +198,7 @@ class TerminalChat:
             self._stream(exchange, seed=seed, cache_salt=secrets.token_hex(8), dspark_speculate=speculate)
             if text and speculate and not exchange.answer.is_stopped:
                 self._append_turn(exchange)
-            self._report(exchange.answer)
+            self._report_answer(exchange.answer)
             if exchange.answer.is_stopped:
                 return
             self.display.report_drop(history, exchange.history)
@@ -241,7 +241,7 @@ class TerminalChat:
             return False  # its text has no end, so a limit is the usual way to stop
         return answer.is_cut and answer.tokens != self.options.max_tokens
 
-    def _follow_restarted_server(self) -> None:
+    def _detect_model_change(self) -> None:
         """Notice if a single-model server has restarted with another model since the last answer. Raises ChatError."""
         if self.client.chosen_model or self.options.target or not self.last_answer.text:
             return
@@ -261,9 +261,9 @@ class TerminalChat:
         if card := models.find_card(self.client, saved_model):
             return card
         names = [card["id"] for card in self.client.list_cards()]
-        has_namesake = saved_model.name in names
-        other_name = saved_model.name if has_namesake else names[0]
-        remark = f": its {other_name} has other files" if has_namesake else ""
+        has_same_name = saved_model.name in names
+        other_name = saved_model.name if has_same_name else names[0]
+        remark = f": its {other_name} has other files" if has_same_name else ""
         command = ["dspark", "chat", "--url", self.options.url, "--resume", chat.name, "--model", other_name]
         raise ChatError(
             f"{chat.name!r} was held with {saved_model.describe()}, which {self.options.url} does not have{remark}. "
@@ -298,7 +298,7 @@ class TerminalChat:
             self.display.warn(f"From its next turn on, {chat.name!r} has {' and '.join(changes)}.")
 
     def _build_question(self, text: str) -> UserQuestion:
-        if self.options.prompt is None:  # the command has checked a single question, and refuses it instead
+        if self.options.prompt is None:  # for a one-shot question, the command has already raised an error instead
             self._warn_of_unsent_images(text)
         return UserQuestion(text, tuple(self.attached_images), tuple(self.attached_files))
 
@@ -317,7 +317,7 @@ class TerminalChat:
         """Prepare a request. A one-shot question drops no old turns to fit, because a script would never notice."""
         may_drop = self.options.prompt is None
         return ChatExchange(
-            self.client, history, question, self.options.max_tokens, may_drop, may_drop and may_continue
+            self.client, history, question, self.options.max_tokens, may_drop, may_continue=may_drop and may_continue
         )
 
     def _stream(self, exchange: ChatExchange, **fields: object) -> None:
@@ -347,12 +347,12 @@ class TerminalChat:
 
     def _report_turn(self, answer: ChatAnswer, earlier_history: ChatHistory) -> None:
         """Report an answer's statistics, any dropped turns, and any draft workers that are down."""
-        self._report(answer)
+        self._report_answer(answer)
         self.display.report_drop(earlier_history, self.history)
         if not answer.is_stopped:
             self.warn_of_workers()
 
-    def _report(self, answer: ChatAnswer) -> None:
+    def _report_answer(self, answer: ChatAnswer) -> None:
         """Show an answer's statistics, any reason for its early end, and any note about the model."""
         if answer.is_stopped:
             self.display.warn("[stopped]")

@@ -18,10 +18,7 @@ from dspark.app import interrupts
 from dspark.process.output import streams
 
 PASTE_GAP_S = 0.05
-"""The time within which more text must follow an Enter for it to be part of a paste.
-
-Not every terminal marks pastes.
-"""
+"""An Enter is part of a paste if more text follows within this time. Not every terminal has bracketed paste."""
 
 
 def read_question(line_editor: PromptSession[str]) -> str:
@@ -36,20 +33,20 @@ def editor() -> PromptSession[str]:
     keys = KeyBindings()
     pending_sends: list[asyncio.Task[None]] = []
 
-    async def send(buffer: Buffer, question: Document, text_after_enter: str) -> None:
+    async def send(buffer: Buffer, question_before_enter: Document, text_after_enter: str) -> None:
         await asyncio.sleep(PASTE_GAP_S)
         if buffer.text == text_after_enter:
-            buffer.document = question
+            buffer.document = question_before_enter
             buffer.validate_and_handle()
 
     @keys.add("enter", filter=~is_searching)
     def enter(event: KeyPressEvent) -> None:
         buffer = event.current_buffer
-        question = event.current_buffer.document
+        question_before_enter = event.current_buffer.document
         buffer.insert_text("\n")
         if pending_sends:
             pending_sends.pop().cancel()
-        pending_sends.append(event.app.create_background_task(send(buffer, question, buffer.text)))
+        pending_sends.append(event.app.create_background_task(send(buffer, question_before_enter, buffer.text)))
 
     @keys.add("c-c", filter=~is_searching)
     def clear_or_interrupt(event: KeyPressEvent) -> None:

@@ -34,7 +34,7 @@ class ChatExchange:
     """The requests that answer one question. Afterwards, `history` says which turns had to be dropped for it.
 
     Without `may_drop`, a conversation that does not fit raises `ConversationTooLong`.
-    With `may_continue`, an answer that reaches the end of the context goes on after a drop.
+    With `may_continue`, an answer that reaches the end of the context is continued after old turns are dropped.
     """
 
     client: ChatClient
@@ -64,6 +64,7 @@ class ChatExchange:
         return replace(self.history, turns=(*self.history.turns, HistoryTurn(self.question, self.answer.text)))
 
     def _request_until_complete(self, fields: Mapping[str, object]) -> Iterator[AnswerPiece]:
+        """Send requests until the answer is complete, and drop old turns before each further request."""
         stopwatch = AnswerStopwatch(self.answer.timing, time.perf_counter())
         while True:
             try:

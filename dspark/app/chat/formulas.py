@@ -1,7 +1,7 @@
 """Keeps LaTeX verbatim when the chat renders Markdown, whose escapes, emphasis, lists and tables would damage it.
 
-A formula counts from its opening delimiter on, so that it is also right while it streams. It gets no style of its own,
-so text that is mistaken for a formula loses no character. It ends before a backtick, which leaves code to Markdown.
+A formula is recognised from its opening delimiter alone, so that it also looks right while it streams. It gets no
+style, so text that is mistaken for a formula loses nothing. A backtick ends it, so that code spans still render.
 
 These are rules for markdown-it. With `silent`, the parser only asks whether a rule matches. `bMarks`, `eMarks`,
 `tShift` and `sCount` are its arrays of each line's start, end, leading white space and indentation.
@@ -71,7 +71,7 @@ def find_formulas(text: str) -> list[re.Match[str]]:
 
 
 def _find_unclosed_opener(line: str) -> str | None:
-    """Return the opening delimiter of a display formula that goes on after `line`, or None."""
+    """Return the opening delimiter of a display formula that continues after `line`, or None."""
     for formula in find_formulas(line):
         if formula.end() == len(line) and not formula["closer"] and formula["opener"] not in ("$", r"\("):
             return formula["opener"]
@@ -96,7 +96,7 @@ def _parse_block(state: StateBlock, start: int, end: int, silent: bool) -> bool:
         return False
     if silent:
         return True
-    # A delimiter that may be a stray one must not turn the rest of the answer into a formula.
+    # A stray delimiter must not turn the rest of the answer into a formula, so a blank line ends a doubtful formula.
     may_have_blank_lines = opener != "$$" and read_line(start).startswith(opener)
     state.line = start + 1
     for line_number in range(start + 1, end):

@@ -69,82 +69,84 @@ class _Parser(MarkdownIt):
 _PARSER = _Parser()
 
 
-class _Source:
+class _SourceCursor:
     """A cursor that finds each parsed piece in the source text, because tokens have lines but no columns."""
 
     def __init__(self, text: str, drafted: bytes) -> None:
         self.text = text
         self.drafted = drafted
         self.lines = text.split("\n")
-        self.starts = [0, *accumulate(len(line) + 1 for line in self.lines)]
-        self.at = self.end = 0  # the cursor's offset, and the end of the current block
+        self.line_starts = [0, *accumulate(len(line) + 1 for line in self.lines)]
+        self.offset = 0
+        self.end = 0  # the offset at which the current block ends
 
-    def enter(self, first: int, end: int) -> None:
-        """Move to the block that spans the lines from `first` up to `end`."""
-        self.at = max(self.at, self.starts[first])
-        self.end = self.starts[end]
+    def enter_block(self, first_line: int, end_line: int) -> None:
+        """Move to the block that spans the lines from `first_line` up to `end_line`."""
+        self.offset = max(self.offset, self.line_starts[first_line])
+        self.end = self.line_starts[end_line]
 
-    def take(self, piece: str) -> bytes:
+    def consume(self, piece: str) -> bytes:
         """Move past `piece`, and return its draft flags."""
-        offset = self.text.find(piece, self.at, min(self.end, self.at + len(piece) + _MAX_MARKUP_CHARACTERS))
-        if offset >= 0:
-            self.at = offset + len(piece)
-            return self.drafted[offset : self.at]
+        found_at = self.text.find(piece, self.offset, min(self.end, self.offset + len(piece) + _MAX_MARKUP_CHARACTERS))
+        if found_at >= 0:
+            self.offset = found_at + len(piece)
+            return self.drafted[found_at : self.offset]
         if len(piece) == 1:
             return self._next_flag()
-        # The parser has changed it: a space may have been a tab or a line's end, and `|` may have been `\|`.
-        return b"".join(self._next_flag() if character == " " else self.take(character) for character in piece)
+        # The parser has changed the piece: a space may have been a tab or a line break, and `|` may have been `\|`.
+        return b"".join(self._next_flag() if character == " " else self.consume(character) for character in piece)
 
     def _next_flag(self) -> bytes:
-        return self.drafted[self.at : self.at + 1] or b"\0"
+        return self.drafted[self.offset : self.offset + 1] or b"\0"
 
-    def styled(self, piece: str, style: str = "") -> Text:
+    def consume_styled(self, piece: str, style: str = "") -> Text:
         """Move past `piece`, and return it with `style` and the colour of drafts."""
         text = Text()
-        for run in _FLAG_RUN.finditer(self.take(piece)):
-            characters = piece[run.start() : run.end()]
-            text.append(escape(characters), with_draft_style(style, bool(run[0][0])))
+        for run in _FLAG_RUN.finditer(self.consume(piece)):
+            is_drafted = run.group().startswith(b"\1")
+            text.append(escape(piece[run.start() : run.end()]), with_draft_style(style, is_drafted))
         return text
 
-    def inline(self, block: Token, base_style: str = "") -> Text:
+    def consume_inline(self, block: Token, base_style: str = "") -> Text:
         """Return a block's text with its emphasis, code and links styled, on top of the style `base_style`."""
         text = Text()
-        link = block
-        depths = dict.fromkeys(_STYLES, 0)
+        open_link = block
+        depth_by_tag = dict.fromkeys(_STYLES, 0)
         # The parser drops indentation, but small models write code without fences.
-        indents = dict(enumerate(re.findall(r"^[ \t]*", block.content, re.MULTILINE), block.map[0] if block.map else 0))
+        first_line = block.map[0] if block.map else 0
+        indent_by_line = dict(enumerate(re.findall(r"^[ \t]*", block.content, re.MULTILINE), first_line))
         for token in block.children or ():
             if token.nesting:
-                depths[token.tag] += token.nesting
-            style = " ".join([base_style, *(_STYLES[tag] for tag, depth in depths.items() if depth)]).strip()
+                depth_by_tag[token.tag] += token.nesting
+            style = " ".join([base_style, *(_STYLES[tag] for tag, depth in depth_by_tag.items() if depth)]).strip()
             match token.type:
                 case "text":
-                    text.append(self.styled(token.content, style))
+                    text.append(self.consume_styled(token.content, style))
                 case "text_special":
-                    is_drafted = bool(self.take(token.markup)[-1])
+                    is_drafted = bool(self.consume(token.markup)[-1])
                     text.append(escape(token.content), with_draft_style(style, is_drafted))
                 case "softbreak" | "hardbreak":
-                    text.append(self.styled("\n"))
-                    text.append(indents.get(bisect(self.starts, self.at) - 1, ""))
+                    text.append(self.consume_styled("\n"))
+                    text.append(indent_by_line.get(bisect(self.line_starts, self.offset) - 1, ""))
                 case "code_inline":
-                    self.take(token.markup)
-                    text.append(self.styled(token.content, f"{style} bold cyan"))
-                    self.take(token.markup)
+                    self.consume(token.markup)
+                    text.append(self.consume_styled(token.content, f"{style} bold cyan"))
+                    self.consume(token.markup)
                 case "link_open":
-                    link = token
-                    self.take("[")
+                    open_link = token
+                    self.consume("[")
                 case "link_close":
-                    self.take("]")
-                    for piece in (" (", " ".join(map(str, link.attrs.values())), ")"):
-                        text.append(self.styled(piece, f"{style} dim"))
+                    self.consume("]")
+                    for piece in (" (", " ".join(map(str, open_link.attrs.values())), ")"):
+                        text.append(self.consume_styled(piece, f"{style} dim"))
                 case _:
-                    self.take(token.markup)
+                    self.consume(token.markup)
         return text
 
-    def surplus(self) -> Text:
+    def consume_surplus_cells(self) -> Text:
         """Return a table row's cells beyond the header's columns, which the parser drops."""
-        cells = self.text[self.at : self.end].partition("|")[2].strip("| \t\n")
-        return self.styled(f" | {cells}") if cells else Text()
+        cells = self.text[self.offset : self.end].partition("|")[2].strip("| \t\n")
+        return self.consume_styled(f" | {cells}") if cells else Text()
 
 
 class MarkdownLayout:
@@ -160,10 +162,11 @@ class MarkdownLayout:
         self.lines: list[Line] = []
         self.final_lines = 0
         self.done = (0, 0)
-        self._source = _Source(text, drafted)
+        self._source = _SourceCursor(text, drafted)
         self._console = console
         self._width = width
-        self._margins: list[tuple[Text, Text]] = []  # of each open quote or item: for the next line, and for later ones
+        # For each open quote or list item: the prefix of the next line, such as a bullet, and that of later lines.
+        self._prefixes: list[tuple[Text, Text]] = []
         self._block_start_line = 0  # the line of the text on which the latest block began
         tokens = iter(_PARSER.parse(text))
         for token in tokens:
@@ -174,7 +177,7 @@ class MarkdownLayout:
     def _begin_block(self, token: Token, first_line: int, end_line: int) -> None:
         """Enter the block from `first_line` up to `end_line`, and mark the lines above it final if that is safe."""
         source = self._source
-        source.enter(first_line, end_line)
+        source.enter_block(first_line, end_line)
         if first_line == self._block_start_line:
             return
         self._block_start_line = first_line
@@ -186,45 +189,46 @@ class MarkdownLayout:
             self.final_lines = len(self.lines)
             outermost_level = 1 if token.type == "list_item_open" else 0
             if token.level == outermost_level:
-                self.done = source.starts[first_line], self.final_lines
+                self.done = source.line_starts[first_line], self.final_lines
 
     def _add_block(self, token: Token, tokens: Iterator[Token]) -> None:
         source = self._source
         match token.type:
             case "inline":
-                self._add_wrapped(source.inline(token))
+                self._add_wrapped(source.consume_inline(token))
             case "heading_open":
                 self._add_wrapped(
-                    source.inline(next(tokens), "bold underline" if token.tag in ("h1", "h2") else "bold")
+                    source.consume_inline(next(tokens), "bold underline" if token.tag in ("h1", "h2") else "bold")
                 )
             case "blockquote_open":
-                self._margins.append((Text("│ ", "dim"),) * 2)
+                self._prefixes.append((Text("│ ", "dim"),) * 2)
             case "list_item_open":
-                is_drafted = source.take(token.info + token.markup)[-1]
+                is_drafted = source.consume(token.info + token.markup)[-1]
                 marker = f"{token.info}{token.markup} " if token.info else "• "
-                self._margins.append((Text(marker, DRAFT_STYLE if is_drafted else ""), Text(" " * len(marker))))
+                self._prefixes.append((Text(marker, DRAFT_STYLE if is_drafted else ""), Text(" " * len(marker))))
             case "blockquote_close" | "list_item_close":
-                if self._margins[-1][0] != self._margins[-1][1]:  # an item without text, such as the answer "42."
+                next_prefix, later_prefix = self._prefixes[-1]
+                if next_prefix != later_prefix:  # the bullet is not printed yet: an empty item, as in the answer "42."
                     self._add_line([])
-                self._margins.pop()
+                self._prefixes.pop()
             case "fence" | "code_block":
                 self._add_code(token)
             case "hr":
                 self._add_rule(Text())
             case "table_open":
-                self._table(takewhile(lambda inner: inner.type != "table_close", tokens))
+                self._add_table(takewhile(lambda inner: inner.type != "table_close", tokens))
 
     @property
     def _text_width(self) -> int:
-        return max(self._width - sum(len(margin) for margin, _ in self._margins), _NARROWEST_COLUMN)
+        return max(self._width - sum(len(prefix) for prefix, _ in self._prefixes), _NARROWEST_COLUMN)
 
     def _segments(self, text: Text) -> Line:
         return list(Segment.apply_style(text.render(self._console), self._console.get_style(text.style or Style())))
 
     def _add_line(self, line: Line) -> None:
-        """Append a line behind the margins of the open quotes and list items."""
-        self.lines.append([*(part for margin, _ in self._margins for part in self._segments(margin)), *line])
-        self._margins = [(later, later) for _, later in self._margins]
+        """Append a line after the prefixes of the open quotes and list items."""
+        self.lines.append([*(part for prefix, _ in self._prefixes for part in self._segments(prefix)), *line])
+        self._prefixes = [(later, later) for _, later in self._prefixes]
 
     def _add_wrapped(self, text: Text) -> None:
         for line in text.wrap(self._console, self._text_width):
@@ -235,32 +239,31 @@ class MarkdownLayout:
 
     def _add_code(self, token: Token) -> None:
         source = self._source
-        first = self._block_start_line + 1 if token.type == "fence" else self._block_start_line
+        first_code_line = self._block_start_line + 1 if token.type == "fence" else self._block_start_line
         language = token.info.strip()
-        self._add_rule(source.styled(language, "dim").append(" " if language else ""))
-        for number, code in enumerate(token.content.rstrip("\n").split("\n"), first):
-            source.enter(min(number, len(source.lines)), min(number + 1, len(source.lines)))
-            text = source.styled(code)
+        self._add_rule(source.consume_styled(language, "dim").append(" " if language else ""))
+        for line_number, code in enumerate(token.content.rstrip("\n").split("\n"), first_code_line):
+            source.enter_block(min(line_number, len(source.lines)), min(line_number + 1, len(source.lines)))
+            text = source.consume_styled(code)
             text.expand_tabs(4)
             self._add_line(self._segments(text))
-            if code.strip() and number + 2 < len(source.lines):
+            if code.strip() and line_number + 2 < len(source.lines):
                 self.final_lines = len(self.lines)
         self._add_rule(Text())
 
-    def _table(self, tokens: Iterator[Token]) -> None:
-        """Lay out a table from its tokens, and append its lines."""
+    def _add_table(self, tokens: Iterator[Token]) -> None:
         rows: list[list[Text]] = []
         alignments: list[JustifyMethod] = []
         for token in tokens:
             if token.type == "tr_open" and token.map:
-                self._source.enter(*token.map)
+                self._source.enter_block(*token.map)
                 rows.append([])
             elif token.type == "th_open":
                 alignments.append(_ALIGNMENT_BY_CSS.get(token.attrs.get("style"), "left"))
             elif token.type == "inline":
-                rows[-1].append(self._source.inline(token, "bold" if len(rows) == 1 else ""))
+                rows[-1].append(self._source.consume_inline(token, "bold" if len(rows) == 1 else ""))
             elif token.type == "tr_close":
-                rows[-1][-1].append(self._source.surplus())
+                rows[-1][-1].append(self._source.consume_surplus_cells())
         if len(alignments) * _NARROWEST_COLUMN > self._text_width:  # columns would be squeezed until their text is gone
             for row in rows:
                 self._add_wrapped(Text(" │ ").join(row))

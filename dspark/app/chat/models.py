@@ -1,11 +1,11 @@
-"""Identifies the model of a saved chat, so that no other model takes over a resumed conversation unasked.
+"""Identifies the model of a saved chat, so that a resumed conversation does not silently continue with another model.
 
-A server's name for a model may mean nothing, or another model, once that server has ended. So a conversation also
-keeps the name that `model_names.resolve` gives the model, wherever this machine can show that it means the same files.
-Failing that, it keeps the digest of their path, which a server of several models puts into each card.
+A server's name for a model may mean another model, or nothing, after that server has ended. So a chat also stores:
 
-That resolved name is the model's *target*, such as ORG/NAME:TAG or an absolute path. A *card* is an entry of
-/v1/models. Only a server of several models (`dspark serve --all-models`) gives its cards a `status`.
+- the *target*, an unambiguous local name such as ORG/NAME:TAG or an absolute path, if it means the served files;
+- or else the digest of the files' path, which a multi-model server (`dspark serve --all-models`) puts into each card.
+
+A *card* is an entry of /v1/models. Only a multi-model server gives its cards a `status`.
 """
 
 import glob
@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 
 Card = dict[str, Any]
 
-_THIS_MACHINE = ("localhost", "127.0.0.1", "::1", "0.0.0.0")
+_LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1", "0.0.0.0")
 
 
 class ChatModel(NamedTuple):
-    """A model by the server's `name` for it, and by its resolved name `target` or else its `path_digest`, if known."""
+    """A model's identity: the server's `name` for it, and if known its `target` or else its `path_digest`."""
 
     name: str
     target: str | None = None
@@ -63,7 +63,7 @@ class ChatModel(NamedTuple):
 
 
 def identify(client: ChatClient, card: Card, typed_target: str | None = None) -> ChatModel:
-    """Return the model of a server's card. `typed_target` is the name for which `run` has found or started it."""
+    """Return the model of a server's card. `typed_target` is the model that the user gave to `dspark run`."""
     name = card["id"]
     if typed_target:
         from dspark.hub import model_names
@@ -107,21 +107,21 @@ def is_resolved(name: str) -> bool:
 def find_card(client: ChatClient, model: ChatModel) -> Card | None:
     """Return the card of a model under any name, or None if the server lacks that model. Raises ChatError.
 
-    A server on this machine must have the model's very files, if those are known. A server on another machine has
+    A server on this machine must have exactly the model's files, if those are known. A server on another machine has
     its own copy, so there the name is enough.
     """
     cards = client.list_cards()
-    namesakes = [card for card in cards if card["id"] == model.name]
+    same_name_cards = [card for card in cards if card["id"] == model.name]
     if not model.has_known_files:
-        return next(iter(namesakes), None)
-    if "status" not in cards[0]:
-        return next((card for card in namesakes or cards if identify(client, card).is_same(model)), None)
+        return next(iter(same_name_cards), None)
+    if "status" not in cards[0]:  # a single-model server
+        return next((card for card in same_name_cards or cards if identify(client, card).is_same(model)), None)
     canonical_cards = [card for card in cards if card["id"] == card.get("root")]  # the others are aliases
     digest = model.find_path_digest()
-    matches = _select_by_digest(namesakes, digest) or _select_by_digest(canonical_cards, digest)
+    matches = _select_by_digest(same_name_cards, digest) or _select_by_digest(canonical_cards, digest)
     if len(matches) == 1:  # several may have different settings
         return matches[0]
-    return None if _is_on_this_machine(client) else next(iter(namesakes), None)
+    return None if _is_on_this_machine(client) else next(iter(same_name_cards), None)
 
 
 def _find_server_record(client: ChatClient) -> registry.InstanceRecord | None:
@@ -129,13 +129,13 @@ def _find_server_record(client: ChatClient) -> registry.InstanceRecord | None:
     url = client.split_url()
     for instance in registry.running():
         record = instance.record
-        if record.url == client.url or (url.hostname in _THIS_MACHINE and url.port == record.port):
+        if record.url == client.url or (url.hostname in _LOCAL_HOSTS and url.port == record.port):
             return record
     return None
 
 
 def _is_on_this_machine(client: ChatClient) -> bool:
-    return client.split_url().hostname in _THIS_MACHINE or _find_server_record(client) is not None
+    return client.split_url().hostname in _LOCAL_HOSTS or _find_server_record(client) is not None
 
 
 def _list_possible_targets(client: ChatClient, card: Card, typed_target: str | None) -> Iterator[str]:
@@ -187,7 +187,7 @@ def _digest_files(name: str) -> str | None:
 
 
 def _resolve(name: str) -> ResolvedName:
-    # The import takes a fifth of a second, which a chat with a server of one model need not pay.
+    # The import takes a fifth of a second, which a chat with a server of one model can skip.
     from dspark.hub import model_names
 
     return model_names.resolve_stored(name)

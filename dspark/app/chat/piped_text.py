@@ -22,7 +22,7 @@ MAX_INPUT_BYTES = 16 << 20
 _WAIT_NOTE_AFTER_S = 3.0
 _END_OF_PIPE_TIMEOUT_S = 1.0
 _SURE_CONFIDENCE = 0.15
-"""The confidence at which chardet has recognised a language. A few sentences reach it, and prices do not."""
+"""The confidence from which chardet's guess is trusted. A few sentences reach it, and a list of prices does not."""
 _MIXED_WORD = re.compile("[A-Za-z][\u0370-\u06ff]|[\u0370-\u06ff][A-Za-z]")
 """A Latin letter beside a Greek, Cyrillic, Hebrew or Arabic one, as when `Müller` is read in a Russian code page."""
 _NON_LATIN_WORD = re.compile("[\u0370-\u06ff\u3040-\ud7af]+")
@@ -128,7 +128,8 @@ def _detect_encoding(raw: bytes, source: str) -> str:
         raise UserError(f"{source} {_NOT_TEXT}")
     alternative_encoding = encoding
     if detection["confidence"] < _SURE_CONFIDENCE:
-        # Among all code pages, a lone £ passes for a Greek letter of DOS. The web's encodings misread all DOS text.
+        # Get a second opinion from the web's encodings. Neither set is enough: all encodings take a lone £ for a
+        # Greek letter of DOS, and the web's misread all DOS text. If the two disagree, the user must choose.
         alternative_encoding = detect(encoding_era=chardet.EncodingEra.MODERN_WEB)["encoding"] or encoding
         if _MIXED_WORD.search(sample.decode(alternative_encoding, "replace")):
             alternative_encoding = "Windows-1252"

@@ -14,14 +14,14 @@ from dspark_spark.monitoring.prefill_progress import PrefillProgress
 def can_draw(is_within_answer: bool) -> bool:
     """Return whether there is a terminal for the line.
 
-    An answer that is printed as raw text stops within a line, whose words the line would overwrite. That holds for a
-    dumb terminal, and for a pipe that leads to the same terminal, as through `tee`.
+    `is_within_answer` means that a partial answer is being continued. If that was printed as raw text, the progress
+    line would overwrite its last line. This happens on a dumb terminal, and behind a pipe such as `tee`.
     """
     return sys.stderr.isatty() and (not is_within_answer or can_redraw(StyledConsole()))
 
 
 class PrefillLine:
-    """The line of one request. A thread draws it once a second, so a shorter prefill shows nothing."""
+    """The progress line of one request. A thread draws it once a second, so a shorter prefill shows nothing."""
 
     def __init__(self) -> None:
         self._text = ""
@@ -36,7 +36,7 @@ class PrefillLine:
             else:
                 self._show(f"prefill: {progress.describe()}")
         elif self._text and any(_has_text(choice["delta"]) for choice in event["choices"]):
-            self.close()  # the stream has moved to a replica of a release that reports no progress
+            self.close()  # the request has failed over to an older replica, which reports no progress
 
     def close(self) -> None:
         """Erase the line."""

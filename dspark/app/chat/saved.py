@@ -66,11 +66,11 @@ def folder() -> Path:
 def create(record: ChatFileRecord, name: str | None = None) -> SavedChat:
     """Save a conversation in a new file, which by default is named after its first question. Raises UserError."""
     with _lock_folder():
-        if name and (namesakes := _find_namesakes(name)):
-            raise UserError(f"another conversation is saved as {namesakes[0].stem!r}: choose another name")
+        if name and (similar_paths := _find_similar_names(name)):
+            raise UserError(f"another conversation is saved as {similar_paths[0].stem!r}: choose another name")
         path = _path_of(name) if name else _find_free_path(_suggest_name(record.history))
         chat = _write(path, record, verified_attachments=set())
-        AttachmentStore(folder()).delete_unused()  # this reads all conversations, so no turn waits for it
+        AttachmentStore(folder()).delete_unused()  # only here, since it reads all conversations, and would slow a turn
         return chat
 
 
@@ -88,8 +88,8 @@ def load(name: str) -> SavedChat:
 
     If no conversation has exactly this name, case and Unicode normal form are ignored.
     """
-    namesakes = _find_namesakes(name)
-    paths = [path for path in namesakes if path.stem == name] or namesakes
+    similar_paths = _find_similar_names(name)
+    paths = [path for path in similar_paths if path.stem == name] or similar_paths
     if not paths:
         raise UserError(f"no conversation is saved as {name!r}: `dspark run --list-chats` and /list show the names")
     if len(paths) > 1:
@@ -103,7 +103,7 @@ def load(name: str) -> SavedChat:
 
 
 def is_same_name(first: str, second: str) -> bool:
-    """Return whether two names are equal but for case and Unicode normal form."""
+    """Return whether two names are equal, ignoring case and Unicode normal form."""
     return _fold_case(first) == _fold_case(second)
 
 
@@ -149,12 +149,12 @@ def _fold_case(name: str) -> str:
     return unicodedata.normalize("NFD", unicodedata.normalize("NFD", name).casefold())
 
 
-def _find_namesakes(name: str) -> list[Path]:
-    """Return the files whose names equal `name` but for case and normal form. Raises UserError for an unusable name."""
+def _find_similar_names(name: str) -> list[Path]:
+    """Return the files that are called `name`, ignoring case and normal form. Raises UserError for an unusable name."""
     exact_path = _path_of(name)
-    namesakes = [path for path in _list_paths() if is_same_name(path.stem, name)]
+    similar_paths = [path for path in _list_paths() if is_same_name(path.stem, name)]
     # The folder may be unlistable, or its file system may equate further names.
-    return namesakes or ([exact_path] if os.path.lexists(exact_path) else [])
+    return similar_paths or ([exact_path] if os.path.lexists(exact_path) else [])
 
 
 def _is_usable_name(name: str) -> bool:
@@ -179,7 +179,7 @@ def _suggest_name(history: ChatHistory) -> str:
 def _find_free_path(name: str) -> Path:
     stem = name if _is_usable_name(f"{name}-9999") else name[:_TITLE_CHARACTERS]
     names = chain([name], (f"{stem}-{number}" for number in count(2)))
-    return _path_of(next(candidate for candidate in names if not _find_namesakes(candidate)))
+    return _path_of(next(candidate for candidate in names if not _find_similar_names(candidate)))
 
 
 @contextmanager
@@ -204,7 +204,7 @@ def _hash_file(path: Path) -> bytes:
 
 
 def _write(path: Path, record: ChatFileRecord, verified_attachments: Set[str]) -> SavedChat:
-    """Store the attachments, and only then replace the file, which in the old format holds their only copy."""
+    """Store the attachments before replacing the file, because a file of format 1 holds their only copy."""
     store = AttachmentStore(folder())
     contents = {digest: content for _, digest, content in record.history.list_attachments() if content}
     for digest, content in contents.items():

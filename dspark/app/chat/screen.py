@@ -81,14 +81,13 @@ class RenderedScreen:
         draft_flags = b"".join(flags for _, flags in self._pieces)
         width, height = self._console.size
         width = max(width - 1, 1)  # terminals differ in what they do at the last column
-        if not self._printed_count:  # a new width would move the lines that are counted
+        if not self._printed_count:  # otherwise a new width would rewrap the printed lines, and change their count
             self._width = width
         layout = MarkdownLayout(text, draft_flags, self._console, self._width)
         final_lines = max(len(layout.lines) if is_last else layout.final_lines, self._printed_count)
         max_rows = max(height - 2, 1)
-        rows = [row for line in layout.lines[final_lines:][-max_rows:] for row in _split_into_rows(line, width)][
-            -max_rows:
-        ]
+        unfinished_lines = layout.lines[final_lines:][-max_rows:]
+        rows = [row for line in unfinished_lines for row in _split_into_rows(line, width)][-max_rows:]
         changes = self._build_redraw(layout.lines[self._printed_count : final_lines] + rows)
         done_characters, done_lines = layout.done
         self._console.print(changes, end="", crop=False)

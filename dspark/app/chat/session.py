@@ -88,7 +88,7 @@ def _chat_at_terminal(conversation: TerminalChat) -> int:
     notes = conversation.display.notes
     notes.print("Accepted drafts are ", Text("green", style=DRAFT_STYLE), ". /help lists the commands.", sep="")
     conversation.display.show_last_turn(conversation.history)
-    read_input = _reader(conversation)
+    read_input = _make_input_reader(conversation)
     is_interrupted = False
     with suppress(EOFError):
         while True:
@@ -118,7 +118,7 @@ def _warn_of_unsent_attachments(conversation: TerminalChat) -> None:
 
 
 def _try_input(conversation: TerminalChat, line: str) -> bool:
-    """Handle a line, and return whether that worked. The chat outlasts a refused prompt or a server that restarts."""
+    """Handle a line, and return whether that worked. The chat survives a refused prompt or a server that restarts."""
     try:
         slash_commands.handle_input(conversation, line)
     except (ChatError, UserError) as error:
@@ -141,11 +141,11 @@ def _try_saving(conversation: TerminalChat) -> bool:
     return True
 
 
-def _reader(conversation: TerminalChat) -> Callable[[], str]:
+def _make_input_reader(conversation: TerminalChat) -> Callable[[], str]:
     """Return a function that prompts for the user's next input, with a line editor if the terminal allows that."""
     if not can_redraw(conversation.display.console):
         return lambda: conversation.display.notes.input("> ")
-    # The import takes a tenth of a second, which single questions and pipes do not pay.
+    # The import takes a tenth of a second, which single questions and pipes can skip.
     from dspark.app.chat.editor import editor, read_question
 
     line_editor = editor()

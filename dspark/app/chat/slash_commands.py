@@ -1,4 +1,4 @@
-"""Tells a chat's commands, such as `/save`, from its questions, and runs them."""
+"""Recognises and runs the chat's slash commands, such as `/save`. Any other input is a question."""
 
 import re
 from collections.abc import Callable

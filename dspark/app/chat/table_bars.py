@@ -17,7 +17,7 @@ from dspark.app.chat import formulas
 _MASK = "\ufdd0"
 """A noncharacter, which Unicode reserves for a program's internal use."""
 _DELIMITER_ROW = re.compile(r"[\s>|:]*-[\s|:-]*")
-_BORDER = re.compile(r"(?<!\\)\|")
+_UNESCAPED_BAR = re.compile(r"(?<!\\)\|")
 _CODE_SPAN = re.compile(r"(?<!`)(`+)[^`]+\1")
 _BAR_BESIDE_TEXT = re.compile(r"(?<=[^\s\\])\||(?<=\s)\|(?=\S)")
 
@@ -49,11 +49,11 @@ def _unmask(state: StateCore) -> None:
 
 
 def _count_cells(row: str) -> int:
-    return len(_BORDER.split(row.strip("> \t").removeprefix("|").removesuffix("|")))
+    return len(_UNESCAPED_BAR.split(row.strip("> \t").removeprefix("|").removesuffix("|")))
 
 
 def _mask_row(row: str, column_count: int) -> str:
-    """Mask as many bars as the row has too many. In a row such as `| Price ($) | Tax ($) |`, each is a border."""
+    """Mask only surplus bars, since a row such as `| Price ($) | Tax ($) |` merely looks like it has a formula."""
     row = _mask_spans(row, _CODE_SPAN.finditer(row), column_count, is_latex=False)
     row = _mask_spans(row, formulas.find_formulas(row), column_count, is_latex=True)
     if _count_cells(row) <= column_count:
@@ -66,13 +66,14 @@ def _mask_row(row: str, column_count: int) -> str:
 
 
 def _mask_spans(row: str, spans: Iterable[re.Match[str]], column_count: int, *, is_latex: bool) -> str:
+    """Mask the bars in each of the `spans`, as long as the row keeps at least `column_count` cells."""
     surplus_bars = _count_cells(row) - column_count
     characters = list(row)
     for span in spans:
         # LaTeX's `\|` is a double bar. Anywhere else it is Markdown's escape, whose backslash the parser removes.
         masked = span[0].replace(r"\|", "\\" + _MASK) if is_latex else span[0]
-        if (bar_count := len(_BORDER.findall(masked))) <= surplus_bars:
-            masked = _BORDER.sub(_MASK, masked)
+        if (bar_count := len(_UNESCAPED_BAR.findall(masked))) <= surplus_bars:
+            masked = _UNESCAPED_BAR.sub(_MASK, masked)
             surplus_bars -= bar_count
         characters[span.start() : span.end()] = masked
     return "".join(characters)

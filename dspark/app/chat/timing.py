@@ -45,7 +45,7 @@ class AnswerStopwatch:
 
     def _end_stream(self, event: Mapping[str, Any], now_s: float) -> None:
         if self._first_event_tokens:
-            # Each clock can fall short: ours behind a proxy that buffers, and the server's after a failover.
+            # Either time can be too short: ours behind a proxy that buffers, and the server's after a failover.
             server_decode_s = (event.get("timings") or {}).get("predicted_ms", 0) / 1000
             decode_s = max(self._last_token_s - self._first_token_s, server_decode_s)
             self._timing.decode_s += decode_s

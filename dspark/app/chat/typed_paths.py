@@ -1,6 +1,6 @@
 """Finds file paths in what the user types into the chat, for `/file`, `/image` and the warning of an unsent image.
 
-A terminal quotes or escapes the path of a file that is dragged into it, so several readings of the text are tried.
+A terminal quotes or escapes the path of a file that is dragged into it, so several interpretations are tried.
 Network paths are never looked up unasked, because Windows would log in to their host.
 """
 
@@ -34,10 +34,10 @@ def parse(typed: str) -> list[Path]:
 
     If they do not all exist, return one path to name in an error. Raises UserError if a pattern is too wide.
     """
-    readings = [[_from_url(name) for name in names] for names in _list_readings(typed)]
+    interpretations = [[_from_url(name) for name in names] for names in _list_interpretations(typed)]
     # A file's own name may look like a pattern, so patterns come last.
     for expand in (_find_literally, _expand_wildcards):
-        for names in readings:
+        for names in interpretations:
             matches = [expand(name) for name in names]
             if matches and all(matches):
                 return [Path(path) for paths in matches for path in paths]
@@ -61,6 +61,7 @@ def find_images(text: str) -> list[Path]:
     """Return the existing image files that a question names, up to `_MAX_IMAGES` from its end."""
     image_paths = []
     for suffix in list(_IMAGE_SUFFIX.finditer(text))[-_MAX_IMAGES:]:
+        # The path ends at the suffix. Try each possible start, the earliest first.
         tail = text[max(0, suffix.end() - _MAX_PATH_CHARACTERS) : suffix.end()]
         endings = (tail[start.start() :] for start in _PATH_START.finditer(tail))
         candidates = (path for ending in endings for path in (_from_url(ending), _unescape(ending)))
@@ -69,8 +70,8 @@ def find_images(text: str) -> list[Path]:
     return list(dict.fromkeys(image_paths))
 
 
-def _list_readings(typed: str) -> Iterator[list[str]]:
-    """Yield the lists of paths that `typed` may mean. The literal text is first, as names may have any sign."""
+def _list_interpretations(typed: str) -> Iterator[list[str]]:
+    """Yield the lists of paths that `typed` may mean. The literal text is first, as names may have any character."""
     yield [typed]
     unquoted = typed.strip("'\"")
     yield [unquoted]
@@ -98,7 +99,6 @@ def _from_url(name: str) -> str:
 
 
 def _is_local_file(path: str) -> bool:
-    """Return whether a file exists. A network path is not tried, because Windows would log in to its host."""
     return not is_network_path(path) and _test_path(os.path.isfile, path)
 
 
@@ -125,7 +125,7 @@ def _expand_wildcards(pattern: str) -> list[str]:
 def _find_matches(pattern: str, deadline_s: float) -> Iterator[str]:
     """Yield the matches of a pattern in which `**` stands for any depth of folders. Raises UserError.
 
-    `glob` knows `**` too, but its search has no deadline, and goes round in circles of links.
+    `glob` knows `**` too, but its search has no deadline, and loops on cyclic symlinks.
     """
     any_depth = _ANY_DEPTH.search(pattern)
     if not any_depth:

@@ -1,12 +1,10 @@
 r"""Keeps Markdown from consuming parts of the paths, globs, regular expressions and code that a model writes as prose.
 
-CommonMark would drop a backslash of `C:\me\.ssh`, the asterisks of `COUNT(*)` and the brackets of `calls[0](x)`. Here a
-sign is markup only where it is unlikely to be anything else, because a stray sign misleads less than a missing one.
+CommonMark would drop a backslash of `C:\me\.ssh`, the asterisks of `COUNT(*)` and the brackets of `calls[0](x)`. These
+markdown-it rules treat such a character, a *sign*, as markup only where it is unlikely to be anything else. A stray
+sign misleads less than a missing sign. Each pattern below is matched against the text around one sign, in which `_HERE`
+replaces the sign. The rules need no space beside emphasis, since Chinese, Japanese and Korean have none.
 
-CommonMark also expects a space beside emphasis that ends with punctuation, which Chinese, Japanese and Korean do not
-have. These rules expect no space. Instead they name the neighbours that make a sign a part of code.
-
-A *sign* is a punctuation character that Markdown may take for markup. The patterns below match a sign's surroundings.
 The web chat has the same rules in `dspark_spark/ui/verbatim.mjs`. `tests/support/markdown_examples.toml` tests both.
 
 Text in backticks or in a code block keeps every sign. Elsewhere, these stay as written:
@@ -44,7 +42,7 @@ from markdown_it.rules_inline import StateInline, emphasis, strikethrough
 _CONTEXT_CHARACTERS = 100
 """How far the rules look to either side of a sign. The bound keeps their time linear."""
 _HERE = "\0"
-"""Stands for the sign in its context. The parser has replaced this character in the text."""
+"""The placeholder for the sign. It cannot occur in the text, because the parser replaces NUL characters."""
 
 _OPERAND = "[A-Za-z0-9°²³\u00c0-\u052f]"
 """Digits, and the Latin, Greek and Cyrillic letters. Other scripts put emphasis directly beside their letters."""
@@ -70,6 +68,7 @@ _NEVER_MARKUP = (
 )
 _NEVER_OPENS = (*_NEVER_MARKUP, rf"\\{_HERE}", rf"{_HERE}(\s|{_CLOSING_BRACKET}|[,;\uff0c。、])")
 _NEVER_CLOSES = (*_NEVER_MARKUP, rf"(\s|{_OPENING_BRACKET}){_HERE}")
+# `_SINGLE_` patterns are for one `*` or `_` (italics), and `_DOUBLE_` patterns for `**` (bold).
 _SINGLE_NEVER_MARKUP = (
     rf"[A-Za-z0-9]\([^()\n]*{_HERE}",  # among the arguments of a function
     rf"[0-9]{_NOT_ASCII}{{1,2}}{_HERE}[0-9]",  # 5米*3米
@@ -104,7 +103,7 @@ _BOLD_START_OF_WORD = _any_of(
     rf"(?<!{_OPERAND})\*\*{_OPERAND}+{_HERE}{_OPERAND}",  # **S**ingle, **Python**3
     rf"(?<!{_OPERAND})\*\*({_OPERAND}|[ %`'-])+{_HERE}(?![0-9]){_OPERAND}",  # **hot dog**s
 )
-"""The end of bold words within a word, where two asterisks would otherwise be a power."""
+"""A `**` that closes bold text in the middle of a word, and would otherwise be read as exponentiation."""
 _SNAKE_CASE_NAME = f"{_HERE}[A-Za-z0-9]+_[A-Za-z0-9]"
 """The first underscore of `_GNU_SOURCE`."""
 

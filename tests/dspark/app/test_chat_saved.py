@@ -384,7 +384,7 @@ def test_files_of_one_name_keep_their_folders(tmp_path, monkeypatch):
 
 
 def test_on_another_machine_the_name_is_enough(server, monkeypatch, tmp_path):
-    monkeypatch.setattr(models, "_THIS_MACHINE", ())
+    monkeypatch.setattr(models, "_LOCAL_HOSTS", ())
     saved.create(replace(record("q1"), model="tiny", target=str(tmp_path)), "trip")
     server.cards = [card("tiny", tmp_path / "other")]
     server.chat("", "--resume", "trip", "q2")
