@@ -1,8 +1,8 @@
 """`dspark bench spec --against`: compares the speed of this dspark build with another's, on the same prompts.
 
-Sampled texts differ between the two, and their luck in acceptance is most of the error. So the speed is also split into
-its two factors, tokens per step and the time of a step, each with an error of its own. All repetitions are pooled,
-since pauses of speculation and lucky lookup drafts fall into few of them, and a median would hide those.
+The two builds sample different texts, and random differences in acceptance cause most of the error. So the speed is
+also split into tokens per step and time per step, each with its own error. All repetitions are pooled, because a median
+would hide rare events, such as a pause of speculation or a long prompt-lookup match.
 
 Both builds run at once and with drafts, so the memory must hold the target twice. They get the same prompts in
 alternating order, and their greedy texts are compared. If `--prompts` exceeds the set's size, prompts repeat.
@@ -14,9 +14,8 @@ standard `error`. The figures are `tok_s` (whole requests), `decode_tok_s` (afte
 A *case* is a workload, such as `t0` for one greedy request. For cases with one request, `serial_ms` has the quartiles
 of each build's *serial time*, which is a step's time outside the forward passes, and of their `ratio`.
 
-Four times as many prompts halve the error of a speed. `step_ms` depends less on luck. The error takes the repetitions
-as independent, and leaves out what lasts for many of them, such as a long pause of speculation or where a process got
-its memory. To see how much that is, compare a build with itself.
+Four times as many prompts halve the error of a speed. The error assumes independent repetitions, so it misses lasting
+effects, such as a long pause of speculation or a process's memory layout. To see those, compare a build with itself.
 """
 
 import os
@@ -44,7 +43,10 @@ _FIGURES: dict[str, tuple[str, Callable[[Repetition], tuple[float, float]]]] = {
     "tokens_per_step": ("tokens per step", lambda repetition: (repetition.decoded, repetition.steps)),
     "step_ms": (
         "ms per step",
-        lambda repetition: (1000 * sum(a.total_s - a.first_s for a in repetition.answers), repetition.steps),
+        lambda repetition: (
+            1000 * sum(answer.total_s - answer.first_s for answer in repetition.answers),
+            repetition.steps,
+        ),
     ),
     "drafted_per_step": (
         "drafts per step",
@@ -141,8 +143,9 @@ def as_table(result: Mapping[str, Any]) -> str:
         repetition_count = len(result["raw"][case][THIS]["tok_s"])
         rows = [[f"{case}, {repetition_count} repetitions", THIS, OTHER, "ratio", "standard error"]]
         for key, figure in figures.items():
+            label, _ = _FIGURES[key]
             ratio = shown(figure["ratio"], 3), shown(figure["error"], 3)
-            rows.append([f"  {_FIGURES[key][0]}", shown(figure[THIS]), shown(figure[OTHER]), *ratio])
+            rows.append([f"  {label}", shown(figure[THIS]), shown(figure[OTHER]), *ratio])
         lines += ["", tables.as_columns(rows)]
         if serial_ms := result["serial_ms"].get(case):
             quartiles = (f"{name} {' '.join(shown(cut, 3) for cut in cuts)}" for name, cuts in serial_ms.items())

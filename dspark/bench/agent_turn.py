@@ -19,27 +19,28 @@ TURNS = (
     ("gzip", "Which parts of this code are slow for large inputs? Propose changes, with code."),
     ("calendar", "Write a command-line tool that uses this module, and explain your choices."),
 )
-"""Each turn's module, and its request."""
 _MAX_CHARACTERS_PER_TOKEN = 8
 
 
 def write_question(number: int, prompt_tokens: int, count_tokens: Callable[[str], int]) -> str:
-    """Return turn `number`, with as many lines of source as fit into `prompt_tokens`. Raises UserError.
+    """Return the prompt of turn `number`, with as many source lines as fit into `prompt_tokens`. Raises UserError.
 
-    If its own file is too short, those of the next turns follow.
+    If the turn's module is too short, the modules of the next turns are appended.
     """
-    first = number % len(TURNS)
-    module, request = TURNS[first]
-    source = "".join(getsource(import_module(name)) for name, _ in (*TURNS[first:], *TURNS[:first]))
+    turn_index = number % len(TURNS)
+    module, request = TURNS[turn_index]
+    source = "".join(getsource(import_module(name)) for name, _ in (*TURNS[turn_index:], *TURNS[:turn_index]))
     lines = source[: prompt_tokens * _MAX_CHARACTERS_PER_TOKEN].splitlines(keepends=True)
 
     def question(line_count: int) -> str:
         return f"Here is the start of {module}.py:\n\n```python\n{''.join(lines[:line_count])}```\n\n{request}"
 
     line_counts = range(1, len(lines) + 1)
-    fitting = bisect_right(line_counts, prompt_tokens, key=lambda count: count_tokens(question(count)))
-    if not fitting:
+    fitting_line_count = bisect_right(line_counts, prompt_tokens, key=lambda count: count_tokens(question(count)))
+    if not fitting_line_count:
         raise UserError(f"an agent's prompt needs at least {count_tokens(question(1)):,} tokens")
-    if fitting == source.count("\n"):
-        raise UserError(f"there is source for an agent's prompt of at most {count_tokens(question(fitting)):,} tokens")
-    return question(fitting)
+    if fitting_line_count == source.count("\n"):
+        raise UserError(
+            f"there is source for an agent's prompt of at most {count_tokens(question(fitting_line_count)):,} tokens"
+        )
+    return question(fitting_line_count)

@@ -61,7 +61,7 @@ def prompts(kind: str, count: int) -> list[str]:
 
 
 def likeness(new: Sequence[str], earlier: Sequence[str]) -> float:
-    """Return the mean share of a new prompt's words that the most similar earlier prompt has too."""
+    """Return the mean fraction of a new prompt's words that also occur in the most similar earlier prompt."""
     earlier_word_sets = [set(_words(text)) for text in earlier]
     shares = [
         max(len(words & earlier_words) for earlier_words in earlier_word_sets) / len(words)
@@ -72,8 +72,8 @@ def likeness(new: Sequence[str], earlier: Sequence[str]) -> float:
 
 def repeated(new: Sequence[str], earlier: Sequence[str]) -> float:
     """Return the share of the new texts' word 4-grams that occur in an earlier text."""
-    earlier_ngrams = {ngram for text in earlier for ngram in _runs(text)}
-    new_ngrams = [ngram for text in new for ngram in _runs(text)]
+    earlier_ngrams = {ngram for text in earlier for ngram in _word_4grams(text)}
+    new_ngrams = [ngram for text in new for ngram in _word_4grams(text)]
     return sum(ngram in earlier_ngrams for ngram in new_ngrams) / max(1, len(new_ngrams))
 
 
@@ -81,6 +81,6 @@ def _words(text: str) -> list[str]:
     return re.findall(r"\w+", text.lower())
 
 
-def _runs(text: str) -> list[tuple[str, ...]]:
+def _word_4grams(text: str) -> list[tuple[str, ...]]:
     words = _words(text)
     return [tuple(words[start : start + 4]) for start in range(len(words) - 3)]

@@ -8,15 +8,14 @@ A case's name says what it sends, and an *arm* is one of the configurations that
 - `behind_7000`: a question after a cached chat of 7,000 tokens. `about_7000` asks about that chat.
 - `agent_2000_300`: a coding agent's turn, which reads 2,000 tokens of source code and writes 300.
 
-All sets of prompts but `self` are model-written, and only `thoughts` is asked with `enable_thinking`. On `edit`, a
-third arm sends the file as its `prediction`. A `prefill` case strings the set's prompts together, and its rates count
-prompt tokens. The cached chat is made of Python's help texts. `dspark bench plot` draws the `behind` cases of a saved
-run, such as `docs/images/history.json`.
+Details:
 
-The `chat` cases ask dspark's server for its temperature, `top_k`, `top_p` and `min_p`, and send them with every
-request, also to other engines. They apply no penalty. An agent's turn reads the start of one of six modules of
-Python's standard library, another in each repetition. Its rate is the written tokens over the whole time, including
-the prefill.
+- All prompt sets but `self` are model-written. Only the set `thoughts` is sent with `enable_thinking`.
+- For the set `edit`, an extra arm sends the text to be edited as OpenAI's `prediction`.
+- A `prefill` case concatenates the set's prompts, and its rates count prompt tokens.
+- The cached chat is made of Python's help texts. `dspark bench plot` draws the `behind` cases of a saved run.
+- The `chat` cases send dspark's `temperature`, `top_k`, `top_p` and `min_p` to every engine, and apply no penalty.
+- An `agent` case reads another module of Python's standard library in each repetition. Its rate includes the prefill.
 """
 
 import re
@@ -41,11 +40,12 @@ JSON_SET = "json"
 """The set of prompts whose answers must fit a JSON schema."""
 _CASE_SETS = {**PROMPT_SETS, JSON_SET: tuple(SCHEMA_BY_QUESTION)}
 _ANSWER_CASE_NAME = re.compile(
-    rf"(?:({'|'.join(_CASE_SETS)})_)?(?:([1-9][0-9]{{0,2}})_)?(?:t([0-9](?:\.[0-9]+)?)|(chat))"
+    rf"(?:(?P<set>{'|'.join(_CASE_SETS)})_)?(?:(?P<streams>[1-9][0-9]{{0,2}})_)?"
+    r"(?:t(?P<temperature>[0-9](?:\.[0-9]+)?)|(?P<chat>chat))"
 )
-_AGENT_CASE_NAME = re.compile(r"agent_([1-9][0-9]{0,5})_([2-9]|[1-9][0-9]{1,4})")
-_PREFILL_CASE_NAME = re.compile(r"(prefill|after)_([1-9][0-9]{0,5})")
-_HISTORY_CASE_NAME = re.compile(r"(?:behind|(about)(?!_0))_(0|[1-9][0-9]{0,5})")
+_AGENT_CASE_NAME = re.compile(r"agent_(?P<source>[1-9][0-9]{0,5})_(?P<answer>[2-9]|[1-9][0-9]{1,4})")
+_PREFILL_CASE_NAME = re.compile(r"(?P<kind>prefill|after)_(?P<tokens>[1-9][0-9]{0,5})")
+_HISTORY_CASE_NAME = re.compile(r"(?:behind|(?P<about>about)(?!_0))_(?P<tokens>0|[1-9][0-9]{0,5})")
 QUESTION_TOKENS = 128
 """The context that is reserved for a question after a chat history."""
 _QUESTION_PLACES = 12
@@ -56,18 +56,17 @@ _QUESTION_PLACES = 12
 class BenchCase:
     """A workload of `streams` concurrent requests.
 
-    A nonzero `prefill` measures the prefill of a prompt of that many tokens. With `answered`, that prompt also gets a
-    whole answer, whose speed shows what a long context costs. `alone` runs the target without drafts.
-
-    `prompt_set` overrides the run's prompts. `requests` is the number of requests per repetition, where each stream
-    sends several. With `seeded`, their seed is the number of the repetition.
-
-    `history` is the length in tokens of a chat that each prompt continues, and that servers keep in their prefix cache.
-    With `about`, the prompts ask about that chat.
-
-    With `uses_chat_sampling`, requests sample as dspark's own chats do with this model, whatever `temperature` is.
-    A nonzero `source_tokens` makes it an agent's turn, which reads a source file in a prompt of that length and writes
-    `answer_tokens`.
+    Attributes:
+        prefill: if nonzero, the length in tokens of a prompt whose prefill is measured.
+        answered: whether that prompt also gets a whole answer, whose speed shows what a long context costs.
+        alone: whether the target runs without drafts.
+        prompt_set: the name of a set that overrides the run's prompts.
+        requests: the number of requests per repetition, if each stream sends several.
+        seeded: whether requests use the number of the repetition as their seed.
+        history: the length in tokens of a chat that each prompt continues, and that stays in the prefix cache.
+        about: whether the prompts ask about that chat.
+        uses_chat_sampling: whether requests sample as dspark's own chats do, whatever `temperature` is.
+        source_tokens: if nonzero, the prompt length of a coding agent's turn, which writes `answer_tokens`.
     """
 
     name: str
@@ -102,29 +101,24 @@ class BenchCase:
 
 def named_case(name: str) -> BenchCase:
     """Return the case with this name, in one of the forms that the error lists. Raises UserError."""
-    if name_match := _AGENT_CASE_NAME.fullmatch(name):
-        return BenchCase(name, 1, source_tokens=int(name_match[1]), answer_tokens=int(name_match[2]))
-    if name_match := _HISTORY_CASE_NAME.fullmatch(name):
-        return BenchCase(name, 1, history=int(name_match[2]), about=bool(name_match[1]))
-    if name_match := _PREFILL_CASE_NAME.fullmatch(name):
-        return BenchCase(
-            name, 1, prefill=int(name_match[2]), alone=name_match[1] == "after", answered=name_match[1] == "after"
-        )
-    name_match = _ANSWER_CASE_NAME.fullmatch(name)
-    if not name_match or int(name_match[2] or 1) > MAX_STREAMS or float(name_match[3] or 0) > MAX_TEMPERATURE:
+    if match := _AGENT_CASE_NAME.fullmatch(name):
+        return BenchCase(name, streams=1, source_tokens=int(match["source"]), answer_tokens=int(match["answer"]))
+    if match := _HISTORY_CASE_NAME.fullmatch(name):
+        return BenchCase(name, streams=1, history=int(match["tokens"]), about=bool(match["about"]))
+    if match := _PREFILL_CASE_NAME.fullmatch(name):
+        is_answered = match["kind"] == "after"
+        return BenchCase(name, streams=1, prefill=int(match["tokens"]), alone=is_answered, answered=is_answered)
+    match = _ANSWER_CASE_NAME.fullmatch(name)
+    if not match or int(match["streams"] or 1) > MAX_STREAMS or float(match["temperature"] or 0) > MAX_TEMPERATURE:
         raise UserError(
             f"--case {name}: write [SET_][REQUESTS_]tTEMPERATURE, such as t0, code_t0.7 or people_16_t0, or "
             "[SET_][REQUESTS_]chat, agent_TOKENS_TOKENS, "
             f"prefill_TOKENS, after_TOKENS, behind_TOKENS or about_TOKENS; the sets are {', '.join(_CASE_SETS)}, "
             f"with at most {MAX_STREAMS} requests and a temperature of at most {MAX_TEMPERATURE:g}"
         )
-    return BenchCase(
-        name,
-        int(name_match[2] or 1),
-        float(name_match[3] or 0),
-        prompt_set=name_match[1],
-        uses_chat_sampling=bool(name_match[4]),
-    )
+    streams = int(match["streams"] or 1)
+    temperature = float(match["temperature"] or 0)
+    return BenchCase(name, streams, temperature, prompt_set=match["set"], uses_chat_sampling=bool(match["chat"]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +155,7 @@ class BenchRequest:
 
 
 class BenchPrompts:
-    """The requests of a run."""
+    """Builds the requests of each case and repetition."""
 
     def __init__(
         self,
@@ -195,8 +189,9 @@ class BenchPrompts:
             for text in texts:
                 self._tokens(text)
         for case in cases:
-            for repetition in range(len(agent_turn.TURNS) if case.source_tokens else 0):
-                self._agent_request(case, repetition)
+            if case.source_tokens:
+                for repetition in range(len(agent_turn.TURNS)):
+                    self._agent_request(case, repetition)
 
     def texts(self, case: BenchCase) -> Sequence[str]:
         """Return the case's prompt set, or the run's prompts if the case names none."""
@@ -256,7 +251,7 @@ class BenchPrompts:
         )
 
     def schema_warm_up(self, case: BenchCase) -> list[BenchRequest]:
-        """Return the requests that make a server compile the case's schemas, so that no arm pays for that."""
+        """Return the requests that make a server compile the case's schemas, so that no timed arm includes that."""
         if case.prompt_set != JSON_SET:
             return []
         tokens = self._tokens("Answer in JSON.")

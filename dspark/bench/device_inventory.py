@@ -19,7 +19,7 @@ from dspark.process.installation import packages
 _TOOL_TIMEOUT_S = 15.0
 _ROCM_VERSION_FILE = Path("/opt/rocm/.info/version")
 _LLAMA_BACKENDS = {"cuda": ("CUDA",), "metal": ("MTL", "Metal"), "rocm": ("ROCm", "HIP"), "vulkan": ("Vulkan",)}
-"""llama.cpp's names for the back end of each value of `--device`."""
+"""llama.cpp's names for the backend of each value of `--device`."""
 
 
 def list_drivers() -> DoctorOutcome:
@@ -31,7 +31,8 @@ def list_drivers() -> DoctorOutcome:
         rows.append([f"nvidia-smi, GPU {index}", f"{card}, driver {driver}"])
     with suppress(OSError):
         rows.append(["ROCm", _ROCM_VERSION_FILE.read_text("utf-8").strip()])
-    for index, section in enumerate(re.split(r"(?m)^GPU\d+:", _run_tool("vulkaninfo", "--summary"))[1:]):
+    _header, *vulkan_sections = re.split(r"(?m)^GPU\d+:", _run_tool("vulkaninfo", "--summary"))
+    for index, section in enumerate(vulkan_sections):
         values = re.findall(r"(?m)^\s*(?:deviceName|driverName|driverInfo|apiVersion)\s*= (.+)$", section)
         rows.append([f"vulkaninfo, GPU {index}", ", ".join(values)])
     return _passed_with_table(rows or [["driver", "unknown, since neither nvidia-smi, ROCm nor vulkaninfo names one"]])

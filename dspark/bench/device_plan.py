@@ -1,8 +1,8 @@
 """Chooses the checks that `dspark bench report --device` runs to see whether dspark works on a GPU, and their order.
 
 A `DoctorCheck` names a function that runs in a child process, and its time limit. The limits only catch hangs, so they
-add up to more than the report's ten minutes. The most informative checks come first. A *worker* is the process that
-runs a drafter, and its *round* drafts one step's tokens. *Taps* are the target's hidden states that a drafter reads.
+add up to more than the report's ten minutes. The most informative checks come first. A worker's *round* drafts
+one step's tokens. *Taps* are the target's hidden states that a drafter reads.
 """
 
 import re
@@ -21,6 +21,7 @@ VLLM_TARGET = "HuggingFaceTB/SmolLM2-135M-Instruct"
 GGUF_TARGET = "HuggingFaceTB/SmolLM2-1.7B-Instruct-GGUF"
 """The model for llama.cpp if the small SmolLM2 that comes as a Python package ("embedded") is not installed."""
 TIMING_S = 10.0
+"""How long the check of a server times its answers."""
 _PACKAGE = "dspark.bench"
 LIST_DRIVERS = DoctorCheck("drivers", f"{_PACKAGE}.device_inventory:list_drivers", limit_s=45)
 
@@ -75,11 +76,11 @@ def _plan_torch(device: str, target: str | None) -> DeviceCheckGroup:
         ),
         DeviceCheckStep(DoctorCheck("an NCCL exchange", f"{_PACKAGE}.nccl_check:check_nccl", arguments, limit_s=90)),
     ]
-    return DeviceCheckGroup("torch", _list_torch_gpus(device), steps)
+    return DeviceCheckGroup("torch", _plan_torch_gpu_listing(device), steps)
 
 
 def _plan_llama(backend: str, gpu: int, target: str | None) -> DeviceCheckGroup:
-    options = ["--engine", LLAMA, "--tensor-split", "0," * gpu + "1"]
+    options = ["--engine", LLAMA, "--tensor-split", "0," * gpu + "1"]  # puts all layers on that GPU
     arguments = {"gpu": gpu}
     steps = [
         DeviceCheckStep(
@@ -98,7 +99,7 @@ def _plan_llama(backend: str, gpu: int, target: str | None) -> DeviceCheckGroup:
     gpu_arguments = {"backend": backend, "index": gpu}
     return DeviceCheckGroup(
         LLAMA,
-        DoctorCheck("GPUs of llama.cpp", f"{_PACKAGE}.device_inventory:list_llama_gpus", gpu_arguments, 60),
+        DoctorCheck("GPUs of llama.cpp", f"{_PACKAGE}.device_inventory:list_llama_gpus", gpu_arguments, limit_s=60),
         steps,
     )
 
@@ -108,24 +109,24 @@ def _plan_vllm(device: str) -> DeviceCheckGroup:
     check = DoctorCheck("the plugin, and a killed worker", f"{_PACKAGE}.vllm_check:check_vllm", arguments, limit_s=420)
     obstacle = None if packages.has("vllm") else "vLLM is not installed in dspark's environment"
     return DeviceCheckGroup(
-        "vLLM", _list_torch_gpus(device), [DeviceCheckStep(check, _download(VLLM_TARGET), obstacle)]
+        "vLLM", _plan_torch_gpu_listing(device), [DeviceCheckStep(check, _plan_download(VLLM_TARGET), obstacle)]
     )
 
 
-def _plan_server(target: str | None, smollm2: str, engine: str, options: list[str]) -> DeviceCheckStep:
-    """Plan the server with the user's model, or else with `smollm2`."""
-    served_model = target or smollm2
+def _plan_server(target: str | None, default_model: str, engine: str, options: list[str]) -> DeviceCheckStep:
+    """Plan the server with the user's model, or else with `default_model`."""
+    served_model = target or default_model
     arguments = {"target": served_model, "options": options, "is_smollm2": target is None, "timing_s": TIMING_S}
     title = f"a server with {'your model' if target else 'SmolLM2'}"
     check = DoctorCheck(title, f"{_PACKAGE}.server_check:check_server", arguments, limit_s=240)
-    return DeviceCheckStep(check, _download(served_model, engine))
+    return DeviceCheckStep(check, _plan_download(served_model, engine))
 
 
-def _list_torch_gpus(device: str) -> DoctorCheck:
-    return DoctorCheck("GPUs of torch", f"{_PACKAGE}.device_inventory:list_torch_gpus", {"device": device}, 60)
+def _plan_torch_gpu_listing(device: str) -> DoctorCheck:
+    return DoctorCheck("GPUs of torch", f"{_PACKAGE}.device_inventory:list_torch_gpus", {"device": device}, limit_s=60)
 
 
-def _download(target: str, engine: str = AUTO) -> DoctorCheck:
+def _plan_download(target: str, engine: str = AUTO) -> DoctorCheck:
     return DoctorCheck(
         "download", f"{_PACKAGE}.server_check:download", {"target": target, "engine": engine}, limit_s=180
     )

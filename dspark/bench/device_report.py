@@ -7,9 +7,9 @@ Invariants:
 - A check that has not run never counts as passed.
 - Every text that comes from a check passes the `Redactor` on its way to the page. The terminal's lines do not.
 
-It runs `dspark doctor`'s comparisons with the CPU, and a server with SmolLM2 that drafts in every step. A *worker* is
-the process that runs a drafter. These are checked too:
+A *listing* lists the drivers or an engine's GPUs, and precedes that engine's checks. The checks are:
 
+- `dspark doctor`'s comparisons with the CPU, and a server with SmolLM2 that drafts in every step.
 - On llama.cpp, a server with a tiny random Qwen3.5, whose MTP head must draft.
 - A worker's timed drafting, which must give all drafts. Its random weights have the size of `dspark_qwen3_4b_block7`
   on torch, and of Qwen3.5-4B's MTP head on llama.cpp.
@@ -35,7 +35,7 @@ from dspark.process.files import shared_files
 from dspark.process.output.tables import as_markdown
 
 DEFAULT_LIMIT_S = 600.0
-"""The time for which the limits of the checks are stated. A longer time stretches them alike."""
+"""The report's default duration. With a longer duration, each check's time limit grows in proportion."""
 _CLEANUP_S = 5.0
 """The time that is kept free for killing the last check, and for writing the page."""
 _MIN_CHECK_S = 1.0
@@ -156,10 +156,10 @@ class DeviceReport:
             verdict = "**No verdict,** because no check could run."
         elif self._is_cut_short:
             verdict = "**Incomplete.** Nothing has failed, but the report ended before its last check."
+        elif counts[DoctorVerdict.NOT_CHECKED]:
+            verdict = "**Passed,** as far as the checks could run."
         else:
-            verdict = (
-                "**Passed,** as far as the checks could run." if counts[DoctorVerdict.NOT_CHECKED] else "**Passed.**"
-            )
+            verdict = "**Passed.**"
         totals = ", ".join(
             f"{counts[check_verdict]} {check_verdict}" for check_verdict in DoctorVerdict if counts[check_verdict]
         )

@@ -69,9 +69,10 @@ def time_dspark_drafter(device: str) -> DoctorOutcome:
 
     config = DSPARK_QWEN3_4B
     shapes = {**drafter_shapes(config), EMBED: (config.vocab_size, config.hidden_size)}
-    weight_bytes = 2 * sum(map(math.prod, shapes.values()))
+    weight_bytes = 2 * sum(map(math.prod, shapes.values()))  # bf16
     needed_bytes = weight_bytes + _WORKSPACE_BYTES
-    if torch.cuda.mem_get_info(device)[0] < needed_bytes:
+    free_vram_bytes, _ = torch.cuda.mem_get_info(device)
+    if free_vram_bytes < needed_bytes:
         raise CannotCheckError(f"it needs {needed_bytes / 2**30:.1f} GiB of free VRAM")
     torch.manual_seed(0)
     weights = {}
@@ -82,7 +83,7 @@ def time_dspark_drafter(device: str) -> DoctorOutcome:
             weights[name] = torch.randn(shape, device=device, dtype=torch.bfloat16).mul_(shape[-1] ** -0.5)
     load_settings = LoadSettings(device, "bf16", REQUESTS, _SLOT_TOKENS, stop_below=0.0)
     network = DrafterNetwork(config, weights, max_positions=_SLOT_TOKENS)
-    drafter = blocks.lead(network, config, draft_ids(config, None), load_settings)
+    drafter = blocks.lead(network, config, draft_ids(config, None), load_settings)  # wraps the network as a drafter
     drafting = DraftedRounds(drafter, CheckpointSpec(Path(), config), load_settings)
     table = _time_rounds(drafting, config.block_size, config.vocab_size)
     sizes = f"a DSpark drafter with {weight_bytes / 1e9:.2f} GB of weights"
@@ -144,7 +145,7 @@ def _time_rounds(drafting: DraftedRounds, depth: int, vocab_size: int) -> list[l
     rows = [["requests", f"ms for {depth} greedy drafts", f"ms for {depth} sampled drafts"]]
     for request_count in (1, REQUESTS):
         medians_ms = []
-        for policy in (GREEDY, SPARSE):
+        for policy in (GREEDY, SPARSE):  # SPARSE samples from the likeliest tokens
             time_round_ms(request_count, policy)
             medians_ms.append(median(time_round_ms(request_count, policy) for _ in range(TIMED_ROUNDS)))
         rows.append([str(request_count), *format_figures(*medians_ms)])

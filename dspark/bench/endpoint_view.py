@@ -1,7 +1,4 @@
-"""A read-only client for a running dspark server's `/metrics` and `/version`, for benchmarks and fault tests.
-
-A *worker* is a process that runs the drafter. A *lease* is a request's hold on one of a worker's slots.
-"""
+"""A read-only client for a running dspark server's `/metrics` and `/version`, for benchmarks and fault tests."""
 
 import json
 from dataclasses import dataclass
@@ -45,7 +42,6 @@ class MetricsReading:
         )
 
     def has(self, name: str) -> bool:
-        """Whether any series of this name is there."""
         return any(series.partition("{")[0] == name for series in self.series)
 
     def trouble(self) -> dict[str, float]:
@@ -54,30 +50,29 @@ class MetricsReading:
 
 
 class EndpointView:
-    """The endpoint at `url` ("http://host:port")."""
+    """A client of the server at `url` ("http://host:port"). Every method raises OSError if it does not answer."""
 
     def __init__(self, url: str) -> None:
         self.url = url
         self._base_url = http_client.to_base_url(url)
 
     def metrics(self) -> MetricsReading:
-        """Read `/metrics`. Raises OSError if the endpoint does not answer."""
         return MetricsReading.parse(self._get("/metrics"))
 
     def model(self) -> str:
-        """Return the name of the served model. Raises OSError."""
+        """Return the name of the served model."""
         return str(json.loads(self._get("/v1/models"))["data"][0]["id"])
 
     def facts(self) -> dict[str, Any]:
-        """Return what the endpoint says about its engine. Raises OSError."""
+        """Return the object `engine` of `/version`."""
         return dict(json.loads(self._get("/version"))["engine"])
 
     def dtype(self) -> str:
-        """Return the dtype in which the target computes. Raises OSError."""
+        """Return the dtype in which the target computes."""
         return str(self.facts()["dtype"])
 
     def workers(self) -> dict[str, dict[str, Any]]:
-        """Return the state, leases and last error of each worker, by address. Raises OSError."""
+        """Return the state, the slots in use (leases) and the last error of each worker, by address."""
         return {worker["address"]: worker for worker in self.facts().get("workers") or ()}
 
     def state(self, address: str) -> str:

@@ -32,7 +32,7 @@ class GreedyAnswer:
 
 
 def ask_greedily(url: str, **fields: object) -> list[GreedyAnswer]:
-    """Have each of `PROMPTS` answered. A reference needs the field `logprobs=2`. Raises RequestFailed."""
+    """Return the answers to `PROMPTS`. For the `reference` of `compare`, pass `logprobs=2`. Raises RequestFailed."""
     body = {"max_tokens": ANSWER_TOKENS, "temperature": 0, "ignore_eos": True, "return_token_ids": True, **fields}
     answers = []
     for prompt in PROMPTS:
@@ -46,7 +46,7 @@ def ask_greedily(url: str, **fields: object) -> list[GreedyAnswer]:
 
 
 def _margin_nats(logprobs: dict[str, float]) -> float:
-    """Return the best token's lead. It is unknown, and taken for 0, if two partial characters share one key."""
+    """Return the best token's lead. Return 0 if both top tokens are partial characters with the same key."""
     best_logprob, *other_logprobs = sorted(logprobs.values(), reverse=True)
     return best_logprob - other_logprobs[0] if other_logprobs else 0.0
 
@@ -65,7 +65,7 @@ def compare(reference: Sequence[GreedyAnswer], answers: Sequence[GreedyAnswer], 
         if position is None:
             continue
         margin_nats = expected.margins_nats[position]
-        if not margin_nats <= NEAR_TIE_NATS:
+        if not margin_nats <= NEAR_TIE_NATS:  # true for NaN too
             raise MismatchError(f"{cause}, greedy token {position} changes, although it led by {margin_nats:.1f} nats")
         near_tie_count += 1
     summary = f"{cause}, {len(answers) - near_tie_count} of {len(answers)} greedy answers stay the same"

@@ -1,8 +1,6 @@
 """Runs a measurement in a new process, so that its memory is freed afterwards and its crash can be reported.
 
-This file is also the child's script.
-
-The parent sends the function's name and arguments, and the child imports and calls it.
+The parent sends the function's name and arguments. The child, whose script is this file, imports and calls it.
 """
 
 import math

@@ -1,7 +1,7 @@
 """`dspark bench report`: a one-page report on a machine's speed, for users to share. It runs on every system.
 
 The report holds nothing private: no path, no name of a host or of a model, and only dspark's own prompts. This
-process runs no kernel and loads no model, so it outlives their crashes and can report them.
+process runs no kernel and loads no model, so it survives their crashes and can report them.
 
 It times the default model at each thread count, and then a real server with and without speculative decoding. The
 *packed engine* is dspark's CPU engine. A step's *serial time* is its time outside the forward passes.
@@ -132,12 +132,14 @@ def _time_default_model(seconds: float) -> tuple[str, Rows]:
 
 def _tabulate_speed_by_threads(engine: ModelEngine, seconds: float, log: Log) -> Rows:
     """Time prefill and decode for each thread count. The counts alternate, so that drift of the machine cancels."""
+    # The last 6 tokens are for a pass that verifies 5 drafts.
     token_ids = engine.source.tokenizer().encode(OWN_TEXT.read_text("utf-8"))[: PROMPT_TOKENS + 6]
     if not isinstance(model := engine.load(len(token_ids)), PackedTarget):
         raise UserError("the compiled kernels are missing: `dspark doctor` says how to get them")
     cache = model.new_cache(1, len(token_ids))
     weight_bytes = model.read_weights()
     workloads: list[Callable[[], object]] = [
+        # A segment is (slot, first position, tokens).
         lambda: model.forward(cache, [Segment(0, 0, token_ids[:PROMPT_TOKENS])], logit_rows=()),
         lambda: model.forward(cache, [Segment(0, PROMPT_TOKENS, token_ids[PROMPT_TOKENS:][:1])]),
         lambda: model.forward(cache, [Segment(0, PROMPT_TOKENS, token_ids[PROMPT_TOKENS:])]),
@@ -171,7 +173,7 @@ def _measure_drafts(model: model_runs.PreparedModel | None, seconds: float, log:
     engine_summary = ", ".join(
         f"{key} {facts[key]}" for key in ("engine", "kernels", "dtype", "num_speculative_tokens")
     )
-    greedy_arms = answers[0]
+    greedy_arms = answers[0]  # temperature 0; its keys say whether drafts were used
     finding = judge_drafts(greedy_arms[False], greedy_arms[True], facts["engine"], facts["dtype"])
     return f"{engine_summary}\n\n{gains}\n\n{SERIAL_NOTE}", finding
 

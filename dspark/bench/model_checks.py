@@ -30,7 +30,7 @@ from dspark.process.output.tables import Rows
 
 MAX_PERPLEXITY = 100.0
 MAX_DIVERGENCE_NATS = 0.05
-# The next three are ratios of the perplexity with a changed RoPE to the perplexity with the model's RoPE.
+# Thresholds for the perplexity with a changed RoPE, divided by the perplexity with the model's RoPE. See `judge_rope`.
 _DECISIVE_RATIO = 0.5
 _HELPFUL_RATIO = 0.95
 _HARMFUL_RATIO = 1.1
@@ -41,6 +41,7 @@ ROPE_CHANGES = (
     RopeChange("ten times the base", base_factor=10),
 )
 _PLAIN_SCORED_TOKENS = 32
+"""The portable C kernels (`PLAIN`) are slow, so they score only this many tokens, unless they are the reference."""
 _RUN_TIMEOUT_S = 1800
 
 
@@ -72,11 +73,8 @@ def check_model(model: PreparedModel, timing_s: float, log: Log) -> tuple[Findin
             rope_finding = judge_rope(reference, outcomes_by_rope_change, model.vocab_size)
     findings = {"Is the perplexity sane?": perplexity_finding, "Does the RoPE fit the weights?": rope_finding}
     for other_backend, outcome in outcomes.items():
-        question = (
-            f"Does {other_backend} agree with {reference_backend}?"
-            if reference_backend
-            else f"Does {other_backend} run?"
-        )
+        comparison = f"agree with {reference_backend}" if reference_backend else "run"
+        question = f"Does {other_backend} {comparison}?"
         if isinstance(outcome, ModelFinding):
             findings[question] = outcome
         elif other_backend != reference_backend and isinstance(reference, BackendMeasurement):
@@ -91,9 +89,9 @@ def _run_backends(model: PreparedModel, timing_s: float, log: Log) -> dict[Measu
         is_shortened = instructions == PLAIN and _find_reference(outcomes) is not None
         text_ids = model.text_ids[:_PLAIN_SCORED_TOKENS] if is_shortened else model.text_ids
         outcomes[backend] = _run(replace(model, text_ids=text_ids), backend, log, timing_s)
-    # torch must not be blamed for the crash of an instruction set.
+    # torch uses dspark's kernels too, so it gets an instruction set that is known to work.
     working_backend = _find_reference(outcomes) or next(iter(outcomes))
-    for engine in model.obstacles:
+    for engine in model.obstacles:  # its keys are all engines
         if engine != "packed":
             backend = MeasuredBackend(engine, working_backend.instructions)
             outcomes[backend] = _run(model, backend, log, timing_s)

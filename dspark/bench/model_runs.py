@@ -37,7 +37,7 @@ PLAIN = "plain"
 """The instruction set of the portable C kernels, which are many times slower than the others."""
 SCORED_TOKENS = 1024
 TOKEN_BUCKETS = 1024
-"""A distribution is kept as the probabilities of its token ids modulo this, since whole distributions take gigabytes.
+"""Whole distributions would take gigabytes, so each is summed into this many buckets, by token id modulo the count.
 
 Merging tokens can only lower a KL divergence, and hardly does so while the likely tokens fall into different buckets.
 """
@@ -176,7 +176,8 @@ def measure(
     losses = []
     ranks = []
     distributions = []
-    for log_p, token in islice(predictions(loaded_model, token_ids, len(token_ids)), len(model.prompt_ids) - 1, None):
+    all_predictions = predictions(loaded_model, token_ids, window=len(token_ids))
+    for log_p, token in islice(all_predictions, len(model.prompt_ids) - 1, None):  # skips the prompt's tokens
         losses.append(-log_p[token])
         ranks.append(1 + np.count_nonzero(log_p > log_p[token]))
         distributions.append(np.bincount(buckets, weights=np.exp(log_p)).tolist())

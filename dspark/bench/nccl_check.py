@@ -21,7 +21,7 @@ from dspark.process.children.child import Child
 
 _HIDDEN_SIZE = 4096
 _TOKEN_COUNTS = (6, 2048)
-"""The tokens of a pass that verifies drafts, and of a prefill chunk."""
+"""The batch sizes to time: that of a pass that verifies drafts, and that of a prefill chunk."""
 _TIMED_SUMS = 10
 _ACCEPT_INTERVAL_S = 0.5
 _EXIT_TIMEOUT_S = 20.0
@@ -68,16 +68,16 @@ def _accept(listener: socket.socket, other_rank: Child) -> socket.socket:
 def _time_all_reduces(backend: str, rank: int, device: str, rank_socket: socket.socket) -> list[list[str]]:
     """Take part in the all-reduces as `rank`, and tabulate their times."""
 
-    def from_leader(number: int) -> int:
+    def broadcast_from_rank_0(number: int) -> int:
         if rank == 0:
             rank_socket.sendall(number.to_bytes(_NUMBER_BYTES))
             return number
         return int.from_bytes(rank_socket.recv(_NUMBER_BYTES, socket.MSG_WAITALL))
 
-    group = TorchBackend(backend, rank, 2, rank_socket, from_leader, device)
+    group = TorchBackend(backend, rank, 2, rank_socket, broadcast_from_rank_0, device)
     rows = [[f"tokens of width {_HIDDEN_SIZE}", "ms for an all-reduce"]]
     for tokens in _TOKEN_COUNTS:
-        # Small integers add up exactly in bf16.
+        # Small integers add up exactly in bf16. Rank 0 contributes `pattern`, and rank 1 twice that.
         pattern = (torch.arange(tokens * _HIDDEN_SIZE, device=device) % 61).to(torch.bfloat16)
         times_ms = []
         for _ in range(_TIMED_SUMS):

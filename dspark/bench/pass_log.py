@@ -1,4 +1,4 @@
-"""Logs when each packed forward pass of a process begins and ends, for `serial_time`.
+"""Logs when each forward pass of dspark's CPU engine begins and ends, for `serial_time`.
 
 A copy of this file is the `sitecustomize` module of a measured server and of its workers. It imports nothing of dspark
 and knows only the name of the native function, so it works for other builds too.
@@ -22,7 +22,7 @@ SUFFIX = ".passes"
 
 
 def _log_passes(function: Any, path: Path) -> Any:
-    """Return a stand-in for a ctypes function, which records each call in a mapped file and so needs no system call."""
+    """Wrap a ctypes function, so that each call is recorded in a memory-mapped file, without a system call."""
     with path.open("w+b") as file:
         file.truncate(LOG_BYTES)
         log = mmap.mmap(file.fileno(), LOG_BYTES)
@@ -30,7 +30,7 @@ def _log_passes(function: Any, path: Path) -> Any:
 
     class LoggedFunction:
         def __setattr__(self, name: str, value: object) -> None:
-            setattr(function, name, value)
+            setattr(function, name, value)  # such as `argtypes`
 
         def __call__(self, *arguments: object) -> object:
             began_s = time.perf_counter()
@@ -42,6 +42,7 @@ def _log_passes(function: Any, path: Path) -> Any:
 
 
 def _install(folder: Path) -> None:
+    """Patch ctypes, so that looking up `PASS_FUNCTION` in any library returns the logging wrapper."""
     look_up = ctypes.CDLL.__getitem__
 
     def look_up_logged(library: ctypes.CDLL, name: str) -> Any:

@@ -96,7 +96,7 @@ class RunningBenchServer:
 
 
 class RemoteLayerHolder(Protocol):
-    """Another process that holds some of a server's layers, such as `far_side.FarSide`. `near` is the server."""
+    """Another process that holds some of a server's layers, such as an RPC server. `near` is the server's process."""
 
     def started(self, near: RestartableProcess) -> AbstractContextManager[None]: ...
     def counters(self) -> dict[str, float]: ...
@@ -141,15 +141,13 @@ class ChildServer(RunningBenchServer):
 
     def cpu_seconds(self) -> float:
         """Return the CPU time used so far, including the descendants and the holder of remote layers."""
-        return sum(cpu_seconds(pid) for pid in process_tree(self.child.pid)) + (
-            self.far.cpu_seconds() if self.far else 0
-        )
+        own_cpu_s = sum(cpu_seconds(pid) for pid in process_tree(self.child.pid))
+        return own_cpu_s + (self.far.cpu_seconds() if self.far else 0)
 
     def counters(self) -> dict[str, float]:
         return self.far.counters() if self.far else {}
 
     def stop(self) -> None:
-        """End it, whatever state it is in."""
         self.child.stop()
         if self.far:
             self.far.stop()
@@ -201,7 +199,9 @@ def dspark_child(name: str, words: Sequence[str], ready_prefix: str, program: Pa
     The user's paired machines must not join it, so it gets a folder of pairings that cannot exist.
     """
     command = [str(program)] if program else [sys.executable, "-P", "-m", "dspark.cli"]
-    environment = {"PYTHONSAFEPATH": "1", **({"PYTHONPATH": ""} if program else {})}
+    environment = {"PYTHONSAFEPATH": "1"}
+    if program:
+        environment["PYTHONPATH"] = ""
     environment[PAIRINGS] = str(Path(os.devnull) / "pairings")
     return RestartableProcess(name, [*command, *words], ready_prefix, Path(os.devnull), environment=environment)
 

@@ -1,8 +1,7 @@
 """`dspark bench plan`: measures the inputs of `dspark plan`, and tests its throughput predictions on a real engine.
 
 `dspark plan` predicts tokens per second from a few timings, the *capacity model*. A *round* is an engine step with
-`depth` drafts for each request. The *worker* is the drafter's process, which is reached through a relay that can add
-delay. `spark` is the target's engine.
+`depth` drafts for each request. `spark` is the verifier, which reaches its worker through a relay that can add delay.
 
 The timings come from three greedy loads: one request without drafts, and one and four requests with drafts. A drafter
 that takes a pass for each draft also gets one request at depth 1. Then the loads in `PREDICTED` run, and the planned
@@ -42,6 +41,15 @@ class MeanRoundTimes(NamedTuple):
     tokens: float
 
 
+class _StepRecord(NamedTuple):
+    """One engine step, with the tokens of all requests so far, and the output of the last request."""
+
+    end_s: float
+    draft_wait_s: float
+    total_tokens: int
+    delta: Delta
+
+
 def measured(
     build: Callable[[str], LoadedVerifier], worker: str, drafter: ResolvedDrafter, repetitions: int
 ) -> dict[str, Any]:
@@ -62,7 +70,7 @@ def measured(
     rounds_by_load: list[list[MeanRoundTimes]] = [[] for _ in loads]
     with DelayedLink(worker) as link:
         spark = build(link.endpoint)
-        spark.engine.groups.fixed = 1
+        spark.engine.groups.fixed = 1  # all requests share each forward pass
         spark.engine.start()
         try:
             if spark.engine.link is None or not spark.engine.link.wait_up(30):
@@ -77,23 +85,20 @@ def measured(
     undrafted, one_request, several_requests, *predicted_loads = (
         MeanRoundTimes(*map(median, zip(*load_rounds, strict=True))) for load_rounds in rounds_by_load
     )
-    first_draft_ms = (
-        min(one_request.wait_ms, predicted_loads.pop().wait_ms)
-        if len(predicted_loads) > len(PREDICTED)
-        else one_request.wait_ms
-    )
+    first_draft_ms = one_request.wait_ms
+    if len(predicted_loads) > len(PREDICTED):  # the extra load at depth 1 comes last
+        first_draft_ms = min(first_draft_ms, predicted_loads.pop().wait_ms)
+    extra_rows = SEVERAL * (depth + 1) - 1  # the tokens that a pass of several requests has beyond one
+    wait_per_extra_request_ms = max(0, several_requests.wait_ms - one_request.wait_ms) / (SEVERAL - 1)
     inputs: dict[str, Any] = {
         "step_ms": undrafted.ms,
-        "row_ms": max(0, several_requests.ms - several_requests.wait_ms - undrafted.ms) / (SEVERAL * (depth + 1) - 1),
+        "row_ms": max(0, several_requests.ms - several_requests.wait_ms - undrafted.ms) / extra_rows,
         "draft_ms": first_draft_ms,
-        "draft_request_ms": max(0, several_requests.wait_ms - one_request.wait_ms)
-        / (SEVERAL - 1)
-        * first_draft_ms
-        / one_request.wait_ms,
+        "draft_request_ms": wait_per_extra_request_ms * first_draft_ms / one_request.wait_ms,
         "draft_depth_ms": (one_request.wait_ms - first_draft_ms) / max(1, depth - 1),
         "acceptance": capacity.acceptance_for(several_requests.tokens, depth),
         "depth": depth,
-        "tap_bytes": 2 * drafter.config.tap_width,
+        "tap_bytes": 2 * drafter.config.tap_width,  # the hidden states of one token, at 16 bits
     }
     results = [
         compared(
@@ -108,24 +113,18 @@ def measured(
 
 def _decode(spark: LoadedVerifier, request_count: int, speculate: bool) -> MeanRoundTimes:
     """Run concurrent greedy requests, and return the means of `ROUNDS` rounds in which all of them decode."""
-    # Each step is (its end time, its seconds of waiting for drafts, all tokens so far, the last request's delta).
-    steps: queue.SimpleQueue[tuple[float, float, int, Delta]] = queue.SimpleQueue()
+    steps: queue.SimpleQueue[_StepRecord] = queue.SimpleQueue()
     finished_requests: queue.SimpleQueue[None] = queue.SimpleQueue()
     generated_tokens = 0
 
-    def sink(is_last_request: bool, delta: Delta) -> None:
+    def on_delta(is_last_request: bool, delta: Delta) -> None:
         nonlocal generated_tokens
         generated_tokens += len(delta.token_ids)
         if is_last_request:  # when the last request has its first token, no prefill is left
             stage_times_s = spark.engine.stopwatch.take()[1]
-            steps.put(
-                (
-                    time.perf_counter(),
-                    stage_times_s.get("drafter", 0) + stage_times_s.get("link", 0),
-                    generated_tokens,
-                    delta,
-                )
-            )
+            end_s = time.perf_counter()
+            draft_wait_s = stage_times_s.get("drafter", 0) + stage_times_s.get("link", 0)
+            steps.put(_StepRecord(end_s, draft_wait_s, generated_tokens, delta))
         if delta.finish_reason:
             finished_requests.put(None)
 
@@ -133,23 +132,21 @@ def _decode(spark: LoadedVerifier, request_count: int, speculate: bool) -> MeanR
     for number, prompt in enumerate(PROMPT_SETS["self"][:request_count], 1):
         ids = spark.tokenizer.encode(spark.tokenizer.apply_chat_template([{"role": "user", "content": prompt}]))
         request = GenerateRequest(f"plan-{number}", tuple(ids[-64:]), params, speculate=speculate)
-        spark.engine.submit(request, partial(sink, number == request_count))
+        spark.engine.submit(request, partial(on_delta, number == request_count))
     recorded_steps = [steps.get()]
-    while len(recorded_steps) < ROUNDS + 3 and not recorded_steps[-1][3].finish_reason:
+    while len(recorded_steps) < ROUNDS + 3 and not recorded_steps[-1].delta.finish_reason:
         recorded_steps.append(steps.get())
-    if recorded_steps[-1][3].error:
-        raise RuntimeError(f"the engine failed: {recorded_steps[-1][3].error}")
+    if error := recorded_steps[-1].delta.error:
+        raise RuntimeError(f"the engine failed: {error}")
     for number in range(1, request_count + 1):
         spark.engine.cancel(f"plan-{number}")
         finished_requests.get()
     first_step, *timed_steps = recorded_steps[2:]  # the first round also sends the prompt's hidden states to the worker
-    total_ms = 1000 * (timed_steps[-1][0] - first_step[0])
-    wait_ms = 1000 * sum(step[1] for step in timed_steps)
-    return MeanRoundTimes(
-        total_ms / len(timed_steps),
-        wait_ms / len(timed_steps),
-        (timed_steps[-1][2] - first_step[2]) / len(timed_steps) / request_count,
-    )
+    total_ms = 1000 * (timed_steps[-1].end_s - first_step.end_s)
+    wait_ms = 1000 * sum(step.draft_wait_s for step in timed_steps)
+    tokens = timed_steps[-1].total_tokens - first_step.total_tokens
+    round_count = len(timed_steps)
+    return MeanRoundTimes(total_ms / round_count, wait_ms / round_count, tokens / round_count / request_count)
 
 
 def compared(setup: CapacityInputs, tok_s: float, tokens_per_step: float) -> dict[str, float]:

@@ -29,24 +29,22 @@ def bench_plan(
     as_json: Json = False,
 ) -> None:
     """Measure the inputs of `dspark plan`, and compare its predictions with other loads and links."""
-    machine = standalone.prepare_options(target, device, dtype, threads, 8, 256)
+    options = standalone.prepare_options(target, device, dtype, threads, slots=8, max_context=256)
     from dspark.bench import plan as benchmark
 
     if simulated:
         result = laboratory.load("simulated_fleets", "`dspark bench plan --simulated`")()
     else:
-        whole_chains = DraftingOptions(stop_below=0.0)  # the model is of a fixed depth
-        pair = standalone.open_pair(machine, speculative, lambda line: None)
-        with worker_setup.local_workers(
-            machine, pair, 1, whole_chains, restart=False, log=lambda line: None
-        ) as workers:
+        fixed_depth = DraftingOptions(stop_below=0.0)  # the capacity model assumes that a worker never stops early
+        pair = standalone.open_pair(options, speculative, lambda line: None)
+        with worker_setup.local_workers(options, pair, 1, fixed_depth, restart=False, log=lambda line: None) as workers:
             drafter = pair.drafter
             if drafter is None:
                 raise typer.BadParameter("without a drafter in a worker there is nothing to plan")
             (worker,) = workers
             worker.wait_ready()
             result = benchmark.measured(
-                lambda relay: standalone.build_spark(machine, speculative, relay, 5000),
+                lambda relay: standalone.build_spark(options, speculative, relay, deadline_ms=5000),
                 worker.endpoint,
                 drafter,
                 repetitions,

@@ -22,7 +22,7 @@ from dspark.system import termination_signals
 
 
 class BenchChildStartError(UserError):
-    """A child ended, or said nothing, before it was ready; the text holds its last lines."""
+    """A child exited or timed out before it was ready. The message quotes its last output."""
 
 
 class RestartableProcess:
@@ -39,7 +39,7 @@ class RestartableProcess:
     ) -> None:
         """Prepare the process, which counts as ready once it prints a line that begins with `ready_prefix`.
 
-        Its output is appended to the file `log`. If `on_line` is given, that gets all lines but the ready line instead.
+        Its output is appended to the file `log`. With `on_line`, only the ready line is, and `on_line` gets the rest.
         `environment` is added to this process's environment.
         """
         self.name = name
@@ -151,7 +151,7 @@ def signals_held() -> Iterator[None]:
 
 @contextmanager
 def bound_to(cores: Sequence[int]) -> Iterator[None]:
-    """Keep this thread, and what it starts, on `cores`, if there are any."""
+    """Pin this thread, and the processes that it starts, to `cores` during the block. No cores means no pinning."""
     if not cores:
         yield
         return
@@ -164,7 +164,7 @@ def bound_to(cores: Sequence[int]) -> Iterator[None]:
 
 
 def ask_process[Value](pid: int, read: Callable[[psutil.Process], Value], if_ended: Value) -> Value:
-    """Return what `read` finds out about a process, or `if_ended`. Runs kill processes while they are being read."""
+    """Return what `read` finds out about a process, or `if_ended`, since a chaos run may kill it at any time."""
     try:
         return read(psutil.Process(pid))
     except psutil.NoSuchProcess, psutil.AccessDenied:  # An ended process denies access to its descriptors.
@@ -197,7 +197,7 @@ def status_kib(pid: int, field: str) -> int:
 
 def cpu_seconds(pid: int) -> float:
     """Return the user and system time of all threads of a process, or 0 if it has ended."""
-    return ask_process(pid, lambda process: sum(process.cpu_times()[:2]), 0.0)
+    return ask_process(pid, lambda process: sum(process.cpu_times()[:2]), if_ended=0.0)
 
 
 def process_tree(pid: int) -> list[int]:

@@ -15,9 +15,9 @@ from typing import Any
 from dspark.bench.streamed_completions import TimedCompletion
 
 NOTABLE_CORES = 0.1
-"""Cores that an idle server, or other programs, may take before the table says so."""
+"""The CPU use, in cores, of an idle server or of other programs above which the report warns."""
 Shares = Sequence[tuple[float, float]]
-"""What each repetition adds to the numerator and to the denominator of a figure, such as tokens and seconds."""
+"""A (numerator, denominator) pair for each repetition, such as (tokens, seconds)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +55,7 @@ class Repetition:
 
     @property
     def work(self) -> tuple[float, float]:
-        """The tokens and seconds that it adds to a pooled rate."""
+        """The (tokens, seconds) that this repetition adds to a pooled rate."""
         return self.rate * self.seconds, self.seconds
 
     def speculation_total(self, key: str) -> int:
@@ -75,7 +75,7 @@ class Repetition:
 
 @dataclass
 class CpuTimeUsage:
-    """Processor seconds, and the seconds in which they were used."""
+    """Accumulates CPU time and the wall time in which it was used."""
 
     cpu_s: float = 0.0
     wall_s: float = 0.0
@@ -125,9 +125,7 @@ class BenchRecord:
                 # Some tokenizers begin a completion with a space, and a chat's answer without.
                 texts = [expected_answer.text.lstrip(), answer.text.lstrip()]
                 if texts[0] != texts[1]:
-                    character_index = next(
-                        character_index for character_index, (a, b) in enumerate(zip_longest(*texts)) if a != b
-                    )
+                    character_index = next(index for index, (a, b) in enumerate(zip_longest(*texts)) if a != b)
                     self.differences.append(
                         {"case": case, "turn": repetition + 1, "arm": arm, "from": first_arm, "at": character_index}
                     )
@@ -172,16 +170,16 @@ def pooled_ratio(ours: Shares, theirs: Shares) -> tuple[float | None, float | No
     The error is the delta method's. Whatever affects both sides of a repetition alike, such as its prompt or the
     machine's speed, cancels in it.
     """
+    # In each repetition, our figure is a / b and theirs is c / d.
     repetitions = [(*our_share, *their_share) for our_share, their_share in zip(ours, theirs, strict=True)]
     sums = [sum(column) for column in zip(*repetitions, strict=True)]
     if not all(sums):
         return None, None
     ratio = sums[0] / sums[1] / (sums[2] / sums[3])
+    if len(repetitions) < 2:
+        return round(ratio, 3), None
     influences = [a / sums[0] - b / sums[1] - c / sums[2] + d / sums[3] for a, b, c, d in repetitions]
-    error = (
-        round(ratio * statistics.stdev(influences) * math.sqrt(len(repetitions)), 3) if len(repetitions) > 1 else None
-    )
-    return round(ratio, 3), error
+    return round(ratio, 3), round(ratio * statistics.stdev(influences) * math.sqrt(len(repetitions)), 3)
 
 
 def median(values: Sequence[float]) -> float | None:

@@ -24,18 +24,19 @@ _MODULE_FILE = re.compile(
 )
 _HARMLESS_SLASHES = re.compile(r"(?<![\w/\\.-])(?:I/O|N/A|n/a|\w+/s|\d+/\d+|/v1(?:/chat)?/completions)(?![\w/\\])")
 _SLASH_STAND_IN = "\0"
+"""Temporarily replaces the slashes of `_HARMLESS_SLASHES`, so that they are not taken for paths."""
 _PATTERNS = [
     (re.compile(pattern), replacement)
     for pattern, replacement in (
         (r"\b[a-zA-Z][\w+]*://[^\s'\"]+", "[address]"),
-        (r"(?<!\w)(['\"`])[^'\"`\n]*[/\\][^\n]*?\1(?!\w)", r"\1[path]\1"),
-        # A path may hold spaces, so without quotes it is taken to go on until the next punctuation.
+        (r"(?<!\w)(['\"`])[^'\"`\n]*[/\\][^\n]*?\1(?!\w)", r"\1[path]\1"),  # a quoted path
+        # A path may hold spaces, so without quotes it is taken to continue until the next punctuation.
         (r"[^\s'\"`(=]*[/\\](?:[^\n:,;)]|[:,;)](?=[^\s:,;)]))*", "[path]"),
         (r"(?i)[\w.+-]+\.gguf\b", "[model]"),
         (r"[\w.+-]+@[\w.-]+", "[address]"),
         (r"(?i)\b(host(?:name)?=)\S+", r"\1[host]"),
         (r"(?i)(resolve )'[^']+'", r"\1[host]"),
-        (r"(?<![\w.])(?:\d{1,3}\.){3}\d{1,3}(?!\.?\d)", "[address]"),
+        (r"(?<![\w.])(?:\d{1,3}\.){3}\d{1,3}(?!\.?\d)", "[address]"),  # IPv4, and then IPv6
         (r"(?i)(?<![\w:])(?:[0-9a-f]{1,4}:(?:[0-9a-f]{0,4}:){2,6}|[0-9a-f]{1,4}::)[0-9a-f]{1,4}(?![\w:])", "[address]"),
         (r"(?i)\b(bearer|basic) \S{8,}", r"\1 [key]"),
         (rf"(?i)((?:{_SECRET_NAME})\w*['\"]?(?:=|: )['\"]?|--[\w-]*(?:key|token|secret) )[^\s'\"]{{8,}}", r"\1[key]"),
@@ -63,7 +64,7 @@ class Redactor:
         )
         self._model_names = _longest_first(name for model in models for name in _list_model_names(model))
         names = {"[host]": _list_host_names(), "[user]": _list_user_names()}
-        self._names = {name: label for label, group in names.items() for name in group}
+        self._label_by_name = {name: label for label, group in names.items() for name in group}
 
     def redact(self, text: str) -> str:
         """Return `text` with each private part replaced by a label such as `[path]`."""
@@ -81,9 +82,9 @@ class Redactor:
             spellings = "[-_ ]".join(map(re.escape, re.split("[-_ ]", name)))
             text = re.sub(rf"(?i)(?<![^\W_])(?<!\[){spellings}(?![^\W_])", "[model]", text)
             text = text.replace(f"[{name}]", "[model]")
-        for name in _longest_first(self._names):
-            text = re.sub(rf"(?<![^\W_])(?<!\[){re.escape(name)}(?![^\W_])", self._names[name], text)
-            text = text.replace(f"[{name}]", self._names[name])
+        for name in _longest_first(self._label_by_name):
+            text = re.sub(rf"(?<![^\W_])(?<!\[){re.escape(name)}(?![^\W_])", self._label_by_name[name], text)
+            text = text.replace(f"[{name}]", self._label_by_name[name])
         return text.replace(_SLASH_STAND_IN, "/")
 
 

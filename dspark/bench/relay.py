@@ -1,4 +1,4 @@
-"""A TCP relay on loopback that delays bytes or cuts connections: a long or a bad link on one machine.
+"""A TCP relay on loopback that delays bytes or cuts connections, to simulate a slow or failing network.
 
 It passes bytes unchanged and in order, so it serves any transport over TCP, encrypted or not. One `select` waits for
 the next arrival or departure, because an asyncio loop rounds a delay of 0.1 ms up to 1 ms.
@@ -21,8 +21,8 @@ from collections import deque
 from dataclasses import dataclass, field
 
 CHUNK_BYTES = 1 << 18
-LANE_CHUNKS_MAX = 4096
-"""A direction with more chunks under way is not read from until some have left."""
+MAX_QUEUED_CHUNKS = 4096
+"""Backpressure: a direction with this many queued chunks is not read until some have been delivered."""
 READY_PREFIX = "delay ready "
 START_TIMEOUT_S = 30.0
 CUTS = ("reset", "half_close")
@@ -31,13 +31,13 @@ _NO_LINGER = struct.pack("ii", 1, 0)
 
 
 @dataclass(slots=True, eq=False)
-class _Lane:
-    """One direction of one connection: bytes from `source`, with the time at which they are due at `sink`."""
+class _Direction:
+    """One direction of one connection. `chunks` queues (due time, bytes) on their way from `source` to `sink`."""
 
     source: socket.socket
     sink: socket.socket
     chunks: deque[tuple[float, bytes]] = field(default_factory=deque)
-    open: bool = True
+    is_open: bool = True
     sink_is_full: bool = False
     busy_until_s: float = 0.0
     """The time at which a link of limited rate has transmitted all chunks."""
@@ -51,11 +51,11 @@ class BenchLinkRelay:
         self._seconds_per_byte = 8e-6 / rate_mbit if rate_mbit else 0.0
         self.target = target
         self.accepted = self.round_trips = 0
-        """A round trip is counted when the far end speaks after the near end has."""
+        """A round trip is counted when the far end sends after the near end has."""
         self._near_end_spoke_last = False
         self.delay_ms = delay_ms
         self._listener = socket.create_server(("127.0.0.1", 0))
-        self._lanes: list[_Lane] = []  # two for each connection, first the one from the side that connected
+        self._directions: list[_Direction] = []  # two for each connection: near to far, and then far to near
 
     @property
     def port(self) -> int:
@@ -67,37 +67,47 @@ class BenchLinkRelay:
 
         `others` are further file descriptors that end the wait. Return the ones that are readable.
         """
-        lane_by_source = {lane.source: lane for lane in self._lanes if lane.open and len(lane.chunks) < LANE_CHUNKS_MAX}
+        direction_by_source = {
+            direction.source: direction
+            for direction in self._directions
+            if direction.is_open and len(direction.chunks) < MAX_QUEUED_CHUNKS
+        }
         next_due_s = min(
-            (lane.chunks[0][0] for lane in self._lanes if lane.chunks and not lane.sink_is_full), default=None
+            (
+                direction.chunks[0][0]
+                for direction in self._directions
+                if direction.chunks and not direction.sink_is_full
+            ),
+            default=None,
         )
         wait_s = None if next_due_s is None else max(0.0, next_due_s - time.perf_counter())
-        watched_sockets: list[socket.socket | int] = [self._listener, *lane_by_source, *others]
+        watched_sockets: list[socket.socket | int] = [self._listener, *direction_by_source, *others]
         ready, _, _ = select.select(
-            watched_sockets, [lane.sink for lane in self._lanes if lane.sink_is_full], [], wait_s
+            watched_sockets, [direction.sink for direction in self._directions if direction.sink_is_full], [], wait_s
         )
         for readable in ready:
             if readable is self._listener:
                 self._accept()
-            elif readable in lane_by_source:
-                self._read(lane_by_source[readable])
-        for lane in self._lanes:
-            self._deliver(lane)
+            elif readable in direction_by_source:
+                self._read(direction_by_source[readable])
+        for direction in self._directions:
+            self._deliver(direction)
         self._close_ended_connections()
         return [readable for readable in ready if readable in others]
 
     def cut(self, how: str) -> int:
-        """Send RST ("reset") or FIN ("half_close") to every side that connected; returns how many there were."""
-        connections = list(zip(self._lanes[::2], self._lanes[1::2], strict=True))
-        for upstream_lane, downstream_lane in connections:
+        """Send RST ("reset") or FIN ("half_close") to the near end of every connection, and return their number."""
+        connections = list(zip(self._directions[::2], self._directions[1::2], strict=True))
+        for upstream, downstream in connections:
             with contextlib.suppress(OSError):
                 if how == "reset":
-                    upstream_lane.source.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+                    upstream.source.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
                 else:
-                    upstream_lane.source.shutdown(socket.SHUT_WR)
-            for lane in (upstream_lane, downstream_lane) if how == "reset" else (downstream_lane,):
-                lane.open = False
-                lane.chunks.clear()
+                    upstream.source.shutdown(socket.SHUT_WR)
+            cut_directions = (upstream, downstream) if how == "reset" else (downstream,)
+            for direction in cut_directions:
+                direction.is_open = False
+                direction.chunks.clear()
         self._close_ended_connections()
         return len(connections)
 
@@ -112,54 +122,60 @@ class BenchLinkRelay:
         for end in (near, far):
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             end.setblocking(False)  # a peer that does not read must not hold up the others, or a cut
-        self._lanes += [_Lane(near, far), _Lane(far, near)]
+        self._directions += [_Direction(near, far), _Direction(far, near)]
 
-    def _read(self, lane: _Lane) -> None:
+    def _read(self, direction: _Direction) -> None:
         try:
-            data = lane.source.recv(CHUNK_BYTES)
+            data = direction.source.recv(CHUNK_BYTES)
         except OSError:
             data = b""
-        lane.open = bool(data)
+        direction.is_open = bool(data)
         if data:
-            is_near = self._lanes.index(lane) % 2 == 0
+            is_near = self._directions.index(direction) % 2 == 0
             if self._near_end_spoke_last and not is_near:
                 self.round_trips += 1
             self._near_end_spoke_last = is_near
-        previous_due_s = lane.chunks[-1][0] if lane.chunks else 0.0
-        lane.busy_until_s = max(lane.busy_until_s, time.perf_counter()) + len(data) * self._seconds_per_byte
-        lane.chunks.append((max(previous_due_s, lane.busy_until_s + self.delay_ms / 2000), data))
+        previous_due_s = direction.chunks[-1][0] if direction.chunks else 0.0
+        direction.busy_until_s = max(direction.busy_until_s, time.perf_counter()) + len(data) * self._seconds_per_byte
+        due_s = direction.busy_until_s + self.delay_ms / 2000  # half of the round trip, in seconds
+        direction.chunks.append((max(previous_due_s, due_s), data))
 
-    def _deliver(self, lane: _Lane) -> None:
+    def _deliver(self, direction: _Direction) -> None:
         """Send what is due; an empty chunk is the end of the stream."""
-        lane.sink_is_full = False
+        direction.sink_is_full = False
         try:
-            while lane.chunks and lane.chunks[0][0] <= time.perf_counter():
-                due_s, data = lane.chunks[0]
+            while direction.chunks and direction.chunks[0][0] <= time.perf_counter():
+                due_s, data = direction.chunks[0]
                 if not data:
-                    lane.sink.shutdown(socket.SHUT_WR)
-                elif (sent_bytes := lane.sink.send(data)) < len(data):
-                    lane.chunks[0] = (due_s, data[sent_bytes:])
+                    direction.sink.shutdown(socket.SHUT_WR)
+                elif (sent_bytes := direction.sink.send(data)) < len(data):
+                    direction.chunks[0] = (due_s, data[sent_bytes:])
                     continue
-                lane.chunks.popleft()
+                direction.chunks.popleft()
         except BlockingIOError:
-            lane.sink_is_full = True
+            direction.sink_is_full = True
         except OSError:
-            lane.open = False
-            lane.chunks.clear()
+            direction.is_open = False
+            direction.chunks.clear()
 
     def _close_ended_connections(self) -> None:
         """Close connections both of whose directions have ended."""
-        live_sockets = {end for lane in self._lanes if lane.open or lane.chunks for end in (lane.source, lane.sink)}
-        for lane in self._lanes:
-            if lane.source not in live_sockets:
-                lane.source.close()
-        self._lanes = [lane for lane in self._lanes if lane.source in live_sockets]
+        live_sockets = {
+            end
+            for direction in self._directions
+            if direction.is_open or direction.chunks
+            for end in (direction.source, direction.sink)
+        }
+        for direction in self._directions:
+            if direction.source not in live_sockets:
+                direction.source.close()
+        self._directions = [direction for direction in self._directions if direction.source in live_sockets]
 
     def close(self) -> None:
         """Close everything; bytes under way are lost."""
         self._listener.close()
-        for lane in self._lanes:
-            lane.source.close()
+        for direction in self._directions:
+            direction.source.close()
 
 
 class RelayThread:
@@ -169,31 +185,31 @@ class RelayThread:
         self.relay = BenchLinkRelay(("127.0.0.1", target_port))
         self.port = self.relay.port
         self.cut_connections = dict.fromkeys(CUTS, 0)
-        self._caller, self._commands = socket.socketpair()
+        self._command_sender, self._command_receiver = socket.socketpair()
         self._thread = threading.Thread(target=self._run, name="relay", daemon=True)
         self._thread.start()
 
     def cut(self, how: str) -> int:
-        """`BenchLinkRelay.cut`, done by the relay's thread. Raises KeyError for a `how` that is not in `CUTS`."""
+        """Call `BenchLinkRelay.cut` in the relay's thread. Raises KeyError for a `how` that is not in `CUTS`."""
         earlier_count = self.cut_connections[how]
-        self._caller.sendall(bytes([CUTS.index(how)]))
-        self._caller.recv(1)
+        self._command_sender.sendall(bytes([CUTS.index(how)]))
+        self._command_sender.recv(1)
         return self.cut_connections[how] - earlier_count
 
     def close(self) -> None:
-        self._caller.close()
+        self._command_sender.close()
         self._thread.join(5)
 
     def _run(self) -> None:
-        with self._commands, contextlib.closing(self.relay):
+        with self._command_receiver, contextlib.closing(self.relay):
             while True:
-                if not self.relay.turn(self._commands.fileno()):
+                if not self.relay.turn(self._command_receiver.fileno()):
                     continue
-                if not (command := self._commands.recv(1)):
+                if not (command := self._command_receiver.recv(1)):
                     return
                 how = CUTS[command[0]]
                 self.cut_connections[how] += self.relay.cut(how)
-                self._commands.sendall(command)
+                self._command_receiver.sendall(command)
 
 
 class DelayedLink:
@@ -217,7 +233,7 @@ class DelayedLink:
         self._process.stdin.write(f"{round_trip_ms}\n")
         self._process.stdin.flush()
         assert self._process.stdout is not None
-        return int(self._process.stdout.readline())  # or the next bytes could overtake the command
+        return int(self._process.stdout.readline())  # waiting for this keeps later traffic from seeing the old delay
 
     def close(self) -> None:
         """End the relay by closing its standard input."""

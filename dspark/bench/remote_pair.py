@@ -36,15 +36,13 @@ def split_cores(cores: Sequence[tuple[int, ...]] | None = None, share: int = WOR
         raise UserError("--link-ms needs a core for each role, and this process may run on one alone")
     target_core_count = len(cores) - max(1, len(cores) // share)
     return RoleCpus(
-        *(
-            tuple(cpu for core in part for cpu in core)
-            for part in (cores[:target_core_count], cores[target_core_count:])
-        )
+        target=tuple(cpu for core in cores[:target_core_count] for cpu in core),
+        worker=tuple(cpu for core in cores[target_core_count:] for cpu in core),
     )
 
 
 class ServerOnShare(DsparkServer):
-    """A server that has only the target's cores, for its local drafter too."""
+    """A server that is pinned to the target's share of the cores. Its local drafter runs on those cores too."""
 
     def __init__(
         self,

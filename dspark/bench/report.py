@@ -1,4 +1,4 @@
-"""What the results of all benchmarks share."""
+"""Small statistics, timing and formatting helpers that all benchmarks use."""
 
 import statistics
 import time
@@ -9,13 +9,13 @@ Log = Callable[[str], None]
 
 
 def three_quartiles(values: Sequence[float]) -> list[float]:
-    """First quartile, median and third quartile, rounded for a report; none lies outside the values."""
+    """Return the first quartile, the median and the third quartile, rounded for a report."""
     cuts = statistics.quantiles(values, n=4, method="inclusive") if len(values) > 1 else [*values] * 3
     return [round(cut, 3) for cut in cuts]
 
 
 def spread(values: Sequence[float]) -> list[float]:
-    """First and third quartile."""
+    """Return the first and the third quartile."""
     return three_quartiles(values)[::2]
 
 
@@ -24,7 +24,7 @@ def format_figures(*figures: float) -> list[str]:
 
 
 def repeat_for(seconds: float) -> Iterator[int]:
-    """Yield the numbers of repetitions until `seconds` have passed, and at least one."""
+    """Yield 0, 1, 2 and so on until `seconds` have passed. It yields at least once."""
     end = time.monotonic() + seconds
     for repetition in count():
         yield repetition

@@ -31,11 +31,10 @@ def _overall_rate(repetition: Repetition) -> float:
 
 @dataclass(frozen=True, slots=True)
 class BenchArm:
-    """One side of a comparison.
+    """One configuration in a comparison.
 
-    `fields` are added to its requests. With `predicts`, it sends the prompts' predictions, and is left out where they
-    have none. `prepare` is called before each of its repetitions. `versus` names the arm that differs from it in one
-    thing, if that is not the first arm.
+    `fields` are added to its requests. With `predicts`, it sends OpenAI's `prediction`, and skips the cases that have
+    none. `prepare` is called before each of its repetitions. `versus` names a second baseline besides the first arm.
     """
 
     name: str
@@ -59,7 +58,7 @@ class BenchRunner(ExitStack):
         self._log = log
         self._counts_failures = counts_failures
         self._servers: list[ChildServer] = []
-        self._finished_warm_ups: set[tuple[RunningBenchServer, int, bool]] = set()
+        self._finished_warm_ups: set[tuple[RunningBenchServer, int, bool]] = set()  # (server, streams, is_sampled)
 
     def __enter__(self) -> Self:
         self.enter_context(exit_on_signals())
@@ -83,9 +82,7 @@ class BenchRunner(ExitStack):
         name = server.name
         record.memory[name] = max(server.resident_mib(), record.memory.get(name, []), key=sum)
         record.peaks[name] = max(server.peak_mib(), record.peaks.get(name, 0.0))
-        self._finished_warm_ups = {
-            warm_up_key for warm_up_key in self._finished_warm_ups if warm_up_key[0] is not server
-        }
+        self._finished_warm_ups = {key for key in self._finished_warm_ups if key[0] is not server}
         self._servers.remove(server)
         server.stop()
 
@@ -148,8 +145,9 @@ class BenchRunner(ExitStack):
             self._log(f"{case.name}, repetition {repetition + 1}/{repetitions.stop}, tokens/s: {rates}")
 
     def _compare_greedy_texts(self, case: BenchCase, repetitions: int) -> None:
-        for repetition in range(0 if case.is_sampled else repetitions):
-            self.record.compare_texts(case.name, repetition)
+        if not case.is_sampled:
+            for repetition in range(repetitions):
+                self.record.compare_texts(case.name, repetition)
 
     def _warm_up(self, case: BenchCase, arms: Sequence[BenchArm], prompts: BenchPrompts) -> None:
         """Warm each server up once for each concurrency and sampling mode, since it tunes its drafting for each."""

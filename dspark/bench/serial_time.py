@@ -4,10 +4,9 @@ More cores shorten the passes, but hardly the serial time: Python in the server 
 drawing the drafts, and sampling. The passes are timed inside the server's processes (`pass_log`), and the answers by
 their client. Only the passes of dspark's CPU engine, the *packed* engine, can be timed.
 
-The figure is an answer's time after its first token, minus the time in packed passes, divided by its steps. Drawing and
-sampling count whole, although threads share a part of them. The passes count as parallel, although one thread looks up
-the embeddings. The log comes from a temporary `sitecustomize` module, so it works for earlier builds too. With another
-engine, the figure is missing or includes that engine's passes.
+The figure is an answer's time after its first token, minus the time in packed passes, divided by its steps. Drafting
+draws and sampling count as serial, although threads share a part of them. Passes count as parallel, although one thread
+looks up the embeddings. With another engine, the figure is missing or includes that engine's passes.
 """
 
 import os
@@ -45,7 +44,7 @@ class PassLogs:
     def read(self) -> np.ndarray:
         """Return the start and the end of every pass so far, as [count, 2] in the order of the starts."""
         logs = [np.fromfile(path).reshape(-1, 2) for path in self._folder.glob(f"*{pass_log.SUFFIX}")]
-        passes = np.concatenate([np.empty((0, 2)), *(log[log[:, 1] > 0] for log in logs)])
+        passes = np.concatenate([np.empty((0, 2)), *(log[log[:, 1] > 0] for log in logs)])  # unused records are 0
         return passes[passes[:, 0].argsort()]
 
 

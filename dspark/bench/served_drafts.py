@@ -24,7 +24,7 @@ from dspark.training.held_out import PROMPT_SETS, chat
 
 ANSWER_TOKENS = 96
 Arms = dict[bool, list[TimedCompletion]]
-"""The answers to the same prompts, by whether they had drafts."""
+"""The answers to the same prompts: without drafts under the key False, and with drafts under True."""
 
 
 def ask_both_ways(url: str, temperature: int, is_chat: bool, seconds: float, log: Log) -> Arms:
@@ -37,10 +37,11 @@ def ask_both_ways(url: str, temperature: int, is_chat: bool, seconds: float, log
     log(f"answering with and without drafts at temperature {temperature}, for {seconds:.0f} s")
     prompts = PROMPT_SETS["people"]
     arms: Arms = {False: [], True: []}
-    answer("Say hello.", max_tokens=16)
+    answer("Say hello.", max_tokens=16)  # the warm-up
     for repetition in repeat_for(seconds):
         prompt = prompts[repetition % len(prompts)]
-        for uses_drafts in (repetition % 2 == 0, repetition % 2 == 1):
+        order = (True, False) if repetition % 2 == 0 else (False, True)
+        for uses_drafts in order:
             # With a unique salt, an answer reuses nothing from an earlier answer.
             salt = f"{temperature} {repetition} {uses_drafts}"
             arms[uses_drafts].append(

@@ -30,7 +30,7 @@ _TINY_QWEN = {
     "ssm.inner_size": 256,
 }
 _SERVER_OPTIONS = ("--slots", "2", "--max-context", "1024", "--fixed-depth", "--draft-deadline-ms", "10000")
-"""The options of every server. The last two make each step verify drafts, even where they do not pay."""
+"""The options of every server. The last two make each step verify drafts, even where drafts are slower."""
 
 
 def download(target: str, engine: str = AUTO) -> str:
@@ -39,9 +39,8 @@ def download(target: str, engine: str = AUTO) -> str:
     This is a step of its own, so that neither a slow link nor the wrong kind of model looks like a fault of the GPU.
     """
     source = open_target(target)
-    options = (
-        ModelEngineOptions(engine, dtype="fp32") if engine == "torch" else ModelEngineOptions(engine)
-    )  # torch has no packed dtype
+    # The default dtype, "packed", does not exist on torch.
+    options = ModelEngineOptions(engine, dtype="fp32") if engine == "torch" else ModelEngineOptions(engine)
     try:
         register.choose(source, options)
         register.read_tokenizer(source)
@@ -58,7 +57,7 @@ def check_server(target: str, options: Sequence[str], is_smollm2: bool, timing_s
     started_s = time.monotonic()
     with _serve_on_gpu(["--target", target, *options]) as (url, placement):
         startup_s = time.monotonic() - started_s
-        comparison = _compare_greedy_text(url, needs_drafter=is_smollm2, knows_paris=is_smollm2)
+        comparison = _compare_greedy_text(url, needs_drafter=is_smollm2, expects_real_answers=is_smollm2)
         # A user's model may have no chat template.
         arms = {
             temperature: served_drafts.ask_both_ways(url, temperature, is_smollm2, timing_s / 2, print)
@@ -75,7 +74,7 @@ def check_llama_mtp_head(options: Sequence[str]) -> str:
     with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         target = write_qwen_with_head(Path(folder), _TINY_QWEN, vocab_size=1024)
         with _serve_on_gpu(["--target", str(target), "--drafter", "mtp", *options]) as (url, placement):
-            return f"{placement}; {_compare_greedy_text(url, needs_drafter=True, knows_paris=False)}"
+            return f"{placement}; {_compare_greedy_text(url, needs_drafter=True, expects_real_answers=False)}"
 
 
 @contextmanager
@@ -102,13 +101,15 @@ def _describe_placement(url: str, start_lines: Sequence[str]) -> str:
     return f"with {placement[0]}"
 
 
-def _compare_greedy_text(url: str, *, needs_drafter: bool, knows_paris: bool) -> str:
+def _compare_greedy_text(url: str, *, needs_drafter: bool, expects_real_answers: bool) -> str:
     undrafted_answers = greedy_answers.ask_greedily(url, dspark_speculate=False, logprobs=2, cache_salt="alone")
     drafted_answers = greedy_answers.ask_greedily(url, cache_salt="drafted")
-    if knows_paris and "Paris" not in undrafted_answers[0].text:  # nonsense can be the same with and without drafts
+    if (
+        expects_real_answers and "Paris" not in undrafted_answers[0].text
+    ):  # nonsense can be the same with and without drafts
         raise MismatchError(f"the model continues {greedy_answers.PROMPTS[0]!r} with {undrafted_answers[0].text!r}")
     comparison = greedy_answers.compare(undrafted_answers, drafted_answers, "with drafts")
-    # A server outlives its drafter, and goes on with prompt lookup.
+    # If its drafter dies, a server continues with prompt lookup, which must not pass this check.
     facts = call(url, "/version")["engine"]
     if facts["worker"] == "down" or (needs_drafter and facts["worker"] != "up"):
         raise MismatchError(f"the server has lost its drafter: {facts.get('worker_error', 'see its output')}")
@@ -117,6 +118,6 @@ def _compare_greedy_text(url: str, *, needs_drafter: bool, knows_paris: bool) ->
     if not verified_tokens:
         error_type = MismatchError if needs_drafter else CannotCheckError
         raise error_type("the server answers, but has verified no drafts")
-    if knows_paris and not accepted_tokens:
+    if expects_real_answers and not accepted_tokens:
         raise MismatchError(f"none of {verified_tokens} draft tokens was accepted, so the drafter computes nonsense")
     return f"{comparison}; {accepted_tokens} of {verified_tokens} draft tokens were accepted"

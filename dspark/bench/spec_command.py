@@ -76,7 +76,7 @@ def _parse_links(text: str) -> list[tuple[int, float]]:
         try:
             links.append((int(rate or 0), float(delay)))
         except ValueError:
-            links.append((0, -1.0))
+            links.append((0, -1.0))  # fails the check below
     if not all(
         0 <= mbit_per_s <= MAX_MBIT_PER_S and 0 <= delay_ms <= LONGEST_DELAY_MS for mbit_per_s, delay_ms in links
     ):

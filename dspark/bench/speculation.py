@@ -1,17 +1,13 @@
 """`dspark bench spec`: measures the speedup of speculative decoding through HTTP.
 
-An *arm* is one configuration, and a *case* is a workload on which the arms take turns (see `runner`). The *verifier* is
-the process with the target (`dspark spark`), and the *worker* the process with the drafter. With *work ahead*, the
-worker guesses how the verification will end, and drafts the next step meanwhile.
+An *arm* is one configuration, and a *case* is a workload on which the arms take turns (see `runner`).
+With *work ahead*, a worker guesses how the verification will end, and drafts the next step meanwhile.
 
-The baseline is the same `dspark serve`, asked with `dspark_speculate: false`, so that one thing differs and one model
-is loaded. Link delays add arms with remote drafters: `dspark spark` and `dspark worker` on separate cores, with and
-without work ahead. The target then has fewer cores, so it is also measured on those without drafts, and with a local
-drafter.
+The baseline is the same `dspark serve`, asked with `dspark_speculate: false`, so only one model is loaded.
 
 `--link-ms 0,1,5` adds remote drafters to every case, through a relay that adds those milliseconds to each round trip.
-Verifier and worker are pinned to separate cores, and the worker gets one in four, but at least one. On two cores, every
-arm is compared with `alone`:
+The verifier (`dspark spark`) and the worker are pinned to separate cores, and the worker gets one in four, but at least
+one. On two cores, these are the arms, each of which is compared with `alone`:
 
 - `alone`: The target has all cores, and nobody drafts.
 - `speculative`: The drafter runs on those cores too, without a relay.
@@ -88,7 +84,7 @@ class BenchOptions:
         return {"speculative_config": self.speculative, **sizes}
 
     def prompts_for(self, server: DsparkServer) -> BenchPrompts:
-        """Return the run's prompts. A prefill case gets several tokens, or no drafter would have to read its prompt."""
+        """Return the run's prompts. A prefill case generates a few tokens, so that the drafter prefills too."""
         texts = PROMPT_SETS[self.prompt_set]
         return BenchPrompts(
             server.tokenize,

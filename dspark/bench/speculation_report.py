@@ -1,7 +1,7 @@
 """Turns the measurements of `dspark bench spec` into its JSON result and its table.
 
 A *case* is a workload, such as `t0` for one greedy request. An *arm* is a configuration, such as `alone` for no drafts.
-A *round* is an engine step with drafts, which come from the *worker*, the drafter's process.
+A *round* is an engine step with drafts.
 
 A key that ends in `_t0` here exists for every case, with that case's name.
 
@@ -49,9 +49,9 @@ SPECULATIVE = "speculative"
 WHOLE_TEXT = "whole text"
 DRAFT_COUNTS = ("drafted", "verified", "accepted")
 OVERHEAD = ("send", "link", "validate", "sample")
-"""The stages of a round beside the target's pass and the drafter."""
+"""The stages of a round other than the target's pass and the drafter's computing."""
 _STAGE = re.compile(r'round_stage_seconds_sum\{.*stage="(\w+)"')
-_LINE = "{:24}{:>8}{:>9}{:>14}{:>10}{:>9}{:>17}{:>9}{:>7}  {}".format
+_format_row = "{:24}{:>8}{:>9}{:>14}{:>10}{:>9}{:>17}{:>9}{:>7}  {}".format
 
 
 def result_of(record: BenchRecord, versus: Mapping[str, str]) -> dict[str, Any]:
@@ -90,15 +90,13 @@ def _arm_figures(
         **_speculation_figures(repetitions),
     }
     if versus:
+        baseline = repetitions_by_arm[versus]
         figures["versus"] = {
             "arm": versus,
-            "speedup_median": median(ratios(repetitions, repetitions_by_arm[versus], "rate")),
-            "decode_speedup": median(ratios(repetitions, repetitions_by_arm[versus], "decode_rate")),
+            "speedup_median": median(ratios(repetitions, baseline, "rate")),
+            "decode_speedup": median(ratios(repetitions, baseline, "decode_rate")),
             "tokens_per_step": pooled_ratio(
-                *(
-                    [(run.decoded, run.steps) for run in arm_repetitions]
-                    for arm_repetitions in (repetitions, repetitions_by_arm[versus])
-                )
+                [(run.decoded, run.steps) for run in repetitions], [(run.decoded, run.steps) for run in baseline]
             ),
         }
     return figures
@@ -137,7 +135,7 @@ def _speculation_figures(repetitions: Sequence[Repetition]) -> dict[str, Any]:
 
 
 def _stages_ms(increases: MetricsReading) -> dict[str, float]:
-    """Mean milliseconds of each stage per pass of the target; `total` is their sum."""
+    """Return the mean milliseconds of each stage per pass of the target; `total` is their sum."""
     passes = max(1, increases.total("round_stage_seconds_count", stage="verify"))
     stage_matches = ((_STAGE.match(series), seconds) for series, seconds in increases.series.items())
     stages = {stage[1]: round(1000 * seconds / passes, 3) for stage, seconds in stage_matches if stage}
@@ -152,7 +150,7 @@ def as_table(result: Mapping[str, Any]) -> str:
         f"cases that name no set of prompts take '{result['prompt_set']}'; ratios are over '{ALONE}'",
         "",
         f"{'':24}{'from sending to the end':>31}{'after the first':>19}{'':17}{'TTFT':>16}",
-        _LINE("", "tok/s", "speedup", "quartiles", "tok/s", "speedup", "tokens per step", "ms", "ratio", ""),
+        _format_row("", "tok/s", "speedup", "quartiles", "tok/s", "speedup", "tokens per step", "ms", "ratio", ""),
     ]
     for case, arms in result["arms"].items():
         lines += [case, *(_row(name, figures) for name, figures in arms.items())]
@@ -182,7 +180,7 @@ def _row(name: str, figures: Mapping[str, Any]) -> str:
         notes.append(f"{figures['sent_bytes'] / 1e6:.3g} MB a request to the worker")
     if figures["accepted_prediction_tokens"]:
         notes.append(f"{figures['accepted_prediction_tokens']} predicted tokens accepted")
-    return _LINE(
+    return _format_row(
         f"  {name}",
         shown(figures["tok_s"], 1),
         shown(figures["speedup"]),

@@ -1,7 +1,7 @@
 """The benchmarks' HTTP client: sends streamed completions or chats to any OpenAI-compatible server, and times them.
 
-What arrives is stored with its time and read after the clock has stopped, so that a client on the servers' own cores
-takes as little from them as it can. Nothing is retried.
+Chunks are stored with their arrival times, and parsed only after the stream has ended, because the client shares its
+cores with the servers. Nothing is retried.
 """
 
 import http.client
@@ -24,7 +24,7 @@ Body = Mapping[str, Any]
 
 
 class RequestFailed(UserError):
-    """A server refused a request, or left in the middle of one; the text says which."""
+    """A server has refused a request, or has disconnected during its answer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class TimedCompletion:
 
 
 def call(url: str, path: str, body: Body | None = None, timeout_s: float = 10.0) -> Any:
-    """The JSON that a server answers to a GET, or to a POST of `body`. Raises RequestFailed."""
+    """Return the JSON that a server answers to a GET, or to a POST of `body`. Raises RequestFailed."""
     with _response(url, path, body, timeout_s) as response:
         return json.loads(response.read())
 
@@ -148,7 +148,7 @@ def _read(began_s: float, pieces: Sequence[tuple[float, bytes]]) -> TimedComplet
 
 
 def _events(text: bytes) -> list[dict[str, Any]]:
-    """The JSON of every event that is complete: server-sent events end with an empty line."""
+    """Return the JSON of every complete server-sent event. An event ends with an empty line."""
     complete_part = text.replace(b"\r\n", b"\n").rpartition(b"\n\n")[0]
     event_data = http_client.read_event_data(complete_part.split(b"\n"))
     return [json.loads(data) for data in event_data if data != http_client.END_OF_STREAM]

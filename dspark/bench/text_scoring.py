@@ -10,22 +10,24 @@ from numpy.typing import NDArray
 from dspark.models.segments import Segment, Target
 
 OWN_TEXT = Path(__file__).with_name("perplexity.txt")
-"""Written for this purpose by a language model, so that no target has it by heart."""
+"""The text to score. A language model wrote it for this purpose, so that no target has memorised it."""
 WINDOW = 1024
-PASS = 256
+CHUNK_TOKENS = 256
 Prediction = tuple[NDArray[np.float64], int]
-"""The logarithms of a position's probabilities, and the token that stands there."""
+"""The log-probabilities of all tokens at one position, and the text's real token there."""
 
 
-def predictions(model: Target, ids: Sequence[int], window: int = WINDOW, rows: int = PASS) -> Iterator[Prediction]:
-    """Yield the prediction of every token but the first of each window, given those before it in the window."""
+def predictions(
+    model: Target, ids: Sequence[int], window: int = WINDOW, rows: int = CHUNK_TOKENS
+) -> Iterator[Prediction]:
+    """Yield a prediction for each token but a window's first. Windows are independent. A pass has `rows` tokens."""
     cache = model.new_cache(1, window)
-    for first in range(0, len(ids), window):
-        part = ids[first : first + window]
-        for start in range(0, len(part) - 1, rows):
-            following = part[start + 1 : start + rows + 1]
-            given = part[start : start + len(following)]
-            logits = np.asarray(model.forward(cache, [Segment(0, start, given)]).logits)
-            for row, token in zip(logits, following, strict=True):
+    for window_start in range(0, len(ids), window):
+        window_ids = ids[window_start : window_start + window]
+        for start in range(0, len(window_ids) - 1, rows):
+            next_ids = window_ids[start + 1 : start + rows + 1]
+            input_ids = window_ids[start : start + len(next_ids)]
+            logits = np.asarray(model.forward(cache, [Segment(0, start, input_ids)]).logits)
+            for row, token in zip(logits, next_ids, strict=True):
                 shifted = row.astype(np.float64) - row.max()
                 yield shifted - math.log(np.exp(shifted).sum()), token

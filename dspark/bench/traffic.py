@@ -1,4 +1,4 @@
-"""`dspark bench spec --requests`: which way to draft is fastest for the requests of a file.
+"""`dspark bench spec --requests`: finds the drafter that is fastest for the user's own file of requests.
 
 The *choices* are the default drafter of `dspark serve` ("today's choice") and each `--drafter`. Each is measured with
 and without `--remember-answers`, by which a server also drafts from its earlier answers. Such a server first answers
@@ -11,9 +11,12 @@ speedup, in which the drift of the machine cancels.
 Requests go to their own API with their own sampling parameters, one at a time. The times are the server's, from its
 inter-token latency, because a client sees neither reasoning nor tool calls as they are written.
 
-Under `choices`, each has `decode_tok_s` and `target_only_tok_s` (after the first token), their ratio `speedup` with its
-standard `error`, the acceptance length `tokens_per_step`, the median `ttft_ms`, the numbers of `answers`, of those that
-reached their limit (`cut`) and of `remembered` ones, and its `command`. `winner` names the fastest.
+In the result, `winner` names the fastest choice. Each entry of `choices` has these keys:
+
+- `decode_tok_s`, `target_only_tok_s`: the speeds after the first token, with and without drafts
+- `speedup`, `error`: their ratio, and its standard error
+- `tokens_per_step`, `ttft_ms`, `command`: the acceptance length, the median TTFT, and the command that serves it
+- `answers`, `cut`, `remembered`: the numbers of answers that were measured, reached their limit, or were sent earlier
 """
 
 import http.client
@@ -73,7 +76,7 @@ class TrafficOptions:
         return "" if hub.canonical_name(self.target) == DEFAULT_TARGET else self.target
 
     def serve_command(self, speculative: str, remembers: bool = False) -> str:
-        """Return the shell command that serves with the config `speculative`, and `remembers` answers if asked."""
+        """Return the shell command that serves with the config `speculative`, and optionally --remember-answers."""
         model_arguments = [self.served_name] if self.served_name else []
         words = ["dspark", "serve", *model_arguments, *self.arguments]
         if self.max_context:
@@ -182,7 +185,7 @@ class _Comparison:
         drafting = BenchArm("drafts", server, {"cache_salt": uuid.uuid4().hex})
         alone = BenchArm(TARGET_ALONE, server, {"cache_salt": uuid.uuid4().hex, **TARGET_ONLY})
         self._runner.start(server)
-        self._inspect(server)
+        self._read_server_settings(server)
         remembered_count = self._answer_earlier(drafting) if choice.remembers else 0
         for arm in (drafting, alone):
             self._send(arm, self._earlier_requests[0], WARM_UP_TOKENS)
@@ -197,7 +200,7 @@ class _Comparison:
         command = options.serve_command(choice.speculative, choice.remembers)
         return {**self._summarize(pairs), "remembered": remembered_count, "command": command}
 
-    def _inspect(self, server: DsparkServer) -> None:
+    def _read_server_settings(self, server: DsparkServer) -> None:
         """Read the server's default limit. Raises UserError if `dspark serve` has fallen back to another model."""
         properties = call(server.url, "/props")
         if not self._options.served_name and (served := properties["model_alias"]) != DEFAULT_TARGET:

@@ -19,7 +19,7 @@ def test_each_chunk_is_due_after_its_delay_and_the_transmission_of_all_before_it
         socket.create_connection(("127.0.0.1", link.port)) as client,
     ):
         link.turn()
-        chunks = link._lanes[0].chunks
+        chunks = link._directions[0].chunks
         for count in (1, 2):
             client.sendall(bytes(1000))
             while len(chunks) < count:
