@@ -160,11 +160,11 @@ def run(
     model, question_words = question.split_model(model, words or ())
     resumed = _load_saved_chat(resume)
     is_model_explicit = model is not None
-    # Files come before the question, which would otherwise swallow a piped image or key.
+    # A file may be /dev/stdin, so files are read before the question consumes standard input.
     attached_images = [attachments.read_image(path) for path in images or ()]
     attached_files = attachments.read_text_files(files or (), encoding)
     if api_key_file and settings_files.is_transient(api_key_file):
-        key_to_send(api_key_file)
+        key_to_send(api_key_file)  # reads a piped key now; `settings_files` keeps the content for later
     is_interactive = not question_words and sys.stdin.isatty()
     if not is_interactive:
         question.refuse_unsent_files(question_words, attached_images, resumed)
@@ -280,10 +280,8 @@ def _find_saved_model(
         )
     if model.target and not may_use_running:
         return model.target, None
-    if model.target and (single_model_server := _find_server(model.target)):
-        return model.target, _RunningModel(
-            single_model_server, _read_access(single_model_server, api_key, api_key_file)
-        )
+    if model.target and (instance := _find_server(model.target)):
+        return model.target, _RunningModel(instance, _read_access(instance, api_key, api_key_file))
     for instance in reversed(registry.running()):
         is_candidate = instance.record.has_several_models or model.target is None
         if is_candidate and _wait_until_ready(instance):
@@ -442,7 +440,7 @@ def chat(
     resumed = _load_saved_chat(resume)
     if words and prompt is not None:
         raise typer.BadParameter("put the whole question in quotes, and give it only once", param_hint="--prompt")
-    # Files come before the question, which would otherwise swallow a piped image or key.
+    # A file may be /dev/stdin, so files are read before the question consumes standard input.
     attached_images = [attachments.read_image(path) for path in images or ()]
     attached_files = attachments.read_text_files(files or (), encoding)
     key = key_to_send(api_key_file) if api_key_file else api_key

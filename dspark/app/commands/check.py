@@ -1,6 +1,6 @@
-"""Implements `dspark check`, which tests a running worker: a process that runs a drafter for a server elsewhere.
+"""Implements `dspark check`, which tests a running worker.
 
-The check connects as such a server would. With `--target`, the handshake also compares the digests of the models.
+The check connects as a verifier would. With `--target`, the handshake also compares the digests of the models.
 """
 
 import json

@@ -1,8 +1,8 @@
 """Implements `dspark launch`, `apply` and `restart` for clusters, and `status`, `logs` and `stop` also for servers.
 
 A *cluster* is the set of processes that a cluster file describes, on one or more hosts. Its *launcher* starts and
-restarts them. A *verifier* serves the model, and a *worker* runs its drafter. A *group* has the replicas of a verifier,
-and a *pool* the replicas of a worker. A *role* is a process of a replica. A *server* is a plain `dspark serve`.
+restarts them. A *group* has the replicas of a verifier, and a *pool* the replicas of a worker. A *role* is one process
+of a replica. A *server* is a plain `dspark serve`. `which` is the user's name for a server or a cluster.
 """
 
 import json
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from dspark.app.launcher.control import ClusterControl
 
 _CLUSTER_HELP = "The cluster's name or file; not needed while only one runs."
-Which = Annotated[str | None, Option("--cluster", "-c", help=_CLUSTER_HELP)]
+ClusterOption = Annotated[str | None, Option("--cluster", "-c", help=_CLUSTER_HELP)]
 Status = tuple[dict[str, Any], str, bool]
 """A status as JSON, the same as text, and whether all is well."""
 
@@ -81,7 +81,7 @@ def launch(
         cluster = cluster_file.read_to_run(context, file, backend)
     render_dry_run = {"slurm": slurm.script, "kubernetes": manifests.text}.get(cluster.backend, starting.dry_run)
     if check:
-        render_dry_run(cluster)
+        render_dry_run(cluster)  # only to raise its errors
         _warn(consistency.describe_inconsistent_groups(cluster))
         role_count = sum(len(replica.roles) for replica in cluster.replicas)
         typer.echo(f"{file} is valid: {role_count} role(s) on {len(cluster.hosts)} host(s), backend {cluster.backend}")
@@ -177,7 +177,7 @@ def _preflight(cluster: ClusterSpec, in_allocation: bool) -> None:
         raise typer.Exit(supervisor.PREFLIGHT_FAILED if result.failed else 0)
 
 
-def _control(which: str | None) -> ClusterControl:
+def _get_cluster(which: str | None) -> ClusterControl:
     """Return the control of the cluster with this name or file. None selects the running or latest cluster."""
     systems.need_posix("the launcher, which knows clusters by name,")
     from dspark.app.launcher import control
@@ -186,9 +186,9 @@ def _control(which: str | None) -> ClusterControl:
     if which and (kubernetes_control := kubernetes.control_for_file(Path(which))):
         return kubernetes_control
     folder = control.find(which)
-    return (kubernetes.KubernetesControl if folder.record()["backend"] == "kubernetes" else control.ClusterControl)(
-        folder
-    )
+    if folder.record()["backend"] == "kubernetes":
+        return kubernetes.KubernetesControl(folder)
+    return control.ClusterControl(folder)
 
 
 def _find_cluster(which: str | None) -> ClusterControl | None:
@@ -198,7 +198,7 @@ def _find_cluster(which: str | None) -> ClusterControl | None:
     from dspark.app.launcher.control import NoClusterError
 
     try:
-        return _control(which)
+        return _get_cluster(which)
     except NoClusterError:
         return None
 
@@ -238,7 +238,7 @@ def _find_named_server(which: str | None, command: str) -> registry.ServerInstan
 
 def status(
     which: Annotated[str | None, Argument(help="A server's port or URL, or a cluster's name or file.")] = None,
-    cluster: Which = None,
+    cluster: ClusterOption = None,
     url: Annotated[str | None, Option(help="The URL of a server, however it was started.")] = None,
     watch: Annotated[bool, Option("--watch", "-w", help="Look again every second, until Ctrl-C.")] = False,
     as_json: Json = False,
@@ -253,7 +253,7 @@ def status(
     elif which and (server := _find_named_server(which, "status")):
         fetch_status = partial(_server_status, server.record.url, show_url=watch or which != server.record.url)
     elif which or cluster or _cluster_is_meant():
-        fetch_status = partial(_cluster_status, _control(which or cluster))
+        fetch_status = partial(_cluster_status, _get_cluster(which or cluster))
     else:
         fetch_status = partial(_server_status, _default_url(), show_url=True)
     if watch:
@@ -306,11 +306,13 @@ def _server_status(url: str, *, show_url: bool) -> Status:
     try:
         facts = facts_with_replicas or pool_table.fetch(url)
     except UserError:
-        if recorded_servers and not recorded_servers[-1].is_locked() and recorded_servers[-1].log.exists():
-            remedy = (
-                f"`dspark logs {recorded_servers[-1].record.port}` shows why, and `dspark serve -d` starts a server"
-            )
-            raise UserError(f"{recorded_servers[-1].describe()} has ended: {remedy}") from None
+        newest_server = recorded_servers[-1] if recorded_servers else None
+        if newest_server and not newest_server.is_locked() and newest_server.log.exists():
+            remedy = f"`dspark logs {newest_server.record.port}` shows why, and `dspark serve -d` starts a server"
+            raise UserError(f"{newest_server.describe()} has ended: {remedy}") from None
+        if newest_server and newest_server.is_running() and not newest_server.is_ready():
+            return {"ready": False}, f"{newest_server.describe()} is starting", False
+        raise UserError(f"{recorded_servers[-1].describe()} has ended: {remedy}") from None
         if recorded_servers and recorded_servers[-1].is_running() and not recorded_servers[-1].is_ready():
             return {"ready": False}, f"{recorded_servers[-1].describe()} is starting", False
         raise
@@ -321,19 +323,9 @@ def _server_status(url: str, *, show_url: bool) -> Status:
     lines = [view.render(facts)]
     if show_url:
         running_servers = registry.running()
-        heading = next(
-            (instance.describe() for instance in running_servers if instance in recorded_servers),
-            f"the server at {url}",
-        )
-        lines = [
-            heading,
-            *lines,
-            *(
-                f"also running: {instance.describe()}"
-                for instance in running_servers
-                if instance not in recorded_servers
-            ),
-        ]
+        descriptions = (instance.describe() for instance in running_servers if instance in recorded_servers)
+        lines.insert(0, next(descriptions, f"the server at {url}"))
+        lines += [f"also running: {other.describe()}" for other in running_servers if other not in recorded_servers]
     return facts, "\n".join(lines), view.is_healthy(facts)
 
 
@@ -364,7 +356,7 @@ def logs(
         int | None, Option("--tail", "-n", min=0, help="Print only this many last lines of each file.")
     ] = None,
     previous: Annotated[bool, Option("--previous", help="Print the output from before the last restart.")] = False,
-    cluster: Which = None,
+    cluster: ClusterOption = None,
 ) -> None:
     """Print the output of a background server, or of a cluster's roles."""
     server = None
@@ -376,7 +368,7 @@ def logs(
     if server:
         servers.show_log(server, follow=follow, last_lines=tail, previous=previous)
     else:
-        _control(cluster).logs(role, follow, tail, previous)
+        _get_cluster(cluster).logs(role, follow, tail, previous)
 
 
 def _names_cluster(word: str) -> bool:
@@ -384,7 +376,7 @@ def _names_cluster(word: str) -> bool:
     if _find_cluster(word) is None:
         return False
     try:
-        default_cluster = _control(None)
+        default_cluster = _get_cluster(None)
     except UserError:  # several run, or the only one is a file for Kubernetes
         return True
     return not (default_cluster.is_alive() and default_cluster.has_role(word))
@@ -398,7 +390,7 @@ def stop(
             "has no server of its own is unloaded from the server of several models that has it."
         ),
     ] = None,
-    cluster: Which = None,
+    cluster: ClusterOption = None,
     model: Annotated[
         str | None, Option(help="Only unload this model from a server of several models, which keeps running.")
     ] = None,
@@ -416,7 +408,7 @@ def stop(
     if rollout:
         if model is not None:
             raise typer.BadParameter("give only one of --rollout and --model")
-        _control(which or cluster).abort_rollout()
+        _get_cluster(which or cluster).abort_rollout()
         return
     if model is not None:
         if cluster:
@@ -431,7 +423,7 @@ def stop(
     if server:
         servers.stop(server)
     else:
-        _control(which or cluster).stop()
+        _get_cluster(which or cluster).stop()
 
 
 def _may_name_loaded_model(which: str) -> bool:
@@ -443,10 +435,10 @@ def _may_name_loaded_model(which: str) -> bool:
 
 def restart(
     role: Annotated[str, Argument(help="A group, a pool, or one of their replicas.")],
-    cluster: Which = None,
+    cluster: ClusterOption = None,
 ) -> None:
     """Restart a group or a pool, one replica at a time.
 
     The cluster file is read again, except on Kubernetes. A replica that does not come up gets its old settings back.
     """
-    _control(cluster).restart(role)
+    _get_cluster(cluster).restart(role)

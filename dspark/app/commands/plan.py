@@ -1,8 +1,7 @@
 """Implements `dspark plan`, which estimates the throughput of servers whose drafts come from other machines.
 
-A *verifier* is a server with the target model, and the *pool* is the *workers* that run its drafter. The *depth* is the
-number of draft tokens in a round. *Taps* are the target's hidden states that a drafter reads. `dspark.startup.capacity`
-has the queueing model.
+The *pool* is all workers. The *depth* is the number of draft tokens in a round. *Taps* are the target's hidden states
+that a drafter reads. `dspark.startup.capacity` has the queueing model.
 """
 
 import json

@@ -1,7 +1,6 @@
 """Implements `dspark serve`, `dspark spark` and `dspark worker`.
 
-A *verifier* is the server process that holds the target model and verifies drafts. A *worker* runs the drafter.
-`serve` runs both, `spark` only the verifier, and `worker` only the worker. `binding.command` turns each field of a
+`spark` runs only the verifier, `worker` only the worker, and `serve` both. `binding.command` turns each field of a
 dataclass parameter into an option, except the fields in `without`. A process's `place` is its rank under tensor or
 pipeline parallelism. *Lenders* are machines that hold some of the target's layers as llama.cpp RPC servers.
 """
@@ -145,12 +144,12 @@ def spark(
             from dspark.app.serving.embedding_server import EmbeddingServer
 
             # A --workers-file is no obstacle, since the launcher gives one to every group.
-            other_machines = "--lenders" if lenders else "--worker" if worker else None
-            EmbeddingServer(rank_options, place, other_machines).serve(endpoint)
+            unsupported_option = "--lenders" if lenders else "--worker" if worker else None
+            EmbeddingServer(rank_options, place, unsupported_option).serve(endpoint)
             return
     unused_gpu.mention(rank_options, target.engine)
     worker_origin = WorkerOrigin.USER if has_workers else WorkerOrigin.NONE
-    resolved_models = model_setup.resolve(rank_options, target, speculative, place, worker_origin=worker_origin)
+    resolved_model = model_setup.resolve(rank_options, target, speculative, place, worker_origin=worker_origin)
     options = VerifierOptions(
         decoding=replace(decoding, speculative=speculative),
         drafting=DraftingOptions(copy=copy),
@@ -162,9 +161,8 @@ def spark(
         tp_sampler=ranks.tp_sampler,
         chat_template=endpoint.chat_template,
     )
-    single.run_verifier(
-        VerifierRunner(resolved_models, options, single.read_sampling_defaults(resolved_models, http)), place, endpoint
-    )
+    verifier = VerifierRunner(resolved_model, options, single.read_sampling_defaults(resolved_model, http))
+    single.run_verifier(verifier, place, endpoint)
 
 
 def worker(
@@ -214,10 +212,9 @@ def worker(
     process_setup.prepare(options)
     if parent_pid is None and place.rank == 0:
         unused_gpu.mention(options)
-    rank_link = (
-        link if place.rank == 0 else LinkOptions()
-    )  # only rank 0 talks to verifiers, so only its host needs the keys
-    drafter_path = Path(hub.canonical_name(drafter)) if drafter else None  # a path would lose a slash of `https://`
+    # Only rank 0 talks to verifiers, so only its host needs the keys.
+    rank_link = link if place.rank == 0 else LinkOptions()
+    drafter_path = Path(hub.canonical_name(drafter)) if drafter else None  # first, or `Path` would break `https://`
     settings = worker_setup.worker_settings(
         options, drafting, rank_link, http, drafter_path, completed(listen), parent_pid, remembering
     )

@@ -146,7 +146,7 @@ def train(
 ) -> None:
     """Train a drafter on answers that the target writes. To resume after an interruption, run it again."""
     # The quantisation is left out, because it concerns only the target that the run loads for itself.
-    standalone.prepare_options(training.target, training.device, "fp32", training.threads, 1, 16)
+    standalone.prepare_options(training.target, training.device, "fp32", training.threads, slots=1, max_context=16)
     device_health.check_device(training.device)
     from dspark.training import run
     from dspark.training.held_out import PROMPT_SETS

@@ -13,7 +13,7 @@ class ReplicaLoad(NamedTuple):
     load: Mapping[str, float] | None
     """The field `engine.load` of its /ready route. vLLM has none."""
     seat: Mapping[str, Any] | None
-    """Its `BackendStatus`, if a router uses it."""
+    """The router's status of this replica (`BackendStatus`), or None if no router uses it."""
 
 
 def render(replicas: Iterable[ReplicaLoad]) -> str:
@@ -32,9 +32,9 @@ def describe_queue(waiting_requests: int) -> str:
 
 def _cells(replica: ReplicaLoad) -> dict[str, object]:
     cells: dict[str, object] = {"REPLICA": replica.name}
-    if seat := replica.seat:
-        cells["ROUTED"] = "yes" if seat["is_up"] else "no"
-        cells["OPEN"] = seat["open_requests"]
+    if router_status := replica.seat:
+        cells["ROUTED"] = "yes" if router_status["is_up"] else "no"
+        cells["OPEN"] = router_status["open_requests"]
     if load := replica.load:
         cells["RUNNING"] = load["running"]
         cells["WAITING"] = load["waiting"]

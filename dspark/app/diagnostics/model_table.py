@@ -1,6 +1,7 @@
-"""The models of a server of several models, for `dspark status`.
+"""Formats the models of a multi-model server as a table, for `dspark status`.
 
-/ready needs no API key, so a server that has keys leaves out the models' names there. It lists them in its folder.
+The server's *facts* come from its /ready, which needs no API key. A server with API keys therefore omits the models'
+names there, and writes them into its folder in `instances.registry`, which only its user can read.
 """
 
 import json

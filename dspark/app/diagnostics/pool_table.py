@@ -1,7 +1,7 @@
 """Formats a running server's draft workers and alarms as a table, for `dspark status`.
 
-The *facts* are the field `engine` of the server's /ready. Its *pool* is its *workers*, the processes that run the
-drafter on any machine. `pool_view` turns their facts into a name, a state, figures, and a reason (`why`) if idle.
+The *facts* are the field `engine` of the server's /ready. `pool_view` turns each worker's facts into a name, a state,
+figures, and for an idle worker a reason (`why`).
 """
 
 import json
@@ -48,7 +48,8 @@ def render(facts: Mapping[str, Any]) -> str:
     """Return a row for each worker, a reason for each idle worker, and a line for each alarm and long prefill."""
     workers = pool_view.views(facts)
     lines = [worker.why for worker in workers if worker.why]
-    if facts.get("worker_error") not in (None, *(worker["last_error"] for worker in facts.get("workers", ()))):
+    errors_shown_above = [worker["last_error"] for worker in facts.get("workers", ())]
+    if facts.get("worker_error") not in (None, *errors_shown_above):
         lines.append(f"error: {facts['worker_error']}")
     lines += [f"alarm {name}: {reason}" for name, reason in facts.get("alarms", {}).items()]
     if not facts.get("ready", True):
@@ -60,7 +61,7 @@ def render(facts: Mapping[str, Any]) -> str:
         lines.append(speedup)
     lines = [escape_line(line) for line in lines]
     if workers:
-        lines.insert(0, _table(workers))
+        lines.insert(0, _tabulate_workers(workers))
     elif facts.get("task") in ("embed", "score"):
         lines.insert(0, escape_line(_describe_embedding_model(facts)))
     elif facts.get("ready", True):  # while the model is down, /ready does not list the workers
@@ -93,7 +94,7 @@ def _tabulate_stages(stages: Sequence[pool_view.StageView]) -> str:
     return as_columns(rows, str.ljust)
 
 
-def _table(workers: list[pool_view.WorkerView]) -> str:
+def _tabulate_workers(workers: list[pool_view.WorkerView]) -> str:
     titles = [title for title in workers[0].figures if any(worker.figures[title] for worker in workers)]
     rows = [
         [worker_view.name, worker_view.state, *(worker_view.figures[title] or "-" for title in titles)]

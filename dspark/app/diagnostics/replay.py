@@ -1,11 +1,9 @@
 """Implements `dspark check --replay`, which tests that a worker computes a drafter as vLLM does.
 
-A *worker* is a process that runs a drafter for a server. It gets the inputs that vLLM's own drafter got in a recording,
-and their greedy drafts are compared. The inputs are the tokens, the *taps* (the target's hidden states), and for each
-round the *anchor*, which is the last committed token.
+The worker gets the inputs that vLLM's own drafter got in a recording, and their greedy drafts are compared. The inputs
+are the tokens, the *taps* (the target's hidden states), and each round's *anchor*, which is the last committed token.
 
 This needs no model files, since the handshake of `worker_check` has put the worker's models into the report's `facts`.
-It takes (*leases*) one of the worker's request slots.
 """
 
 import secrets
@@ -44,8 +42,8 @@ def replay(
     """Replay the recorded requests on a worker that has passed the check. Add the agreement or problem to `report`."""
     facts: Mapping[str, Any] = report.facts
     try:
-        _check_fits(facts, header, requests)
-        with closing(_link(report.address, facts, security)) as link:
+        _check_same_models(facts, header, requests)
+        with closing(_open_link(report.address, facts, security)) as link:
             pairs = [
                 pair
                 for session, request in enumerate(requests, 1)
@@ -57,13 +55,15 @@ def replay(
     counts = agreement(pairs)
     for position, (agreed, compared) in enumerate(counts, 1):
         report.facts[f"draft_{position}"] = PartOfTotal(agreed=agreed, compared=compared)
-    meaningful_counts = [counts[0], *(count for count in counts[1:] if count[1] >= MIN_COMPARISONS)]
+    # The first position is judged even if it has few comparisons.
+    meaningful_counts = [counts[0], *((agreed, total) for agreed, total in counts[1:] if total >= MIN_COMPARISONS)]
     if any(agreed < MIN_AGREEMENT * compared for agreed, compared in meaningful_counts):
         report.problem = (
             f"fewer than {MIN_AGREEMENT:.0%} of its drafts at a position are vLLM's: start it with --no-copy, and "
             "see that both have the same release and block size; if so, dspark computes this drafter wrongly"
         )
-    if counts[-1][1] < MIN_COMPARISONS:
+    _, fewest_compared = counts[-1]
+    if fewest_compared < MIN_COMPARISONS:
         report.warnings.append(f"a position with under {MIN_COMPARISONS} comparisons says little: record more rounds")
 
 
@@ -82,18 +82,16 @@ def agreement(pairs: Sequence[Drafts]) -> list[tuple[int, int]]:
     A draft token depends on the earlier drafts of its round, so it is compared only if they all agree.
     """
     counts: list[tuple[int, int]] = []
-    while pairs := [pair for pair in pairs if min(map(len, pair)) > len(counts)]:
+    position = 0
+    while pairs := [pair for pair in pairs if min(map(len, pair)) > position]:
         compared = len(pairs)
-        pairs = [
-            (vllm_drafts, worker_drafts)
-            for vllm_drafts, worker_drafts in pairs
-            if vllm_drafts[len(counts)] == worker_drafts[len(counts)]
-        ]
+        pairs = [(vllm, worker) for vllm, worker in pairs if vllm[position] == worker[position]]
         counts.append((len(pairs), compared))
+        position += 1
     return counts
 
 
-def _check_fits(facts: Mapping[str, Any], header: RecordingHeader, requests: Sequence[RecordedRequest]) -> None:
+def _check_same_models(facts: Mapping[str, Any], header: RecordingHeader, requests: Sequence[RecordedRequest]) -> None:
     if (tuple(facts["tap_layers"]), facts["tap_width"]) != (wire_tap_layers(header.layers), header.width):
         raise CheckError(
             f"it reads layers {facts['tap_layers']} of width {facts['tap_width']}, and vLLM's drafter has read "
@@ -106,7 +104,7 @@ def _check_fits(facts: Mapping[str, Any], header: RecordingHeader, requests: Seq
         )
 
 
-def _link(address: str, facts: Mapping[str, Any], security: Security) -> DraftLink:
+def _open_link(address: str, facts: Mapping[str, Any], security: Security) -> DraftLink:
     """Return a link to the worker, whose offer has the models that `facts` describe."""
     compatibility = Compatibility(
         **{name: facts[name] for name in ("vocab_size", "draft_identity", "target_identity", "tap_width")},
@@ -131,14 +129,10 @@ def _link(address: str, facts: Mapping[str, Any], security: Security) -> DraftLi
 def _replay_request(
     link: DraftLink, facts: Mapping[str, Any], session: int, recorded_request: RecordedRequest
 ) -> Iterator[Drafts]:
-    """Yield both sides' drafts for each round, while the text continues as it did in vLLM.
-
-    Raise CheckError on failure.
-    """
-    # A greedy request in slot 0. `lease.known` counts the tokens that are committed so far.
-    lease = DraftLease(
-        0, session, 0, Lane.GREEDY, 1, 0.0, np.concatenate(recorded_request.taps), recorded_request.tokens
-    )
+    """Yield both sides' drafts for each round, while the text continues as it did in vLLM. Raises CheckError."""
+    # The lease holds the worker's slot 0 for a greedy request. `lease.known` counts the tokens committed so far.
+    taps = np.concatenate(recorded_request.taps)
+    lease = DraftLease(0, session, 0, Lane.GREEDY, 1, 0.0, taps, recorded_request.tokens)
     reader = ReplyReader(link, facts["vocab_size"], audit_rate=0)
     link.lease(lease)
     for position, anchor, vllm_drafts in recorded_request.rounds:
@@ -151,9 +145,8 @@ def _replay_request(
                 raise CheckError(f"it takes no round: {link.last_error or refusal}")
             time.sleep(0.005)
             link.pump()
-        request = DraftRequest(
-            lease, position, anchor, position, min(len(vllm_drafts), facts["max_depth"]), None, anchor
-        )
+        depth = min(len(vllm_drafts), facts["max_depth"])
+        request = DraftRequest(lease, position, anchor, position, depth, accepted_count=None, commit_token=anchor)
         proposal = reader.read({0: request}, link.collect(link.step([request])), rows=False).proposals.get(0)
         if proposal is None:
             reason = link.last_error or ", ".join(link.discards)

@@ -23,9 +23,9 @@ FROM_FILES = {
     "template_digest": "chat templates",
     "defaults_digest": "sampling defaults",
 }
-"""The titles of the facts that a replica takes from the model's files."""
+"""The facts that a replica reads from the model's files, each with its name in a warning."""
 _FROM_MEMORY = {"max_context": "contexts", "kv_cache_dtype": "KV cache types"}
-"""The titles of the facts that a replica chooses by its free memory."""
+"""The same for the facts that a replica chooses by its free memory."""
 
 
 def publish(folder: Path, urls: Sequence[str | None]) -> None:
@@ -83,7 +83,9 @@ def render(facts: Mapping[str, Any]) -> str:
             f"\nwarning: the replicas have different {file_facts}, since the model's files have changed: restart it"
         )
         heading += "\nuntil then, a replica that has loaded the new files gets no requests while the others serve"
-    loads = [load_table.ReplicaLoad(str(number), replica.get("load"), None) for number, replica in enumerate(replicas)]
+    loads = [
+        load_table.ReplicaLoad(str(number), replica.get("load"), seat=None) for number, replica in enumerate(replicas)
+    ]
     sections = [heading, load_table.render(loads) + load_table.describe_queue(facts.get("waiting_requests", 0))]
     for number, replica in enumerate(replicas):
         if replica["url"]:

@@ -1,7 +1,6 @@
-"""Implements `dspark check`: it shakes hands with a worker as a server would, and times a few PINGs.
+"""Implements `dspark check`: it does the handshake with a worker as a verifier would, and times a few PINGs.
 
-A *worker* runs a drafter for a server, the *verifier*. The verifier opens with the message HELLO, whose *offer*
-describes its models. The worker accepts it or answers REJECT (see proto/SPEC.md).
+A verifier sends HELLO, whose *offer* describes its models. The worker accepts or answers REJECT (see proto/SPEC.md).
 
 The check needs no model files, and takes no request slot. A REJECT names the first field that differs and the worker's
 value, so the check offers placeholders and adopts one value after the other until the worker accepts. A worker with a
@@ -47,7 +46,7 @@ _TAP_FIELDS_BY_VERSION: dict[str, dict[str, Any]] = {
     "2.1": {"tap_layers": (), "tap_width": 0},
     "2.2": {"tap_layers": (FINAL_NORM,)},
 }
-"""The hidden states (taps) that a drafter reads, by the version it needs: a draft model 2.1, and an MTP head 2.2."""
+"""The offer's fields for the hidden states (taps) of a draft model (protocol 2.1) and of an MTP head (protocol 2.2)."""
 
 
 class CheckError(Exception):
@@ -95,11 +94,12 @@ class WorkerProbe:
             if isinstance(answer, Accepted):
                 return answer.negotiated
             if names is None and not self.offer.compatibility.reads_tokens and (taps := _needed_taps(answer)):
+                # The worker has a draft model or an MTP head, so offer that kind of drafter.
                 compatibility = replace(self.offer.compatibility, **taps)
                 self.offer = replace(
                     self.offer, compatibility=compatibility, versions=spoken_versions(compatibility, drafter=False)
                 )
-            elif answer.code is ErrorCode.BAD_VERSION and self.offer.versions[1:]:
+            elif answer.code is ErrorCode.BAD_VERSION and len(self.offer.versions) > 1:  # try the next version
                 self.offer = replace(self.offer, versions=self.offer.versions[1:])
             elif answer.code is ErrorCode.INCOMPATIBLE and names is None and answer.field not in adopted_fields:
                 adopted_fields.add(answer.field)
@@ -137,13 +137,17 @@ class WorkerProbe:
                         return event
                 self._client.send(self._connection.frames_to_send())
             # A silent worker may only be slow, and a name may have another address to try.
-            trouble = self._trouble()
-            if trouble and not trouble.startswith((NO_GREETING, NO_PATH)) and not has_name(self._address):
+            transport_error = self._read_transport_error()
+            if (
+                transport_error
+                and not transport_error.startswith((NO_GREETING, NO_PATH))
+                and not has_name(self._address)
+            ):
                 break
-        suspicion = getattr(self._client, "suspicion", None)
-        raise CheckError(suspicion or self._trouble() or (NO_ANSWER if is_sent else NO_CONNECTION))
+        suspicion = getattr(self._client, "suspicion", None)  # some transports guess why a peer is silent
+        raise CheckError(suspicion or self._read_transport_error() or (NO_ANSWER if is_sent else NO_CONNECTION))
 
-    def _trouble(self) -> str | None:
+    def _read_transport_error(self) -> str | None:
         return getattr(self._client, "trouble", None)
 
 
@@ -177,7 +181,7 @@ def check(
     expected_models: tuple[Compatibility, ModelNames] | None = None,
     allow_v1: bool = False,
 ) -> WorkerCheckReport:
-    """Check the worker at `address`, which must serve the `expected_models` models if they are given.
+    """Check the worker at `address`, which must serve the `expected_models` if they are given.
 
     Raise UserError for an address or keys that cannot be used.
     """
@@ -202,7 +206,7 @@ def check(
     report = WorkerCheckReport(address)
     with closing(client):
         try:
-            report.facts = _facts(WorkerProbe(address, client, offer, timeout_s), names)
+            report.facts = _collect_facts(WorkerProbe(address, client, offer, timeout_s), names)
         except CheckError as error:
             report.problem = str(error)
         if path := getattr(client, "path", ""):
@@ -211,17 +215,11 @@ def check(
     return report
 
 
-def _facts(probe: WorkerProbe, names: ModelNames | None) -> dict[str, object]:
+def _collect_facts(probe: WorkerProbe, names: ModelNames | None) -> dict[str, object]:
     terms = probe.shake_hands(names)
     round_trips_ms, loads_permille = zip(*(probe.ping() for _ in range(PINGS)), strict=True)
-    reported_fields = (
-        "target_identity",
-        "draft_identity",
-        "tokenizer_hash",
-        "token_map_hash",
-        "vocab_size",
-        "tap_layers",
-    )
+    identity_fields = ("target_identity", "draft_identity", "tokenizer_hash", "token_map_hash")
+    reported_fields = (*identity_fields, "vocab_size", "tap_layers", "tap_width", "tap_dtype")
     return {
         "wire_version": terms.version.text,
         "epoch": f"{terms.peer_epoch:016x}",
@@ -230,10 +228,7 @@ def _facts(probe: WorkerProbe, names: ModelNames | None) -> dict[str, object]:
         "load": loads_permille[-1] / 1000,
         "max_depth": terms.max_depth,
         **(asdict(names) if names else {}),
-        **{
-            name: _to_printable(getattr(probe.offer.compatibility, name))
-            for name in (*reported_fields, "tap_width", "tap_dtype")
-        },
+        **{name: _to_printable(getattr(probe.offer.compatibility, name)) for name in reported_fields},
     }
 
 

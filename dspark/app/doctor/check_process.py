@@ -7,7 +7,7 @@ Invariants:
 - However a check ends, its process and the processes that it has started are killed, and its temporary files deleted.
 - Only a check that has returned can pass.
 
-The child is `dspark doctor --check-folder`, since the tests' mock CUDA device follows only dspark's commands.
+The child is `dspark doctor --check-folder`, since the tests install their mock CUDA device only in dspark's commands.
 """
 
 import faulthandler
@@ -34,7 +34,7 @@ from dspark.process.calls.parent import ChildConnection, ChildEndedError, ChildE
 _STACKS_FILE = "stacks.txt"
 _DESCENDANTS_INTERVAL_S = 0.5
 _STACK_DUMP_LEAD_S = 1.0
-"""How long before its limit a child writes down where it hangs."""
+"""How long before its time limit a child dumps its stacks, to show where it hangs."""
 _SHOWN_FRAMES = 8
 _SHOWN_OUTPUT_LINES = 15
 
@@ -67,7 +67,7 @@ def run_check(check: DoctorCheck) -> DoctorOutcome:
 def _call_and_kill(child: ChildConnection, check: DoctorCheck) -> DoctorOutcome:
     """Run a check in the child. Then, and on Ctrl-C, kill the child and all that it has started. Raises ChildError.
 
-    Its descendants are noted while it lives, because after its crash nothing shows whose they were.
+    The child's descendants are recorded while it runs, because after its crash they can no longer be found.
     """
     descendants: set[psutil.Process] = set()
     noted_at_s = time.monotonic()
@@ -84,7 +84,7 @@ def _call_and_kill(child: ChildConnection, check: DoctorCheck) -> DoctorOutcome:
     finally:
         with interrupts.ignored():
             child.kill()
-            # psutil notices a reused process id.
+            # `is_running` is False if the process id has been reused, so no unrelated process is killed.
             for orphan in [descendant for descendant in descendants if descendant.is_running()]:
                 for process in (orphan, *_list_descendants(orphan.pid)):
                     with suppress(psutil.Error):
@@ -105,9 +105,8 @@ def _read_stack(file: Path) -> str:
         return ""
     threads = [part for part in file.read_text("utf-8", "replace").split("\n\n") if '  File "' in part]
     crashed_threads = [thread for thread in threads if "Current thread" in thread]
-    frames = [
-        line for thread in (crashed_threads or threads)[-1:] for line in thread.splitlines() if line.startswith("  ")
-    ]
+    shown_thread = (crashed_threads or threads or [""])[-1]
+    frames = [line for line in shown_thread.splitlines() if line.startswith("  ")]
     frames = list(takewhile(lambda frame: __file__ not in frame, frames))  # the rest is the same for every check
     return "\n".join(["Stack (most recent call first):", *frames[:_SHOWN_FRAMES]]) if frames else ""
 

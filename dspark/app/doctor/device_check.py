@@ -105,23 +105,23 @@ def rows(device: str) -> str:
     """Check that the same logits give the same integer draft distributions and draws."""
     random = np.random.default_rng(0)
     compared_counts = 0
+    # Row i keeps its `entries[i]` likeliest tokens, which are at most `width`.
     for width, row_count in ((64, 8), (256, 8), (VOCAB, 2)):
         logits = np.round(16 * random.standard_normal((row_count, VOCAB), np.float32)) / 4  # with many ties
         temperatures = random.uniform(0.2, 1.5, row_count)
         random_draws = random.integers(0, MASS, row_count)
         entries = np.append(random.integers(1, width, row_count - 1), width)
-        *row_inputs, device_draws = (
+        device_logits, device_temperatures, device_entries, device_draws = (
             torch.tensor(array, device=device) for array in (logits, temperatures, entries, random_draws)
         )
-        sparse_rows = device_rows.rows(row_inputs[0], row_inputs[1], row_inputs[2], width)
+        sparse_rows = device_rows.rows(device_logits, device_temperatures, device_entries, width)
         token_ids, counts, drawn_tokens = (
             tensor.cpu().numpy() for tensor in (*sparse_rows, device_rows.draw(*sparse_rows, device_draws))
         )
         for row_index, is_nonzero in enumerate(counts > 0):
             row = sparse_row(logits[row_index], None, float(temperatures[row_index]), int(entries[row_index]))
-            is_same_row = np.array_equal(token_ids[row_index][is_nonzero], row.ids) and np.array_equal(
-                counts[row_index][is_nonzero], row.counts
-            )
+            has_same_ids = np.array_equal(token_ids[row_index][is_nonzero], row.ids)
+            is_same_row = has_same_ids and np.array_equal(counts[row_index][is_nonzero], row.counts)
             if not is_same_row or drawn_tokens[row_index] != draw(row, int(random_draws[row_index])):
                 raise MismatchError(
                     f"a row of {entries[row_index]} entries has other counts or another draw than the CPU's"
@@ -133,9 +133,8 @@ def rows(device: str) -> str:
 def attention(device: str) -> str:
     """Check attention over contexts so long that the kernel splits their keys, as flash-decoding does."""
     split_notes = set()
-    for head_shape, (dtype, tolerance) in itertools.product(
-        HEADS, ((torch.float32, FP32_TOLERANCE), (torch.bfloat16, BF16_TOLERANCE))
-    ):
+    precisions = ((torch.float32, FP32_TOLERANCE), (torch.bfloat16, BF16_TOLERANCE))
+    for head_shape, (dtype, tolerance) in itertools.product(HEADS, precisions):
         error, unsplit_reason = attention_error(device, dtype, *head_shape)
         if not error < tolerance:
             raise MismatchError(f"heads of {head_shape[2]} in {dtype} differ from the CPU's by {error:.1%}")
@@ -148,6 +147,7 @@ def attention_error(
     device: str, dtype: torch.dtype, heads: int, kv_heads: int, head_size: int, window: int, has_sinks: bool
 ) -> tuple[float, str | None]:
     """Return the largest relative error of a token's output against the CPU's, and why any keys were not split."""
+    # One layer with a context of 1,104 tokens. The sizes that attention does not use are 1.
     config = DecoderConfig(1, 1, 1, heads, kv_heads, head_size, 1, 1e-5, 1104, True, windows=(window,))
     cpu_cache = KVCache(config, 3, config.max_context, torch.device("cpu"), torch.float32)
     cache = KVCache(config, 3, config.max_context, torch.device(device), dtype)
@@ -161,7 +161,7 @@ def attention_error(
         token_count = sum(len(segment.tokens) for segment in segments)
         q, k, v = (torch.randn(token_count, n, head_size, generator=random) for n in (heads, kv_heads, kv_heads))
         cpu_output = RaggedAttention(cpu_cache, segments)(0, q, (k, v), sinks)
-        layout = lay_out(cache, segments, None, staging)
+        layout = lay_out(cache, segments, None, staging)  # the GPU reorders the tokens, and `places` says where to
         q, k, v = (rows.to(device, dtype)[layout.places.argsort()] for rows in (q, k, v))
         device_output = layout.attention(0, q, (k, v), None if sinks is None else sinks.to(device))[layout.places].cpu()
         token_errors.append((device_output - cpu_output).norm(dim=1) / cpu_output.norm(dim=1))
@@ -209,19 +209,19 @@ def logits_of_random(config: DecoderConfig, device: str, dtype: torch.dtype) -> 
 def greedy_text(target: Path, device: str) -> str:
     """Check that batches which verify one token or several give the text that the CPU decodes token by token."""
     texts = [list(prompt) for prompt in PROMPTS]
-    cpu_logits = _logits(target, "cpu", "fp32", texts, 1)
+    cpu_logits = _decode_logits(target, "cpu", "fp32", texts, 1)
     for tokens_per_pass in (1, DEPTH + 1):
-        if not np.array_equal(
-            _logits(target, device, "fp32", texts, tokens_per_pass).argmax(-1), cpu_logits.argmax(-1)
-        ):
+        device_logits = _decode_logits(target, device, "fp32", texts, tokens_per_pass)
+        if not np.array_equal(device_logits.argmax(-1), cpu_logits.argmax(-1)):
             raise MismatchError(f"with {tokens_per_pass} tokens per request, the text differs from the CPU's")
-    error = np.linalg.norm(_logits(target, device, "bf16", texts, DEPTH + 1) - cpu_logits) / np.linalg.norm(cpu_logits)
+    bf16_logits = _decode_logits(target, device, "bf16", texts, DEPTH + 1)
+    error = np.linalg.norm(bf16_logits - cpu_logits) / np.linalg.norm(cpu_logits)
     if not error < BF16_TOLERANCE:
         raise MismatchError(f"logits in bf16 differ from the CPU's by {error:.1%}")
     return f"{len(texts) * TOKENS} tokens are the CPU's; bf16 moves the logits by {error:.1%}"
 
 
-def _logits(target: Path, device: str, dtype: str, texts: list[list[int]], tokens_per_pass: int) -> np.ndarray:
+def _decode_logits(target: Path, device: str, dtype: str, texts: list[list[int]], tokens_per_pass: int) -> np.ndarray:
     """Return the logits [texts, TOKENS, vocabulary] after the prompts, computed `tokens_per_pass` at a time.
 
     A text that is too short is continued greedily, in place.
@@ -253,20 +253,17 @@ def rounds(target: Path, drafter: Path, device: str) -> str:
         # No early stop: a CPU ends a sampled chain by another rule than a GPU, which runs all passes anyway.
         loading = LoadSettings(run_device, dtype, slots=5, length=64, stop_below=0.0)
         drafting = DraftedRounds(drafter_kind.load(drafter, outline, loading), spec, loading)
-        proposals_by_run.append(drafting.mixed(min(spec.max_depth, DEPTH), 6))
+        proposals_by_run.append(drafting.mixed(min(spec.max_depth, DEPTH), rounds=6))
         if run_device != "cpu":
             graph_notes.add(describe_graphs(drafting))
-    error = max(
-        distance(cpu_proposal, device_proposal)
-        for cpu_proposal, device_proposal in zip(proposals_by_run[0], proposals_by_run[1], strict=True)
-    )
+    cpu_proposals, device_proposals, _bf16_proposals = proposals_by_run
+    error = max(distance(*pair) for pair in zip(cpu_proposals, device_proposals, strict=True))
     if not error < FP32_TOLERANCE:
         raise MismatchError(
             "other tokens than the CPU's" if error == 1 else f"draft distributions differ from the CPU's by {error:.1e}"
         )
     return (
-        f"{len(proposals_by_run[0])} chains are the CPU's, distributions within {error:.0e}; "
-        f"{'; '.join(sorted(graph_notes))}"
+        f"{len(cpu_proposals)} chains are the CPU's, distributions within {error:.0e}; {'; '.join(sorted(graph_notes))}"
     )
 
 

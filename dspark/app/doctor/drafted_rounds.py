@@ -28,7 +28,7 @@ POLICIES = (
     DraftPolicy(0.3, 7, Lane.RATIO),
     DraftPolicy(1, 0, Lane.RATIO),
 )
-"""One policy for every form of draft distribution."""
+"""One policy for each acceptance mode (`Lane`) and form of draft distribution. `SPARSE` keeps the top 64 tokens."""
 
 
 class DraftedRounds:
@@ -55,7 +55,7 @@ class DraftedRounds:
         self.slots.open(slot)
         self._anchors[slot] = self._tokens[0]
         self.commit(slot, prompt)
-        while self.drafter.catch_up():
+        while self.drafter.catch_up():  # each call prefills a chunk
             pass
 
     def commit(self, slot: int, count: int) -> None:
@@ -73,19 +73,13 @@ class DraftedRounds:
         builders = []
         for slot, depth, policy in requests:
             context_end = self.slots.context_end(slot)
-            builders.append(
-                ProposalBuilder(
-                    DraftChain(slot, depth, policy, [self._anchors[slot]]), context_end, Keys(slot, 0, context_end)
-                )
-            )
+            chain = DraftChain(slot, depth, policy, [self._anchors[slot]])
+            builders.append(ProposalBuilder(chain, context_end, Keys(slot, 0, context_end)))
         self.sampler.sample(builders)
         return builders
 
     def mixed(self, depth: int, rounds: int) -> list[WorkerProposal]:
-        """Draft batches of changing size, with every policy and depths up to `depth`.
-
-        Raise the error of a failed draft.
-        """
+        """Draft batches of random size, with every policy and depths up to `depth`. Raises a failed draft's error."""
         random = self._random
         proposals = []
         slot_count = self.slots.slots
@@ -95,9 +89,8 @@ class DraftedRounds:
             batch = random.permutation(slot_count)[: random.integers(1, slot_count + 1)].tolist()
             for slot in batch:
                 self.commit(slot, int(random.integers(1, depth + 2)))
-            for builder in self.draft(
-                [(batch_slot, depth - batch_slot % 2, POLICIES[batch_slot % len(POLICIES)]) for batch_slot in batch]
-            ):
+            requests = [(slot, depth - slot % 2, POLICIES[slot % len(POLICIES)]) for slot in batch]
+            for builder in self.draft(requests):
                 if builder.error is not None:
                     raise builder.error
                 proposals.append(builder.proposal)

@@ -25,7 +25,7 @@ _SHORT_PASS_TOKENS = (5, 1, 2, 3)
 
 @dataclass(frozen=True, slots=True)
 class KnownBitsCase:
-    """One of the `hashed_networks`, and how it runs."""
+    """A tiny network from `hashed_networks`, with the formats in which it runs. `weight_format` is a GGML type."""
 
     family: str
     weight_format: int
@@ -52,7 +52,7 @@ KNOWN_DIGESTS = {
     KnownBitsCase("Gemma4", Kind.Q4_K): "1e275f4586644256",
     KnownBitsCase("Qwen4Moe", Kind.BF16, "fp32"): "af0b7b1a52c63be4",
 }
-"""`python -m tests.dspark.native.bit_matrix --record` prints these. Change them only with `engines/arithmetic.py`."""
+"""`python -m tests.dspark.native.bit_matrix --record` prints these. A change needs a new version in `arithmetic.py`."""
 
 
 def list_differences(instructions: str) -> list[KnownBitsCase]:
@@ -63,7 +63,7 @@ def list_differences(instructions: str) -> list[KnownBitsCase]:
 def compute_digest(case: KnownBitsCase, instructions: str) -> str:
     """Run a case, and return a digest of all that it computes and would store."""
     token_count = 544 if case.is_long else 32  # whole blocks of the KV cache, so no saved byte is padding
-    tokens = [position * position // 3 % hashed_networks.VOCAB_SIZE for position in range(token_count)]
+    tokens = [position * position // 3 % hashed_networks.VOCAB_SIZE for position in range(token_count)]  # arbitrary
     model = _load(case, instructions, token_count)
     cache = model.new_cache(1, token_count)
     digest = hashlib.sha256()

@@ -23,10 +23,7 @@ from dspark.targets.source import open_target
 
 Rows = NDArray[np.float32]
 TOLERANCE = 0.1
-"""The tolerance, relative to the norm of a token's results.
-
-The CPU rounds activations to 8 bits, and GPUs to 8 or 16.
-"""
+"""The largest error relative to the norm of a token's results. It is wide, since activations are rounded to 8 bits."""
 SIZES = {
     "block_count": 2,
     "embedding_length": 256,
@@ -42,10 +39,7 @@ PASSES = {
     "drafts of two requests": ([Segment(0, 40, range(700, 706)), Segment(1, 3, [800, 801])], list(range(8))),
     "a token after rejected drafts": ([Segment(0, 42, [900])], [0]),
 }
-"""The segments of each pass, and the tokens whose logits are compared.
-
-Backends use different kernels for many tokens, for a few, and for a single one.
-"""
+"""Each pass's segments, and the rows whose logits are compared. Many, few and single tokens use different kernels."""
 
 
 def run(gpu: int | None) -> Iterator[tuple[str, bool, str]]:
@@ -64,20 +58,17 @@ def run(gpu: int | None) -> Iterator[tuple[str, bool, str]]:
         random_gguf.write(file, tiny_model, "Q4_K_M", lambda line: None, vocabulary=tiny_gguf.make_vocabulary("gpt-2"))
         cpu_results = _run_passes(file, ModelEngineOptions(LLAMA, n_gpu_layers=0))
         if gpu is not None:
-            compared_results = _run_passes(
-                file, ModelEngineOptions(LLAMA, n_gpu_layers=ALL_LAYERS, tensor_split="0," * gpu + "1")
-            )
+            only_this_gpu = "0," * gpu + "1"
+            gpu_options = ModelEngineOptions(LLAMA, n_gpu_layers=ALL_LAYERS, tensor_split=only_this_gpu)
+            compared_results = _run_passes(file, gpu_options)
         elif step_library.library() is not None:
             compared_results = _run_passes(file, ModelEngineOptions("packed", dtype="packed"))
         else:  # without dspark's kernels, llama.cpp's other implementation of attention is the only reference
             compared_results = _run_passes(file, ModelEngineOptions(LLAMA, n_gpu_layers=0, flash_attn="off"))
     for name, reference, result in zip(PASSES, cpu_results, compared_results, strict=True):
         logit_error, tap_error = map(_max_relative_error, result, reference, strict=True)
-        yield (
-            name,
-            logit_error <= TOLERANCE and tap_error <= TOLERANCE,
-            f"logits differ by {logit_error:.1%} of their norm, taps by {tap_error:.1%}",
-        )
+        passed = logit_error <= TOLERANCE and tap_error <= TOLERANCE
+        yield name, passed, f"logits differ by {logit_error:.1%} of their norm, taps by {tap_error:.1%}"
 
 
 def tabulate_comparisons(gpu: int | None) -> DoctorOutcome:

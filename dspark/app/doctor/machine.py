@@ -1,8 +1,7 @@
 """Implements `dspark doctor`, which shows what this machine has, what dspark chooses on it, and what will not work.
 
-A *finding* is a problem with its remedy. The *roles* are the *verifier*, which serves the model, and the *worker*,
-which runs its drafter. A *transport* carries the frames between them. An *engine* is a backend that computes a model:
-packed (dspark's compiled CPU kernels), torch or llama.cpp.
+A *finding* is a problem with its remedy. A *transport* connects a verifier and a worker, the two *roles*. An *engine*
+is a backend that computes a model: packed (dspark's compiled CPU kernels), torch or llama.cpp.
 """
 
 import importlib.util
@@ -94,7 +93,8 @@ def examine(device: str = "cpu", engine: str = AUTO) -> MachineDiagnosis:
         _check_transports(report)
         if device != "cpu":
             _check_device(report, device)
-        _check_llama(report, int(device.partition(":")[2] or 0) if report.device else 0)
+        gpu_index = int(device.partition(":")[2] or 0) if report.device else 0
+        _check_llama(report, gpu_index)
     _check_port(report, 8000)
     report.choices = {
         "threads_per_role": core_choice.threads,
@@ -143,14 +143,12 @@ def _check_kernels(report: MachineDiagnosis) -> None:
         report.facts["known_bits"] = True
         # Check each instruction set that may be used: the engine skips a faulty set, and picks ARM's set by timing.
         usable_instructions = step_library.usable_instructions()
-        candidates = {
-            best_instructions(),
-            usable_instructions[-1],
-            *(name for name in usable_instructions if name.startswith("neon")),
-        }
+        arm_instructions = [name for name in usable_instructions if name.startswith("neon")]
+        candidates = {best_instructions(), usable_instructions[-1], *arm_instructions}
         for instructions in sorted(candidates):
             _check_known_bits(report, instructions)
-    report.findings += filter(None, [step_library.why_slow()])
+    if slow_reason := step_library.why_slow():
+        report.findings.append(slow_reason)
     if len(cores.choose().cores) == 1:
         report.findings.append("one core only: worker and verifier take turns on it")
 
@@ -239,7 +237,7 @@ def _run_check(check: checks.DoctorCheck) -> checks.DoctorOutcome:
 
 
 def _check_llama(report: MachineDiagnosis, gpu: int) -> None:
-    """List llama.cpp's devices, and compare one of its GPUs with the CPU. A machine without a GPU may lack it."""
+    """List llama.cpp's devices, and compare one of its GPUs with the CPU. Without a GPU, llama.cpp is optional."""
     from dspark.app.serving.unused_gpu import explain_missing_gpu
     from dspark.models.engines.llama_cpp import library
 
@@ -260,7 +258,7 @@ def _check_llama(report: MachineDiagnosis, gpu: int) -> None:
     for device in library.devices():
         facts[device.name] = f"{device.description}, {device.free / 2**30:.1f} of {device.total / 2**30:.1f} GiB free"
     if library.FOLDER_VARIABLE in os.environ:  # `dspark install` has not checked that build
-        _compare_results(report, None, "CPU")
+        _compare_results(report, gpu=None, device_name="CPU")
     if not (gpus := library.gpus()):
         if has_gpu or llama_install.built_for_gpus():
             report.findings.append(f"{NO_GPU}: {explain_missing_gpu()}")

@@ -1,8 +1,8 @@
 """Implements `dspark doctor MODEL`: checks a model's files for damage, and says which backend would serve it.
 
 Every byte is compared with the Hugging Face hub's digests. A file without a known digest is searched for *holes*, the
-runs of zeros that an interrupted copy leaves. A *snapshot* is one commit's folder in the hub's cache. A drafter's
-process (*worker*) downloads only some shards, so a snapshot may lack the other shards.
+runs of zeros that an interrupted copy leaves. A *snapshot* is one commit's folder in the hub's cache. A worker
+downloads only the shards that it needs, so a snapshot may lack the other shards.
 """
 
 import os
@@ -48,13 +48,15 @@ def examine(model: str, device: str = "cpu", engine: str = AUTO) -> MachineDiagn
         raise UserError(f"{model}: {wrong_names.explain(model)}")
     report = MachineDiagnosis()
     folder = path if path.is_dir() else path.parent
-    for file in _files(path):
+    for file in _list_files_to_check(path):
         problem = _problem(file)
         has_digest = cache_digests.recorded_digest(file) is not None
         intact_verdict = "its digest matches" if has_digest else "readable; no digest is known"
         report.facts[file.relative_to(folder).as_posix()] = "DAMAGED" if problem else intact_verdict
         if problem:
-            report.findings.append(f"{file}: {problem}: {_remedy(model, file) if is_cached else _LOCAL_FILE_REMEDY}")
+            report.findings.append(
+                f"{file}: {problem}: {_suggest_download(model, file) if is_cached else _LOCAL_FILE_REMEDY}"
+            )
     report.usable = not report.findings
     has_tokenizer = tokenizer_file(folder, "tokenizer.json").is_file()
     if report.usable and has_tokenizer and not chat_template(folder, tokenizer_config(folder)):
@@ -67,7 +69,7 @@ def examine(model: str, device: str = "cpu", engine: str = AUTO) -> MachineDiagn
     return report
 
 
-def _remedy(model: str, file: Path) -> str:
+def _suggest_download(model: str, file: Path) -> str:
     repository = model.partition(":")[0]
     snapshot = hub_cache.snapshot_of(repository, file)
     name = file.relative_to(snapshot).as_posix()
@@ -99,7 +101,7 @@ def _add_engine_choice(report: MachineDiagnosis, path: Path, options: ModelEngin
         return
     report.choices["engine"] = engine.name
     _add_chat_format(report, source)
-    if state_bytes := engine.description.slot_bytes:  # with many slots it can outweigh the keys and values
+    if state_bytes := engine.description.slot_bytes:  # a recurrent state, which can outweigh the KV cache
         bytes_per_token = engine.description.position_bytes
         report.choices["cache"] = (
             f"{bytes_per_token / 1024:,.1f} KiB a token, and {state_bytes / 1024**2:,.1f} MiB a slot for its state"
@@ -121,7 +123,7 @@ def _add_chat_format(report: MachineDiagnosis, source: TargetSource) -> None:
     with suppress(UserError):  # a worker needs no tokenizer, and another engine may bring its own tokenizer
         tokenizer = source.tokenizer()
         if tokenizer.has_chat_template:
-            chat_format = detect_chat_format(tokenizer, None, "{}", -1)
+            chat_format = detect_chat_format(tokenizer, None, "{}", -1)  # the server's default options
             report.choices |= chat_format.describe()
             report.findings += chat_format.warnings
 
@@ -144,9 +146,9 @@ def as_text(report: MachineDiagnosis) -> str:
     verdicts = report.facts | report.choices
     width = max(map(len, verdicts), default=0)
     lines = [f"{name:{width}}  {verdict}" for name, verdict in verdicts.items()]
-    return "\n".join(
-        [*lines, "findings" if report.findings else "findings: none", *(f"  - {f}" for f in report.findings)]
-    )
+    lines.append("findings" if report.findings else "findings: none")
+    lines += [f"  - {finding}" for finding in report.findings]
+    return "\n".join(lines)
 
 
 def _has_only_pytorch_weights(path: Path) -> bool:
@@ -155,7 +157,7 @@ def _has_only_pytorch_weights(path: Path) -> bool:
     return bool(visible_files(path, "pytorch_model*.bin")) and not has_readable_weights
 
 
-def _files(path: Path) -> list[Path]:
+def _list_files_to_check(path: Path) -> list[Path]:
     """Return the files of the model to check, including weight files that should exist and are missing."""
     if not path.is_dir():
         return [path.with_name(name) for name in gguf_files(path.name)]
@@ -189,5 +191,5 @@ def _problem(file: Path) -> str | None:
         elif file.name in hub.DESCRIPTIONS and file.suffix == ".json":
             read_json(file)
     except UserError as error:
-        return str(error).removeprefix(f"{file} ").rpartition(": ")[0] or str(error)
+        return str(error).removeprefix(f"{file} ").rpartition(": ")[0] or str(error)  # without path and remedy
     return None

@@ -79,9 +79,9 @@ def _describe_plan(pair: ModelPair, plan: MemoryPlan, has_gpu: bool) -> dict[str
     cpu_moe_layers = plan.gpu_layers.cpu_moe_layers if plan.gpu_layers else 0
     expert_facts = {"layers with experts in RAM": cpu_moe_layers} if cpu_moe_layers else {}
     encoder = pair.encoder
-    encoder_facts = (
-        {"image encoder": encoder.file.path.name} if isinstance(encoder, encoder_choice.ChosenEncoder) else {}
-    )
+    encoder_facts = {}
+    if isinstance(encoder, encoder_choice.ChosenEncoder):
+        encoder_facts["image encoder"] = encoder.file.path.name
     unquantised_dtype = "f16" if pair.engine.options.packed else pair.engine.dtype
     return {
         "engine": pair.engine.name,
@@ -91,7 +91,7 @@ def _describe_plan(pair: ModelPair, plan: MemoryPlan, has_gpu: bool) -> dict[str
         "slots": plan.shape.slots,
         "tokens of all slots": plan.shape.kv_cache_tokens,
         "cache": "int8" if plan.has_int8_kv_cache else unquantised_dtype,
-        "drafter": pair.drafter.directory.as_posix() if pair.drafter else "copies",
+        "drafter": pair.drafter.directory.as_posix() if pair.drafter else "copies",  # that is prompt lookup
         **encoder_facts,
         "GiB of the host": round(plan.peak_usage.host_bytes / GIB, 1),
         "GiB of the GPU": round(plan.peak_usage.gpu_bytes / GIB, 1),

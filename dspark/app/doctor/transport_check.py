@@ -29,13 +29,12 @@ _WAIT_S = 3.0
 
 def examine() -> dict[str, str]:
     """Return "works", or the reason why it does not, for each transport."""
+    tls_support = "has it; needs your certificates" if ssl.HAS_TLSv1_3 else "has no TLS 1.3"
     return {
         "zmq (tcp://)": round_trip("tcp://127.0.0.1:0"),
         "zmq with CURVE keys (tcp://)": _curve_round_trip(),
         "plain tcp (plain+tcp://)": round_trip("plain+tcp://127.0.0.1:0"),
-        "tls 1.3 (tls+tcp://)": f"{ssl.OPENSSL_VERSION} has it; needs your certificates"
-        if ssl.HAS_TLSv1_3
-        else f"{ssl.OPENSSL_VERSION} has no TLS 1.3",
+        "tls 1.3 (tls+tcp://)": f"{ssl.OPENSSL_VERSION} {tls_support}",
         "ucx (ucx://)": _ucx(),
     }
 
@@ -71,8 +70,8 @@ def _exchange(server: ServerTransport, client: ClientTransport) -> str:
         if any(bytes(frame) == bytes(ping) for frame in client.poll(5)):
             path = getattr(client, "path", "")
             return f"{WORKS} over {path}" if path else WORKS
-    trouble = getattr(client, "trouble", None)
-    return f"a frame did not come back within {_WAIT_S:.0f} s" + (f": {trouble}" if trouble else "")
+    transport_error = getattr(client, "trouble", None)
+    return f"a frame did not come back within {_WAIT_S:.0f} s" + (f": {transport_error}" if transport_error else "")
 
 
 def _curve_round_trip() -> str:

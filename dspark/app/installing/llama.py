@@ -32,7 +32,7 @@ REQUIREMENT = f"{PACKAGE}=={library.PINNED}"
 DEPENDENCY = "diskcache>=5.6.1"
 """The binding's only dependency that dspark lacks. Installing the others would shadow the environment's packages."""
 INDEX = "https://abetlen.github.io/llama-cpp-python/whl"
-"""The index of the binding's official wheels, which has a folder for each back end."""
+"""The index of the binding's official wheels, which has a folder for each backend."""
 MIRROR = "DSPARK_LLAMA_INDEX"
 """The environment variable that names a mirror of `INDEX`."""
 _CUDA_WHEELS = ((11, 8), (12, 1), (12, 2), (12, 3), (12, 4), (12, 5), (13, 0), (13, 2))
@@ -78,7 +78,7 @@ class LlamaSourceBuild:
         variables = self.variables()
         say(f"compiling llama.cpp for {self.backend.name}, which needs a C++ compiler and takes 5 to 30 minutes")
         say(f"CMake gets {variables['CMAKE_ARGS']}")
-        # The installer's cache may hold a build for another back end.
+        # The installer's cache may hold a build for another backend.
         stage.install("--no-deps", "--no-cache-dir", "--no-binary", PACKAGE, REQUIREMENT, variables=variables)
 
     def variables(self) -> dict[str, str]:
@@ -102,11 +102,9 @@ def _hip_variables() -> dict[str, str]:
     compiler_folder, hip_root = (
         subprocess.run([program, flag], capture_output=True, text=True).stdout.strip() for flag in ("-l", "-R")
     )
-    return (
-        {"HIPCXX": f"{compiler_folder}/clang", "HIP_PATH": hip_root}
-        if hip_root and Path(f"{compiler_folder}/clang").is_file()
-        else {}
-    )
+    if not (hip_root and Path(f"{compiler_folder}/clang").is_file()):
+        return {}
+    return {"HIPCXX": f"{compiler_folder}/clang", "HIP_PATH": hip_root}
 
 
 def install(
@@ -138,19 +136,16 @@ def install(
 
 
 def gpu_backends() -> list[LlamaBuildBackend]:
-    """Return the back ends that could use this machine's GPU, the best first."""
+    """Return the backends that could use this machine's GPU, the best first."""
     best_backend = llama_install.detect_backend()
-    return [
-        backend
-        for backend in (best_backend, llama_install.fallback_backend(best_backend))
-        if backend and backend is not CPU
-    ]
+    candidates = (best_backend, llama_install.fallback_backend(best_backend))
+    return [backend for backend in candidates if backend and backend is not CPU]
 
 
 def plan_attempts(
     backends: Sequence[LlamaBuildBackend], *, build: bool = False, cuda_version: nvidia.CudaVersion | None = None
 ) -> list[LlamaWheel | LlamaSourceBuild]:
-    """Return the attempts in their order: for each back end, first its wheels and then a build from source.
+    """Return the attempts in their order: for each backend, first its wheels and then a build from source.
 
     `build` leaves out the wheels, and so does CMAKE_ARGS. Only the first build gets the GPU switches in that variable,
     because they may be why it fails. `cuda_version` is the newest CUDA to use, by default the driver's.

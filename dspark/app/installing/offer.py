@@ -25,9 +25,9 @@ def offer_for_model(model: str | None) -> list[str]:
 
 
 def offer_installation(options: ModelOptions) -> ModelOptions:
-    """Ask whether to install what would run the model on the GPU, and return the options with which to go on.
+    """Ask whether to install what would run the model on the GPU, and return the options to start with.
 
-    If the installation fails, the start goes on as it would have without the offer.
+    If the installation fails, the start continues as it would have without the offer.
     """
     if not _is_interactive():
         return options

@@ -34,7 +34,6 @@ class AttemptFailedError(UserError):
 
 
 def say(line: str) -> None:
-    """Print a line of progress."""
     print(f"install: {line}", file=sys.stderr, flush=True)
 
 
@@ -56,7 +55,7 @@ class StagedAddon:
         command = [*self._installer, "--target", str(self.folder / subfolder), *arguments]
         if index:
             command += ["--index-url", index, "--extra-index-url", index]
-            environment["PIP_EXTRA_INDEX_URL"] = index  # pip's option adds to its configuration, and this replaces it
+            environment["PIP_EXTRA_INDEX_URL"] = index  # the option alone would keep pip's configured indexes
         status = _run(command, environment)
         if status:
             raise AttemptFailedError(f"the package installer ended with status {status}, for the reason above")
@@ -149,7 +148,7 @@ def _swap_in(stage: StagedAddon, destination: Path) -> None:
 
 
 def check(name: str, root: Path, *, on_gpu: bool) -> None:
-    """Make the add-on in `root` compute, and raise AttemptFailedError unless its results are right.
+    """Run a test computation with the add-on in `root`, and raise AttemptFailedError unless its results are right.
 
     A child process does that, because a library for another processor or driver can crash or hang.
     """

@@ -1,4 +1,4 @@
-"""The child process that makes an add-on compute: `python -m dspark.app.installing.trial llama|torch cpu|gpu`.
+"""Tests an installed llama.cpp or torch in a child: `python -m dspark.app.installing.trial llama|torch cpu|gpu`.
 
 If the add-on fails, the exit status is 1, and the last line of standard error says why.
 """
@@ -18,14 +18,15 @@ def _try_llama(on_gpu: bool) -> None:
     from dspark.app.doctor import llama_check
     from dspark.models.engines.llama_cpp import library
 
-    os.environ.pop(library.FOLDER_VARIABLE, None)  # the add-on's libraries are on trial, and not the user's
+    os.environ.pop(library.FOLDER_VARIABLE, None)  # test the installed libraries, and not the user's own build
     gpus = library.gpus()
     if on_gpu and not gpus:
         raise UserError("llama.cpp finds no GPU")
-    for gpu in [None, 0] if on_gpu else [None]:
-        for name, passed, seen in llama_check.run(gpu):
+    devices = [None, 0] if on_gpu else [None]  # None is the CPU
+    for gpu in devices:
+        for name, passed, differences in llama_check.run(gpu):
             if not passed:
-                raise UserError(f"it computes {name} wrongly on the {'CPU' if gpu is None else 'GPU'}: {seen}")
+                raise UserError(f"it computes {name} wrongly on the {'CPU' if gpu is None else 'GPU'}: {differences}")
 
 
 def _try_torch(on_gpu: bool) -> None:
@@ -43,7 +44,6 @@ def _try_torch(on_gpu: bool) -> None:
 
 
 def main(name: str, device: str) -> None:
-    """Run the trial of the add-on `name`."""
     system.disable_crash_reports()
     trial = _try_llama if name == "llama" else _try_torch
     try:

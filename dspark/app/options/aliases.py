@@ -60,7 +60,8 @@ OTHER_NAMES = {
 }
 """The aliases of each option. They work in every command that has the option, unless it uses the name itself."""
 
-_INSTEAD = {
+# Each key lists the flags that share a hint, separated by spaces.
+_HINTS_BY_FLAGS = {
     "--cpu-offload-gb -ot --override-tensor": (
         "--n-gpu-layers and --n-cpu-moe keep parts of a GGUF in the host's memory"
     ),
@@ -102,7 +103,7 @@ _INSTEAD = {
     "--models-memory-margin": "dspark unloads idle models when the next one lacks memory, and --models-max limits them",
     "-rea --reasoning": "--reasoning-budget 0 turns reasoning off, and --default-chat-template-kwargs can turn it on",
 }
-INSTEAD = {flag: sentence for flags, sentence in _INSTEAD.items() for flag in flags.split()}
+INSTEAD = {flag: sentence for flags, sentence in _HINTS_BY_FLAGS.items() for flag in flags.split()}
 """The hint for each option that dspark lacks. Only `serve`, `spark` and `worker` give these hints."""
 
 _CANONICAL_NAME = {alias: flag for flag, aliases in OTHER_NAMES.items() for alias in aliases}
@@ -162,7 +163,7 @@ def reason_to_ignore(flag: str, value: str) -> str | None:
 
 
 def similar(flag: str, offered: Collection[str]) -> str | None:
-    """Return the offered flag of which `flag` is a typo or the beginning, or None."""
+    """Return the offered flag that `flag` abbreviates or misspells, or None."""
     option_by_key = {
         as_key(name): option
         for option in offered
@@ -170,9 +171,7 @@ def similar(flag: str, offered: Collection[str]) -> str | None:
         if name[:2] == "--"
     }
     completions = [name for name in option_by_key if name.startswith(f"{as_key(flag)}_")]
-    close_keys = (
-        completions
-        if len(completions) == 1
-        else difflib.get_close_matches(as_key(flag), option_by_key, 1, _MIN_SIMILARITY)
-    )
+    if len(completions) == 1:
+        return option_by_key[completions[0]]
+    close_keys = difflib.get_close_matches(as_key(flag), option_by_key, n=1, cutoff=_MIN_SIMILARITY)
     return option_by_key[close_keys[0]] if close_keys else None

@@ -1,8 +1,8 @@
 """Turns the dataclasses of `settings` into command-line options and `--config` keys, and back into command lines.
 
-So each option is declared once, for all commands, files and child processes. Such a dataclass is a *group*, and a
-field's annotation declares its typer option. `AUTO` is the value of a setting that the user leaves to dspark. The
-parser knows nothing of it and reports None, so this module translates in both directions.
+So each option is declared once, for all commands, files and child processes. Such a dataclass is a *group*, and each
+field's annotation declares a typer option. A *bundle* is a dataclass of several groups and options. `AUTO` marks a
+setting that the user leaves to dspark. typer reports None for it, so this module translates in both directions.
 """
 
 import copy
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from dspark.app.options.config_file import ConfigValue
 
 PARSED_AUTO = "parsed_auto"
-"""The key, in a field's metadata, of the value that its option's parser returns for `auto`, if that is not None."""
+"""A key in a field's metadata. Its value is what the option's parser returns for `auto`, if that is not None."""
 MODEL_SECTIONS = "dspark.model_sections"
-"""The key, in a context's `meta`, of the sections under `models` in the --config of `dspark serve`."""
+"""A key in `context.meta`. Its value is the sections under `models` in the --config of `dspark serve`."""
 
 
 class OptionBundle:
@@ -43,22 +43,25 @@ def command(
     `defaults` gives some fields another default in this command, and `without` names fields that it does not offer.
     """
     defaults = defaults or {}
+    # Flatten the bundles and then the groups into the signature that typer sees. `with_settings` reverses that.
     run_parameters = inspect.signature(run, eval_str=True).parameters.values()
     bundles = {item.name: item.annotation for item in run_parameters if _is_bundle(item.annotation)}
     unbundled_parameters = [parameter for item in run_parameters for parameter in _unbundle(item)]
     groups = {item.name: item.annotation for item in unbundled_parameters if dataclasses.is_dataclass(item.annotation)}
     _check_field_names([*defaults, *without], groups.values())
-    parameters_by_group = {name: list(_parameters(group, defaults, without)) for name, group in groups.items()}
+    parameters_by_group = {name: list(_group_parameters(group, defaults, without)) for name, group in groups.items()}
     parameters = [
-        _keyword(item.name, item.annotation, item.default) for item in unbundled_parameters if item.name not in groups
+        _keyword_parameter(item.name, item.annotation, item.default)
+        for item in unbundled_parameters
+        if item.name not in groups
     ]
-    parameters.append(_keyword("config", _Config, None))
+    parameters.append(_keyword_parameter("config", _Config, None))
     for group_parameters in parameters_by_group.values():
         parameters += group_parameters
 
     @functools.wraps(run)
     def with_settings(config: Path | None, **values: Any) -> None:
-        settings = {name: _gather(group, parameters_by_group[name], values) for name, group in groups.items()}
+        settings = {name: _pop_group(group, parameters_by_group[name], values) for name, group in groups.items()}
         values |= settings
         for name, bundle in bundles.items():
             values[name] = bundle(**{field.name: values.pop(field.name) for field in dataclasses.fields(bundle)})
@@ -82,7 +85,7 @@ def arguments(*groups: DataclassInstance, without: Collection[str] = ()) -> list
     _check_field_names(without, groups)
     words: list[str] = []
     for group in groups:
-        for parameter in _parameters(type(group), {}, without):
+        for parameter in _group_parameters(type(group), {}, without):
             value = getattr(group, parameter.name)
             flag, opposite = _flags(parameter)
             if isinstance(value, bool):
@@ -121,9 +124,8 @@ def file_defaults(context: typer.Context, section: ConfigValue, *, without: Coll
         if key in without or command_line.ignore_harmless_key(context, spelled_flag, value):
             continue
         if (flag := aliases.canonical_flag(spelled_flag, options)) is None:
-            keys = ", ".join(
-                dict.fromkeys(candidate.opts[0][2:] for candidate in options.values() if not candidate.hidden)
-            )
+            visible_keys = [candidate.opts[0][2:] for candidate in options.values() if not candidate.hidden]
+            keys = ", ".join(dict.fromkeys(visible_keys))
             remedy = command_line.hint(context, spelled_flag) or f"use {keys}"
             raise value.error(f"`dspark {context.info_name}` has no such option: {remedy.replace('mean --', 'mean ')}")
         option = options[flag]
@@ -132,18 +134,20 @@ def file_defaults(context: typer.Context, section: ConfigValue, *, without: Coll
             raise value.error(f"line {line_by_option[name]} sets the same option: keep one of them")
         line_by_option[name] = value.line
         if value.is_empty:
-            # Not the default: an empty `api-key-file:` would leave the endpoint open without a word.
+            # Falling back to the default is unsafe: an empty `api-key-file:` would silently leave the endpoint open.
             raise value.error("it has no value: give one, or delete the line")
         written_text = [item.text() for item in value.items()] if option.multiple else value.text()
         try:
             parsed = option.process_value(context, written_text)
         except typer.BadParameter as error:
             raise value.error(error.message) from None
-        values[name] = parsed != (flag in option.secondary_opts) if isinstance(parsed, bool) else written_text
+        is_negated = flag in option.secondary_opts  # as in `no-ui: true`
+        values[name] = (parsed != is_negated) if isinstance(parsed, bool) else written_text
     return values
 
 
 def _read_config(context: typer.Context, path: Path | None) -> Path | None:
+    """Make the values in the --config the defaults of the running command. typer calls this before other options."""
     if path is None:
         return None
     from dspark.app.options import config_file
@@ -181,9 +185,8 @@ def _unbundle(parameter: inspect.Parameter) -> list[inspect.Parameter]:
     if not _is_bundle(parameter.annotation):
         return [parameter]
     hints = _read_hints(parameter.annotation)
-    return [
-        _keyword(field.name, hints[field.name], field.default) for field in dataclasses.fields(parameter.annotation)
-    ]
+    fields = dataclasses.fields(parameter.annotation)
+    return [_keyword_parameter(field.name, hints[field.name], field.default) for field in fields]
 
 
 @functools.cache
@@ -192,11 +195,13 @@ def _read_hints(group: type) -> Mapping[str, Any]:
     return get_type_hints(group, include_extras=True)
 
 
-def _keyword(name: str, annotation: object, default: object) -> inspect.Parameter:
+def _keyword_parameter(name: str, annotation: object, default: object) -> inspect.Parameter:
     return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, annotation=annotation, default=default)
 
 
-def _parameters(group: Any, defaults: Mapping[str, object], without: Collection[str]) -> Iterator[inspect.Parameter]:
+def _group_parameters(
+    group: Any, defaults: Mapping[str, object], without: Collection[str]
+) -> Iterator[inspect.Parameter]:
     """Yield one parameter per field. `--help` shows them under the group's title."""
     hints = _read_hints(group)
     for field in dataclasses.fields(group):
@@ -210,10 +215,10 @@ def _parameters(group: Any, defaults: Mapping[str, object], without: Collection[
                 value_type = number_type | None
             if default is AUTO:
                 default = field.metadata.get(PARSED_AUTO)
-            yield _keyword(field.name, Annotated[value_type, option], default)
+            yield _keyword_parameter(field.name, Annotated[value_type, option], default)
 
 
-def _gather(group: Any, members: list[inspect.Parameter], values: dict[str, Any]) -> Any:
+def _pop_group(group: Any, members: list[inspect.Parameter], values: dict[str, Any]) -> Any:
     """Remove the group's options from the parsed `values`, and return them as an instance of the group."""
     parsed = {member.name: values.pop(member.name) for member in members}
     for field in dataclasses.fields(group):

@@ -1,6 +1,6 @@
 """Resolves the aliases on a command line before the parser sees it, drops harmless options, and explains unknown ones.
 
-An *alias* is another server's name for one of dspark's options, and a *harmless* option of theirs can be ignored.
+An *alias* is vLLM's, SGLang's or llama.cpp's name for an option. Their *harmless* options can be ignored.
 The parser, typer, knows no aliases, and would read llama.cpp's `-ngl` as `-n -g -l`.
 """
 
@@ -33,7 +33,7 @@ def is_top_level(context: Any) -> bool:
     return context.parent is not None and context.parent.parent is None
 
 
-def _is_role(context: Any) -> bool:
+def _runs_model(context: Any) -> bool:
     return context.command.name in ROLES and is_top_level(context)
 
 
@@ -54,10 +54,12 @@ def resolve_aliases(context: Any, words: list[str]) -> list[str]:
             resolved_words.append(word)
             continue
         flag, value = _split_option(word)
-        if _is_role(context) and _ignore_harmless_flag(context, flag, value, remaining):
+        if _runs_model(context) and _ignore_harmless_flag(context, flag, value, remaining):
             continue
         canonical_flag = aliases.canonical_flag(flag, known_flags)
-        combines_short_options = flag[:2] in options and not (_is_role(context) and aliases.instead(flag))  # as in -fn5
+        combines_short_options = flag[:2] in options and not (
+            _runs_model(context) and aliases.instead(flag)
+        )  # as in -fn5
         if canonical_flag is None and not combines_short_options:
             context.fail(f"No such option: {flag}: {hint(context, flag) or 'see --help-all'}")
         if canonical_flag is None or canonical_flag == flag:
@@ -84,7 +86,7 @@ def _ignore_harmless_flag(context: Any, flag: str, value: str | None, remaining:
         return _ignore_if_harmless(context, flag, value)
     if not ignored_options.takes_value(aliases.own_name(flag)):
         return _ignore_if_harmless(context, flag, "true")
-    # the next option, which may be the API key, must not vanish with it
+    # If the value is missing, the next option, which may be --api-key, must not be dropped in its place.
     if not remaining or _FLAG_PATTERN.match(remaining[0]):
         context.fail(f"Option '{flag}' requires an argument.")
     is_ignored = _ignore_if_harmless(context, flag, remaining[0])
@@ -96,7 +98,7 @@ def _ignore_harmless_flag(context: Any, flag: str, value: str | None, remaining:
 def ignore_harmless_key(context: Any, flag: str, value: ConfigValue) -> bool:
     """Return whether the key for `flag` in a `--config` file is ignored."""
     raw_value = value.node.value
-    return _is_role(context) and _ignore_if_harmless(context, flag, raw_value if isinstance(raw_value, str) else "")
+    return _runs_model(context) and _ignore_if_harmless(context, flag, raw_value if isinstance(raw_value, str) else "")
 
 
 def _ignore_if_harmless(context: Any, flag: str, value: str) -> bool:
@@ -108,11 +110,10 @@ def _ignore_if_harmless(context: Any, flag: str, value: str) -> bool:
 
 def list_warnings(context: Any) -> list[str]:
     """Return a warning for each ignored option of the parsed command line and its `--config` file."""
-    if context.params.get("background_folder") or context.params.get("replica_ram_bytes"):  # its parent has shown them
-        return []
-    return [
-        f"warning: {flag} is ignored: {reason}" for flag, reason in context.meta.get(_IGNORE_REASONS_KEY, {}).items()
-    ]
+    if context.params.get("background_folder") or context.params.get("replica_ram_bytes"):
+        return []  # this is a child process, whose parent has shown the warnings
+    reason_by_flag = context.meta.get(_IGNORE_REASONS_KEY, {})
+    return [f"warning: {flag} is ignored: {reason}" for flag, reason in reason_by_flag.items()]
 
 
 def expand_home(value: Any) -> Any:
@@ -126,8 +127,8 @@ def expand_home(value: Any) -> Any:
 
 
 def hint(context: Any, flag: str) -> str | None:
-    """Explain a flag that the command lacks: what replaces it, which role takes it, or what may have been meant."""
-    if _is_role(context):
+    """Explain a flag that the command lacks: what replaces it, which command takes it, or what may have been meant."""
+    if _runs_model(context):
         if sentence := aliases.instead(flag):
             return sentence
         options_by_role = {name: options_of(context.parent.command.get_command(context, name)) for name in ROLES}

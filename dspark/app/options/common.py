@@ -1,7 +1,6 @@
 """Declares the command-line options that several commands share, with their parsers and help texts.
 
-The *target* is the model to serve. Its *engine* is the backend that computes it: packed (dspark's CPU kernels, on
-weights that stay quantised), torch or llama.cpp.
+An *engine* is the backend that computes a model: packed (dspark's own CPU kernels), torch or llama.cpp.
 """
 
 import re
@@ -47,7 +46,7 @@ def known_device(value: str) -> str:
     return value
 
 
-def _engine(value: str) -> str:
+def _check_engine(value: str) -> str:
     if value != AUTO and value not in ENGINES:
         raise typer.BadParameter(f"use {' or '.join(map(repr, (AUTO, *ENGINES)))}")
     return value
@@ -76,7 +75,7 @@ def _check_quantization(value: str) -> str:
     return value
 
 
-def _context(value: str) -> int:
+def _parse_context_length(value: str) -> int:
     """Parse a context length, where 0 leaves it to dspark.
 
     As in vLLM and llama.cpp, `8k` is 8000, `8K` is 8192, and `auto` and `-1` mean the same as 0.
@@ -181,7 +180,7 @@ Device = Annotated[
 Engine = Annotated[
     str,
     typer.Option(
-        callback=_engine,
+        callback=_check_engine,
         help=f"What computes the target and its drafter: {' or '.join(map(repr, ENGINES))}. 'auto' takes the first "
         "of them that can, or llama.cpp where only that can use the GPU.",
     ),
@@ -236,11 +235,8 @@ Speculative = Annotated[
         "suffix), `model` and `num_speculative_tokens` (0 serves the target alone). By default dspark chooses.",
     ),
 ]
-MaxContext = Annotated[
-    int, typer.Option(min=16, max=131072, help="The context length: the maximum tokens of prompt plus answer.")
-]
 SERVED_CONTEXT_OPTION = typer.Option(
-    parser=_context,
+    parser=_parse_context_length,
     metavar="TOKENS",
     show_default="the model's own, as far as memory allows",
     help="The context length: the maximum tokens of prompt plus answer, such as 8192 or 8K.",

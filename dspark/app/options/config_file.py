@@ -22,7 +22,7 @@ _SPACE_AFTER_COLON = "with a space after the colon"
 
 @dataclass(frozen=True, slots=True)
 class ConfigValue:
-    """What a file, or a field in it, holds. `field` is the dotted path of its keys, empty for the whole file."""
+    """The value of a whole file, or of one field in it. `field` is the dotted path of its keys, or empty."""
 
     node: yaml.Node
     file: str
@@ -105,8 +105,10 @@ class ConfigValue:
         if self.is_empty:
             return None
         text = self.text()
+        if self.node.style:  # a quoted or block scalar is always a string
+            return text
         try:
-            return text if self.node.style else json.loads(text.lower() if self.node.tag == _BOOL_TAG else text)
+            return json.loads(text.lower() if self.node.tag == _BOOL_TAG else text)
         except ValueError:
             return text
 

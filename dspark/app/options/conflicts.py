@@ -1,8 +1,7 @@
 """Lists the options of `dspark serve` that exclude each other. `make reference` writes this table into the manual.
 
-"Several models" is a server that loads models on demand (a *gateway*), and "an LLM" is the Python API. A *worker* is a
-process that runs the drafter. A *paired machine* runs `dspark join` after `--invite`, and `--lenders` and `--compute`
-give it parts of the model.
+"Several models" is a server that loads models on demand (a *gateway*), and "an LLM" is the Python API.
+A *paired machine* runs `dspark join` after `--invite`, and `--lenders` and `--compute` give it parts of the model.
 """
 
 from collections.abc import Callable, Mapping
@@ -125,7 +124,7 @@ CONFLICTS = (
     FeatureConflict(_feature_of_option("prefix_cache_dir"), _NO_PREFIX_CACHE, _LEAVE_ONE_OUT),
     FeatureConflict(_feature_of_option("mmproj"), _feature_of_option("no_mmproj"), _LEAVE_ONE_OUT),
 )
-"""The conflicts, in the order in which they are reported. --nnodes precedes torchrun, as it also has foreign ranks."""
+"""The conflicts, in the order in which they are reported. --nnodes precedes torchrun, whose test it passes too."""
 
 
 def check(values: Values, only: RequestedFeature | None = None) -> None:

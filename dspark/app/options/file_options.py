@@ -34,7 +34,7 @@ def collect_for_command(parameters: Mapping[str, object]) -> dict[str, SettingsF
         flag = aliases.as_flag(name)
         # The parser has read --config, and a second read might find other settings than this process has.
         if flag != "--config" and flag in (*FIXED_FILE_OPTIONS, *WATCHED_FILE_OPTIONS) and (path := _as_path(value)):
-            with _as_user_error(flag, path):
+            with _as_user_error(flag, path):  # `settings_files` keeps what it reads, for `snapshot`
                 settings_files.read(path, is_watched=flag in WATCHED_FILE_OPTIONS)
     return settings_files.snapshot()
 

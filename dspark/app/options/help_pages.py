@@ -23,7 +23,7 @@ HELP_ALL = "--help-all"
 HELP_FLAGS = ["--help", "-h", HELP_ALL]
 """The names of the parser's help option. `parse_args` notes which page was asked for."""
 ARGUMENTS = "dspark.arguments"
-"""The key in a context's `meta` of the words that follow the command's name."""
+"""A key in `context.meta`. Its value is the words that follow the command's name."""
 
 _TESTING_TOOLS = ("soak", "conformance", *laboratory.COMMANDS)
 _USER_BENCHMARKS = ("report", "spec")

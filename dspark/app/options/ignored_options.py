@@ -14,7 +14,7 @@ _BOOLEANS = {**dict.fromkeys(("true", "yes", "on", "1"), True), **dict.fromkeys(
 
 @dataclass(frozen=True, slots=True)
 class IgnoredOptions:
-    """Options that are ignored for the same reason. The other fields are lists of words, separated by spaces."""
+    """Options that are ignored for the same reason. The fields after `reason` are lists, separated by spaces."""
 
     reason: str
     switches: str = ""

@@ -1,7 +1,4 @@
-"""Applies llama.cpp's rules for its options: their defaults, and which of them a draft model inherits.
-
-A *worker* is the process that runs the draft model. `AUTO_LAYERS` stands for `--n-gpu-layers auto`.
-"""
+"""Applies llama.cpp's rules for its options: their defaults, and which of them a draft model inherits."""
 
 from dataclasses import replace
 

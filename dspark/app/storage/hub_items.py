@@ -19,7 +19,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import for_text, gguf_files, listed_weights, visible_files
 
 _SHARED_BLOB = re.compile(r"blobs/[0-9a-f]{2}/[0-9a-f]{64}")
-"""The path in the cache of a file that the client stores once for all repositories, whose blobs link to it."""
+"""The path of a file that huggingface_hub stores once for all repositories. Their blobs are then links to that file."""
 _BOOKKEEPING_FOLDERS = ("refs", "trees", notes.FOLDER)
 """The visible folders of a repository that only describe its files."""
 
@@ -68,24 +68,24 @@ def _find_shared_blobs(cache: Path, model_paths: set[Path]) -> dict[Path, Entrie
 
 
 def _split_repository(repository_item: StoredItem) -> Iterator[StoredItem]:
-    """Yield a repository's items. Each needs its folders and refs, which are thus deleted with the last item."""
-    files = {
-        path
-        for path, entry in repository_item.entries.items()
-        if not is_folder(entry) and not path.name.startswith("._")
-    }
+    """Yield an item for each GGUF, one for the checkpoint, and one for any other files.
+
+    Every item includes the repository's folders and refs, so that those are deleted only with the last item.
+    """
+    all_entries = repository_item.entries
+    files = {path for path, entry in all_entries.items() if not is_folder(entry) and not path.name.startswith("._")}
     blobs = {path for path in files if path.parent == repository_item.path / "blobs"}
     snapshot_files = {path for path in files if (repository_item.path / "snapshots") in path.parent.parents}
     unknown_files = {path for path in files - blobs - snapshot_files if not _is_bookkeeping(path, repository_item.path)}
-    bookkeeping_paths = repository_item.entries.keys() - blobs - snapshot_files - unknown_files
+    bookkeeping_paths = all_entries.keys() - blobs - snapshot_files - unknown_files
     real_paths = {path: real_path(path) for path in files}
 
     def entries_of(paths: set[Path]) -> Entries:
         contents = {real_paths[path] for path in paths}
         linked_blobs = {blob for blob in blobs if real_paths[blob] in contents}
-        return {path: repository_item.entries[path] for path in paths | linked_blobs | bookkeeping_paths}
+        return {path: all_entries[path] for path in paths | linked_blobs | bookkeeping_paths}
 
-    paths_by_gguf = defaultdict(set)
+    paths_by_gguf = defaultdict(set)  # by the name of a GGUF's first shard, over all snapshots
     for path in sorted(snapshot_files):
         if path.suffix == ".gguf":
             name = "/".join(path.relative_to(repository_item.path / "snapshots").parts[1:])
@@ -105,6 +105,7 @@ def _split_repository(repository_item: StoredItem) -> Iterator[StoredItem]:
             entries=entries,
             is_complete=any(_has_all_parts(path) for path in paths),
         )
+
     has_checkpoint = any(map(_has_weights, visible_files(repository_item.path, "snapshots/*")))
     if has_checkpoint:
         partial_files = {path for path in remaining_paths if path.suffix == ".incomplete"}

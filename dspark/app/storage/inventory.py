@@ -56,8 +56,8 @@ def _list_models_of_other_programs() -> Iterator[StoredItem]:
 def _list_caches() -> Iterator[StoredItem]:
     def cache(name: str, note: str, *folders: Path) -> StoredItem:
         locks = [(folder, "*/lock") for folder in folders]
-        path = next(filter(os.path.lexists, folders), folders[0])
-        return StoredItem(name=name, kind="cache", path=path, entries=_scan_all(folders), note=note, locks=locks)
+        shown_path = next(filter(os.path.lexists, folders), folders[0])
+        return StoredItem(name=name, kind="cache", path=shown_path, entries=_scan_all(folders), note=note, locks=locks)
 
     lent_folder = tensor_cache.default_folder()
     yield cache("joined", "weights that `dspark join` has fetched", assets_folder("joined"))

@@ -19,9 +19,10 @@ def find_targets(paths: Iterable[Path]) -> set[Path]:
         link = pending.pop()
         with suppress(OSError):  # it has just been deleted
             target = link.parent / link.readlink()
-            end = target if os.path.islink(target) else real_path(target)
-            found = scan(end).keys() - targets
-            pending.extend(filter(os.path.islink, found))
-            targets |= found
+            next_path = target if os.path.islink(target) else real_path(target)
+            new_targets = scan(next_path).keys() - targets
+            pending.extend(filter(os.path.islink, new_targets))
+            targets |= new_targets
+            # The path may also lead through folders that are links.
             targets |= {real_path(folder.parent) / folder.name for folder in filter(os.path.islink, target.parents)}
     return targets

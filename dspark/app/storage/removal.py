@@ -6,11 +6,11 @@ An *item* is one line of `dspark ls`, and its *entries* are its files, links and
 Invariants:
 
 - A name is only compared with the names of the listed items. No path is ever built from it.
-- Only listed entries are deleted, one by one, and only if they are unchanged since they were listed. A folder goes
-  only when it is empty, and a symbolic link is never followed.
+- Only listed entries are deleted, one by one, and only if they are unchanged since they were listed. A folder is
+  deleted only when it is empty, and a symbolic link is never followed.
 - An entry stays if an item that is not being removed needs it, directly or through symbolic links.
 
-Another spelling of a name means the model that it means for `run`. A short name needs its size, and must fit a single
+Any other spelling of a name is resolved as `dspark run` does. A short name needs its size tag, and must match a single
 downloaded model. A name that is also the path of a model in the working directory is ambiguous.
 
 Files that a cached data set needs stay too, and so do files that Ollama or LM Studio link to. A model that is being
@@ -44,7 +44,7 @@ from dspark.hub.model_names import ModelStore, ResolvedName
 from dspark.models.files.weight_files import visible_files
 from dspark.process.output import tables
 
-_MENTIONED_BYTES = 1_000_000
+_MIN_REPORTED_KEPT_BYTES = 1_000_000
 """The size from which kept files are mentioned. A repository's models always share a few small ones."""
 
 
@@ -65,7 +65,7 @@ class Removal:
             if os.path.islink(item.path) and real_path(item.path) not in item.entries:
                 lines.append(f"{item.name} is a link to {real_path(item.path)}, which stays.")
         kept_bytes = size_bytes(merge_entries(self.items)) - size_bytes(self.entries)
-        if kept_bytes >= _MENTIONED_BYTES:
+        if kept_bytes >= _MIN_REPORTED_KEPT_BYTES:
             lines.append(f"{format_size(kept_bytes)} of this stay, because something else needs them.")
         repositories = {item.repository for item in self.items}
         addons = " and ".join(item.name for item in self.items if item.kind == "add-on")
@@ -96,7 +96,7 @@ class Removal:
                     raise UserError(f"{owner}'s {other_item.name} uses {min(shared_paths)}: remove it in {owner} first")
                 paths |= links.find_targets(visible_files(other_item.path.parent, "*"))  # such as its image encoder
             needed_paths |= paths
-        # The hub's client calls a repository corrupt that has blobs and no folder of snapshots.
+        # huggingface_hub reports a repository as corrupt if it has blobs but no `snapshots` folder.
         needed_paths |= {path.parent.with_name("snapshots") for path in needed_paths if path.parent.name == "blobs"}
         return Removal(self.items, {path: entry for path, entry in self.entries.items() if path not in needed_paths})
 
@@ -173,8 +173,8 @@ def _select_resolved(name: str, removable_items: Sequence[StoredItem]) -> list[S
     matches = [item for item in in_repository if _has_tag(item, tag, is_address=is_address)]
     if len(matches) == 1 and _holds_model(matches[0], resolved):
         return matches
-    if namesakes := matches or [item for item in in_repository if gguf_names.find_by_name([item.path.name], tag)]:
-        raise _ambiguity_error(name, namesakes)
+    if similar_items := matches or [item for item in in_repository if gguf_names.find_by_name([item.path.name], tag)]:
+        raise _ambiguity_error(name, similar_items)
     return []
 
 
@@ -219,7 +219,7 @@ def _expand_short_name(name: str) -> str | None:
 
 
 def _has_tag(item: StoredItem, tag: str, *, is_address: bool) -> bool:
-    """Return whether a tag, in any case, is one of the item's. An address never leaves out the file's folder."""
+    """Return whether a tag, in any case, is one of the item's. A tag from a URL must include the file's folder."""
     shown_tag = item.name.partition(":")[2]
     if is_address and "/" in shown_tag and "/" not in tag and not gguf_names.is_quantisation(tag):
         return False

@@ -49,7 +49,7 @@ def inspect_foreign_model(name: str, file: Path, owner: ModelStore) -> StoredMod
 
 
 def _check_name(name: str, store: ModelStore, model: StoredModel) -> StoredModel:
-    """Return the model, marked as refused if commands and requests do not reach it by the name that is listed."""
+    """Return the model, marked as refused if its listed `name` does not resolve back to it."""
     if model.summary.refusal and not model.summary.is_damaged_gguf:
         return model
     problem = "commands do not accept its name"

@@ -31,10 +31,8 @@ def measure_machine() -> FreeModelMemory:
     """Return this machine's free memory. Without llama.cpp, only the VRAM of NVIDIA's cards is known."""
     if llama_install.built_for_gpus():
         return FreeModelMemory(host_memory.free_bytes(), library.gpus())
-    visible_gpu_ids = nvidia.visible()
-    cards = [
-        card for card in nvidia.list_gpus() if card["free"] and {card["index"], card["uuid"]} & set(visible_gpu_ids)
-    ]
+    visible_gpu_ids = set(nvidia.visible())
+    cards = [card for card in nvidia.list_gpus() if card["free"] and {card["index"], card["uuid"]} & visible_gpu_ids]
     gpus = [EngineDevice(f"CUDA{card['index']}", "", "gpu", card["free"], card["total"], "CUDA") for card in cards]
     return FreeModelMemory(host_memory.free_bytes(), gpus, llama_install.detect_backend() is not llama_install.CPU)
 

@@ -1,7 +1,7 @@
-"""Implements `dspark pull --update`, which checks first and replaces last.
+"""Implements `dspark pull --update`, which replaces a cached model by the hub's newest version.
 
-The new version is downloaded beside the old one, with its image encoder and its drafter's file. The name stands for it
-only once all of that has succeeded.
+The new version is checked, and downloaded beside the old version. So are its *companions*, the GGUFs with its image
+encoder and its drafter. The model's name switches to the new version only after all of that has succeeded.
 """
 
 from collections.abc import Callable, Collection
@@ -20,34 +20,34 @@ def update(
     """Replace a cached model by its newest version, unless `check` refuses that. Raises ModelConfigError."""
     current = model_names.find_cached(name)
     newest = hub.stage_update(name)
-    listed = newest.listed
-    assert listed is not None
+    listing = newest.listed
+    assert listing is not None
     if check and newest.path != current:
         check(newest)
-    if current and newest.model != versions.CHECKPOINT:
-        old_snapshot = hub_cache.snapshot_of(listed.repository, current)
+    if current and newest.model != versions.CHECKPOINT:  # a GGUF
+        old_snapshot = hub_cache.snapshot_of(listing.repository, current)
         old_names = hub_cache.list_files(old_snapshot)
         old_model = current.relative_to(old_snapshot).as_posix()
-        # These are looked for in the model's snapshot. An option that saves their download must not lose them.
-        companions = {file for file in old_names if file.endswith(".gguf")} - _list_model_files(listed)
-        unchanged = [file for file in companions if versions.is_unchanged(old_snapshot, listed, file)]
-        versions.link_files(old_snapshot, listed.snapshot, unchanged)
+        # Link the unchanged companions into the new snapshot, so that an option such as --no-mmproj does not lose them.
+        companions = {file for file in old_names if file.endswith(".gguf")} - _list_model_files(listing)
+        unchanged = [file for file in companions if versions.is_unchanged(old_snapshot, listing, file)]
+        versions.link_files(old_snapshot, listing.snapshot, unchanged)
         for method in finding.METHODS:
             if with_drafter and (old_drafters := companion.ranked(old_names, old_model, method)):
-                _download_drafter(listed, newest.model, method, old_drafters)
-    if with_mmproj and (encoder := mmproj.find_in_repository(hub.LocatedModel(newest.path, listed))):
+                _download_drafter(listing, newest.model, method, old_drafters)
+    if with_mmproj and (encoder := mmproj.find_in_repository(hub.LocatedModel(newest.path, listing))):
         encoder.download()
     newest.download()
-    newest.activate(listed)
+    newest.activate(listing)
 
 
-def _list_model_files(listed: CommitListing) -> set[str]:
-    return {part for model in gguf_names.models(list(listed.files)) for part in gguf_files(model)}
+def _list_model_files(listing: CommitListing) -> set[str]:
+    return {part for model in gguf_names.models(list(listing.files)) for part in gguf_files(model)}
 
 
-def _download_drafter(listed: CommitListing, model: str, method: str, old_drafters: Collection[str]) -> None:
-    """Download the companions that the old version had, since any of them may be the usable one, or else the best."""
-    ranked = companion.ranked(listed.files, model, method)
+def _download_drafter(listing: CommitListing, model: str, method: str, old_drafters: Collection[str]) -> None:
+    """Download each drafter file that the old version had, since any may be the usable one, or else the best file."""
+    ranked = companion.ranked(listing.files, model, method)
     for file in [file for file in ranked if file in old_drafters] or ranked[:1]:
-        with hub.explained(listed.repository):
-            hub.fetch_weights(listed, f"{file} of {listed.repository}", gguf_files(file))
+        with hub.explained(listing.repository):
+            hub.fetch_weights(listing, f"{file} of {listing.repository}", gguf_files(file))

@@ -49,7 +49,7 @@ def test_stop_takes_a_short_name_unless_a_cluster_has_it(monkeypatch):
     server(82)
     dspark("stop", "qwen3.5")
     ended = SimpleNamespace(is_alive=lambda: False, stop=lambda: stopped.append("cluster"))
-    monkeypatch.setattr(cluster, "_control", lambda which: ended)
+    monkeypatch.setattr(cluster, "_get_cluster", lambda which: ended)
     dspark("stop", "qwen3.5")
     assert stopped == [81, "cluster"]
 
@@ -66,7 +66,7 @@ def test_stop_never_guesses_among_servers_and_prefers_a_running_cluster(monkeypa
     for name in ("81", "org/81", "localhost:81", "http://127.0.0.1:81/v1"):
         dspark("stop", name)
     launched = SimpleNamespace(is_alive=lambda: True, stop=lambda: stopped.append("cluster"))
-    monkeypatch.setattr(cluster, "_control", lambda which: launched)
+    monkeypatch.setattr(cluster, "_get_cluster", lambda which: launched)
     dspark("stop")
     assert stopped == [first] * 4 + ["cluster"]
 
@@ -86,7 +86,7 @@ def test_a_port_names_its_log_however_many_clusters_run(monkeypatch):
         raise UserError("several clusters run")
 
     server(81, log="loading\n")
-    monkeypatch.setattr(cluster, "_control", several)
+    monkeypatch.setattr(cluster, "_get_cluster", several)
     assert dspark("logs", "81") == "loading\n"
 
 

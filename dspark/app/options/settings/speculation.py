@@ -1,7 +1,6 @@
 """Declares the options of speculative decoding. `binding` turns each field into a flag and a --config key.
 
-The *verifier* is the server, which holds the target model and verifies drafts. A *worker* is a process that runs the
-drafter, on any machine. A *round* drafts and verifies once, and its *depth* is its number of draft tokens.
+A *round* drafts and verifies once, and its *depth* is its number of draft tokens.
 """
 
 import json
