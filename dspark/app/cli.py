@@ -19,7 +19,7 @@ import typer
 from dspark import __version__, system
 from dspark.app import interrupts, laboratory
 from dspark.app.options import help_pages
-from dspark.app.options.common import Engine, Json, known_device
+from dspark.app.options.common import Engine, Json, validate_device
 from dspark.errors import DeviceFailedError, GroupBrokenError, HungError, UserError
 from dspark.process.children import handover, link
 from dspark.process.files import temporary_folder
@@ -168,7 +168,7 @@ def doctor(
         ),
     ] = None,
     device: Annotated[
-        str, typer.Option(callback=known_device, help="'cuda' also checks the GPU's results against the CPU's.")
+        str, typer.Option(callback=validate_device, help="'cuda' also checks the GPU's results against the CPU's.")
     ] = "cpu",
     engine: Engine = "auto",
     memory: Annotated[
@@ -244,7 +244,7 @@ def main(transport: Transport | None = None) -> None:
     try:
         with (
             garbage.defer_collection(),
-            temporary_folder.provided(),
+            temporary_folder.ensure_available(),
             explain_out_of_memory(),
             packages.explain_missing_torch("this command, as it is given,"),
         ):

@@ -36,7 +36,7 @@ def _write(stream: TextIO, text: str) -> None:
 
 def _wrap_for_terminal(line: str, stream: TextIO) -> str:
     """Wrap a long line for a terminal, which would break it inside a word. A pipe or JSON gets it whole."""
-    printable = logs.printable(line)
+    printable = logs.format_printed_line(line)
     width = shutil.get_terminal_size().columns
     if printable != line or len(line) <= width or "\n" in line or not stream.isatty():
         return printable

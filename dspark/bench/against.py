@@ -134,7 +134,6 @@ def compared(ours: Sequence[Repetition], theirs: Sequence[Repetition]) -> dict[s
 
 
 def as_table(result: Mapping[str, Any]) -> str:
-    """Format the result as text."""
     lines = [f"{result['speculative_config']}, answers of up to {result['max_tokens']} tokens, through HTTP"]
     for name, build in result["builds"].items():
         program_text = f", {build['program']}" if "program" in build else ""

@@ -164,20 +164,20 @@ class BenchPrompts:
         max_tokens: int,
         *,
         ignore_eos: bool,
-        after_prefill: int = 1,
+        prefill_answer_tokens: int = 1,
         tokenize_chat: Callable[[Messages], list[int]] | None = None,
         chat_sampling: Mapping[str, float] | None = None,
     ) -> None:
         """Prepare requests from `texts`, which serve the cases that name no prompt set.
 
         `tokenize` turns a question into the tokens of a chat, and `tokenize_chat` does so for cases with a history. A
-        prompt whose prefill is measured gets an answer of `after_prefill` tokens. `chat_sampling` has the
+        prompt whose prefill is measured gets an answer of `prefill_answer_tokens` tokens. `chat_sampling` has the
         parameters for the cases that use it.
         """
         self._texts = texts
         self._max_tokens = max_tokens
         self._ignore_eos = ignore_eos
-        self._after_prefill = after_prefill
+        self._prefill_answer_tokens = prefill_answer_tokens
         self._tokens = cache(tokenize)
         self._tokenize_chat = tokenize_chat
         self._chat_sampling = chat_sampling
@@ -222,7 +222,7 @@ class BenchPrompts:
                 all_tokens[position % len(all_tokens)]
                 for position in range(61 * repetition, 61 * repetition + case.prefill)
             ]
-            answer_tokens = self._max_tokens if case.answered else self._after_prefill
+            answer_tokens = self._max_tokens if case.answered else self._prefill_answer_tokens
             return [BenchRequest(excerpt, answer_tokens, case.temperature, ignore_eos=True)]
         request_count = case.requests or case.streams
         seed = repetition if case.seeded else None

@@ -7,10 +7,10 @@ from typing import Any
 
 from dspark.process import http_client
 
-READ_S = 10.0
+READ_TIMEOUT_S = 10.0
 _PREFIX = "dspark:"
 
-TROUBLE = (
+FAULT_COUNTERS = (
     "proposal_discards_total",
     "wire_drops_total",
     "worker_reconnects_total",
@@ -45,8 +45,10 @@ class MetricsReading:
         return any(series.partition("{")[0] == name for series in self.series)
 
     def trouble(self) -> dict[str, float]:
-        """Return the fault counters (`TROUBLE`) that are not 0, by their names with labels."""
-        return {name: value for name, value in self.series.items() if value and name.partition("{")[0] in TROUBLE}
+        """Return the fault counters (`FAULT_COUNTERS`) that are not 0, by their names with labels."""
+        return {
+            name: value for name, value in self.series.items() if value and name.partition("{")[0] in FAULT_COUNTERS
+        }
 
 
 class EndpointView:
@@ -60,7 +62,6 @@ class EndpointView:
         return MetricsReading.parse(self._get("/metrics"))
 
     def model(self) -> str:
-        """Return the name of the served model."""
         return str(json.loads(self._get("/v1/models"))["data"][0]["id"])
 
     def facts(self) -> dict[str, Any]:
@@ -81,7 +82,7 @@ class EndpointView:
 
     def _get(self, path: str) -> str:
         try:
-            with http_client.request(self._base_url + path, timeout_s=READ_S) as response:
+            with http_client.request(self._base_url + path, timeout_s=READ_TIMEOUT_S) as response:
                 return response.read().decode()
         except HTTPException as error:  # a fault has ended the process in the middle of its answer
             raise OSError(f"{self.url}{path} broke off its answer: {error!r}") from None

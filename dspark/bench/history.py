@@ -10,7 +10,7 @@ from pydoc_data.topics import topics
 from dspark.errors import UserError
 
 Messages = list[dict[str, str]]
-PAGE = 1200
+MAX_PAGE_CHARACTERS = 1200
 """The maximum length of one answer (a *page*), in characters."""
 
 
@@ -20,8 +20,10 @@ def _read_help_texts() -> dict[str, str]:
     for text in topics.values():
         heading, *paragraphs = (" ".join(part.split()) for part in text.split("\n\n"))
         page = "\n\n".join(paragraphs)
-        if heading.endswith("***") and len(page) > PAGE // 2:  # a real heading is underlined with asterisks
-            pages.setdefault(heading.rstrip("* "), page[:PAGE].rpartition(".")[0] + ".")
+        if (
+            heading.endswith("***") and len(page) > MAX_PAGE_CHARACTERS // 2
+        ):  # a real heading is underlined with asterisks
+            pages.setdefault(heading.rstrip("* "), page[:MAX_PAGE_CHARACTERS].rpartition(".")[0] + ".")
     return pages
 
 

@@ -182,7 +182,7 @@ class DsparkServer(ChildServer):
                 return
 
     def counters(self) -> dict[str, float]:
-        return counters_at(self.url) | super().counters()
+        return read_counters(self.url) | super().counters()
 
     def facts(self) -> dict[str, Any]:
         """Return the server's version, model and engine facts, including the dtype that it really computes in."""
@@ -218,7 +218,7 @@ def download_models(target: str, speculative: str) -> ModelPair:
     return steps.download(pair, lambda line: None)
 
 
-def counters_at(url: str) -> dict[str, float]:
+def read_counters(url: str) -> dict[str, float]:
     """Return the series of the server's `/metrics`. Raises RequestFailed."""
     try:
         return EndpointView(url).metrics().series

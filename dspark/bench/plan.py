@@ -4,7 +4,7 @@
 `depth` drafts for each request. `spark` is the verifier, which reaches its worker through a relay that can add delay.
 
 The timings come from three greedy loads: one request without drafts, and one and four requests with drafts. A drafter
-that takes a pass for each draft also gets one request at depth 1. Then the loads in `PREDICTED` run, and the planned
+that takes a pass for each draft also gets one request at depth 1. Then `PREDICTED_LOADS` run, and the planned
 speed is divided by the measured speed. Acceptance is an input of the model, so each load uses its own measured value.
 """
 
@@ -25,11 +25,10 @@ from dspark.training.held_out import PROMPT_SETS
 from dspark_spark.build import LoadedVerifier
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
 
-ROUNDS = 16
-"""The number of rounds that are timed in each load."""
-SEVERAL = 4
+TIMED_ROUNDS = 16
+BATCH_REQUESTS = 4
 """The number of concurrent requests in the load from which the cost of batching is fitted."""
-PREDICTED = ((1, 20.0), (2, 0.0), (3, 5.0), (6, 0.0))
+PREDICTED_LOADS = ((1, 20.0), (2, 0.0), (3, 5.0), (6, 0.0))
 """The loads to predict, as (concurrent requests, milliseconds added to the round trip to the worker)."""
 
 
@@ -50,7 +49,7 @@ class _StepRecord(NamedTuple):
     delta: Delta
 
 
-def measured(
+def run(
     build: Callable[[str], LoadedVerifier], worker: str, drafter: ResolvedDrafter, repetitions: int
 ) -> dict[str, Any]:
     """Fit the capacity model to a real engine, and compare its predictions with further loads.
@@ -62,8 +61,8 @@ def measured(
     loads = [
         (1, 0.0, 0),
         (1, 0.0, depth),
-        (SEVERAL, 0.0, depth),
-        *((request_count, rtt_ms, depth) for request_count, rtt_ms in PREDICTED),
+        (BATCH_REQUESTS, 0.0, depth),
+        *((request_count, rtt_ms, depth) for request_count, rtt_ms in PREDICTED_LOADS),
     ]
     if depth > 1 and drafter.in_passes:
         loads.append((1, 0.0, 1))
@@ -86,10 +85,10 @@ def measured(
         MeanRoundTimes(*map(median, zip(*load_rounds, strict=True))) for load_rounds in rounds_by_load
     )
     first_draft_ms = one_request.wait_ms
-    if len(predicted_loads) > len(PREDICTED):  # the extra load at depth 1 comes last
+    if len(predicted_loads) > len(PREDICTED_LOADS):  # the extra load at depth 1 comes last
         first_draft_ms = min(first_draft_ms, predicted_loads.pop().wait_ms)
-    extra_rows = SEVERAL * (depth + 1) - 1  # the tokens that a pass of several requests has beyond one
-    wait_per_extra_request_ms = max(0, several_requests.wait_ms - one_request.wait_ms) / (SEVERAL - 1)
+    extra_rows = BATCH_REQUESTS * (depth + 1) - 1  # the tokens that a pass of several requests has beyond one
+    wait_per_extra_request_ms = max(0, several_requests.wait_ms - one_request.wait_ms) / (BATCH_REQUESTS - 1)
     inputs: dict[str, Any] = {
         "step_ms": undrafted.ms,
         "row_ms": max(0, several_requests.ms - several_requests.wait_ms - undrafted.ms) / extra_rows,
@@ -106,13 +105,13 @@ def measured(
             1000 * requests * measured_round.tokens / measured_round.ms,
             measured_round.tokens,
         )
-        for (requests, rtt_ms), measured_round in zip(PREDICTED, predicted_loads, strict=True)
+        for (requests, rtt_ms), measured_round in zip(PREDICTED_LOADS, predicted_loads, strict=True)
     ]
     return {"inputs": {name: round(value, 3) for name, value in inputs.items()}, "cases": results}
 
 
 def _decode(spark: LoadedVerifier, request_count: int, speculate: bool) -> MeanRoundTimes:
-    """Run concurrent greedy requests, and return the means of `ROUNDS` rounds in which all of them decode."""
+    """Run concurrent greedy requests, and return the means of `TIMED_ROUNDS` rounds in which all of them decode."""
     steps: queue.SimpleQueue[_StepRecord] = queue.SimpleQueue()
     finished_requests: queue.SimpleQueue[None] = queue.SimpleQueue()
     generated_tokens = 0
@@ -134,7 +133,7 @@ def _decode(spark: LoadedVerifier, request_count: int, speculate: bool) -> MeanR
         request = GenerateRequest(f"plan-{number}", tuple(ids[-64:]), params, speculate=speculate)
         spark.engine.submit(request, partial(on_delta, number == request_count))
     recorded_steps = [steps.get()]
-    while len(recorded_steps) < ROUNDS + 3 and not recorded_steps[-1].delta.finish_reason:
+    while len(recorded_steps) < TIMED_ROUNDS + 3 and not recorded_steps[-1].delta.finish_reason:
         recorded_steps.append(steps.get())
     if error := recorded_steps[-1].delta.error:
         raise RuntimeError(f"the engine failed: {error}")

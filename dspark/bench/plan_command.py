@@ -43,7 +43,7 @@ def bench_plan(
                 raise typer.BadParameter("without a drafter in a worker there is nothing to plan")
             (worker,) = workers
             worker.wait_ready()
-            result = benchmark.measured(
+            result = benchmark.run(
                 lambda relay: standalone.build_spark(options, speculative, relay, deadline_ms=5000),
                 worker.endpoint,
                 drafter,

@@ -68,7 +68,7 @@ class RestartableProcess:
     def start(self) -> None:
         """Spawn the process, without waiting for it to be ready."""
         self._ready.clear()
-        with signals_held():
+        with defer_signals():
             self._child = child.Child(
                 self.command,
                 on_output=self._read_line,
@@ -126,7 +126,7 @@ class RestartableProcess:
 
 
 @contextmanager
-def signals_held() -> Iterator[None]:
+def defer_signals() -> Iterator[None]:
     """Defer interrupts until the end of the block.
 
     Otherwise an interrupt between spawning a child and storing its process id would leave the child behind.

@@ -25,7 +25,7 @@ MAX_QUEUED_CHUNKS = 4096
 """Backpressure: a direction with this many queued chunks is not read until some have been delivered."""
 READY_PREFIX = "delay ready "
 START_TIMEOUT_S = 30.0
-CUTS = ("reset", "half_close")
+CUT_KINDS = ("reset", "half_close")
 _NO_LINGER = struct.pack("ii", 1, 0)
 """SO_LINGER on, zero seconds: closing sends RST."""
 
@@ -184,15 +184,15 @@ class RelayThread:
     def __init__(self, target_port: int) -> None:
         self.relay = BenchLinkRelay(("127.0.0.1", target_port))
         self.port = self.relay.port
-        self.cut_connections = dict.fromkeys(CUTS, 0)
+        self.cut_connections = dict.fromkeys(CUT_KINDS, 0)
         self._command_sender, self._command_receiver = socket.socketpair()
         self._thread = threading.Thread(target=self._run, name="relay", daemon=True)
         self._thread.start()
 
     def cut(self, how: str) -> int:
-        """Call `BenchLinkRelay.cut` in the relay's thread. Raises KeyError for a `how` that is not in `CUTS`."""
+        """Call `BenchLinkRelay.cut` in the relay's thread. Raises KeyError for a `how` that is not in `CUT_KINDS`."""
         earlier_count = self.cut_connections[how]
-        self._command_sender.sendall(bytes([CUTS.index(how)]))
+        self._command_sender.sendall(bytes([CUT_KINDS.index(how)]))
         self._command_sender.recv(1)
         return self.cut_connections[how] - earlier_count
 
@@ -207,7 +207,7 @@ class RelayThread:
                     continue
                 if not (command := self._command_receiver.recv(1)):
                     return
-                how = CUTS[command[0]]
+                how = CUT_KINDS[command[0]]
                 self.cut_connections[how] += self.relay.cut(how)
                 self._command_receiver.sendall(command)
 

@@ -9,13 +9,13 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 
 from dspark.app.serving.local_worker import READY_PREFIX, ReservedPort
-from dspark.bench.peer_servers import ChildServer, ComparedCapacity, DsparkServer, counters_at, dspark_child
+from dspark.bench.peer_servers import ChildServer, ComparedCapacity, DsparkServer, dspark_child, read_counters
 from dspark.bench.processes import bound_to
 from dspark.bench.relay import DelayedLink
 from dspark.errors import UserError
 from dspark.process.hardware import topology
 
-WORKER_SHARE = 4
+CORES_PER_WORKER_CORE = 4
 """The worker gets one in this many cores, and at least one, since its model is much smaller than the target."""
 
 
@@ -27,7 +27,7 @@ class RoleCpus:
     worker: tuple[int, ...]
 
 
-def split_cores(cores: Sequence[tuple[int, ...]] | None = None, share: int = WORKER_SHARE) -> RoleCpus:
+def split_cores(cores: Sequence[tuple[int, ...]] | None = None, share: int = CORES_PER_WORKER_CORE) -> RoleCpus:
     """Divide this process's cores. Hyperthreads stay together, unless there is only one core. Raises UserError."""
     cores = [core.cpus for core in topology.fastest(topology.cores())] if cores is None else cores
     if len(cores) == 1:
@@ -101,7 +101,7 @@ class RemotePair(ServerOnShare):
         self._link.delay(round_trip_ms)
 
     def counters(self) -> dict[str, float]:
-        return super().counters() | counters_at(f"http://127.0.0.1:{self._metrics_port.number}")
+        return super().counters() | read_counters(f"http://127.0.0.1:{self._metrics_port.number}")
 
     def cpu_seconds(self) -> float:
         return super().cpu_seconds() + self._worker.cpu_seconds()

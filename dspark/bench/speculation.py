@@ -91,7 +91,7 @@ class BenchOptions:
             texts,
             self.max_tokens,
             ignore_eos=False,
-            after_prefill=WARM_UP_TOKENS,
+            prefill_answer_tokens=WARM_UP_TOKENS,
             tokenize_chat=server.tokenize_chat,
             chat_sampling=server.chat_sampling() if any(case.uses_chat_sampling for case in self.cases) else None,
         )

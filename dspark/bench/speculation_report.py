@@ -48,7 +48,7 @@ ALONE = "alone"
 SPECULATIVE = "speculative"
 WHOLE_TEXT = "whole text"
 DRAFT_COUNTS = ("drafted", "verified", "accepted")
-OVERHEAD = ("send", "link", "validate", "sample")
+OVERHEAD_STAGES = ("send", "link", "validate", "sample")
 """The stages of a round other than the target's pass and the drafter's computing."""
 _STAGE = re.compile(r'round_stage_seconds_sum\{.*stage="(\w+)"')
 _format_row = "{:24}{:>8}{:>9}{:>14}{:>10}{:>9}{:>17}{:>9}{:>7}  {}".format
@@ -65,7 +65,7 @@ def result_of(record: BenchRecord, versus: Mapping[str, str]) -> dict[str, Any]:
         result |= {f"{key}_{case}": value for key, value in figures[SPECULATIVE].items() if value is not None}
         result[f"target_only_tok_s_{case}"] = figures[ALONE]["tok_s"]
         result[f"target_only_step_ms_{case}"] = step_ms = figures[ALONE]["round_ms"]["total"]
-        overhead_ms = sum(figures[SPECULATIVE]["round_ms"].get(stage, 0.0) for stage in OVERHEAD)
+        overhead_ms = sum(figures[SPECULATIVE]["round_ms"].get(stage, 0.0) for stage in OVERHEAD_STAGES)
         result[f"round_overhead_{case}"] = round(overhead_ms / step_ms, 3) if step_ms else None
     result |= {key: sum(figures[SPECULATIVE][key] for figures in arms.values()) for key in DRAFT_COUNTS}
     result["round_ms"] = {case: figures[SPECULATIVE]["round_ms"] for case, figures in arms.items()}
@@ -143,7 +143,6 @@ def _stages_ms(increases: MetricsReading) -> dict[str, float]:
 
 
 def as_table(result: Mapping[str, Any]) -> str:
-    """Format the result as text."""
     lines = [
         f"{result['model']} ({result['dtype']}, {result['device']}), {result['speculative_config']}, "
         f"depth {result['num_speculative_tokens']}, answers of up to {result['max_tokens']} tokens, through HTTP",

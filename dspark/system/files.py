@@ -134,7 +134,6 @@ class PrivateFolder:
         return open_private(self.at(name), flags, self.descriptor)
 
     def names(self) -> list[str]:
-        """Return the names of the folder's entries."""
         return os.listdir(self._path_prefix or self.descriptor)
 
     def changed_ns(self) -> int:

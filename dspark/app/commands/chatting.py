@@ -23,7 +23,7 @@ from dspark.app.installing import offer
 from dspark.app.instances import children, loaded_model, registry
 from dspark.app.instances.log_view import POLL_S
 from dspark.app.options import help_pages
-from dspark.app.options.common import DEFAULT_URL, complete_model, known_device
+from dspark.app.options.common import DEFAULT_URL, complete_model, validate_device
 from dspark.errors import UserError
 from dspark.process.access.api_keys import key_to_send, read_key_variable_to_send
 from dspark_proto.transports import settings_files
@@ -104,7 +104,6 @@ class _ChatCommand(help_pages.PlainHelpCommand):
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
     app.command(cls=_ChatCommand)(run)
     app.command(cls=_ChatCommand)(chat)
 
@@ -172,7 +171,7 @@ def run(
     shows_progress = verbose or sys.stderr.isatty()
     server_options = {
         "--max-context": max_context,
-        "--device": device and known_device(device),
+        "--device": device and validate_device(device),
         "--quantization": quantization,
         "--drafter": drafter,
         "--threads": threads,

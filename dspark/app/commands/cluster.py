@@ -32,7 +32,6 @@ Status = tuple[dict[str, Any], str, bool]
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
     for command in (launch, apply, status, logs, stop, restart):
         app.command()(command)
 

@@ -42,7 +42,6 @@ _PLAIN_ADDONS = {
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
     app.command()(install)
 
 

@@ -9,7 +9,6 @@ from dspark.errors import UserError
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
     app.command()(outline)
 
 

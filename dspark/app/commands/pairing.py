@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
     # The host decides these options, or they do not apply to a drafter's process.
     host_options = ["target", "slots", "digest_whole_files", *ModelOptions.TARGET_ONLY, *ModelOptions.DRAFT_ONLY]
     app.command()(binding.command(join, without=["access_log", *host_options]))

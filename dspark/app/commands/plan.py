@@ -27,7 +27,6 @@ drafting loses  {rtt}; {acceptance}"""
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
     app.command()(plan)
 
 

@@ -61,7 +61,6 @@ if TYPE_CHECKING:
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
     worker_only = ["draft_reach", "curve_clients"]
     app.command()(binding.command(serve, defaults={"target": default_pair.TARGET}, without=worker_only))
     not_for_spark = ["curve_clients", "invite", "compute", "headless", *ModelOptions.DRAFT_ONLY]

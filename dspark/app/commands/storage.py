@@ -23,7 +23,6 @@ class _PassThrough(help_pages.PlainHelpCommand):
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
     for command in (pull, ls, rm):
         app.command()(command)
     app.command(cls=_PassThrough)(hf)

@@ -18,7 +18,6 @@ from dspark.process.hardware import device_health
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
     app.command()(binding.command(train))
     app.command()(binding.command(export))
 

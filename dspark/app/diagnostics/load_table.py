@@ -7,8 +7,6 @@ from dspark.process.output.tables import as_columns
 
 
 class ReplicaLoad(NamedTuple):
-    """What is known of one replica."""
-
     name: str
     load: Mapping[str, float] | None
     """The field `engine.load` of its /ready route. vLLM has none."""

@@ -54,7 +54,7 @@ def replay(
         return
     counts = agreement(pairs)
     for position, (agreed, compared) in enumerate(counts, 1):
-        report.facts[f"draft_{position}"] = PartOfTotal(agreed=agreed, compared=compared)
+        report.facts[f"draft_{position}"] = AgreementCounts(agreed=agreed, compared=compared)
     # The first position is judged even if it has few comparisons.
     meaningful_counts = [counts[0], *((agreed, total) for agreed, total in counts[1:] if total >= MIN_COMPARISONS)]
     if any(agreed < MIN_AGREEMENT * compared for agreed, compared in meaningful_counts):
@@ -67,7 +67,7 @@ def replay(
         report.warnings.append(f"a position with under {MIN_COMPARISONS} comparisons says little: record more rounds")
 
 
-class PartOfTotal(dict[str, int]):
+class AgreementCounts(dict[str, int]):
     """The counts `agreed` and `compared`, which print as a phrase and stay numbers in JSON."""
 
     def __str__(self) -> str:

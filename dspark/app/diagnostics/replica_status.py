@@ -16,7 +16,7 @@ from dspark.errors import UserError
 from dspark.process.files import shared_files
 
 REPLICAS_FILE = "replicas.json"
-FROM_FILES = {
+FACTS_FROM_FILES = {
     "weights_digest": "weights",
     "config_digest": "model configs",
     "encoder_digest": "image encoders",
@@ -24,7 +24,7 @@ FROM_FILES = {
     "defaults_digest": "sampling defaults",
 }
 """The facts that a replica reads from the model's files, each with its name in a warning."""
-_FROM_MEMORY = {"max_context": "contexts", "kv_cache_dtype": "KV cache types"}
+_FACTS_FROM_MEMORY = {"max_context": "contexts", "kv_cache_dtype": "KV cache types"}
 """The same for the facts that a replica chooses by its free memory."""
 
 
@@ -57,7 +57,7 @@ def fetch_facts(url: str | None) -> dict[str, Any]:
 def is_healthy(facts: Mapping[str, Any]) -> bool:
     """Return whether the endpoint and all its replicas are healthy."""
     replicas = facts["replicas"]
-    are_alike = not find_differences(replicas, FROM_FILES | _FROM_MEMORY)
+    are_alike = not find_differences(replicas, FACTS_FROM_FILES | _FACTS_FROM_MEMORY)
     return are_alike and all(map(pool_table.is_healthy, [facts, *replicas]))
 
 
@@ -74,11 +74,11 @@ def render(facts: Mapping[str, Any]) -> str:
     heading = f"endpoint: {facts['url']} ({ready_count} of {len(replicas)} replicas are ready)"
     if not facts["ready"]:
         heading += "\nthe endpoint takes no requests now"
-    if memory_facts := find_differences(replicas, _FROM_MEMORY):
+    if memory_facts := find_differences(replicas, _FACTS_FROM_MEMORY):
         heading += (
             f"\nwarning: the replicas have different {memory_facts}: restart with --max-context and --kv-cache-dtype"
         )
-    if file_facts := find_differences(replicas, FROM_FILES):
+    if file_facts := find_differences(replicas, FACTS_FROM_FILES):
         heading += (
             f"\nwarning: the replicas have different {file_facts}, since the model's files have changed: restart it"
         )

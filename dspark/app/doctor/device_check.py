@@ -184,18 +184,18 @@ def _compare_logits_with_cpu(device: str, models: dict[str, DecoderConfig]) -> s
     In bf16 a token may be routed to other experts where two scores are close, so the median token is checked there.
     """
     for family, config in models.items():
-        cpu_logits = logits_of_random(config, "cpu", torch.float32)
+        cpu_logits = _compute_random_model_logits(config, "cpu", torch.float32)
         checks = ((torch.float32, FP32_TOLERANCE, torch.max), (torch.bfloat16, BF16_TOLERANCE, torch.median))
         for dtype, tolerance, statistic in checks:
             error = statistic(
-                (logits_of_random(config, device, dtype) - cpu_logits).norm(dim=1) / cpu_logits.norm(dim=1)
+                (_compute_random_model_logits(config, device, dtype) - cpu_logits).norm(dim=1) / cpu_logits.norm(dim=1)
             )
             if not error < tolerance:
                 raise MismatchError(f"logits of a model like {family} in {dtype} differ from the CPU's by {error:.1%}")
     return f"models like {', '.join(models)} give the CPU's logits"
 
 
-def logits_of_random(config: DecoderConfig, device: str, dtype: torch.dtype) -> torch.Tensor:
+def _compute_random_model_logits(config: DecoderConfig, device: str, dtype: torch.dtype) -> torch.Tensor:
     """Return a random model's logits for two prompts, and then for a single token.
 
     That token rolls back two positions, and is routed to fewer experts than there are.

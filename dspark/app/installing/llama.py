@@ -33,7 +33,7 @@ DEPENDENCY = "diskcache>=5.6.1"
 """The binding's only dependency that dspark lacks. Installing the others would shadow the environment's packages."""
 INDEX = "https://abetlen.github.io/llama-cpp-python/whl"
 """The index of the binding's official wheels, which has a folder for each backend."""
-MIRROR = "DSPARK_LLAMA_INDEX"
+MIRROR_VARIABLE = "DSPARK_LLAMA_INDEX"
 """The environment variable that names a mirror of `INDEX`."""
 _CUDA_WHEELS = ((11, 8), (12, 1), (12, 2), (12, 3), (12, 4), (12, 5), (13, 0), (13, 2))
 """The CUDA versions for which `INDEX` has wheels."""
@@ -51,11 +51,11 @@ class LlamaWheel:
     def install(self, stage: StagedAddon) -> None:
         """Download the wheel. Raises AttemptFailedError."""
         say(f"downloading llama.cpp's prebuilt wheel for {self.backend.name} ({self.index_folder})")
-        index = f"{(os.environ.get(MIRROR) or INDEX).rstrip('/')}/{self.index_folder}"
+        index = f"{(os.environ.get(MIRROR_VARIABLE) or INDEX).rstrip('/')}/{self.index_folder}"
         try:
             stage.install("--no-deps", "--only-binary", PACKAGE, REQUIREMENT, index=index)
         except AttemptFailedError:
-            raise AttemptFailedError(f"no wheel came ({MIRROR} names a mirror of the wheels)") from None
+            raise AttemptFailedError(f"no wheel came ({MIRROR_VARIABLE} names a mirror of the wheels)") from None
         if self.backend is ROCM:
             remedy = packages.install_remedy("llama", "--build")
             say(f"this wheel is slow on the CPU: for a model that does not fit into the VRAM, run `{remedy}`")
@@ -82,7 +82,6 @@ class LlamaSourceBuild:
         stage.install("--no-deps", "--no-cache-dir", "--no-binary", PACKAGE, REQUIREMENT, variables=variables)
 
     def variables(self) -> dict[str, str]:
-        """Return the environment variables of the build."""
         arguments = [f"-D{self.backend.switch}=ON"] if self.backend.switch else []
         arguments += ["-DGGML_RPC=ON", "-DLLAVA_BUILD=ON"]  # the second builds libmtmd, the encoder of images
         compilers = _hip_variables() if self.backend is ROCM else {}

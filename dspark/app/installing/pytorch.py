@@ -17,7 +17,7 @@ from dspark.process.hardware import nvidia
 from dspark.process.installation import addons, packages
 
 INDEX = "https://download.pytorch.org/whl"
-MIRROR = "TORCH_INDEX"
+MIRROR_VARIABLE = "TORCH_INDEX"
 """The environment variable that names the index to take torch from, instead of an index below `INDEX`."""
 
 
@@ -43,7 +43,7 @@ def install(
 
 def choose_index(on_gpu: bool, cuda_version: nvidia.CudaVersion | None = None) -> str | None:
     """Return the index that has the right build, or None if that is the user's usual index."""
-    if mirror := os.environ.get(MIRROR):
+    if mirror := os.environ.get(MIRROR_VARIABLE):
         return mirror
     if not on_gpu:
         return f"{INDEX}/cpu" if platform.system() == "Linux" else None
@@ -81,7 +81,9 @@ def _download(stage: StagedAddon, index: str | None) -> None:
     try:
         stage.install("--no-deps", packages.TORCH, index=index)
     except AttemptFailedError as error:
-        raise UserError(f"torch could not be downloaded: {error} ({MIRROR} names a mirror of its index)") from None
+        raise UserError(
+            f"torch could not be downloaded: {error} ({MIRROR_VARIABLE} names a mirror of its index)"
+        ) from None
     (torch,) = metadata.distributions(name="torch", path=[str(stage.folder)])
     dependencies = [line for line in torch.requires or () if "extra ==" not in line]
     stage.install("--upgrade", *dependencies)  # without the option, pip warns that the folder `bin` exists

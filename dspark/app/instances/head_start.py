@@ -45,7 +45,6 @@ def begin() -> None:
 
 
 def worker_command(*arguments: str) -> list[str]:
-    """Return the command line of a `dspark worker` with these arguments."""
     return child_processes.module_command("dspark.cli", "worker", *arguments)
 
 

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from dspark.app.options import ignored_options
 from dspark.models.files.lora_advice import MERGE_FIRST
 
-OTHER_NAMES = {
+ALIASES_BY_FLAG = {
     "--target": ("--model", "-m", "--model-path", "--hf-repo", "-hf"),
     "--max-context": ("--max-model-len", "--context-length", "--ctx-size", "-c"),
     "--slots": ("--max-num-seqs", "--max-running-requests", "--parallel", "-np"),
@@ -61,7 +61,7 @@ OTHER_NAMES = {
 """The aliases of each option. They work in every command that has the option, unless it uses the name itself."""
 
 # Each key lists the flags that share a hint, separated by spaces.
-_HINTS_BY_FLAGS = {
+_SHARED_HINTS = {
     "--cpu-offload-gb -ot --override-tensor": (
         "--n-gpu-layers and --n-cpu-moe keep parts of a GGUF in the host's memory"
     ),
@@ -103,10 +103,10 @@ _HINTS_BY_FLAGS = {
     "--models-memory-margin": "dspark unloads idle models when the next one lacks memory, and --models-max limits them",
     "-rea --reasoning": "--reasoning-budget 0 turns reasoning off, and --default-chat-template-kwargs can turn it on",
 }
-INSTEAD = {flag: sentence for flags, sentence in _HINTS_BY_FLAGS.items() for flag in flags.split()}
+HINT_BY_FLAG = {flag: sentence for flags, sentence in _SHARED_HINTS.items() for flag in flags.split()}
 """The hint for each option that dspark lacks. Only `serve`, `spark` and `worker` give these hints."""
 
-_CANONICAL_NAME = {alias: flag for flag, aliases in OTHER_NAMES.items() for alias in aliases}
+_CANONICAL_NAME = {alias: flag for flag, aliases in ALIASES_BY_FLAG.items() for alias in aliases}
 _MIN_SIMILARITY = 0.75
 """The similarity that a suggestion needs. With difflib's default of 0.6, --nnodes would pass for --model."""
 
@@ -122,13 +122,13 @@ def canonical_flag(flag: str, offered: Collection[str]) -> str | None:
 
 def other_names(flag: str, offered: Collection[str]) -> list[str]:
     """Return the aliases of a flag, except aliases that the command itself uses for another option."""
-    return [alias for alias in OTHER_NAMES.get(flag, ()) if alias not in offered]
+    return [alias for alias in ALIASES_BY_FLAG.get(flag, ()) if alias not in offered]
 
 
 def as_flag(key: str) -> str:
     """Return the flag for a key in a file. Keys such as vLLM's `tp` and llama.cpp's `ngl` get a single dash."""
     name = key.lstrip("-").replace("_", "-")
-    is_short = any(f"-{name}" in flags for flags in (_CANONICAL_NAME, INSTEAD, ignored_options.FLAGS))
+    is_short = any(f"-{name}" in flags for flags in (_CANONICAL_NAME, HINT_BY_FLAG, ignored_options.FLAGS))
     return f"-{name}" if is_short else f"--{name}"
 
 
@@ -139,7 +139,7 @@ def as_key(flag: str) -> str:
 
 def canonical_key(key: str) -> str:
     """Return dspark's name for a key in a file, with `_` for `-`."""
-    return as_key(own_name(as_flag(key)))
+    return as_key(resolve_alias(as_flag(key)))
 
 
 def instead(flag: str) -> str | None:
@@ -148,10 +148,10 @@ def instead(flag: str) -> str | None:
     name = name.replace("_", "-")
     if dot and _CANONICAL_NAME.get(name, name) == "--speculative-config":
         return f"""give all fields in one JSON object: --speculative-config '{{"{field}": ...}}'"""
-    return INSTEAD.get(name) or INSTEAD.get(name.replace("--no-", "--")) or reason_to_ignore(name, "true")
+    return HINT_BY_FLAG.get(name) or HINT_BY_FLAG.get(name.replace("--no-", "--")) or reason_to_ignore(name, "true")
 
 
-def own_name(flag: str) -> str:
+def resolve_alias(flag: str) -> str:
     """Return dspark's name for an alias, and any other flag as it is, with `-` for `_`."""
     flag = flag.replace("_", "-")
     return _CANONICAL_NAME.get(flag, flag)
@@ -159,7 +159,7 @@ def own_name(flag: str) -> str:
 
 def reason_to_ignore(flag: str, value: str) -> str | None:
     """Return why an option, under any of its names, is harmless with this value, or None if it is not."""
-    return ignored_options.reason_to_ignore(own_name(flag), value)
+    return ignored_options.reason_to_ignore(resolve_alias(flag), value)
 
 
 def similar(flag: str, offered: Collection[str]) -> str | None:
@@ -167,7 +167,7 @@ def similar(flag: str, offered: Collection[str]) -> str | None:
     option_by_key = {
         as_key(name): option
         for option in offered
-        for name in (option, *OTHER_NAMES.get(option, ()))
+        for name in (option, *ALIASES_BY_FLAG.get(option, ()))
         if name[:2] == "--"
     }
     completions = [name for name in option_by_key if name.startswith(f"{as_key(flag)}_")]

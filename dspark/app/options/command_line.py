@@ -15,7 +15,7 @@ from dspark.app.options import aliases, ignored_options
 if TYPE_CHECKING:
     from dspark.app.options.config_file import ConfigValue
 
-ROLES = ("serve", "spark", "worker")
+MODEL_COMMANDS = ("serve", "spark", "worker")
 """The commands that run a model. Only they accept the harmless options of other servers."""
 _FLAG_PATTERN = re.compile(r"--?[A-Za-z]")
 _IGNORE_REASONS_KEY = "dspark.ignored_options"
@@ -34,7 +34,7 @@ def is_top_level(context: Any) -> bool:
 
 
 def _runs_model(context: Any) -> bool:
-    return context.command.name in ROLES and is_top_level(context)
+    return context.command.name in MODEL_COMMANDS and is_top_level(context)
 
 
 def resolve_aliases(context: Any, words: list[str]) -> list[str]:
@@ -84,7 +84,7 @@ def _ignore_harmless_flag(context: Any, flag: str, value: str | None, remaining:
     """Return whether the option is ignored. If so, also remove its value from the `remaining` words."""
     if value is not None:
         return _ignore_if_harmless(context, flag, value)
-    if not ignored_options.takes_value(aliases.own_name(flag)):
+    if not ignored_options.takes_value(aliases.resolve_alias(flag)):
         return _ignore_if_harmless(context, flag, "true")
     # If the value is missing, the next option, which may be --api-key, must not be dropped in its place.
     if not remaining or _FLAG_PATTERN.match(remaining[0]):
@@ -131,7 +131,9 @@ def hint(context: Any, flag: str) -> str | None:
     if _runs_model(context):
         if sentence := aliases.instead(flag):
             return sentence
-        options_by_role = {name: options_of(context.parent.command.get_command(context, name)) for name in ROLES}
+        options_by_role = {
+            name: options_of(context.parent.command.get_command(context, name)) for name in MODEL_COMMANDS
+        }
         roles_with_flag = [
             f"`dspark {name}`" for name in options_by_role if aliases.canonical_flag(flag, options_by_role[name])
         ]

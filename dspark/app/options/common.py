@@ -39,7 +39,7 @@ def complete_model(incomplete: str) -> list[str]:
     return sorted(name for name in names if name.startswith(incomplete))
 
 
-def known_device(value: str) -> str:
+def validate_device(value: str) -> str:
     """Validate the value of --device, and return it."""
     if value != "cpu" and not value.startswith("cuda"):
         raise typer.BadParameter("use 'cpu' or 'cuda'")
@@ -172,7 +172,7 @@ Target = Annotated[
 Device = Annotated[
     str,
     typer.Option(
-        callback=known_device,
+        callback=validate_device,
         help="Where to compute: 'cpu', 'cuda', or one GPU such as 'cuda:1'. A server that is given none may run a GGUF "
         "on llama.cpp's GPUs.",
     ),

@@ -8,4 +8,4 @@ def run(request: ServeRequest) -> None:
     startup = single.ServerStartup(request, request.options.http, transport=request.transport)
     startup.choose_model()
     startup.configure_process()
-    startup.serve_any_kind()
+    startup.serve_language_or_embedding_model()

@@ -17,4 +17,4 @@ def run(request: ServeRequest) -> None:
     startup.endpoint = replace(startup.endpoint, prints_ready_lines=False, interruption=interruption)
     startup.choose_model()
     startup.configure_process()
-    startup.serve_any_kind()
+    startup.serve_language_or_embedding_model()

@@ -149,7 +149,6 @@ class ServeRequest:
         return list(self.context.meta[help_pages.ARGUMENTS])
 
     def is_given(self, parameter: str) -> bool:
-        """Return whether the user has set this parameter."""
         return binding.is_given(self.context, parameter)
 
     def read_settings_files(self) -> dict[str, SettingsFile]:

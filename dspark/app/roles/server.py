@@ -9,4 +9,4 @@ def run(request: ServeRequest) -> None:
     startup.choose_model()
     startup.endpoint = public.register(request, startup.endpoint, startup.model.target)
     startup.configure_process()
-    startup.serve_any_kind()
+    startup.serve_language_or_embedding_model()

@@ -145,7 +145,7 @@ class ServerStartup:
             resolved_model.pair.engine.prepare_load()
         deferred_drafter = None
         wants_quick_first_token = options.single_answer and is_alone and not options.names_workers
-        if wants_quick_first_token and late_drafter.is_possible(resolved_model):
+        if wants_quick_first_token and late_drafter.can_load_late(resolved_model):
             deferred_drafter = late_drafter.LateDrafter(resolved_model, options.drafting, options.remembering)
         # The drafters load while the target does.
         with worker_setup.local_workers(
@@ -165,7 +165,7 @@ class ServerStartup:
             )
             run_verifier(verifier, request.place, self.endpoint, paired_machines)
 
-    def serve_any_kind(self) -> None:
+    def serve_language_or_embedding_model(self) -> None:
         """Serve the model as `serve` does, or on /v1/embeddings if it turns out to be an embedding model."""
         with suppress(EmbeddingModelError):
             self.serve()

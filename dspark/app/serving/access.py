@@ -14,7 +14,7 @@ from dspark.process.access.api_keys import read_api_keys
 from dspark.process.files.user_folders import user_folder
 
 
-def guard(http: HttpOptions, bound_ips: Sequence[str]) -> HttpOptions:
+def ensure_api_key(http: HttpOptions, bound_ips: Sequence[str]) -> HttpOptions:
     """Return the options, with a generated API key if `bound_ips` need one and none is given. Raises UserError."""
     if are_loopback(bound_ips):
         return http

@@ -28,7 +28,7 @@ _OLD_GLIBC_THRESHOLD_BYTES = 32 << 20
 """glibc up to 2.34 refuses a larger mmap threshold."""
 # A forward pass has hundreds of short parallel regions, and waking the threads for each would cost a quarter of the
 # pass. So idle threads spin for about 50 microseconds, and only then sleep.
-PASSIVE = {"OMP_WAIT_POLICY": "PASSIVE", "GOMP_SPINCOUNT": "20000", "KMP_BLOCKTIME": "0"}
+PASSIVE_WAIT_VARIABLES = {"OMP_WAIT_POLICY": "PASSIVE", "GOMP_SPINCOUNT": "20000", "KMP_BLOCKTIME": "0"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class CorePlacement:
 
     def environment(self) -> dict[str, str]:
         """Return the environment variables that apply this placement."""
-        return {**PASSIVE, "OMP_NUM_THREADS": str(self.threads), "MKL_NUM_THREADS": str(self.threads)}
+        return {**PASSIVE_WAIT_VARIABLES, "OMP_NUM_THREADS": str(self.threads), "MKL_NUM_THREADS": str(self.threads)}
 
 
 _prepared_placement: CorePlacement | None = None
@@ -70,7 +70,7 @@ def prepare(placement: CorePlacement) -> None:
         raise RuntimeError("cores.prepare() was called after torch was imported: OpenMP is set up by then")
     os.environ.update(placement.environment())
     _prepared_placement = placement
-    keep_big_buffers()
+    raise_malloc_thresholds()
 
 
 def may_use_efficiency_cores() -> bool:
@@ -78,7 +78,7 @@ def may_use_efficiency_cores() -> bool:
     return _prepared_placement is not None and _prepared_placement.is_default
 
 
-def keep_big_buffers(environment: Mapping[str, str] = os.environ) -> None:
+def raise_malloc_thresholds(environment: Mapping[str, str] = os.environ) -> None:
     """Let glibc keep freed buffers up to 1 GiB instead of unmapping them, unless the user has tuned that."""
     is_tuned = any(name.startswith(("MALLOC_MMAP_", "MALLOC_TRIM_", "MALLOC_TOP_")) for name in environment)
     if is_tuned or "glibc.malloc." in environment.get("GLIBC_TUNABLES", "") or platform.libc_ver()[0] != "glibc":

@@ -119,7 +119,7 @@ def open_endpoint(http: HttpOptions, transport: Transport | None = None) -> Boun
     template = "" if http.chat_template_file is None else read_chat_template(http.chat_template_file)
     sockets = [] if transport else ports.take_port(http.host, http.port)
     try:
-        http = access.guard(http, [listener.getsockname()[0] for listener in sockets])
+        http = access.ensure_api_key(http, [listener.getsockname()[0] for listener in sockets])
     except UserError:
         for listener in sockets:
             listener.close()

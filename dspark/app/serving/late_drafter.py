@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from dspark_spark.engine.runner import EngineRunner
 
 
-def is_possible(model: ResolvedModel) -> bool:
+def can_load_late(model: ResolvedModel) -> bool:
     """Return whether dspark has chosen the drafter, and the packed engine computes both it and the target.
 
     If the user names a drafter, its failure must end the start. llama.cpp and torch may abort, so need a process.
@@ -44,7 +44,7 @@ def is_possible(model: ResolvedModel) -> bool:
 
 
 class LateDrafter:
-    """Holds the `worker` of a model for which `is_possible` is true, and decides when it loads."""
+    """Holds the `worker` of a model for which `can_load_late` is true, and decides when it loads."""
 
     def __init__(self, model: ResolvedModel, drafting: DraftingOptions, remembering: AnswerMemoryOptions) -> None:
         from dspark_workers.in_process import IndependentWorker

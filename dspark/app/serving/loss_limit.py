@@ -16,7 +16,7 @@ class LossLimit:
         self._tokens_by_request: Mapping[str, int] = {}
 
     def note_progress(self, decode_passes: int, tokens_by_request: Mapping[str, int]) -> None:
-        """Forget earlier losses if the engine has made progress since the last loss. Call it before `allows_another`.
+        """Forget earlier losses if the engine has made progress since the last loss. Call it before recording one.
 
         Progress means that every request that survived that loss has a new token. A request without a new token may be
         causing the losses, for example if its prompt exhausts a rank's memory.
@@ -27,6 +27,6 @@ class LossLimit:
         self._decode_passes = decode_passes
         self._tokens_by_request = tokens_by_request
 
-    def allows_another(self, now_s: float) -> bool:
+    def record_loss_and_may_reload(self, now_s: float) -> bool:
         """Count a loss, and return whether the model is to be loaded again."""
         return self._failures.record(POLICY, now_s) is not None

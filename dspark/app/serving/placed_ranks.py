@@ -30,7 +30,7 @@ class PlacedRanks(PartSource):
     """The rank group that this process leads as rank 0. It restarts the group only if it launched all ranks."""
 
     what = "the group of ranks"
-    never_gives_up = False
+    survives_loss_limit = False
 
     def __init__(self, place: RankPlacement, verifier: VerifierRunner) -> None:
         model = verifier.model

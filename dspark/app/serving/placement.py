@@ -29,19 +29,18 @@ class RankPlacement:
     address: str
     port: int
     """The rendezvous port. With 0, rank 0 picks a free port."""
-    starts_others: bool = False
+    starts_local_ranks: bool = False
     """Whether this process starts the other ranks of its node."""
-    port_is_torchruns: bool = False
+    uses_torchrun_store: bool = False
     """Whether torchrun's agent already listens on `port`, so that rank 0 must publish its own port there."""
 
     @property
     def owns_group(self) -> bool:
         """Whether this process starts all other ranks, and so can start them again."""
-        return self.starts_others and self.is_one_node
+        return self.starts_local_ranks and self.is_one_node
 
     @property
     def is_one_node(self) -> bool:
-        """Whether all ranks are on this node."""
         return self.local_size == self.size
 
     @property
@@ -118,7 +117,7 @@ def place(options: ParallelismOptions, environment: MutableMapping[str, str] = o
         local_size=local_size,
         address=(address or "127.0.0.1").strip("[]"),
         port=options.master_port or (MASTER_PORT if node_count > 1 else 0),
-        starts_others=local_rank == 0,
+        starts_local_ranks=local_rank == 0,
     )
 
 
@@ -161,7 +160,7 @@ def _from_torchrun(options: ParallelismOptions, environment: MutableMapping[str,
                 f"{flag} {option_value} contradicts {variable}={environment[variable]} in the environment: remove one"
             )
     ignore_torchrun(environment)  # for the workers that `serve` starts
-    port_is_torchruns = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+    uses_torchrun_store = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     return RankPlacement(
-        options, rank, size, local_rank, local_size, address.strip("[]"), port, port_is_torchruns=port_is_torchruns
+        options, rank, size, local_rank, local_size, address.strip("[]"), port, uses_torchrun_store=uses_torchrun_store
     )

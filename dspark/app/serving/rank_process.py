@@ -111,15 +111,15 @@ class RankProcess:
         listener = None
         if place.rank == 0:
             listener = stack.enter_context(
-                rendezvous.listen(place.meeting_address, 0 if place.port_is_torchruns else port)
+                rendezvous.listen(place.meeting_address, 0 if place.uses_torchrun_store else port)
             )
             port = listener.getsockname()[1]
-        if place.port_is_torchruns:
+        if place.uses_torchrun_store:
             from dspark.parallel.torch_backend import torchrun_port
 
             port = torchrun_port(place.address, place.port, port if listener else None, place.options.join_deadline_s)
 
-        child_local_ranks = range(1, place.local_size) if place.starts_others else range(0)
+        child_local_ranks = range(1, place.local_size) if place.starts_local_ranks else range(0)
         children = {
             local_rank: stack.enter_context(self._run_child_rank(local_rank, port, secret))
             for local_rank in child_local_ranks

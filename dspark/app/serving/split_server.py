@@ -66,7 +66,7 @@ class PartSource(ABC):
     """Whether this process can get new parts. If not, a loss ends it, and /health fails so that a supervisor acts."""
     keeps_engine = True
     """Whether a lost target can be replaced within its engine."""
-    never_gives_up = True
+    survives_loss_limit = True
     """Whether the server keeps running after it exceeds the `LossLimit`. Only the running requests then fail."""
     can_serve_alone = False
     """Whether this machine can load the whole target instead, so that losses never have to fail a request."""
@@ -226,7 +226,7 @@ class SplitServer:
         requests = spark.engine.core.scheduler.list_requests()
         tokens_by_request = {sequence.request.request_id: len(sequence.tokens) for sequence in requests}
         self._loss_limit.note_progress(spark.engine.decode_pass_count, tokens_by_request)
-        while self._source.can_serve_alone or self._loss_limit.allows_another(time.monotonic()):
+        while self._source.can_serve_alone or self._loss_limit.record_loss_and_may_reload(time.monotonic()):
             try:
                 return self._load_target(spark)
             except (GroupBrokenError, OSError) as error:
@@ -276,9 +276,13 @@ class SplitServer:
         pause_s = source.find_retry_pause_s(error) if self._placeholder.is_serving else None
         if pause_s is None:
             return None
-        if source.never_gives_up:
+        if source.survives_loss_limit:
             self._loss_limit = LossLimit()
-        elif not source.restarts or self._has_given_up or not self._loss_limit.allows_another(time.monotonic()):
+        elif (
+            not source.restarts
+            or self._has_given_up
+            or not self._loss_limit.record_loss_and_may_reload(time.monotonic())
+        ):
             time.sleep(LAST_ANSWERS_S)
             return None
         self._start_placeholder(str(error))

@@ -208,6 +208,6 @@ def serve_drafts(settings: WorkerSettings) -> None:
             return  # the parent reports that, and the worker's private address would mean nothing to a user
         say(f"{local_worker.READY_PREFIX}{endpoint}")
         for line in connect_hint.lines(settings, endpoint):
-            print(logs.printable(line), flush=True)  # not wrapped: a command must be pasted as one line
+            print(logs.format_printed_line(line), flush=True)  # not wrapped: a command must be pasted as one line
 
     serve(settings, announce)

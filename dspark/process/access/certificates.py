@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from dspark_proto.transports import TlsFiles
 
 ALARM = "certificate_ending"
-NOTICE = timedelta(days=30)
+WARNING_PERIOD = timedelta(days=30)
 CHECK_INTERVAL_S = 60.0
 
 _PEM = re.compile(rb"-----BEGIN CERTIFICATE-----(.*?)-----END", re.S)
@@ -67,7 +67,7 @@ def warning(end: datetime, whose: object) -> str | None:
     `end` is the time of its expiry, and `whose` names its owner or its file.
     """
     time_left = end - datetime.now(UTC)
-    if time_left > NOTICE:
+    if time_left > WARNING_PERIOD:
         return None
     verb = "ends" if time_left > timedelta() else "ended"
     return f"the certificate of {whose} {verb} on {end:%Y-%m-%d %H:%M} UTC: replace its file; no restart is needed"

@@ -41,5 +41,4 @@ class FailureHistory:
         return policy.delays_s[min(len(self._times_s), len(policy.delays_s)) - 1]
 
     def clear(self) -> None:
-        """Forget all failures."""
         self._times_s = []

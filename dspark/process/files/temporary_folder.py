@@ -27,7 +27,7 @@ def find_write_error(folder: str | Path) -> str | None:
 
 
 @contextmanager
-def provided() -> Iterator[None]:
+def ensure_available() -> Iterator[None]:
     """Run a whole command with a temporary folder, which its libraries and child processes use too.
 
     If no folder is writable, the command still runs, and UserError is raised only once it needs a temporary file.

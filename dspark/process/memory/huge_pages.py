@@ -10,7 +10,7 @@ from dspark import system
 
 SIZE = 2 << 20
 """The size of a huge page in bytes."""
-SETTING = Path("/sys/kernel/mm/transparent_hugepage/enabled")
+SETTING_FILE = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 _MADV_HUGEPAGE = 14
 _MADV_POPULATE_WRITE = 23
 _MADV_COLLAPSE = 25
@@ -19,7 +19,7 @@ _MADV_COLLAPSE = 25
 def are_offered() -> bool:
     """Return whether the kernel has transparent huge pages, and they are not switched off."""
     try:
-        return "[never]" not in SETTING.read_text("ascii")
+        return "[never]" not in SETTING_FILE.read_text("ascii")
     except OSError:  # another system, or a kernel without them
         return False
 

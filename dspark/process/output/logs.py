@@ -22,11 +22,9 @@ from dspark.process.output import streams
 
 ACCESS = "dspark_spark.http.access"
 """The name of the logger for HTTP requests."""
-ROOTS = ("dspark", "dspark_proto", "dspark_spark", "dspark_workers")
-"""The top-level loggers of dspark's own packages."""
-WINDOW_S = 60.0
-"""The period within which repeats are counted."""
-BURST = 3
+ROOT_LOGGERS = ("dspark", "dspark_proto", "dspark_spark", "dspark_workers")
+REPEAT_WINDOW_S = 60.0
+MAX_REPEATS_PER_WINDOW = 3
 """The number of similar lines that are written at once. Further lines are summed up at the end of the window."""
 QUEUE_LINES = 10_000
 FLUSH_S = 2.0
@@ -83,7 +81,7 @@ class RepeatedLineFilter:
         fields = _fields(record)
         key = (record.name, repr(fields) if "cause" in fields else record.getMessage())
         self._line_counts[key] += 1
-        if self._line_counts[key] <= BURST:
+        if self._line_counts[key] <= MAX_REPEATS_PER_WINDOW:
             return True
         # Summaries come in the order of their last lines, so that the newest state stands last.
         self._held_records.pop(key, None)
@@ -91,15 +89,15 @@ class RepeatedLineFilter:
         return False
 
     def end_window(self) -> list[logging.LogRecord]:
-        """Return the last held line of each kind, with its count. A line that keeps repeating gets no new `BURST`."""
+        """Return the last held line of each kind, with its count. Such a line is held in the next window too."""
         summaries = []
         for key, record in self._held_records.items():
-            count = self._line_counts[key] - BURST
+            count = self._line_counts[key] - MAX_REPEATS_PER_WINDOW
             times = "times" if count > 1 else "time"
             message = f"{record.getMessage()} (repeated {count} {times})"
             changes = {"msg": message, "args": (), "exc_info": None, "fields": {**_fields(record), "repeats": count}}
             summaries.append(logging.makeLogRecord(vars(record) | changes))
-        self._line_counts = Counter(dict.fromkeys(self._held_records, BURST))
+        self._line_counts = Counter(dict.fromkeys(self._held_records, MAX_REPEATS_PER_WINDOW))
         self._held_records = {}
         return summaries
 
@@ -128,7 +126,7 @@ class QueuedLogWriter(logging.Handler):
 
     def _run(self) -> None:
         while True:
-            flushed = self._write_until(time.monotonic() + WINDOW_S)
+            flushed = self._write_until(time.monotonic() + REPEAT_WINDOW_S)
             for summary in self._repeats.end_window():
                 self._write(summary)
             if dropped := self._dropped_count - self._reported_drop_count:
@@ -170,7 +168,7 @@ def configure(level: str, log_format: str, role: str, access_log: bool = False) 
     writer.setFormatter(LineFormat(log_format == "json", role))
     root.addHandler(writer)
     root.setLevel(max(level_number, logging.WARNING))
-    for name in ROOTS:
+    for name in ROOT_LOGGERS:
         logging.getLogger(name).setLevel(level_number)
     logging.getLogger(ACCESS).setLevel(logging.INFO if access_log else logging.WARNING)
     if log_format == "json":  # a collector would take each line of a bare traceback for an event
@@ -188,11 +186,10 @@ def child_arguments() -> list[str]:
 
 
 def is_json() -> bool:
-    """Return whether this process's log is configured as JSON."""
     return _json_format() is not None
 
 
-def printable(text: str, level: int = logging.INFO) -> str:
+def format_printed_line(text: str, level: int = logging.INFO) -> str:
     """Return a line that is printed at any log level, such as the ready line, as JSON if the log is JSON.
 
     It escapes nothing, which is left to the writer in `streams`.
@@ -202,7 +199,7 @@ def printable(text: str, level: int = logging.INFO) -> str:
 
 
 def message_of(line: str) -> str:
-    """Return the text from which `printable` has made this line."""
+    """Return the text from which `format_printed_line` has made this line."""
     return str(_parse_json_line(line).get("message", line))
 
 
@@ -249,7 +246,7 @@ def print_last_line(reason: str) -> None:
     def write() -> None:
         link.send(link.ChildEvent.FAILURE, reason=reason)
         with suppress(OSError, ValueError):
-            streams.write_now(sys.stderr, printable(f"dspark: {reason}", logging.ERROR) + "\n")
+            streams.write_now(sys.stderr, format_printed_line(f"dspark: {reason}", logging.ERROR) + "\n")
 
     writer = threading.Thread(target=write, name="dspark-last-line", daemon=True)
     writer.start()

@@ -18,7 +18,6 @@ GREY = "#afb8c1"
 
 
 def available() -> bool:
-    """Return whether matplotlib is installed."""
     return importlib.util.find_spec("matplotlib") is not None
 
 

@@ -39,7 +39,7 @@ def refusal(*words):
         "-hf m -c4096 --parallel 3 -tp2 --dtype bf16 --model-draft d",
     ],
 )
-@pytest.mark.parametrize("name", command_line.ROLES)
+@pytest.mark.parametrize("name", command_line.MODEL_COMMANDS)
 def test_other_names_mean_our_options(name, words):
     ours = "--target m --max-context 4096 --slots 3 --tp 2 --dtype bf16 --drafter d"
     assert parsed(name, *words.split()) == parsed(name, *ours.split())
@@ -128,7 +128,7 @@ def test_what_has_no_meaning_here_gets_a_sentence(words, said):
         "--jinja --jinja",
     ],
 )
-@pytest.mark.parametrize("name", command_line.ROLES)
+@pytest.mark.parametrize("name", command_line.MODEL_COMMANDS)
 def test_a_harmless_option_gets_one_warning_and_changes_nothing_else(name, words, capfd):
     assert parsed(name, *words.split(), "model", "-c", "512") == parsed(name, "model", "-c", "512")
     (warning,) = capfd.readouterr().err.splitlines()
@@ -163,18 +163,18 @@ def test_the_short_names_of_vllm_s_speculative_config():
 def test_every_alias_is_recorded_and_keeps_its_meaning():
     _comment, *lines = Path(__file__).with_name("released_aliases.txt").read_text().splitlines()
     recorded = {option: set(names) for option, *names in map(str.split, lines)}
-    assert {option: set(names) for option, names in aliases.OTHER_NAMES.items()} == recorded
+    assert {option: set(names) for option, names in aliases.ALIASES_BY_FLAG.items()} == recorded
 
 
 def test_sentences_name_options_that_exist_and_hide_none():
-    offered = {flag for name in command_line.ROLES for flag in command_line.options_of(ROOT.commands[name])}
-    sentences = [*aliases.INSTEAD.values(), *(group.reason for group in ignored_options.GROUPS)]
+    offered = {flag for name in command_line.MODEL_COMMANDS for flag in command_line.options_of(ROOT.commands[name])}
+    sentences = [*aliases.HINT_BY_FLAG.values(), *(group.reason for group in ignored_options.GROUPS)]
     named = {flag for text in sentences for flag in re.findall(r"--[a-z-]+", re.sub("`.*?`", "", text))}
     assert named - offered == set()
-    assert [flag for flag in aliases.INSTEAD if aliases.canonical_flag(flag, offered)] == []
+    assert [flag for flag in aliases.HINT_BY_FLAG if aliases.canonical_flag(flag, offered)] == []
     assert [flag for flag in offered if aliases.reason_to_ignore(flag, "true")] == []
     everywhere = {flag for _, command in walk(ROOT) for flag in command_line.options_of(command)}
-    assert aliases.OTHER_NAMES.keys() - everywhere == set()
+    assert aliases.ALIASES_BY_FLAG.keys() - everywhere == set()
 
 
 @pytest.mark.parametrize("path", [(), ("serve",), ("bench", "spec"), ("launch",)])

@@ -125,5 +125,5 @@ def test_malloc_is_tuned_as_far_as_glibc_and_the_user_allow(monkeypatch, largest
 
     monkeypatch.setattr("platform.libc_ver", lambda: ("glibc", "2"))
     monkeypatch.setattr("ctypes.CDLL", lambda _: Glibc())
-    cores.keep_big_buffers(environment)
+    cores.raise_malloc_thresholds(environment)
     assert taken == expected

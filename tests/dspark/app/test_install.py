@@ -51,7 +51,7 @@ def machine(tmp_path, monkeypatch):
 
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.delenv(library.SWITCH)
-    for name in ("CMAKE_ARGS", "CUDACXX", "HIPCXX", "HIP_PATH", "CUDA_VISIBLE_DEVICES", pytorch.MIRROR):
+    for name in ("CMAKE_ARGS", "CUDACXX", "HIPCXX", "HIP_PATH", "CUDA_VISIBLE_DEVICES", pytorch.MIRROR_VARIABLE):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(llama_install, "DRM", tmp_path)
     monkeypatch.setattr(llama_install, "DXG", tmp_path / "dxg")
@@ -61,7 +61,7 @@ def machine(tmp_path, monkeypatch):
         monkeypatch.setattr(llama_install, name, backend)
         monkeypatch.setattr(llama, name, backend)
         monkeypatch.setitem(llama.BACKENDS, name.lower(), backend)
-    monkeypatch.setenv(llama.MIRROR, "file:///mirror/")
+    monkeypatch.setenv(llama.MIRROR_VARIABLE, "file:///mirror/")
     return make
 
 

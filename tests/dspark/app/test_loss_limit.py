@@ -20,5 +20,5 @@ def test_only_losses_without_progress_make_the_server_give_up(describe_loss, int
     verdicts = []
     for number in range(20):
         limit.note_progress(*describe_loss(number))
-        verdicts.append(limit.allows_another(number * interval_s))
+        verdicts.append(limit.record_loss_and_may_reload(number * interval_s))
     assert [*verdicts, False].index(False) == survived_losses

@@ -66,15 +66,15 @@ def test_a_malformed_hash_is_refused(monkeypatch):
 
 def test_an_endpoint_beyond_loopback_gets_a_private_key_that_it_keeps(monkeypatch, tmp_path, capsys):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    assert access.guard(HttpOptions(), ["127.0.0.1", "::1"]).api_key_file is None
-    assert access.guard(HttpOptions(no_api_key=True), ["0.0.0.0"]).api_key_file is None
-    assert access.guard(HttpOptions(api_key=["mine"]), ["0.0.0.0"]).api_key_file is None
+    assert access.ensure_api_key(HttpOptions(), ["127.0.0.1", "::1"]).api_key_file is None
+    assert access.ensure_api_key(HttpOptions(no_api_key=True), ["0.0.0.0"]).api_key_file is None
+    assert access.ensure_api_key(HttpOptions(api_key=["mine"]), ["0.0.0.0"]).api_key_file is None
     assert list(tmp_path.iterdir()) == []
 
-    http = access.guard(HttpOptions(), ["127.0.0.1", "192.0.2.7"])
+    http = access.ensure_api_key(HttpOptions(), ["127.0.0.1", "192.0.2.7"])
     key = api_keys.key_to_send(http.api_key_file)
     assert (len(key), stat.S_IMODE(http.api_key_file.stat().st_mode)) == (64, 0o600)
-    assert api_keys.key_to_send(access.guard(HttpOptions(), ["0.0.0.0"]).api_key_file) == key
+    assert api_keys.key_to_send(access.ensure_api_key(HttpOptions(), ["0.0.0.0"]).api_key_file) == key
     said = capsys.readouterr().out
     assert str(http.api_key_file) in said
     assert "plain HTTP" in said
@@ -91,7 +91,7 @@ def test_a_key_that_cannot_be_stored_refuses_the_start(monkeypatch, tmp_path):
     (tmp_path / "file").touch()
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "file"))
     with pytest.raises(UserError, match="give --api-key-file"):
-        access.guard(HttpOptions(), ["0.0.0.0"])
+        access.ensure_api_key(HttpOptions(), ["0.0.0.0"])
 
 
 @pytest.fixture

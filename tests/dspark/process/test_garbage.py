@@ -44,7 +44,7 @@ def test_huge_pages_are_asked_for_unless_the_system_has_none(tmp_path, monkeypat
     if setting:
         file.write_text(setting)
     monkeypatch.setattr("ctypes.CDLL", lambda name: libc)
-    monkeypatch.setattr(huge_pages, "SETTING", file)
+    monkeypatch.setattr(huge_pages, "SETTING_FILE", file)
     garbage.schedule_huge_pages(0).join()
     ranges = [call.args[:2] for call in libc.madvise.call_args_list]
     assert any(start % size == 0 and start <= id(one) < start + size for start, size in ranges for one in mine) == asks
@@ -55,7 +55,7 @@ def test_huge_pages_are_asked_for_unless_the_system_has_none(tmp_path, monkeypat
 def test_a_tuple_that_another_thread_is_making_is_not_held(tmp_path, monkeypatch):
     (file := tmp_path / "enabled").write_text("[always]")
     monkeypatch.setattr("ctypes.CDLL", lambda name: Mock())
-    monkeypatch.setattr(huge_pages, "SETTING", file)
+    monkeypatch.setattr(huge_pages, "SETTING_FILE", file)
     _many = [[] for _ in range(300_000)]
     with ThreadPoolExecutor(1) as pool:
         done = pool.submit(lambda: [garbage.schedule_huge_pages(0).join() for _ in range(3)])

@@ -20,17 +20,17 @@ def read_only_root(monkeypatch, tmp_path):
 
 def test_the_fallback_serves_this_process_and_its_children(read_only_root, monkeypatch, tmp_path):
     monkeypatch.setattr(temporary_folder, "FALLBACK", str(tmp_path))
-    with temporary_folder.provided():
+    with temporary_folder.ensure_available():
         assert tempfile.gettempdir() == os.environ["TMPDIR"] == str(tmp_path)
 
 
 def test_without_any_folder_only_a_command_that_needs_one_fails(read_only_root, monkeypatch, tmp_path):
     monkeypatch.setattr(temporary_folder, "FALLBACK", str(tmp_path / "missing too"))
-    with temporary_folder.provided():
+    with temporary_folder.ensure_available():
         pass
-    with pytest.raises(UserError, match="set TMPDIR"), temporary_folder.provided():
+    with pytest.raises(UserError, match="set TMPDIR"), temporary_folder.ensure_available():
         tempfile.mkdtemp()
-    with pytest.raises(FileNotFoundError), temporary_folder.provided():
+    with pytest.raises(FileNotFoundError), temporary_folder.ensure_available():
         (tmp_path / "another file").read_bytes()
 
 
@@ -43,7 +43,7 @@ def full_disk(monkeypatch):
 
 def test_a_full_fallback_is_named_instead_of_used(read_only_root, full_disk, monkeypatch, tmp_path):
     monkeypatch.setattr(temporary_folder, "FALLBACK", str(tmp_path))
-    with pytest.raises(UserError, match=f"{tmp_path}: No space left.*set TMPDIR"), temporary_folder.provided():
+    with pytest.raises(UserError, match=f"{tmp_path}: No space left.*set TMPDIR"), temporary_folder.ensure_available():
         tempfile.mkdtemp()
 
 
