@@ -39,7 +39,7 @@ class RestartableProcess:
     ) -> None:
         """Prepare the process, which counts as ready once it prints a line that begins with `ready_prefix`.
 
-        Its output is appended to the file `log`. With `on_line`, only the ready line is, and `on_line` gets the rest.
+        Its output is appended to the file `log`. With `on_line`, all lines but the ready line go there instead.
         `environment` is added to this process's environment.
         """
         self.name = name

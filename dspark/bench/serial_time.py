@@ -4,9 +4,9 @@ More cores shorten the passes, but hardly the serial time: Python in the server 
 drawing the drafts, and sampling. The passes are timed inside the server's processes (`pass_log`), and the answers by
 their client. Only the passes of dspark's CPU engine, the *packed* engine, can be timed.
 
-The figure is an answer's time after its first token, minus the time in packed passes, divided by its steps. Drafting
-draws and sampling count as serial, although threads share a part of them. Passes count as parallel, although one thread
-looks up the embeddings. With another engine, the figure is missing or includes that engine's passes.
+The figure is an answer's time after its first token, minus the time in packed passes, divided by its steps. All
+sampling counts as serial, although threads share a part of it. Passes count as parallel, although one thread looks up
+the embeddings. With another engine, the figure is missing or includes that engine's passes.
 """
 
 import os

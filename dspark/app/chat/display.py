@@ -1,6 +1,6 @@
 """Prints the terminal chat. Answers go to standard output, and reasoning, statistics and errors to standard error.
 
-A failed draft worker only slows the answers, which the user could not explain, so it is reported here.
+The failure of a draft worker changes only the speed and not the answers, so it is reported explicitly.
 When the context is full, the oldest turns are *dropped*: they are no longer sent.
 """
 
@@ -70,15 +70,9 @@ class ChatDisplay:
         """Say once why a worker does not draft, and say when it drafts again. `engine_facts` come from /ready."""
         workers = pool_view.views(engine_facts)
         # The local drafter is idle by design whenever another machine drafts.
-        idle_workers = [
-            worker_view
-            for worker_view in workers
-            if worker_view.is_down or not (worker_view.is_drafting or worker_view.is_own)
-        ]
+        idle_workers = [view for view in workers if view.is_down or not (view.is_drafting or view.is_own)]
         previously_idle = self._idle_workers
-        self._idle_workers = {
-            (worker_view.name, worker_view.state, worker_view.is_down) for worker_view in idle_workers
-        }
+        self._idle_workers = {(view.name, view.state, view.is_down) for view in idle_workers}
         for worker in idle_workers:
             if (worker.name, worker.state, worker.is_down) in previously_idle:
                 continue
@@ -86,7 +80,7 @@ class ChatDisplay:
                 self.warn(f"warning: {worker.why}")
             else:
                 self.note(worker.why)
-        drafting_names = [worker_view.name for worker_view in workers if worker_view.is_drafting]
+        drafting_names = [view.name for view in workers if view.is_drafting]
         if drafting_names and previously_idle != self._idle_workers:
             self.note(f"Drafting now: {', '.join(drafting_names)}")
 

@@ -279,8 +279,8 @@ def _find_saved_model(
         )
     if model.target and not may_use_running:
         return model.target, None
-    if model.target and (instance := _find_server(model.target)):
-        return model.target, _RunningModel(instance, _read_access(instance, api_key, api_key_file))
+    if model.target and (server := _find_server(model.target)):
+        return model.target, _RunningModel(server, _read_access(server, api_key, api_key_file))
     for instance in reversed(registry.running()):
         is_candidate = instance.record.has_several_models or model.target is None
         if is_candidate and _wait_until_ready(instance):

@@ -311,9 +311,6 @@ def _server_status(url: str, *, show_url: bool) -> Status:
             raise UserError(f"{newest_server.describe()} has ended: {remedy}") from None
         if newest_server and newest_server.is_running() and not newest_server.is_ready():
             return {"ready": False}, f"{newest_server.describe()} is starting", False
-        raise UserError(f"{recorded_servers[-1].describe()} has ended: {remedy}") from None
-        if recorded_servers and recorded_servers[-1].is_running() and not recorded_servers[-1].is_ready():
-            return {"ready": False}, f"{recorded_servers[-1].describe()} is starting", False
         raise
     if "models" in facts:
         view = model_table

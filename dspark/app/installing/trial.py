@@ -22,7 +22,7 @@ def _try_llama(on_gpu: bool) -> None:
     gpus = library.gpus()
     if on_gpu and not gpus:
         raise UserError("llama.cpp finds no GPU")
-    devices = [None, 0] if on_gpu else [None]  # None is the CPU
+    devices: list[int | None] = [None, 0] if on_gpu else [None]  # None is the CPU
     for gpu in devices:
         for name, passed, differences in llama_check.run(gpu):
             if not passed:

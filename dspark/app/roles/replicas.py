@@ -35,7 +35,7 @@ def run(request: ServeRequest) -> None:
 
 
 def _pass_generated_key(request: ServeRequest, http: HttpOptions) -> list[str]:
-    """Return the option that passes a generated API key on. Replicas listen on loopback, so would generate none."""
+    """Return the option that gives replicas a generated API key. They check keys, but generate none on loopback."""
     is_generated = http.api_key_file is not None and request.options.http.api_key_file is None
     return [f"--api-key-file={http.api_key_file}"] if is_generated else []
 

@@ -1,7 +1,7 @@
 """Gives the replicas behind one URL (an *endpoint*) the same context length and the same type of KV cache.
 
 Left alone, each replica would choose both from its own free memory. A prompt would then fit only some replicas, and a
-running request could not fail over. So the launcher gives a new replica `ReplicaKvAdvice`: the settings of the running
+running request could not fail over. So a new replica is started with `ReplicaKvAdvice`: the settings of the running
 replicas, or their URLs. The new replica fits its number of concurrent requests and its prefix cache to its memory
 instead. A replica's *facts* are the JSON object `engine` in its answer to /ready.
 

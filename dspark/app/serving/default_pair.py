@@ -58,7 +58,8 @@ def choose(
     if runs_packed and not is_given("quantization"):
         options = replace(options, quantization="int8")
     if not is_given("generation_config"):
-        http = replace(http, generation_config=str(DEFAULT_DRAFTER))  # its file has a lower temperature
+        # The drafter's folder has a generation_config.json too. The hub's file leaves the temperature at 1.
+        http = replace(http, generation_config=str(DEFAULT_DRAFTER))
     return options, replace(http, served_model_name=http.served_model_name or [TARGET])
 
 

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 def can_load_late(model: ResolvedModel) -> bool:
     """Return whether dspark has chosen the drafter, and the packed engine computes both it and the target.
 
-    If the user names a drafter, its failure must end the start. llama.cpp and torch may abort, so need a process.
+    A drafter that the user names must load at the start, so that its failure ends the start. llama.cpp and torch may
+    abort the process, so they always run in a separate worker.
     """
     from dspark.drafters.blocks import packed_drafter
     from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec

@@ -6,7 +6,7 @@ when a failed child is started again, and `supervisor` applies that decision in 
 A child that ignores a request to stop is killed: a worker after 5 s, the server of `dspark run` after 10 s, and any
 other 30 s after its drain. A child whose parent has died gets SIGTERM within a second, and exits at most 30 s later.
 
-Three kinds of process do not use this package. The launcher's agent runs on hosts that may have other releases. The UCX
+Three places have their own code for this. The launcher's agent runs on hosts that may have other releases. The UCX
 proxy belongs to `dspark_proto`, which cannot import `dspark`. The ranks of a group may run on other machines, so they
 watch each other over their own connections.
 """
