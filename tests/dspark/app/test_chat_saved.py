@@ -472,7 +472,7 @@ def test_a_file_that_cannot_be_read_is_named_and_hides_no_other(folder, content,
     ("owner", "name"),
     [
         (ChatDisplay, "show_answer"),
-        (TerminalChat, "_report"),
+        (TerminalChat, "_report_answer"),
         (TerminalChat, "warn_of_workers"),
         (saved.os, "fsync"),
         (Path, "replace"),
@@ -495,7 +495,7 @@ def test_a_late_ctrl_c_loses_no_turn(server, monkeypatch, owner, name):
         yield "/exit"
 
     monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
-    monkeypatch.setattr(session, "_reader", lambda _: type_lines().__next__)
+    monkeypatch.setattr(session, "_make_input_reader", lambda _: type_lines().__next__)
     assert session.run(ChatOptions(server.url, None, None, None, None)) == 0
     assert getattr(owner, name) is original
     assert questions_in("trip") == ["q1", "q2"]
